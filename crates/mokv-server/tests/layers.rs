@@ -52,6 +52,8 @@ struct Source {
     module: Name,
     /// The modules and items of its own crate that the file names.
     uses: BTreeSet<Name>,
+    /// The file's code, without comments, tests and whitespace.
+    code: String,
 }
 
 fn module_of(file: &Path) -> Name {
@@ -78,7 +80,7 @@ fn sources() -> Vec<Source> {
     assert!(texts.len() > 300, "only {} files were found", texts.len());
     let source = |(file, text): (PathBuf, String)| {
         let module = module_of(&file);
-        Source { uses: uses(&module, &text), module, file }
+        Source { uses: uses(&module, &text), code: code(&text).split_whitespace().collect(), module, file }
     };
     texts.into_iter().map(source).collect()
 }
@@ -90,11 +92,16 @@ fn test_modules(module: &Path, text: &str) -> Vec<Name> {
     names.map(|name| module.join(name)).collect()
 }
 
-/// Returns what the code of `module` names with `crate::` or `super::`. Ignores comments and the test module.
-fn uses(module: &Path, text: &str) -> BTreeSet<Name> {
+/// Returns the code of a file as one line, without comments and the test module.
+fn code(text: &str) -> String {
     let code = text.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let code: Vec<&str> = code.lines().map(|line| line.split("//").next().unwrap_or_default()).collect();
-    let code = code.join(" ").replace("pub(in crate::", "");
+    code.join(" ")
+}
+
+/// Returns what the code of `module` names with `crate::` or `super::`.
+fn uses(module: &Path, text: &str) -> BTreeSet<Name> {
+    let code = code(text).replace("pub(in crate::", "");
     let starts = code.match_indices("crate::").chain(code.match_indices("super::")).map(|(at, _)| at);
     let mut names = BTreeSet::new();
     for at in starts.filter(|at| !code[..*at].ends_with("::")) {
@@ -145,7 +152,7 @@ fn layers_do_not_import_upwards() {
     for (folder, layers) in LAYERS {
         let folder = Path::new(folder);
         let rank = |name: &str| layers.iter().position(|layer| *layer == name);
-        for Source { file, module, uses } in &sources {
+        for Source { file, module, uses, .. } in &sources {
             let Some(own) = child(folder, module) else { continue };
             if rank(own).is_none() && file.parent() != Some(folder) {
                 wrong.insert(format!("{} is not a known layer: add it to LAYERS", folder.join(own).display()));
@@ -161,6 +168,29 @@ fn layers_do_not_import_upwards() {
         }
     }
     assert!(wrong.is_empty(), "imports point upwards:\n{}", Vec::from_iter(wrong).join("\n"));
+}
+
+/// The methods of a node that skip a rule. They are public, because the simulator and embedding programs use them.
+const UNGUARDED: [&str; 9] = [
+    ".store()",
+    ".let_in(",
+    ".let_read(",
+    "_barrier(",
+    "node.write(",
+    "node().write(",
+    "node.watch(",
+    "node().watch(",
+    "watches().watch(",
+];
+
+#[test]
+fn the_apis_reach_the_data_only_through_the_gate() {
+    let mut wrong = Vec::new();
+    for Source { file, code, .. } in sources().iter().filter(|source| source.file.starts_with("mokv-server/src/rpc")) {
+        let calls = UNGUARDED.iter().filter(|call| code.contains(**call));
+        wrong.extend(calls.map(|call| format!("{} calls `{call}`", file.display())));
+    }
+    assert!(wrong.is_empty(), "use a method of `Gate`, which applies every rule:\n{}", wrong.join("\n"));
 }
 
 /// A dependency graph that maps each module to the modules it imports.

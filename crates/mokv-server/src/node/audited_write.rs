@@ -1,7 +1,5 @@
 //! Records the user, address, keys and revision of each write in the audit log, if `audit-writes` is set.
 
-use std::net::SocketAddr;
-
 use bytes::Bytes;
 use mokv_proto::internal::{Txn, TxnOutcome, txn_result};
 
@@ -21,16 +19,6 @@ pub(super) struct AuditedWrite<'a> {
     address: String,
     /// The revision that the write created. `None` if it changed nothing or its outcome is unknown.
     revision: Option<u64>,
-}
-
-impl Node {
-    /// Adds the client's address to `command` if writes are audited. The leader needs it for the audit record.
-    pub(crate) fn with_address(&self, command: Command, address: Option<SocketAddr>) -> Command {
-        match address.filter(|_| self.options().audits_writes) {
-            Some(address) => Command { address: address.to_string(), ..command },
-            None => command,
-        }
-    }
 }
 
 impl<'a> AuditedWrite<'a> {

@@ -43,6 +43,11 @@ impl Freshness {
     /// A linearizable read with no additional requirements.
     pub const LINEARIZABLE: Self =
         Self { consistency: Consistency::Linearizable, min_revision: 0, max_staleness: None };
+
+    /// Returns the requirements of a local read that must see `revision`.
+    pub fn at_least(revision: u64) -> Self {
+        Self { consistency: Consistency::Local, min_revision: revision, max_staleness: None }
+    }
 }
 
 /// Tracks the last time at which the local state was known to be up to date. `P` is a position in the log.

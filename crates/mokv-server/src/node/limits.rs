@@ -1,4 +1,4 @@
-//! Size and time limits for requests. The RPC layer enforces them.
+//! Size and time limits for requests.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ const ANSWER_BYTES_MAX: usize = 4 << 20;
 /// Maximum key size in bytes. Matches the limit of the original mökv implementation.
 const KEY_BYTES_MAX: usize = 32 << 10;
 
-/// Limits on client requests, enforced by the RPC layer.
+/// Limits on client requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum size of a key, in bytes.
@@ -27,7 +27,32 @@ pub struct Limits {
     pub request_timeout: Duration,
 }
 
+/// A field of a request that exceeds its limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("too long: {bytes} bytes, at most {bytes_max} allowed")]
+pub struct TooLong {
+    /// The name of the field.
+    pub field: &'static str,
+    /// The size of the field.
+    pub bytes: usize,
+    /// The largest size that the field may have.
+    pub bytes_max: usize,
+}
+
+impl TooLong {
+    /// Fails if `bytes` exceeds `bytes_max`.
+    pub(crate) fn check(field: &'static str, bytes: usize, bytes_max: usize) -> Result<(), Self> {
+        if bytes <= bytes_max { Ok(()) } else { Err(Self { field, bytes, bytes_max }) }
+    }
+}
+
 impl Limits {
+    /// Checks the sizes of a key and a value that are to be stored. A long key leaves less room for the value.
+    pub(crate) fn check_pair(&self, key_bytes: usize, value_bytes: usize) -> Result<(), TooLong> {
+        TooLong::check("key", key_bytes, self.key_bytes_max)?;
+        TooLong::check("value", value_bytes, self.value_bytes_max.min(self.pair_bytes_max().saturating_sub(key_bytes)))
+    }
+
     /// Derives all limits from the maximum request size.
     pub fn of_request_bytes(request_bytes_max: usize) -> Self {
         let limits = Self {

@@ -11,8 +11,10 @@ pub(crate) mod backup_link;
 mod claims;
 mod compaction;
 pub mod diagnosis;
+mod error;
 pub mod forward;
 pub mod freshness;
+mod gate;
 mod leader;
 pub mod leases;
 mod limits;
@@ -77,9 +79,14 @@ use crate::types::error::RequestError;
 #[cfg(test)]
 mod crash_tests;
 
+pub(crate) use access::admission::{Admission, Audience, Link, Proof};
 pub(crate) use access::login::is_bcrypt;
+pub use error::{CallError, Missing};
+#[cfg(test)]
+pub(crate) use gate::STALL_MAX;
+pub(crate) use gate::{CHUNK, Fresh, Gate, HeldView, Pinned, Watch, audit, chunk_for};
 pub use leader::LeaderClient;
-pub use limits::Limits;
+pub use limits::{Limits, TooLong};
 pub use options::{ClientCert, ClientPolicy, Environment, NodeOptions, PlainClients};
 pub(crate) use staleness::Staleness;
 pub use start::NodeError;
@@ -199,9 +206,34 @@ impl Node {
         &self.inner.options.limits
     }
 
-    /// Returns the in-memory key-value store.
+    /// Returns the in-memory key-value store. The APIs must not use it, but go through a `Gate`.
     pub fn store(&self) -> &Store {
         &self.inner.store
+    }
+
+    /// Returns the store's revision.
+    pub(crate) fn revision(&self) -> u64 {
+        self.inner.store.revision()
+    }
+
+    /// Returns the oldest revision that the history can show.
+    pub(crate) fn oldest_revision(&self) -> u64 {
+        self.inner.store.history().oldest
+    }
+
+    /// Returns the revision of the last compaction through the etcd API, or 0 if there was none.
+    pub(crate) fn compacted_revision(&self) -> u64 {
+        self.inner.store.compacted()
+    }
+
+    /// Returns the cluster's feature level.
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.inner.store.feature_level()
+    }
+
+    /// Returns the memory that the store takes.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.inner.store.stats().memory_bytes
     }
 
     /// Returns the account of what clients cost this node.

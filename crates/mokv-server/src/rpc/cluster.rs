@@ -21,17 +21,16 @@ use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use super::call::caller::asker_of;
 use super::call::{deadline, status};
 use super::port::tls::Tls;
 use crate::cluster::discovery::Peer;
 use crate::cluster::members::leave::LastMember;
 use crate::cluster::members::peer_state_to_proto;
 use crate::environment::runtime::WallClock;
-use crate::node::freshness::Freshness;
 use crate::node::status::NodeStatus;
 use crate::node::{Node, Readiness};
 use crate::raft::snapshot::{SnapshotError, SnapshotStream};
+use crate::rpc::call::caller::gate_of;
 use crate::store::access::{Rules, RulesError};
 use crate::store::command::{self, OutcomeResult};
 use crate::store::features::{KEPT_VERSIONS, TENANT_LIMITS};
@@ -80,9 +79,9 @@ impl ClusterService {
         (level, feature): (u32, &str),
         edit: impl Fn(&mut Rules) -> Result<(), RulesError>,
     ) -> Result<(), Status> {
-        let deadline = deadline::of_call(request.metadata(), self.node.limits().request_timeout);
-        self.node.require_level(level, feature, deadline).await.map_err(failed)?;
-        self.node.change_rules(&asker_of(request.extensions()), edit, deadline).await.map_err(failed)
+        let gate = gate_of(&self.node, request);
+        self.node.require_level(level, feature, gate.deadline()).await?;
+        Ok(gate.change_rules(edit).await?)
     }
 
     fn deadline(&self, metadata: &MetadataMap) -> Instant {
@@ -97,7 +96,7 @@ impl ClusterService {
 impl Cluster for ClusterService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let mut status = self.node.status();
-        if !self.node.may_see_fingerprints(&asker_of(request.extensions())) {
+        if !self.node.may_see_fingerprints(gate_of(&self.node, &request).asker()) {
             status.state_hash.clear();
         }
         let warnings: Vec<_> =
@@ -119,8 +118,8 @@ impl Cluster for ClusterService {
         let deadline = self.deadline(request.metadata());
         let AddMemberRequest { rpc_addr, learner } = request.into_inner();
         check_address(&rpc_addr)?;
-        self.node.check_takes_peers().map_err(failed)?;
-        let member = self.node.membership().add_member(rpc_addr, learner, deadline).await.map_err(failed)?;
+        self.node.check_takes_peers()?;
+        let member = self.node.membership().add_member(rpc_addr, learner, deadline).await?;
         Ok(Response::new(AddMemberResponse { member: Some(member) }))
     }
 
@@ -131,7 +130,7 @@ impl Cluster for ClusterService {
         let deadline = self.deadline(request.metadata());
         let member = request.into_inner().member;
         check_member(&member)?;
-        let member = self.node.membership().promote_member(&member, deadline).await.map_err(failed)?;
+        let member = self.node.membership().promote_member(&member, deadline).await?;
         Ok(Response::new(PromoteMemberResponse { member: Some(member) }))
     }
 
@@ -142,7 +141,7 @@ impl Cluster for ClusterService {
         let deadline = self.deadline(request.metadata());
         let RemoveMemberRequest { member, force } = request.into_inner();
         check_member(&member)?;
-        self.node.membership().remove_member(&member, force, deadline).await.map_err(failed)?;
+        self.node.membership().remove_member(&member, force, deadline).await?;
         Ok(Response::new(RemoveMemberResponse {}))
     }
 
@@ -155,7 +154,7 @@ impl Cluster for ClusterService {
         if !member.is_empty() {
             check_member(&member)?;
         }
-        let leader_id = self.node.membership().transfer_leader(&member, deadline).await.map_err(failed)?;
+        let leader_id = self.node.membership().transfer_leader(&member, deadline).await?;
         Ok(Response::new(TransferLeaderResponse { leader_id }))
     }
 
@@ -166,7 +165,7 @@ impl Cluster for ClusterService {
             check_member(&member)?;
         }
         let last = if keep_cluster { LastMember::Stays } else { LastMember::Leaves };
-        self.node.membership().ask_to_leave(&member, last, deadline).await.map_err(failed)?;
+        self.node.membership().ask_to_leave(&member, last, deadline).await?;
         Ok(Response::new(LeaveResponse {}))
     }
 
@@ -190,14 +189,14 @@ impl Cluster for ClusterService {
         &self,
         request: Request<PurgeVersionsRequest>,
     ) -> Result<Response<PurgeVersionsResponse>, Status> {
-        let deadline = deadline::of_call(request.metadata(), self.node.limits().request_timeout);
-        let (asker, key) = (asker_of(request.extensions()), request.into_inner().key);
+        let gate = gate_of(&self.node, &request);
+        let key = request.into_inner().key;
         let key_bytes_max = self.node.limits().key_bytes_max;
         if key.is_empty() || key.len() > key_bytes_max {
             return Err(status::invalid("key", format!("a key must have 1 to {key_bytes_max} bytes")));
         }
-        self.node.require_level(VERSIONS.0, VERSIONS.1, deadline).await.map_err(failed)?;
-        match self.node.write(&asker, command::purge_versions(key), deadline).await.map_err(failed)?.result {
+        self.node.require_level(VERSIONS.0, VERSIONS.1, gate.deadline()).await?;
+        match gate.write(command::purge_versions(key)).await?.result {
             Some(OutcomeResult::PurgeVersions(done)) => {
                 Ok(Response::new(PurgeVersionsResponse { purged: done.purged }))
             }
@@ -211,15 +210,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-        let unavailable = |reason: &str| failed(RequestError::Unavailable { reason: reason.into() });
+        let reason = "two snapshots are already being saved; try another node";
         let permit = self.saves.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| unavailable("two snapshots are already being saved; try another node"))?;
-        // Before taking the snapshot, this node must catch up with the leader. Limit that wait to the normal request
-        // timeout, because the client's deadline covers the whole download and can be very long.
-        let limit = Instant::now() + self.node.limits().request_timeout;
-        let deadline = deadline::of_caller(request.metadata()).map_or(limit, |deadline| deadline.min(limit));
-        self.node.state_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(failed)?;
-        let checkpoint = self.node.store().checkpoint().ok_or_else(|| unavailable("it has no state yet"))?;
+        let permit = permit.map_err(|_| RequestError::Unavailable { reason: reason.into() })?;
+        let checkpoint = gate_of(&self.node, &request).checkpoint().await?;
         let cluster_id = self.node.data_dir().identity().cluster_id.unwrap_or_default();
         let snapshot = SnapshotStream::start(self.node.tasks(), checkpoint, &cluster_id);
         let pieces = stream::try_unfold((snapshot, permit), |(mut snapshot, permit)| async move {
@@ -244,13 +238,9 @@ fn say_what_is_known(member: &mut proto::Member, has_majority: bool) {
 fn save_failed(error: &SnapshotError) -> Status {
     match error {
         SnapshotError::TooSlow(stalled) => status::save_too_slow(*stalled),
-        SnapshotError::Cancelled => failed(RequestError::Unavailable { reason: "it is stopping".into() }),
-        error => failed(RequestError::Refused(error.to_string())),
+        SnapshotError::Cancelled => Status::from(RequestError::Unavailable { reason: "it is stopping".into() }),
+        error => Status::from(RequestError::Refused(error.to_string())),
     }
-}
-
-fn failed(error: RequestError) -> Status {
-    status::from_error(&error)
 }
 
 fn check_member(member: &str) -> Result<(), Status> {

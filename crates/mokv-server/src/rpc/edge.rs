@@ -30,15 +30,21 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use super::call::audit::{Audited, Client};
-use super::call::bill::Bill;
-use super::call::caller::{Admission, STRANGER_REQUEST_BYTES_MAX};
+use super::call::caller::STRANGER_REQUEST_BYTES_MAX;
 use super::call::incoming::ENCODING;
-use super::call::{caller, status};
+use super::call::status;
 use super::etcd::{self, RequiredLeader};
 use super::port::open_connections::ConnectionInfo;
+use super::routes::audience_of;
 use super::routes::{Route, Services};
 use crate::environment::traces::CallSpan;
+use crate::node::Admission;
+use crate::node::Audience;
+use crate::node::CallError;
+use crate::node::Link;
 use crate::node::Node;
+use crate::node::Proof;
+use crate::node::account::Bill;
 use crate::rpc::metrics::GrpcMetrics;
 use crate::rpc::metrics::grpc::{Call, CallType};
 use crate::store::access::Asker;
@@ -111,7 +117,7 @@ impl Edge {
         let route = Route::find(request.uri().path());
         let call = route.map_or("health or reflection", |route| route.path);
         if let Some(Err(refusal)) = request.extensions().get::<Bill>().map(|bill| bill.begin(&asker, call)) {
-            return refused(refusal);
+            return refused(refusal.into());
         }
         note_asker(&mut request, asker);
         match route {
@@ -156,10 +162,12 @@ impl Service<Request<Body>> for Edge {
         // Check the cluster ID only for client calls. The peer service does its own check for calls between nodes.
         let is_public = call.call_type() != CallType::Unknown;
         let meant = request.headers().get(CLUSTER).filter(|_| is_public);
-        let admission = caller::admit(&self.node, &request, false);
-        let audited = self.audited(&request, &admission);
+        let audience = audience_of(request.uri().path());
+        let link = Link::of(&self.node, request.extensions());
+        let admission = self.node.try_admit_client(link, Proof::of(request.headers()), audience);
+        let audited = self.audited(&request, &admission, audience);
         let connection = request.extensions().get::<ConnectionInfo>();
-        let is_stranger = matches!(admission.asker(), Asker::Unknown(_));
+        let is_stranger = matches!(admission.asker, Asker::Unknown(_));
         if !is_stranger {
             connection.into_iter().for_each(ConnectionInfo::called_by_known);
         }
@@ -167,8 +175,8 @@ impl Service<Request<Body>> for Edge {
         let speaks_etcd = etcd::error::is_of_etcd(request.uri().path());
         let leader =
             speaks_etcd.then(|| RequiredLeader::of_call(request.uri().path(), request.headers(), &self.node)).flatten();
-        let refusal = match (&admission, connection) {
-            (Admission::Refused(_, refused), _) => Some(super::refused_nodes::logged(&request, refused)),
+        let refusal = match (admission.refusal.filter(|_| !admission.needs_fresh_rules), connection) {
+            (Some(refusal), _) => Some(super::refused_nodes::logged(&request, refusal.into())),
             (_, Some(_)) if is_public => Some(status::too_many_connections()),
             (_, connection) => {
                 connection.into_iter().for_each(ConnectionInfo::called_by_node);
@@ -176,13 +184,11 @@ impl Service<Request<Body>> for Edge {
                 other_cluster.or_else(|| leader.as_ref().and_then(RequiredLeader::refusal))
             }
         };
-        let handler = match (refusal, admission) {
-            (Some(refusal), _) => refused(refusal),
-            (None, Admission::AfterNews(_)) => Either::Right(self.after_news(request)),
-            (None, Admission::Admitted(asker) | Admission::Refused(asker, _)) => match is_stranger {
-                true => Either::Right(self.handle_unauthenticated(asker, request)),
-                false => self.handle(asker, request),
-            },
+        let handler = match refusal {
+            Some(refusal) => refused(refusal),
+            None if admission.needs_fresh_rules => Either::Right(self.after_news(request, audience)),
+            None if is_stranger => Either::Right(self.handle_unauthenticated(admission.asker, request)),
+            None => self.handle(admission.asker, request),
         };
         let cluster = is_public.then(|| self.cluster.clone());
         drop(entered);
@@ -219,41 +225,41 @@ fn note_asker(request: &mut Request<Body>, asker: Asker) {
 impl Edge {
     /// Handles a request from an unauthenticated client, with a small size limit and a timeout.
     fn handle_unauthenticated(&mut self, asker: Asker, request: Request<Body>) -> BoxFuture<'static, Handled> {
-        let too_large = |_| Status::out_of_range("the request exceeds the size limit for unauthenticated clients");
+        let too_large = |_| {
+            Status::from(CallError::RequestTooLarge(
+                "the request exceeds the size limit for unauthenticated clients".into(),
+            ))
+        };
         let request = request.map(|body| Body::new(Limited::new(body, STRANGER_REQUEST_BYTES_MAX).map_err(too_large)));
         let handler = timeout(self.node.limits().request_timeout, self.handle(asker, request));
-        Box::pin(async move { handler.await.unwrap_or_else(|_| Err(status::deadline_exceeded())) })
+        Box::pin(async move { handler.await.unwrap_or_else(|_| Err(CallError::DeadlineExceeded.into())) })
     }
 
-    /// Waits for this node to receive the latest access rules, then checks the caller's permissions again. Handles the
-    /// request if the check passes.
-    fn after_news(&self, request: Request<Body>) -> BoxFuture<'static, Handled> {
+    /// Admits a client with the latest access rules, and then handles its request.
+    fn after_news(&self, request: Request<Body>, audience: Audience) -> BoxFuture<'static, Handled> {
         let mut edge = self.clone();
         Box::pin(async move {
+            let (head, body) = request.into_parts();
             let deadline = Instant::now() + edge.node.limits().request_timeout;
-            edge.node.newest_access(deadline).await.map_err(|error| status::from_error(&error))?;
-            match caller::admit(&edge.node, &request, true) {
-                Admission::Admitted(asker) => edge.handle(asker, request).await,
-                Admission::Refused(_, refused) => Err(refused),
-                Admission::AfterNews(_) => {
-                    Err(status::internal("could not authorize the request after refreshing the access rules"))
-                }
+            let link = Link::of(&edge.node, &head.extensions);
+            match edge.node.admit_client(link, Proof::of(&head.headers), audience, deadline).await {
+                Admission { refusal: Some(refusal), .. } => Err(refusal.into()),
+                Admission { asker, .. } => edge.handle(asker, Request::from_parts(head, body)).await,
             }
         })
     }
 
     /// Returns the audit log context for a request. Returns `None` if authentication is not in use, and for calls
     /// between nodes.
-    fn audited(&self, request: &Request<Body>, admission: &Admission) -> Option<Box<Audited>> {
-        let asker = admission.asker().clone();
-        let path = request.uri().path();
+    fn audited(&self, request: &Request<Body>, admission: &Admission, audience: Audience) -> Option<Box<Audited>> {
+        let asker = admission.asker.clone();
         // The handler of a login writes its own entry, with the name that was tried.
-        let is_login = path == "/mokv.auth.v1.Auth/LogIn" && matches!(admission, Admission::Admitted(_));
-        if asker == Asker::Plain || is_between_nodes(path) || is_login {
+        let is_login = audience == Audience::Strangers && admission.refusal.is_none();
+        if asker == Asker::Plain || audience == Audience::Nodes || is_login {
             return None;
         }
         let client = Client::new(asker, request.extensions().get());
-        let (is_of_operators, tasks) = (caller::is_of_operators(path), self.node.tasks().clone());
+        let (is_of_operators, tasks) = (audience.is_of_operators(), self.node.tasks().clone());
         Some(Box::new(Audited { client, uri: request.uri().clone(), is_of_operators, tasks }))
     }
 }
@@ -362,7 +368,7 @@ fn answered(
     };
     let ours = match call.call_type() {
         CallType::Unknown => None,
-        _ if speaks_etcd => response.extensions().get().map(etcd::error::translated),
+        _ if speaks_etcd => response.extensions().get().cloned().map(etcd::error::translated),
         _ => response.extensions().get().and_then(status::of_library),
     };
     call.end(ours.as_ref().map_or(code, Status::code));

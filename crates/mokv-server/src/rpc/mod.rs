@@ -51,6 +51,8 @@ pub use self::redis::{REDIS_CONNECTIONS_MAX, REDIS_DATABASES, Redis, RedisOption
 #[cfg(all(fuzzing, feature = "lua"))]
 pub use self::redis::{fuzz_lua_json, fuzz_lua_pattern, fuzz_lua_source};
 use self::routes::Services;
+pub use self::web::ROUTES as HTTP_ROUTES;
+pub use self::web::gateway::PATHS as GATEWAY_PATHS;
 #[cfg(fuzzing)]
 pub use self::{
     call::shape::fuzz_request_shape, port::authority::fuzz_headers, redis::fuzz_redis_requests,

@@ -43,8 +43,8 @@ impl Logged {
     }
 }
 
-/// Logs a rejected request if it came from another node. Returns a copy of the error status.
-pub(super) fn logged(request: &Request<Body>, refusal: &Status) -> Status {
+/// Logs a rejected request if it came from another node. Returns the error status.
+pub(super) fn logged(request: &Request<Body>, refusal: Status) -> Status {
     if request.uri().path().starts_with("/mokv.internal.") {
         let address = request.extensions().get().and_then(ConnectionInfo::address);
         let peer = address.map_or_else(|| "an unknown address".into(), |address| address.ip().to_string());
@@ -53,7 +53,7 @@ pub(super) fn logged(request: &Request<Body>, refusal: &Status) -> Status {
             tracing::warn!("rejected a request from the node at {peer}: {reason}");
         }
     }
-    refusal.clone()
+    refusal
 }
 
 /// Logs a failed call to another node if the cause is a TLS, authentication or permission error.

@@ -1,6 +1,6 @@
 //! The table of all gRPC methods that clients can call, except health checks and reflection.
 //!
-//! Each row says what bounds the method's time and memory, how its request is read, who handles it, and how its response
+//! Each row says who may call the method, what bounds the method's time and memory, how its request is read, who handles it, and how its response
 //! is written. Every request is read by [`Incoming`] and every response is written by [`Outgoing`], so both are charged
 //! to the node's account in one place.
 
@@ -24,17 +24,20 @@ use tonic::codegen::http::{Request, Response};
 use tonic::metadata::MetadataMap;
 
 use super::auth::AuthService;
-use super::call::bill::Bill;
 use super::call::caller::STRANGER_REQUEST_BYTES_MAX;
 use super::call::incoming::{Incoming, uses_gzip};
 use super::call::outgoing::Outgoing;
 use super::call::shape::Shape;
 use super::cluster::ClusterService;
 use super::etcd::Etcd;
+use super::etcd::error;
 use super::inspect::InspectService;
 use super::kv::KvService;
+use crate::node::Audience::{self, Known, Role, Strangers};
 use crate::node::Limits;
+use crate::node::account::Bill;
 use crate::store::access::Asker;
+use crate::store::access::{BACKUP, ROOT};
 
 /// What bounds the time and memory of a method, beyond the size of its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +94,7 @@ type Answer = BoxFuture<'static, Result<Response<Body>, Status>>;
 /// One gRPC method.
 pub(super) struct Route {
     pub(super) path: &'static str,
+    audience: Audience,
     shape: Shape,
     serve: fn(Arc<Services>, Parts, Incoming, Outgoing) -> Answer,
 }
@@ -108,7 +112,19 @@ impl Route {
             limits.request_bytes_max = STRANGER_REQUEST_BYTES_MAX;
         }
         let incoming = Incoming::new(body, bill.clone(), self.shape, limits, uses_gzip);
-        Ok((self.serve)(services.clone(), head, incoming, Outgoing { bill, uses_gzip }))
+        let translate = if error::is_of_etcd(self.path) { error::translated } else { std::convert::identity };
+        Ok((self.serve)(services.clone(), head, incoming, Outgoing { bill, uses_gzip, translate }))
+    }
+}
+
+/// Returns who may call the gRPC method at `path`. Permissions on keys are checked later, when the call runs.
+pub(super) fn audience_of(path: &str) -> Audience {
+    match Route::find(path) {
+        Some(route) => route.audience,
+        None if path.starts_with("/mokv.internal.") => Audience::Nodes,
+        None if path.starts_with("/grpc.health.v1.Health/") => Audience::Everybody,
+        None if path.starts_with("/grpc.reflection.") => Known,
+        None => Role(ROOT),
     }
 }
 
@@ -122,11 +138,12 @@ macro_rules! read {
 }
 
 macro_rules! routes {
-    ($($path:literal: $bound:expr, $read:ident => $kind:ident::$handler:ident($service:ident) => $write:ident;)*) => {
+    ($($path:literal: $audience:expr, $bound:expr, $read:ident => $kind:ident::$handler:ident($service:ident) => $write:ident;)*) => {
         static ROUTES: LazyLock<BTreeMap<&str, Route>> = LazyLock::new(|| {
             use Bound::*;
             BTreeMap::from([$(($path, Route {
                 path: $path,
+                audience: $audience,
                 shape: Shape::of_request($path).expect("every route should be a method of a public service"),
                 serve: |services, head, incoming, outgoing| Box::pin(async move {
                     const BOUND: Bound = $bound;
@@ -143,96 +160,96 @@ macro_rules! routes {
 }
 
 routes! {
-    "/api.KV/Get": Small, only => KvService::get(kv) => one;
-    "/api.KV/Set": Command, only => KvService::set(kv) => one;
-    "/api.KV/Delete": Command, only => KvService::delete(kv) => one;
-    "/api.KV/List": Stream, only => KvService::list(kv) => stream;
-    "/api.KV/Browse": Report(1), only => KvService::browse(kv) => one;
-    "/api.KV/GetServers": Small, only => KvService::get_servers(kv) => one;
-    "/api.KV/OpenSession": Command, only => KvService::open_session(kv) => one;
-    "/api.KV/DeleteRange": Command, only => KvService::delete_range(kv) => one;
-    "/api.KV/Increment": Command, only => KvService::increment(kv) => one;
-    "/api.KV/Txn": Command, only => KvService::txn(kv) => one;
-    "/api.KV/Count": Slices, only => KvService::count(kv) => one;
-    "/api.KV/Watch": Stream, only => KvService::watch(kv) => stream;
-    "/api.KV/Pipeline": Stream, in_pieces => KvService::pipeline(kv) => stream;
-    "/api.KV/GrantLease": Command, only => KvService::grant_lease(kv) => one;
-    "/api.KV/RevokeLease": Command, only => KvService::revoke_lease(kv) => one;
-    "/api.KV/KeepLeaseAlive": Stream, all => KvService::keep_lease_alive(kv) => stream;
-    "/api.KV/GetLease": Slices, only => KvService::get_lease(kv) => one;
-    "/api.KV/ListLeases": Report(6), only => KvService::list_leases(kv) => one;
-    "/etcdserverpb.KV/Range": Slices, only => Etcd::range(etcd) => large;
-    "/etcdserverpb.KV/RangeStream": Stream, only => Etcd::range_stream(etcd) => stream;
-    "/etcdserverpb.KV/Put": Command, only => Etcd::put(etcd) => one;
-    "/etcdserverpb.KV/DeleteRange": Command, only => Etcd::delete_range(etcd) => one;
-    "/etcdserverpb.KV/Txn": Command, only => Etcd::txn(etcd) => one;
-    "/etcdserverpb.KV/Compact": Command, only => Etcd::compact(etcd) => one;
-    "/etcdserverpb.Watch/Watch": Stream, all => Etcd::watch(etcd) => stream;
-    "/etcdserverpb.Lease/LeaseGrant": Command, only => Etcd::lease_grant(etcd) => one;
-    "/etcdserverpb.Lease/LeaseRevoke": Command, only => Etcd::lease_revoke(etcd) => one;
-    "/etcdserverpb.Lease/LeaseKeepAlive": Stream, all => Etcd::lease_keep_alive(etcd) => stream;
-    "/etcdserverpb.Lease/LeaseTimeToLive": Slices, only => Etcd::lease_time_to_live(etcd) => one;
-    "/etcdserverpb.Lease/LeaseLeases": Report(6), only => Etcd::lease_leases(etcd) => one;
-    "/etcdserverpb.Cluster/MemberAdd": Small, only => EtcdCluster::member_add(etcd) => one;
-    "/etcdserverpb.Cluster/MemberRemove": Small, only => EtcdCluster::member_remove(etcd) => one;
-    "/etcdserverpb.Cluster/MemberUpdate": Small, only => EtcdCluster::member_update(etcd) => one;
-    "/etcdserverpb.Cluster/MemberList": Small, only => EtcdCluster::member_list(etcd) => one;
-    "/etcdserverpb.Cluster/MemberPromote": Small, only => EtcdCluster::member_promote(etcd) => one;
-    "/etcdserverpb.Maintenance/Alarm": Small, only => Maintenance::alarm(etcd) => one;
-    "/etcdserverpb.Maintenance/Status": Small, only => Maintenance::status(etcd) => one;
-    "/etcdserverpb.Maintenance/Defragment": Small, only => Maintenance::defragment(etcd) => one;
-    "/etcdserverpb.Maintenance/Hash": Report(1), only => Maintenance::hash(etcd) => one;
-    "/etcdserverpb.Maintenance/HashKV": Report(1), only => Maintenance::hash_kv(etcd) => one;
-    "/etcdserverpb.Maintenance/Snapshot": Small, only => Maintenance::snapshot(etcd) => stream;
-    "/etcdserverpb.Maintenance/MoveLeader": Small, only => Maintenance::move_leader(etcd) => one;
-    "/etcdserverpb.Maintenance/Downgrade": Small, only => Maintenance::downgrade(etcd) => one;
-    "/etcdserverpb.Auth/AuthEnable": Rules, only => EtcdAuth::auth_enable(etcd) => one;
-    "/etcdserverpb.Auth/AuthDisable": Rules, only => EtcdAuth::auth_disable(etcd) => one;
-    "/etcdserverpb.Auth/AuthStatus": Small, only => EtcdAuth::auth_status(etcd) => one;
-    "/etcdserverpb.Auth/Authenticate": Password, only => EtcdAuth::authenticate(etcd) => one;
-    "/etcdserverpb.Auth/UserAdd": Rules, only => EtcdAuth::user_add(etcd) => one;
-    "/etcdserverpb.Auth/UserGet": Rules, only => EtcdAuth::user_get(etcd) => one;
-    "/etcdserverpb.Auth/UserList": Rules, only => EtcdAuth::user_list(etcd) => one;
-    "/etcdserverpb.Auth/UserDelete": Rules, only => EtcdAuth::user_delete(etcd) => one;
-    "/etcdserverpb.Auth/UserChangePassword": Rules, only => EtcdAuth::user_change_password(etcd) => one;
-    "/etcdserverpb.Auth/UserGrantRole": Rules, only => EtcdAuth::user_grant_role(etcd) => one;
-    "/etcdserverpb.Auth/UserRevokeRole": Rules, only => EtcdAuth::user_revoke_role(etcd) => one;
-    "/etcdserverpb.Auth/RoleAdd": Rules, only => EtcdAuth::role_add(etcd) => one;
-    "/etcdserverpb.Auth/RoleGet": Rules, only => EtcdAuth::role_get(etcd) => one;
-    "/etcdserverpb.Auth/RoleList": Rules, only => EtcdAuth::role_list(etcd) => one;
-    "/etcdserverpb.Auth/RoleDelete": Rules, only => EtcdAuth::role_delete(etcd) => one;
-    "/etcdserverpb.Auth/RoleGrantPermission": Rules, only => EtcdAuth::role_grant_permission(etcd) => one;
-    "/etcdserverpb.Auth/RoleRevokePermission": Rules, only => EtcdAuth::role_revoke_permission(etcd) => one;
-    "/v3lockpb.Lock/Lock": Waits, only => Lock::lock(etcd) => one;
-    "/v3lockpb.Lock/Unlock": Command, only => Lock::unlock(etcd) => one;
-    "/v3electionpb.Election/Campaign": Waits, only => Election::campaign(etcd) => one;
-    "/v3electionpb.Election/Proclaim": Command, only => Election::proclaim(etcd) => one;
-    "/v3electionpb.Election/Leader": Slices, only => Election::leader(etcd) => one;
-    "/v3electionpb.Election/Observe": Stream, only => Election::observe(etcd) => stream;
-    "/v3electionpb.Election/Resign": Command, only => Election::resign(etcd) => one;
-    "/mokv.auth.v1.Auth/LogIn": Password, only => Auth::log_in(auth) => one;
-    "/mokv.auth.v1.Auth/WhoAmI": Rules, only => Auth::who_am_i(auth) => one;
-    "/mokv.auth.v1.Auth/GetRules": Rules, only => Auth::get_rules(auth) => one;
-    "/mokv.auth.v1.Auth/Change": Rules, only => Auth::change(auth) => one;
-    "/mokv.cluster.v1.Cluster/Status": Small, only => Cluster::status(cluster) => one;
-    "/mokv.cluster.v1.Cluster/ListMembers": Small, only => Cluster::list_members(cluster) => one;
-    "/mokv.cluster.v1.Cluster/AddMember": Small, only => Cluster::add_member(cluster) => one;
-    "/mokv.cluster.v1.Cluster/PromoteMember": Small, only => Cluster::promote_member(cluster) => one;
-    "/mokv.cluster.v1.Cluster/RemoveMember": Small, only => Cluster::remove_member(cluster) => one;
-    "/mokv.cluster.v1.Cluster/TransferLeader": Small, only => Cluster::transfer_leader(cluster) => one;
-    "/mokv.cluster.v1.Cluster/Leave": Small, only => Cluster::leave(cluster) => one;
-    "/mokv.cluster.v1.Cluster/SaveSnapshot": Backup, only => Cluster::save_snapshot(cluster) => stream;
-    "/mokv.cluster.v1.Cluster/SetPrefix": Rules, only => Cluster::set_prefix(cluster) => one;
-    "/mokv.cluster.v1.Cluster/RemovePrefix": Rules, only => Cluster::remove_prefix(cluster) => one;
-    "/mokv.cluster.v1.Cluster/PurgeVersions": Small, only => Cluster::purge_versions(cluster) => one;
-    "/mokv.inspect.v1.Inspect/ListLocks": Report(6), only => Inspect::list_locks(inspect) => one;
-    "/mokv.inspect.v1.Inspect/Diagnose": Report(1), only => Inspect::diagnose(inspect) => one;
-    "/mokv.inspect.v1.Inspect/GetUsage": Report(6), only => Inspect::get_usage(inspect) => one;
-    "/mokv.inspect.v1.Inspect/ListPrefixes": Report(1), only => Inspect::list_prefixes(inspect) => one;
-    "/mokv.inspect.v1.Inspect/ListVersions": Small, only => Inspect::list_versions(inspect) => one;
-    "/mokv.inspect.v1.Inspect/GetBackup": Report(1), only => Inspect::get_backup(inspect) => one;
-    "/mokv.inspect.v1.Inspect/TryBackup": Backup, only => Inspect::try_backup(inspect) => one;
-    "/mokv.inspect.v1.Inspect/ReadPast": Backup, only => Inspect::read_past(inspect) => stream;
+    "/api.KV/Get": Known, Small, only => KvService::get(kv) => one;
+    "/api.KV/Set": Known, Command, only => KvService::set(kv) => one;
+    "/api.KV/Delete": Known, Command, only => KvService::delete(kv) => one;
+    "/api.KV/List": Known, Stream, only => KvService::list(kv) => stream;
+    "/api.KV/Browse": Known, Report(1), only => KvService::browse(kv) => one;
+    "/api.KV/GetServers": Known, Small, only => KvService::get_servers(kv) => one;
+    "/api.KV/OpenSession": Known, Command, only => KvService::open_session(kv) => one;
+    "/api.KV/DeleteRange": Known, Command, only => KvService::delete_range(kv) => one;
+    "/api.KV/Increment": Known, Command, only => KvService::increment(kv) => one;
+    "/api.KV/Txn": Known, Command, only => KvService::txn(kv) => one;
+    "/api.KV/Count": Known, Slices, only => KvService::count(kv) => one;
+    "/api.KV/Watch": Known, Stream, only => KvService::watch(kv) => stream;
+    "/api.KV/Pipeline": Known, Stream, in_pieces => KvService::pipeline(kv) => stream;
+    "/api.KV/GrantLease": Known, Command, only => KvService::grant_lease(kv) => one;
+    "/api.KV/RevokeLease": Known, Command, only => KvService::revoke_lease(kv) => one;
+    "/api.KV/KeepLeaseAlive": Known, Stream, all => KvService::keep_lease_alive(kv) => stream;
+    "/api.KV/GetLease": Known, Slices, only => KvService::get_lease(kv) => one;
+    "/api.KV/ListLeases": Role(ROOT), Report(6), only => KvService::list_leases(kv) => one;
+    "/etcdserverpb.KV/Range": Known, Slices, only => Etcd::range(etcd) => large;
+    "/etcdserverpb.KV/RangeStream": Known, Stream, only => Etcd::range_stream(etcd) => stream;
+    "/etcdserverpb.KV/Put": Known, Command, only => Etcd::put(etcd) => one;
+    "/etcdserverpb.KV/DeleteRange": Known, Command, only => Etcd::delete_range(etcd) => one;
+    "/etcdserverpb.KV/Txn": Known, Command, only => Etcd::txn(etcd) => one;
+    "/etcdserverpb.KV/Compact": Known, Command, only => Etcd::compact(etcd) => one;
+    "/etcdserverpb.Watch/Watch": Known, Stream, all => Etcd::watch(etcd) => stream;
+    "/etcdserverpb.Lease/LeaseGrant": Known, Command, only => Etcd::lease_grant(etcd) => one;
+    "/etcdserverpb.Lease/LeaseRevoke": Known, Command, only => Etcd::lease_revoke(etcd) => one;
+    "/etcdserverpb.Lease/LeaseKeepAlive": Known, Stream, all => Etcd::lease_keep_alive(etcd) => stream;
+    "/etcdserverpb.Lease/LeaseTimeToLive": Known, Slices, only => Etcd::lease_time_to_live(etcd) => one;
+    "/etcdserverpb.Lease/LeaseLeases": Known, Report(6), only => Etcd::lease_leases(etcd) => one;
+    "/etcdserverpb.Cluster/MemberAdd": Role(ROOT), Small, only => EtcdCluster::member_add(etcd) => one;
+    "/etcdserverpb.Cluster/MemberRemove": Role(ROOT), Small, only => EtcdCluster::member_remove(etcd) => one;
+    "/etcdserverpb.Cluster/MemberUpdate": Role(ROOT), Small, only => EtcdCluster::member_update(etcd) => one;
+    "/etcdserverpb.Cluster/MemberList": Known, Small, only => EtcdCluster::member_list(etcd) => one;
+    "/etcdserverpb.Cluster/MemberPromote": Role(ROOT), Small, only => EtcdCluster::member_promote(etcd) => one;
+    "/etcdserverpb.Maintenance/Alarm": Known, Small, only => Maintenance::alarm(etcd) => one;
+    "/etcdserverpb.Maintenance/Status": Known, Small, only => Maintenance::status(etcd) => one;
+    "/etcdserverpb.Maintenance/Defragment": Role(ROOT), Small, only => Maintenance::defragment(etcd) => one;
+    "/etcdserverpb.Maintenance/Hash": Role(ROOT), Report(1), only => Maintenance::hash(etcd) => one;
+    "/etcdserverpb.Maintenance/HashKV": Known, Report(1), only => Maintenance::hash_kv(etcd) => one;
+    "/etcdserverpb.Maintenance/Snapshot": Role(ROOT), Small, only => Maintenance::snapshot(etcd) => stream;
+    "/etcdserverpb.Maintenance/MoveLeader": Role(ROOT), Small, only => Maintenance::move_leader(etcd) => one;
+    "/etcdserverpb.Maintenance/Downgrade": Role(ROOT), Small, only => Maintenance::downgrade(etcd) => one;
+    "/etcdserverpb.Auth/AuthEnable": Role(ROOT), Rules, only => EtcdAuth::auth_enable(etcd) => one;
+    "/etcdserverpb.Auth/AuthDisable": Role(ROOT), Rules, only => EtcdAuth::auth_disable(etcd) => one;
+    "/etcdserverpb.Auth/AuthStatus": Strangers, Small, only => EtcdAuth::auth_status(etcd) => one;
+    "/etcdserverpb.Auth/Authenticate": Strangers, Password, only => EtcdAuth::authenticate(etcd) => one;
+    "/etcdserverpb.Auth/UserAdd": Role(ROOT), Rules, only => EtcdAuth::user_add(etcd) => one;
+    "/etcdserverpb.Auth/UserGet": Known, Rules, only => EtcdAuth::user_get(etcd) => one;
+    "/etcdserverpb.Auth/UserList": Role(ROOT), Rules, only => EtcdAuth::user_list(etcd) => one;
+    "/etcdserverpb.Auth/UserDelete": Role(ROOT), Rules, only => EtcdAuth::user_delete(etcd) => one;
+    "/etcdserverpb.Auth/UserChangePassword": Role(ROOT), Rules, only => EtcdAuth::user_change_password(etcd) => one;
+    "/etcdserverpb.Auth/UserGrantRole": Role(ROOT), Rules, only => EtcdAuth::user_grant_role(etcd) => one;
+    "/etcdserverpb.Auth/UserRevokeRole": Role(ROOT), Rules, only => EtcdAuth::user_revoke_role(etcd) => one;
+    "/etcdserverpb.Auth/RoleAdd": Role(ROOT), Rules, only => EtcdAuth::role_add(etcd) => one;
+    "/etcdserverpb.Auth/RoleGet": Known, Rules, only => EtcdAuth::role_get(etcd) => one;
+    "/etcdserverpb.Auth/RoleList": Role(ROOT), Rules, only => EtcdAuth::role_list(etcd) => one;
+    "/etcdserverpb.Auth/RoleDelete": Role(ROOT), Rules, only => EtcdAuth::role_delete(etcd) => one;
+    "/etcdserverpb.Auth/RoleGrantPermission": Role(ROOT), Rules, only => EtcdAuth::role_grant_permission(etcd) => one;
+    "/etcdserverpb.Auth/RoleRevokePermission": Role(ROOT), Rules, only => EtcdAuth::role_revoke_permission(etcd) => one;
+    "/v3lockpb.Lock/Lock": Known, Waits, only => Lock::lock(etcd) => one;
+    "/v3lockpb.Lock/Unlock": Known, Command, only => Lock::unlock(etcd) => one;
+    "/v3electionpb.Election/Campaign": Known, Waits, only => Election::campaign(etcd) => one;
+    "/v3electionpb.Election/Proclaim": Known, Command, only => Election::proclaim(etcd) => one;
+    "/v3electionpb.Election/Leader": Known, Slices, only => Election::leader(etcd) => one;
+    "/v3electionpb.Election/Observe": Known, Stream, only => Election::observe(etcd) => stream;
+    "/v3electionpb.Election/Resign": Known, Command, only => Election::resign(etcd) => one;
+    "/mokv.auth.v1.Auth/LogIn": Strangers, Password, only => Auth::log_in(auth) => one;
+    "/mokv.auth.v1.Auth/WhoAmI": Known, Rules, only => Auth::who_am_i(auth) => one;
+    "/mokv.auth.v1.Auth/GetRules": Role(ROOT), Rules, only => Auth::get_rules(auth) => one;
+    "/mokv.auth.v1.Auth/Change": Role(ROOT), Rules, only => Auth::change(auth) => one;
+    "/mokv.cluster.v1.Cluster/Status": Known, Small, only => Cluster::status(cluster) => one;
+    "/mokv.cluster.v1.Cluster/ListMembers": Known, Small, only => Cluster::list_members(cluster) => one;
+    "/mokv.cluster.v1.Cluster/AddMember": Role(ROOT), Small, only => Cluster::add_member(cluster) => one;
+    "/mokv.cluster.v1.Cluster/PromoteMember": Role(ROOT), Small, only => Cluster::promote_member(cluster) => one;
+    "/mokv.cluster.v1.Cluster/RemoveMember": Role(ROOT), Small, only => Cluster::remove_member(cluster) => one;
+    "/mokv.cluster.v1.Cluster/TransferLeader": Role(ROOT), Small, only => Cluster::transfer_leader(cluster) => one;
+    "/mokv.cluster.v1.Cluster/Leave": Role(ROOT), Small, only => Cluster::leave(cluster) => one;
+    "/mokv.cluster.v1.Cluster/SaveSnapshot": Role(BACKUP), Backup, only => Cluster::save_snapshot(cluster) => stream;
+    "/mokv.cluster.v1.Cluster/SetPrefix": Role(ROOT), Rules, only => Cluster::set_prefix(cluster) => one;
+    "/mokv.cluster.v1.Cluster/RemovePrefix": Role(ROOT), Rules, only => Cluster::remove_prefix(cluster) => one;
+    "/mokv.cluster.v1.Cluster/PurgeVersions": Role(ROOT), Small, only => Cluster::purge_versions(cluster) => one;
+    "/mokv.inspect.v1.Inspect/ListLocks": Known, Report(6), only => Inspect::list_locks(inspect) => one;
+    "/mokv.inspect.v1.Inspect/Diagnose": Known, Report(1), only => Inspect::diagnose(inspect) => one;
+    "/mokv.inspect.v1.Inspect/GetUsage": Known, Report(6), only => Inspect::get_usage(inspect) => one;
+    "/mokv.inspect.v1.Inspect/ListPrefixes": Known, Report(1), only => Inspect::list_prefixes(inspect) => one;
+    "/mokv.inspect.v1.Inspect/ListVersions": Known, Small, only => Inspect::list_versions(inspect) => one;
+    "/mokv.inspect.v1.Inspect/GetBackup": Known, Report(1), only => Inspect::get_backup(inspect) => one;
+    "/mokv.inspect.v1.Inspect/TryBackup": Role(BACKUP), Backup, only => Inspect::try_backup(inspect) => one;
+    "/mokv.inspect.v1.Inspect/ReadPast": Known, Backup, only => Inspect::read_past(inspect) => stream;
 }
 
 #[cfg(test)]
@@ -252,6 +269,15 @@ mod tests {
         }
         paths.sort();
         assert_eq!(paths, ROUTES.keys().copied().collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn methods_without_a_row_have_an_audience() {
+        assert_eq!(audience_of("/grpc.health.v1.Health/Check"), Audience::Everybody);
+        assert_eq!(audience_of("/mokv.internal.v1.Peer/Vote"), Audience::Nodes);
+        assert_eq!(audience_of("/mokv.internal.v1.Join/Identify"), Audience::Nodes);
+        assert_eq!([audience_of("/x.Y/Z"), audience_of("")], [Role(ROOT); 2]);
+        assert_eq!(audience_of("/mokv.cluster.v1.Cluster/SaveSnapshot"), Role(BACKUP));
     }
 
     #[test]

@@ -96,6 +96,7 @@ impl Node {
         from: Option<IpAddr>,
         deadline: Instant,
     ) -> Result<(String, Duration), RequestError> {
+        self.newest_access(deadline).await?;
         let mark = self.check_password(name, password, from, None, deadline).await?;
         let mut access = self.store().access();
         while access.token_key().is_empty() {
@@ -121,11 +122,12 @@ impl Node {
         from: Option<IpAddr>,
         deadline: Instant,
     ) -> Result<Asker, RequestError> {
+        self.newest_access(deadline).await?;
         let mark = self.check_password(name, password, from, Some(&self.inner.logins.remembered), deadline).await?;
         Ok(Asker::User { name: name.into(), password: mark })
     }
 
-    /// Verifies a user's password, and returns its fingerprint.
+    /// Verifies a user's password against this node's copy of the access rules, and returns its fingerprint.
     async fn check_password(
         &self,
         name: &str,
@@ -137,7 +139,7 @@ impl Node {
         let busy = || RequestError::Unavailable { reason: "too many log-ins are pending: try again later".into() };
         let pending = self.inner.logins.turns.add(from, name).ok_or_else(busy)?;
         let (_turn_of_user, turn_of_address) = timeout_at(deadline, pending.turns()).await.map_err(|_| busy())?;
-        let hash = self.newest_access(deadline).await?.rules().user(name).and_then(|user| user.password.clone());
+        let hash = self.store().access().rules().user(name).and_then(|user| user.password.clone());
         // Check unknown users against a dummy hash, so that the response time does not reveal which users exist.
         let against = hash.clone().unwrap_or_else(|| DUMMY_HASH.to_owned());
         let digest = remembered.and_then(|remembered| remembered.digest(&against, &password));
@@ -146,6 +148,8 @@ impl Node {
         drop(turn_of_address);
         let Some(hash) = hash.filter(|_| is_right) else {
             sleep(WRONG_PAUSE).await;
+            // The user may be in the backup that the cluster waits for.
+            self.check_has_data()?;
             return Err(RequestError::Unauthenticated(format!("wrong password or unknown user {name:?}")));
         };
         if let Some((remembered, digest)) = remembered.zip(digest) {

@@ -3,6 +3,7 @@
 //! The leader authorizes writes. A read is authorized by the node that serves it, once that node's state is fresh
 //! enough. See [`access`](crate::store::access) for why this is safe while the rules are changing.
 
+pub(super) mod admission;
 pub(super) mod login;
 mod login_turns;
 
@@ -125,11 +126,15 @@ impl Node {
     ///
     /// Returns [`RequestError::Unauthenticated`] or [`RequestError::PermissionDenied`] if access is denied.
     pub fn let_in(&self, asker: &Asker, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {
-        if self.awaits_restore() {
-            // A caller with a node certificate may manage the cluster, but must not see half of the keys.
-            let is_allowed = *asker == Asker::Node && needs().read.is_empty();
-            return if is_allowed { Ok(self.store().access().version()) } else { Err(self.restoring()) };
+        if !self.awaits_restore() {
+            return self.check_permissions(asker, needs);
         }
+        // The users come with the backup. Until then, only a caller with a node certificate may manage the cluster.
+        if *asker == Asker::Node { Ok(self.store().access().version()) } else { Err(self.restoring()) }
+    }
+
+    /// Like [`Node::let_in`], for a request that neither reads nor changes what a restore brings.
+    fn check_permissions(&self, asker: &Asker, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {
         if !self.store().has_permissions() {
             return match *asker != Asker::Node && self.awaits_permissions() {
                 true => Err(no_permissions_yet()),
@@ -153,6 +158,21 @@ impl Node {
     pub fn may(&self, asker: &Asker, needs: &Needs) -> bool {
         let access = self.store().access();
         access.rules().mode() != Mode::On || self.look(&access, asker, needs).is_ok()
+    }
+
+    /// Fails while the cluster awaits its restore.
+    pub(super) fn check_has_data(&self) -> Result<(), RequestError> {
+        if self.awaits_restore() { Err(self.restoring()) } else { Ok(()) }
+    }
+
+    /// Returns whether permissions are checked, whether violations are refused or only logged.
+    pub(crate) fn has_permissions(&self) -> bool {
+        self.store().has_permissions()
+    }
+
+    /// Returns a number that rises with every change of the access rules.
+    pub(crate) fn access_version(&self) -> u64 {
+        self.store().access().version()
     }
 
     fn restoring(&self) -> RequestError {
@@ -267,6 +287,9 @@ impl Node {
     /// Returns whether the caller may see hashes of the whole store, such as the state hash. These hashes are
     /// restricted because they can be used to confirm a guessed value.
     pub fn may_see_fingerprints(&self, asker: &Asker) -> bool {
+        if self.awaits_restore() {
+            return *asker == Asker::Node;
+        }
         // Let every caller see the hash if permissions are off or some members are not upgraded yet. Older releases
         // don't hide the hash, so hiding it here would not help.
         if !self.store().has_permissions() || self.store().feature_level() < HIDDEN_FINGERPRINTS {

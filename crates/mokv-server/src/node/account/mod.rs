@@ -5,11 +5,13 @@
 //!
 //! | file | job |
 //! |---|---|
+//! | `call.rs` | holds the reservations of one call, on any API |
 //! | `pool.rs` | grants memory, and queues the connections that wait for it |
 //! | `stalls.rs` | closes connections that hold memory which others wait for |
 //! | `turns.rs` | shares the threads between busy connections and everything else |
 //! | `offenders.rs` | remembers who was refused, for `mokv doctor` |
 
+mod call;
 mod offenders;
 mod pool;
 mod stalls;
@@ -25,6 +27,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use tokio::sync::Notify;
 
+pub(crate) use self::call::{Admitted, Bill, PARSE_SLOWDOWN, SMALL_RESULT_BYTES, Windows, charged};
 pub use self::offenders::{Culprit, Offenders};
 use self::pool::Pool;
 pub use self::pool::Reservation;

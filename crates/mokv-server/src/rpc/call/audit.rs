@@ -4,12 +4,13 @@
 //! Entries are `tracing` events with the target [`TARGET`]. The process's subscriber decides where they are written.
 
 use std::fmt::Display;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
-use tonic::codegen::http::{Extensions, Uri};
+use tonic::codegen::http::Uri;
 use tonic::{Code, Status};
 
 use crate::environment::runtime::Tasks;
+use crate::node::{Gate, audit};
 use crate::rpc::port::open_connections::ConnectionInfo;
 pub use crate::store::access::AUDIT as TARGET;
 use crate::store::access::Asker;
@@ -22,33 +23,17 @@ pub(in crate::rpc) struct Client {
 }
 
 impl Client {
+    pub(in crate::rpc) fn of(gate: &Gate) -> Self {
+        Self { asker: gate.asker().clone(), address: gate.bill().payer().address() }
+    }
+
     pub(in crate::rpc) fn new(asker: Asker, connection: Option<&ConnectionInfo>) -> Self {
         Self { asker, address: connection.and_then(ConnectionInfo::address) }
     }
 
-    /// Identifies the client of a call, given the extensions of its request.
-    pub(in crate::rpc) fn of_call(extensions: &Extensions) -> Self {
-        Self::new(extensions.get().cloned().unwrap_or_default(), extensions.get())
-    }
-
-    /// Identifies a client by the user name that it is trying to log in with.
-    ///
-    /// The audit log shows cluster members as `(a node)`. Names containing whitespace are quoted, so that a client
-    /// cannot imitate that label.
-    pub(in crate::rpc) fn of_login(name: &str, connection: Option<&ConnectionInfo>) -> Self {
-        let name = if name.contains(char::is_whitespace) { format!("{name:?}").into() } else { name.into() };
-        Self::new(Asker::User { name, password: 0 }, connection)
-    }
-
-    /// Returns the client's IP address.
-    pub(in crate::rpc) fn ip(&self) -> Option<IpAddr> {
-        self.address.map(|address| address.ip())
-    }
-
     /// Writes the result of a call to the audit log.
     pub(in crate::rpc) fn note(&self, call: &str, result: &str, detail: impl Display) {
-        let address = self.address.map(|address| address.to_string()).unwrap_or_default();
-        tracing::info!(target: TARGET, user = %self.asker, address, call, result, %detail);
+        audit(&self.asker, self.address, call, result, detail);
     }
 
     /// Writes the result of a call that changes the cluster. `failure` is `None` if it succeeded.

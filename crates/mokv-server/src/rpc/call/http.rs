@@ -9,10 +9,11 @@ use tonic::codegen::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use tonic::{Code, Status};
 
-use super::bill::{Admitted, Bill};
 use super::incoming::PREFIX_BYTES;
 use super::shape::{JsonShape, parts_bytes_max};
+use crate::node::CallError;
 use crate::node::Limits;
+use crate::node::account::{Admitted, Bill};
 
 /// A body of at most this size needs no reservation. The charge for its call covers it.
 const SMALL_BYTES: usize = 1 << 10;
@@ -30,7 +31,7 @@ pub(in crate::rpc) enum BodyError {
     TooManyValues,
     TooSlow,
     /// The node has no memory for it now.
-    Refused(Status),
+    Refused(CallError),
 }
 
 /// What a request body holds.
@@ -141,8 +142,8 @@ pub(in crate::rpc) struct Fields {
 impl Reply {
     /// Fails if the call was refused.
     pub(in crate::rpc) fn new(response: Response<Body>) -> Result<Self, Status> {
-        match Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok) {
-            Some(refusal) => Err(refusal),
+        match response.extensions().get::<Status>().filter(|status| status.code() != Code::Ok) {
+            Some(refusal) => Err(refusal.clone()),
             None => Ok(Self { body: response.into_body(), missing: 0 }),
         }
     }

@@ -1,6 +1,6 @@
 //! Reads the messages of a gRPC request. Each is measured, and its memory reserved, before it is decoded.
 //!
-//! Errors have the codes that tonic uses for the same problems. The middleware translates them for each API.
+//! A malformed message gets the code that tonic would use.  The middleware translates that for each API.
 
 use std::io::Read;
 
@@ -15,9 +15,10 @@ use tonic::codegen::http::{HeaderMap, HeaderName};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-use super::bill::Bill;
 use super::shape::{self, Shape};
+use crate::node::CallError;
 use crate::node::Limits;
+use crate::node::account::Bill;
 use crate::node::account::Reservation;
 
 /// Header that says how the messages of a call are compressed.
@@ -173,9 +174,10 @@ impl Incoming {
         let limit = self.limits.request_bytes_max;
         match length <= limit {
             true => Ok(()),
-            false => Err(Status::out_of_range(format!(
+            false => Err(CallError::RequestTooLarge(format!(
                 "the request is too large: it has {length} bytes, and the limit is {limit} (max-request-bytes)"
-            ))),
+            ))
+            .into()),
         }
     }
 
@@ -183,7 +185,10 @@ impl Incoming {
         let limit = shape::parts_bytes_max(&self.limits);
         match self.shape.parts_bytes(message, limit) {
             bytes if bytes <= limit => Ok(bytes),
-            _ => Err(Status::out_of_range("the request is too large: it has too many operations or other parts")),
+            _ => Err(CallError::RequestTooLarge(
+                "the request is too large: it has too many operations or other parts".into(),
+            )
+            .into()),
         }
     }
 
@@ -193,7 +198,7 @@ impl Incoming {
             return Ok(());
         }
         let parts_bytes = self.parts_bytes(message)?;
-        self.bill.add_parts(&mut self.reserved, message.len(), parts_bytes).await
+        Ok(self.bill.add_parts(&mut self.reserved, message.len(), parts_bytes).await?)
     }
 
     fn needs_reservation(&self, length: usize) -> bool {

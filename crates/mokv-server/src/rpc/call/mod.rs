@@ -1,10 +1,10 @@
 //! Request handling shared by all APIs: authentication, deadlines, memory, encoding, audit logging and error statuses.
 
 pub mod audit;
-pub(super) mod bill;
+mod bill;
 pub(super) mod caller;
 pub(super) mod deadline;
-pub(super) mod held_view;
+
 pub(super) mod http;
 pub(super) mod incoming;
 pub(super) mod outgoing;

@@ -26,9 +26,10 @@ use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Response};
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 
-use super::bill::{Bill, charged};
 use super::incoming::{ENCODING, PREFIX_BYTES};
 use crate::node::account::Part;
+use crate::node::account::{Bill, charged};
+use tonic::Code;
 
 /// Small messages of a stream are sent together, up to this many bytes.
 const FRAME_BYTES: usize = 32 << 10;
@@ -60,6 +61,8 @@ pub(in crate::rpc) enum Large<A> {
 pub(in crate::rpc) struct Outgoing {
     pub(in crate::rpc) bill: Bill,
     pub(in crate::rpc) uses_gzip: bool,
+    /// Puts the error that ends a stream into the words of its API.
+    pub(in crate::rpc) translate: fn(Status) -> Status,
 }
 
 impl Outgoing {
@@ -91,7 +94,7 @@ impl Outgoing {
             Large::Pieces { length, pieces } => {
                 self.bill.report_size(length);
                 let prefix = stream::iter([Ok(Frame::data(prefix(length, false)?.to_vec().into()))]);
-                let frames = Self { bill: self.bill.clone(), uses_gzip: false }.frames(pieces, Framing::None);
+                let frames = Self { uses_gzip: false, ..self.clone() }.frames(pieces, Framing::None);
                 Ok(self.response(metadata, Body::new(StreamBody::new(prefix.chain(frames)))))
             }
         }
@@ -213,6 +216,7 @@ impl<A: Message + 'static> Stream for Frames<A> {
                 self.has_ended = true;
                 self.outgoing.bill.report_refusal(&end);
                 let mut trailers = HeaderMap::new();
+                let end = if end.code() == Code::Ok { end } else { (self.outgoing.translate)(end) };
                 end.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
             }
         }))

@@ -21,11 +21,11 @@
 //! | `REQUEST_TOO_LARGE` | `RESOURCE_EXHAUSTED` | | none |
 //! | `SESSION_EXPIRED` | `ABORTED` | | none |
 //! | `SEQUENCE_FORGOTTEN` | `ABORTED` | | none now; perhaps earlier |
-//! | `INVALID` | `INVALID_ARGUMENT` | `BadRequest` naming the field | none |
+//! | `INVALID` | `INVALID_ARGUMENT` | `BadRequest` naming the field; metadata `bytes_max` if it is too long | none |
 //! | `REFUSED` | `FAILED_PRECONDITION` | | none |
 //! | `OTHER_CLUSTER` | `FAILED_PRECONDITION` | metadata `cluster`: this node's cluster ID | none |
 //! | `NOT_A_NUMBER` | `FAILED_PRECONDITION` | | none |
-//! | `UNAUTHENTICATED` | `UNAUTHENTICATED` | | none |
+//! | `UNAUTHENTICATED` | `UNAUTHENTICATED` | metadata `needs_tls` | none |
 //! | `PERMISSION_DENIED` | `PERMISSION_DENIED` | | none |
 //! | `NOT_FOUND` | `NOT_FOUND` | of a key: metadata `revision` | none |
 //! | `LEASE_NOT_FOUND` | `NOT_FOUND` | | none |
@@ -41,14 +41,19 @@
 
 use std::time::Duration;
 
-use mokv_proto::phrases::{DISK_FULL, ETCD_QUOTA, METRICS_PORT, QUOTA};
+use mokv_proto::phrases::METRICS_PORT;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::node::watches::TooManyWatchers;
+use crate::node::watches::WatchError;
+use crate::node::{CallError, Missing};
 use crate::store::command::Rejection;
 use crate::store::{Compacted, VISITS_MAX, ViewError};
 use crate::types::error::RequestError;
+use std::error::Error as _;
+use std::iter::successors;
+use std::sync::Arc;
+use tonic_types::ErrorInfo;
 
 /// The `domain` field of every `google.rpc.ErrorInfo` that the server returns.
 pub const DOMAIN: &str = "mokv";
@@ -68,12 +73,60 @@ const RETRY_DISK: Duration = Duration::from_secs(5);
 /// have a size limit.
 const SHOWN_CHARS_MAX: usize = 128;
 
-/// Phrases that [`is_of_limit`] looks for in an error message, because etcd's errors have no `reason` field.
-const NO_MEMORY: &str = "it has no memory left for";
-const LIST_ABORTED: &str = "the list was aborted";
+/// Metadata of an `INVALID` error: the limit that a field exceeds.
+pub(in crate::rpc) const BYTES_MAX: &str = "bytes_max";
+
+/// Metadata of an `UNAUTHENTICATED` error: it is present if the client must use TLS.
+pub(in crate::rpc) const NEEDS_TLS: &str = "needs_tls";
+
+/// The status keeps the error as its [`cause`], which is not sent.
+impl From<CallError> for Status {
+    fn from(error: CallError) -> Self {
+        let message = error.to_string();
+        let mut status = match &error {
+            CallError::Request(error) => from_error(error),
+            CallError::View(ViewError::Compacted(Compacted { oldest })) => compacted(*oldest),
+            CallError::View(ViewError::Future { newest }) => {
+                let details = details("FUTURE_REVISION", [("newest", newest.to_string())]);
+                Self::with_error_details(Code::OutOfRange, message, details)
+            }
+            // Only the changes after `oldest` are kept, so a watch can start at the next revision.
+            CallError::Watch(WatchError::Compacted(Compacted { oldest })) => compacted(oldest + 1),
+            CallError::Watch(WatchError::Stopping)
+            | CallError::TooManyCalls
+            | CallError::TooManyRequests
+            | CallError::Stopping => from_error(&RequestError::Unavailable { reason: message }),
+            CallError::TooManyWatches(_) => plain(Code::ResourceExhausted, "TOO_MANY_WATCHES", message),
+            CallError::Unauthenticated { missing: Missing::Tls, .. } => Self::with_error_details(
+                Code::Unauthenticated,
+                message,
+                details("UNAUTHENTICATED", [(NEEDS_TLS, "true".into())]),
+            ),
+            CallError::Unauthenticated { .. } => plain(Code::Unauthenticated, "UNAUTHENTICATED", message),
+            CallError::RequestTooLarge(_) => plain(Code::ResourceExhausted, "REQUEST_TOO_LARGE", message),
+            CallError::TooLong(too_long) => invalid_size(too_long.field, message, Some(too_long.bytes_max)),
+            CallError::ReadTooSlow(_) => plain(Code::Aborted, "LIST_TOO_SLOW", message),
+            CallError::DeadlineExceeded => plain(Code::DeadlineExceeded, "DEADLINE_EXCEEDED", message),
+            CallError::ThreadFailed => internal(message),
+        };
+        status.set_source(Arc::new(error));
+        status
+    }
+}
+
+impl From<RequestError> for Status {
+    fn from(error: RequestError) -> Self {
+        CallError::from(error).into()
+    }
+}
+
+/// Returns the error that `status` was made from, if that happened in this process.
+pub(in crate::rpc) fn cause(status: &Status) -> Option<&CallError> {
+    successors(status.source(), |&error| error.source()).find_map(|error| error.downcast_ref())
+}
 
 /// Converts a request error to the gRPC status that is returned to the client.
-pub(in crate::rpc) fn from_error(error: &RequestError) -> Status {
+fn from_error(error: &RequestError) -> Status {
     let message = error.to_string();
     match error {
         RequestError::NoLeader { .. } => retriable("NO_LEADER", message, [], RETRY_ELECTION),
@@ -97,8 +150,8 @@ pub(in crate::rpc) fn from_error(error: &RequestError) -> Status {
         RequestError::PrefixFull(_) => plain(Code::ResourceExhausted, "PREFIX_FULL", message),
         RequestError::Rejected(rejection) => rejected(*rejection),
         RequestError::Refused(_) => plain(Code::FailedPrecondition, "REFUSED", message),
-        RequestError::Unauthenticated(reason) => unauthenticated(reason),
-        RequestError::PermissionDenied(reason) => permission_denied(reason),
+        RequestError::Unauthenticated(reason) => plain(Code::Unauthenticated, "UNAUTHENTICATED", reason),
+        RequestError::PermissionDenied(reason) => plain(Code::PermissionDenied, "PERMISSION_DENIED", reason),
         RequestError::NotFound(_) => plain(Code::NotFound, "NOT_FOUND", message),
         RequestError::Invalid(_) => plain(Code::InvalidArgument, "INVALID", message),
     }
@@ -152,9 +205,18 @@ fn rejected(rejection: Rejection) -> Status {
 
 /// Returns an `INVALID_ARGUMENT` error that names the invalid request field.
 pub(in crate::rpc) fn invalid(field: impl Into<String>, description: impl Into<String>) -> Status {
+    invalid_size(field, description, None)
+}
+
+/// Like [`invalid`], and also names the limit if the field is too long.
+pub(in crate::rpc) fn invalid_size(
+    field: impl Into<String>,
+    description: impl Into<String>,
+    bytes_max: Option<usize>,
+) -> Status {
     let (field, description) = (field.into(), description.into());
     let message = if field.is_empty() { description.clone() } else { format!("{field}: {description}") };
-    let mut details = details("INVALID", []);
+    let mut details = details("INVALID", bytes_max.map(|bytes| (BYTES_MAX, bytes.to_string())));
     details.add_bad_request_violation(field, description);
     Status::with_error_details(Code::InvalidArgument, message, details)
 }
@@ -176,42 +238,15 @@ pub(in crate::rpc) fn other_cluster(ours: &str, meant: &str) -> Status {
     Status::with_error_details(Code::FailedPrecondition, message, details)
 }
 
-/// Returns the error for a read at a revision that has been compacted or does not exist yet.
-pub(in crate::rpc) fn no_view(error: &ViewError) -> Status {
-    match error {
-        ViewError::Compacted(Compacted { oldest }) => compacted(*oldest),
-        ViewError::Future { newest } => {
-            let details = details("FUTURE_REVISION", [("newest", newest.to_string())]);
-            Status::with_error_details(Code::OutOfRange, error.to_string(), details)
-        }
-    }
-}
-
-/// Returns the error that ends a stream during shutdown. Operations on the stream that received no response had no
-/// effect.
-pub(in crate::rpc) fn stopping() -> Status {
-    from_error(&RequestError::Unavailable { reason: "it is stopping".into() })
-}
-
 /// Returns the error for a request that specifies a cluster ID before this node has joined a cluster.
 pub(in crate::rpc) fn no_cluster() -> Status {
-    from_error(&RequestError::Unavailable { reason: "it has not joined a cluster yet".into() })
-}
-
-/// Returns the error for a client that could not be authenticated.
-pub(super) fn unauthenticated(reason: &str) -> Status {
-    plain(Code::Unauthenticated, "UNAUTHENTICATED", reason)
-}
-
-/// Returns the error for an authenticated client that lacks the required permission.
-pub(in crate::rpc) fn permission_denied(reason: &str) -> Status {
-    plain(Code::PermissionDenied, "PERMISSION_DENIED", reason)
+    RequestError::Unavailable { reason: "it has not joined a cluster yet".into() }.into()
 }
 
 /// Returns the error for a client that connected after the connection limit was reached.
 pub(in crate::rpc) fn too_many_connections() -> Status {
     let reason = "the connection limit has been reached; close unused connections or try another node".into();
-    from_error(&RequestError::Unavailable { reason })
+    RequestError::Unavailable { reason }.into()
 }
 
 /// Returns the error for a gRPC client that connected to the metrics port by mistake.
@@ -226,7 +261,7 @@ pub(in crate::rpc) fn metrics_port() -> Status {
 /// Returns the error for a pipelined operation that timed out while waiting for earlier operations on the same key.
 pub(in crate::rpc) fn turn_missed() -> Status {
     let reason = "the operation timed out waiting for earlier pipelined operations on the same key".into();
-    from_error(&RequestError::Unavailable { reason })
+    RequestError::Unavailable { reason }.into()
 }
 
 /// Returns the error for an operation that this server version does not support.
@@ -236,34 +271,10 @@ pub(in crate::rpc) fn unknown_operation() -> Status {
 
 /// Returns the error for a revision that has been compacted on this node. `oldest` is the oldest revision that is still
 /// available.
-pub(in crate::rpc) fn compacted(oldest: u64) -> Status {
+fn compacted(oldest: u64) -> Status {
     let message =
         format!("the requested revision has been compacted on this node: the oldest available revision is {oldest}");
     Status::with_error_details(Code::OutOfRange, message, details("COMPACTED", [("oldest", oldest.to_string())]))
-}
-
-/// Returns the error for a watch that would exceed the node's watch limit.
-pub(in crate::rpc) fn too_many_watches(error: &TooManyWatchers) -> Status {
-    plain(Code::ResourceExhausted, "TOO_MANY_WATCHES", error.to_string())
-}
-
-/// Returns the error for a client that read a long response too slowly.
-pub(in crate::rpc) fn list_too_slow(because: &str) -> Status {
-    let message = format!("{LIST_ABORTED} because {because}: retry from the last key received");
-    plain(Code::Aborted, "LIST_TOO_SLOW", message)
-}
-
-/// Returns the error for a call or watch that the node's account has no room for.
-pub(in crate::rpc) fn too_many_calls() -> Status {
-    let reason =
-        format!("{NO_MEMORY} more open calls and watches: close some, use another node, or raise memory-budget");
-    from_error(&RequestError::Unavailable { reason })
-}
-
-/// Returns the error for a large request that cannot even wait for its turn.
-pub(in crate::rpc) fn too_many_requests() -> Status {
-    let reason = format!("{NO_MEMORY} more large requests: send fewer at a time, or raise memory-budget");
-    from_error(&RequestError::Unavailable { reason })
 }
 
 /// Returns the error for a response that could never fit into memory or into a message. `message` names the way out.
@@ -273,13 +284,16 @@ pub(in crate::rpc) fn answer_too_large(message: &str) -> Status {
 
 /// Returns whether a call was refused because its client asked for too much. A full disk or store does not count.
 pub(in crate::rpc) fn is_of_limit(status: &Status) -> bool {
-    let says = |text| status.message().contains(text);
-    match status.code() {
-        Code::ResourceExhausted => ![DISK_FULL, QUOTA, ETCD_QUOTA].into_iter().any(says),
-        Code::OutOfRange | Code::InvalidArgument => says("request is too large"),
-        Code::Unavailable => says(NO_MEMORY),
-        Code::Aborted => says(LIST_ABORTED),
-        _ => false,
+    match cause(status) {
+        Some(CallError::Request(RequestError::DiskFull | RequestError::QuotaExceeded { .. })) => false,
+        Some(
+            CallError::Request(RequestError::Rejected(Rejection::AnswerTooLarge))
+            | CallError::RequestTooLarge(_)
+            | CallError::TooManyCalls
+            | CallError::TooManyRequests
+            | CallError::ReadTooSlow(_),
+        ) => true,
+        _ => status.code() == Code::ResourceExhausted,
     }
 }
 
@@ -288,11 +302,6 @@ pub(in crate::rpc) fn save_too_slow(stalled: Duration) -> Status {
     let message =
         format!("the snapshot download stalled for {stalled:?} and was aborted: retry with a faster destination");
     plain(Code::Aborted, "SAVE_TOO_SLOW", message)
-}
-
-/// Returns the error for a call whose deadline expired before the response was complete.
-pub(in crate::rpc) fn deadline_exceeded() -> Status {
-    plain(Code::DeadlineExceeded, "DEADLINE_EXCEEDED", "the request deadline was exceeded")
 }
 
 /// Returns an `INTERNAL` error, which indicates a bug in the server.
@@ -339,8 +348,10 @@ fn retriable<const N: usize>(reason: &str, message: String, metadata: [(&str, St
     Status::with_error_details(Code::Unavailable, message, details)
 }
 
-fn details<const N: usize>(reason: &str, metadata: [(&str, String); N]) -> ErrorDetails {
-    ErrorDetails::with_error_info(reason, DOMAIN, metadata.map(|(name, value)| (name.to_owned(), value)))
+fn details<'a>(reason: &str, metadata: impl IntoIterator<Item = (&'a str, String)>) -> ErrorDetails {
+    let mut info = ErrorInfo::new(reason, DOMAIN, []);
+    info.metadata.extend(metadata.into_iter().map(|(name, value)| (name.to_owned(), value)));
+    ErrorDetails::with_error_info(reason, DOMAIN, info.metadata)
 }
 
 #[cfg(test)]
@@ -402,8 +413,8 @@ mod tests {
         let status = from_error(&RequestError::RevisionNotReached { wanted: 7, reached: 5, waited: RETRY_SOON });
         assert_eq!(status.get_error_details().error_info().expect("info").metadata["wanted"], "7");
         for (status, reason, figure) in [
-            (no_view(&ViewError::Compacted(Compacted { oldest: 7 })), "COMPACTED", "oldest"),
-            (no_view(&ViewError::Future { newest: 7 }), "FUTURE_REVISION", "newest"),
+            (Status::from(CallError::View(ViewError::Compacted(Compacted { oldest: 7 }))), "COMPACTED", "oldest"),
+            (Status::from(CallError::View(ViewError::Future { newest: 7 })), "FUTURE_REVISION", "newest"),
         ] {
             let details = status.get_error_details();
             let info = details.error_info().expect("info");

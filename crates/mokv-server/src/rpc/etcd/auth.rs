@@ -1,6 +1,6 @@
 //! Implements etcd's `etcdserverpb.Auth` service on top of mökv's users and roles.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use mokv_proto::auth as auth_proto;
@@ -20,15 +20,16 @@ use mokv_proto::etcd::etcdserverpb::{
     AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
 };
 use mokv_proto::internal::access_rules::Mode;
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::{Etcd, error, range};
-use crate::rpc::auth::{self as native_auth, NAME_BYTES_MAX, PASSWORD_BYTES_MAX};
+use crate::node::CallError;
+use crate::node::Gate;
+use crate::node::Link;
+use crate::rpc::auth::{self as native_auth};
 use crate::rpc::call::audit::Client;
-use crate::rpc::call::caller::asker_of;
 use crate::store::KeyRange;
-use crate::store::access::{Access, Needs, ROOT, Rules, RulesError};
+use crate::store::access::{Needs, ROOT, Rules, RulesError};
 use crate::types::error::RequestError;
 
 impl Etcd {
@@ -42,33 +43,22 @@ impl Etcd {
     where
         T: Sync,
     {
-        let (deadline, asker) = self.begin(request).await?;
+        let gate = self.begin(request).await?;
         let refused = Mutex::new(None);
         let lock = || refused.lock().unwrap_or_else(PoisonError::into_inner);
         let edit = |rules: &mut Rules| edit(rules).inspect_err(|error| *lock() = Some(error.clone()));
-        let changed = self.node.change_rules(&asker, edit, deadline).await;
-        let changed = changed.map_err(|failure| lock().as_ref().map_or_else(|| error::status(&failure), in_words));
-        let client = Client::new(asker, request.extensions().get());
-        client.note_change("change access", changed.as_ref().err(), native_auth::in_words(&change));
+        let changed = gate.change_rules(edit).await;
+        let changed = changed.map_err(|failure| lock().as_ref().map_or_else(|| failure.into(), in_words));
+        Client::of(&gate).note_change("change access", changed.as_ref().err(), native_auth::in_words(&change));
         changed.map(|()| self.present_header())
     }
+}
 
-    async fn newest_access(&self, deadline: Instant) -> Result<Arc<Access>, Status> {
-        self.node.newest_access(deadline).await.map_err(|error| error::status(&error))
+async fn hash(gate: &Gate, password: &str, hashed_password: &str) -> Result<Option<String>, Status> {
+    if !hashed_password.is_empty() {
+        return Err(error::invalid("pre-hashed passwords are not supported: send the plaintext password"));
     }
-
-    async fn hash(&self, password: &str, hashed_password: &str, deadline: Instant) -> Result<Option<String>, Status> {
-        if !hashed_password.is_empty() {
-            return Err(error::invalid("pre-hashed passwords are not supported: send the plaintext password"));
-        }
-        match password.is_empty() {
-            true => Ok(None),
-            false => {
-                let hash = self.node.hash_password(password.to_owned(), deadline).await;
-                hash.map(Some).map_err(|error| error::status(&error))
-            }
-        }
-    }
+    Ok(gate.hash_password(password).await?)
 }
 
 fn in_words(refused: &RulesError) -> Status {
@@ -142,7 +132,7 @@ impl Auth for Etcd {
     }
 
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Result<Response<AuthStatusResponse>, Status> {
-        let access = self.newest_access(self.deadline(request.metadata())).await?;
+        let access = self.gate(&request).rules().await?;
         let enabled = access.rules().mode() == Mode::On;
         let (header, auth_revision) = (self.present_header(), access.version() + 1);
         Ok(Response::new(AuthStatusResponse { header, enabled, auth_revision }))
@@ -152,50 +142,39 @@ impl Auth for Etcd {
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
-        let access = self.newest_access(deadline).await?;
-        if access.rules().mode() == Mode::Off {
+        let gate = self.gate(&request);
+        if gate.rules().await?.rules().mode() == Mode::Off {
             return Err(error::refused("authentication is not enabled"));
         }
-        let client = Client::of_login(&request.get_ref().name, request.extensions().get());
-        let AuthenticateRequest { name, password } = request.into_inner();
-        let wrong = || error::invalid("authentication failed, invalid user ID or password");
-        if name.len() > NAME_BYTES_MAX || password.len() > PASSWORD_BYTES_MAX {
-            return Err(wrong());
-        }
-        match self.node.log_in(&name, password, client.ip(), deadline).await {
-            Ok((token, _)) => {
-                client.note("log in", "ok", "");
-                Ok(Response::new(AuthenticateResponse { header: self.present_header(), token }))
+        let AuthenticateRequest { name, password } = request.get_ref();
+        match gate.log_in(Link::of(&self.node, request.extensions()), name.as_bytes(), password.as_bytes()).await {
+            Ok((token, _)) => Ok(Response::new(AuthenticateResponse { header: self.present_header(), token })),
+            Err(CallError::TooLong(_) | CallError::Request(RequestError::Unauthenticated(_))) => {
+                Err(error::invalid("authentication failed, invalid user ID or password"))
             }
-            Err(RequestError::Unauthenticated(reason)) => {
-                client.note("log in", "refused", reason);
-                Err(wrong())
-            }
-            Err(failure) => Err(error::status(&failure)),
+            Err(failure) => Err(failure.into()),
         }
     }
 
     async fn user_add(&self, request: Request<AuthUserAddRequest>) -> Result<Response<AuthUserAddResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
         let AuthUserAddRequest { name, password, options, hashed_password } = request.get_ref();
         if name.is_empty() {
             return Err(error::invalid("user name is empty"));
         }
         let has_none = matches!(options, Some(UserAddOptions { no_password: true }));
-        let hash = self.hash(if has_none { "" } else { password }, hashed_password, deadline).await?;
+        let hash = hash(&self.gate(&request), if has_none { "" } else { password }, hashed_password).await?;
         let change = Change::AddUser(AddUser { name: name.clone(), ..AddUser::default() });
         let header = self.edit(&request, change, |rules| rules.add_user(name, hash.clone(), &[])).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
     }
 
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Result<Response<AuthUserGetResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        let access = self.newest_access(deadline).await?;
+        let gate = self.gate(&request);
+        let access = gate.rules().await?;
         let name = request.into_inner().name;
         // Users may look up their own account. Looking up any other user requires the root role.
-        if asker.user().is_none_or(|user| **user != *name) {
-            self.let_in(&asker, || Needs::role(ROOT))?;
+        if gate.asker().user().is_none_or(|user| **user != *name) {
+            gate.require(|| Needs::role(ROOT))?;
         }
         let user = access.rules().user(&name).ok_or_else(|| error::refused("user name not found"))?;
         let roles = user.roles.iter().cloned().collect();
@@ -203,7 +182,7 @@ impl Auth for Etcd {
     }
 
     async fn user_list(&self, request: Request<AuthUserListRequest>) -> Result<Response<AuthUserListResponse>, Status> {
-        let access = self.newest_access(self.deadline(request.metadata())).await?;
+        let access = self.gate(&request).rules().await?;
         let users = access.rules().users().keys().cloned().collect();
         Ok(Response::new(AuthUserListResponse { header: self.present_header(), users }))
     }
@@ -226,7 +205,7 @@ impl Auth for Etcd {
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
         let AuthUserChangePasswordRequest { name, password, hashed_password } = request.get_ref();
-        let hash = self.hash(password, hashed_password, self.deadline(request.metadata())).await?;
+        let hash = hash(&self.gate(&request), password, hashed_password).await?;
         let change = Change::SetPassword(SetPassword { user: name.clone(), ..SetPassword::default() });
         let header = self.edit(&request, change, |rules| rules.set_password(name, hash.clone())).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
@@ -271,12 +250,12 @@ impl Auth for Etcd {
     }
 
     async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Result<Response<AuthRoleGetResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        let access = self.newest_access(deadline).await?;
+        let gate = self.gate(&request);
+        let access = gate.rules().await?;
         let role = request.into_inner().role;
-        let user = asker.user().and_then(|name| access.rules().user(name));
+        let user = gate.asker().user().and_then(|name| access.rules().user(name));
         if user.is_none_or(|user| !user.roles.contains(&role)) {
-            self.let_in(&asker, || Needs::role(ROOT))?;
+            gate.require(|| Needs::role(ROOT))?;
         }
         let permission = |(range, read, write): (KeyRange, bool, bool)| {
             let (key, range_end) = to_bounds(&range);
@@ -296,7 +275,7 @@ impl Auth for Etcd {
     }
 
     async fn role_list(&self, request: Request<AuthRoleListRequest>) -> Result<Response<AuthRoleListResponse>, Status> {
-        let access = self.newest_access(self.deadline(request.metadata())).await?;
+        let access = self.gate(&request).rules().await?;
         let root = shows_root(access.rules()).then(|| ROOT.to_owned());
         let mut roles: Vec<_> = access.rules().roles().keys().cloned().chain(root).collect();
         roles.sort();

@@ -12,7 +12,7 @@ use mokv_proto::etcd::etcdserverpb::{
 use tonic::{Code, Request, Response, Status};
 
 use super::{Etcd, error};
-use crate::node::{Freshness, PlainClients};
+use crate::node::PlainClients;
 use crate::rpc::cluster::check_address;
 use crate::types::error::RequestError;
 
@@ -92,7 +92,7 @@ fn address_of(url: &str) -> Option<&str> {
 fn failed(failure: RequestError) -> Status {
     match failure {
         RequestError::NotFound(_) => error::error(Code::NotFound, "member not found"),
-        failure => error::status(&failure),
+        failure => failure.into(),
     }
 }
 
@@ -100,13 +100,13 @@ fn failed(failure: RequestError) -> Status {
 impl Cluster for Etcd {
     async fn member_list(&self, request: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
         if request.get_ref().linearizable {
-            self.barrier(Freshness::LINEARIZABLE, self.deadline(request.metadata())).await?;
+            self.gate(&request).latest_members().await?;
         }
         Ok(Response::new(MemberListResponse { header: self.member_header(), members: self.members() }))
     }
 
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
+        let deadline = self.gate(&request).deadline();
         let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let url = peer_ur_ls.first().ok_or_else(invalid_urls)?;
         // Also accept an address without a scheme, for compatibility with release `52e01bc`.
@@ -138,7 +138,7 @@ impl Cluster for Etcd {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
+        let deadline = self.gate(&request).deadline();
         let member = request.into_inner().id.to_string();
         let removed = self.node.membership().remove_member(&member, false, deadline).await;
         removed.map_err(|failure| match failure {
@@ -155,7 +155,7 @@ impl Cluster for Etcd {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
+        let deadline = self.gate(&request).deadline();
         let MemberPromoteRequest { id } = request.into_inner();
         match self.members().into_iter().find(|member| member.id == id) {
             Some(member) if !member.is_learner => return Err(error::refused("can only promote a learner member")),
@@ -173,7 +173,7 @@ impl Cluster for Etcd {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
+        let deadline = self.gate(&request).deadline();
         let MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let address = peer_ur_ls.first().and_then(|url| address_of(url)).ok_or_else(invalid_urls)?;
         self.node.membership().move_member(id, self.rpc_addr_of(address), deadline).await.map_err(failed)?;

@@ -32,10 +32,7 @@ pub(super) fn set(put: PutRequest, limits: &Limits) -> Result<internal::Set, Sta
 }
 
 pub(super) fn check_sizes(key: &[u8], value: &[u8], limits: &Limits) -> Result<(), Status> {
-    let fits = key.len() <= limits.key_bytes_max
-        && value.len() <= limits.value_bytes_max
-        && key.len() + value.len() <= limits.pair_bytes_max();
-    if fits { Ok(()) } else { Err(error::too_large()) }
+    limits.check_pair(key.len(), value.len()).map_err(|_| error::too_large())
 }
 
 /// Converts an etcd delete request to a single-key delete or a range delete.

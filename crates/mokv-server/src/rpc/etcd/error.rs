@@ -4,17 +4,32 @@
 use mokv_proto::phrases::ETCD_QUOTA;
 use tonic::{Code, Status};
 
-use crate::rpc::call::caller::{CERTIFICATE_REQUIRED, PLAIN_REFUSED};
+use crate::node::CallError;
+use crate::node::Missing;
+use crate::node::watches::WatchError;
+use crate::rpc::call::status::cause;
+use crate::store::ViewError;
 use crate::store::command::Rejection;
-use crate::store::{Compacted, ViewError};
 use crate::types::error::RequestError;
+use std::error::Error;
+use std::sync::Arc;
 
 /// The prefix of etcd's error messages.
 const PREFIX: &str = "etcdserver: ";
 
+/// The source of a status that is in etcd's words already.
+#[derive(Debug, thiserror::Error)]
+#[error("an error of the etcd API")]
+struct Translated(#[source] Option<CallError>);
+
+fn finished(mut status: Status, cause: Option<CallError>) -> Status {
+    status.set_source(Arc::new(Translated(cause)));
+    status
+}
+
 /// Creates an error status with etcd's message prefix.
 pub(super) fn error(code: Code, text: &str) -> Status {
-    Status::new(code, format!("{PREFIX}{text}"))
+    finished(Status::new(code, format!("{PREFIX}{text}")), None)
 }
 
 pub(super) fn invalid(text: &str) -> Status {
@@ -29,19 +44,13 @@ pub(super) fn timed_out() -> Status {
     error(Code::Unavailable, "request timed out")
 }
 
-/// The message with which etcd ends a call at its caller's deadline.
-const CALLER_GAVE_UP: &str = "context deadline exceeded";
-
+/// Returns the error with which etcd ends a call at its caller's deadline.
 pub(super) fn caller_gave_up() -> Status {
-    Status::deadline_exceeded(CALLER_GAVE_UP)
-}
-
-pub(super) fn stopping() -> Status {
-    error(Code::Unavailable, "server stopped")
+    finished(Status::deadline_exceeded("context deadline exceeded"), None)
 }
 
 pub(in crate::rpc) fn too_large() -> Status {
-    invalid("request is too large")
+    finished(invalid("request is too large"), Some(CallError::RequestTooLarge(String::new())))
 }
 
 pub(super) fn compacted() -> Status {
@@ -52,15 +61,8 @@ pub(super) fn future() -> Status {
     error(Code::OutOfRange, "mvcc: required revision is a future revision")
 }
 
-pub(super) fn view(error: &ViewError) -> Status {
-    match error {
-        ViewError::Compacted(Compacted { .. }) => compacted(),
-        ViewError::Future { .. } => future(),
-    }
-}
-
 /// Converts a request error to the equivalent etcd error.
-pub(super) fn status(failure: &RequestError) -> Status {
+fn status(failure: &RequestError) -> Status {
     match failure {
         RequestError::NoLeader { .. } => error(Code::Unavailable, "no leader"),
         // Report these errors as timeouts, which etcd clients do not retry automatically for writes. Retrying a write
@@ -71,7 +73,7 @@ pub(super) fn status(failure: &RequestError) -> Status {
         RequestError::DiskFull | RequestError::QuotaExceeded { .. } => error(Code::ResourceExhausted, ETCD_QUOTA),
         RequestError::PrefixFull(reason) => error(Code::ResourceExhausted, reason),
         RequestError::Rejected(Rejection::TooManyKeys) => {
-            error(Code::ResourceExhausted, crate::rpc::call::status::from_error(failure).message())
+            error(Code::ResourceExhausted, Status::from(failure.clone()).message())
         }
         RequestError::Unavailable { reason } => error(Code::Unavailable, reason),
         RequestError::Rejected(Rejection::LeaseNotFound) => error(Code::NotFound, "requested lease not found"),
@@ -95,30 +97,39 @@ pub(in crate::rpc) fn is_of_etcd(path: &str) -> bool {
     ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."].iter().any(|package| path.starts_with(package))
 }
 
-/// Converts an error from the middleware or from tonic to the equivalent etcd error.
-pub(in crate::rpc) fn translated(refusal: &Status) -> Status {
-    match refusal.code() {
-        _ if refusal.message().starts_with(PREFIX) => refusal.clone(),
-        // Keep lock and election errors unchanged, because they have their own format.
-        Code::Unknown => refusal.clone(),
-        Code::DeadlineExceeded if refusal.message() == CALLER_GAVE_UP => refusal.clone(),
-        // Keep mökv's own message for a rejected certificate or missing TLS, because etcd has no equivalent error.
-        Code::Unauthenticated
-            if [CERTIFICATE_REQUIRED, PLAIN_REFUSED, "your certificate"]
-                .iter()
-                .any(|start| refusal.message().starts_with(start)) =>
-        {
-            error(Code::Unauthenticated, refusal.message())
-        }
-        Code::PermissionDenied => error(Code::PermissionDenied, "permission denied"),
-        // etcd reports a bad token as "invalid auth token" and a missing token as "user name is empty".
-        Code::Unauthenticated if refusal.message().contains("token") => {
+/// Puts an error into etcd's words. Every error of the etcd API passes through here before it is sent.
+pub(in crate::rpc) fn translated(refusal: Status) -> Status {
+    if refusal.source().is_some_and(<dyn Error>::is::<Translated>) {
+        return refusal;
+    }
+    match (cause(&refusal), refusal.code()) {
+        (Some(cause), code) => finished(of_cause(cause, code), Some(cause.clone())),
+        // The errors of locks and elections have no prefix.
+        (None, Code::Unknown) => refusal,
+        (None, code) => error(code, refusal.message()),
+    }
+}
+
+/// `code` is the one that the native API uses for `cause`.
+fn of_cause(cause: &CallError, code: Code) -> Status {
+    match cause {
+        CallError::Request(failure) => status(failure),
+        CallError::View(ViewError::Compacted(_)) | CallError::Watch(WatchError::Compacted(_)) => compacted(),
+        CallError::View(ViewError::Future { .. }) => future(),
+        CallError::Watch(WatchError::Stopping) | CallError::Stopping => error(Code::Unavailable, "server stopped"),
+        CallError::TooManyWatches(_) => error(Code::ResourceExhausted, "too many requests"),
+        CallError::Unauthenticated { missing: Missing::Token, .. } => {
             error(Code::Unauthenticated, "invalid auth token")
         }
-        Code::Unauthenticated => invalid("user name is empty"),
-        // tonic returns these codes when a request exceeds the size limit.
-        Code::OutOfRange | Code::ResourceExhausted => too_large(),
-        code => error(code, refusal.message()),
+        CallError::Unauthenticated { missing: Missing::Login, .. } => invalid("user name is empty"),
+        CallError::RequestTooLarge(_) | CallError::TooLong(_) => too_large(),
+        CallError::DeadlineExceeded => timed_out(),
+        // etcd has no such errors.
+        CallError::Unauthenticated { .. }
+        | CallError::TooManyCalls
+        | CallError::TooManyRequests
+        | CallError::ReadTooSlow(_)
+        | CallError::ThreadFailed => error(code, &cause.to_string()),
     }
 }
 
@@ -133,9 +144,9 @@ mod tests {
         assert_eq!(text(RequestError::DiskFull), "etcdserver: mvcc: database space exceeded");
         let unknown = status(&RequestError::OutcomeUnknown { reason: "the leader was lost".into() });
         assert_eq!((unknown.code(), unknown.message()), (Code::Unavailable, "etcdserver: request timed out"));
-        let large = translated(&Status::out_of_range("decoded message length too large"));
+        let large = translated(CallError::RequestTooLarge("it has 9 MiB".into()).into());
         assert_eq!((large.code(), large.message()), (Code::InvalidArgument, "etcdserver: request is too large"));
-        assert_eq!(translated(&compacted()).code(), Code::OutOfRange, "etcd errors should be unchanged");
+        assert_eq!(translated(compacted()).code(), Code::OutOfRange, "etcd errors should be unchanged");
         assert!(is_of_etcd("/etcdserverpb.KV/Put") && !is_of_etcd("/api.KV/Set"));
     }
 }

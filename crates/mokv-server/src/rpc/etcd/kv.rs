@@ -5,19 +5,17 @@ use mokv_proto::etcd::etcdserverpb::{
     RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
 use mokv_proto::internal::{Condition, Txn, TxnOutcome, condition};
-use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
 use super::commands::{delete, set};
 use super::past::{self, Past};
 use super::range::{PAIR_WORK, reserve};
 use super::{Etcd, error, pair_of_outcome, range_stream, txn, unexpected};
-use crate::rpc::call::bill::Bill;
-use crate::rpc::call::caller::{address_of, asker_of};
+use super::{fresh_keys, write};
+use crate::node::Gate;
 use crate::rpc::call::outgoing::{Large, Responses};
-use crate::store::access::{Asker, Needs};
+use crate::store::access::Needs;
 use crate::store::command::{self, Op, OutcomeResult};
-use crate::types::error::RequestError;
 
 /// The handlers of the methods. See `routes.rs`.
 impl Etcd {
@@ -25,32 +23,27 @@ impl Etcd {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<Large<RangeResponse>>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
         // Skip the readiness check for serializable reads, because they must work without contacting other nodes.
-        if !request.get_ref().serializable {
-            self.ready(deadline).await?;
-        }
-        self.read(&asker, &Bill::of(request.extensions()), request.into_inner(), deadline).await.map(Response::new)
+        let gate = if request.get_ref().serializable { self.gate(&request) } else { self.begin(&request).await? };
+        self.read(&gate, request.into_inner()).await.map(Response::new)
     }
 
     pub(in crate::rpc) async fn range_stream(
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<Responses<RangeStreamResponse>>, Status> {
-        let (deadline, asker) = self.begin(&request).await?;
-        range_stream::begin(self, &asker, &Bill::of(request.extensions()), request.into_inner(), deadline)
-            .await
-            .map(Response::new)
+        let gate = self.begin(&request).await?;
+        range_stream::begin(self, gate, request.into_inner()).await.map(Response::new)
     }
 
     pub(in crate::rpc) async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let (deadline, asker) = self.begin(&request).await?;
-        let bill = Bill::of(request.extensions());
+        let gate = self.begin(&request).await?;
+
         let mut set = set(request.into_inner(), self.node.limits())?;
         if set.keep_value || set.keep_ttl {
             set.condition = Some(Condition { is: Some(condition::Is::Present(true)) });
         }
-        match self.write_charged(&asker, &bill, command::of(Op::Set(set)), deadline).await? {
+        match write(&gate, command::of(Op::Set(set))).await? {
             OutcomeResult::Set(set) if set.unmet => Err(error::invalid("key not found")),
             OutcomeResult::Set(set) => {
                 let header = Some(self.header(set.revision));
@@ -64,102 +57,57 @@ impl Etcd {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        let (deadline, asker) = self.begin(&request).await?;
-        let bill = Bill::of(request.extensions());
+        let gate = self.begin(&request).await?;
+
         let delete = delete(&request.into_inner())?;
-        let (revision, deleted, previous) =
-            match self.write_charged(&asker, &bill, command::of(delete), deadline).await? {
-                OutcomeResult::Delete(done) => {
-                    (done.revision, i64::from(done.existed), done.previous.into_iter().collect::<Vec<_>>())
-                }
-                OutcomeResult::DeleteRange(done) => (done.revision, done.deleted.cast_signed(), done.previous),
-                _ => return Err(unexpected()),
-            };
+        let (revision, deleted, previous) = match write(&gate, command::of(delete)).await? {
+            OutcomeResult::Delete(done) => {
+                (done.revision, i64::from(done.existed), done.previous.into_iter().collect::<Vec<_>>())
+            }
+            OutcomeResult::DeleteRange(done) => (done.revision, done.deleted.cast_signed(), done.previous),
+            _ => return Err(unexpected()),
+        };
         let work = previous.len() * PAIR_WORK;
-        let prev_kvs = bill.compute(work, || previous.into_iter().map(pair_of_outcome).collect()).await?;
+        let prev_kvs = gate.bill().compute(work, || previous.into_iter().map(pair_of_outcome).collect()).await?;
         Ok(Response::new(DeleteRangeResponse { header: Some(self.header(revision)), deleted, prev_kvs }))
     }
 
     pub(in crate::rpc) async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let (deadline, asker) = self.begin(&request).await?;
-        let (bill, request) = (Bill::of(request.extensions()), request.into_inner());
+        let gate = self.begin(&request).await?;
+        let request = request.into_inner();
         let command = command::of(Op::Txn(txn::check(&request, self.node.limits())?));
-        let result_bytes = self.result_bytes(&asker, &bill, &command)?.unwrap_or(0);
+        let result_bytes = gate.result_bytes(&command)?;
         let past = if Past::is_read_by(&request) {
-            let past_bytes = Box::pin(Past::bytes(self, &asker, &bill, &request, deadline)).await?;
-            reserve(&bill, past_bytes + result_bytes, deadline).await?;
-            Box::pin(Past::read(self, &asker, &bill, &request, deadline)).await?
+            reserve(&gate, Box::pin(Past::bytes(&gate, &request)).await? + result_bytes).await?;
+            Box::pin(Past::read(&gate, &request)).await?
         } else {
-            timeout_at(deadline, bill.reserve_result(result_bytes)).await.map_err(|_| error::timed_out())?;
+            gate.reserve_result(result_bytes).await?;
             Past::default()
         };
-        let needs = Needs::of_command(&command);
         let outcome = match &command.op {
-            Some(Op::Txn(txn)) if needs.write.is_empty() => {
+            Some(Op::Txn(txn)) if Needs::of_txn(txn).write.is_empty() => {
                 let is_local = txn::is_serializable(&request.success) && txn::is_serializable(&request.failure);
-                self.key_barrier(is_local, deadline).await?;
-                let outcome = self.node.store().read_txn(txn);
-                self.let_in(&asker, || needs)?;
-                let outcome = outcome.map_err(|rejection| error::status(&RequestError::Rejected(rejection)))?;
+                let outcome = gate.read_txn(fresh_keys(&gate, is_local).await?, txn)?;
                 past.check(&request, txn, &outcome)?;
                 outcome
             }
-            Some(Op::Txn(txn)) if !past.is_complete() => {
-                self.let_in(&asker, || needs)?;
-                Box::pin(self.write_around(&past, &asker, &bill, &request, txn, deadline)).await?
-            }
-            _ => self.write_txn(&asker, &bill, command, deadline).await?,
+            Some(Op::Txn(txn)) if !past.is_complete() => Box::pin(write_around(&gate, &past, &request, txn)).await?,
+            _ => write_txn(&gate, command).await?,
         };
         let header = self.header(outcome.revision);
         let work = txn::pairs(&outcome) * PAIR_WORK;
-        bill.compute(work, move || txn::response(request, outcome, past.responses(), header)).await.map(Response::new)
-    }
-
-    async fn write_txn(
-        &self,
-        asker: &Asker,
-        bill: &Bill,
-        txn: command::Command,
-        deadline: Instant,
-    ) -> Result<TxnOutcome, Status> {
-        match self.write(asker, self.node.with_address(txn, bill.payer().address()), deadline).await? {
-            OutcomeResult::Txn(outcome) => Ok(outcome),
-            _ => Err(unexpected()),
-        }
-    }
-
-    /// Runs a transaction that reads an unavailable revision in some branch. It first finds out which branches are
-    /// taken, and then writes on the condition that they still are.
-    async fn write_around(
-        &self,
-        past: &Past,
-        asker: &Asker,
-        bill: &Bill,
-        request: &TxnRequest,
-        txn: &Txn,
-        deadline: Instant,
-    ) -> Result<TxnOutcome, Status> {
-        while Instant::now() < deadline {
-            self.key_barrier(false, deadline).await?;
-            let taken = self.node.store().read_txn(&past::comparisons(txn));
-            let taken = taken.map_err(|rejection| error::status(&RequestError::Rejected(rejection)))?;
-            let guards = past.check(request, txn, &taken)?;
-            let guarded = guards.wrap(txn.clone()).ok_or_else(|| past.first_error())?;
-            let outcome = self.write_txn(asker, bill, command::of(Op::Txn(guarded)), deadline).await?;
-            if let Some(outcome) = guards.unwrap(outcome) {
-                return Ok(outcome);
-            }
-        }
-        Err(error::timed_out())
+        Ok(Response::new(
+            gate.bill().compute(work, move || txn::response(request, outcome, past.responses(), header)).await?,
+        ))
     }
 
     pub(in crate::rpc) async fn compact(
         &self,
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        let ((deadline, asker), address) = (self.begin(&request).await?, address_of(request.extensions()));
+        let gate = self.begin(&request).await?;
         let revision = u64::try_from(request.into_inner().revision).unwrap_or(0);
-        match self.write(&asker, self.node.with_address(command::compact(revision), address), deadline).await? {
+        match write(&gate, command::compact(revision)).await? {
             OutcomeResult::Compact(done) if !done.unmet => {
                 Ok(Response::new(CompactionResponse { header: Some(self.header(done.revision)) }))
             }
@@ -167,5 +115,27 @@ impl Etcd {
             OutcomeResult::Compact(_) => Err(error::compacted()),
             _ => Err(unexpected()),
         }
+    }
+}
+
+async fn write_txn(gate: &Gate, txn: command::Command) -> Result<TxnOutcome, Status> {
+    match write(gate, txn).await? {
+        OutcomeResult::Txn(outcome) => Ok(outcome),
+        _ => Err(unexpected()),
+    }
+}
+
+/// Runs a transaction that reads an unavailable revision in some branch. It first finds out which branches are taken,
+/// and then writes on the condition that they still are.
+async fn write_around(gate: &Gate, past: &Past, request: &TxnRequest, txn: &Txn) -> Result<TxnOutcome, Status> {
+    gate.require(|| Needs::of_txn(txn))?;
+    loop {
+        let taken = gate.read_txn(fresh_keys(gate, false).await?, &past::comparisons(txn))?;
+        let guards = past.check(request, txn, &taken)?;
+        let guarded = guards.wrap(txn.clone()).ok_or_else(|| past.first_error())?;
+        if let Some(outcome) = guards.unwrap(write_txn(gate, command::of(Op::Txn(guarded))).await?) {
+            return Ok(outcome);
+        }
+        gate.pause().await?;
     }
 }

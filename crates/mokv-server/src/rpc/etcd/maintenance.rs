@@ -15,10 +15,9 @@ use tonic::{Code, Request, Response, Status};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Etcd, Release, error};
+use crate::node::Fresh;
+use crate::node::Readiness;
 use crate::node::diagnosis::observer;
-use crate::node::{Freshness, Readiness};
-use crate::rpc::call::bill::Bill;
-use crate::rpc::call::caller::{address_of, asker_of};
 use crate::store::access::{Needs, ROOT};
 use crate::store::{KeyRange, Pair, View};
 
@@ -31,7 +30,7 @@ impl Maintenance for Etcd {
         let own = self.node.membership().members().into_iter().find(|member| member.node_id == status.node_id);
         // Report at least 1 byte, because some tools divide by the database size.
         let bytes = status.memory_bytes.max(1).cast_signed();
-        let release = Release::of(self.node.store());
+        let release = Release::of(&self.node);
         // Report no leader when there is no quorum, even if this node still believes that it is the leader.
         let leader = match status.readiness {
             Readiness::NoLeader(_) => 0,
@@ -65,7 +64,7 @@ impl Maintenance for Etcd {
     /// accepts writes again as soon as space is available.
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         if request.get_ref().action() != AlarmAction::Get {
-            self.let_in(&asker_of(request.extensions()), || Needs::role(ROOT))?;
+            self.gate(&request).require(|| Needs::role(ROOT))?;
         }
         let full = self.node.full_members().await.into_iter();
         let alarms = full.map(|member_id| AlarmMember { member_id, alarm: AlarmType::Nospace.into() });
@@ -78,43 +77,41 @@ impl Maintenance for Etcd {
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        self.ready(self.deadline(request.metadata())).await?;
-        let view = self.node.store().view(0).map_err(|error| error::view(&error))?;
+        let view = self.begin(&request).await?.view_to_hash(Fresh::LOCAL, 0).await?;
         Ok(Response::new(HashResponse { header: Some(self.header(view.revision())), hash: hash(&view).await }))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
-        self.ready(self.deadline(request.metadata())).await?;
-        if !self.node.may_see_fingerprints(&asker_of(request.extensions())) {
-            return Err(error::error(Code::PermissionDenied, "permission denied"));
-        }
         let revision = u64::try_from(request.get_ref().revision).unwrap_or(0);
-        let view = self.node.store().view(revision).map_err(|error| error::view(&error))?;
-        let view = Bill::of(request.extensions()).index(view, &KeyRange::all()).await?;
+        let view = self.begin(&request).await?.view_to_hash(Fresh::LOCAL, revision).await?;
         Ok(Response::new(HashKvResponse {
             header: self.present_header(),
             hash: hash(&view).await,
-            compact_revision: self.node.store().compacted().cast_signed(),
+            compact_revision: self.node.compacted_revision().cast_signed(),
             hash_revision: view.revision().cast_signed(),
         }))
     }
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        let client = address_of(request.extensions()).map_or_else(|| "a client".into(), |from| from.ip().to_string());
+        let client = self
+            .gate(&request)
+            .bill()
+            .payer()
+            .address()
+            .map_or_else(|| "a client".into(), |from| from.ip().to_string());
         observer::note_etcd_snapshot(&self.node, &client);
         let reason = "etcd's snapshot format is not supported: use mokv snapshot save FILE";
         Err(error::error(Code::Unimplemented, reason))
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
-        self.barrier(Freshness::LINEARIZABLE, deadline).await?;
+        let gate = self.gate(&request);
+        gate.latest_members().await?;
         let (id, members) = (request.into_inner().target_id, self.node.membership().members());
         if !members.iter().any(|member| member.node_id == id && member.role() == Role::Voter) {
             return Err(error::refused("bad leader transferee"));
         }
-        let moved = self.node.membership().transfer_leader(&id.to_string(), deadline).await;
-        moved.map_err(|error| error::status(&error))?;
+        self.node.membership().transfer_leader(&id.to_string(), gate.deadline()).await?;
         Ok(Response::new(MoveLeaderResponse { header: self.present_header() }))
     }
 

@@ -22,25 +22,23 @@ mod watch;
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use mokv_proto::etcd::etcdserverpb::ResponseHeader;
 use mokv_proto::etcd::mvccpb::KeyValue;
 use mokv_proto::internal;
-use tokio::time::{Instant, timeout_at};
-use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(super) use self::require_leader::RequiredLeader;
-use crate::node::{Consistency, Freshness, Node};
-use crate::rpc::call::bill::Bill;
-use crate::rpc::call::caller::asker_of;
+use crate::node::Fresh;
+use crate::node::Gate;
+use crate::node::{Freshness, Node};
+use crate::rpc::call::caller::gate_of;
 use crate::rpc::call::deadline;
-use crate::store::access::Asker;
-use crate::store::command::{self, Command, OutcomeResult};
-use crate::store::features::{ETCD, ETCD_3_7};
-use crate::store::{KeyRange, Record, Store};
+use crate::store::command::{Command, OutcomeResult};
+use crate::store::features::ETCD_3_7;
+use crate::store::{KeyRange, Record};
+use crate::types::error::RequestError;
 
 /// The newest release of etcd whose API mökv serves.
 pub const ETCD_VERSION: &str = "3.7.1";
@@ -53,16 +51,13 @@ pub(super) struct Release {
 }
 
 impl Release {
-    pub(super) fn of(store: &Store) -> Self {
-        match store.feature_level() >= ETCD_3_7 {
+    pub(super) fn of(node: &Node) -> Self {
+        match node.feature_level() >= ETCD_3_7 {
             true => Self { server: ETCD_VERSION, cluster: "3.7.0" },
             false => Self { server: "3.6.6", cluster: "3.6.0" },
         }
     }
 }
-
-/// Timeout for a newly formed cluster to confirm that all members support the etcd API.
-const READY_WITHIN: Duration = Duration::from_secs(3);
 
 /// Implements all etcd gRPC services. Cheap to clone.
 #[derive(Clone)]
@@ -85,85 +80,21 @@ impl Etcd {
         Self { node, stopping, known: Arc::default() }
     }
 
-    fn deadline(&self, metadata: &MetadataMap) -> Instant {
-        deadline::of_call(metadata, self.node.limits().request_timeout)
+    fn gate<T>(&self, request: &Request<T>) -> Gate {
+        gate_of(&self.node, request)
     }
 
-    /// Returns the deadline and the caller of a request, once the API can be used.
-    fn begin<T>(&self, request: &Request<T>) -> impl Future<Output = Result<(Instant, Asker), Status>> + use<'_, T> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        async move { self.ready(deadline).await.map(|()| (deadline, asker)) }
-    }
-
-    /// Waits until the etcd API can be used. All members must support the API, and the store's revision must be at
-    /// least 1.
-    async fn ready(&self, deadline: Instant) -> Result<(), Status> {
-        if self.known.is_ready.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-        // Box the slow path, which rarely runs. Otherwise its state would increase the size of every request's future.
-        Box::pin(self.become_ready(deadline)).await
-    }
-
-    async fn become_ready(&self, deadline: Instant) -> Result<(), Status> {
-        let store = self.node.store();
-        let mut progress = store.progress();
-        let until = deadline.min(Instant::now() + READY_WITHIN);
-        // Wait for a newly started node to catch up instead of rejecting the request, because many etcd clients have no
-        // other endpoint to try.
-        self.node.await_catch_up(until).await;
-        let has_level = timeout_at(until, progress.wait_for(|_| store.feature_level() >= ETCD)).await;
-        if !has_level.is_ok_and(|level| level.is_ok()) {
-            let reason =
-                "etcdserver: not ready: a member of the cluster is not up, or runs a release without etcd's API";
-            return Err(Status::unavailable(reason));
-        }
-        if store.revision() == 0 {
-            self.barrier(Freshness::LINEARIZABLE, deadline).await?;
-        }
-        if store.revision() == 0 {
-            self.write(&Asker::Node, command::begin_revisions(), deadline).await?;
-            let begun = timeout_at(deadline, progress.wait_for(|progress| progress.revision > 0)).await;
-            if !begun.is_ok_and(|begun| begun.is_ok()) {
-                return Err(error::timed_out());
+    /// Returns the gate of a request, once all members support the API and the store's revision is at least 1.
+    fn begin<T>(&self, request: &Request<T>) -> impl Future<Output = Result<Gate, Status>> + use<'_, T> {
+        let gate = self.gate(request);
+        async move {
+            if !self.known.is_ready.load(Ordering::Relaxed) {
+                // Boxed, to keep the future of every call small.
+                Box::pin(gate.enable_etcd()).await?;
+                self.known.is_ready.store(true, Ordering::Relaxed);
             }
+            Ok(gate)
         }
-        self.known.is_ready.store(true, Ordering::Relaxed);
-        Ok(())
-    }
-
-    async fn barrier(&self, freshness: Freshness, deadline: Instant) -> Result<(), Status> {
-        self.node.read_barrier(freshness, deadline).await.map(drop).map_err(|error| error::status(&error))
-    }
-
-    /// Waits until the store is fresh enough for a client that reads keys.
-    async fn key_barrier(&self, is_serializable: bool, deadline: Instant) -> Result<(), Status> {
-        let consistency = if is_serializable { Consistency::Local } else { Consistency::Linearizable };
-        let freshness = Freshness { consistency, ..Freshness::LINEARIZABLE };
-        self.node.key_barrier(freshness, deadline).await.map(drop).map_err(|error| error::status(&error))
-    }
-
-    async fn write(&self, asker: &Asker, command: Command, deadline: Instant) -> Result<OutcomeResult, Status> {
-        let outcome = self.node.write(asker, command, deadline).await.map_err(|error| error::status(&error))?;
-        outcome.result.ok_or_else(unexpected)
-    }
-
-    /// Like [`Etcd::write`], for a command whose result can be large. Reserves memory for the result first.
-    async fn write_charged(
-        &self,
-        asker: &Asker,
-        bill: &Bill,
-        command: Command,
-        deadline: Instant,
-    ) -> Result<OutcomeResult, Status> {
-        if let Some(bytes) = self.result_bytes(asker, bill, &command)? {
-            timeout_at(deadline, bill.reserve_result(bytes)).await.map_err(|_| error::timed_out())?;
-        }
-        self.write(asker, self.node.with_address(command, bill.payer().address()), deadline).await
-    }
-
-    fn result_bytes(&self, asker: &Asker, bill: &Bill, command: &Command) -> Result<Option<usize>, Status> {
-        bill.result_bytes(&self.node, asker, command).map_err(|error| error::status(&error))
     }
 
     /// Builds an etcd response header with the cluster ID, member ID, Raft term and the given revision.
@@ -185,13 +116,22 @@ impl Etcd {
 
     /// Builds a response header with this node's current revision.
     fn present_header(&self) -> Option<ResponseHeader> {
-        Some(self.header(self.node.store().revision()))
+        Some(self.header(self.node.revision()))
     }
+}
+
+/// Waits until the store is fresh enough for a client that reads keys.
+async fn fresh_keys(gate: &Gate, is_serializable: bool) -> Result<Fresh, RequestError> {
+    gate.fresh_keys(if is_serializable { Freshness::at_least(0) } else { Freshness::LINEARIZABLE }).await
+}
+
+async fn write(gate: &Gate, command: Command) -> Result<OutcomeResult, Status> {
+    gate.write(command).await?.result.ok_or_else(unexpected)
 }
 
 /// Returns the error for a state machine result that does not match the command. This indicates a bug.
 fn unexpected() -> Status {
-    Status::new(Code::Internal, "etcdserver: the state machine returned an unexpected result type")
+    error::error(Code::Internal, "the state machine returned an unexpected result type")
 }
 
 /// Converts etcd's `key` and `range_end` to a range. An empty end selects a single key, and an end of `\0` means no

@@ -8,14 +8,15 @@ use mokv_proto::etcd::etcdserverpb::request_op::Request as Asked;
 use mokv_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, RequestOp, TxnRequest};
 use mokv_proto::internal::{Txn, TxnOp, TxnOutcome, txn_op, txn_result};
 use tokio::task::yield_now;
-use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Status;
 
+use super::range;
+use super::range::view;
 use super::range::{Survey, collect};
-use super::{Etcd, error, range};
-use crate::rpc::call::bill::Bill;
-use crate::rpc::call::held_view::HeldView;
-use crate::store::access::Asker;
+use crate::node::CallError;
+use crate::node::Fresh;
+use crate::node::Gate;
+use crate::node::HeldView;
 
 /// Maximum number of guards. Each nests the transaction one level deeper, and protobuf decoders limit the depth.
 const GUARDS_MAX: usize = 16;
@@ -34,24 +35,18 @@ impl Past {
     }
 
     /// Returns the memory that [`Past::read`] needs. A read of an unavailable revision needs none.
-    pub(super) async fn bytes(
-        etcd: &Etcd,
-        asker: &Asker,
-        bill: &Bill,
-        request: &TxnRequest,
-        deadline: Instant,
-    ) -> Result<usize, Status> {
+    pub(super) async fn bytes(gate: &Gate, request: &TxnRequest) -> Result<usize, Status> {
         let mut bytes = 0;
         for request in [reads_of_past(&request.success), reads_of_past(&request.failure)].concat() {
             let keys = range(&request.key, &request.range_end);
-            let view = match etcd.view(asker, bill, &keys, request.revision).await {
-                Err(unavailable) if unavailable.code() == Code::OutOfRange => continue,
+            let view = match view(gate, Fresh::LOCAL, &keys, request.revision).await {
+                Err(CallError::View(_)) => continue,
                 view => view?,
             };
-            let mut view = HeldView::new(etcd.node.clone(), view, None);
-            bytes += Survey::bytes_to_collect(&mut view, keys, request, deadline).await?;
+            let mut view = HeldView::new(gate.node().clone(), view, None);
+            bytes += Survey::bytes_to_collect(gate, &mut view, keys, request).await?;
             // Stop measuring, because the response is already too large to be sent.
-            if bytes > etcd.node.account().single_bytes_max() {
+            if bytes > gate.node().account().single_bytes_max() {
                 break;
             }
             yield_now().await;
@@ -60,29 +55,21 @@ impl Past {
     }
 
     /// Performs the reads, before the transaction runs.
-    pub(super) async fn read(
-        etcd: &Etcd,
-        asker: &Asker,
-        bill: &Bill,
-        request: &TxnRequest,
-        deadline: Instant,
-    ) -> Result<Self, Status> {
+    pub(super) async fn read(gate: &Gate, request: &TxnRequest) -> Result<Self, Status> {
         let mut found = Vec::new();
         for request in [reads_of_past(&request.success), reads_of_past(&request.failure)].concat() {
             let keys = range(&request.key, &request.range_end);
-            let view = match etcd.view(asker, bill, &keys, request.revision).await {
-                Err(unavailable) if unavailable.code() == Code::OutOfRange => {
-                    found.push(Err(unavailable));
+            let view = match view(gate, Fresh::LOCAL, &keys, request.revision).await {
+                Err(unavailable @ CallError::View(_)) => {
+                    found.push(Err(unavailable.into()));
                     continue;
                 }
                 view => view?,
             };
-            if Instant::now() >= deadline {
-                return Err(error::timed_out());
-            }
-            let mut view = HeldView::new(etcd.node.clone(), view, None);
-            found.push(Ok(collect(bill, &mut view, keys, request, deadline).await?));
-            yield_now().await;
+
+            let mut view = HeldView::new(gate.node().clone(), view, None);
+            found.push(Ok(collect(gate, &mut view, keys, request).await?));
+            gate.pause().await?;
         }
         Ok(Self(found))
     }

@@ -12,16 +12,19 @@ use mokv_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use mokv_proto::etcd::mvccpb::KeyValue;
 use prost::Message;
 use tokio::task::yield_now;
-use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
+use super::fresh_keys;
 use super::walk::{Filter, Walk, limit_of, needs_sorting};
 use super::{Etcd, error, pair, range};
+use crate::node::CallError;
+use crate::node::Fresh;
+use crate::node::Gate;
 use crate::node::account::Part;
-use crate::rpc::call::bill::Bill;
-use crate::rpc::call::held_view::{CHUNK, HeldView};
+use crate::node::{CHUNK, HeldView};
 use crate::rpc::call::outgoing::{Large, Responses};
-use crate::store::access::{Asker, Needs};
+use crate::store::Compacted;
+use crate::store::ViewError;
 use crate::store::{KeyRange, View};
 
 /// Memory that a collected pair takes apart from its key and value, including its share of the room for sorting.
@@ -64,9 +67,9 @@ impl Survey {
     }
 
     /// Reads to the end of the range.
-    async fn finish(&mut self, view: &mut HeldView, walk: &mut Walk, deadline: Instant) -> Result<(), Status> {
+    async fn finish(&mut self, gate: &Gate, view: &mut HeldView, walk: &mut Walk) -> Result<(), Status> {
         while !walk.is_over() {
-            pause(view, deadline).await?;
+            pause(gate, view).await?;
             self.add(&piece(view.read(|view| walk.step(view))?));
         }
         Ok(())
@@ -74,65 +77,58 @@ impl Survey {
 
     /// Returns the memory that [`collect`] needs for the request.
     pub(super) async fn bytes_to_collect(
+        gate: &Gate,
         view: &mut HeldView,
         keys: KeyRange,
         request: &RangeRequest,
-        deadline: Instant,
     ) -> Result<usize, Status> {
         let (mut survey, mut walk) = (Self::default(), Walk::new(keys, request));
         survey.add(&piece(view.read(|view| walk.step(view))?));
-        survey.finish(view, &mut walk, deadline).await?;
+        survey.finish(gate, view, &mut walk).await?;
         let kept = survey.pairs.min(kept_max(request));
         Ok(kept * PAIR_BYTES + survey.length.min(kept * survey.key_bytes_max + survey.largest_values(kept)))
     }
 }
 
 impl Etcd {
-    pub(super) async fn read(
-        &self,
-        asker: &Asker,
-        bill: &Bill,
-        request: RangeRequest,
-        deadline: Instant,
-    ) -> Result<Large<RangeResponse>, Status> {
+    pub(super) async fn read(&self, gate: &Gate, request: RangeRequest) -> Result<Large<RangeResponse>, Status> {
         check(&request)?;
-        self.key_barrier(request.serializable, deadline).await?;
+        let fresh = fresh_keys(gate, request.serializable).await?;
         if request.range_end.is_empty() && request.revision <= 0 {
-            return self.look_up(asker, request).map(Large::Whole);
+            return self.look_up(gate, fresh, request).map(Large::Whole);
         }
-        Box::pin(self.read_range(asker, bill, request, deadline)).await
+        Box::pin(self.read_range(gate, fresh, request)).await
     }
 
     async fn read_range(
         &self,
-        asker: &Asker,
-        bill: &Bill,
+        gate: &Gate,
+        fresh: Fresh,
         request: RangeRequest,
-        deadline: Instant,
     ) -> Result<Large<RangeResponse>, Status> {
         let keys = range(&request.key, &request.range_end);
-        let view = self.view(asker, bill, &keys, request.revision).await?;
-        let newest = self.node.store().revision().max(view.revision());
+        let view = view(gate, fresh, &keys, request.revision).await?;
+        let newest = self.node.revision().max(view.revision());
         let header = Some(self.header(if request.revision > 0 { newest } else { view.revision() }));
         let mut view = HeldView::new(self.node.clone(), view, None);
         if needs_sorting(&request) {
-            let bytes = Survey::bytes_to_collect(&mut view, keys.clone(), &request, deadline).await?;
+            let bytes = Survey::bytes_to_collect(gate, &mut view, keys.clone(), &request).await?;
             view.guard();
-            reserve(bill, bytes, deadline).await?;
-            let sorted = collect(bill, &mut view, keys, &request, deadline).await?;
+            reserve(gate, bytes).await?;
+            let sorted = collect(gate, &mut view, keys, &request).await?;
             return Ok(in_pieces(RangeResponse { header, ..sorted }));
         }
         let start = Walk::new(keys, &request);
         let (mut survey, mut walk) = (Survey::default(), start.clone());
         let first = piece(view.read(|view| walk.step(view))?);
         // Keep the pairs only if they are all there is, and can be encoded without waiting.
-        if walk.is_over() && !bill.payer().is_waiting(Part::Responses) {
+        if walk.is_over() && !gate.bill().payer().is_waiting(Part::Responses) {
             return Ok(Large::Whole(RangeResponse { header, kvs: first.kvs, ..ending(&walk) }));
         }
         survey.add(&first);
         drop(first);
         view.guard();
-        survey.finish(&mut view, &mut walk, deadline).await?;
+        survey.finish(gate, &mut view, &mut walk).await?;
         let (head, end) = (RangeResponse { header, ..RangeResponse::default() }, ending(&walk));
         let length = head.encoded_len() + survey.length + end.encoded_len();
         let pieces = stream::iter([Ok(head)]).chain(pieces(view, start)).chain(stream::iter([Ok(end)]));
@@ -140,36 +136,28 @@ impl Etcd {
     }
 
     /// Reads a single key at the latest revision.
-    fn look_up(&self, asker: &Asker, request: RangeRequest) -> Result<RangeResponse, Status> {
-        self.node.read_sample().note(&request.key);
-        let found = self.node.store().get(&request.key);
-        self.node.let_read(asker, &request.key).map_err(|error| error::status(&error))?;
+    fn look_up(&self, gate: &Gate, fresh: Fresh, request: RangeRequest) -> Result<RangeResponse, Status> {
+        let found = gate.get(fresh, &request.key)?;
         let header = Some(self.header(found.revision));
         let count = i64::from(found.record.is_some());
         let kvs = found.record.map(|record| pair(request.key.clone(), record)).into_iter().collect();
         let (kvs, more) = if request.count_only { (Vec::new(), false) } else { arrange(kvs, &request) };
         Ok(RangeResponse { header, kvs, more, count })
     }
+}
 
-    pub(super) fn let_in(&self, asker: &Asker, needs: impl FnOnce() -> Needs) -> Result<(), Status> {
-        self.node.let_in(asker, needs).map(drop).map_err(|error| error::status(&error))
-    }
+/// Returns a view of `keys` at `revision`, or at the latest revision if `revision` is not positive.
+pub(super) async fn view(gate: &Gate, fresh: Fresh, keys: &KeyRange, revision: i64) -> Result<View, CallError> {
+    let revision = u64::try_from(revision).unwrap_or(0);
+    let view = gate.view(fresh, keys, revision).await?;
+    check_not_compacted(gate, revision)?;
+    Ok(view)
+}
 
-    /// Returns a view of `keys` at `revision`, or at the latest revision if `revision` is not positive. Fails if the
-    /// caller may not read `keys`.
-    pub(super) async fn view(
-        &self,
-        asker: &Asker,
-        bill: &Bill,
-        keys: &KeyRange,
-        revision: i64,
-    ) -> Result<View, Status> {
-        let revision = u64::try_from(revision).unwrap_or(0);
-        let is_given_up = revision > 0 && revision < self.node.store().compacted();
-        let view = self.node.store().view(revision).map_err(|error| error::view(&error));
-        self.let_in(asker, || Needs::read(keys.clone()))?;
-        if is_given_up { Err(error::compacted()) } else { bill.index(view?, keys).await }
-    }
+/// Fails if a client has compacted `revision`, although the history may still have it.
+pub(super) fn check_not_compacted(gate: &Gate, revision: u64) -> Result<(), CallError> {
+    let oldest = gate.node().compacted_revision();
+    if (1..oldest).contains(&revision) { Err(ViewError::from(Compacted { oldest }).into()) } else { Ok(()) }
 }
 
 pub(super) fn check(request: &RangeRequest) -> Result<(), Status> {
@@ -192,10 +180,9 @@ pub(super) fn ending(walk: &Walk) -> RangeResponse {
 }
 
 /// Lets other tasks run between two chunks.
-async fn pause(view: &mut HeldView, deadline: Instant) -> Result<(), Status> {
+async fn pause(gate: &Gate, view: &mut HeldView) -> Result<(), CallError> {
     view.guard();
-    yield_now().await;
-    if Instant::now() >= deadline { Err(error::timed_out()) } else { Ok(()) }
+    gate.pause().await
 }
 
 fn pieces(view: HeldView, walk: Walk) -> Responses<RangeResponse> {
@@ -224,8 +211,8 @@ fn in_pieces(mut response: RangeResponse) -> Large<RangeResponse> {
 }
 
 /// Reserves memory for pairs that must be collected. Refuses at once if they could never fit.
-pub(super) async fn reserve(bill: &Bill, bytes: usize, deadline: Instant) -> Result<(), Status> {
-    let bytes_max = bill.payer().account().single_bytes_max();
+pub(super) async fn reserve(gate: &Gate, bytes: usize) -> Result<(), Status> {
+    let bytes_max = gate.bill().payer().account().single_bytes_max();
     if bytes > bytes_max {
         let reason = format!(
             "the result needs {} MiB of memory, and a request may use {} MiB: set a limit, read in pages, or use Range \
@@ -235,7 +222,7 @@ pub(super) async fn reserve(bill: &Bill, bytes: usize, deadline: Instant) -> Res
         );
         return Err(error::error(Code::ResourceExhausted, &reason));
     }
-    timeout_at(deadline, bill.reserve_result(bytes)).await.map_err(|_| error::timed_out())
+    Ok(gate.reserve_result(bytes).await?)
 }
 
 /// Returns how many pairs [`collect`] gathers before it drops those beyond the limit.
@@ -245,11 +232,10 @@ fn kept_max(request: &RangeRequest) -> usize {
 
 /// Builds a whole response in memory, without its header. The memory must be reserved already.
 pub(super) async fn collect(
-    bill: &Bill,
+    gate: &Gate,
     view: &mut HeldView,
     keys: KeyRange,
     request: &RangeRequest,
-    deadline: Instant,
 ) -> Result<RangeResponse, Status> {
     let (mut walk, mut kvs, mut more) = (Walk::new(keys, request), Vec::new(), false);
     loop {
@@ -258,13 +244,13 @@ pub(super) async fn collect(
             // Keep the values until the end, because they may be sorted again.
             let request = RangeRequest { keys_only: request.keys_only && walk.is_over(), ..request.clone() };
             let is_cut;
-            (kvs, is_cut) = bill.compute(kvs.len() * PAIR_WORK, move || arrange(kvs, &request)).await?;
+            (kvs, is_cut) = gate.bill().compute(kvs.len() * PAIR_WORK, move || arrange(kvs, &request)).await?;
             more |= is_cut;
         }
         if walk.is_over() {
             return Ok(RangeResponse { kvs, more: more || walk.more, ..ending(&walk) });
         }
-        pause(view, deadline).await?;
+        pause(gate, view).await?;
     }
 }
 

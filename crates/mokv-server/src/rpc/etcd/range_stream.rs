@@ -8,48 +8,44 @@
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use mokv_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use tokio::task::yield_now;
-use tokio::time::Instant;
 use tonic::Status;
 
+use super::fresh_keys;
+use super::range::check_not_compacted;
 use super::range::{check, ending, piece};
 use super::walk::{Walk, needs_sorting};
-use super::{Etcd, error, range};
-use crate::rpc::call::bill::Bill;
+use super::{Etcd, range};
+use crate::node::Gate;
 use crate::rpc::call::outgoing::{Large, Responses};
-use crate::store::access::{Asker, Needs};
+use crate::store::access::Needs;
 
 pub(super) async fn begin(
     etcd: &Etcd,
-    asker: &Asker,
-    bill: &Bill,
+    gate: Gate,
     request: RangeRequest,
-    deadline: Instant,
 ) -> Result<Responses<RangeStreamResponse>, Status> {
     check(&request)?;
     if needs_sorting(&request) {
-        return Ok(match etcd.read(asker, bill, request, deadline).await? {
+        return Ok(match etcd.read(&gate, request).await? {
             Large::Whole(answer) => stream::iter([Ok(part(answer))]).boxed(),
             Large::Pieces { pieces, .. } => with_header_last(pieces).map_ok(part).boxed(),
         });
     }
-    etcd.key_barrier(request.serializable, deadline).await?;
+    let fresh = fresh_keys(&gate, request.serializable).await?;
     let keys = range(&request.key, &request.range_end);
-    etcd.let_in(asker, || Needs::read(keys.clone()))?;
-    let store = etcd.node.store().clone();
-    let newest = store.revision();
+    // Refuse the call itself, and not only its first chunk.
+    gate.require(|| Needs::read(keys.clone()))?;
+    let newest = etcd.node.revision();
     let revision = u64::try_from(request.revision).ok().filter(|revision| *revision > 0).unwrap_or(newest);
     let header = Some(etcd.header(newest));
-    let parts = stream::try_unfold(Some((store, bill.clone(), Walk::new(keys, &request))), move |state| async move {
-        let Some((store, bill, mut walk)) = state else { return Ok(None) };
+    let parts = stream::try_unfold(Some((gate, Walk::new(keys.clone(), &request), keys)), move |state| async move {
+        let Some((gate, mut walk, keys)) = state else { return Ok(None) };
         while !walk.is_over() {
-            if revision < store.compacted() {
-                return Err(error::compacted());
-            }
-            let view = store.view(revision).map_err(|error| error::view(&error))?;
+            check_not_compacted(&gate, revision)?;
             let kvs;
-            (kvs, walk) = bill.read_once(view, move |view| (walk.step(&view), walk)).await?;
+            (kvs, walk) = gate.read_chunk(fresh, &keys, revision, move |view| (walk.step(&view), walk)).await?;
             if !kvs.is_empty() {
-                return Ok(Some((part(piece(kvs)), Some((store, bill, walk)))));
+                return Ok(Some((part(piece(kvs)), Some((gate, walk, keys)))));
             }
             yield_now().await;
         }

@@ -6,7 +6,7 @@ use mokv_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mokv_proto::etcd::mvccpb::KeyValue;
 
 use super::pair;
-use crate::rpc::call::held_view::{CHUNK, chunk_for};
+use crate::node::{CHUNK, chunk_for};
 use crate::store::{ChunkLimit, KeyRange, View};
 
 /// Number of keys that are counted in one step, once the limit is reached. Counting the past is much slower.

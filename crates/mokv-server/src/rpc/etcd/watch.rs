@@ -21,15 +21,18 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::range::PAIR_BYTES;
-use super::{Etcd, error, pair, range};
+use super::range::check_not_compacted;
+use super::{Etcd, pair, range};
+use crate::node::CallError;
+use crate::node::Gate;
+use crate::node::Watch;
 use crate::node::account::{CALL_BYTES, Part, Reservation};
-use crate::node::watches::{WatchError, Watcher};
+use crate::node::watches::WatchError;
 use crate::rpc::call::audit::Client;
-use crate::rpc::call::bill::Bill;
-use crate::rpc::call::caller::asker_of;
 use crate::rpc::call::incoming::Requests;
 use crate::rpc::call::outgoing::Responses;
-use crate::rpc::kv::watch::{Reading, at};
+use crate::rpc::kv::watch::at;
+use crate::store::access::Needs;
 use crate::store::{Change, Changes, Compacted};
 
 /// The method name used for watch requests in the audit log.
@@ -50,21 +53,20 @@ impl Etcd {
         &self,
         request: Request<Requests<WatchRequest>>,
     ) -> Result<Response<Responses<WatchResponse>>, Status> {
-        self.ready(self.deadline(request.metadata())).await?;
-        let client = Client::new(asker_of(request.extensions()), request.extensions().get());
-        let (bill, (ask, _)) = (Bill::of(request.extensions()), tokio_watch::channel(()));
-        bill.keep_until_end(0)?;
+        let gate = self.begin(&request).await?;
+        // Refuse the whole stream before a restore, because clients take a cancelled watch as final.
+        gate.require(Needs::nothing)?;
+        gate.bill().keep_until_end(0)?;
         let watches = Watches {
             etcd: self.clone(),
-            client,
-            bill,
+            gate,
             sending: None,
             requests: Some(request.into_inner()),
             running: BTreeMap::new(),
             next_id: 0,
             news: FuturesUnordered::new(),
             ready: VecDeque::new(),
-            ask,
+            ask: tokio_watch::Sender::default(),
             progress: None,
             is_over: false,
         };
@@ -75,8 +77,7 @@ impl Etcd {
 /// The state of one gRPC watch stream and all watches created on it.
 struct Watches {
     etcd: Etcd,
-    client: Client,
-    bill: Bill,
+    gate: Gate,
     /// Memory of the large revision that is being sent.
     sending: Option<Reservation>,
     /// Incoming requests. `None` once the client has closed its side of the stream, which leaves existing watches
@@ -164,12 +165,12 @@ impl Watches {
                 Woken::Request(Some(Ok(request))) => Box::pin(self.answer(request)).await,
                 Woken::Request(Some(Err(refusal))) => {
                     self.is_over = true;
-                    return Some((Err(error::translated(&refusal)), self));
+                    return Some((Err(refusal), self));
                 }
                 Woken::Request(None) => self.requests = None,
                 Woken::Stopping => {
                     self.is_over = true;
-                    return Some((Err(error::stopping()), self));
+                    return Some((Err(CallError::Stopping.into()), self));
                 }
             }
             // Requests without a response and filtered events would not end this poll, and thousands may follow.
@@ -225,33 +226,28 @@ impl Watches {
         if keys.is_empty() {
             return self.ready.push_back(refuse("mvcc: watcher range is empty"));
         }
-        let reading = Reading::new(self.etcd.node.clone(), self.client.asker.clone(), keys.clone());
-        if let Err(refused) = reading.check() {
-            self.client.note_refusal(CALL, &refused);
-            let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
-            return self.ready.push_back(refuse(reason));
-        }
-        let kept = match self.bill.keep(CALL_BYTES / 2 + 3 * (key.len() + create.range_end.len())) {
-            Ok(kept) => kept,
+        let newest = self.etcd.node.revision();
+        let start = u64::try_from(create.start_revision).unwrap_or(0);
+        let opening = async {
+            let kept = self.gate.bill().keep(CALL_BYTES / 2 + 3 * (key.len() + create.range_end.len()))?;
+            let watch = self.gate.watch(keys, if start == 0 { newest } else { start - 1 }).await?;
+            check_not_compacted(&self.gate, start)?;
+            Ok((watch, kept))
+        };
+        let opened = match opening.await {
+            Ok(opened) => Ok(opened),
+            Err(CallError::Watch(WatchError::Compacted(compacted))) => Err(compacted),
+            Err(CallError::View(_)) => Err(Compacted { oldest: 0 }),
+            Err(CallError::Request(refused)) => {
+                Client::of(&self.gate).note_refusal(CALL, &refused.into());
+                let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+                return self.ready.push_back(refuse(reason));
+            }
             Err(refusal) => {
-                self.bill.report_refusal(&refusal);
+                self.gate.bill().report_refusal(&refusal.into());
                 return self.ready.push_back(refuse("etcdserver: too many requests"));
             }
         };
-        let store = self.etcd.node.store();
-        let newest = store.revision();
-        let start = u64::try_from(create.start_revision).unwrap_or(0);
-        let after = if start == 0 { newest } else { start - 1 };
-        let given_up = Some(store.compacted()).filter(|compacted| start > 0 && start < *compacted);
-        let begin = match given_up {
-            Some(compacted) => Err(Compacted { oldest: compacted - 1 }),
-            None => self.etcd.node.watches().go_on(&keys, after).await,
-        };
-        let watcher = begin.map(|after| self.etcd.node.watch(&self.client.asker, keys, after));
-        if let Ok(Err(too_many)) = &watcher {
-            self.bill.report(&format!("refused: {too_many}"));
-            return self.ready.push_back(refuse("etcdserver: too many requests"));
-        }
         let id = match create.watch_id {
             0 => {
                 while self.running.contains_key(&self.next_id) {
@@ -266,25 +262,23 @@ impl Watches {
         // revision needs this to know where to resume after a reconnect.
         let header = Some(self.etcd.header(newest));
         self.ready.push_back(WatchResponse { header, watch_id: id, created: true, ..WatchResponse::default() });
-        match watcher {
-            Ok(Ok(watcher)) => {
+        match opened {
+            Ok((watch, kept)) => {
                 let progress_at = create.progress_notify.then(|| Instant::now() + PROGRESS_INTERVAL);
                 let asked = self.ask.subscribe();
-                let (parts, bill) = (Vec::new(), self.bill.clone());
+
                 self.run(Box::new(One {
                     id,
                     create,
-                    reading,
-                    watcher,
+                    watch,
                     asked,
                     progress_at,
-                    parts,
-                    bill,
+                    parts: Vec::new(),
                     gathered: None,
                     _kept: kept,
                 }));
             }
-            Ok(Err(_)) => {}
+
             Err(compacted) => self.ready.push_back(self.compacted(id, compacted)),
         }
     }
@@ -292,7 +286,7 @@ impl Watches {
     /// Builds the response that cancels a watch whose events have been compacted. The client can restart the watch from
     /// `compact_revision`.
     fn compacted(&self, watch_id: i64, compacted: Compacted) -> WatchResponse {
-        let first = (compacted.oldest + 1).max(self.etcd.node.store().compacted());
+        let first = (compacted.oldest + 1).max(self.etcd.node.compacted_revision());
         let header = Some(ResponseHeader { revision: 0, ..self.etcd.header(0) });
         WatchResponse { header, watch_id, canceled: true, compact_revision: first.cast_signed(), ..Default::default() }
     }
@@ -302,7 +296,7 @@ impl Watches {
         self.running.insert(one.id, abort);
         // A few watches cannot make one poll long, and timing them would slow down every event.
         let news = match self.running.len() > FEW_WATCHES {
-            true => self.bill.clone().in_turns(one.news().boxed()),
+            true => self.gate.bill().clone().in_turns(one.news().boxed()),
             false => one.news().boxed(),
         };
         self.news.push(Abortable::new(news, registration));
@@ -362,14 +356,14 @@ impl Watches {
             // Report it like a compaction. Clients then list the keys again, and watch from a later revision.
             Update::TooLarge(revision) => {
                 let reason = "one revision has more events than this node can hold in memory: set fragment";
-                self.bill.report(&format!("cancelled: {reason}"));
+                self.gate.bill().report(&format!("cancelled: {reason}"));
                 self.running.remove(&id);
                 self.forget_progress_of(id);
                 let cancelled = self.compacted(id, Compacted { oldest: revision });
                 return self.ready.push_back(WatchResponse { cancel_reason: reason.into(), ..cancelled });
             }
             Update::Refused(refused) => {
-                self.client.note_refusal(CALL, &refused);
+                Client::of(&self.gate).note_refusal(CALL, &refused);
                 self.running.remove(&id);
                 self.forget_progress_of(id);
                 (answer.header, answer.canceled) = (self.etcd.present_header(), true);
@@ -386,15 +380,13 @@ impl Watches {
 struct One {
     id: i64,
     create: WatchCreateRequest,
-    reading: Reading,
-    watcher: Watcher,
+    watch: Watch,
     /// Notified when the client sends a progress request.
     asked: tokio_watch::Receiver<()>,
     /// When the next periodic progress notification is due.
     progress_at: Option<Instant>,
     /// Events buffered until the rest of their revision has been read.
     parts: Vec<Event>,
-    bill: Bill,
     /// Memory for `parts`.
     gathered: Option<Reservation>,
     /// Memory for the watch itself.
@@ -405,22 +397,23 @@ impl One {
     async fn news(mut self: Box<Self>) -> (Box<Self>, Update) {
         let news = loop {
             enum Woken {
-                Refused(Status),
-                Changes(Result<Changes, WatchError>),
+                Changes(Result<Changes, CallError>),
                 Asked,
                 Idle,
             }
             let woken = tokio::select! {
                 biased;
-                refused = self.reading.ended() => Woken::Refused(refused),
-                changes = self.watcher.changes() => Woken::Changes(changes),
+
+                changes = self.watch.changes() => Woken::Changes(changes),
                 _ = self.asked.changed() => Woken::Asked,
                 () = at(self.progress_at) => Woken::Idle,
             };
             match woken {
-                Woken::Refused(refused) => break Update::Refused(refused),
-                Woken::Changes(Err(WatchError::Compacted(compacted))) => break Update::Compacted(compacted),
-                Woken::Changes(Err(WatchError::Stopping)) => break Update::Stopping,
+                Woken::Changes(Err(CallError::Watch(WatchError::Compacted(compacted)))) => {
+                    break Update::Compacted(compacted);
+                }
+                Woken::Changes(Err(CallError::Watch(WatchError::Stopping))) => break Update::Stopping,
+                Woken::Changes(Err(refused)) => break Update::Refused(refused.into()),
                 Woken::Changes(Ok(changes)) => {
                     let (is_part, seen) = (changes.next.is_within(), changes.next.revision());
                     for change in changes.changes {
@@ -436,10 +429,10 @@ impl One {
                     }
                     yield_now().await;
                 }
-                Woken::Asked => break Update::Asked(self.watcher.progress().filter(|_| self.parts.is_empty())),
+                Woken::Asked => break Update::Asked(self.watch.progress().filter(|_| self.parts.is_empty())),
                 Woken::Idle => {
                     self.progress_at = Some(Instant::now() + PROGRESS_INTERVAL);
-                    if let Some(seen) = self.watcher.progress().filter(|_| self.parts.is_empty()) {
+                    if let Some(seen) = self.watch.progress().filter(|_| self.parts.is_empty()) {
                         break Update::Idle(seen);
                     }
                 }
@@ -454,12 +447,12 @@ impl One {
     /// Reserves memory for the rest of a revision that must be sent in one response. Returns `false` if it could never
     /// fit.
     async fn reserve_revision(&mut self) -> bool {
-        let size = self.watcher.rest_of_revision().await;
+        let size = self.watch.rest_of_revision().await;
         let values = if self.create.prev_kv { size.value_bytes } else { 0 };
         let bytes = (size.keys as usize + self.parts.len()) * 2 * PAIR_BYTES + (size.key_bytes + values) as usize;
-        let fits = bytes <= self.bill.payer().account().single_bytes_max();
+        let fits = bytes <= self.watch.gate().bill().payer().account().single_bytes_max();
         if fits {
-            self.gathered = Some(self.bill.payer().reserve(Part::Results, bytes).await);
+            self.gathered = Some(self.watch.gate().bill().payer().reserve(Part::Results, bytes).await);
         }
         fits
     }

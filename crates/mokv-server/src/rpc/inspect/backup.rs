@@ -12,9 +12,8 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use crate::backup::{Backup, BackupError, Moment, Past};
-use crate::node::Node;
-use crate::rpc::call::status;
-use crate::store::access::{Asker, Needs};
+use crate::node::Gate;
+use crate::store::access::Needs;
 use crate::store::{ChunkLimit, KeyRange, Pair};
 
 /// Limits on the pairs in each streamed response.
@@ -58,21 +57,20 @@ pub(super) async fn attempt(of: &Arc<OnceLock<Backup>>) -> Result<TryBackupRespo
 }
 
 pub(super) async fn read_past(
-    node: &Node,
-    asker: &Asker,
+    gate: Gate,
     of: &Arc<OnceLock<Backup>>,
     request: ReadPastRequest,
 ) -> Result<BoxStream<'static, Result<ReadPastResponse, Status>>, Status> {
     let range = KeyRange::prefix(request.prefix);
-    node.let_in(asker, || Needs::read(range.clone())).map_err(|error| status::from_error(&error))?;
+    gate.require(|| Needs::read(range.clone()))?;
     let moment = match request.moment {
         Some(read_past_request::Moment::TimeMs(time_ms)) => Moment::Time(time_ms),
         Some(read_past_request::Moment::Revision(revision)) => Moment::Revision(revision),
         None => Moment::Newest,
     };
     let (responses, mut received) = mpsc::channel(1);
-    let (backup, reader, asker) = (backup(of)?.clone(), node.clone(), asker.clone());
-    node.tasks().spawn(async move {
+    let backup = backup(of)?.clone();
+    gate.node().tasks().clone().spawn(async move {
         let opened = tokio::select! {
             biased;
             () = responses.closed() => return,
@@ -80,7 +78,7 @@ pub(super) async fn read_past(
         };
         let sent = match opened {
             Ok(past) => {
-                let sent = send(&reader, &asker, &past, range, &responses).await;
+                let sent = send(gate, &past, range, &responses).await;
                 past.close().await;
                 sent
             }
@@ -107,15 +105,9 @@ fn stopping() -> Status {
 }
 
 /// Sends the revision of `past`, and then its pairs in `range`.
-async fn send(
-    node: &Node,
-    asker: &Asker,
-    past: &Past<'_>,
-    range: KeyRange,
-    responses: &Responses,
-) -> Result<(), Status> {
+async fn send(gate: Gate, past: &Past<'_>, range: KeyRange, responses: &Responses) -> Result<(), Status> {
     // Check permissions again, because they may have been revoked while the backup was being read.
-    node.let_in(asker, || Needs::read(range.clone())).map_err(|error| status::from_error(&error))?;
+    gate.require(|| Needs::read(range.clone()))?;
     let send = async |response| {
         let sent = responses.send_timeout(Ok(response), READER_PATIENCE).await;
         sent.map_err(|_| Status::aborted(format!("the client took no data for {READER_PATIENCE:?}")))

@@ -15,15 +15,12 @@ use mokv_proto::inspect::{
     ListLocksRequest, ListLocksResponse, ListPrefixesRequest, ListPrefixesResponse, ListVersionsRequest,
     ListVersionsResponse, ReadPastRequest, ReadPastResponse, TryBackupRequest, TryBackupResponse,
 };
-use tokio::time::Instant;
-use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use super::call::caller::asker_of;
-use super::call::{deadline, status};
 use crate::backup::Backup;
+use crate::node::Node;
 use crate::node::diagnosis::Diagnosis;
-use crate::node::{Freshness, Node};
+use crate::rpc::call::caller::gate_of;
 use crate::store::KeyRange;
 
 /// Implementation of the `Inspect` gRPC service.
@@ -38,23 +35,18 @@ impl InspectService {
     pub(super) fn new(node: Node, backup: Arc<OnceLock<Backup>>) -> Self {
         Self { node, backup }
     }
-
-    fn deadline(&self, metadata: &MetadataMap) -> Instant {
-        deadline::of_call(metadata, self.node.limits().request_timeout)
-    }
 }
 
 #[tonic::async_trait]
 impl Inspect for InspectService {
     async fn list_locks(&self, request: Request<ListLocksRequest>) -> Result<Response<ListLocksResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        locks::locks(&self.node, &asker, &request.into_inner().prefix, deadline).await.map(Response::new)
+        locks::locks(&gate_of(&self.node, &request), &request.into_inner().prefix).await.map(Response::new)
     }
 
     async fn diagnose(&self, request: Request<DiagnoseRequest>) -> Result<Response<DiagnoseResponse>, Status> {
-        let asker = asker_of(request.extensions());
-        let Diagnosis { findings, mut nodes, events, voters, tolerates } = self.node.diagnose(&asker).await;
-        if !self.node.may_see_fingerprints(&asker) {
+        let gate = gate_of(&self.node, &request);
+        let Diagnosis { findings, mut nodes, events, voters, tolerates } = self.node.diagnose(gate.asker()).await;
+        if !self.node.may_see_fingerprints(gate.asker()) {
             nodes.iter_mut().for_each(|node| node.state_hash.clear());
         }
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
@@ -63,17 +55,15 @@ impl Inspect for InspectService {
     }
 
     async fn get_usage(&self, request: Request<GetUsageRequest>) -> Result<Response<GetUsageResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        usage::usage(&self.node, &asker, request.into_inner(), deadline).await.map(Response::new)
+        usage::usage(&gate_of(&self.node, &request), request.into_inner()).await.map(Response::new)
     }
 
     async fn list_prefixes(
         &self,
         request: Request<ListPrefixesRequest>,
     ) -> Result<Response<ListPrefixesResponse>, Status> {
-        let barrier = self.node.read_barrier(Freshness::LINEARIZABLE, self.deadline(request.metadata())).await;
-        barrier.map_err(|error| status::from_error(&error))?;
-        let prefixes = usage::limits(&self.node, &asker_of(request.extensions()), &KeyRange::all());
+        let gate = gate_of(&self.node, &request);
+        let prefixes = gate.prefixes(gate.latest().await?, &KeyRange::all())?.into_iter().map(Into::into).collect();
         Ok(Response::new(ListPrefixesResponse { prefixes }))
     }
 
@@ -81,8 +71,7 @@ impl Inspect for InspectService {
         &self,
         request: Request<ListVersionsRequest>,
     ) -> Result<Response<ListVersionsResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        versions::list(&self.node, &asker, request.into_inner(), deadline).await.map(Response::new)
+        versions::list(&gate_of(&self.node, &request), request.into_inner()).await.map(Response::new)
     }
 
     async fn get_backup(&self, _: Request<GetBackupRequest>) -> Result<Response<GetBackupResponse>, Status> {
@@ -96,7 +85,6 @@ impl Inspect for InspectService {
     type ReadPastStream = BoxStream<'static, Result<ReadPastResponse, Status>>;
 
     async fn read_past(&self, request: Request<ReadPastRequest>) -> Result<Response<Self::ReadPastStream>, Status> {
-        let asker = asker_of(request.extensions());
-        backup::read_past(&self.node, &asker, &self.backup, request.into_inner()).await.map(Response::new)
+        backup::read_past(gate_of(&self.node, &request), &self.backup, request.into_inner()).await.map(Response::new)
     }
 }

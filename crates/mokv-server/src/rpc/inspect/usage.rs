@@ -6,13 +6,12 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 use bytes::Bytes;
 use mokv_proto::inspect::{GetUsageRequest, GetUsageResponse, LimitedPrefix, PrefixUsage};
-use tokio::time::Instant;
 use tonic::Status;
 
-use crate::node::{Freshness, Node};
-use crate::rpc::call::status;
-use crate::store::access::{Asker, Needs};
-use crate::store::{ChunkLimit, Cursor, KeyRange};
+use crate::node::Fresh;
+use crate::node::Gate;
+use crate::node::Node;
+use crate::store::{Cursor, KeyRange};
 
 /// Default number of prefixes in a usage report.
 const LIMIT: u32 = 100;
@@ -23,20 +22,14 @@ const LIMIT_MAX: u32 = 1000;
 /// Maximum number of recent revisions used to estimate the write rate.
 const CHANGES_MAX: u64 = 100_000;
 
-pub(super) async fn usage(
-    node: &Node,
-    asker: &Asker,
-    request: GetUsageRequest,
-    deadline: Instant,
-) -> Result<GetUsageResponse, Status> {
+pub(super) async fn usage(gate: &Gate, request: GetUsageRequest) -> Result<GetUsageResponse, Status> {
     let GetUsageRequest { prefix, delimiter, limit } = request;
     let range = KeyRange::prefix(prefix.clone());
     let delimiter = if delimiter.is_empty() { "/".to_owned() } else { delimiter };
-    node.read_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(|error| status::from_error(&error))?;
-    node.let_in(asker, || Needs::read(range.clone())).map_err(|error| status::from_error(&error))?;
+    let fresh = gate.latest().await?;
     let grouping = Grouping { prefix_bytes: prefix.len(), delimiter: delimiter.into_bytes() };
     let limit = if limit == 0 { LIMIT } else { limit.min(LIMIT_MAX) } as usize;
-    let view = node.store().view(0).map_err(|error| status::no_view(&error))?;
+    let view = gate.view(fresh, &range, 0).await?;
     let mut largest = Largest { limit, heap: BinaryHeap::new() };
     // `group` counts the keys of the current subfolder, and `direct` counts the keys outside any subfolder. Those need
     // their own counter, because they can sort between subfolders: `b` comes between `a/1` and `c/1`.
@@ -55,15 +48,13 @@ pub(super) async fn usage(
                 }
             }
         }
-        if Instant::now() >= deadline {
-            return Err(status::deadline_exceeded());
-        }
-        tokio::task::yield_now().await;
+        gate.pause().await?;
     }
     largest.add(group);
     largest.add(Some(direct).filter(|direct| direct.keys > 0));
     let shown = largest.heap.iter().map(|Reverse(group)| (group.prefix.clone(), 0.0)).collect();
-    let (reads, writes) = (grouping.reads(node), grouping.writes(node, &range, shown).await);
+    let reads = grouping.reads(gate.node());
+    let writes = grouping.writes(gate, &range, shown).await;
     let items = largest.heap.into_sorted_vec().into_iter().map(|Reverse(Group { bytes, keys, prefix })| PrefixUsage {
         reads_per_second: reads.get(&prefix).copied().unwrap_or(0.0),
         writes_per_second: writes.get(&prefix).copied().unwrap_or(0.0),
@@ -71,16 +62,8 @@ pub(super) async fn usage(
         keys,
         bytes,
     });
-    Ok(GetUsageResponse { items: items.collect(), revision: view.revision(), limits: limits(node, asker, &range) })
-}
-
-/// Returns the prefixes with limits that overlap `range` and that the caller may read.
-pub(super) fn limits(node: &Node, asker: &Asker, range: &KeyRange) -> Vec<LimitedPrefix> {
-    let prefixes = node.store().prefixes().into_iter().filter(|prefix| {
-        let keys = KeyRange::prefix(prefix.rule.prefix.clone());
-        !keys.clone().within(range).is_empty() && node.may(asker, &Needs::read(keys))
-    });
-    prefixes.map(LimitedPrefix::from).collect()
+    let limits = gate.prefixes(fresh, &range)?.into_iter().map(LimitedPrefix::from).collect();
+    Ok(GetUsageResponse { items: items.collect(), revision: view.revision(), limits })
 }
 
 /// Total size and key count for one prefix. Groups are ordered by size.
@@ -146,14 +129,15 @@ impl Grouping {
     }
 
     /// Estimates the writes per second for each prefix in `rates`, from the last minute of the change history.
-    async fn writes(&self, node: &Node, range: &KeyRange, mut rates: BTreeMap<Bytes, f64>) -> BTreeMap<Bytes, f64> {
+    async fn writes(&self, gate: &Gate, range: &KeyRange, mut rates: BTreeMap<Bytes, f64>) -> BTreeMap<Bytes, f64> {
+        let node = gate.node();
         let Some((seconds, first)) = node.recent().since() else { return rates };
-        let newest = node.store().revision();
-        let from = first.max(newest.saturating_sub(CHANGES_MAX)).max(node.store().history().oldest);
+        let newest = node.revision();
+        let from = first.max(newest.saturating_sub(CHANGES_MAX)).max(node.oldest_revision());
         let seconds =
             seconds.as_secs_f64() * newest.saturating_sub(from) as f64 / newest.saturating_sub(first).max(1) as f64;
         let mut cursor = Cursor::after(from);
-        while let Ok(changes) = node.store().changes(cursor, range, ChunkLimit::default()) {
+        while let Ok(Ok(changes)) = gate.changes(Fresh::LOCAL, cursor, range) {
             for change in &changes.changes {
                 rates.entry(self.group_of(&change.key)).and_modify(|rate| *rate += 1.0 / seconds.max(1.0));
             }

@@ -3,29 +3,20 @@
 use bytes::Bytes;
 use mokv_proto::inspect::{KeyVersion, ListVersionsRequest, ListVersionsResponse};
 use prost::Message;
-use tokio::time::Instant;
 use tonic::Status;
 
-use crate::node::{Freshness, Node};
-use crate::rpc::call::status;
+use crate::node::Gate;
 use crate::rpc::kv::convert;
-use crate::store::access::{Asker, Needs};
-use crate::store::{KeptVersions, KeyRange, Version};
+use crate::store::{KeptVersions, Version};
 
 /// Maximum total size of the versions in one response. A larger version gets a response of its own.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-pub(super) async fn list(
-    node: &Node,
-    asker: &Asker,
-    request: ListVersionsRequest,
-    deadline: Instant,
-) -> Result<ListVersionsResponse, Status> {
+pub(super) async fn list(gate: &Gate, request: ListVersionsRequest) -> Result<ListVersionsResponse, Status> {
     let ListVersionsRequest { key, before_revision, keys_only } = request;
-    convert::check_key(&key, node.limits())?;
-    node.read_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(|error| status::from_error(&error))?;
-    let KeptVersions { revision, keep, versions } = node.store().versions(key.as_bytes());
-    node.let_in(asker, || Needs::read(KeyRange::key(key))).map_err(|error| status::from_error(&error))?;
+    convert::check_key(&key, gate.node().limits())?;
+
+    let KeptVersions { revision, keep, versions } = gate.versions(gate.latest().await?, key.as_bytes())?;
     let mut page = ListVersionsResponse { revision, keep_versions: keep, ..ListVersionsResponse::default() };
     let mut bytes = 0;
     for version in versions.into_iter().filter(|kept| before_revision == 0 || kept.revision < before_revision) {

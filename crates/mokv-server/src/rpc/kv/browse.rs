@@ -12,9 +12,7 @@ use tonic::Status;
 
 use super::convert;
 use super::operations::Operations;
-use crate::rpc::call::bill::Bill;
 use crate::rpc::call::status;
-use crate::store::access::Asker;
 use crate::store::{ChunkLimit, KeyRange, View};
 
 /// Default number of entries (keys and folders) per page.
@@ -40,19 +38,13 @@ const OTHER_DELIMITERS_MAX: usize = 8;
 const FILTER_TIME_MAX: Duration = Duration::from_millis(200);
 
 impl Operations {
-    pub(super) async fn browse(
-        &self,
-        asker: &Asker,
-        bill: &Bill,
-        request: BrowseRequest,
-        deadline: Instant,
-    ) -> Result<BrowseResponse, Status> {
+    pub(super) async fn browse(&self, request: BrowseRequest) -> Result<BrowseResponse, Status> {
         let mut page = Page::new(&request)?;
         let BrowseRequest { prefix, after, keys_only, revision, consistency, min_revision, .. } = request;
         let range = convert::range(prefix, String::new(), String::new(), self.limits())?;
         let freshness = convert::freshness_at(revision, convert::freshness(consistency, min_revision, 0)?);
-        self.read_barrier(freshness, deadline).await?;
-        let view = self.view(asker, bill, &range, revision).await?;
+        let fresh = self.gate.fresh_keys(freshness).await?;
+        let view = self.gate.view(fresh, &range, revision).await?;
         page.answer.revision = view.revision();
         let mut left = page.behind(range, after);
         let (mut bytes_left, mut chunk_keys, began) = (self.limits().answer_bytes_max(), CHUNK_KEYS, Instant::now());
@@ -93,10 +85,7 @@ impl Operations {
             if is_filtered && left.is_some() && !page.answer.next.is_empty() && began.elapsed() >= FILTER_TIME_MAX {
                 return Ok(page.answer);
             }
-            if Instant::now() >= deadline {
-                return Err(status::deadline_exceeded());
-            }
-            tokio::task::yield_now().await;
+            self.gate.pause().await?;
         }
         page.answer.next = Bytes::new();
         Ok(page.answer)

@@ -10,6 +10,7 @@ use std::time::Duration;
 use mokv_proto::{api, internal};
 use tonic::Status;
 
+use crate::node::TooLong;
 use crate::node::{Consistency, Freshness, Limits};
 use crate::rpc::call::status;
 use crate::store::command::{self, Command, Op, RequestId};
@@ -32,11 +33,13 @@ pub(in crate::rpc) struct Invalid {
     pub(in crate::rpc) field: Cow<'static, str>,
     /// Explains why the field is invalid.
     pub(in crate::rpc) description: String,
+    /// The limit that the field exceeds, if it is too long.
+    bytes_max: Option<usize>,
 }
 
 impl Invalid {
     pub(in crate::rpc) fn new(field: &'static str, description: impl Into<String>) -> Self {
-        Self { field: field.into(), description: description.into() }
+        Self { field: field.into(), description: description.into(), bytes_max: None }
     }
 
     /// Prepends the path of the enclosing message to the field's path.
@@ -48,7 +51,13 @@ impl Invalid {
 
 impl From<Invalid> for Status {
     fn from(invalid: Invalid) -> Self {
-        status::invalid(invalid.field, invalid.description)
+        status::invalid_size(invalid.field, invalid.description, invalid.bytes_max)
+    }
+}
+
+impl From<TooLong> for Invalid {
+    fn from(too_long: TooLong) -> Self {
+        Self { bytes_max: Some(too_long.bytes_max), ..Self::new(too_long.field, too_long.to_string()) }
     }
 }
 
@@ -63,14 +72,7 @@ pub(in crate::rpc) fn set(request: api::SetRequest, limits: &Limits) -> Result<C
 pub(super) fn set_op(request: api::SetRequest, limits: &Limits) -> Result<internal::Set, Invalid> {
     let api::SetRequest { key, value, ttl_ms, lease_id, return_previous, keep_ttl, keep_value, .. } = request;
     check_key(&key, limits)?;
-    check_size("value", value.len(), limits.value_bytes_max)?;
-    if key.len() + value.len() > limits.pair_bytes_max() {
-        let (bytes, bytes_max) = (key.len() + value.len(), limits.pair_bytes_max());
-        return Err(Invalid::new(
-            "value",
-            format!("the key and value together are too long: {bytes} bytes, at most {bytes_max} allowed"),
-        ));
-    }
+    limits.check_pair(key.len(), value.len())?;
     check_ttl(ttl_ms)?;
     if ttl_ms > 0 && lease_id > 0 {
         return Err(Invalid::new("ttl_ms", "set ttl_ms or lease_id, not both"));
@@ -205,24 +207,14 @@ pub(in crate::rpc) fn check_key(key: &str, limits: &Limits) -> Result<(), Invali
     if key.is_empty() {
         return Err(Invalid::new("key", "the key must not be empty"));
     }
-    check_size("key", key.len(), limits.key_bytes_max)
+    Ok(limits.check_pair(key.len(), 0)?)
 }
 
 /// Checks the length of a range bound. A bound may be one byte longer than a key, because clients paginate by appending
 /// a NUL byte to the last key they received.
 pub(super) fn check_bound(field: &'static str, bound: &str, limits: &Limits) -> Result<(), Invalid> {
-    check_size(field, bound.len(), limits.key_bytes_max + 1)
+    Ok(TooLong::check(field, bound.len(), limits.key_bytes_max + 1)?)
 }
-
-pub(in crate::rpc) fn check_size(field: &'static str, bytes: usize, bytes_max: usize) -> Result<(), Invalid> {
-    match bytes <= bytes_max {
-        true => Ok(()),
-        false => Err(Invalid::new(field, format!("{TOO_LONG}: {bytes} bytes, at most {bytes_max} allowed"))),
-    }
-}
-
-/// Prefix of the error message for a field that is too large.
-pub(in crate::rpc) const TOO_LONG: &str = "too long";
 
 pub(super) fn check_lease_id(lease_id: u64) -> Result<(), Invalid> {
     match lease_id {

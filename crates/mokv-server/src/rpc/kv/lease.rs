@@ -1,20 +1,19 @@
 //! Lease queries and the lease keep-alive stream.
 
 use bytes::Bytes;
-use futures_util::stream::BoxStream;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{StreamExt, stream};
 use mokv_proto::api;
 use tokio::sync::watch;
-use tokio::task::yield_now;
-use tokio::time::Instant;
 use tonic::Status;
 
 use super::convert;
 use super::operations::Operations;
-use crate::node::Freshness;
-use crate::rpc::call::bill::Bill;
+use crate::node::CallError;
+use crate::node::Gate;
+use crate::rpc::call::incoming::Requests;
+use crate::rpc::call::outgoing::Responses;
 use crate::rpc::call::status;
-use crate::store::access::{Asker, Needs};
+use crate::store::access::Needs;
 use crate::store::command::Rejection;
 use crate::types::error::RequestError;
 use crate::types::units::millis;
@@ -23,26 +22,19 @@ use crate::types::units::millis;
 const KEEP_ALIVES_MAX: usize = 256;
 
 /// Memory that a keep-alive takes while it is in flight.
-pub(in crate::rpc) const KEEP_ALIVE_BYTES: usize = 2 << 10;
+const KEEP_ALIVE_BYTES: usize = 2 << 10;
 
 /// Memory that a key of typical length takes in a list of a lease's keys.
-pub(in crate::rpc) const LISTED_KEY_BYTES: usize = 192;
+const LISTED_KEY_BYTES: usize = 192;
 
 /// Maximum total size of the keys listed in one `GetLease` response.
 const KEYS_BYTES_MAX: usize = 1 << 20;
 
 impl Operations {
-    pub(in crate::rpc) async fn get_lease(
-        &self,
-        asker: &Asker,
-        request: api::GetLeaseRequest,
-        deadline: Instant,
-    ) -> Result<api::GetLeaseResponse, Status> {
+    pub(super) async fn get_lease(&self, request: api::GetLeaseRequest) -> Result<api::GetLeaseResponse, Status> {
         let api::GetLeaseRequest { lease_id, keys, keys_after } = request;
         convert::check_lease_id(lease_id)?;
-        self.let_in(asker, Needs::nothing)?;
-        let time = self.node().lease_time(lease_id, deadline).await.map_err(|error| status::from_error(&error))?;
-        let lease = time.ok_or_else(not_found)?;
+        let lease = self.gate.lease_time(lease_id).await?.ok_or(RequestError::Rejected(Rejection::LeaseNotFound))?;
         let mut answer = api::GetLeaseResponse {
             lease_id,
             ttl_ms: millis(lease.ttl),
@@ -50,95 +42,67 @@ impl Operations {
             ..api::GetLeaseResponse::default()
         };
         if keys {
-            let (keys, more) = self.lease_keys(asker, lease_id, &keys_after, deadline).await?;
-            for (text, bytes) in keys {
-                match bytes.is_empty() {
-                    true => answer.keys.push(text),
-                    false => answer.keys_bytes.push(bytes),
-                }
-            }
-            answer.more = more;
+            self.add_lease_keys(&mut answer, &keys_after).await?;
         }
         Ok(answer)
     }
 
-    /// Returns about how much memory a page of the lease's keys takes.
-    pub(super) fn lease_page_bytes(&self, lease_id: u64) -> usize {
-        let keys = self.node().store().lease(lease_id).map_or(0, |lease| lease.keys);
-        (keys * LISTED_KEY_BYTES).min(8 * KEYS_BYTES_MAX)
-    }
-
-    /// Returns one page of the lease's keys, starting after the key `after`. Also returns whether there are more keys.
-    async fn lease_keys(
-        &self,
-        asker: &Asker,
-        lease_id: u64,
-        after: &str,
-        deadline: Instant,
-    ) -> Result<(Vec<(String, Bytes)>, bool), Status> {
-        self.node()
-            .read_barrier(Freshness::LINEARIZABLE, deadline)
-            .await
-            .map_err(|error| status::from_error(&error))?;
-        self.let_in(asker, || Needs::lease(lease_id))?;
-        let (mut keys, mut bytes) = (Vec::new(), 0);
-        let mut from = if after.is_empty() { Bytes::new() } else { [after.as_bytes(), &[0]].concat().into() };
-        loop {
-            let chunk = self.node().lease_keys(asker, lease_id, from).map_err(|error| status::from_error(&error))?;
-            let Some(last) = chunk.last() else { return Ok((keys, false)) };
-            from = [&last[..], &[0]].concat().into();
-            for key in chunk {
-                bytes += key.len();
-                if bytes > KEYS_BYTES_MAX {
-                    return Ok((keys, true));
-                }
-                keys.push(convert::text(key));
+    /// Adds one page of the lease's keys to `answer`, starting after the key `after`.
+    async fn add_lease_keys(&self, answer: &mut api::GetLeaseResponse, after: &str) -> Result<(), Status> {
+        let lease_id = answer.lease_id;
+        let fresh = self.gate.latest().await?;
+        self.gate.require(|| Needs::lease(lease_id))?;
+        let keys = self.gate.lease(fresh, lease_id).map_or(0, |lease| lease.keys);
+        self.gate.reserve_result((keys * LISTED_KEY_BYTES).min(8 * KEYS_BYTES_MAX)).await?;
+        let from = if after.is_empty() { Bytes::new() } else { [after.as_bytes(), &[0]].concat().into() };
+        let mut bytes = 0;
+        let add = |key: Bytes| {
+            bytes += key.len();
+            answer.more = bytes > KEYS_BYTES_MAX;
+            match convert::text(key) {
+                _ if answer.more => {}
+                (text, binary) if binary.is_empty() => answer.keys.push(text),
+                (_, binary) => answer.keys_bytes.push(binary),
             }
-            yield_now().await;
-        }
-    }
-
-    pub(in crate::rpc) async fn list_leases(&self, deadline: Instant) -> Result<api::ListLeasesResponse, Status> {
-        self.node()
-            .read_barrier(Freshness::LINEARIZABLE, deadline)
-            .await
-            .map_err(|error| status::from_error(&error))?;
-        let lease_ids = self.node().store().leases().into_iter().map(|lease| lease.id).collect();
-        Ok(api::ListLeasesResponse { lease_ids })
-    }
-
-    async fn keep_alive(&self, asker: &Asker, lease_id: u64) -> Result<api::KeepLeaseAliveResponse, Status> {
-        convert::check_lease_id(lease_id)?;
-        let deadline = Instant::now() + self.limits().request_timeout;
-        let kept =
-            self.node().keep_alive(asker, lease_id, deadline).await.map_err(|error| status::from_error(&error))?;
-        Ok(api::KeepLeaseAliveResponse { lease_id, ttl_ms: kept.map_or(0, millis) })
+            !answer.more
+        };
+        Ok(self.gate.each_lease_key(fresh, lease_id, from, add).await?)
     }
 }
 
-fn not_found() -> Status {
-    status::from_error(&RequestError::Rejected(Rejection::LeaseNotFound))
+/// Answers one request of a `KeepLeaseAlive` stream.
+pub(super) async fn keep_alive(
+    gate: Gate,
+    request: api::KeepLeaseAliveRequest,
+) -> Result<api::KeepLeaseAliveResponse, Status> {
+    let lease_id = request.lease_id;
+    convert::check_lease_id(lease_id)?;
+    Ok(api::KeepLeaseAliveResponse { lease_id, ttl_ms: gate.keep_alive(lease_id).await?.map_or(0, millis) })
 }
 
 /// Handles a stream of keep-alive requests and returns the responses in order. The stream ends on the first error, when
 /// the requests end, or when the server shuts down.
-pub(in crate::rpc) fn keep_alives(
-    operations: Operations,
-    asker: Asker,
-    bill: Bill,
-    requests: impl Stream<Item = Result<api::KeepLeaseAliveRequest, Status>> + Send + 'static,
+pub(in crate::rpc) fn keep_alives<Q, A, F>(
+    gate: Gate,
+    requests: Requests<Q>,
+    keep_alive: impl Fn(Gate, Q) -> F + Send + 'static,
     stopping: watch::Receiver<bool>,
-) -> BoxStream<'static, Result<api::KeepLeaseAliveResponse, Status>> {
+) -> Responses<A>
+where
+    Q: 'static,
+    A: Send + 'static,
+    F: Future<Output = Result<A, Status>> + Send + 'static,
+{
     let answers = requests.map(move |request| {
-        let (operations, asker, kept) = (operations.clone(), asker.clone(), bill.keep_briefly(KEEP_ALIVE_BYTES));
+        let kept = gate.bill().keep_briefly(KEEP_ALIVE_BYTES);
+        let answer = request.map(|request| keep_alive(gate.renewed(), request));
         async move {
             let _kept = kept?;
-            let request = request.map_err(|status| status::of_library(&status).unwrap_or(status))?;
-            operations.keep_alive(&asker, request.lease_id).await
+            answer.map_err(|status| status::of_library(&status).unwrap_or(status))?.await
         }
     });
     let mut stop = stopping.clone();
     let stopped = async move { drop(stop.wait_for(|stopping| *stopping).await) };
-    let end = stream::once(async move { stopping.borrow().then(|| Err(status::stopping())) });
+    let end = stream::once(async move { stopping.borrow().then(|| Err(Status::from(CallError::Stopping))) });
     answers.buffered(KEEP_ALIVES_MAX).take_until(stopped).chain(end.filter_map(std::future::ready)).boxed()
 }

@@ -8,7 +8,7 @@ use tokio::task::yield_now;
 use tonic::Status;
 
 use super::convert;
-use crate::rpc::call::held_view::{CHUNK, HeldView};
+use crate::node::{CHUNK, HeldView};
 use crate::rpc::call::outgoing::Responses;
 use crate::store::{ChunkLimit, ClusterTime, KeyRange, View};
 

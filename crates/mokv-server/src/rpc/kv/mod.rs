@@ -13,17 +13,14 @@ use mokv_proto::api::pipeline_operation::Operation;
 use mokv_proto::api::pipeline_result::Result as OperationResult;
 use mokv_proto::api::{self, GetServersResponse, ListRequest, Server};
 use mokv_proto::cluster::{Member, Role};
-use tokio::time::{Instant, timeout_at};
-use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 use self::list::Query;
 use self::operations::Operations;
+use crate::node::HeldView;
 use crate::node::Node;
-use crate::rpc::call::audit::Client;
-use crate::rpc::call::bill::Bill;
-use crate::rpc::call::caller::asker_of;
-use crate::rpc::call::held_view::HeldView;
+use crate::rpc::call::caller::gate_of;
 use crate::rpc::call::incoming::Requests;
 use crate::rpc::call::outgoing::Responses;
 use crate::rpc::call::{deadline, status};
@@ -36,22 +33,18 @@ pub const CONSISTENCY: &str = "mokv-consistency";
 
 /// Implementation of the `api.KV` gRPC service.
 pub(in crate::rpc) struct KvService {
-    operations: Operations,
+    node: Node,
     /// Becomes `true` when the server starts to shut down, which ends long-lived streams.
     stopping: tokio::sync::watch::Receiver<bool>,
 }
 
 impl KvService {
     pub(in crate::rpc) fn new(node: Node, stopping: tokio::sync::watch::Receiver<bool>) -> Self {
-        Self { operations: Operations::new(node), stopping }
+        Self { node, stopping }
     }
 
-    fn node(&self) -> &Node {
-        self.operations.node()
-    }
-
-    fn deadline(&self, metadata: &MetadataMap) -> Instant {
-        deadline::of_call(metadata, self.operations.limits().request_timeout)
+    fn operations<T>(&self, request: &Request<T>) -> Operations {
+        Operations::new(gate_of(&self.node, request))
     }
 
     /// Handles a unary call, using the same code as a pipelined operation.
@@ -61,13 +54,8 @@ impl KvService {
         operation: fn(Q) -> Operation,
         answer: fn(OperationResult) -> Option<A>,
     ) -> Result<Response<A>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        let bill = Bill::of(request.extensions());
-        let request = self.operations.check(operation(request.into_inner()))?;
-        if let Some(bytes) = self.operations.result_bytes(&bill, &asker, &request)? {
-            timeout_at(deadline, bill.reserve_result(bytes)).await.map_err(|_| status::too_many_requests())?;
-        }
-        let told = self.operations.answer(&asker, &bill, request, deadline).await?;
+        let operations = self.operations(&request);
+        let told = operations.answer(operations.check(operation(request.into_inner()))?).await?;
         answer(told).map(Response::new).ok_or_else(|| status::internal("the result type does not match the operation"))
     }
 }
@@ -165,32 +153,32 @@ impl KvService {
         &self,
         request: Request<api::ListLeasesRequest>,
     ) -> Result<Response<api::ListLeasesResponse>, Status> {
-        self.operations.list_leases(self.deadline(request.metadata())).await.map(Response::new)
+        let gate = gate_of(&self.node, &request);
+        let lease_ids = gate.lease_ids(gate.latest().await?).await?;
+        Ok(Response::new(api::ListLeasesResponse { lease_ids }))
     }
 
     pub(in crate::rpc) async fn list(
         &self,
         request: Request<ListRequest>,
     ) -> Result<Response<Responses<api::GetResponse>>, Status> {
-        let until = self.deadline(request.metadata());
+        let operations = self.operations(&request);
         let deadline = deadline::of_caller(request.metadata());
-        let (asker, bill) = (asker_of(request.extensions()), Bill::of(request.extensions()));
         let request = request.into_inner();
         let ListRequest { prefix, start, end, limit, keys_only, consistency, min_revision, reverse, .. } = request;
         let ListRequest { revision, max_staleness_ms, .. } = request;
-        let range = convert::range(prefix, start, end, self.operations.limits())?;
+        let range = convert::range(prefix, start, end, self.node.limits())?;
         let freshness = convert::freshness(consistency, min_revision, max_staleness_ms)?;
         let freshness = convert::freshness_at(revision, freshness);
-        let served = self.operations.read_barrier(freshness, until).await?;
-
-        let view = self.operations.view(&asker, &bill, &range, revision).await?;
+        let fresh = operations.gate.fresh_keys(freshness).await?;
+        let view = operations.gate.view(fresh, &range, revision).await?;
         let revision = view.revision();
         let limit = if limit == 0 { u64::MAX } else { limit };
         let query = Query { range, limit, keys_only, reverse };
-        let view = HeldView::new(self.node().clone(), view, deadline);
-        let mut response = Response::new(list::pairs(view, query, self.operations.remaining()));
+        let view = HeldView::new(self.node.clone(), view, deadline);
+        let mut response = Response::new(list::pairs(view, query, operations.remaining()));
         response.metadata_mut().insert(REVISION, revision.into());
-        let served = convert::served(served).as_str_name();
+        let served = convert::served(fresh.level()).as_str_name();
         response.metadata_mut().insert(CONSISTENCY, MetadataValue::from_static(served));
         Ok(response)
     }
@@ -199,7 +187,7 @@ impl KvService {
         &self,
         request: Request<api::WatchRequest>,
     ) -> Result<Response<watch::WatchStream>, Status> {
-        watch::watch(self.node(), request).await
+        watch::watch(&self.node, request).await
     }
 
     pub(in crate::rpc) async fn pipeline(
@@ -207,34 +195,27 @@ impl KvService {
         request: Request<Requests<api::PipelineRequest>>,
     ) -> Result<Response<Responses<api::PipelineResponse>>, Status> {
         let given_up = deadline::of_caller(request.metadata());
-        let client = Client::of_call(request.extensions());
-        let (operations, stopping) = (self.operations.clone(), self.stopping.clone());
-        let bill = Bill::of(request.extensions());
-        Ok(Response::new(pipeline::answers(operations, client, bill, request.into_inner(), given_up, stopping)))
+        let operations = self.operations(&request);
+        Ok(Response::new(pipeline::answers(operations, request.into_inner(), given_up, self.stopping.clone())))
     }
 
     pub(in crate::rpc) async fn keep_lease_alive(
         &self,
         request: Request<Requests<api::KeepLeaseAliveRequest>>,
     ) -> Result<Response<Responses<api::KeepLeaseAliveResponse>>, Status> {
-        let (operations, stopping) = (self.operations.clone(), self.stopping.clone());
-        let (asker, bill) = (asker_of(request.extensions()), Bill::of(request.extensions()));
-        Ok(Response::new(lease::keep_alives(operations, asker, bill, request.into_inner(), stopping)))
+        let gate = gate_of(&self.node, &request);
+        Ok(Response::new(lease::keep_alives(gate, request.into_inner(), lease::keep_alive, self.stopping.clone())))
     }
 
     pub(in crate::rpc) async fn browse(
         &self,
         request: Request<api::BrowseRequest>,
     ) -> Result<Response<api::BrowseResponse>, Status> {
-        let (deadline, asker) = (self.deadline(request.metadata()), asker_of(request.extensions()));
-        self.operations
-            .browse(&asker, &Bill::of(request.extensions()), request.into_inner(), deadline)
-            .await
-            .map(Response::new)
+        self.operations(&request).browse(request.into_inner()).await.map(Response::new)
     }
 
     pub(in crate::rpc) async fn get_servers(&self, _: Request<()>) -> Result<Response<GetServersResponse>, Status> {
-        let servers = self.node().membership().members().into_iter().map(server).collect();
+        let servers = self.node.membership().members().into_iter().map(server).collect();
         Ok(Response::new(GetServersResponse { servers }))
     }
 }

@@ -29,10 +29,13 @@ use tonic::{Code, Status};
 use self::order::{Access, Order, PendingOperation, Touches};
 use super::operations::{Operations, Request, WriteKind};
 use crate::environment::traces::CallSpan;
+use crate::node::CallError;
+use crate::node::Fresh;
+use crate::node::Freshness;
+use crate::node::Gate;
+use crate::node::account::Bill;
 use crate::node::account::{Part, Reservation};
-use crate::node::{Consistency, Freshness};
 use crate::rpc::call::audit::Client;
-use crate::rpc::call::bill::Bill;
 use crate::rpc::call::shape::PART_BYTES;
 use crate::rpc::call::{deadline, status};
 use crate::store::command::{Command, Op, Outcome};
@@ -73,8 +76,8 @@ struct Ticket {
     bytes: usize,
     /// The operation's entry in the ordering queue. `None` for unordered operations.
     place: Option<PendingOperation>,
-    /// Memory for the result, if that can be large.
-    result: Option<Box<Reservation>>,
+    /// Holds the memory for the result of an operation that runs on its own.
+    result: Option<Bill>,
 }
 
 /// A `Get` for a key's latest value. It is served as soon as this node is known to be sufficiently up to date.
@@ -91,7 +94,7 @@ enum Finished {
     /// A batch of writes that were proposed together, and the result of each write.
     Writes(Vec<(Ticket, WriteKind)>, Vec<Result<Outcome, RequestError>>),
     /// A batch of reads that waited together for this node to be up to date, and the result of that wait.
-    Barrier(Vec<Read>, Result<Consistency, Status>),
+    Barrier(Vec<Read>, Result<Fresh, Status>),
 }
 
 impl Finished {
@@ -100,7 +103,7 @@ impl Finished {
         let error = match self {
             Self::Operation(_, result) => result.as_ref().err().map(Status::code),
             Self::Writes(_, results) => {
-                results.iter().find_map(|result| result.as_ref().err()).map(|error| status::from_error(error).code())
+                results.iter().find_map(|result| result.as_ref().err()).map(|error| Status::from(error.clone()).code())
             }
             Self::Barrier(_, passed) => passed.as_ref().err().map(Status::code),
         };
@@ -110,15 +113,13 @@ impl Finished {
 
 /// An operation whose response can be sent without further waiting.
 enum Ready {
-    Answer(u64, Result<OperationResult, Status>, Option<Box<Reservation>>),
-    Read(Read, Consistency),
+    Answer(u64, Result<OperationResult, Status>, Option<Bill>),
+    Read(Read, Fresh),
 }
 
 /// The response stream of a `Pipeline` call. Polling it runs the client's operations.
 struct Pipeline {
     operations: Operations,
-    client: Client,
-    bill: Bill,
     /// Memory of the operations in flight.
     charged: Reservation,
     requests: BoxStream<'static, Result<api::PipelineRequest, Status>>,
@@ -151,21 +152,17 @@ enum End {
 /// client's deadline expires, or the server shuts down.
 pub(in crate::rpc) fn answers(
     operations: Operations,
-    client: Client,
-    bill: Bill,
     requests: impl Stream<Item = Result<api::PipelineRequest, Status>> + Send + 'static,
     given_up: Option<Instant>,
     mut stopping: watch::Receiver<bool>,
 ) -> BoxStream<'static, Result<api::PipelineResponse, Status>> {
     let closing = async move {
         drop(stopping.wait_for(|stopping| *stopping).await);
-        status::stopping()
+        Status::from(CallError::Stopping)
     };
     let pipeline = Pipeline {
+        charged: operations.gate.bill().payer().charge(Part::Requests, 0),
         operations,
-        client,
-        charged: bill.payer().charge(Part::Requests, 0),
-        bill,
         requests: requests.boxed(),
         order: Order::default(),
         turns: BTreeMap::new(),
@@ -224,7 +221,7 @@ impl Pipeline {
         // Stop reading while too much is in flight. No waker is needed, because the stream is polled again after every
         // response.
         let is_full = self.in_flight >= OPERATIONS_MAX || self.bytes_in_flight >= REQUEST_BYTES_MAX;
-        if is_full || (self.in_flight > 0 && self.bill.payer().is_overdrawn(Part::Requests)) {
+        if is_full || (self.in_flight > 0 && self.bill().payer().is_overdrawn(Part::Requests)) {
             return false;
         }
         match self.requests.poll_next_unpin(cx) {
@@ -240,6 +237,10 @@ impl Pipeline {
             Poll::Pending => {}
         }
         false
+    }
+
+    fn bill(&self) -> &Bill {
+        self.operations.gate.bill()
     }
 
     fn charge(&mut self) {
@@ -283,7 +284,7 @@ impl Pipeline {
     /// Returns whether a write can be batched with others, because its cost is known to be small.
     fn is_light(&self, command: &Command) -> bool {
         let has_ranges = matches!(&command.op, Some(Op::Txn(txn)) if has_ranges(txn));
-        !has_ranges && self.bill.result_bytes(self.operations.node(), &self.client.asker, command) == Ok(None)
+        !has_ranges && self.operations.gate.result_bytes(command) == Ok(0)
     }
 
     /// Queues an operation behind earlier conflicting operations. If it must wait, returns a receiver that fires when
@@ -303,24 +304,20 @@ impl Pipeline {
         let deadline = deadline::of_operation(timeout_ms, self.operations.limits().request_timeout);
         ticket.bytes += STARTED_BYTES;
         self.bytes_in_flight += STARTED_BYTES;
-        let (operations, asker, bill) = (self.operations.clone(), self.client.asker.clone(), self.bill.clone());
+        let bill = self.bill().of_operation();
+        ticket.result = Some(bill.clone());
+        let gate = &self.operations.gate;
+        let operations = Operations::new(Gate::new(gate.node().clone(), gate.asker().clone(), bill.clone(), deadline));
         self.run(
             "api.KV/Pipeline operation",
             1,
-            bill.clone().in_turns(Box::pin(async move {
+            bill.in_turns(Box::pin(async move {
                 if let Some(turn) = turn
                     && timeout_at(deadline, turn).await.is_err()
                 {
                     return Finished::Operation(ticket, Err(status::turn_missed()));
                 }
-                let answer = async {
-                    if let Some(bytes) = operations.result_bytes(&bill, &asker, &request)? {
-                        let reserved = timeout_at(deadline, bill.payer().reserve(Part::Results, bytes)).await;
-                        ticket.result = Some(Box::new(reserved.map_err(|_| status::too_many_requests())?));
-                    }
-                    operations.answer(&asker, &bill, request, deadline).await
-                };
-                let answer = answer.await;
+                let answer = operations.answer(request).await;
                 Finished::Operation(ticket, answer)
             })),
         );
@@ -329,14 +326,12 @@ impl Pipeline {
     fn start_writes(&mut self, group: WriteGroup) {
         let WriteGroup { timeout_ms, tickets, commands, .. } = group;
         let deadline = deadline::of_operation(timeout_ms, self.operations.limits().request_timeout);
-        let (operations, asker) = (self.operations.clone(), self.client.asker.clone());
-        let commands =
-            commands.into_iter().map(|write| operations.node().with_address(write, self.client.address)).collect();
+        let gate = self.operations.gate.until(deadline);
         self.run(
             "api.KV/Pipeline writes",
             tickets.len(),
             async move {
-                let results = operations.node().write_all(&asker, commands, deadline).await;
+                let results = gate.write_all(commands).await;
                 Finished::Writes(tickets, results)
             }
             .boxed(),
@@ -345,12 +340,12 @@ impl Pipeline {
 
     fn start_reads(&mut self, freshness: Freshness, timeout_ms: u32, reads: Vec<Read>) {
         let deadline = deadline::of_operation(timeout_ms, self.operations.limits().request_timeout);
-        let operations = self.operations.clone();
+        let gate = self.operations.gate.until(deadline);
         self.run(
             "api.KV/Pipeline reads",
             reads.len(),
             async move {
-                let passed = operations.read_barrier(freshness, deadline).await;
+                let passed = gate.fresh_keys(freshness).await.map_err(Status::from);
                 Finished::Barrier(reads, passed)
             }
             .boxed(),
@@ -384,12 +379,13 @@ impl Pipeline {
             Finished::Writes(tickets, results) => {
                 debug_assert_eq!(tickets.len(), results.len(), "each write should have exactly one result");
                 for ((ticket, kind), result) in tickets.into_iter().zip(results) {
-                    let told = self.operations.to_response(kind, result);
+                    let told =
+                        result.map_err(Status::from).and_then(|outcome| self.operations.to_response(kind, outcome));
                     self.settle(Finished::Operation(ticket, told));
                 }
             }
-            Finished::Barrier(reads, Ok(served)) => {
-                self.ready.extend(reads.into_iter().map(|read| Ready::Read(read, served)));
+            Finished::Barrier(reads, Ok(fresh)) => {
+                self.ready.extend(reads.into_iter().map(|read| Ready::Read(read, fresh)));
             }
             Finished::Barrier(reads, Err(status)) => {
                 for read in reads {
@@ -423,22 +419,22 @@ impl Pipeline {
         while bytes < RESPONSE_BYTES
             && let Some(ready) = self.ready.pop_front()
         {
-            let (number, told, reserved) = match ready {
-                Ready::Answer(number, told, reserved) => (number, told, reserved),
-                Ready::Read(Read { ticket, key }, served) => {
-                    let found = self.operations.look_up(&self.client.asker, key, served);
+            let (number, told, refresh) = match ready {
+                Ready::Answer(number, told, refresh) => (number, told, refresh),
+                Ready::Read(Read { ticket, key }, fresh) => {
+                    let found = self.operations.look_up(fresh, key);
                     (self.leave(ticket), found.map(OperationResult::Get), None)
                 }
             };
             let told = told.unwrap_or_else(|status| {
-                self.client.note_refusal("api.KV/Pipeline", &status);
-                self.bill.report_refusal(&status);
+                Client::of(&self.operations.gate).note_refusal("api.KV/Pipeline", &status);
+                self.bill().report_refusal(&status);
                 OperationResult::Error(error(&status))
             });
             let more = RESULT_BYTES + result_bytes(&told);
             if bytes > 0 && more > RESPONSE_BYTES {
                 // Send a large result in a separate message to stay within the client's message size limit.
-                self.ready.push_front(Ready::Answer(number, Ok(told), reserved));
+                self.ready.push_front(Ready::Answer(number, Ok(told), refresh));
                 break;
             }
             self.in_flight -= 1;
@@ -454,7 +450,7 @@ impl Pipeline {
         self.ready.clear();
         self.in_flight = 0;
         self.given_up = None;
-        self.end = End::Closing(Err(status::deadline_exceeded()));
+        self.end = End::Closing(Err(CallError::DeadlineExceeded.into()));
     }
 }
 

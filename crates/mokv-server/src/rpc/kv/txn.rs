@@ -14,6 +14,7 @@ use tonic::Status;
 
 use super::convert::{self, Invalid};
 use crate::node::Limits;
+use crate::node::TooLong;
 use crate::rpc::call::status;
 use crate::store::ClusterTime;
 use crate::store::command::{self, Command, Op};
@@ -90,7 +91,7 @@ impl Reading<'_> {
             Some(Asked::ModRevision(revision)) => Target::ModRevision(revision),
             Some(Asked::LeaseId(lease_id)) => Target::LeaseId(lease_id),
             Some(Asked::Value(value)) => {
-                convert::check_size("value", value.len(), self.limits.value_bytes_max)?;
+                TooLong::check("value", value.len(), self.limits.value_bytes_max)?;
                 Target::Value(value)
             }
             None => return Err(Invalid::new("target", "the comparison target is missing or unsupported")),

@@ -7,7 +7,6 @@
 //! start revision. Compaction can make that revision unreadable, but the watch would then have missed changes and
 //! failed anyway.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -19,14 +18,15 @@ use tokio::time::{Instant, sleep_until};
 use tonic::{Request, Response, Status};
 
 use super::convert;
-use crate::node::watches::{WatchError, Watcher};
+use crate::node::CallError;
+use crate::node::Fresh;
+use crate::node::Watch;
+use crate::node::chunk_for;
+use crate::node::watches::WatchError;
 use crate::node::{Consistency, Limits, Node, Staleness};
-use crate::rpc::call::bill::Bill;
-use crate::rpc::call::caller::asker_of;
-use crate::rpc::call::held_view::chunk_for;
+use crate::rpc::call::caller::gate_of;
 use crate::rpc::call::{deadline, status};
-use crate::store::access::{Access, Asker, Needs};
-use crate::store::{Change, Changes, Compacted, KeyRange, Pair, Record, ViewError};
+use crate::store::{Change, Changes, KeyRange, Pair, Record, ViewError};
 use crate::types::error::RequestError;
 
 /// The response stream of a `Watch` call.
@@ -43,9 +43,8 @@ pub(in crate::rpc) async fn watch(
     node: &Node,
     request: Request<WatchRequest>,
 ) -> Result<Response<WatchStream>, Status> {
-    let until = deadline::of_call(request.metadata(), node.limits().request_timeout);
+    let gate = gate_of(node, &request);
     let deadline = deadline::of_caller(request.metadata());
-    let (asker, bill) = (asker_of(request.extensions()), Bill::of(request.extensions()));
     let request = request.into_inner();
     let range = range(&request, node.limits())?;
     let shape = Shape::of(&request, node.limits())?;
@@ -60,24 +59,16 @@ pub(in crate::rpc) async fn watch(
     }
     let after = match request.start_revision {
         0 => {
-            let barrier = node.read_barrier(freshness, until);
-            barrier.await.map_err(|error| status::from_error(&error))?;
-            node.store().revision()
+            gate.fresh(freshness).await?;
+            node.revision()
         }
         start => start - 1,
     };
-    // Check permissions up front, so that the call itself fails instead of returning a stream that yields an error.
-    let reading = Reading::new(node.clone(), asker, range.clone());
-    reading.check()?;
-    let after = node.watches().go_on(&range, after).await.map_err(compacted)?;
-    let watcher = node.watch(&reading.asker, range.clone(), after).map_err(|error| status::too_many_watches(&error))?;
+    let watch = gate.watch(range.clone(), after).await?;
     let next = if request.list_first { Next::List(range) } else { Next::Begin };
     let progress_at = shape.progress_interval.map(|interval| Instant::now() + interval);
     let answers = Answers {
-        node: node.clone(),
-        bill,
-        reading,
-        watcher,
+        watch,
         until_stale: ends_at.map_or_else(|| std::future::pending().boxed(), |least| node.until_stale(least).boxed()),
         shape,
         next,
@@ -162,56 +153,9 @@ enum Next {
     End,
 }
 
-/// Tracks whether a watch's client still has permission to read the watched range.
-pub(in crate::rpc) struct Reading {
-    node: Node,
-    asker: Asker,
-    range: KeyRange,
-    access: tokio::sync::watch::Receiver<Arc<Access>>,
-}
-
-impl Reading {
-    pub(in crate::rpc) fn new(node: Node, asker: Asker, range: KeyRange) -> Self {
-        let access = node.store().watch_access();
-        Self { node, asker, range, access }
-    }
-
-    pub(in crate::rpc) fn check(&self) -> Result<(), Status> {
-        let needs = || Needs { any_role: Some("watch keys"), ..Needs::read(self.range.clone()) };
-        let allowed = self.node.let_in(&self.asker, needs);
-        allowed.map(drop).map_err(|error| status::from_error(&error))
-    }
-
-    /// Returns whether the access rules have changed since the last call.
-    fn rules_changed(&mut self) -> bool {
-        let has_changed = self.access.has_changed().unwrap_or(false);
-        // Mark the rules as seen only if a change was detected. Marking them unconditionally could hide a change that
-        // arrives just after the check.
-        if has_changed {
-            self.access.mark_unchanged();
-        }
-        has_changed
-    }
-
-    /// Waits until the client loses read permission, and returns the resulting error.
-    pub(in crate::rpc) async fn ended(&mut self) -> Status {
-        loop {
-            if self.access.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-            if let Err(refused) = self.check() {
-                return refused;
-            }
-        }
-    }
-}
-
 /// The state of an active watch.
 struct Answers {
-    node: Node,
-    bill: Bill,
-    reading: Reading,
-    watcher: Watcher,
+    watch: Watch,
     /// Completes when the node is too stale for this watch.
     until_stale: BoxFuture<'static, Staleness>,
     shape: Shape,
@@ -228,25 +172,23 @@ struct Answers {
 
 impl Answers {
     async fn next(mut self) -> Option<(Result<WatchResponse, Status>, Self)> {
-        let refused = if self.reading.rules_changed() { self.reading.check().err() } else { None };
-        let answer = match (&self.next, refused) {
-            (Next::End, _) => return None,
-            (_, Some(refused)) => Err(refused),
-            (Next::List(range), _) => {
+        let answer = match &self.next {
+            Next::End => return None,
+            Next::List(range) => {
                 let range = range.clone();
                 Box::pin(self.list(&range)).await
             }
-            (Next::Begin, _) => {
+            Next::Begin => {
                 self.next = Next::Changes;
                 Ok(WatchResponse { revision: self.begin, ..WatchResponse::default() })
             }
-            (Next::Changes, _) => self.changes().await,
+            Next::Changes => self.changes().await,
         };
         match &answer {
             Ok(answer) => {
                 self.goes_on = answer.more;
                 self.progress_at = self.shape.progress_interval.map(|interval| Instant::now() + interval);
-                self.node.watches().count_events(answer.events.len());
+                self.watch.gate().node().watches().count_events(answer.events.len());
             }
             Err(_) => self.next = Next::End,
         }
@@ -261,12 +203,15 @@ impl Answers {
         if self.begin == 0 {
             return Ok(answer);
         }
-        let view = self.node.store().view(self.begin).map_err(|error| match error {
-            ViewError::Compacted(error) => compacted(error),
-            ViewError::Future { .. } => status::internal("the watch's start revision is missing from the store"),
-        })?;
         let keys = range.clone();
-        let chunk = self.bill.read_once(view, move |view| view.scan(&keys, chunk_for(&view))).await?;
+        let chunk = self
+            .watch
+            .gate()
+            .read_chunk(Fresh::LOCAL, range, self.begin, move |view| view.scan(&keys, chunk_for(&view)));
+        let chunk = chunk.await.map_err(|error| match error {
+            CallError::View(ViewError::Compacted(compacted)) => WatchError::Compacted(compacted).into(),
+            error => error,
+        })?;
         let pairs = chunk.pairs.into_iter().map(|Pair { key, record }| self.pair(key, record, self.begin));
         answer.pairs = pairs.collect();
         if let Some(next) = chunk.next {
@@ -281,10 +226,10 @@ impl Answers {
         loop {
             let changes = tokio::select! {
                 biased;
-                refused = self.reading.ended() => return Err(refused),
+
                 staleness = &mut self.until_stale => return Err(stale(staleness)),
-                changes = self.watcher.changes() => Some(changes.map_err(failed)?),
-                () = at(self.deadline) => return Err(status::deadline_exceeded()),
+                changes = self.watch.changes() => Some(changes?),
+                () = at(self.deadline) => return Err(CallError::DeadlineExceeded.into()),
                 () = at(self.progress_at) => None,
             };
             let answer = match changes {
@@ -315,7 +260,7 @@ impl Answers {
     /// revision is not known.
     fn progress(&mut self) -> Option<WatchResponse> {
         self.progress_at = self.shape.progress_interval.map(|interval| Instant::now() + interval);
-        let revision = self.watcher.progress()?;
+        let revision = self.watch.progress()?;
         Some(WatchResponse { revision, ..WatchResponse::default() })
     }
 
@@ -345,7 +290,7 @@ impl Answers {
     }
 
     fn pair(&self, key: bytes::Bytes, record: Record, revision: u64) -> GetResponse {
-        let remaining = |deadline| self.node.remaining(deadline);
+        let remaining = |deadline| self.watch.gate().node().remaining(deadline);
         let mut pair = convert::stored_pair(Pair { key, record }, revision, &remaining);
         if self.shape.keys_only {
             pair.value.clear();
@@ -367,21 +312,5 @@ fn stale(staleness: Staleness) -> Status {
         Staleness::Behind => "it is missing recent writes. Watch another node",
         Staleness::NoLeader => "it has no leader. Watch another node",
     };
-    status::from_error(&RequestError::Unavailable { reason: reason.into() })
-}
-
-fn failed(error: WatchError) -> Status {
-    match error {
-        WatchError::Compacted(error) => compacted(error),
-        WatchError::Stopping => {
-            let reason = error.to_string();
-            status::from_error(&RequestError::Unavailable { reason })
-        }
-    }
-}
-
-/// Converts a compaction error to a status. Only changes after `oldest` are retained, so the earliest valid start
-/// revision is `oldest + 1`.
-fn compacted(error: Compacted) -> Status {
-    status::compacted(error.oldest + 1)
+    RequestError::Unavailable { reason: reason.into() }.into()
 }

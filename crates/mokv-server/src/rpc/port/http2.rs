@@ -18,7 +18,8 @@ use tonic::body::Body;
 use tonic::codegen::http::Request;
 
 use super::incoming::Connection;
-use super::{FRAME_BYTES, HEADER_BYTES_MAX, HttpService, Windows};
+use super::{FRAME_BYTES, HEADER_BYTES_MAX, HttpService};
+use crate::node::account::Windows;
 
 // There is deliberately no maximum connection age. When a busy connection is closed, even gracefully, common clients
 // such as tonic report their unsent requests as cancelled. The application then cannot tell whether a write was

@@ -60,7 +60,7 @@ impl Drop for OpenConnection {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::rpc) enum Speaker {
     /// A TLS client, identified by its certificate.
-    Secure(Identity),
+    Secure { identity: Identity, has_certificate: bool },
     /// A plaintext client on a server that requires TLS. Its requests are untrusted, because they could be intercepted
     /// or forged.
     Plain,

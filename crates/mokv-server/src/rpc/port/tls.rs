@@ -185,7 +185,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
                     let reloads = server.reloads();
                     let identity = server.identify(&stream, UnixTime::since_unix_epoch(WallClock::System.now()));
                     let is_anonymous = matches!(identity, Identity::Anonymous(_));
-                    info.identify(Speaker::Secure(identity));
+                    info.identify(Speaker::Secure { identity, has_certificate: server.has_certificate(&stream) });
                     self.state =
                         State::Secure(Box::new(Secure { stream, server: server.clone(), is_anonymous, reloads }));
                 }

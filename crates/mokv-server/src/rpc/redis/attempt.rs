@@ -10,9 +10,12 @@ use bytes::Bytes;
 use mokv_proto::internal::{self, Compare, Txn, TxnOp, compare, txn_op};
 
 use super::reply::{Answer, Failure};
-use crate::node::Node;
-use crate::store::access::{Asker, Needs};
-use crate::store::{Change, ChunkLimit, Cursor, KeyRange, ReadView, Record};
+use crate::node::Fresh;
+use crate::node::Gate;
+use crate::node::Pinned;
+use crate::node::TooLong;
+use crate::store::access::Needs;
+use crate::store::{KeyRange, Record};
 use crate::types::units::millis;
 
 /// Maximum number of keys that one command, transaction or script may use.
@@ -92,9 +95,7 @@ struct Totals {
 
 #[derive(Debug)]
 pub(super) struct Attempt {
-    node: Node,
-    asker: Asker,
-    view: ReadView,
+    view: Pinned,
     /// The wall-clock time at the start. All commands in the transaction see this time.
     now: Duration,
     slots: BTreeMap<Bytes, Slot>,
@@ -106,12 +107,10 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    pub(super) fn new(node: &Node, asker: &Asker) -> Self {
+    pub(super) fn new(gate: &Gate, fresh: Fresh) -> Self {
         Self {
-            node: node.clone(),
-            asker: asker.clone(),
-            view: node.store().pin(),
-            now: node.options().wall_clock.now(),
+            view: gate.pin(fresh),
+            now: gate.node().options().wall_clock.now(),
             slots: BTreeMap::new(),
             flushed: None,
             totals: Totals::default(),
@@ -120,17 +119,19 @@ impl Attempt {
         }
     }
 
+    fn gate(&self) -> &Gate {
+        self.view.gate()
+    }
+
     pub(super) fn now(&self) -> Duration {
         self.now
     }
 
     pub(super) fn get(&mut self, key: &Bytes) -> Answer<Option<Value>> {
-        self.node.let_read(&self.asker, key)?;
-        self.node.read_sample().note(key);
         let value = match self.slots.get(key) {
-            Some(slot) => slot.value.clone(),
+            Some(slot) => self.view.require_read(key).map(|()| slot.value.clone())?,
             None => {
-                let record = self.view.get(key);
+                let record = self.view.get(key)?;
                 let read_revision = Some(record.as_ref().map_or(0, |record| record.mod_revision));
                 let value = record.map(|record| self.value_of(record));
                 self.replace(key, Slot { read_revision, value: value.clone(), is_written: false });
@@ -143,15 +144,16 @@ impl Attempt {
 
     fn value_of(&self, record: Record) -> Value {
         let Record { value, lease_id, deadline, .. } = record;
-        let of_lease = || self.node.store().lease(lease_id).map(|lease| lease.ttl);
-        let ttl = if lease_id == 0 { deadline.map(|deadline| self.node.remaining(deadline)) } else { of_lease() };
+        let of_lease = || self.gate().lease(Fresh::LOCAL, lease_id).map(|lease| lease.ttl);
+        let ttl =
+            if lease_id == 0 { deadline.map(|deadline| self.gate().node().remaining(deadline)) } else { of_lease() };
         let ttl_ms = ttl.map(|ttl| millis(ttl).max(1));
         Value { bytes: value, ttl_ms, lease_id, has_stored_bytes: true, has_stored_ttl: true }
     }
 
     /// Sets a key, or deletes it if `value` is `None`.
     pub(super) fn put(&mut self, key: &Bytes, value: Option<Value>) -> Answer<()> {
-        self.node.let_in(&self.asker, || Needs { write: vec![KeyRange::key(key.clone())], ..Needs::default() })?;
+        self.gate().require(|| Needs { write: vec![KeyRange::key(key.clone())], ..Needs::default() })?;
         let sent_bytes = value.as_ref().map_or(0, Value::sent_bytes);
         self.check_size(key, sent_bytes)?;
         let read_revision = self.slots.get(key).and_then(|slot| slot.read_revision);
@@ -161,19 +163,17 @@ impl Attempt {
 
     /// Checks that a value of `value_bytes` may be stored under `key`.
     pub(super) fn check_size(&self, key: &[u8], value_bytes: usize) -> Answer<()> {
-        let limits = self.node.limits();
-        let value_bytes_max = limits.value_bytes_max.min(limits.pair_bytes_max().saturating_sub(key.len()));
         if key.is_empty() {
-            Err(Failure::abort("the key must not be empty"))
-        } else if key.len() > limits.key_bytes_max {
-            Err(Failure::abort(format_args!("the key exceeds max-key-bytes ({})", limits.key_bytes_max)))
-        } else if value_bytes > value_bytes_max {
-            Err(Failure::abort(format_args!(
-                "string exceeds maximum allowed size of {value_bytes_max} bytes (max-value-bytes)"
-            )))
-        } else {
-            Ok(())
+            return Err(Failure::abort("the key must not be empty"));
         }
+        self.gate().node().limits().check_pair(key.len(), value_bytes).map_err(
+            |TooLong { field, bytes_max, .. }| match field {
+                "key" => Failure::abort(format_args!("the key exceeds max-key-bytes ({bytes_max})")),
+                _ => Failure::abort(format_args!(
+                    "string exceeds maximum allowed size of {bytes_max} bytes (max-value-bytes)"
+                )),
+            },
+        )
     }
 
     fn replace(&mut self, key: &Bytes, slot: Slot) {
@@ -187,7 +187,7 @@ impl Attempt {
 
     fn count(&mut self, bytes: usize) -> Answer<()> {
         self.totals.used_bytes += ACCESS_BYTES + bytes;
-        let (now, before, sent_bytes_max) = (self.totals, self.before, self.node.limits().request_bytes_max);
+        let (now, before, sent_bytes_max) = (self.totals, self.before, self.gate().node().limits().request_bytes_max);
         let exceeded = if now.keys - before.keys > STEP_KEYS_MAX {
             format!("use {STEP_KEYS_MAX} keys")
         } else if now.used_bytes - before.used_bytes > STEP_BYTES_MAX {
@@ -204,7 +204,7 @@ impl Attempt {
 
     /// Deletes a range of keys. This must be the only operation in the transaction.
     pub(super) fn flush(&mut self, range: KeyRange) -> Answer<()> {
-        self.node.let_in(&self.asker, || Needs { write: vec![range.clone()], ..Needs::default() })?;
+        self.gate().require(|| Needs { write: vec![range.clone()], ..Needs::default() })?;
         self.flushed = Some(range);
         Ok(())
     }
@@ -224,27 +224,9 @@ impl Attempt {
                 return Ok(true);
             }
         }
-        Ok(self.may_have_existed(watched))
-    }
-
-    /// Returns whether a watched key that is missing may have been created and deleted in the meantime.
-    fn may_have_existed(&self, watched: &BTreeMap<Bytes, Seen>) -> bool {
-        /// Limits the search to a few milliseconds.
-        const CHUNKS_MAX: usize = 64;
-        let missing = || watched.iter().filter(|(_, seen)| seen.mod_revision == 0);
-        let (Some((first, _)), Some((last, _))) = (missing().next(), missing().next_back()) else { return false };
-        let range = KeyRange::spanning(first, last);
-        let mut cursor = Cursor::after(missing().map(|(_, seen)| seen.revision).min().unwrap_or_default());
-        let is_watched = |change: &Change| watched.get(&change.key).is_some_and(|seen| change.revision > seen.revision);
-        for _ in 0..CHUNKS_MAX {
-            match self.node.store().changes(cursor, &range, ChunkLimit::default()) {
-                Ok(found) if found.changes.iter().any(is_watched) => break,
-                Ok(found) if found.is_end => return false,
-                Ok(found) => cursor = found.next,
-                Err(_) => break,
-            }
-        }
-        true
+        // A key that is missing may have been created and deleted in the meantime.
+        let missing = watched.iter().filter(|(_, seen)| seen.mod_revision == 0);
+        Ok(self.view.may_have_changed(&missing.map(|(key, seen)| (key, seen.revision)).collect()))
     }
 
     /// Keeps the effects of the current command, so that a later rollback does not undo them.

@@ -56,6 +56,7 @@ use super::port::open_connections::OpenConnections;
 use super::port::strangers::Strangers;
 use super::port::tls::{Tls, Transport};
 use crate::node::Node;
+use crate::node::account::Bill;
 use crate::node::account::Culprit;
 
 /// The server of the Redis port. See [`Server::redis`](super::Server::redis).
@@ -121,7 +122,7 @@ impl Redis {
         let payer = open.info().open_account(node.account());
         payer.blame(Culprit { user: None, call: "redis" });
         let socket = Socket::new(Box::new(Transport::new(io, self.tls.clone(), open.info())), payer.clone());
-        let session = Session::new(self.shared.clone(), open.info(), payer.clone());
+        let session = Session::new(self.shared.clone(), open.info(), Bill::new(payer.clone(), false));
         let connection = Box::new(Connection::new(socket, session, payer.clone(), metrics.clone()));
         let mut stopping = self.stopping.subscribe();
         node.tasks().spawn(async move {

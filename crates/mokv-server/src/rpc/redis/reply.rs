@@ -4,8 +4,10 @@ use std::fmt::Write;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::rpc::call::status;
+use crate::node::CallError;
+use crate::node::Missing;
 use crate::types::error::RequestError;
+use tonic::Status;
 
 /// Maximum number of bytes that the encoding adds to the content of a reply.
 const FRAMING_BYTES: usize = 32;
@@ -136,9 +138,29 @@ impl From<RequestError> for Reply {
             E::DiskFull => format!("MISCONF {error}"),
             E::QuotaExceeded { .. } | E::PrefixFull(_) => format!("OOM {error}"),
             E::Rejected(_) | E::Refused(_) | E::NotFound(_) | E::Invalid(_) => {
-                format!("ERR {}", status::from_error(&error).message())
+                format!("ERR {}", Status::from(error.clone()).message())
             }
         })
+    }
+}
+
+impl From<CallError> for Reply {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::Request(error) => error.into(),
+            CallError::Unauthenticated { missing, reason } => {
+                let advice = match missing {
+                    Missing::Tls => "Connect with rediss:// or redis-cli --tls",
+                    Missing::Certificate => "Connect with a valid client certificate",
+                    Missing::Token | Missing::Login => "Send AUTH, or connect with a valid client certificate",
+                };
+                Self::Denied(format!("NOAUTH {advice} ({reason})"))
+            }
+            CallError::TooManyCalls | CallError::TooManyRequests | CallError::Stopping => {
+                RequestError::Unavailable { reason: error.to_string() }.into()
+            }
+            error => Self::Error(format!("ERR {error}")),
+        }
     }
 }
 
@@ -173,6 +195,12 @@ impl Failure {
 
 impl From<RequestError> for Failure {
     fn from(error: RequestError) -> Self {
+        Self::Abort(error.into())
+    }
+}
+
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Self {
         Self::Abort(error.into())
     }
 }

@@ -12,7 +12,7 @@ use tonic_prost::ProstCodec;
 
 use super::super::REVISION;
 use super::{Running, Setup, assert_invalid, reason, set};
-use crate::rpc::call::held_view::{HeldView, STALL_MAX};
+use crate::node::{HeldView, STALL_MAX};
 use crate::rpc::call::outgoing::Responses;
 use crate::rpc::kv::list::{Query, pairs};
 use crate::store::{ClusterTime, KeyRange, Position, Store, command};

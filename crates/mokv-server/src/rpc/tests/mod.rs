@@ -30,15 +30,18 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use super::call::bill::Bill;
 use super::peer::GrpcNetwork;
 use super::{DOMAIN, Server, Service};
 use crate::cluster::bootstrap::core::Mode;
 use crate::environment::disk::OsDisk;
 use crate::environment::runtime::Tasks;
+use crate::node::Gate;
+use crate::node::account::Bill;
 use crate::node::{Environment, Limits, Node, NodeOptions, Readiness};
 use crate::raft::RaftOptions;
 use crate::raft::log::LogOptions;
+use crate::store::access::Asker;
+use tokio::time::Instant;
 
 /// Configuration of a test node.
 struct Setup {
@@ -136,8 +139,9 @@ impl Running {
         Self { node, address, metrics, health, stop, served, _dir: dir }
     }
 
-    fn bill(&self) -> Bill {
-        Bill::new(self.node.account().open(None), false)
+    fn gate(&self) -> Gate {
+        let bill = Bill::new(self.node.account().open(None), false);
+        Gate::new(self.node.clone(), Asker::Plain, bill, Instant::now()).renewed()
     }
 
     async fn channel(&self) -> Channel {

@@ -18,7 +18,6 @@ use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tonic_types::StatusExt;
 
-use super::super::audit::Client;
 use super::{Running, Setup, delete, get, reason, set};
 use crate::rpc::kv::operations::Operations;
 use crate::rpc::kv::pipeline;
@@ -411,14 +410,7 @@ async fn in_flight_operations_are_limited() {
         Ok(message(number))
     });
     let (_stop, stopping) = watch::channel(false);
-    let mut answers = pipeline::answers(
-        Operations::new(server.node.clone()),
-        Client::default(),
-        server.bill(),
-        requests,
-        None,
-        stopping,
-    );
+    let mut answers = pipeline::answers(Operations::new(server.gate()), requests, None, stopping);
     assert!(answers.next().now_or_never().is_none(), "nothing can be answered yet");
     assert_eq!(*messages_taken.borrow(), 5, "the fifth message reaches 4096 operations");
     let answered: usize = answers.map(|answer| answer.expect("answer").results.len()).fold(0, async |a, b| a + b).await;
@@ -435,14 +427,7 @@ async fn in_flight_bytes_are_limited() {
         Ok(PipelineRequest { operations: vec![PipelineOperation { number, ..set }] })
     });
     let (_stop, stopping) = watch::channel(false);
-    let mut answers = pipeline::answers(
-        Operations::new(server.node.clone()),
-        Client::default(),
-        server.bill(),
-        requests,
-        None,
-        stopping,
-    );
+    let mut answers = pipeline::answers(Operations::new(server.gate()), requests, None, stopping);
     assert!(answers.next().now_or_never().is_none(), "nothing can be answered yet");
     assert_eq!(*messages_taken.borrow(), 8, "8 MiB");
     let answered: usize = answers.map(|answer| answer.expect("answer").results.len()).fold(0, async |a, b| a + b).await;

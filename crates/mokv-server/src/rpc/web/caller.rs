@@ -16,18 +16,22 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use tonic::codegen::http::request::Parts;
-use tonic::codegen::http::{Request, Response, StatusCode, Uri};
+use tonic::codegen::http::{Request, Response, StatusCode};
 
 use super::problem::Problem;
 use super::{HttpService, Web, respond};
+use crate::node::Admission;
+use crate::node::Gate;
+use crate::node::Link;
 use crate::node::Node;
+use crate::node::Proof;
+use crate::node::account::Bill;
 use crate::rpc::call::audit::Client;
-use crate::rpc::call::bill::Bill;
-use crate::rpc::call::caller::{Admission, STRANGER_REQUEST_BYTES_MAX, admit, is_open_to_strangers};
+use crate::rpc::call::caller::STRANGER_REQUEST_BYTES_MAX;
 use crate::rpc::call::http::{self, BodyError, Content, Reply};
-use crate::rpc::call::status;
 use crate::rpc::port::open_connections::ConnectionInfo;
-use crate::store::access::Asker;
+use crate::rpc::routes::audience_of;
+use tonic::Status;
 
 /// The W3C Trace Context header that identifies the client's span.
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
@@ -126,10 +130,13 @@ impl<S: HttpService> Caller<S> {
         body: Body,
         content: Content,
     ) -> Result<Bytes, Problem> {
-        let asker = self.check(node, path).await?;
-        self.bill.begin(&asker, path)?;
+        self.bill.begin(self.admit(node, path).await?.asker(), path)?;
         let limits = node.limits();
-        let bytes_max = if is_open_to_strangers(path) { STRANGER_REQUEST_BYTES_MAX } else { limits.request_bytes_max };
+        let bytes_max = if audience_of(path).is_open_to_strangers() {
+            STRANGER_REQUEST_BYTES_MAX
+        } else {
+            limits.request_bytes_max
+        };
         let too_large = |detail: String| {
             self.bill.report(&format!("refused: {detail}"));
             Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE", detail)
@@ -142,31 +149,24 @@ impl<S: HttpService> Caller<S> {
                 Problem::new(StatusCode::REQUEST_TIMEOUT, "REQUEST_TOO_SLOW", detail)
             }
             BodyError::Refused(refusal) => {
+                let refusal = Status::from(refusal);
                 self.bill.report_refusal(&refusal);
                 refusal.into()
             }
         })
     }
 
-    async fn check(&self, node: &Node, path: &str) -> Result<Asker, Problem> {
-        let mut call = Request::new(Body::empty());
-        *call.uri_mut() = Uri::try_from(path).map_err(|_| Problem::invalid("no such call"))?;
-        self.sign(&mut call);
-        let admission = match admit(node, &call, false) {
-            Admission::AfterNews(_) => {
-                let deadline = Instant::now() + node.limits().request_timeout;
-                node.newest_access(deadline).await.map_err(|error| status::from_error(&error))?;
-                admit(node, &call, true)
-            }
-            admission => admission,
-        };
-        match admission {
-            Admission::Refused(asker, refused) => {
-                Client::new(asker, self.connection.as_ref()).note_refusal(path.trim_start_matches('/'), &refused);
-                Err(refused.into())
-            }
-            Admission::Admitted(asker) | Admission::AfterNews(asker) => Ok(asker),
-        }
+    /// Checks that the client may call the gRPC method at `path`, and returns its gate.
+    pub(super) async fn admit(&self, node: &Node, path: &str) -> Result<Gate, Problem> {
+        let headers = self.authorization.iter().map(|value| (AUTHORIZATION, value.clone())).collect();
+        let link = Link::of_connection(node, self.connection.as_ref());
+        let deadline = Instant::now() + node.limits().request_timeout;
+        let Admission { asker, refusal, .. } =
+            node.admit_client(link, Proof::of(&headers), audience_of(path), deadline).await;
+        let gate = Gate::new(node.clone(), asker, self.bill.clone(), deadline);
+        let Some(refusal) = refusal.map(Status::from) else { return Ok(gate) };
+        Client::of(&gate).note_refusal(path.trim_start_matches('/'), &refusal);
+        Err(refusal.into())
     }
 
     fn sign(&self, call: &mut Request<Body>) {

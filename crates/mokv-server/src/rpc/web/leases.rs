@@ -3,7 +3,6 @@
 use futures_util::stream;
 use mokv_proto::api::{GetLeaseRequest, GrantLeaseRequest, KeepLeaseAliveRequest, RevokeLeaseRequest};
 use serde_json::json;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Response};
@@ -13,7 +12,7 @@ use super::headers::request_id;
 use super::parameters::Parameters;
 use super::problem::Problem;
 use super::{HttpService, not_allowed, respond};
-use crate::rpc::call::status;
+use crate::node::CallError;
 use crate::store::command::Rejection;
 use crate::types::error::RequestError;
 
@@ -43,9 +42,9 @@ pub(super) async fn answer<S: HttpService>(
         (&Method::POST, true) => {
             let lease_id = lease_id()?;
             let renewed = caller.kv().keep_lease_alive(stream::iter([KeepLeaseAliveRequest { lease_id }])).await?;
-            let renewed = renewed.into_inner().message().await?.ok_or_else(status::stopping)?;
+            let renewed = renewed.into_inner().message().await?.ok_or(CallError::Stopping)?;
             if renewed.ttl_ms == 0 {
-                return Err(not_found().into());
+                return Err(RequestError::Rejected(Rejection::LeaseNotFound).into());
             }
             json!({ "lease_id": lease_id.to_string(), "ttl_ms": renewed.ttl_ms })
         }
@@ -63,8 +62,4 @@ pub(super) async fn answer<S: HttpService>(
         (_, false) => return Err(not_allowed("GET, HEAD, DELETE")),
     };
     Ok(respond(&answer))
-}
-
-fn not_found() -> Status {
-    status::from_error(&RequestError::Rejected(Rejection::LeaseNotFound))
 }

@@ -43,7 +43,7 @@ impl Logins {
         user: &str,
         password: &str,
     ) -> Result<HeaderValue, Problem> {
-        let version = node.store().access().version();
+        let version = node.access_version();
         let known = digest(&SHA256, format!("{version}\0{user}\0{password}").as_bytes()).as_ref().to_vec();
         let now = Instant::now();
         let remembered = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&known).cloned();
@@ -125,10 +125,10 @@ fn set_cookie(response: &mut Response<Body>, web: &Web, token: &str, seconds: u6
 
 /// Handles `GET /v1/me`, which returns the caller's user name, roles and permissions.
 pub(super) async fn who_am_i<S: HttpService>(caller: &Caller<S>, web: &Web) -> Result<Response<Body>, Problem> {
-    let me = match web.node.store().has_permissions() {
+    let me = match web.node.has_permissions() {
         true => caller.auth().who_am_i(WhoAmIRequest {}).await?.into_inner(),
         // Skip the lookup when permissions are disabled, so that the request also works without a leader.
-        false => WhoAmIResponse::default(),
+        false => caller.admit(&web.node, "/mokv.auth.v1.Auth/WhoAmI").await.map(|_| WhoAmIResponse::default())?,
     };
     let mode = me.mode().name();
     let WhoAmIResponse { user, is_node, roles, permissions, .. } = me;

@@ -60,7 +60,6 @@ use self::login::Logins;
 use self::origin::{HostCheck, Origins};
 use self::problem::Problem;
 use super::call::audit::Client;
-use super::call::bill::Bill;
 use super::call::deadline::caller_timeout;
 use super::call::http::{exactly, text, without_body};
 use super::metrics::http::Pages;
@@ -68,6 +67,7 @@ use super::port::HttpService;
 use super::port::open_connections::ConnectionInfo;
 use crate::environment::runtime::WallClock;
 use crate::node::Node;
+use crate::node::account::Bill;
 use crate::store::access::Asker;
 
 /// The content type prefix that identifies gRPC requests.
@@ -103,7 +103,7 @@ pub(super) const OPENAPI: &str = include_str!("openapi.yaml");
 
 /// Every route under `/v1/`, by its first segment, with the gRPC methods that do its work. A route is bounded in time
 /// and memory as they are, because it only converts their messages. A route that is missing here is not served.
-pub(super) const ROUTES: &[(&str, &[&str])] = &[
+pub const ROUTES: &[(&str, &[&str])] = &[
     ("kv", &["api.KV/Get", "api.KV/Set", "api.KV/Delete", "api.KV/Browse", "api.KV/Count", "api.KV/DeleteRange"]),
     ("history", &["mokv.inspect.v1.Inspect/ListVersions", "api.KV/Get", "api.KV/Watch"]),
     ("watch", &["api.KV/Watch"]),
@@ -227,7 +227,7 @@ async fn answer<S: HttpService>(grpc: S, web: Arc<Web>, request: Request<Body>) 
     };
     let hosts = if matches!(route, Route::Etcd) { HostCheck::BrowsersOnly } else { HostCheck::Always };
     let checked = web.origins.check(&head, &web.node, hosts).inspect_err(|refused| {
-        if web.node.store().has_permissions() {
+        if web.node.has_permissions() {
             let client = Client::new(Asker::Unknown("".into()), head.extensions.get());
             client.note(head.method.as_str(), "refused", refused.detail());
         }

@@ -48,7 +48,7 @@ impl Origins {
         }
         let meant = authority_of(head)?;
         if let Some(meant) = &meant
-            && !node.store().has_permissions()
+            && !node.has_permissions()
             && !self.is_ours(meant.host(), node)
         {
             return Err(Problem::new(

@@ -12,8 +12,9 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use super::text;
-use crate::rpc::call::caller::PLAIN_REFUSED;
-use crate::rpc::kv::convert::TOO_LONG;
+use crate::node::CallError;
+use crate::rpc::call::status::{BYTES_MAX, NEEDS_TLS};
+use crate::types::error::RequestError;
 
 /// An error response of the HTTP API.
 #[derive(Debug, Clone, PartialEq)]
@@ -49,7 +50,7 @@ impl Problem {
     /// Replaces an authentication error's message with instructions for HTTP clients. Used when the request had no
     /// credentials.
     pub(super) fn of_stranger(mut self) -> Self {
-        if self.status == StatusCode::UNAUTHORIZED && self.detail.contains(PLAIN_REFUSED) {
+        if self.figures.contains_key(NEEDS_TLS) {
             // Return 403 instead of 401, so that browsers do not prompt for a password and send it unencrypted.
             return Self::new(
                 StatusCode::FORBIDDEN,
@@ -105,14 +106,26 @@ impl Problem {
     }
 }
 
+impl From<CallError> for Problem {
+    fn from(error: CallError) -> Self {
+        Status::from(error).into()
+    }
+}
+
+impl From<RequestError> for Problem {
+    fn from(error: RequestError) -> Self {
+        Status::from(error).into()
+    }
+}
+
 impl From<Status> for Problem {
     fn from(status: Status) -> Self {
         let details = status.get_error_details();
         let info = details.error_info();
         let reason = info.map_or("", |info| info.reason.as_str());
         let mut violations = details.bad_request().into_iter().flat_map(|bad| &bad.field_violations);
-        let has_long_value =
-            violations.any(|one| one.field.ends_with("value") && one.description.starts_with(TOO_LONG));
+        let is_too_long = info.is_some_and(|info| info.metadata.contains_key(BYTES_MAX));
+        let has_long_value = is_too_long && violations.any(|one| one.field.ends_with("value"));
         let http = if has_long_value { StatusCode::PAYLOAD_TOO_LARGE } else { http_status(status.code(), reason) };
         let mut problem = Self::new(http, if reason.is_empty() { "UNKNOWN" } else { reason }, status.message());
         problem.figures = info.map(|info| info.metadata.clone().into_iter().collect()).unwrap_or_default();
@@ -152,7 +165,7 @@ fn http_status(code: Code, reason: &str) -> StatusCode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rpc::call::status;
+
     use crate::store::Compacted;
     use crate::store::ViewError;
     use crate::store::command::Rejection;
@@ -176,11 +189,12 @@ mod tests {
             (RequestError::PermissionDenied("no".into()), 403, "none", false),
         ];
         for (error, http, effect, retry) in table {
-            let problem = Problem::from(status::from_error(&error));
+            let problem = Problem::from(Status::from(error.clone()));
             assert_eq!((problem.status.as_u16(), problem.effect), (http, Some(effect)), "{error}");
             assert_eq!(!problem.headers.is_empty(), retry, "{error}");
         }
-        let gone = Problem::from(status::no_view(&ViewError::Compacted(Compacted { oldest: 7 }))).of_read();
+        let gone =
+            Problem::from(Status::from(CallError::View(ViewError::Compacted(Compacted { oldest: 7 })))).of_read();
         assert_eq!(gone.to_json()["oldest"], "7");
         assert_eq!((gone.status.as_u16(), gone.to_json().get("effect")), (410, None));
     }

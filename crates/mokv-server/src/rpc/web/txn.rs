@@ -22,7 +22,7 @@ use super::headers::request_id;
 use super::parameters::Parameters;
 use super::problem::Problem;
 use super::{HttpService, Web, json, respond};
-use crate::rpc::call::bill::PARSE_SLOWDOWN;
+use crate::node::account::PARSE_SLOWDOWN;
 use crate::rpc::call::http::Content;
 
 static TXN: LazyLock<MessageDescriptor> = LazyLock::new(|| {

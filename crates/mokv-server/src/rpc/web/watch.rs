@@ -17,7 +17,6 @@ use hyper::body::Frame;
 use mokv_proto::api::{WatchEvent, WatchRequest, WatchResponse};
 use prost::Message;
 use serde_json::{Value, json};
-use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
@@ -28,9 +27,8 @@ use super::caller::Caller;
 use super::parameters::Parameters;
 use super::problem::Problem;
 use super::{HttpService, Web, json};
-use crate::node::{Freshness, Node};
+use crate::node::Node;
 use crate::rpc::call::http::{Reply, exactly};
-use crate::rpc::call::status;
 
 /// Interval between progress events. They prevent proxies from closing the connection, which typically happens after a
 /// minute of inactivity.
@@ -68,7 +66,7 @@ pub(super) async fn follow<S: HttpService>(
     let opened = match last {
         // The client's revision is ahead of the cluster, so the data was restored or wiped. Start over with a full
         // list.
-        Some(last) if !has_reached(&web.node, last).await? => None,
+        Some(last) if !has_reached(caller, &web.node, last).await? => None,
         _ => match watch.open().await {
             // The changes that the client missed have been compacted. Start over with a full list.
             Err(problem) if last.is_some() && problem.status() == StatusCode::GONE => None,
@@ -100,13 +98,11 @@ fn last_event(head: &Parts) -> Result<Option<u64>, Problem> {
 
 /// Returns whether the cluster has reached `revision`. If this node is behind that revision, waits for it to catch up
 /// with the leader first.
-async fn has_reached(node: &Node, revision: u64) -> Result<bool, Problem> {
-    if node.store().revision() < revision {
-        let deadline = Instant::now() + node.limits().request_timeout;
-        let barrier = node.read_barrier(Freshness::LINEARIZABLE, deadline).await;
-        barrier.map_err(|error| status::from_error(&error))?;
+async fn has_reached<S: HttpService>(caller: &Caller<S>, node: &Node, revision: u64) -> Result<bool, Problem> {
+    if node.revision() < revision {
+        caller.admit(node, WATCH).await?.latest().await?;
     }
-    Ok(node.store().revision() >= revision)
+    Ok(node.revision() >= revision)
 }
 
 /// The event that tells a client to start over. Its empty `id` field clears the browser's last event ID.

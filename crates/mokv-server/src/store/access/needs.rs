@@ -53,6 +53,13 @@ impl Needs {
         Self { leases: vec![lease_id], ..Self::default() }
     }
 
+    /// Returns the permissions required to run `txn`.
+    pub fn of_txn(txn: &Txn) -> Self {
+        let mut needs = Self::default();
+        needs.txn(txn);
+        needs
+    }
+
     /// Returns the permissions required to run `command`. Every new command type must be added here.
     pub fn of_command(command: &Command) -> Self {
         let mut needs = Self { session: command.id.as_ref().map(|id| id.client_id), ..Self::default() };

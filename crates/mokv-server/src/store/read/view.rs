@@ -41,6 +41,8 @@ pub struct View {
     /// The state of the store at the time this view was created.
     pin: ReadView,
     revision: u64,
+    /// The keys that the view shows. See [`View::restricted_to`].
+    scope: KeyRange,
     /// The changes made between `revision` and the creation of this view, or `None` if there are none. Reads undo these
     /// changes to recover the older values.
     past: Option<Undo>,
@@ -65,7 +67,13 @@ impl View {
             old => Some(Undo::History(state.pairs.past(old)?)),
         };
         let revision = if revision == 0 { newest } else { revision };
-        Ok(Self { pin: ReadView::locked(shared, &mut state), revision, past, kept: None })
+        Ok(Self { pin: ReadView::locked(shared, &mut state), revision, scope: KeyRange::all(), past, kept: None })
+    }
+
+    /// Hides all keys outside `range`.
+    #[must_use]
+    pub fn restricted_to(self, range: &KeyRange) -> Self {
+        Self { scope: self.scope.within(range), ..self }
     }
 
     /// Returns the revision that this view reads from.
@@ -107,6 +115,9 @@ impl View {
 
     /// Returns the record for `key` as of the view's revision.
     pub fn get(&self, key: &[u8]) -> Option<Record> {
+        if !self.scope.contains(key) {
+            return None;
+        }
         let range = KeyRange::key(Bytes::copy_from_slice(key));
         let changed = match &self.past {
             Some(Undo::History(past)) => past.entries(&range).next(),
@@ -143,13 +154,14 @@ impl View {
     /// Counts the keys in the next chunk of `range`. See [`ReadView::count`].
     pub fn count(&self, range: &KeyRange, limit: ChunkLimit) -> (u64, Option<Bytes>) {
         if self.past.is_none() {
-            return self.pin.count(range, limit);
+            return self.pin.count(&range.clone().within(&self.scope), limit);
         }
         let found = self.find(range, limit, Order::Ascending);
         (found.pairs.len() as u64, found.next.map(|key| Bytes::copy_from_slice(key.as_slice())))
     }
 
     fn find(&self, range: &KeyRange, limit: ChunkLimit, order: Order) -> Found {
+        let range = &range.clone().within(&self.scope);
         let present = self.pin.find(range, limit, order);
         let Some(past) = &self.past else { return present };
         // The scan may have stopped early at the chunk limit. If so, undo changes only for keys up to that point.

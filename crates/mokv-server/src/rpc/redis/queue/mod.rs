@@ -23,7 +23,9 @@ use super::commands::Effect;
 use super::reply::{Failure, OK, Reply};
 use super::script::Budget;
 use super::step::Step;
+use crate::node::Gate;
 use crate::node::Node;
+use crate::node::account::Bill;
 use crate::rpc::metrics::redis::RedisMetrics;
 use crate::store::access::Asker;
 use crate::types::error::RequestError;
@@ -52,10 +54,11 @@ pub(super) struct Queues([Queue; 3]);
 impl Queues {
     /// Starts the queues' tasks, which end when this value is dropped.
     pub(super) fn start(node: &Node, asker: &Asker, metrics: &Arc<RedisMetrics>, turns: &Turns) -> Self {
+        // The queues act for all connections of the user, so they have a bill of their own.
+        let gate = Gate::new(node.clone(), asker.clone(), Bill::new(node.account().open(None), false), Instant::now());
         let start = |budget, slow_turns| {
             let (obstacle, (jobs, submitted)) = (Arc::<Obstacle>::default(), mpsc::unbounded_channel());
-            let worker =
-                Worker::new(node.clone(), asker.clone(), obstacle.clone(), metrics.clone(), budget, slow_turns);
+            let worker = Worker::new(gate.clone(), obstacle.clone(), metrics.clone(), budget, slow_turns);
             node.tasks().spawn(worker.run(submitted));
             Queue { jobs, obstacle }
         };

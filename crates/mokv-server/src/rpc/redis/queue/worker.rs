@@ -12,17 +12,19 @@ use tokio::time::{Instant, sleep};
 use super::group::Group;
 use super::job::{Done, Job, Obstacle, Ticket};
 use crate::environment::mutants::mutant;
-use crate::node::{Consistency, Freshness, Node};
+use crate::node::CallError;
+use crate::node::Freshness;
+use crate::node::Gate;
 use crate::rpc::metrics::redis::RedisMetrics;
 use crate::rpc::redis::attempt::Attempt;
 use crate::rpc::redis::reply::Reply;
 use crate::rpc::redis::script::{Budget, Interpreter};
 use crate::rpc::redis::step::Step;
-use crate::store::access::Asker;
 use crate::store::command::{self, Command, Op, OutcomeResult, Rejection, RequestId};
 use crate::store::features::ETCD;
 use crate::types::error::RequestError;
 use crate::types::units::millis;
+use mokv_proto::internal::Outcome;
 
 /// Maximum number of steps in a group.
 const STEPS_MAX: usize = 4096;
@@ -44,8 +46,7 @@ const GATHER_GAP_MAX: Duration = Duration::from_micros(100);
 const GATHER_POLLS_MAX: usize = 200;
 
 pub(super) struct Worker {
-    node: Node,
-    asker: Asker,
+    gate: Gate,
     obstacle: Arc<Obstacle>,
     metrics: Arc<RedisMetrics>,
     budget: Budget,
@@ -73,16 +74,14 @@ pub(super) struct Worker {
 
 impl Worker {
     pub(super) fn new(
-        node: Node,
-        asker: Asker,
+        gate: Gate,
         obstacle: Arc<Obstacle>,
         metrics: Arc<RedisMetrics>,
         budget: Budget,
         slow_turns: Option<Arc<Semaphore>>,
     ) -> Self {
         Self {
-            node,
-            asker,
+            gate,
             obstacle,
             metrics,
             budget,
@@ -206,14 +205,8 @@ impl Worker {
 
     /// Runs the first jobs over a new snapshot. If `is_fresh` is `true`, first waits for all acknowledged writes.
     async fn run_group(&mut self, is_fresh: bool) -> Result<Group, RequestError> {
-        let deadline = Instant::now() + TRY_TIMEOUT;
-        if is_fresh {
-            self.node.read_barrier(Freshness::LINEARIZABLE, deadline).await?;
-        } else if self.node.store().revision() < self.revision {
-            let own_writes =
-                Freshness { consistency: Consistency::Local, min_revision: self.revision, max_staleness: None };
-            self.node.read_barrier(own_writes, deadline).await?;
-        }
+        let freshness = if is_fresh { Freshness::LINEARIZABLE } else { Freshness::at_least(self.revision) };
+        let fresh = self.for_one_try().fresh(freshness).await?;
         let _turn = match &self.slow_turns {
             Some(turns) => turns.clone().acquire_owned().await.ok(),
             None => None,
@@ -222,11 +215,11 @@ impl Worker {
         let tickets: Vec<Arc<Ticket>> = self.jobs.iter().take(self.steps_max).map(|job| job.ticket.clone()).collect();
         let has_script = tickets.iter().any(|ticket| ticket.steps().iter().any(Step::has_script));
         let mut interpreter =
-            self.interpreter.take().unwrap_or_else(|| Interpreter::new(self.budget, self.node.tasks().rng()));
+            self.interpreter.take().unwrap_or_else(|| Interpreter::new(self.budget, self.gate.node().tasks().rng()));
         let (attempt, steps_max, is_kept) =
-            (Attempt::new(&self.node, &self.asker), self.steps_max, self.slow_turns.is_none());
+            (Attempt::new(&self.gate, fresh), self.steps_max, self.slow_turns.is_none());
         let run = move || (Group::run(attempt, &tickets, steps_max, &mut interpreter), is_kept.then_some(interpreter));
-        let ran = if has_script { self.node.tasks().compute("script", run).await } else { Ok(run()) };
+        let ran = if has_script { self.gate.node().tasks().compute("script", run).await } else { Ok(run()) };
         let (group, interpreter) = ran.map_err(|error| RequestError::Unavailable { reason: error.to_string() })?;
         self.interpreter = interpreter;
         Ok(group)
@@ -247,13 +240,15 @@ impl Worker {
         }
         self.sequence += 1;
         let id = RequestId { client_id, sequence: self.sequence, first_unanswered: self.sequence };
-        let addresses =
-            tickets().filter(|_| self.node.options().audits_writes).filter_map(|ticket| ticket.address).join(" ");
+        let addresses = tickets()
+            .filter(|_| self.gate.node().options().audits_writes)
+            .filter_map(|ticket| ticket.address)
+            .join(" ");
         let running_ms = if self.slow_turns.is_some() { millis(running_time) } else { 0 };
         let command = Command { address: addresses, running_ms, ..command::with_id(Some(id), Op::Txn(txn)) };
         let mut unknown = None;
         loop {
-            match self.node.write(&self.asker, command.clone(), Instant::now() + TRY_TIMEOUT).await {
+            match self.write(command.clone()).await {
                 Ok(outcome) => match outcome.result {
                     Some(OutcomeResult::Txn(outcome)) => return Ok(Some(outcome)),
                     _ => {
@@ -279,16 +274,27 @@ impl Worker {
         if let Some(session) = self.session {
             return Ok(session);
         }
-        let deadline = Instant::now() + TRY_TIMEOUT;
+        let deadline = self.for_one_try().deadline();
         let unavailable = |error: RequestError| RequestError::Unavailable { reason: error.to_string() };
-        self.node.require_level(ETCD, "Redis' protocol", deadline).await.map_err(unavailable)?;
-        match self.node.write(&self.asker, command::open_session(), deadline).await.map(|outcome| outcome.result) {
+        self.gate.node().require_level(ETCD, "Redis' protocol", deadline).await.map_err(unavailable)?;
+        match self.write(command::open_session()).await.map(|outcome| outcome.result) {
             Ok(Some(OutcomeResult::OpenSession(opened))) => Ok(*self.session.insert(opened.client_id)),
             Ok(_) | Err(RequestError::OutcomeUnknown { .. }) => {
                 Err(RequestError::Unavailable { reason: "the leader did not answer".into() })
             }
             Err(error) => Err(error),
         }
+    }
+
+    fn for_one_try(&self) -> Gate {
+        self.gate.until(Instant::now() + TRY_TIMEOUT)
+    }
+
+    async fn write(&self, command: Command) -> Result<Outcome, RequestError> {
+        self.for_one_try().write(command).await.map_err(|error| match error {
+            CallError::Request(error) => error,
+            other => RequestError::Unavailable { reason: other.to_string() },
+        })
     }
 
     /// Marks all jobs as not sent, so that a timeout reports that nothing was written.

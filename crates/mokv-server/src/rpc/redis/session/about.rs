@@ -3,13 +3,12 @@
 use bytes::Bytes;
 
 use super::Session;
+use crate::node::Fresh;
 use crate::rpc::redis::arguments::{REDIS_DATABASES, keyword, shown};
 use crate::rpc::redis::commands::{self, COMMANDS, Command, Effect, Kind, REDIS_VERSION};
 use crate::rpc::redis::glob;
 use crate::rpc::redis::numbers::parse_integer;
 use crate::rpc::redis::reply::{Answer, Failure, OK, Protocol, Reply};
-use crate::store::KeyRange;
-use crate::store::access::Needs;
 
 const NAME_BYTES_MAX: usize = 256;
 
@@ -92,19 +91,19 @@ impl Session {
 
     pub(super) fn info(&self, arguments: &[Bytes]) -> Reply {
         let (node, version) = (self.node(), env!("CARGO_PKG_VERSION"));
-        let (stats, quota) = (node.store().stats(), node.options().memory_quota.unwrap_or(0));
-        let may_count = node.may(&self.asker, &Needs::read(KeyRange::all()));
+        let quota = node.options().memory_quota.unwrap_or(0);
+        let keys = self.gate().key_count(Fresh::LOCAL);
         let sections = [
             (
                 "Server",
                 format!("redis_version:{REDIS_VERSION} redis_mode:standalone server_name:mokv mokv_version:{version}"),
             ),
             ("Clients", format!("connected_clients:{}", self.server.metrics.connections())),
-            ("Memory", format!("used_memory:{} maxmemory:{quota} maxmemory_policy:noeviction", stats.memory_bytes)),
+            ("Memory", format!("used_memory:{} maxmemory:{quota} maxmemory_policy:noeviction", node.memory_bytes())),
             ("Persistence", "loading:0 aof_enabled:1".into()),
             ("Replication", "role:master connected_slaves:0".into()),
             ("Cluster", "cluster_enabled:0".into()),
-            ("Keyspace", if may_count { format!("db0:keys={}", stats.keys) } else { String::new() }),
+            ("Keyspace", keys.map(|keys| format!("db0:keys={keys}")).unwrap_or_default()),
         ];
         let wanted: Vec<_> = arguments.iter().map(|section| keyword(section)).collect();
         let names = |title: &str| wanted.iter().any(|section| section.eq_ignore_ascii_case(title));

@@ -20,12 +20,16 @@ use super::queue::{Queue, REPLY_TIMEOUT};
 use super::reply::{Answer, Failure, OK, Protocol, Reply};
 use super::shared::{Shared, User};
 use super::step::Step;
-use crate::node::account::{Payer, Reservation};
+use crate::node::Fresh;
+use crate::node::Gate;
+use crate::node::account::Bill;
+use crate::node::account::Reservation;
 use crate::node::{Freshness, Node};
 use crate::rpc::call::caller::STRANGER_REQUEST_BYTES_MAX;
 use crate::rpc::port::open_connections::ConnectionInfo;
 use crate::store::KeyRange;
 use crate::store::access::Asker;
+use crate::store::access::Needs;
 use crate::types::error::RequestError;
 
 /// Maximum size of the replies to one batch of reads. They are sent before further reads run.
@@ -52,7 +56,7 @@ impl Action {
 pub(super) struct Session {
     server: Arc<Shared>,
     connection: ConnectionInfo,
-    payer: Payer,
+    bill: Bill,
     id: u64,
     asker: Asker,
     has_logged_in: bool,
@@ -70,12 +74,12 @@ pub(super) struct Session {
 
 impl Session {
     /// Creates a session that refuses commands until [`Session::admit`] has run.
-    pub(super) fn new(server: Arc<Shared>, connection: ConnectionInfo, payer: Payer) -> Self {
+    pub(super) fn new(server: Arc<Shared>, connection: ConnectionInfo, bill: Bill) -> Self {
         Self {
             id: server.next_client_id(),
             server,
             connection,
-            payer,
+            bill,
             asker: Asker::Plain,
             has_logged_in: false,
             refusal: Some(Box::new(Reply::Denied("NOAUTH Authentication required.".into()))),
@@ -96,8 +100,9 @@ impl Session {
         self.user.get_or_insert_with(|| self.server.user(&self.asker))
     }
 
-    fn deadline(&self) -> Instant {
-        Instant::now() + REPLY_TIMEOUT
+    /// Returns the gate for a command that starts now.
+    fn gate(&self) -> Gate {
+        Gate::new(self.node().clone(), self.asker.clone(), self.bill.clone(), Instant::now() + REPLY_TIMEOUT)
     }
 
     pub(super) fn protocol(&self) -> Protocol {
@@ -218,7 +223,7 @@ impl Session {
             Control::Ignored => Ok(OK),
             Control::Select => Database::parse(&arguments[0]).map(|database| self.database = database).map(|()| OK),
             Control::Reset => {
-                let new = Self::new(self.server.clone(), self.connection.clone(), self.payer.clone());
+                let new = Self::new(self.server.clone(), self.connection.clone(), self.bill.clone());
                 *self = Self { id: self.id, unsettled: self.unsettled.take(), ..new };
                 self.admit().await;
                 Ok(Reply::status("RESET"))
@@ -238,23 +243,26 @@ impl Session {
 
     /// Runs one or more steps, starting at index `first`, and returns their replies. Call it again for the remaining steps.
     pub(super) async fn run(&mut self, steps: &Arc<Vec<Step>>, first: usize) -> Vec<Reply> {
-        let (rest, deadline, address) = (&steps[first..], self.deadline(), self.connection.address());
+        let rest = &steps[first..];
+        let gate = self.gate();
         let ready = match rest.iter().map(Step::effect).max() {
-            Some(Effect::Writes) => match self.settle(deadline).await {
+            Some(Effect::Writes) => match self.settle(&gate).await {
                 Ok(()) => {
-                    let (replies, unsettled) = self.user().queues.run(steps, first, address, deadline).await;
+                    let (replies, unsettled) =
+                        self.user().queues.run(steps, first, gate.bill().payer().address(), gate.deadline()).await;
                     self.unsettled = unsettled;
                     return replies;
                 }
                 Err(error) => Err(error),
             },
-            Some(Effect::Reads) => self.read_barrier().await,
-            Some(Effect::None) | None => Ok(()),
+            Some(Effect::Reads) => self.fresh_keys(&gate).await,
+            Some(Effect::None) | None => Ok(Fresh::LOCAL),
         };
-        if let Err(error) = ready.map_err(Reply::from) {
-            return rest.iter().map(|step| step.failed(&error)).collect();
-        }
-        let (mut attempt, mut bytes) = (Attempt::new(self.node(), &self.asker), 0);
+        let fresh = match ready.map_err(Reply::from) {
+            Ok(fresh) => fresh,
+            Err(error) => return rest.iter().map(|step| step.failed(&error)).collect(),
+        };
+        let (mut attempt, mut bytes) = (Attempt::new(&gate, fresh), 0);
         let read = |step: &Step| {
             let reply = (bytes < READ_BYTES_MAX).then(|| step.run(&mut attempt, None).unwrap_or_else(Reply::from))?;
             attempt.roll_back();
@@ -265,19 +273,19 @@ impl Session {
     }
 
     /// Waits until a write that got `OUTCOME_UNKNOWN` can no longer take effect, so that a read shows its outcome.
-    async fn settle(&mut self, deadline: Instant) -> Result<(), RequestError> {
+    async fn settle(&mut self, gate: &Gate) -> Result<(), RequestError> {
+        gate.require(Needs::nothing)?;
         if let Some(queue) = &self.unsettled {
-            queue.settle(deadline).await?;
+            queue.settle(gate.deadline()).await?;
             self.unsettled = None;
         }
         Ok(())
     }
 
     /// Waits until this node has applied all acknowledged writes, so that the next read is linearizable.
-    async fn read_barrier(&mut self) -> Result<(), RequestError> {
-        let deadline = self.deadline();
-        self.settle(deadline).await?;
-        self.node().key_barrier(Freshness::LINEARIZABLE, deadline).await.map(drop)
+    async fn fresh_keys(&mut self, gate: &Gate) -> Result<Fresh, RequestError> {
+        self.settle(gate).await?;
+        gate.fresh_keys(Freshness::LINEARIZABLE).await
     }
 }
 

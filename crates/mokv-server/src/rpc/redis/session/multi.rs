@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::Session;
-use crate::node::account::{Part, Reservation};
+use crate::node::account::Reservation;
 use crate::rpc::redis::attempt::{Attempt, STEP_KEYS_MAX, Seen};
 use crate::rpc::redis::reply::{Answer, Failure, OK, Reply};
 use crate::rpc::redis::step::Step;
@@ -88,8 +88,8 @@ impl Session {
     }
 
     async fn add_watches(&mut self, names: &[Bytes]) -> Answer<()> {
-        self.read_barrier().await?;
-        let mut attempt = Attempt::new(self.node(), &self.asker);
+        let gate = self.gate();
+        let mut attempt = Attempt::new(&gate, self.fresh_keys(&gate).await?);
         for name in names {
             let key = self.database.key(name);
             if self.multi.watched.contains_key(&key) {
@@ -110,8 +110,8 @@ impl Session {
         if self.multi.bytes + bytes > bytes_max {
             return Err(Failure::error(format_args!("the transaction exceeds max-request-bytes ({bytes_max})")));
         }
-        let no_memory = || Failure::Command(Reply::error("OOM the node has no memory left for open transactions"));
-        self.multi.memory.push(self.payer.try_reserve(Part::Streams, bytes).ok_or_else(no_memory)?);
+        let no_memory = |_| Failure::Command(Reply::error("OOM the node has no memory left for open transactions"));
+        self.multi.memory.push(self.bill.keep(bytes).map_err(no_memory)?);
         self.multi.bytes += bytes;
         Ok(())
     }

@@ -4,12 +4,13 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Session;
+use crate::node::CallError;
 use crate::node::account::Part;
 use crate::rpc::redis::arguments::{integer, keyword};
 use crate::rpc::redis::glob;
 use crate::rpc::redis::reply::{Answer, Failure, Reply};
-use crate::store::access::Needs;
-use crate::store::{ChunkLimit, KeyRange, ReadView};
+use crate::store::View;
+use crate::store::{ChunkLimit, KeyRange};
 
 /// Maximum size of a list of keys.
 const LIST_BYTES_MAX: usize = 16 << 20;
@@ -30,7 +31,7 @@ struct Search {
 
 impl Search {
     /// Returns the keys that match, and the key to continue at if the search stopped early.
-    fn run(mut self, view: &ReadView) -> (Vec<Reply>, Option<Bytes>) {
+    fn run(mut self, view: &View) -> (Vec<Reply>, Option<Bytes>) {
         let (mut found, mut bytes) = (Vec::new(), 0);
         loop {
             let limit = ChunkLimit::default();
@@ -88,8 +89,8 @@ impl Session {
         }
         let range = KeyRange::prefix(self.database.key(&glob::literal_prefix(&pattern).into())).starting_at(from);
         let bytes_max = count.saturating_mul(self.node().limits().key_bytes_max).min(LIST_BYTES_MAX);
-        let _memory = self.payer.reserve(Part::Results, bytes_max).await;
-        let (prefix_bytes, deadline) = (self.database.prefix().len(), self.deadline());
+        let _memory = self.bill.payer().reserve(Part::Results, bytes_max).await;
+        let (prefix_bytes, deadline) = (self.database.prefix().len(), self.gate().deadline());
         let search = Search { range: range.clone(), prefix_bytes, pattern, count, deadline };
         self.with_view(range, move |view| search.run(view)).await
     }
@@ -111,11 +112,12 @@ impl Session {
     async fn with_view<T: Send + 'static>(
         &mut self,
         range: KeyRange,
-        read: impl FnOnce(&ReadView) -> T + Send + 'static,
+        read: impl FnOnce(&View) -> T + Send + 'static,
     ) -> Answer<T> {
-        self.read_barrier().await?;
-        self.node().let_in(&self.asker, || Needs::read(range))?;
-        let store = self.node().store().clone();
-        self.payer.compute(move || read(&store.pin())).await.ok_or_else(|| Failure::error("the node is stopping"))
+        let gate = self.gate();
+        let fresh = self.fresh_keys(&gate).await?;
+        // Open the view on the thread, so that it keeps no old values while the job waits for its turn.
+        let job = move || gate.unindexed_view(fresh, &range, 0).map(|view| read(&view));
+        Ok(self.bill.payer().compute(job).await.ok_or(CallError::Stopping)??)
     }
 }

@@ -25,18 +25,22 @@ use tonic::codegen::http::{Method, Request, Response, StatusCode};
 use tonic::{Code, Status};
 
 use self::json::Object;
+use crate::node::CallError;
+use crate::node::Link;
+use crate::node::account::{Bill, PARSE_SLOWDOWN};
 use crate::node::{Limits, Node};
-use crate::rpc::call::bill::{Bill, PARSE_SLOWDOWN};
-use crate::rpc::call::caller::{self, Link};
+use crate::rpc::call::caller::{self};
 use crate::rpc::call::http::{
     BodyError, Content, Fields, Reply, exactly, framed, grpc_call, has_too_many_values, read_body, text,
 };
 use crate::rpc::call::shape::JsonShape;
+use crate::rpc::call::status::cause;
 use crate::rpc::etcd::{Release, error};
 use crate::rpc::metrics::http::Pages;
+use crate::rpc::routes::audience_of;
 
 /// Maps each JSON gateway path under `/v3/` to the name of its gRPC method.
-pub(in crate::rpc) const PATHS: &[(&str, &str)] = &[
+pub const PATHS: &[(&str, &str)] = &[
     ("kv/range", "etcdserverpb.KV/Range"),
     ("kv/put", "etcdserverpb.KV/Put"),
     ("kv/deleterange", "etcdserverpb.KV/DeleteRange"),
@@ -123,7 +127,7 @@ where
     let path = request.uri().path().to_owned();
     match (request.method(), &*path) {
         (&Method::GET | &Method::HEAD, "/version") => {
-            let Release { server, cluster } = Release::of(node.store());
+            let Release { server, cluster } = Release::of(node);
             return page(StatusCode::OK, &json!({ "etcdserver": server, "etcdcluster": cluster }));
         }
         (_, "/health") => return pages.probe(request.method(), request.uri()).map(Body::new),
@@ -178,7 +182,7 @@ fn call_of(
     body_error: Arc<OnceLock<Status>>,
 ) -> Result<Request<Body>, Status> {
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    let bytes_max = match caller::is_open_to_strangers(&path) {
+    let bytes_max = match audience_of(&path).is_open_to_strangers() {
         true => caller::STRANGER_REQUEST_BYTES_MAX,
         false => JSON_TIMES * limits.request_bytes_max,
     };
@@ -225,7 +229,7 @@ async fn only_message(
         BodyError::TooSlow => {
             Status::deadline_exceeded(format!("the request did not arrive within {:?}", limits.request_timeout))
         }
-        BodyError::Refused(refusal) => refusal,
+        BodyError::Refused(refusal) => error::translated(refusal.into()),
     })?;
     let text = if text.trim_ascii().is_empty() { Bytes::from_static(b"{}") } else { text };
     bill.compute(text.len() * PARSE_SLOWDOWN, move || read(&text, kind)).await?
@@ -347,7 +351,7 @@ impl Answers {
 pub(in crate::rpc) fn failed(status: &Status) -> Response<Body> {
     let (code, message) = (status.code() as i32, status.message());
     // Return 413 for a request that is too large, as `/v1/` does. Its gRPC code alone would give 400.
-    let is_too_large = message == error::too_large().message();
+    let is_too_large = matches!(cause(status), Some(CallError::RequestTooLarge(_)));
     let http = if is_too_large { StatusCode::PAYLOAD_TOO_LARGE } else { http_status(status.code()) };
     page(http, &json!({ "error": message, "message": message, "code": code }))
 }

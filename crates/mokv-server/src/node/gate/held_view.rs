@@ -9,30 +9,29 @@ use std::time::Duration;
 
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
-use tonic::Status;
 
-use super::status;
+use crate::node::CallError;
 use crate::node::Node;
 use crate::store::{ChunkLimit, View};
 
 /// The size of the chunks in which a long response is read. It is small, because every connection that waits for
 /// memory holds one.
-pub(in crate::rpc) const CHUNK: ChunkLimit = ChunkLimit { entries_max: 256, bytes_max: 128 << 10 };
+pub(crate) const CHUNK: ChunkLimit = ChunkLimit { entries_max: 256, bytes_max: 128 << 10 };
 
 /// Returns the size of the chunks to read from `view`. They are larger if each has to go through a long history.
-pub(in crate::rpc) fn chunk_for(view: &View) -> ChunkLimit {
+pub(crate) fn chunk_for(view: &View) -> ChunkLimit {
     if view.unsorted_changes() > 16 * CHUNK.entries_max { ChunkLimit::default() } else { CHUNK }
 }
 
 /// A view is closed if the client reads nothing for this long.
-pub(in crate::rpc) const STALL_MAX: Duration = Duration::from_secs(30);
+pub(crate) const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// Interval between checks of a view.
 const TICK: Duration = Duration::from_millis(250);
 
 /// A view that is closed if its reader is too slow.
 #[derive(Debug)]
-pub(in crate::rpc) struct HeldView {
+pub(crate) struct HeldView {
     state: Arc<Mutex<State>>,
     node: Node,
     /// The client's deadline, if it set one.
@@ -43,25 +42,25 @@ pub(in crate::rpc) struct HeldView {
 #[derive(Debug)]
 struct State {
     /// The view, or why it was closed.
-    view: Result<View, Status>,
+    view: Result<View, CallError>,
     last_read: Instant,
 }
 
 impl HeldView {
-    pub(in crate::rpc) fn new(node: Node, view: View, deadline: Option<Instant>) -> Self {
+    pub(crate) fn new(node: Node, view: View, deadline: Option<Instant>) -> Self {
         let state = Arc::new(Mutex::new(State { view: Ok(view), last_read: Instant::now() }));
         Self { state, node, deadline, guard: None }
     }
 
     /// Reads from the view. Fails if it has been closed.
-    pub(in crate::rpc) fn read<T>(&self, read: impl FnOnce(&View) -> T) -> Result<T, Status> {
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&View) -> T) -> Result<T, CallError> {
         let mut state = lock(&self.state);
         state.last_read = Instant::now();
-        state.view.as_ref().map(read).map_err(Status::clone)
+        state.view.as_ref().map(read).map_err(CallError::clone)
     }
 
     /// Starts the task that guards the view. Call this before waiting for the client with more left to read.
-    pub(in crate::rpc) fn guard(&mut self) {
+    pub(crate) fn guard(&mut self) {
         if self.guard.is_none() {
             let task = self.node.tasks().spawn(guard(self.state.clone(), self.node.clone(), self.deadline));
             self.guard = Some(task.abort_handle());
@@ -73,7 +72,7 @@ impl Drop for HeldView {
     fn drop(&mut self) {
         self.guard.iter().for_each(AbortHandle::abort);
         // Close the view now, because the aborted task keeps its handle a little longer.
-        lock(&self.state).view = Err(Status::cancelled(""));
+        lock(&self.state).view = Err(CallError::DeadlineExceeded);
     }
 }
 
@@ -86,13 +85,13 @@ async fn guard(state: Arc<Mutex<State>>, node: Node, deadline: Option<Instant>) 
         sleep(TICK).await;
         let keeps_history = lock(&state).view.as_ref().is_ok_and(View::is_of_past);
         if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-            break status::deadline_exceeded();
+            break CallError::DeadlineExceeded;
         } else if lock(&state).last_read.elapsed() >= STALL_MAX {
-            break status::list_too_slow(&format!("the client read nothing for {STALL_MAX:?}"));
+            break CallError::ReadTooSlow(format!("the client read nothing for {STALL_MAX:?}"));
         } else if retains_too_much() {
-            break status::list_too_slow("too many keys were changed while the client read it");
+            break CallError::ReadTooSlow("too many keys were changed while the client read it".into());
         } else if keeps_history && revision < store.history().oldest {
-            break status::list_too_slow("its revision was compacted while the client read it");
+            break CallError::ReadTooSlow("its revision was compacted while the client read it".into());
         }
     };
     lock(&state).view = Err(reason);

@@ -1,0 +1,211 @@
+//! Decides who a client is, and whether it may make a call at all. Permissions on keys are checked when the call runs.
+//!
+//! A client's rights come from its [`Link`] and from its own credential. Without TLS, clients cannot be identified, and
+//! all calls are open to them unless permissions are on.
+
+use std::sync::Arc;
+
+use mokv_proto::internal::access_rules::Mode;
+use mokv_tls::Identity;
+use tokio::time::Instant;
+
+use crate::node::Node;
+use crate::node::error::{CallError, Missing};
+use crate::node::options::ClientCert;
+use crate::store::access::{Asker, Needs};
+use crate::types::error::RequestError;
+
+const PLAIN_REFUSED: &str =
+    "this node accepts only TLS connections: set --tls-dir, or run the node with tls-mode prefer while clients migrate";
+const PASSWORD_NEEDS_TLS: &str = "logging in with a password requires a TLS connection, or the setting plain-clients";
+
+/// How a client is connected, in the terms of this node's settings.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Link<'a> {
+    /// Without TLS, to a node that cannot tell clients from nodes.
+    Unprotected,
+    /// Without TLS, as `plain-clients` allows. The client may log in, but can never act as a node.
+    PlainClient,
+    /// Without TLS, although the node requires it.
+    PlainRefused,
+    /// With TLS.
+    Secure { identity: &'a Identity, has_certificate: bool },
+}
+
+/// What a client presents with a call.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Proof<'a> {
+    /// Only its connection, which may have a certificate.
+    Connection,
+    /// A token. It takes precedence over a certificate, even if it is invalid.
+    Token(&'a [u8]),
+    /// The result of an earlier login on the same connection.
+    Login(&'a Asker),
+}
+
+/// Who may make a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Audience {
+    /// Any client that can connect to the port.
+    Everybody,
+    /// Any client that may send a password, even if it is not authenticated.
+    Strangers,
+    /// Any authenticated user or node.
+    Known,
+    /// Users with this role. Enforced only while permissions are on.
+    Role(&'static str),
+    /// Only the nodes of the cluster.
+    Nodes,
+}
+
+impl Audience {
+    /// Returns whether unauthenticated clients may make the call.
+    pub(crate) fn is_open_to_strangers(self) -> bool {
+        matches!(self, Self::Everybody | Self::Strangers)
+    }
+
+    /// Returns whether the call changes the cluster or exposes all data. Such a call is always audited.
+    pub(crate) fn is_of_operators(self) -> bool {
+        matches!(self, Self::Role(_))
+    }
+}
+
+/// Who a client is, and whether it may make its call.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    pub(crate) asker: Asker,
+    /// Why the client may not make the call, or `None` if it may.
+    pub(crate) refusal: Option<CallError>,
+    /// Whether this node's copy of the access rules is too old to decide. See [`Node::admit_client`].
+    pub(crate) needs_fresh_rules: bool,
+}
+
+impl Node {
+    /// Admits or refuses a client, and first fetches the latest access rules if the decision depends on them.
+    pub(crate) async fn admit_client(
+        &self,
+        link: Link<'_>,
+        proof: Proof<'_>,
+        audience: Audience,
+        deadline: Instant,
+    ) -> Admission {
+        let first = self.try_admit_client(link, proof, audience);
+        if !first.needs_fresh_rules {
+            return first;
+        }
+        // Boxed, to keep the future of an idle connection small.
+        let admission = match Box::pin(self.newest_access(deadline)).await {
+            Ok(_) => self.try_admit_client(link, proof, audience),
+            Err(error) => Admission { refusal: Some(error.into()), ..first },
+        };
+        Admission { needs_fresh_rules: false, ..admission }
+    }
+
+    /// Like [`Node::admit_client`], with this node's copy of the access rules.
+    pub(crate) fn try_admit_client(&self, link: Link<'_>, proof: Proof<'_>, audience: Audience) -> Admission {
+        let is_open = !self.has_permissions() && !self.options().begins_with_permissions;
+        if matches!(link, Link::Unprotected) && is_open {
+            return Admission { asker: Asker::Plain, refusal: None, needs_fresh_rules: false };
+        }
+        let is_for_anybody = audience == Audience::Everybody
+            || (audience == Audience::Strangers && link.refusal_of_password(self).is_none());
+        match self.identify_client(link, proof, audience) {
+            Ok(asker) => {
+                let refusal = if is_for_anybody { None } else { self.check_audience(&asker, audience).err() };
+                let needs_fresh_rules = match audience {
+                    Audience::Role(_) => asker.user().is_some(),
+                    _ => asker.user().is_some() && audience != Audience::Nodes && refusal.is_some(),
+                };
+                Admission { asker, refusal, needs_fresh_rules }
+            }
+            Err((missing, reason)) => Admission {
+                refusal: (!is_for_anybody).then(|| CallError::Unauthenticated { missing, reason: reason.to_string() }),
+                needs_fresh_rules: !is_for_anybody && missing == Missing::Token,
+                asker: Asker::Unknown(reason),
+            },
+        }
+    }
+
+    fn check_audience(&self, asker: &Asker, audience: Audience) -> Result<(), CallError> {
+        let checked = match (audience, asker) {
+            (Audience::Nodes, Asker::Node) => return Ok(()),
+            (Audience::Nodes, Asker::User { name, .. }) => Err(RequestError::PermissionDenied(format!(
+                "user {name:?} is not a node: calls between nodes require a node certificate"
+            ))),
+            (Audience::Role(role), _) => self.let_in(asker, || Needs::role(role)),
+            _ => self.check_permissions(asker, Needs::nothing),
+        };
+        checked.map(drop).map_err(|error| match error {
+            RequestError::Unauthenticated(reason) if *asker == Asker::Plain => {
+                CallError::Unauthenticated { missing: Missing::Login, reason }
+            }
+            error => error.into(),
+        })
+    }
+
+    /// Returns who a client is, or else what it lacks and a message for it.
+    fn identify_client(
+        &self,
+        link: Link<'_>,
+        proof: Proof<'_>,
+        audience: Audience,
+    ) -> Result<Asker, (Missing, Arc<str>)> {
+        if matches!(link, Link::Unprotected) {
+            return Ok(Asker::Plain);
+        }
+        if let Some(refusal) = link.refusal_of_password(self) {
+            return Err(refusal);
+        }
+        let is_of_client = audience != Audience::Nodes;
+        match (link, proof) {
+            (_, Proof::Token(token)) if is_of_client => {
+                self.user_of(&String::from_utf8_lossy(token)).map_err(|reason| (Missing::Token, reason.into()))
+            }
+            (_, Proof::Login(asker)) if is_of_client => Ok(asker.clone()),
+            (Link::Secure { identity: Identity::User(name), .. }, _) if !self.options().clients.ignores_common_name => {
+                Ok(Asker::User { name: name.clone(), password: 0 })
+            }
+            (Link::Secure { identity: Identity::Node { is_out_of_date: true }, .. }, _) if is_of_client => {
+                let reason = "your certificate has expired: the grace period applies only to calls between nodes";
+                Err((Missing::Certificate, reason.into()))
+            }
+            (Link::Secure { identity: Identity::Node { .. }, .. }, _) => Ok(Asker::Node),
+            _ if is_of_client && link.suffices(self) && !self.enforces_permissions() => Ok(Asker::Plain),
+            (Link::Secure { identity: Identity::Anonymous(reason), has_certificate }, _) => {
+                Err((if has_certificate { Missing::Certificate } else { Missing::Login }, reason.clone()))
+            }
+            _ if is_of_client => Err((Missing::Login, "authentication is required: log in with a password".into())),
+            _ => Err((Missing::Certificate, "calls between nodes require a node certificate".into())),
+        }
+    }
+
+    fn enforces_permissions(&self) -> bool {
+        self.has_permissions() && self.store().access().rules().mode() == Mode::On
+    }
+}
+
+impl Link<'_> {
+    /// Returns why a client may not send a password over this link, or `None` if it may.
+    pub(crate) fn refusal_of_password(self, node: &Node) -> Option<(Missing, Arc<str>)> {
+        let needs_certificate = node.options().clients.certificate == ClientCert::Require;
+        match self {
+            Self::Unprotected => Some((Missing::Tls, PASSWORD_NEEDS_TLS.into())),
+            Self::PlainRefused => Some((Missing::Tls, PLAIN_REFUSED.into())),
+            Self::Secure { identity: Identity::Anonymous(why), .. } if needs_certificate => {
+                Some((Missing::Certificate, format!("this node requires a client certificate: {why}").into()))
+            }
+            Self::PlainClient | Self::Secure { .. } => None,
+        }
+    }
+
+    /// Returns whether the connection alone lets a client in while permissions are off.
+    pub(crate) fn suffices(self, node: &Node) -> bool {
+        match self {
+            Self::PlainRefused => false,
+            Self::Secure { identity: Identity::Anonymous(_), .. } => {
+                node.options().clients.certificate == ClientCert::Optional
+            }
+            Self::Unprotected | Self::PlainClient | Self::Secure { .. } => true,
+        }
+    }
+}

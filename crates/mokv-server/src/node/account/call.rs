@@ -1,0 +1,362 @@
+//! Tracks the memory and processor time of one call in the node's [`Account`].
+//!
+//! Every call of a client, on any API, has a [`Bill`]. The bill runs the call in its connection's turns and holds its
+//! reservations. Memory reserved for a response stays reserved until the response has been written to the socket.
+//!
+//! An HTTP request is translated into gRPC calls inside the process. They share the HTTP request's bill.
+
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+
+use super::{Account, CALL_BYTES, Culprit, Part, Payer, Reservation};
+use crate::node::error::CallError;
+use crate::store::access::Asker;
+use crate::store::{KeyRange, View};
+
+/// Memory needed to turn a protobuf response into JSON, as a multiple of its size.
+const JSON_TIMES: usize = 4;
+
+/// A result of at most this size needs no reservation of its own. It is covered by [`CALL_BYTES`].
+pub(crate) const SMALL_RESULT_BYTES: usize = 1 << 10;
+
+/// A call that reserves this much is blamed if its connection is evicted.
+const BLAMED_BYTES: usize = 16 << 10;
+
+/// Parsing JSON can take this many times as long as formatting it.
+pub(crate) const PARSE_SLOWDOWN: usize = 8;
+
+/// Data of this size takes about a millisecond to format as JSON or to compress.
+const SLOW_BYTES: usize = 64 << 10;
+
+/// Going through one change of the history counts as formatting this many bytes. It is faster than that, but a read
+/// in chunks does it many times.
+const CHANGE_WORK: usize = 16;
+
+/// A call that takes this much processor time before its response begins is reported as very expensive.
+const EXPENSIVE_TIME: Duration = Duration::from_millis(250);
+
+/// A single response of this size is reported as very expensive.
+const EXPENSIVE_BYTES: usize = 32 << 20;
+
+/// The HTTP/2 flow control windows, in bytes. They limit how much a client can send before the node reads it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Windows {
+    pub(crate) stream: usize,
+    pub(crate) connection: usize,
+}
+
+impl Windows {
+    /// Returns the windows that suit the size of the account, which does not cover this memory.
+    pub(crate) fn of(account: &Account) -> Self {
+        let connection = (account.bytes() / 64).clamp(1 << 20, 8 << 20);
+        Self { stream: connection / 4, connection }
+    }
+}
+
+/// The memory with which a request may be read.
+pub(crate) enum Admitted {
+    /// All that the request needs.
+    Now(Reservation),
+    /// Only enough to read it. Too many requests wait unread, so this one is read first and then waits for the rest.
+    AfterReading(Reservation),
+}
+
+/// The reservations of one call. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Bill(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    payer: Payer,
+    is_http: bool,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    culprit: Culprit,
+    /// For the open call itself.
+    call: Option<Reservation>,
+    request: Option<Reservation>,
+    result: Option<Reservation>,
+    /// For the next piece of the response.
+    response: Option<Reservation>,
+}
+
+impl Bill {
+    /// Starts the bill of a gRPC call, or of an HTTP request if `is_http`.
+    pub(crate) fn new(payer: Payer, is_http: bool) -> Self {
+        payer.note_call();
+        Self(Arc::new(Inner { payer, is_http, state: Mutex::default() }))
+    }
+
+    pub(crate) fn payer(&self) -> &Payer {
+        &self.0.payer
+    }
+
+    /// Returns whether the bill belongs to an HTTP request. That request has already paid for the messages that it
+    /// passes to the gRPC services.
+    pub(crate) fn is_http(&self) -> bool {
+        self.0.is_http
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Names the caller and the call, for the user's share and for `mokv doctor`.
+    pub(crate) fn name(&self, asker: &Asker, call: &'static str) {
+        asker.user().into_iter().for_each(|user| self.payer().note_user(user));
+        self.state().culprit = Culprit { user: asker.user().cloned(), call };
+    }
+
+    /// Returns the bill of one operation of a pipeline, which reserves memory for its own result.
+    pub(crate) fn of_operation(&self) -> Self {
+        let state = State { culprit: self.state().culprit.clone(), ..State::default() };
+        Self(Arc::new(Inner { payer: self.payer().clone(), is_http: false, state: Mutex::new(state) }))
+    }
+
+    /// Names the caller and the call, and charges for keeping the call open. Fails if too many calls are open.
+    pub(crate) fn begin(&self, asker: &Asker, call: &'static str) -> Result<(), CallError> {
+        self.name(asker, call);
+        let mut state = self.state();
+
+        // An HTTP request is done with the response to its previous call.
+        state.response = None;
+        if state.call.is_none() {
+            state.call = Some(self.keep_briefly(CALL_BYTES)?);
+        }
+        Ok(())
+    }
+
+    /// Reserves memory that may be held for a long time, such as that of a watch. Fails instead of waiting.
+    pub(crate) fn keep(&self, bytes: usize) -> Result<Reservation, CallError> {
+        self.payer().try_reserve(Part::Streams, bytes).ok_or(CallError::TooManyCalls)
+    }
+
+    /// Reserves memory for a step that ends soon, such as a keep-alive. Fails instead of waiting.
+    pub(crate) fn keep_briefly(&self, bytes: usize) -> Result<Reservation, CallError> {
+        self.payer().try_reserve(Part::Calls, bytes).ok_or(CallError::TooManyCalls)
+    }
+
+    /// Counts the call as a stream, which holds `bytes` more until it ends. Fails instead of waiting.
+    pub(crate) fn keep_until_end(&self, bytes: usize) -> Result<(), CallError> {
+        let kept = self.keep(CALL_BYTES + bytes)?;
+        self.state().call = Some(kept);
+        Ok(())
+    }
+
+    /// Reserves `bytes` for a request of `length` bytes that has not been read yet, waiting for its turn if necessary.
+    pub(crate) async fn admit(&self, bytes: usize, length: usize) -> Result<Admitted, CallError> {
+        match self.blamed_for(bytes).try_reserve(Part::Requests, bytes) {
+            Some(reservation) => Ok(Admitted::Now(reservation)),
+            // Boxed, to keep the future of every call small.
+            None => Box::pin(self.queue(bytes, length)).await,
+        }
+    }
+
+    async fn queue(&self, bytes: usize, length: usize) -> Result<Admitted, CallError> {
+        let payer = self.payer();
+        // Unread requests use up the connection's HTTP/2 window. Leave room for the request that gets the next turn, or
+        // it could never arrive.
+        let (windows, held) = (Windows::of(payer.account()), payer.held(Part::Queued));
+        let unread = length.min(windows.stream);
+        let leaves_room = held + unread <= windows.connection - windows.stream;
+        match leaves_room.then(|| payer.try_reserve(Part::Queued, unread)).flatten() {
+            Some(_unread) => Ok(Admitted::Now(payer.reserve(Part::Requests, bytes).await)),
+            None => payer.try_borrow(length).map(Admitted::AfterReading).ok_or(CallError::TooManyRequests),
+        }
+    }
+
+    /// Reserves `bytes` for a request of `length` bytes that is in memory, waiting for its turn if necessary.
+    pub(crate) async fn admit_read(&self, bytes: usize, length: usize) -> Result<Reservation, CallError> {
+        let payer = self.blamed_for(bytes);
+        if let Some(reservation) = payer.try_reserve(Part::Requests, bytes) {
+            return Ok(reservation);
+        }
+        let _read = payer.try_borrow(length).ok_or(CallError::TooManyRequests)?;
+        Ok(payer.reserve(Part::Requests, bytes).await)
+    }
+
+    /// Returns the reservation of `bytes` for an admitted request, once it has been read.
+    pub(crate) async fn after_reading(&self, admitted: Admitted, bytes: usize) -> Reservation {
+        match admitted {
+            Admitted::Now(reservation) => reservation,
+            Admitted::AfterReading(_read) => self.payer().reserve(Part::Requests, bytes).await,
+        }
+    }
+
+    /// Adds the memory for the parts of a request to its reservation, if it has one. `length` is the request's size.
+    pub(crate) async fn add_parts(
+        &self,
+        reserved: &mut Option<Reservation>,
+        length: usize,
+        parts_bytes: usize,
+    ) -> Result<(), CallError> {
+        let Some(mut reservation) = reserved.take() else { return Ok(()) };
+        let bytes = reservation.bytes() + parts_bytes;
+        // Grow the reservation in place if it at most doubles. Otherwise release it and reserve again, because a call
+        // must never wait while it holds memory of the same pool.
+        if parts_bytes <= reservation.bytes() {
+            reservation.resize(bytes);
+        } else {
+            drop(reservation);
+            reservation = self.admit_read(bytes, length).await?;
+        }
+        *reserved = Some(reservation);
+        Ok(())
+    }
+
+    /// Keeps a request's memory reserved until the response begins.
+    pub(crate) fn hold_request(&self, reservation: Option<Reservation>) {
+        self.state().request = reservation;
+    }
+
+    /// Reserves memory for a result before it is built, until the response is encoded. Keeps an earlier reservation
+    /// that is large enough.
+    pub(crate) async fn reserve_result(&self, bytes: usize) {
+        if bytes > SMALL_RESULT_BYTES && self.state().result.as_ref().is_none_or(|held| held.bytes() < bytes) {
+            self.state().result = None;
+            let reservation = self.blamed_for(bytes).reserve(Part::Results, bytes).await;
+            self.state().result = Some(reservation);
+        }
+    }
+
+    /// Reserves memory for the next piece of the response, before that piece is encoded.
+    ///
+    /// If nearly enough is reserved already, the rest is taken without waiting.
+    pub(crate) async fn reserve_response(&self, bytes: usize) {
+        let bytes = if self.is_http() { bytes * JSON_TIMES } else { bytes };
+        let earlier = self.state().response.take().filter(|earlier| bytes <= 4 * earlier.bytes());
+        let reservation = match earlier {
+            Some(mut earlier) => {
+                earlier.resize(bytes);
+                earlier
+            }
+            None => self.blamed_for(bytes).reserve(Part::Responses, bytes).await,
+        };
+        self.state().response = Some(reservation);
+    }
+
+    /// Reserves memory for a small piece of a gRPC response if that needs no waiting. Pass it to [`charged`].
+    pub(crate) fn try_reserve_response(&self, bytes: usize) -> Option<Reservation> {
+        let is_plain = !self.is_http() && bytes <= SLOW_BYTES;
+        is_plain.then(|| self.blamed_for(bytes).try_reserve(Part::Responses, bytes))?
+    }
+
+    /// Gives back the memory reserved for the next piece of the response.
+    pub(crate) fn release_response(&self) {
+        self.state().response = None;
+    }
+
+    /// Gives back the memory of the request and its result, which the encoded response has replaced.
+    pub(crate) fn release_result(&self) {
+        let mut state = self.state();
+        (state.request, state.result) = (None, None);
+    }
+
+    /// Runs one of the many futures of a stream in the connection's turns. A single poll of the stream could otherwise
+    /// run a slice of each of them.
+    pub(crate) fn in_turns<T: 'static>(self, mut work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+        let mut spent = Duration::ZERO;
+        Box::pin(poll_fn(move |cx| self.payer().poll_in_turn(cx, &mut spent, |cx| work.as_mut().poll(cx))))
+    }
+
+    /// Runs a job that parses, formats or compresses about `bytes` of data. A large job runs on another thread.
+    pub(crate) async fn compute<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        if bytes <= SLOW_BYTES {
+            return Ok(job());
+        }
+        let done = Box::pin(self.payer().compute(job)).await;
+        done.ok_or(CallError::ThreadFailed)
+    }
+
+    /// Reads from a view once. If that means going through a long history, it happens on another thread.
+    pub(in crate::node) async fn read_once<T: Send + 'static>(
+        &self,
+        view: View,
+        read: impl FnOnce(View) -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        self.compute(view.unsorted_changes() * CHANGE_WORK, move || read(view)).await
+    }
+
+    /// Prepares a view for reading `range` in many chunks. Each would otherwise go through the whole history.
+    pub(in crate::node) async fn index(&self, view: View, range: &KeyRange) -> Result<View, CallError> {
+        if view.unsorted_changes() * CHANGE_WORK <= SLOW_BYTES {
+            return Ok(view);
+        }
+        let range = range.clone();
+        let (bytes, mut view) = self.read_once(view, move |mut view| (view.index(&range), view)).await?;
+        view.keep(self.keep(bytes)?);
+        Ok(view)
+    }
+
+    /// Runs a job that formats the latest gRPC response as JSON.
+    pub(crate) async fn format<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        let bytes = self.state().response.as_ref().map_or(0, Reservation::bytes);
+        self.compute(bytes / JSON_TIMES, job).await
+    }
+
+    fn blamed_for(&self, bytes: usize) -> &Payer {
+        if bytes >= BLAMED_BYTES {
+            self.payer().blame(self.state().culprit.clone());
+        }
+        self.payer()
+    }
+
+    /// Records the call for `mokv doctor`.
+    pub(crate) fn report(&self, what: &str) {
+        let culprit = self.state().culprit.clone();
+        self.payer().report(&culprit, what);
+    }
+
+    /// Records the call if it took very long to compute.
+    pub(crate) fn report_time(&self, spent: Duration) {
+        if spent >= EXPENSIVE_TIME {
+            self.report(&format!("expensive: it took {} ms of processor time", spent.as_millis()));
+        }
+    }
+
+    /// Records the call if its response is very large.
+    pub(crate) fn report_size(&self, bytes: usize) {
+        if bytes >= EXPENSIVE_BYTES {
+            self.report(&format!("expensive: its response has {} MiB", bytes >> 20));
+        }
+    }
+
+    /// Ties the response's reservation to `data`. Without a reservation, charges for `data` now.
+    pub(crate) fn attach(&self, data: Bytes) -> Bytes {
+        let mut state = self.state();
+        state.request = None;
+        let mut reservation = state.response.take().unwrap_or_else(|| self.payer().charge(Part::Responses, data.len()));
+        reservation.resize(data.len());
+        charged(data, reservation)
+    }
+}
+
+/// Returns `data` so that its reservation is released when it has been sent.
+pub(crate) fn charged(data: impl AsRef<[u8]> + Send + 'static, reservation: Reservation) -> Bytes {
+    Bytes::from_owner(Charged { data, _reservation: reservation })
+}
+
+struct Charged<T> {
+    data: T,
+    _reservation: Reservation,
+}
+
+impl<T: AsRef<[u8]>> AsRef<[u8]> for Charged<T> {
+    fn as_ref(&self) -> &[u8] {
+        self.data.as_ref()
+    }
+}

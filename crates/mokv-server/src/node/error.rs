@@ -1,0 +1,70 @@
+//! The errors of a client's call. They stay typed until an API puts them into its own words.
+
+use super::limits::TooLong;
+use super::watches::{TooManyWatchers, WatchError};
+use crate::store::ViewError;
+use crate::types::error::RequestError;
+
+/// Why a client's call failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    /// The cluster refused the request, or did not complete it.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    /// The revision to read is compacted, or does not exist yet.
+    #[error(transparent)]
+    View(#[from] ViewError),
+    /// A watch cannot go on.
+    #[error(transparent)]
+    Watch(#[from] WatchError),
+    /// The node or the user has no watches left.
+    #[error(transparent)]
+    TooManyWatches(#[from] TooManyWatchers),
+    /// The client has not proved who it is.
+    #[error("{reason}")]
+    Unauthenticated {
+        /// What the client must bring.
+        missing: Missing,
+        /// Explains what is wrong.
+        reason: String,
+    },
+    /// The request exceeds `max-request-bytes`, or has too many parts.
+    #[error("{0}")]
+    RequestTooLarge(String),
+    /// A field of the request is too long.
+    #[error(transparent)]
+    TooLong(#[from] TooLong),
+    /// The memory for open calls and watches is used up.
+    #[error(
+        "it has no memory left for more open calls and watches: close some, use another node, or raise memory-budget"
+    )]
+    TooManyCalls,
+    /// The memory for requests or results did not become free in time.
+    #[error("it has no memory left for more large requests: send fewer at a time, or raise memory-budget")]
+    TooManyRequests,
+    /// The client read a long response so slowly that its view was closed.
+    #[error("the list was aborted because {0}: retry from the last key received")]
+    ReadTooSlow(String),
+    /// The node is shutting down, and ends a stream. Operations that got no response had no effect.
+    #[error("it is stopping")]
+    Stopping,
+    /// The call's deadline has passed.
+    #[error("the request deadline was exceeded")]
+    DeadlineExceeded,
+    /// The thread that ran a part of the call panicked, or could not start.
+    #[error("the thread for this request failed")]
+    ThreadFailed,
+}
+
+/// What an unauthenticated client lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Missing {
+    /// A TLS connection.
+    Tls,
+    /// A valid certificate.
+    Certificate,
+    /// A valid token, in place of the one that it sent.
+    Token,
+    /// Any credential.
+    Login,
+}

@@ -1,0 +1,100 @@
+//! Reads and renewals of leases.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::task::yield_now;
+
+use super::{Fresh, Gate};
+use crate::node::LeaseTime;
+use crate::node::error::CallError;
+use crate::store::access::Needs;
+use crate::store::{KeyRange, Lease, Pair, Store};
+use crate::types::error::RequestError;
+
+/// Number of leases or keys that are checked before other tasks run.
+const CHECKED_AT_ONCE: usize = 500;
+
+impl Gate {
+    /// Renews a lease and returns its TTL, or `None` if the lease does not exist.
+    pub(crate) async fn keep_alive(&self, lease_id: u64) -> Result<Option<Duration>, RequestError> {
+        self.node.check_has_data()?;
+        self.node.keep_alive(&self.asker, lease_id, self.deadline).await
+    }
+
+    /// Asks the leader for the TTL and the remaining time of a lease. Returns `None` if the lease does not exist.
+    pub(crate) async fn lease_time(&self, lease_id: u64) -> Result<Option<LeaseTime>, RequestError> {
+        self.require(Needs::nothing)?;
+        self.node.lease_time(lease_id, self.deadline).await
+    }
+
+    /// Returns the TTL and the number of keys of a lease, as this node knows them. Every client may see those.
+    pub(crate) fn lease(&self, _: Fresh, lease_id: u64) -> Option<Lease> {
+        self.node.store().lease(lease_id).filter(|_| !self.node.awaits_restore())
+    }
+
+    /// Returns the IDs of all leases. The client must be allowed to read all of their keys.
+    pub(crate) async fn lease_ids(&self, _: Fresh) -> Result<Vec<u64>, RequestError> {
+        let ids: Vec<u64> = self.checked(Needs::nothing, Store::leases)?.iter().map(|lease| lease.id).collect();
+        for ids in ids.chunks(CHECKED_AT_ONCE) {
+            self.require(|| Needs { read_leases: ids.to_vec(), ..Needs::default() })?;
+            yield_now().await;
+        }
+        Ok(ids)
+    }
+
+    /// Passes the keys of a lease to `take`, from the key `from` on, until it returns `false`. The client must be allowed
+    /// to read all of the lease's keys.
+    pub(crate) async fn each_lease_key(
+        &self,
+        _: Fresh,
+        lease_id: u64,
+        mut from: Bytes,
+        mut take: impl FnMut(Bytes) -> bool,
+    ) -> Result<(), RequestError> {
+        loop {
+            self.node.check_has_data()?;
+            let keys = self.node.lease_keys(&self.asker, lease_id, from)?;
+            let Some(last) = keys.last() else { return Ok(()) };
+            from = successor(last);
+            if !keys.into_iter().all(&mut take) {
+                return Ok(());
+            }
+            yield_now().await;
+        }
+    }
+
+    /// Passes each pair in `range` that is attached to a lease to `take`, together with that lease.
+    pub(crate) async fn each_leased_pair(
+        &self,
+        fresh: Fresh,
+        range: &KeyRange,
+        mut take: impl FnMut(&Lease, Pair),
+    ) -> Result<(), CallError> {
+        let view = self.unindexed_view(fresh, range, 0)?;
+        let store = self.node.store();
+        let mut checked = 0;
+        for lease in store.leases().iter().filter(|lease| lease.keys > 0) {
+            let mut from = Some(range.start().clone());
+            while let Some(first) = from {
+                let mut keys = store.lease_keys(lease.id, first).unwrap_or_default();
+                checked += keys.len() + 1;
+                keys.retain(|key| range.contains(key));
+                from = keys.last().map(successor);
+                keys.into_iter()
+                    .filter_map(|key| Some(Pair { record: view.get(&key)?, key }))
+                    .for_each(|pair| take(lease, pair));
+                if checked >= CHECKED_AT_ONCE {
+                    checked = 0;
+                    self.pause().await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the smallest key after `key`.
+fn successor(key: &Bytes) -> Bytes {
+    [&key[..], &[0]].concat().into()
+}

@@ -1,0 +1,91 @@
+//! Logins and new passwords. Each attempt to log in gets an entry in the audit log.
+
+use std::time::Duration;
+
+use super::{Gate, audit};
+use crate::node::access::admission::Link;
+use crate::node::error::CallError;
+use crate::node::limits::TooLong;
+use crate::store::access::Asker;
+use crate::types::error::RequestError;
+
+/// Maximum length in bytes of the user name in a login.
+const NAME_BYTES_MAX: usize = 512;
+
+/// Maximum length of a password in bytes. It limits the time that hashing takes.
+const PASSWORD_BYTES_MAX: usize = 1024;
+
+impl Gate {
+    /// Verifies a password, and returns a token and its lifetime.
+    pub(crate) async fn log_in(
+        &self,
+        link: Link<'_>,
+        name: &[u8],
+        password: &[u8],
+    ) -> Result<(String, Duration), CallError> {
+        let result = async {
+            let (name, password) = self.check_login(link, name, password)?;
+            Ok(self.node.log_in(name, password, self.ip(), self.deadline).await?)
+        };
+        self.audit_login(name, result.await)
+    }
+
+    /// Verifies a password, and returns the user for whom the connection then acts.
+    pub(crate) async fn log_in_connection(
+        &self,
+        link: Link<'_>,
+        name: &[u8],
+        password: &[u8],
+    ) -> Result<Asker, CallError> {
+        let result = async {
+            let (name, password) = self.check_login(link, name, password)?;
+            Ok(self.node.log_in_connection(name, password, self.ip(), self.deadline).await?)
+        };
+        self.audit_login(name, result.await)
+    }
+
+    /// Hashes a new password for storage. Returns `None` if the password is empty.
+    pub(crate) async fn hash_password(&self, password: &str) -> Result<Option<String>, CallError> {
+        TooLong::check("password", password.len(), PASSWORD_BYTES_MAX)?;
+        if password.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(self.node.hash_password(password.to_owned(), self.deadline).await?))
+    }
+
+    fn ip(&self) -> Option<std::net::IpAddr> {
+        self.bill.payer().address().map(|address| address.ip())
+    }
+
+    /// Checks the link and the form of a login, and returns its name and password as text.
+    fn check_login<'a>(&self, link: Link<'_>, name: &'a [u8], password: &[u8]) -> Result<(&'a str, String), CallError> {
+        if let Some((_, reason)) = link.refusal_of_password(&self.node) {
+            return Err(RequestError::Refused(reason.to_string()).into());
+        }
+        TooLong::check("user", name.len(), NAME_BYTES_MAX)?;
+        TooLong::check("password", password.len(), PASSWORD_BYTES_MAX)?;
+        match (str::from_utf8(name), str::from_utf8(password)) {
+            (Ok(name), Ok(password)) => Ok((name, password.to_owned())),
+            _ => Err(RequestError::Unauthenticated("the user name or password is not UTF-8".into()).into()),
+        }
+    }
+
+    /// Records a login under the name that was tried, unless the node could not decide on it.
+    fn audit_login<T>(&self, name: &[u8], result: Result<T, CallError>) -> Result<T, CallError> {
+        let name = String::from_utf8_lossy(&name[..name.len().min(NAME_BYTES_MAX)]);
+        // Quote a name with whitespace, so that a client cannot imitate the label `(a node)`.
+        let name = if name.contains(char::is_whitespace) { format!("{name:?}").into() } else { name.into() };
+        let note = |result, detail: &str| {
+            audit(&Asker::User { name, password: 0 }, self.bill.payer().address(), "log in", result, detail);
+        };
+        match &result {
+            Ok(_) => note("ok", ""),
+            Err(CallError::TooLong(too_long)) => note("refused", &format!("{}: {too_long}", too_long.field)),
+            Err(CallError::Request(RequestError::Unauthenticated(why) | RequestError::Refused(why))) => {
+                note("refused", why)
+            }
+            Err(_) => {}
+        }
+        result
+    }
+}

@@ -1,0 +1,114 @@
+//! The only way from an API to the data. A [`Gate`] acts for one client, and applies every rule to each step:
+//!
+//! | rule | how |
+//! |---|---|
+//! | state | nothing is read before a restore is complete |
+//! | freshness | a read takes a [`Fresh`], which says how recent the store is |
+//! | permission | it is checked after each read, so a revoked user sees no later value. The leader checks writes |
+//! | cost | results, views and watches are charged to the call's [`Bill`] |
+//! | audit | writes and logins carry the client's address |
+//!
+//! The APIs only translate. `tests/layers.rs` keeps them from using the store directly.
+
+mod held_view;
+mod leases;
+mod login;
+mod reads;
+mod watch;
+mod writes;
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+
+use tokio::time::{Instant, timeout_at};
+
+#[cfg(test)]
+pub(crate) use self::held_view::STALL_MAX;
+pub(crate) use self::held_view::{CHUNK, HeldView, chunk_for};
+pub(crate) use self::reads::{Fresh, Pinned};
+pub(crate) use self::watch::Watch;
+use super::Node;
+use super::account::{Bill, SMALL_RESULT_BYTES};
+use super::error::CallError;
+use crate::store::access::{AUDIT, Asker, Needs};
+use crate::types::error::RequestError;
+
+/// One client's access to a node. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Gate {
+    node: Node,
+    asker: Asker,
+    bill: Bill,
+    /// Limits every wait for the cluster or for memory.
+    deadline: Instant,
+}
+
+impl Gate {
+    /// Creates the gate of a client that [`Node::admit_client`] has identified as `asker`.
+    pub(crate) fn new(node: Node, asker: Asker, bill: Bill, deadline: Instant) -> Self {
+        Self { node, asker, bill, deadline }
+    }
+
+    pub(crate) fn node(&self) -> &Node {
+        &self.node
+    }
+
+    pub(crate) fn asker(&self) -> &Asker {
+        &self.asker
+    }
+
+    pub(crate) fn bill(&self) -> &Bill {
+        &self.bill
+    }
+
+    pub(crate) fn deadline(&self) -> Instant {
+        self.deadline
+    }
+
+    /// Returns a copy with another deadline.
+    pub(crate) fn until(&self, deadline: Instant) -> Self {
+        Self { deadline, ..self.clone() }
+    }
+
+    /// Returns a copy whose request timeout starts now, for the next step of a long call.
+    pub(crate) fn renewed(&self) -> Self {
+        self.until(Instant::now() + self.node.limits().request_timeout)
+    }
+
+    /// Fails if the cluster has no data to serve yet, or if the client lacks what `needs` asks for. Reads and writes
+    /// check this themselves.
+    pub(crate) fn require(&self, needs: impl FnOnce() -> Needs) -> Result<(), RequestError> {
+        self.node.check_has_data()?;
+        self.node.let_in(&self.asker, needs).map(drop)
+    }
+
+    /// Reserves memory for a result before it is built, until the response is encoded.
+    pub(crate) async fn reserve_result(&self, bytes: usize) -> Result<(), CallError> {
+        if bytes <= SMALL_RESULT_BYTES {
+            return Ok(());
+        }
+        // Boxed, to keep the future of every call small.
+        let reserved = Box::pin(timeout_at(self.deadline, self.bill.reserve_result(bytes)));
+        reserved.await.map_err(|_| CallError::TooManyRequests)
+    }
+
+    /// Lets other tasks run between two slices of a long read. Fails if the deadline has passed.
+    pub(crate) async fn pause(&self) -> Result<(), CallError> {
+        if Instant::now() >= self.deadline {
+            return Err(CallError::DeadlineExceeded);
+        }
+        tokio::task::yield_now().await;
+        Ok(())
+    }
+
+    /// Writes an entry about this client to the audit log.
+    pub(crate) fn audit(&self, call: &str, result: &str, detail: impl Display) {
+        audit(&self.asker, self.bill.payer().address(), call, result, detail);
+    }
+}
+
+/// Writes an entry to the audit log.
+pub(crate) fn audit(asker: &Asker, address: Option<SocketAddr>, call: &str, result: &str, detail: impl Display) {
+    let address = address.map(|address| address.to_string()).unwrap_or_default();
+    tracing::info!(target: AUDIT, user = %asker, address, call, result, %detail);
+}

@@ -1,0 +1,225 @@
+//! Reads of keys, and of the reports that are made from them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mokv_proto::internal::{Txn, TxnOutcome};
+
+use super::Gate;
+use crate::node::error::CallError;
+use crate::node::{Consistency, Freshness};
+use crate::store::access::{Access, Asker, BACKUP, Needs};
+use crate::store::{
+    Change, Changes, Checkpoint, ChunkLimit, Compacted, Cursor, KeptVersions, KeyRange, Lookup, Prefix, ReadView,
+    Record, Store, View,
+};
+use crate::types::error::RequestError;
+
+/// Says how recent the store is known to be. Every read takes one, so that none can skip its wait by mistake.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Fresh(Consistency);
+
+impl Fresh {
+    /// The store may be stale. This is for a read that goes on from an earlier one, or whose result a commit verifies.
+    pub(crate) const LOCAL: Self = Self(Consistency::Local);
+
+    /// Returns the consistency level that a read has.
+    pub(crate) fn level(self) -> Consistency {
+        self.0
+    }
+}
+
+impl Gate {
+    /// Waits until the store satisfies `freshness`.
+    pub(crate) async fn fresh(&self, freshness: Freshness) -> Result<Fresh, RequestError> {
+        self.node.check_has_data()?;
+        self.node.read_barrier(freshness, self.deadline).await.map(Fresh)
+    }
+
+    /// Like [`Gate::fresh`], for a plain read of keys, which the leader's read lease may serve.
+    pub(crate) async fn fresh_keys(&self, freshness: Freshness) -> Result<Fresh, RequestError> {
+        self.node.check_has_data()?;
+        self.node.key_barrier(freshness, self.deadline).await.map(Fresh)
+    }
+
+    /// Waits until the store has every acknowledged write.
+    pub(crate) async fn latest(&self) -> Result<Fresh, RequestError> {
+        self.fresh(Freshness::LINEARIZABLE).await
+    }
+
+    /// Waits until this node knows every acknowledged change of the membership. That needs no restored data.
+    pub(crate) async fn latest_members(&self) -> Result<(), RequestError> {
+        self.node.read_barrier(Freshness::LINEARIZABLE, self.deadline).await.map(drop)
+    }
+
+    /// Reads from the store, and returns the result if the client has what `needs` asks for.
+    pub(super) fn checked<T>(
+        &self,
+        needs: impl FnOnce() -> Needs,
+        read: impl FnOnce(&Store) -> T,
+    ) -> Result<T, RequestError> {
+        self.node.check_has_data()?;
+        let found = read(self.node.store());
+        self.node.let_in(&self.asker, needs)?;
+        Ok(found)
+    }
+
+    /// Reads the latest record of `key`.
+    pub(crate) fn get(&self, _: Fresh, key: &[u8]) -> Result<Lookup, RequestError> {
+        self.node.check_has_data()?;
+        let found = self.node.store().get(key);
+        self.node.let_read(&self.asker, key)?;
+        self.node.read_sample().note(key);
+        Ok(found)
+    }
+
+    /// Returns a view of `range` at `revision`, where 0 means the latest. Each read of an older revision goes through
+    /// the history, so prefer [`Gate::view`] or [`Gate::read_chunk`] for those.
+    pub(crate) fn unindexed_view(&self, _: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
+        let view = self.checked(|| Needs::read(range.clone()), |store| store.view(revision))?;
+        Ok(view?.restricted_to(range))
+    }
+
+    /// Returns a view for reading `range` in many chunks, at `revision` or at the latest revision if that is 0.
+    pub(crate) async fn view(&self, fresh: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
+        self.bill.index(self.unindexed_view(fresh, range, revision)?, range).await
+    }
+
+    /// Reads one chunk of `range` at `revision`, and keeps no view open.
+    pub(crate) async fn read_chunk<T: Send + 'static>(
+        &self,
+        fresh: Fresh,
+        range: &KeyRange,
+        revision: u64,
+        read: impl FnOnce(View) -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        self.bill.read_once(self.unindexed_view(fresh, range, revision)?, read).await
+    }
+
+    /// Returns a view of the whole store for computing a hash, which could confirm a guessed value.
+    pub(crate) async fn view_to_hash(&self, _: Fresh, revision: u64) -> Result<View, CallError> {
+        let view = self.checked(Needs::nothing, |store| store.view(revision))?;
+        if !self.node.may_see_fingerprints(&self.asker) {
+            return Err(RequestError::PermissionDenied("a hash needs permission to read all keys".into()).into());
+        }
+        self.bill.index(view?, &KeyRange::all()).await
+    }
+
+    /// Pins the latest revision, for reading keys that are not known in advance.
+    pub(crate) fn pin(&self, _: Fresh) -> Pinned {
+        let view = self.node.check_has_data().map(|()| self.node.store().pin());
+        Pinned { gate: self.clone(), view }
+    }
+
+    /// Runs a transaction that writes nothing.
+    pub(crate) fn read_txn(&self, _: Fresh, txn: &Txn) -> Result<TxnOutcome, RequestError> {
+        self.checked(|| Needs::of_txn(txn), |store| store.read_txn(txn))?.map_err(RequestError::Rejected)
+    }
+
+    /// Returns the kept versions of `key`.
+    pub(crate) fn versions(&self, _: Fresh, key: &[u8]) -> Result<KeptVersions, RequestError> {
+        self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.versions(key))
+    }
+
+    /// Returns what the kept versions say about `key` at `revision`. See [`KeptVersions::at`].
+    pub(crate) fn version_at(
+        &self,
+        fresh: Fresh,
+        key: &[u8],
+        revision: u64,
+    ) -> Result<Option<Option<Record>>, RequestError> {
+        Ok(self.versions(fresh, key)?.at(revision, self.node.store().cluster_time()))
+    }
+
+    /// Returns the next chunk of the history of `range`.
+    pub(crate) fn changes(
+        &self,
+        _: Fresh,
+        from: Cursor,
+        range: &KeyRange,
+    ) -> Result<Result<Changes, Compacted>, RequestError> {
+        self.checked(|| Needs::read(range.clone()), |store| store.changes(from, range, ChunkLimit::default()))
+    }
+
+    /// Returns the prefixes that have a rule, that overlap `range`, and that the client may read.
+    pub(crate) fn prefixes(&self, _: Fresh, range: &KeyRange) -> Result<Vec<Prefix>, RequestError> {
+        let mut prefixes = self.checked(Needs::nothing, Store::prefixes)?;
+        prefixes.retain(|prefix| {
+            let keys = KeyRange::prefix(prefix.rule.prefix.clone());
+            !keys.clone().within(range).is_empty() && self.node.may(&self.asker, &Needs::read(keys))
+        });
+        Ok(prefixes)
+    }
+
+    /// Returns the number of all keys, or `None` if the client may not read them all.
+    pub(crate) fn key_count(&self, _: Fresh) -> Option<u64> {
+        let may_count = !self.node.awaits_restore() && self.node.may(&self.asker, &Needs::read(KeyRange::all()));
+        may_count.then(|| self.node.store().stats().keys)
+    }
+
+    /// Captures the whole state with every acknowledged write, for a snapshot. This works on a halted node, too.
+    pub(crate) async fn checkpoint(&self) -> Result<Checkpoint, RequestError> {
+        self.node.state_barrier(Freshness::LINEARIZABLE, self.deadline).await?;
+        let checkpoint = self.checked(|| Needs::role(BACKUP), Store::checkpoint)?;
+        checkpoint.ok_or_else(|| RequestError::Unavailable { reason: "it has no state yet".into() })
+    }
+
+    /// Returns the latest users, roles and permissions. The call's audience decides who may see them.
+    pub(crate) async fn rules(&self) -> Result<Arc<Access>, RequestError> {
+        // A restore brings the users, but an operator may prepare some before it.
+        if self.asker != Asker::Node {
+            self.node.check_has_data()?;
+        }
+        self.node.newest_access(self.deadline).await
+    }
+}
+
+/// One revision of the store, from which a client reads single keys.
+#[derive(Debug)]
+pub(crate) struct Pinned {
+    gate: Gate,
+    /// The view, or why the store had no data to serve.
+    view: Result<ReadView, RequestError>,
+}
+
+impl Pinned {
+    pub(crate) fn gate(&self) -> &Gate {
+        &self.gate
+    }
+
+    pub(crate) fn revision(&self) -> u64 {
+        self.view.as_ref().map_or(0, ReadView::revision)
+    }
+
+    /// Fails unless the client may read `key`. Use it before showing the client a value that it has not committed.
+    pub(crate) fn require_read(&self, key: &[u8]) -> Result<(), RequestError> {
+        self.gate.node.read_sample().note(key);
+        self.gate.node.let_read(&self.gate.asker, key)
+    }
+
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Record>, RequestError> {
+        let view = self.view.as_ref().map_err(Clone::clone)?;
+        self.require_read(key)?;
+        Ok(view.get(key))
+    }
+
+    /// Returns whether any of the watched keys may have changed. Each comes with the revision at which it was read.
+    pub(crate) fn may_have_changed(&self, watched: &BTreeMap<&Bytes, u64>) -> bool {
+        /// Limits the search to a few milliseconds.
+        const CHUNKS_MAX: usize = 64;
+        let (Some(first), Some(last)) = (watched.keys().next(), watched.keys().next_back()) else { return false };
+        let range = KeyRange::spanning(first, last);
+        let mut cursor = Cursor::after(watched.values().copied().min().unwrap_or_default());
+        let is_watched = |change: &Change| watched.get(&change.key).is_some_and(|read_at| change.revision > *read_at);
+        for _ in 0..CHUNKS_MAX {
+            match self.gate.node.store().changes(cursor, &range, ChunkLimit::default()) {
+                Ok(found) if found.changes.iter().any(is_watched) => break,
+                Ok(found) if found.is_end => return false,
+                Ok(found) => cursor = found.next,
+                Err(_) => break,
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,69 @@
+//! A client's watch, which ends when the client loses its permission.
+
+use std::sync::Arc;
+
+use tokio::sync::watch::Receiver;
+
+use super::Gate;
+use crate::node::error::CallError;
+use crate::node::watches::{WatchError, Watcher};
+use crate::store::access::{Access, Needs};
+use crate::store::{Changes, KeyRange, Size};
+use crate::types::error::RequestError;
+
+/// The changes of one range, for one client.
+#[derive(Debug)]
+pub(crate) struct Watch {
+    gate: Gate,
+    range: KeyRange,
+    access: Receiver<Arc<Access>>,
+    watcher: Watcher,
+}
+
+impl Gate {
+    /// Starts to watch `range` for the changes after revision `after`.
+    pub(crate) async fn watch(&self, range: KeyRange, after: u64) -> Result<Watch, CallError> {
+        let access = self.node.store().watch_access();
+        self.require_watch(&range)?;
+        let after = self.node.watches().go_on(&range, after).await.map_err(WatchError::Compacted)?;
+        let watcher = self.node.watch(&self.asker, range.clone(), after)?;
+        Ok(Watch { gate: self.clone(), range, access, watcher })
+    }
+
+    fn require_watch(&self, range: &KeyRange) -> Result<(), RequestError> {
+        self.require(|| Needs { any_role: Some("watch keys"), ..Needs::read(range.clone()) })
+    }
+}
+
+impl Watch {
+    pub(crate) fn gate(&self) -> &Gate {
+        &self.gate
+    }
+
+    /// Waits for the next changes. See [`Watcher::changes`]. This method is cancel safe.
+    pub(crate) async fn changes(&mut self) -> Result<Changes, CallError> {
+        loop {
+            let changes = tokio::select! {
+                biased;
+                Ok(()) = self.access.changed() => None,
+                changes = self.watcher.changes() => Some(changes?),
+            };
+            if changes.is_none() || self.access.has_changed().unwrap_or(false) {
+                self.gate.require_watch(&self.range)?;
+            }
+            if let Some(changes) = changes {
+                return Ok(changes);
+            }
+        }
+    }
+
+    /// See [`Watcher::progress`].
+    pub(crate) fn progress(&mut self) -> Option<u64> {
+        self.watcher.progress()
+    }
+
+    /// See [`Watcher::rest_of_revision`].
+    pub(crate) async fn rest_of_revision(&self) -> Size {
+        self.watcher.rest_of_revision().await
+    }
+}

@@ -1,0 +1,98 @@
+//! Writes of keys and of the access rules.
+
+use std::time::Duration;
+
+use mokv_proto::internal::Outcome;
+use tokio::time::{Instant, timeout_at};
+
+use super::Gate;
+use crate::node::Freshness;
+use crate::node::account::SMALL_RESULT_BYTES;
+use crate::node::error::CallError;
+use crate::store::VISITS_MAX;
+use crate::store::access::{Asker, Needs, Rules, RulesError};
+use crate::store::command::{self, Command};
+use crate::store::features::ETCD;
+use crate::types::error::RequestError;
+
+/// A command that visits this many keys is reported as very expensive.
+const EXPENSIVE_VISITS: u64 = VISITS_MAX / 2;
+
+/// Timeout for a new cluster to enable the etcd API.
+const ETCD_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Gate {
+    /// Reserves memory for the result of `command`, and then replicates and applies it.
+    pub(crate) async fn write(&self, command: Command) -> Result<Outcome, CallError> {
+        self.reserve_result(self.result_bytes(&command)?).await?;
+        Ok(self.node.write(&self.asker, self.with_address(command), self.deadline).await?)
+    }
+
+    /// Writes several commands side by side. Each must have a [`Gate::result_bytes`] of 0.
+    pub(crate) async fn write_all(&self, commands: Vec<Command>) -> Vec<Result<Outcome, RequestError>> {
+        let commands = commands.into_iter().map(|command| self.with_address(command)).collect();
+        self.node.write_all(&self.asker, commands, self.deadline).await
+    }
+
+    /// Undoes a write of this client in the background. This uses the node's rights, because the client may have lost
+    /// its own.
+    pub(crate) fn clean_up(&self, command: Command) {
+        let Self { node, deadline, .. } = self.renewed();
+        self.node.tasks().spawn(async move { drop(node.write(&Asker::Node, command, deadline).await) });
+    }
+
+    /// Returns the memory to reserve for the result of `command`, or 0 if it needs none. Fails if the command is too
+    /// expensive. The leader checks that again, but this spares it a flood of such commands.
+    pub(crate) fn result_bytes(&self, command: &Command) -> Result<usize, RequestError> {
+        let cost = self.node.store().cost(command);
+        if cost.is_ok_and(|cost| cost.result_bytes() <= SMALL_RESULT_BYTES && cost.visits < EXPENSIVE_VISITS) {
+            return Ok(0);
+        }
+        // Reveal nothing about keys that the caller may not read. It is up to the leader to refuse the caller.
+        if !self.node.may(&self.asker, &Needs::of_command(command)) {
+            return Ok(0);
+        }
+        let cost = cost.map_err(RequestError::Rejected)?;
+        if cost.visits >= EXPENSIVE_VISITS {
+            self.bill.report(&format!("expensive: it visits up to {} keys in one step", cost.visits));
+        }
+        Ok(cost.result_bytes().max(1))
+    }
+
+    /// Adds the client's address to `command` if the leader needs it for the audit log.
+    fn with_address(&self, command: Command) -> Command {
+        match self.bill.payer().address().filter(|_| self.node.options().audits_writes) {
+            Some(address) => Command { address: address.to_string(), ..command },
+            None => command,
+        }
+    }
+
+    /// Applies `edit` to the access rules. See [`Node::change_rules`](crate::node::Node::change_rules).
+    pub(crate) async fn change_rules(
+        &self,
+        edit: impl Fn(&mut Rules) -> Result<(), RulesError>,
+    ) -> Result<(), RequestError> {
+        self.node.change_rules(&self.asker, edit, self.deadline).await
+    }
+
+    /// Waits until all members support the etcd API, and raises an empty store to etcd's first revision.
+    pub(crate) async fn enable_etcd(&self) -> Result<(), RequestError> {
+        let store = self.node.store();
+        let mut progress = store.progress();
+        let until = self.deadline.min(Instant::now() + ETCD_TIMEOUT);
+        // Wait for a node that has just started, because many etcd clients have no other endpoint to try.
+        self.node.await_catch_up(until).await;
+        if timeout_at(until, progress.wait_for(|_| store.feature_level() >= ETCD)).await.is_err() {
+            let reason = "not ready: a member of the cluster is not up, or runs a release without etcd's API";
+            return Err(RequestError::Unavailable { reason: reason.into() });
+        }
+        if store.revision() == 0 {
+            self.node.read_barrier(Freshness::LINEARIZABLE, self.deadline).await?;
+        }
+        if store.revision() == 0 {
+            self.node.write(&Asker::Node, command::begin_revisions(), self.deadline).await?;
+            self.node.read_barrier(Freshness::at_least(1), self.deadline).await?;
+        }
+        Ok(())
+    }
+}
