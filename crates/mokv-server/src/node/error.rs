@@ -56,6 +56,13 @@ pub enum CallError {
     ThreadFailed,
 }
 
+impl CallError {
+    /// See [`RequestError::is_temporary`].
+    pub fn is_temporary(&self) -> bool {
+        matches!(self, Self::Request(error) if error.is_temporary())
+    }
+}
+
 /// What an unauthenticated client lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Missing {

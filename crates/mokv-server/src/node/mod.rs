@@ -74,7 +74,6 @@ use crate::raft::snapshot::Snapshots;
 use crate::raft::types::NodeId;
 use crate::raft::{Member, Raft};
 use crate::store::Store;
-use crate::types::error::RequestError;
 
 #[cfg(test)]
 mod crash_tests;
@@ -317,11 +316,6 @@ impl Node {
         let target = Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
         let answer = timeout_at(deadline, self.peer(&target).identify(IdentifyRequest {})).await;
         answer.ok()?.ok().filter(|node| node.node_id == member.node_id)
-    }
-
-    /// Fails if this node is cut off from the cluster, and therefore refuses calls.
-    pub(crate) fn check_connected(&self) -> Result<(), RequestError> {
-        self.inner.leader.refusal().map_or(Ok(()), Err)
     }
 
     /// Returns a channel that tracks whether the node is ready to serve requests.

@@ -1,7 +1,8 @@
 //! Detects when this node stops receiving changes. A short gap, such as an election, is ignored.
 //!
 //! A node that is partitioned or has fallen behind receives no changes, so its watches would silently go stale. The node
-//! ends them instead, and clients resume them on another node.
+//! ends them instead, and clients resume them on another node. It also sends Redis clients away, which have no other way
+//! to learn that they should try another node.
 
 use std::time::Duration;
 
@@ -12,13 +13,16 @@ use tokio::time::{sleep, timeout};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::node::{Node, Readiness};
+use crate::types::error::RequestError;
 
 /// Maximum random delay before a stale watch is ended. It keeps the clients from all reconnecting at once.
 const SPREAD: Duration = Duration::from_millis(250);
 
-/// Reason why this node's watches may miss changes. `Behind` is the more certain reason, and compares as greater.
+/// Reason why this node cannot serve. The more certain it is that watches miss changes, the greater the reason compares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Staleness {
+    /// This node cannot serve all calls, but its watches are current.
+    NotReady,
     /// This node has no leader. The other nodes may have none either.
     NoLeader,
     /// The cluster has changes that this node does not get.
@@ -30,12 +34,30 @@ impl Staleness {
         match readiness {
             Readiness::NoLeader(_) => Some(Self::NoLeader),
             Readiness::Behind(_) => Some(Self::Behind).filter(|_| !mutant!(StaleWatchStaysOpen)),
-            Readiness::Ready | Readiness::NotReady(_) => None,
+            Readiness::NotReady(_) => Some(Self::NotReady),
+            Readiness::Ready => None,
         }
     }
 }
 
 impl Node {
+    /// Fails if a load balancer should send clients to another node. An election alone is no reason for that.
+    pub(crate) fn check_ready(&self) -> Result<(), RequestError> {
+        self.inner.leader.refusal().map_or(Ok(()), Err)?;
+        self.check_has_data()?;
+        let is_lasting = self.is_stopping() || self.staleness(Staleness::NotReady).is_some();
+        match self.inner.readiness.borrow().reason().filter(|_| is_lasting) {
+            Some(reason) => Err(RequestError::Unavailable { reason: reason.into() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether this node has been unable to serve for longer than an election. A node that is stopping
+    /// serves until it closes its ports.
+    pub(crate) fn has_outage(&self) -> bool {
+        self.staleness(Staleness::NotReady).is_some() && !self.is_stopping()
+    }
+
     /// Returns why this node is stale, or `None` if it is not. Reasons below `least` are ignored.
     pub(crate) fn staleness(&self, least: Staleness) -> Option<Staleness> {
         self.inner.staleness.borrow().filter(|staleness| *staleness >= least)

@@ -94,3 +94,10 @@ pub enum RequestError {
     #[error("{0}")]
     Invalid(String),
 }
+
+impl RequestError {
+    /// Returns whether the request had no effect, and failed only because the node or the cluster cannot serve it now.
+    pub fn is_temporary(&self) -> bool {
+        matches!(self, Self::NoLeader { .. } | Self::Unavailable { .. } | Self::ReadTimeout { .. })
+    }
+}

@@ -43,6 +43,9 @@ const CHECKS_MAX: usize = 1;
 /// Delay after a failed login. Further attempts for the same user from the same address wait until the delay ends.
 const WRONG_PAUSE: Duration = Duration::from_millis(500);
 
+/// Timeout for fetching the latest rules before a connection logs in.
+const RULES_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Limits the CPU time and memory that password checks use. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(in crate::node) struct Logins {
@@ -112,6 +115,9 @@ impl Node {
     /// Like [`Node::log_in`], but returns no token. Redis clients send the password on every connection, so a correct
     /// password is cached to avoid hashing it each time.
     ///
+    /// Without a leader, this node's copy of the rules may accept the password, but never refuses it. That is safe,
+    /// because every read and write checks again that the password is still the user's.
+    ///
     /// # Errors
     ///
     /// See [`Node::log_in`].
@@ -122,9 +128,17 @@ impl Node {
         from: Option<IpAddr>,
         deadline: Instant,
     ) -> Result<Asker, RequestError> {
-        self.newest_access(deadline).await?;
-        let mark = self.check_password(name, password, from, Some(&self.inner.logins.remembered), deadline).await?;
-        Ok(Asker::User { name: name.into(), password: mark })
+        let current = async {
+            if self.has_outage() {
+                self.check_ready()?;
+            }
+            self.newest_access(deadline.min(Instant::now() + RULES_TIMEOUT)).await
+        };
+        let outage = current.await.err();
+        match self.check_password(name, password, from, Some(&self.inner.logins.remembered), deadline).await {
+            Ok(mark) => Ok(Asker::User { name: name.into(), password: mark }),
+            Err(refusal) => Err(outage.unwrap_or(refusal)),
+        }
     }
 
     /// Verifies a user's password against this node's copy of the access rules, and returns its fingerprint.

@@ -50,7 +50,7 @@ impl RequiredLeader {
 /// automatically after any other `Unavailable` error.
 fn refusal(staleness: Staleness) -> Status {
     match staleness {
-        Staleness::NoLeader => error::error(Code::Unavailable, "no leader"),
+        Staleness::NotReady | Staleness::NoLeader => error::error(Code::Unavailable, "no leader"),
         Staleness::Behind => error::error(Code::Unavailable, "this member is missing recent writes"),
     }
 }

@@ -310,7 +310,7 @@ pub(in crate::rpc) async fn at(time: Option<Instant>) {
 fn stale(staleness: Staleness) -> Status {
     let reason = match staleness {
         Staleness::Behind => "it is missing recent writes. Watch another node",
-        Staleness::NoLeader => "it has no leader. Watch another node",
+        Staleness::NotReady | Staleness::NoLeader => "it has no leader. Watch another node",
     };
     RequestError::Unavailable { reason: reason.into() }.into()
 }

@@ -8,15 +8,19 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 
-use tokio::time::Instant;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, sleep};
 
 use super::decode::{Decoder, ProtocolError};
 use super::reply::Reply;
 use super::session::{Action, Session};
 use super::socket::{READ_BYTES, Socket};
 use super::step::Step;
+use crate::node::Staleness;
 use crate::node::account::{Part, Payer, Reservation};
 use crate::rpc::metrics::redis::RedisMetrics;
+use std::time::Duration;
 
 /// Limits on the number and total size of the commands in one batch.
 const STEPS_MAX: usize = 1000;
@@ -24,6 +28,10 @@ const STEPS_BYTES_MAX: usize = 256 << 10;
 
 /// Requests and replies up to this size need no reservation from the node's memory budget.
 const SMALL_BYTES_MAX: usize = 2 * READ_BYTES;
+
+/// Time for which a connection that was opened during an outage stays open after its first reply. It keeps clients
+/// from reconnecting in a tight loop.
+const OUTAGE_STAY: Duration = Duration::from_secs(1);
 
 pub(super) struct Connection {
     socket: Socket,
@@ -41,34 +49,67 @@ pub(super) struct Connection {
     requests: Vec<Reservation>,
     /// Total size of the reservations in `requests`, in bytes.
     reserved_bytes: usize,
+    /// The time from which an outage closes this connection. `None` if it was opened during one, and has had no reply.
+    stays_until: Option<Instant>,
 }
 
 impl Connection {
     pub(super) fn new(socket: Socket, session: Session, payer: Payer, metrics: Arc<RedisMetrics>) -> Self {
         let (decoder, steps, steps_bytes, transactions, requests, reserved_bytes) = Default::default();
-        Self { socket, decoder, session, payer, metrics, steps, steps_bytes, transactions, requests, reserved_bytes }
+        let stays_until = (!session.should_leave()).then(Instant::now);
+        Self {
+            socket,
+            decoder,
+            session,
+            payer,
+            metrics,
+            steps,
+            steps_bytes,
+            transactions,
+            requests,
+            reserved_bytes,
+            stays_until,
+        }
     }
 
     /// Serves requests until the client disconnects. Once `stopping` completes, returns as soon as the connection is idle.
+    ///
+    /// During an outage, the connection is closed between two commands, so that a load balancer moves the client.
     pub(super) async fn serve(
         mut self: Box<Self>,
         mut stopping: Pin<&mut (dyn Future<Output = ()> + Send)>,
     ) -> io::Result<()> {
         self.session.admit().await;
+        let mut outage = self.until_outage();
         loop {
             let is_open = {
                 let _receiving = (self.reserved_bytes > 0).then(|| self.payer.receiving());
                 let read = poll_fn(|cx| match self.socket.poll_read(cx) {
-                    Poll::Pending => stopping.as_mut().poll(cx).map(|()| Ok(false)),
-                    read => read,
+                    Poll::Pending if stopping.as_mut().poll(cx).is_ready() => Poll::Ready(Some(Ok(false))),
+                    Poll::Pending => outage.as_mut().poll(cx).map(|()| None),
+                    Poll::Ready(is_open) => Poll::Ready(Some(is_open)),
                 });
-                read.await?
+                read.await.transpose()?
             };
             // Box the work, so that an idle connection takes little memory.
-            if !is_open || !Box::pin(self.serve_input()).await? {
-                return self.socket.close().await;
+            match is_open {
+                Some(true) if Box::pin(self.serve_input()).await? => {}
+                None if !self.is_sent_away() => outage = self.until_outage(),
+                Some(true) | None => return Box::pin(self.socket.close_and_linger()).await,
+                Some(false) => return self.socket.close().await,
             }
         }
+    }
+
+    /// Waits for [`OUTAGE_STAY`], and then until the node is not ready.
+    fn until_outage(&self) -> BoxFuture<'static, ()> {
+        let stale = self.session.node().until_stale(Staleness::NotReady);
+        Box::pin(sleep(OUTAGE_STAY).then(|()| stale).map(drop))
+    }
+
+    /// Returns whether the connection must be closed now, because its client is better served by another node.
+    fn is_sent_away(&self) -> bool {
+        self.session.should_leave() && self.stays_until.is_some_and(|until| Instant::now() >= until)
     }
 
     /// Answers all requests that have arrived. Returns `false` if the connection must be closed.
@@ -86,6 +127,9 @@ impl Connection {
                     let incomplete = self.socket.input.len();
                     self.run_steps().await?;
                     self.flush().await?;
+                    if self.is_sent_away() {
+                        return Ok(false);
+                    }
                     // More requests may have been read while the replies were being sent.
                     if self.socket.input.len() == incomplete {
                         return Ok(true);
@@ -128,12 +172,14 @@ impl Connection {
                 if self.steps.len() >= STEPS_MAX || self.steps_bytes >= STEPS_BYTES_MAX {
                     self.run_steps().await?;
                     tokio::task::yield_now().await;
+                    return Ok(!self.is_sent_away());
                 }
             }
             Action::Control(control, words) => {
                 self.run_steps().await?;
                 let answer = Box::pin(self.session.control(control, &words)).await;
                 self.reply(&[answer.unwrap_or_else(Reply::from)]).await?;
+                return Ok(!self.session.is_half_set_up());
             }
             Action::Close(reply) => {
                 self.run_steps().await?;
@@ -167,6 +213,7 @@ impl Connection {
         let is_large = self.socket.output.len() + bytes > SMALL_BYTES_MAX;
         let _memory = if is_large { Some(self.payer.reserve(Part::Responses, bytes).await) } else { None };
         self.socket.output.reserve(bytes);
+        self.stays_until.get_or_insert_with(|| Instant::now() + OUTAGE_STAY);
         for reply in replies {
             reply.encode(self.session.protocol(), &mut self.socket.output);
             if let Reply::Error(text) | Reply::Denied(text) = reply {

@@ -10,6 +10,8 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::node::account::{Payer, Reservation};
+use std::time::Duration;
+use tokio::time::timeout;
 
 /// Maximum number of bytes that one read takes from the socket.
 pub(super) const READ_BYTES: usize = 16 << 10;
@@ -17,6 +19,9 @@ pub(super) const READ_BYTES: usize = 16 << 10;
 /// Maximum size of the requests to buffer while the client is not reading replies. Many clients send a whole pipeline
 /// before they read, and would deadlock without this buffer.
 const READ_AHEAD_BYTES_MAX: usize = 64 << 20;
+
+/// Maximum time to wait for a client to close its side.
+const LINGER: Duration = Duration::from_millis(500);
 
 /// The connection to a client, with or without TLS.
 pub(super) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -98,5 +103,13 @@ impl Socket {
     pub(super) async fn close(&mut self) -> io::Result<()> {
         self.flush(false).await?;
         poll_fn(|cx| Pin::new(&mut self.io).poll_shutdown(cx)).await
+    }
+
+    /// Closes the connection, and discards what the client still sends. Unread requests would make the system reset the
+    /// connection, and the client could lose its last replies.
+    pub(super) async fn close_and_linger(&mut self) -> io::Result<()> {
+        self.close().await?;
+        let mut nowhere = tokio::io::sink();
+        timeout(LINGER, tokio::io::copy(&mut self.io, &mut nowhere)).await?.map(drop)
     }
 }

@@ -184,7 +184,7 @@ impl Worker {
                 self.fail(group.done, error);
                 return Ok(());
             }
-            Err(error) if is_temporary(&error) => {
+            Err(error) if error.is_temporary() => {
                 self.recall();
                 return Err(error);
             }
@@ -320,8 +320,4 @@ impl Worker {
             drop(job.done.send(Done { is_in_doubt: self.is_unresolved, ..done }));
         }
     }
-}
-
-fn is_temporary(error: &RequestError) -> bool {
-    matches!(error, RequestError::NoLeader { .. } | RequestError::Unavailable { .. } | RequestError::ReadTimeout { .. })
 }

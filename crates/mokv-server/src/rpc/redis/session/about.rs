@@ -100,7 +100,7 @@ impl Session {
             ),
             ("Clients", format!("connected_clients:{}", self.server.metrics.connections())),
             ("Memory", format!("used_memory:{} maxmemory:{quota} maxmemory_policy:noeviction", node.memory_bytes())),
-            ("Persistence", "loading:0 aof_enabled:1".into()),
+            ("Persistence", format!("loading:{} aof_enabled:1", u8::from(node.check_ready().is_err()))),
             ("Replication", "role:master connected_slaves:0".into()),
             ("Cluster", "cluster_enabled:0".into()),
             ("Keyspace", keys.map(|keys| format!("db0:keys={keys}")).unwrap_or_default()),

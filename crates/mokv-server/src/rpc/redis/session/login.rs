@@ -26,7 +26,7 @@ impl Session {
         let Admission { asker, refusal, .. } =
             node.admit_client(link, proof, Audience::Known, Instant::now() + REPLY_TIMEOUT).await;
         self.become_user(asker);
-        self.refusal = refusal.map(|error| Box::new(error.into()));
+        self.refusal = refusal.map(Box::new);
         if self.refusal.is_none() {
             self.connection.called_by_known();
         }
@@ -57,7 +57,10 @@ impl Session {
             Err(wrong @ (CallError::TooLong(_) | CallError::Request(RequestError::Unauthenticated(_)))) => {
                 Err(Failure::Command(Reply::Error(format!("WRONGPASS invalid username-password pair: {wrong}"))))
             }
-            Err(other) => Err(other.into()),
+            Err(other) => {
+                self.is_half_set_up |= other.is_temporary();
+                Err(other.into())
+            }
         }
     }
 

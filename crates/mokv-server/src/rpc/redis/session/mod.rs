@@ -20,8 +20,10 @@ use super::queue::{Queue, REPLY_TIMEOUT};
 use super::reply::{Answer, Failure, OK, Protocol, Reply};
 use super::shared::{Shared, User};
 use super::step::Step;
+use crate::node::CallError;
 use crate::node::Fresh;
 use crate::node::Gate;
+use crate::node::Missing;
 use crate::node::account::Bill;
 use crate::node::account::Reservation;
 use crate::node::{Freshness, Node};
@@ -61,7 +63,10 @@ pub(super) struct Session {
     asker: Asker,
     has_logged_in: bool,
     /// The error that commands get until the client has authenticated.
-    refusal: Option<Box<Reply>>,
+    refusal: Option<Box<CallError>>,
+    /// Whether a command that sets up the connection failed for a temporary reason. Many clients ignore that error, and
+    /// would go on as another user or in another database. The connection is therefore closed.
+    is_half_set_up: bool,
     /// State shared by all connections of this user. It is looked up on first use.
     user: Option<Arc<User>>,
     /// The queue in which a write of this connection ended with an unknown outcome.
@@ -82,7 +87,8 @@ impl Session {
             bill,
             asker: Asker::Plain,
             has_logged_in: false,
-            refusal: Some(Box::new(Reply::Denied("NOAUTH Authentication required.".into()))),
+            refusal: Some(Box::new(CallError::Unauthenticated { missing: Missing::Login, reason: String::new() })),
+            is_half_set_up: false,
             user: None,
             unsettled: None,
             protocol: Protocol::default(),
@@ -92,7 +98,7 @@ impl Session {
         }
     }
 
-    fn node(&self) -> &Node {
+    pub(super) fn node(&self) -> &Node {
         &self.server.node
     }
 
@@ -117,15 +123,27 @@ impl Session {
         if self.is_admitted() { self.node().limits().request_bytes_max } else { STRANGER_REQUEST_BYTES_MAX }
     }
 
-    fn check_admitted(&self) -> Answer<()> {
-        self.refusal.as_deref().map_or(Ok(()), |refusal| Err(Failure::Command(refusal.clone())))
+    /// Returns whether the connection must be closed after the latest reply.
+    pub(super) fn is_half_set_up(&self) -> bool {
+        self.is_half_set_up
+    }
+
+    /// Returns whether the client should connect to another node. It first gets to finish its transaction.
+    pub(super) fn should_leave(&self) -> bool {
+        self.node().has_outage() && self.multi.is_empty()
+    }
+
+    fn check_admitted(&mut self) -> Answer<()> {
+        let Some(refusal) = self.refusal.as_deref() else { return Ok(()) };
+        self.is_half_set_up |= refusal.is_temporary();
+        Err(Failure::Command(refusal.clone().into()))
     }
 
     /// Decides what to do for a request.
     pub(super) fn prepare(&mut self, request: Request) -> Action {
         self.try_prepare(request).unwrap_or_else(|failure| {
             self.multi.spoil();
-            Action::reply(failure)
+            if self.is_half_set_up { Action::Close(Some(failure.into())) } else { Action::reply(failure) }
         })
     }
 
@@ -159,7 +177,7 @@ impl Session {
         }
         // Load balancers and connection pools use `PING` to decide whether a node can serve.
         if command.name == "ping" && !self.multi.is_open() {
-            self.node().check_connected().map_err(|error| Failure::Command(error.into()))?;
+            self.node().check_ready().map_err(|error| Failure::Command(error.into()))?;
         }
         let bytes = words.iter().map(|word| ARGUMENT_BYTES + word.len()).sum();
         let reply = |answer: Answer| Ok(Action::reply(answer.unwrap_or_else(Reply::from)));

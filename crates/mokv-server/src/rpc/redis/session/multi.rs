@@ -32,6 +32,11 @@ impl Multi {
         self.queued.is_some()
     }
 
+    /// Returns whether no transaction is open and no key is watched.
+    pub(super) fn is_empty(&self) -> bool {
+        !self.is_open() && self.watched.is_empty()
+    }
+
     pub(super) fn begin(&mut self) -> Answer {
         if self.is_open() {
             return Err(Failure::error("MULTI calls can not be nested"));
