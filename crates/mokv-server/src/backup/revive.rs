@@ -177,7 +177,7 @@ async fn revive(
 /// recorded.
 async fn advance(node: &Node, to: Restore) -> Result<(), RequestError> {
     let edit = |rules: &mut Rules| {
-        if rules.restore() == Restore::None && node.awaits_restore() {
+        if matches!(rules.restore(), Restore::None | Restore::Awaited) && node.awaits_restore() {
             rules.set_restore(to);
         }
         Ok(())

@@ -7,6 +7,7 @@ mod abandon;
 mod access;
 pub mod account;
 mod audited_write;
+mod awaited_restore;
 pub(crate) mod backup_link;
 mod claims;
 mod compaction;

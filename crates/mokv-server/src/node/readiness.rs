@@ -8,7 +8,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use crate::cluster::bootstrap::BootstrapStatus;
 use crate::cluster::failover::CutOff;
 use crate::node::Readiness;
-use crate::node::access::awaits_restore;
+
 use crate::node::backup_link::BackupLink;
 use crate::node::read_index::ReadIndexBatcher;
 use crate::raft::room::Shortage;
@@ -71,7 +71,7 @@ impl ReadinessCheck {
     async fn check(&self, was_ready: bool) -> Result<(), Readiness> {
         self.check_member().map_err(Readiness::NotReady)?;
         self.check_leader()?;
-        if awaits_restore(&self.parts.store, self.begins_with_backup) {
+        if self.parts.store.awaits_restore(self.begins_with_backup) {
             return Err(Readiness::NotReady(self.backup.restore_reason()));
         }
         self.check_progress(was_ready).await?;

@@ -6,6 +6,7 @@ use tokio::sync::watch;
 
 use super::access::login::Logins;
 use super::account::Account;
+use super::awaited_restore;
 use super::backup_link::BackupLink;
 use super::claims::Claims;
 use super::diagnosis::Notes;
@@ -151,6 +152,7 @@ impl Node {
         };
         let node = Self { inner: Arc::new(inner) };
         expiry::start(&node, node.inner.expired.clone());
+        node.tasks().spawn(awaited_restore::run(node.clone()));
         if node.options().begins_with_permissions {
             node.tasks().spawn(access::begin(node.clone()));
         }
@@ -252,6 +254,7 @@ fn start_membership(
         store: parts.store.clone(),
         leave_state: LeaveState::new(parts.tasks.clone(), parts.data_dir.clone(), options.pod_uid.clone()),
         rejoins_after_leave: options.rejoins_after_leave,
+        restores: options.begins_with_backup,
         addresses,
         bootstrap: bootstrap.outlook(),
         following: watch::Sender::default(),

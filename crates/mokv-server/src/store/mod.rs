@@ -80,6 +80,7 @@ pub use txn::{PLANNED_RESULT_BYTES_MAX, TXN_RESULT_BYTES_MAX};
 pub use versions::{KeptVersions, Version};
 pub use writes::EXPIRED_MAX;
 
+use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::store::command::{Command, Op, Outcome, Rejection};
 use crate::types::NodeId;
@@ -403,6 +404,20 @@ impl Store {
     /// Returns the progress of restoring this cluster from a backup.
     pub fn restore(&self) -> Restore {
         Restore::try_from(self.shared.restore.load(Ordering::Acquire)).unwrap_or_default()
+    }
+
+    /// Returns whether the cluster is new, and waits to be restored from its backup. `has_setting` says whether this node
+    /// has `restore-from`, which counts until the leader has recorded that.
+    pub fn awaits_restore(&self, has_setting: bool) -> bool {
+        let is_new = || !self.stats().is_taken() && self.access().rules().backup().is_none();
+        match self.restore() {
+            Restore::Done => false,
+            // Never serve half of a backup.
+            Restore::UnderWay => !mutant!(HalfRestoreServed),
+            // A leader of an older release may have let a client write.
+            Restore::Awaited => is_new(),
+            Restore::None => has_setting && is_new(),
+        }
     }
 
     /// Returns the current access rules.

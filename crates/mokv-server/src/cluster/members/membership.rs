@@ -29,6 +29,8 @@ pub struct Membership {
     pub(crate) leave_state: LeaveState,
     /// Whether this node deletes its data at the next start after it has left.
     pub(crate) rejoins_after_leave: bool,
+    /// Whether this node has the setting `restore-from`.
+    pub(crate) restores: bool,
     pub(crate) addresses: Arc<Addresses>,
     /// The node's bootstrap status, used to check whether the cluster has halted.
     pub(crate) bootstrap: watch::Receiver<BootstrapStatus>,

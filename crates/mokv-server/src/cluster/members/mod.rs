@@ -26,6 +26,7 @@ use crate::raft::types::{MemberInfo, NodeId};
 use crate::raft::{ChangeError, Leader, Member, Members, MembersChange, MembersState};
 use crate::types::error::RequestError;
 use crate::types::units;
+use mokv_proto::internal::access_rules::Restore;
 
 /// Polling interval while waiting for a membership change to become possible.
 const POLL: Duration = Duration::from_millis(20);
@@ -305,6 +306,10 @@ impl Membership {
                  --tls-dir and without tls-mode prefer",
                 newcomer.name
             )));
+        }
+        // A member without the setting learns from the log that it must not serve the empty store.
+        if !newcomer.restores && self.store.restore() == Restore::None && self.store.awaits_restore(self.restores) {
+            return Err(RequestError::Unavailable { reason: "the cluster is preparing its restore: try again".into() });
         }
         match newcomer.leaving {
             true => Err(RequestError::Refused(format!(

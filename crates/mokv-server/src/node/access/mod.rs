@@ -13,16 +13,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use mokv_proto::internal;
-use mokv_proto::internal::access_rules::{Mode, Restore};
+use mokv_proto::internal::access_rules::Mode;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::watches::{TooManyWatchers, Watcher};
 use super::{Freshness, Node};
 use crate::environment::mutants::mutant;
+use crate::store::KeyRange;
 use crate::store::access::{AUDIT, Access, Asker, BACKUP, Denied, Needs, Rights, Rules, RulesError, is_of_client};
 use crate::store::command::{self, Command, Op, OutcomeResult, Rejection};
 use crate::store::features::{HIDDEN_FINGERPRINTS, PERMISSIONS};
-use crate::store::{KeyRange, Store};
 use crate::types::error::RequestError;
 
 /// Timeout for one attempt to enable permissions in a new cluster.
@@ -72,23 +72,11 @@ pub(super) async fn begin(node: Node) {
     }
 }
 
-/// Returns whether the cluster is new and still waiting to be restored from its backup.
-pub(super) fn awaits_restore(store: &Store, begins_with_backup: bool) -> bool {
-    match store.restore() {
-        Restore::Done => false,
-        // Never serve half of a backup, whatever this node's settings are.
-        Restore::UnderWay => !mutant!(HalfRestoreServed),
-        // The restore has not started. Wait for it only if the cluster is new, meaning that no client has written to it
-        // and it has no backup of its own.
-        Restore::None => begins_with_backup && !store.stats().is_taken() && store.access().rules().backup().is_none(),
-    }
-}
-
 impl Node {
     /// Returns whether the cluster is new and still waiting to be restored from its backup. All client requests are
     /// rejected in this state.
     pub fn awaits_restore(&self) -> bool {
-        awaits_restore(self.store(), self.options().begins_with_backup)
+        self.store().awaits_restore(self.options().begins_with_backup)
     }
 
     /// Returns whether a new cluster with `auth: true` is still waiting for permissions to be enabled.
