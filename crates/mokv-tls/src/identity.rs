@@ -98,6 +98,13 @@ impl Trust {
         if !is_node && matches!(self.nodes.audience, Audience::Nodes { .. }) {
             return anonymous(format!("your certificate {certificate} {}", self.nodes.lack()));
         }
+        // A host's name alone proves little, because the certificates of that host's clients often have it too.
+        if is_node && matches!(&self.nodes.audience, Audience::Nodes { hosts } if !hosts.is_empty()) && !may_serve(end)
+        {
+            return anonymous(format!(
+                "your certificate {certificate} is not a node certificate because it lacks the usage serverAuth"
+            ));
+        }
         let identified = match is_node {
             true => self.verify_node(chain, now).map(|is_out_of_date| Identity::Node { is_out_of_date }),
             false => self.verify(&self.of_users, chain, now).map(|()| match certificate.user() {
@@ -112,6 +119,11 @@ impl Trust {
             let why = words::refusal(&certificate, &error, authorities, now);
             anonymous(format!("your certificate {certificate} {why}; see mokv cert show"))
         })
+    }
+
+    /// Returns whether the first certificate of `chain` is on a revocation list.
+    pub(crate) fn has_revoked(&self, chain: &[CertificateDer<'_>]) -> bool {
+        chain.split_first().is_some_and(|(end, rest)| self.revocations.is_revoked(end, rest))
     }
 
     /// Returns a warning for each expired revocation list issued by one of `authorities`.
@@ -144,6 +156,12 @@ impl Trust {
         let verifier = verifier.as_ref().ok_or(CertificateError::UnknownIssuer)?;
         self.revocations.verify(end, rest, |rest| verifier.verify_client_cert(end, rest, now).map(drop))
     }
+}
+
+/// Returns whether a server may present the certificate, as every node does with its own.
+fn may_serve(certificate: &CertificateDer<'_>) -> bool {
+    let Ok((_, parsed)) = parse_x509_certificate(certificate) else { return false };
+    parsed.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
 }
 
 /// Says why rustls cannot check signatures by this certificate's key, if it cannot. The text follows the certificate's

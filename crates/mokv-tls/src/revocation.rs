@@ -224,7 +224,7 @@ impl Revocations {
 
     /// Returns true if the certificate's serial number is on a revocation list signed by the certificate's issuer. The
     /// issuer may be a trusted CA or an intermediate in `sent`.
-    fn is_revoked(&self, certificate: &CertificateDer<'_>, sent: &[CertificateDer<'_>]) -> bool {
+    pub(crate) fn is_revoked(&self, certificate: &CertificateDer<'_>, sent: &[CertificateDer<'_>]) -> bool {
         let Ok((_, parsed)) = parse_x509_certificate(certificate) else {
             // Treat an unparsable certificate as revoked, because its serial number cannot be checked.
             return true;
@@ -238,7 +238,8 @@ impl Revocations {
             message: parsed.tbs_certificate.as_ref().to_vec(),
             signature: parsed.signature_value.as_ref().to_vec(),
         };
-        let keys: Vec<_> = self.authority_keys.iter().cloned().chain(sent.iter().filter_map(public_key)).collect();
+        let sent_keys = sent.iter().take(INTERMEDIATES_MAX).filter_map(public_key);
+        let keys: Vec<_> = self.authority_keys.iter().cloned().chain(sent_keys).collect();
         lists.any(|list| keys.iter().any(|key| list.signed.is_by(key) && signed.is_by(key)))
     }
 }

@@ -288,6 +288,11 @@ impl ServerTls {
         self.side().pages.accept(BufReader::with_capacity(READ_BYTES, io))
     }
 
+    /// Returns whether the client's certificate is on one of this server's revocation lists.
+    pub fn has_revoked<I>(&self, stream: &server::TlsStream<I>) -> bool {
+        self.side().trust.has_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default())
+    }
+
     /// Returns the client's identity, verified against the current CAs and revocation lists.
     pub fn identify<I>(&self, stream: &server::TlsStream<I>, now: UnixTime) -> Identity {
         self.side().trust.identify(stream.get_ref().1.peer_certificates().unwrap_or_default(), now)

@@ -17,6 +17,7 @@ use crate::types::error::RequestError;
 
 const PLAIN_REFUSED: &str =
     "this node accepts only TLS connections: set --tls-dir, or run the node with tls-mode prefer while clients migrate";
+const ONLY_FOR_NODES: &str = "this TLS server name is only for calls between nodes: connect with the node's host name";
 const PASSWORD_NEEDS_TLS: &str = "logging in with a password requires a TLS connection, or the setting plain-clients";
 
 /// How a client is connected, in the terms of this node's settings.
@@ -30,6 +31,8 @@ pub(crate) enum Link<'a> {
     PlainRefused,
     /// With TLS.
     Secure { identity: &'a Identity, has_certificate: bool },
+    /// With TLS, under the name that only nodes use. It serves no call of a client, whatever the certificate is.
+    Peer(&'a Identity),
 }
 
 /// What a client presents with a call.
@@ -150,8 +153,13 @@ impl Node {
         proof: Proof<'_>,
         audience: Audience,
     ) -> Result<Asker, (Missing, Arc<str>)> {
-        if matches!(link, Link::Unprotected) {
-            return Ok(Asker::Plain);
+        match (link, audience) {
+            (Link::Unprotected, _) => return Ok(Asker::Plain),
+            (Link::Peer(Identity::Node { .. }), Audience::Nodes) => return Ok(Asker::Node),
+            (Link::Peer(Identity::Anonymous(reason)), Audience::Nodes) => {
+                return Err((Missing::Certificate, reason.clone()));
+            }
+            _ => {}
         }
         if let Some(refusal) = link.refusal_of_password(self) {
             return Err(refusal);
@@ -191,6 +199,7 @@ impl Link<'_> {
         match self {
             Self::Unprotected => Some((Missing::Tls, PASSWORD_NEEDS_TLS.into())),
             Self::PlainRefused => Some((Missing::Tls, PLAIN_REFUSED.into())),
+            Self::Peer(_) => Some((Missing::Certificate, ONLY_FOR_NODES.into())),
             Self::Secure { identity: Identity::Anonymous(why), .. } if needs_certificate => {
                 Some((Missing::Certificate, format!("this node requires a client certificate: {why}").into()))
             }
@@ -201,7 +210,7 @@ impl Link<'_> {
     /// Returns whether the connection alone lets a client in while permissions are off.
     pub(crate) fn suffices(self, node: &Node) -> bool {
         match self {
-            Self::PlainRefused => false,
+            Self::PlainRefused | Self::Peer(_) => false,
             Self::Secure { identity: Identity::Anonymous(_), .. } => {
                 node.options().clients.certificate == ClientCert::Optional
             }

@@ -31,6 +31,7 @@ impl<'a> Link<'a> {
             Some(Speaker::Secure { identity, has_certificate }) => {
                 Self::Secure { identity, has_certificate: *has_certificate }
             }
+            Some(Speaker::Peer(identity)) => Self::Peer(identity),
             _ if may_be_plain() => Self::PlainClient,
             Some(Speaker::Plain) => Self::PlainRefused,
             None => Self::Unprotected,

@@ -61,6 +61,8 @@ impl Drop for OpenConnection {
 pub(in crate::rpc) enum Speaker {
     /// A TLS client, identified by its certificate.
     Secure { identity: Identity, has_certificate: bool },
+    /// A caller that asked for the TLS name that only nodes use.
+    Peer(Identity),
     /// A plaintext client on a server that requires TLS. Its requests are untrusted, because they could be intercepted
     /// or forged.
     Plain,

@@ -53,6 +53,12 @@ impl Tls {
         self.server.certificate().not_after.min(self.of_nodes().certificate().not_after)
     }
 
+    /// Returns how often the files have changed that verify a client, or a node if `is_for_nodes`.
+    fn reloads(&self, is_for_nodes: bool) -> u64 {
+        let of_nodes = self.of_nodes.as_ref().filter(|_| is_for_nodes);
+        self.server.reloads() + of_nodes.map_or(0, |of_nodes| of_nodes.reloads())
+    }
+
     /// Returns the number of open plaintext connections.
     pub fn plain_connections(&self) -> usize {
         self.plain.load(Ordering::Relaxed)
@@ -103,7 +109,12 @@ enum State<I> {
     Silent(I, Tls, ConnectionInfo),
     /// Waiting to learn whether the caller is a client or a node.
     Hello(Box<Hello<Begun<I>>>, Tls, ConnectionInfo),
-    Handshake(Box<Accepting<Begun<I>>>, Arc<ServerTls>, ConnectionInfo),
+    Handshake {
+        accepting: Box<Accepting<Begun<I>>>,
+        tls: Tls,
+        is_for_nodes: bool,
+        info: ConnectionInfo,
+    },
     Plain {
         begun: Begun<I>,
         _counted: PlainConnection,
@@ -115,7 +126,9 @@ enum State<I> {
 /// An established TLS connection.
 struct Secure<I> {
     stream: Accepted<Begun<I>>,
-    server: Arc<ServerTls>,
+    tls: Tls,
+    /// Whether the caller asked for the certificate that only nodes get.
+    is_for_nodes: bool,
     /// Whether the client's certificate was refused at the handshake.
     is_anonymous: bool,
     /// Number of times the server had reloaded its certificates when it last verified this client. If the count
@@ -124,17 +137,34 @@ struct Secure<I> {
 }
 
 impl<I> Secure<I> {
+    fn identify(&self) -> Identity {
+        let now = UnixTime::since_unix_epoch(WallClock::System.now());
+        if !self.is_for_nodes {
+            return self.tls.server.identify(&self.stream, now);
+        }
+        match self.tls.of_nodes().identify(&self.stream, now) {
+            // One CA often signs for clients and for nodes, and only the list for clients is set.
+            Identity::Node { .. } if self.tls.server.has_revoked(&self.stream) => {
+                Identity::Anonymous("your certificate has been revoked".into())
+            }
+            identity => identity,
+        }
+    }
+
+    fn has_certificate(&self) -> bool {
+        self.tls.server.has_certificate(&self.stream)
+    }
+
     /// Returns `true` if the client's certificate is no longer accepted, for example because it was revoked or its CA
     /// was removed. Also returns `true` if it was refused before, so that the client connects again and gets a new check.
     ///
     /// The check runs only after the server reloads its certificates, so expiry alone does not close a connection.
     fn is_refused_now(&mut self) -> bool {
-        let reloads = self.server.reloads();
-        if std::mem::replace(&mut self.reloads, reloads) == reloads || !self.server.has_certificate(&self.stream) {
+        let reloads = self.tls.reloads(self.is_for_nodes);
+        if std::mem::replace(&mut self.reloads, reloads) == reloads || !self.has_certificate() {
             return false;
         }
-        let now = UnixTime::since_unix_epoch(WallClock::System.now());
-        self.is_anonymous || matches!(self.server.identify(&self.stream, now), Identity::Anonymous(_))
+        self.is_anonymous || matches!(self.identify(), Identity::Anonymous(_))
     }
 }
 
@@ -167,7 +197,12 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
                         Some(HANDSHAKE) if tls.of_nodes.is_some() => {
                             State::Hello(Box::new(Hello::new(begun)), tls, info)
                         }
-                        Some(HANDSHAKE) => State::Handshake(Box::new(tls.server.accept(begun)), tls.server, info),
+                        Some(HANDSHAKE) => State::Handshake {
+                            accepting: Box::new(tls.server.accept(begun)),
+                            tls,
+                            is_for_nodes: false,
+                            info,
+                        },
                         _ => {
                             if !tls.takes_plain {
                                 info.identify(Speaker::Plain);
@@ -178,16 +213,26 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
                 }
                 State::Hello(hello, tls, info) => {
                     let (handshake, server) = ready!(hello.poll_accept(cx, &tls.server, &tls.of_nodes()))?;
-                    self.state = State::Handshake(Box::new(handshake), server, info.clone());
+                    let is_for_nodes = !Arc::ptr_eq(&server, &tls.server);
+                    self.state = State::Handshake {
+                        accepting: Box::new(handshake),
+                        tls: tls.clone(),
+                        is_for_nodes,
+                        info: info.clone(),
+                    };
                 }
-                State::Handshake(handshake, server, info) => {
-                    let stream = ready!(Pin::new(&mut **handshake).poll(cx))?;
-                    let reloads = server.reloads();
-                    let identity = server.identify(&stream, UnixTime::since_unix_epoch(WallClock::System.now()));
-                    let is_anonymous = matches!(identity, Identity::Anonymous(_));
-                    info.identify(Speaker::Secure { identity, has_certificate: server.has_certificate(&stream) });
-                    self.state =
-                        State::Secure(Box::new(Secure { stream, server: server.clone(), is_anonymous, reloads }));
+                State::Handshake { accepting, tls, is_for_nodes, info } => {
+                    let stream = ready!(Pin::new(&mut **accepting).poll(cx))?;
+                    let reloads = tls.reloads(*is_for_nodes);
+                    let mut secure =
+                        Secure { stream, tls: tls.clone(), is_for_nodes: *is_for_nodes, is_anonymous: false, reloads };
+                    let identity = secure.identify();
+                    secure.is_anonymous = matches!(identity, Identity::Anonymous(_));
+                    info.identify(match secure.is_for_nodes {
+                        true => Speaker::Peer(identity),
+                        false => Speaker::Secure { identity, has_certificate: secure.has_certificate() },
+                    });
+                    self.state = State::Secure(Box::new(secure));
                 }
             }
         }
@@ -207,7 +252,7 @@ macro_rules! delegate {
                 let $io = &mut secure.stream;
                 $call
             }
-            State::Silent(..) | State::Hello(..) | State::Handshake(..) | State::Ended => {
+            State::Silent(..) | State::Hello(..) | State::Handshake { .. } | State::Ended => {
                 Poll::Ready(Err(io::ErrorKind::NotConnected.into()))
             }
         }
@@ -250,7 +295,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Transport<I> {
             State::Bare(io) | State::Silent(io, ..) => io.is_write_vectored(),
             State::Plain { begun, .. } => begun.io.is_write_vectored(),
             // TLS always supports vectored writes, because it copies the data to encrypt it.
-            State::Hello(..) | State::Handshake(..) | State::Secure(_) | State::Ended => true,
+            State::Hello(..) | State::Handshake { .. } | State::Secure(_) | State::Ended => true,
         }
     }
 
@@ -262,7 +307,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Transport<I> {
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.state {
             State::Silent(io, ..) => Pin::new(io).poll_shutdown(cx),
-            State::Hello(..) | State::Handshake(..) | State::Ended => Poll::Ready(Ok(())),
+            State::Hello(..) | State::Handshake { .. } | State::Ended => Poll::Ready(Ok(())),
             _ => delegate!(self, io => Pin::new(io).poll_shutdown(cx)),
         }
     }
