@@ -11,6 +11,7 @@ use crate::environment::runtime::{Tasks, WallClock};
 use crate::peer::PeerNetwork;
 use crate::raft::RaftOptions;
 use crate::raft::log::LogOptions;
+use std::net::SocketAddr;
 
 /// A node's external dependencies. All nondeterminism enters through them, so that a simulator can control it.
 pub struct Environment {
@@ -107,6 +108,8 @@ pub struct NodeOptions {
     pub needs_root_user: bool,
     /// What this node asks of its clients' connections.
     pub clients: ClientPolicy,
+    /// The only listen addresses to which [`PlainClients::Loopback`] applies. If it is empty, it applies to all.
+    pub plain_listen: Vec<SocketAddr>,
     /// Whether to export metrics under etcd's names, too.
     pub has_etcd_metrics: bool,
     /// This node's gossip port, if the etcd API uses gossip addresses as peer URLs.
@@ -152,6 +155,7 @@ impl NodeOptions {
             is_standalone: false,
             needs_root_user: false,
             clients: ClientPolicy::default(),
+            plain_listen: Vec::new(),
             has_etcd_metrics: false,
             etcd_peer_port: None,
             begins_with_permissions: false,

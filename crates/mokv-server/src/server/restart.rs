@@ -266,6 +266,7 @@ fn node_options(config: &Config) -> NodeOptions {
         is_standalone: config.standalone,
         needs_root_user,
         clients: config.clients,
+        plain_listen: config.plain_listen.clone(),
         has_etcd_metrics: config.etcd_metrics,
         etcd_peer_port: advertised_gossip.filter(|_| config.etcd_peer_urls).map(|address| address.port),
         ..NodeOptions::new(&config.node_name, &config.advertise_addr, &config.data_dir)

@@ -22,9 +22,14 @@ impl<'a> Link<'a> {
 
     pub(in crate::rpc) fn of_connection(node: &Node, connection: Option<&'a ConnectionInfo>) -> Self {
         let address = connection.and_then(ConnectionInfo::address);
+        let is_listed = || {
+            let listed = &node.options().plain_listen;
+            let local = connection.and_then(ConnectionInfo::local_address);
+            listed.is_empty() || local.is_some_and(|to| listed.contains(&(to.ip().to_canonical(), to.port()).into()))
+        };
         let may_be_plain = || match node.options().clients.plain {
             PlainClients::None => false,
-            PlainClients::Loopback => address.is_some_and(|from| from.ip().to_canonical().is_loopback()),
+            PlainClients::Loopback => address.is_some_and(|from| from.ip().to_canonical().is_loopback()) && is_listed(),
             PlainClients::All => true,
         };
         match connection.and_then(ConnectionInfo::speaker) {

@@ -24,6 +24,7 @@ use tokio_util::io::poll_read_buf;
 
 use super::authority::{AuthorityFilter, PREFACE};
 use super::joined_writes::JoinedWrites;
+use super::open_connections::Addresses;
 use super::open_connections::{ConnectionInfo, OpenConnection, OpenConnections};
 use super::strangers::Strangers;
 use super::tls::{Tls, Transport};
@@ -64,6 +65,11 @@ pub trait Listener: Send + Sync + 'static {
     fn address(_: &Self::Io) -> Option<SocketAddr> {
         None
     }
+
+    /// Returns the address that the client has connected to, if there is one.
+    fn local_address(_: &Self::Io) -> Option<SocketAddr> {
+        None
+    }
 }
 
 impl Listener for TcpListener {
@@ -79,6 +85,10 @@ impl Listener for TcpListener {
 
     fn address(tcp: &TcpStream) -> Option<SocketAddr> {
         tcp.peer_addr().ok()
+    }
+
+    fn local_address(tcp: &TcpStream) -> Option<SocketAddr> {
+        tcp.local_addr().ok()
     }
 }
 
@@ -98,6 +108,10 @@ impl Listener for Vec<TcpListener> {
 
     fn address(tcp: &TcpStream) -> Option<SocketAddr> {
         TcpListener::address(tcp)
+    }
+
+    fn local_address(tcp: &TcpStream) -> Option<SocketAddr> {
+        TcpListener::local_address(tcp)
     }
 }
 
@@ -146,11 +160,16 @@ pub(in crate::rpc) fn connections<L: Listener>(
                 (permit, is_for_nodes) = (freed, false);
             }
             let (stranger, closed) = (!is_for_nodes).then(|| strangers.add()).unzip();
-            let counted = open.open(L::address(&io), stranger);
+            let counted = open.open(addresses::<L>(&io), stranger);
             let connection = Connection::new(io, tls, permit, counted, closed);
             Some((connection, (listener, listening)))
         }
     })
+}
+
+/// Returns the addresses of both ends of a connection.
+pub(in crate::rpc) fn addresses<L: Listener>(io: &L::Io) -> Option<Addresses> {
+    Some(Addresses { remote: L::address(io)?, local: L::local_address(io) })
 }
 
 /// Accepts the next connection. If `accept` fails, logs the error and retries after a short delay.

@@ -21,11 +21,11 @@ pub(in crate::rpc) struct OpenConnections(Arc<watch::Sender<usize>>);
 
 impl OpenConnections {
     /// Registers a connection. It counts as open until the returned [`OpenConnection`] is dropped.
-    pub(in crate::rpc) fn open(&self, address: Option<SocketAddr>, stranger: Option<Stranger>) -> OpenConnection {
+    pub(in crate::rpc) fn open(&self, addresses: Option<Addresses>, stranger: Option<Stranger>) -> OpenConnection {
         self.0.send_modify(|open| *open += 1);
         let (open, is_counted) = (self.clone(), AtomicBool::new(true));
         let (is_for_nodes, speaker, payer) = Default::default();
-        let state = State { open, is_counted, is_for_nodes, speaker, payer, address, stranger };
+        let state = State { open, is_counted, is_for_nodes, speaker, payer, addresses, stranger };
         OpenConnection(ConnectionInfo(Arc::new(state)))
     }
 
@@ -34,6 +34,13 @@ impl OpenConnections {
         // This cannot fail, because `self` keeps the sender alive.
         drop(self.0.subscribe().wait_for(|open| *open == 0).await);
     }
+}
+
+/// The addresses of both ends of a connection.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::rpc) struct Addresses {
+    pub(super) remote: SocketAddr,
+    pub(super) local: Option<SocketAddr>,
 }
 
 /// Guard that counts a connection as open until it is dropped.
@@ -83,7 +90,7 @@ struct State {
     speaker: OnceLock<Speaker>,
     /// Set before the first request is read.
     payer: OnceLock<Payer>,
-    address: Option<SocketAddr>,
+    addresses: Option<Addresses>,
     /// Entry in the registry of unauthenticated connections. `None` if the connection is reserved for nodes.
     stranger: Option<Stranger>,
 }
@@ -97,7 +104,7 @@ impl ConnectionInfo {
 
     /// Registers the connection with the node's account.
     pub(in crate::rpc) fn open_account(&self, account: &Account) -> Payer {
-        self.0.payer.get_or_init(|| account.open(self.0.address)).clone()
+        self.0.payer.get_or_init(|| account.open(self.address())).clone()
     }
 
     /// Returns who pays for a request. A request from inside the process counts as a connection of its own.
@@ -107,7 +114,12 @@ impl ConnectionInfo {
 
     /// Returns the client's address.
     pub(in crate::rpc) fn address(&self) -> Option<SocketAddr> {
-        self.0.address
+        self.0.addresses.map(|addresses| addresses.remote)
+    }
+
+    /// Returns the address that the client has connected to.
+    pub(in crate::rpc) fn local_address(&self) -> Option<SocketAddr> {
+        self.0.addresses?.local
     }
 
     pub(in crate::rpc) fn speaker(&self) -> Option<&Speaker> {

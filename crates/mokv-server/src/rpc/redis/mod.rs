@@ -29,7 +29,6 @@ mod socket;
 mod step;
 
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +51,7 @@ use self::socket::{Io, READ_BYTES, Socket};
 use super::metrics::GrpcMetrics;
 use super::metrics::redis::RedisMetrics;
 use super::port::incoming::{self, Listener};
-use super::port::open_connections::OpenConnections;
+use super::port::open_connections::{Addresses, OpenConnections};
 use super::port::strangers::Strangers;
 use super::port::tls::{Tls, Transport};
 use crate::node::Node;
@@ -100,7 +99,7 @@ impl Redis {
                 io = incoming::accept(&listener) => io,
             };
             if self.shared.metrics.connections() < self.shared.options.connections_max {
-                self.start(L::address(&io), io);
+                self.start(incoming::addresses::<L>(&io), io);
             } else {
                 // Send the error without waiting, so that a slow client cannot block the accept loop.
                 drop(io.write(b"-ERR max number of clients reached\r\n").now_or_never());
@@ -115,10 +114,10 @@ impl Redis {
         client
     }
 
-    fn start(&self, address: Option<SocketAddr>, io: impl Io + 'static) {
+    fn start(&self, addresses: Option<Addresses>, io: impl Io + 'static) {
         let Shared { node, metrics, .. } = &*self.shared;
         let (stranger, displaced) = self.strangers.add();
-        let (open, counted) = (self.open.open(address, Some(stranger)), metrics.count_connection());
+        let (open, counted) = (self.open.open(addresses, Some(stranger)), metrics.count_connection());
         let payer = open.info().open_account(node.account());
         payer.blame(Culprit { user: None, call: "redis" });
         let socket = Socket::new(Box::new(Transport::new(io, self.tls.clone(), open.info())), payer.clone());

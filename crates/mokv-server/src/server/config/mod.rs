@@ -30,6 +30,7 @@ use crate::node::{ClientPolicy, Limits};
 pub use crate::types::units::EncryptKey;
 use crate::types::units::{self, HostPort, parse_bool};
 pub use crate::types::units::{parse_duration, parse_size};
+use std::net::SocketAddr;
 
 /// Maximum length of a node name. The limit comes from Serf.
 pub(super) const NODE_NAME_CHARS_MAX: usize = 128;
@@ -126,6 +127,8 @@ pub struct Config {
     pub peer_tls: Option<PeerTlsConfig>,
     /// What the node asks of its clients' connections.
     pub clients: ClientPolicy,
+    /// The only listen addresses that serve loopback clients without TLS. If it is empty, all do.
+    pub plain_listen: Vec<SocketAddr>,
     /// Whether the node refuses to have peers.
     pub standalone: bool,
     /// Whether metrics are exported under etcd's names, too.
@@ -362,6 +365,7 @@ impl Config {
             tls: security.tls,
             peer_tls: security.peer_tls,
             clients: security.clients,
+            plain_listen: security.plain_listen,
             standalone: security.standalone,
             etcd_metrics: settings.required("etcd-metrics", parse_bool)?,
             etcd_peer_urls: settings.required("etcd-peer-urls", parse_bool)?,

@@ -6,9 +6,12 @@ use std::path::PathBuf;
 
 use mokv_tls::{Files, ServerTlsOptions};
 
+use super::HostPort;
+use super::layer::split_list;
 use super::{ConfigError, Layers, layer};
 use crate::node::{ClientCert, ClientPolicy, PlainClients};
 use crate::types::units::{self, parse_bool};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// The TLS settings of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,6 +42,7 @@ pub(super) struct Security {
     pub(super) tls: Option<TlsConfig>,
     pub(super) peer_tls: Option<PeerTlsConfig>,
     pub(super) clients: ClientPolicy,
+    pub(super) plain_listen: Vec<SocketAddr>,
     pub(super) standalone: bool,
     pub(super) auth: bool,
     pub(super) metrics_tls: bool,
@@ -46,7 +50,9 @@ pub(super) struct Security {
 
 impl Security {
     pub(super) fn read(settings: &Layers<'_>) -> Result<Self, ConfigError> {
-        let (clients, tls) = (clients(settings)?, tls(settings)?);
+        let (plain, plain_listen) = settings.required("plain-clients", plain_clients)?;
+        let clients = clients(settings, plain)?;
+        let tls = tls(settings)?;
         let peer_tls = peer_tls(settings, &tls)?;
         let has_no_ca = tls.files.dir.is_none() && tls.files.ca.is_none();
         // Without a CA, no other node could be verified.
@@ -59,6 +65,7 @@ impl Security {
             metrics_tls: settings.required("metrics-tls", parse_bool)?,
             peer_tls,
             clients,
+            plain_listen,
         };
         match security.conflict(has_no_ca) {
             Some((setting, reason)) => Err(settings.invalid(setting, reason.to_owned())),
@@ -125,14 +132,33 @@ impl Security {
     }
 }
 
-fn clients(settings: &Layers<'_>) -> Result<ClientPolicy, ConfigError> {
+/// Parses `plain-clients`. Also returns the listen addresses that it names.
+fn plain_clients(text: &str) -> Result<(PlainClients, Vec<SocketAddr>), String> {
+    let invalid =
+        || format!("{text:?} is not valid: expected none, loopback, all, or loopback addresses with their ports");
+    let loopback = |item: &str| {
+        let HostPort { host, port } = item.parse().ok()?;
+        let hosts = match &*host {
+            "localhost" => vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
+            _ => vec![host.parse().ok().filter(IpAddr::is_loopback)?],
+        };
+        Some(hosts.into_iter().map(move |host| SocketAddr::new(host, port)))
+    };
+    match text {
+        "none" => Ok((PlainClients::None, Vec::new())),
+        "loopback" => Ok((PlainClients::Loopback, Vec::new())),
+        "all" => Ok((PlainClients::All, Vec::new())),
+        _ => {
+            let listed: Option<Vec<_>> = split_list(text).map(loopback).collect();
+            let listed = listed.filter(|listed| !listed.is_empty()).ok_or_else(invalid)?;
+            Ok((PlainClients::Loopback, listed.into_iter().flatten().collect()))
+        }
+    }
+}
+
+fn clients(settings: &Layers<'_>, plain: PlainClients) -> Result<ClientPolicy, ConfigError> {
     Ok(ClientPolicy {
-        plain: settings.required("plain-clients", |text| match text {
-            "none" => Ok(PlainClients::None),
-            "loopback" => Ok(PlainClients::Loopback),
-            "all" => Ok(PlainClients::All),
-            _ => Err(format!("{text:?} is not valid: expected none, loopback or all")),
-        })?,
+        plain,
         certificate: settings.required("tls-client-cert", |text| match text {
             "or-password" => Ok(ClientCert::OrPassword),
             "require" => Ok(ClientCert::Require),

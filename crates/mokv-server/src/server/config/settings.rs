@@ -276,8 +276,9 @@ pub const SETTINGS: &[Setting] = &[
         "plain-clients",
         "WHICH",
         Some("none"),
-        "Serve `all` clients, or `loopback` clients, without TLS, and accept their passwords unencrypted. They can \
-         never act as nodes: a cluster still needs TLS between its nodes, and a node without TLS accepts no peers",
+        "Serve clients without TLS, and accept their passwords unencrypted: `all`, `loopback`, or those of the listed \
+         loopback listen addresses. They can never act as nodes: a cluster still needs TLS between its nodes, and a node \
+         without TLS accepts no peers",
     ),
     value(
         "standalone",

@@ -262,12 +262,13 @@ impl Translation {
         if !(self.copy("cert-file", "tls-cert-file") && self.copy("key-file", "tls-key-file")) {
             return Err(self.invalid("listen-client-urls", "https needs --cert-file and --key-file"));
         }
-        for plain in clients.iter().filter(|url| !url.is_tls) {
-            if !plain.is_loopback() {
-                let reason = "beside an https URL, http is served only on loopback: use https for the other addresses";
-                return Err(self.invalid("listen-client-urls", reason));
-            }
-            self.set("plain-clients", "loopback", "listen-client-urls");
+        let plain: Vec<Url> = clients.iter().filter(|url| !url.is_tls).cloned().collect();
+        if !plain.iter().all(Url::is_loopback) {
+            let reason = "beside an https URL, http is served only on loopback: use https for the other addresses";
+            return Err(self.invalid("listen-client-urls", reason));
+        }
+        if !plain.is_empty() {
+            self.set("plain-clients", addresses(&plain), "listen-client-urls");
         }
         let names_user = self.take("client-cert-auth").is_some_and(|text| !known::is_off(&text));
         // As in etcd, a CA alone makes certificates necessary.
