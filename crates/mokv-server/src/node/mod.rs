@@ -23,6 +23,7 @@ mod options;
 pub mod peer_service;
 pub mod placed;
 pub mod proposer;
+mod quota;
 pub mod read_index;
 mod read_lease;
 pub mod read_rounds;
@@ -55,6 +56,7 @@ use self::leases::expiry::Expired;
 pub use self::leases::lessor::LeaseTime;
 use self::leases::lessor::Lessor;
 use self::proposer::Proposer;
+use self::quota::InFlight;
 use self::read_lease::ReadLease;
 use self::read_rounds::ReadIndexRounds;
 use self::read_sample::ReadSample;
@@ -160,6 +162,7 @@ struct Inner {
     leader: LeaderClient,
     logins: Logins,
     claims: Claims,
+    in_flight: InFlight,
     rejoin_check: RejoinCheck,
     failover: Failover,
     readiness: watch::Receiver<Readiness>,

@@ -20,6 +20,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
+use super::quota::Growth;
 use crate::cluster::failover::{CutOff, until_cut_off};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::{Tasks, WallClock};
@@ -83,6 +84,7 @@ struct Waiting {
     group: Group,
     reply: Reply,
     placed: Option<Placed>,
+    growth: Option<Growth>,
 }
 
 impl Waiting {
@@ -193,14 +195,19 @@ impl Proposer {
 
     /// Replicates and applies a group of commands in a single batch. Dropping the future cancels the commands if they
     /// have not been proposed yet. `placed` learns the position of the first command once this node has synced it.
-    /// If it names a term, this node must lead in that term.
+    /// If it names a term, this node must lead in that term. `growth` is held until the commands are applied.
     ///
     /// # Errors
     ///
     /// Returns a [`ProposeError`] that applies to all commands in the group.
-    pub async fn propose(&self, group: Group, placed: Option<Placed>) -> Result<Vec<Outcome>, ProposeError> {
+    pub async fn propose(
+        &self,
+        group: Group,
+        placed: Option<Placed>,
+        growth: Option<Growth>,
+    ) -> Result<Vec<Outcome>, ProposeError> {
         let (reply, answer) = oneshot::channel();
-        if self.queue.send(Waiting { group, reply, placed }).await.is_err() {
+        if self.queue.send(Waiting { group, reply, placed, growth }).await.is_err() {
             return Err(ProposeError::NotLeader);
         }
         answer.await.unwrap_or_else(|_| Err(ProposeError::Unknown("the node is stopping".into())))
@@ -292,13 +299,14 @@ fn take_queued(queue: &mut mpsc::Receiver<Waiting>, waiting: &mut Backlog) {
 fn next_batch(to: &Arc<Proposing>, waiting: &mut VecDeque<Waiting>, room: usize) -> Option<(usize, Proposal)> {
     let (mut bytes, mut commands, term) = (0, 0, to.raft.term_state().term());
     let (mut groups, mut replies, mut forwarded) = (Vec::new(), Vec::new(), Vec::new());
+    let mut growths = Vec::new();
     while let Some(next) = waiting.front() {
         let (more_bytes, more_commands) = (next.group.bytes(), next.group.commands());
         let is_too_much = bytes + more_bytes > BATCH_BYTES_MAX || commands + more_commands > BATCH_COMMANDS_MAX;
         if bytes + more_bytes > room || (!groups.is_empty() && is_too_much) {
             break;
         }
-        let Some(Waiting { group, reply, placed }) = waiting.pop_front() else { break };
+        let Some(Waiting { group, reply, placed, growth }) = waiting.pop_front() else { break };
         // Skip a write whose caller has stopped waiting, so that it does not take effect unexpectedly later.
         if reply.is_closed() {
             continue;
@@ -313,6 +321,7 @@ fn next_batch(to: &Arc<Proposing>, waiting: &mut VecDeque<Waiting>, room: usize)
         commands += more_commands;
         groups.push(group);
         replies.push((reply, more_commands));
+        growths.extend(growth);
     }
     if groups.is_empty() {
         return None;
@@ -322,7 +331,10 @@ fn next_batch(to: &Arc<Proposing>, waiting: &mut VecDeque<Waiting>, room: usize)
         let mut proposed = pin!(to.propose(groups, forwarded, term));
         tokio::select! {
             biased;
-            result = &mut proposed => answer(replies, result),
+            result = &mut proposed => {
+                drop(growths);
+                answer(replies, result);
+            }
             cut_off = until_cut_off(to.cut_off.clone()) => {
                 answer(replies, Err(ProposeError::Unknown(cut_off.to_string())));
                 drop(proposed.await);
@@ -400,7 +412,7 @@ mod tests {
         let (mut backlog, mut callers) = (Backlog::default(), Vec::new());
         for visits in [90_000, 80_000, 1, 15_000, 4000, 9000, 2] {
             let (reply, answer) = oneshot::channel();
-            backlog.push(Waiting { group: Group::new([]).costing(visits), reply, placed: None });
+            backlog.push(Waiting { group: Group::new([]).costing(visits), reply, placed: None, growth: None });
             callers.push(answer);
         }
         let mut batches = Vec::new();

@@ -15,6 +15,7 @@ use super::leases::cluster_clock::SharedClusterClock;
 use super::leases::expiry::{self, Expired};
 use super::leases::lessor::Lessor;
 use super::proposer::{Proposer, Proposing};
+use super::quota::InFlight;
 use super::read_lease::ReadLease;
 use super::read_rounds::ReadIndexRounds;
 use super::read_sample::ReadSample;
@@ -139,6 +140,7 @@ impl Node {
             leader,
             logins: Logins::default(),
             claims: Claims::default(),
+            in_flight: InFlight::default(),
             rejoin_check,
             failover,
             readiness,

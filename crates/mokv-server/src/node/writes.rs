@@ -6,13 +6,13 @@ use futures_util::future::join_all;
 use mokv_proto::internal::forward_item::Call;
 use mokv_proto::internal::forward_result::Result as LeaderAnswer;
 use mokv_proto::internal::prefix_full::Limit;
-use mokv_proto::internal::txn_op::Op as TxnOperation;
-use mokv_proto::internal::{GrantLease, OpenSession, PrefixFull, Txn};
+use mokv_proto::internal::{GrantLease, OpenSession, PrefixFull};
 use rand::RngExt;
 use tokio::time::{Instant, timeout_at};
 
 use super::Node;
 use super::audited_write::AuditedWrite;
+use super::quota::Growth;
 use crate::environment::mutants::mutant;
 use crate::environment::traces;
 use crate::node::forward::{ForwardFailure, has_effect};
@@ -58,13 +58,15 @@ impl Node {
         let one = |failed, command: &Command| self.write_after(failed, asker, command.clone(), deadline);
         let side_by_side =
             |failed: Option<ForwardFailure>| join_all(commands.iter().map(move |command| one(failed.clone(), command)));
-        let Some(completed) = completed else { return side_by_side(None).await };
+        let admitted =
+            completed.and_then(|completed| Some((completed, self.try_admit_growth(&commands, false)?.ok()?)));
+        let Some((completed, growth)) = admitted else { return side_by_side(None).await };
         let group =
             Group::new(completed.iter().zip(&commands).map(|(complete, given)| complete.as_ref().unwrap_or(given)));
         let began = Instant::now();
         traces::event("proposed");
         let audited: Vec<_> = commands.iter().map(|command| AuditedWrite::begin(self, asker, command)).collect();
-        let proposed = timeout_at(deadline, self.propose(group)).await;
+        let proposed = timeout_at(deadline, self.propose_placed(group, None, growth)).await;
         if matches!(proposed, Ok(Ok(_))) {
             traces::event("committed and applied");
         }
@@ -143,18 +145,17 @@ impl Node {
             Box::pin(self.inner.claims.wait_for_turn(command)).await;
         }
         loop {
-            match self.refusal() {
-                Some(RequestError::QuotaExceeded { .. }) if !grows(command) => {}
-                Some(refusal) => return Err(ForwardFailure::Refused(refusal)),
-                None => {}
+            if let Some(refusal) = self.refusal() {
+                return Err(ForwardFailure::Refused(refusal));
             }
             let complete = self.complete(asker, command).map_err(ForwardFailure::Refused)?;
             let cost =
                 self.store().cost(command).map_err(|why| ForwardFailure::Refused(RequestError::Rejected(why)))?;
+            let growth = self.admit_growth(command).await.map_err(ForwardFailure::Refused)?;
             traces::event("proposed");
             let group = Group::new([complete.as_ref().unwrap_or(command)]);
             let audited = AuditedWrite::begin(self, asker, command);
-            let proposed = self.propose_placed(group.costing(cost.work()), placed.clone()).await;
+            let proposed = self.propose_placed(group.costing(cost.work()), placed.clone(), growth).await;
             if proposed.is_ok() {
                 traces::event("committed and applied");
             }
@@ -221,34 +222,26 @@ impl Node {
         !ended_leases.is_empty() || write.iter().any(|keys| self.store().keeps_versions_in(keys))
     }
 
-    /// Returns an error if the leader must currently reject writes that would grow the store.
+    /// Returns an error if the leader must currently reject all writes.
     fn refusal(&self) -> Option<RequestError> {
         if let Err(halted) = self.check_serves() {
             return Some(halted);
         }
-        let shortage = *self.inner.shortage.borrow();
-        if !self.inner.log.has_room() || shortage.of_disk {
-            return Some(RequestError::DiskFull);
-        }
-        // Also check the other voters' memory quotas, because each voter holds a full copy of the store.
-        let (used, quota) = self.over_quota().or(shortage.of_memory)?;
-        Some(RequestError::QuotaExceeded { used, quota })
-    }
-
-    /// Returns `(used, quota)` in bytes if the store has reached its memory quota.
-    pub(super) fn over_quota(&self) -> Option<(u64, u64)> {
-        let quota = self.inner.options.memory_quota?;
-        let used = self.inner.store.data_bytes();
-        (used >= quota).then_some((used, quota))
+        (!self.inner.log.has_room() || self.inner.shortage.borrow().of_disk).then_some(RequestError::DiskFull)
     }
 
     /// Replicates and applies commands without any admission check. Fails if this node is not the leader.
     pub(crate) async fn propose(&self, group: Group) -> Result<Vec<Outcome>, ForwardFailure> {
-        self.propose_placed(group, None).await
+        self.propose_placed(group, None, None).await
     }
 
-    async fn propose_placed(&self, group: Group, placed: Option<Placed>) -> Result<Vec<Outcome>, ForwardFailure> {
-        self.inner.proposer.propose(group, placed).await.map_err(|error| match error {
+    async fn propose_placed(
+        &self,
+        group: Group,
+        placed: Option<Placed>,
+        growth: Option<Growth>,
+    ) -> Result<Vec<Outcome>, ForwardFailure> {
+        self.inner.proposer.propose(group, placed, growth).await.map_err(|error| match error {
             ProposeError::NotLeader => ForwardFailure::NotLeader,
             ProposeError::Unknown(reason) => ForwardFailure::Unknown(reason),
         })
@@ -259,25 +252,6 @@ impl Node {
 /// what the leader keeps outside the store.
 fn changes_only_keys(command: &Command) -> bool {
     matches!(command.op, Some(Op::Set(_) | Op::Delete(_) | Op::DeleteRange(_) | Op::Increment(_) | Op::Txn(_)))
-}
-
-/// Returns whether the command can permanently grow the store. Sessions don't count, because their total size is
-/// limited, and clients need them to delete keys.
-fn grows(command: &Command) -> bool {
-    match &command.op {
-        Some(Op::Set(_) | Op::Increment(_) | Op::GrantLease(_)) => true,
-        Some(Op::Txn(txn)) => sets(txn),
-        _ => false,
-    }
-}
-
-/// Returns whether either branch of the transaction sets a key.
-fn sets(txn: &Txn) -> bool {
-    txn.then.iter().chain(&txn.otherwise).any(|op| match &op.op {
-        Some(TxnOperation::Set(_)) => true,
-        Some(TxnOperation::Txn(txn)) => sets(txn),
-        _ => false,
-    })
 }
 
 fn not_committed(waited: Duration) -> RequestError {
@@ -305,32 +279,5 @@ fn accepted(outcome: Outcome) -> Result<Outcome, RequestError> {
             )))
         }
         _ => Ok(outcome),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use mokv_proto::internal::TxnOp;
-
-    use super::*;
-    use crate::store::command;
-
-    #[test]
-    fn commands_that_free_memory_are_allowed_over_quota() {
-        let txn = |ops: Vec<TxnOperation>| {
-            let otherwise = ops.into_iter().map(|op| TxnOp { op: Some(op) }).collect();
-            command::of(Op::Txn(Txn { otherwise, ..Txn::default() }))
-        };
-        let (set, delete) = (TxnOperation::Set(Default::default()), TxnOperation::Delete(Default::default()));
-        let within = |op: &TxnOperation| match txn(vec![op.clone()]).op {
-            Some(Op::Txn(txn)) => TxnOperation::Txn(txn),
-            _ => unreachable!(),
-        };
-        assert!(grows(&command::set("k", "v")) && !grows(&command::delete("k")));
-        assert!(grows(&txn(vec![delete.clone(), set.clone()])) && grows(&txn(vec![within(&set)])));
-        assert!(!grows(&txn(vec![delete.clone(), within(&delete)])));
-        assert!(!grows(&command::open_session()), "clients need a session to delete keys");
-        assert!(!grows(&command::expire_keys()) && !grows(&command::revoke_lease(1)));
-        assert!(grows(&command::grant_lease(1, Duration::from_secs(1))));
     }
 }

@@ -1,4 +1,4 @@
-//! Decides, before a write runs, whether it would exceed the limits of a prefix.
+//! Says, before a write runs, what it would add to the store, and whether it would exceed the limits of a prefix.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +12,12 @@ use super::pairs::Pairs;
 use super::prefixes::Prefix;
 use super::scan::KeyRange;
 use super::writes::holds;
+
+/// Memory that a pair, a kept version or a lease takes apart from its key and value, at most.
+const OVERHEAD_BYTES: u64 = 256;
+
+/// Maximum length of a number that an increment stores.
+const NUMBER_BYTES: usize = 20;
 
 /// What a command will change.
 #[derive(Default)]
@@ -30,20 +36,7 @@ impl Pairs {
         if self.prefixes.is_empty() {
             return None;
         }
-        let mut changes = Changes::default();
-        match op {
-            Op::Set(set) if holds(set.condition.as_ref(), self.get(&set.key)) => changes.set(set),
-            Op::Increment(increment) => {
-                changes.written.insert(&increment.key, self.incremented(increment).ok()?.to_string().len());
-            }
-            Op::Txn(txn) => self.add_branch(txn, txn.planned, &mut changes),
-            _ => {}
-        }
-        for key in changes.touched.iter().filter(|key| self.prefixes.versions_to_keep(key) > 0) {
-            if let Some(current) = self.get(key) {
-                changes.written.entry(key).or_insert(current.value().len());
-            }
-        }
+        let changes = self.changes_of(op);
         let mut grown = BTreeMap::<&Bytes, (&Prefix, Size, Size)>::new();
         for (key, value_bytes) in &changes.written {
             let (version_bytes, pushed_out_bytes) = match self.prefixes.versions_to_keep(key) {
@@ -73,6 +66,51 @@ impl Pairs {
         })
     }
 
+    /// Returns the bytes that `op` would add to the store as it is now, or 0 if it frees as much as it takes.
+    pub(super) fn growth(&self, op: &Op) -> u64 {
+        if matches!(op, Op::GrantLease(_)) {
+            return OVERHEAD_BYTES;
+        }
+        let memory = |size: Size| size.bytes() + size.keys * OVERHEAD_BYTES;
+        let changes = self.changes_of(op);
+        let (mut added, mut removed) = (0, 0);
+        for (key, value_bytes) in &changes.written {
+            let old = self.get(key);
+            added += memory(Size::of_pair(key, *value_bytes));
+            removed += old.filter(|_| !changes.deleted.contains(key)).map(Size::of_record).map_or(0, memory);
+            if let keep @ 1.. = self.prefixes.versions_to_keep(key) {
+                let (version_bytes, pushed_out_bytes) = self.versions.growth(key, *value_bytes, old, keep);
+                added += version_bytes;
+                removed += pushed_out_bytes;
+            }
+        }
+        for range in changes.deleted.ranges() {
+            if added > removed {
+                removed += memory(self.measure(range, u64::MAX));
+            }
+        }
+        added.saturating_sub(removed)
+    }
+
+    fn changes_of<'a>(&self, op: &'a Op) -> Changes<'a> {
+        let mut changes = Changes::default();
+        match op {
+            Op::Set(set) if holds(set.condition.as_ref(), self.get(&set.key)) => changes.set(set),
+            Op::Increment(increment) => {
+                let number = self.incremented(increment).ok();
+                changes.written.extend(number.map(|number| (&increment.key, number.to_string().len())));
+            }
+            Op::Txn(txn) => self.add_branch(txn, txn.planned, &mut changes),
+            _ => {}
+        }
+        for key in changes.touched.iter().filter(|key| self.prefixes.versions_to_keep(key) > 0) {
+            if let Some(current) = self.get(key) {
+                changes.written.entry(key).or_insert(current.value().len());
+            }
+        }
+        changes
+    }
+
     /// Adds the changes of the branch that the transaction will take.
     fn add_branch<'a>(&self, txn: &'a Txn, is_planned: bool, changes: &mut Changes<'a>) {
         for op in self.branch(txn, is_planned) {
@@ -91,6 +129,37 @@ impl Pairs {
             }
         }
     }
+}
+
+/// Returns the most that `op` can add to the store, whatever other writes do before it. `kept_bytes` returns the size
+/// of a key's current pair if its versions are kept, because the first version copies that pair.
+pub(super) fn growth_max(op: &Op, value_bytes_max: usize, kept_bytes: impl Fn(&[u8]) -> Option<u64>) -> u64 {
+    // `value_bytes` is `None` if the write keeps the value, which an earlier write may still enlarge.
+    let of_key = |key: &[u8], value_bytes: Option<usize>| {
+        let pair_bytes = |value_bytes: usize| (key.len() + value_bytes) as u64 + OVERHEAD_BYTES;
+        let version_bytes =
+            kept_bytes(key).map_or(0, |copied| copied + pair_bytes(value_bytes.unwrap_or(value_bytes_max)));
+        value_bytes.map_or(0, pair_bytes) + version_bytes
+    };
+    let of_set = |set: &internal::Set| of_key(&set.key, (!set.keep_value).then_some(set.value.len()));
+    match op {
+        Op::Set(set) => of_set(set),
+        Op::Increment(increment) => of_key(&increment.key, Some(NUMBER_BYTES)),
+        Op::Txn(txn) => larger_branch(txn, &of_set),
+        Op::GrantLease(_) => OVERHEAD_BYTES,
+        // Sessions do not count, because their total size is limited, and clients need them to delete keys.
+        _ => 0,
+    }
+}
+
+/// Adds up the sets of each branch, and returns the larger sum.
+fn larger_branch(txn: &Txn, of_set: &impl Fn(&internal::Set) -> u64) -> u64 {
+    let of_op = |op: &internal::TxnOp| match &op.op {
+        Some(txn_op::Op::Set(set)) => of_set(set),
+        Some(txn_op::Op::Txn(nested)) => larger_branch(nested, of_set),
+        _ => 0,
+    };
+    txn.then.iter().map(of_op).sum::<u64>().max(txn.otherwise.iter().map(of_op).sum())
 }
 
 impl<'a> Changes<'a> {

@@ -483,6 +483,21 @@ impl Store {
         }
     }
 
+    /// Returns the bytes that `command` would add to the store as it is now.
+    pub fn growth(&self, command: &Command) -> u64 {
+        command.op.as_ref().map_or(0, |op| self.shared.read().pairs.growth(op))
+    }
+
+    /// Returns the most that `command` can add to the store, whatever other writes do before it.
+    pub fn growth_max(&self, command: &Command, value_bytes_max: usize) -> u64 {
+        let state = self.keeps_versions().then(|| self.shared.read());
+        let kept_bytes = |key: &[u8]| {
+            let pairs = &state.as_ref().filter(|state| state.pairs.prefixes.versions_to_keep(key) > 0)?.pairs;
+            Some(pairs.get(key).map_or(0, |pair| Size::of_record(pair).bytes()))
+        };
+        command.op.as_ref().map_or(0, |op| growth::growth_max(op, value_bytes_max, kept_bytes))
+    }
+
     /// Returns the prefixes that have a rule, in ascending order.
     pub fn prefixes(&self) -> Vec<Prefix> {
         self.shared.read().pairs.prefixes.iter().cloned().collect()

@@ -1,0 +1,188 @@
+//! The memory quota. The leader admits a write by what it adds to the store, and counts the writes in flight too.
+//!
+//! What a write adds depends on the writes before it. While the most that all of them can add fits, they run side by
+//! side. Otherwise a write waits until the others are applied, because its exact growth is known then.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+
+use tokio::sync::{Mutex, Notify};
+
+use super::Node;
+use crate::store::command::Command;
+use crate::types::error::RequestError;
+
+/// The growth of the writes in flight. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(super) struct InFlight(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    bytes: AtomicU64,
+    /// Notified when `bytes` falls while a write waits.
+    fallen: Notify,
+    /// Number of writes that wait. New writes queue behind them, so that none waits for ever.
+    waiting: AtomicUsize,
+    queue: Mutex<()>,
+}
+
+/// Counts the growth of one write until it is dropped. Drop it when the write is applied, or can no longer be.
+#[derive(Debug)]
+pub struct Growth {
+    in_flight: InFlight,
+    bytes: u64,
+}
+
+impl Drop for Growth {
+    fn drop(&mut self) {
+        let Shared { bytes, fallen, waiting, .. } = &*self.in_flight.0;
+        bytes.fetch_sub(self.bytes, SeqCst);
+        if waiting.load(SeqCst) > 0 {
+            fallen.notify_one();
+        }
+    }
+}
+
+/// Counts a write as waiting until it is dropped.
+struct Waiting<'a>(&'a AtomicUsize);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, SeqCst);
+    }
+}
+
+/// How full the store is. All fields are in bytes.
+#[derive(Debug, Clone, Copy)]
+struct Usage {
+    used: u64,
+    in_flight: u64,
+    quota: u64,
+    /// How far the last write may exceed the quota.
+    slack: u64,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Decision {
+    /// Propose the write, and count these bytes as in flight.
+    Admit(u64),
+    Wait,
+    Refuse,
+}
+
+impl Usage {
+    /// Decides on a write that adds `at_most` bytes in any state, and `now()` bytes in the current one.
+    fn decide(self, at_most: u64, now: impl FnOnce() -> u64) -> Decision {
+        let Self { used, in_flight, quota, slack } = self;
+        let limit = quota.saturating_add(slack);
+        let always_fits = used + in_flight + at_most <= limit;
+        if always_fits && used < quota {
+            return Decision::Admit(at_most);
+        }
+        match now() {
+            now @ 1.. if used >= quota || used + now > limit => Decision::Refuse,
+            _ if always_fits => Decision::Admit(at_most),
+            now if in_flight == 0 => Decision::Admit(now.max(1)),
+            _ => Decision::Wait,
+        }
+    }
+}
+
+impl Node {
+    /// Admits a command, waiting for the writes in flight if that is needed to decide.
+    pub(super) async fn admit_growth(&self, command: &Command) -> Result<Option<Growth>, RequestError> {
+        match self.try_admit_growth(std::slice::from_ref(command), false) {
+            Some(decided) => decided,
+            // Boxed, to keep the future of every write small.
+            None => Box::pin(self.wait_for_growth(command)).await,
+        }
+    }
+
+    async fn wait_for_growth(&self, command: &Command) -> Result<Option<Growth>, RequestError> {
+        let Shared { fallen, waiting, queue, .. } = &*self.inner.in_flight.0;
+        waiting.fetch_add(1, SeqCst);
+        let _waiting = Waiting(waiting);
+        let _turn = queue.lock().await;
+        loop {
+            match self.try_admit_growth(std::slice::from_ref(command), true) {
+                Some(decided) => return decided,
+                None => fallen.notified().await,
+            }
+        }
+    }
+
+    /// Admits or refuses commands together. Returns `None` if they must wait. `is_next` says that no earlier write waits.
+    pub(super) fn try_admit_growth(
+        &self,
+        commands: &[Command],
+        is_next: bool,
+    ) -> Option<Result<Option<Growth>, RequestError>> {
+        let (store, limits) = (self.store(), self.limits());
+        // Each voter holds a full copy of the store, so the quota of each one counts.
+        let of_voter = self.inner.shortage.borrow().of_memory;
+        let Some(quota) = of_voter.map(|(_, quota)| quota).or(self.options().memory_quota) else {
+            return Some(Ok(None));
+        };
+        let at_most = commands.iter().map(|command| store.growth_max(command, limits.value_bytes_max)).sum();
+        if at_most == 0 {
+            return Some(Ok(None));
+        }
+        // The commands of a group may depend on each other, so only a single one has an exact growth.
+        let now = || if let [command] = commands { store.growth(command) } else { at_most };
+        let Shared { bytes: counted, waiting, .. } = &*self.inner.in_flight.0;
+        loop {
+            // Read the writes in flight first. A write that is applied in between then counts twice, and not never.
+            let in_flight = counted.load(SeqCst);
+            let used = of_voter.map_or_else(|| store.data_bytes(), |(used, _)| used);
+            let usage = Usage { used, in_flight, quota, slack: limits.request_bytes_max as u64 };
+            match usage.decide(at_most, now) {
+                Decision::Refuse => return Some(Err(RequestError::QuotaExceeded { used, quota })),
+                Decision::Admit(bytes) if is_next || waiting.load(SeqCst) == 0 => {
+                    if counted.compare_exchange(in_flight, in_flight + bytes, SeqCst, SeqCst).is_ok() {
+                        return Some(Ok(Some(Growth { in_flight: self.inner.in_flight.clone(), bytes })));
+                    }
+                }
+                Decision::Admit(_) | Decision::Wait => return None,
+            }
+        }
+    }
+
+    /// Returns `(used, quota)` in bytes if the store has reached its memory quota.
+    pub(super) fn over_quota(&self) -> Option<(u64, u64)> {
+        let quota = self.inner.options.memory_quota?;
+        let used = self.inner.store.data_bytes();
+        (used >= quota).then_some((used, quota))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Decision::{Admit, Refuse, Wait};
+    use super::*;
+
+    fn decide(used: u64, in_flight: u64, at_most: u64, now: u64) -> Decision {
+        Usage { used, in_flight, quota: 100, slack: 10 }.decide(at_most, || now)
+    }
+
+    #[test]
+    fn writes_run_side_by_side_while_all_of_them_must_fit() {
+        assert_eq!(decide(50, 30, 30, 5), Admit(30));
+        assert_eq!(decide(50, 31, 30, 5), Wait);
+        assert_eq!(decide(50, 0, 500, 5), Admit(5), "alone, the exact growth counts");
+    }
+
+    #[test]
+    fn a_write_that_cannot_fit_is_refused_without_waiting() {
+        assert_eq!(decide(100, 5, 1, 1), Refuse);
+        assert_eq!(decide(50, 5, 500, 61), Refuse);
+        assert_eq!(decide(99, 0, 11, 11), Admit(11), "the last write may use the slack");
+    }
+
+    #[test]
+    fn a_write_that_adds_nothing_passes_at_any_usage() {
+        assert_eq!(decide(100, 5, 5, 0), Admit(5));
+        assert_eq!(decide(500, 0, 5, 0), Admit(1), "the next write must see that this one is in flight");
+        assert_eq!(decide(500, 1, 5, 0), Wait, "both could count on the same deleted key");
+    }
+}
