@@ -6,6 +6,7 @@ use std::time::Duration;
 use mokv_proto::internal::Txn;
 use tokio::time::Instant;
 
+use super::core::Sent;
 use super::job::{Done, Ticket};
 use crate::rpc::redis::attempt::Attempt;
 use crate::rpc::redis::reply::Failure;
@@ -75,7 +76,11 @@ impl Group {
         Self { txn: attempt.into_txn(), running_time: began.elapsed(), ..group }
     }
 
-    pub(super) fn steps(&self) -> usize {
-        self.done.iter().map(|done| done.replies.len()).sum()
+    pub(super) fn writes(&self) -> bool {
+        !self.txn.then.is_empty()
+    }
+
+    pub(super) fn sent(&self) -> Sent {
+        Sent { steps: self.done.iter().map(|done| done.replies.len()).sum(), writes: self.writes() }
     }
 }

@@ -6,6 +6,7 @@
 //! Each user has three queues, so that slow scripts do not delay other commands. Every command starts in the first queue.
 //! A slow script moves to the second queue. A script that had to be stopped before moves on to the third queue.
 
+mod core;
 mod group;
 mod job;
 mod worker;

@@ -9,6 +9,7 @@ use mokv_proto::internal::{Txn, TxnOutcome};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 
+use super::core::{Commit, Core, Next};
 use super::group::Group;
 use super::job::{Done, Job, Obstacle, Ticket};
 use crate::environment::mutants::mutant;
@@ -20,14 +21,11 @@ use crate::rpc::redis::attempt::Attempt;
 use crate::rpc::redis::reply::Reply;
 use crate::rpc::redis::script::{Budget, Interpreter};
 use crate::rpc::redis::step::Step;
-use crate::store::command::{self, Command, Op, OutcomeResult, Rejection, RequestId};
+use crate::store::command::{self, Command, Op, OutcomeResult};
 use crate::store::features::ETCD;
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 use mokv_proto::internal::Outcome;
-
-/// Maximum number of steps in a group.
-const STEPS_MAX: usize = 4096;
 
 /// Timeout for one request to the leader. The request is then retried, because the leader may have been replaced.
 const TRY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -56,20 +54,7 @@ pub(super) struct Worker {
     /// Number of jobs in the previous group. Their connections will probably submit new jobs soon.
     answered: usize,
     interpreter: Option<Interpreter>,
-    /// The ID of the client session, which lets the store deduplicate retried commits.
-    session: Option<u64>,
-    sequence: u64,
-    /// The revision of the latest commit. The next group must read from this revision or a later one.
-    revision: u64,
-    /// Current limit on the size of a group. It is halved when a group is rejected, to find the command at fault.
-    steps_max: usize,
-    /// Whether the next group must wait until this node has caught up with the leader.
-    needs_barrier: bool,
-    /// Whether the latest commit had a conflict. The leader then reserves its keys for the retry.
-    has_claim: bool,
-    /// Whether the latest commit has an unknown outcome. The next commit resolves this, because the store then rejects
-    /// the older one.
-    is_unresolved: bool,
+    core: Core,
 }
 
 impl Worker {
@@ -89,13 +74,7 @@ impl Worker {
             jobs: VecDeque::new(),
             answered: 0,
             interpreter: None,
-            session: None,
-            sequence: 0,
-            revision: 0,
-            steps_max: STEPS_MAX,
-            needs_barrier: false,
-            has_claim: false,
-            is_unresolved: false,
+            core: Core::default(),
         }
     }
 
@@ -109,11 +88,11 @@ impl Worker {
             }
             self.gather(&mut submitted, expected).await;
             match self.serve_group().await {
-                Ok(()) => self.obstacle.set(self.has_claim.then(|| RequestError::Unavailable {
+                Ok(()) => self.obstacle.set(self.core.had_conflict().then(|| RequestError::Unavailable {
                     reason: "other clients kept changing the keys that the command reads".into(),
                 })),
                 Err(error) => {
-                    self.needs_barrier = true;
+                    self.core.on_outage();
                     self.obstacle.set(Some(error));
                     sleep(RETRY_PAUSE).await;
                 }
@@ -145,79 +124,61 @@ impl Worker {
 
     /// Runs and commits one group of jobs from the front of the queue. Returns an error if the cluster is unreachable.
     async fn serve_group(&mut self) -> Result<(), RequestError> {
-        if self.has_claim && self.slow_turns.is_some() {
+        if self.core.had_conflict() && self.slow_turns.is_some() {
             // Before the retry, let writes that are in flight finish. They would cause a second conflict, and the slow
             // script would then time out.
             sleep(RETRY_PAUSE).await;
         }
         // Run on this node's data first, without asking the leader whether it is current. If the data is stale, the
         // commit fails and is retried.
-        let mut is_fresh = self.needs_barrier || self.slow_turns.is_some();
+        let mut is_fresh = self.core.needs_barrier() || self.slow_turns.is_some();
         let mut group = self.run_group(is_fresh).await?;
         is_fresh |= mutant!(RedisReadsStale);
-        if !is_fresh && (group.has_refusal || (!group.txn.compare.is_empty() && !self.must_commit(&group))) {
+        if !is_fresh && (group.has_refusal || (!group.txn.compare.is_empty() && !self.core.must_commit(group.writes())))
+        {
             is_fresh = true;
             group = self.run_group(is_fresh).await?;
         }
-        self.needs_barrier &= !is_fresh;
-        if !self.must_commit(&group) {
-            self.answer(group.done);
-            return Ok(());
+        if is_fresh {
+            self.core.on_barrier();
         }
-        let (steps, writes) = (group.steps(), !group.txn.then.is_empty());
-        match self.commit(group.txn, &group.done, group.running_time).await {
-            Ok(Some(outcome)) => {
-                (self.revision, self.has_claim, self.is_unresolved) = (outcome.revision, !outcome.succeeded, false);
-                self.metrics.count_commit(outcome.succeeded);
-                if outcome.succeeded || mutant!(RedisConflictIgnored) {
-                    self.steps_max = (self.steps_max * 2).min(STEPS_MAX);
-                    self.answer(group.done);
-                    return Ok(());
-                }
+        let sent = group.sent();
+        let Group { done, txn, running_time, .. } = group;
+        let next = match self.core.must_commit(sent.writes) {
+            true => {
+                let commit = self.commit(txn, &done, running_time).await.unwrap_or_else(Commit::Failed);
+                self.core.on_commit(sent, commit)
             }
-            Ok(None) => {}
-            Err(RequestError::Rejected(Rejection::SessionExpired)) => {
-                (self.session, self.is_unresolved) = (None, false)
-            }
-            Err(error @ RequestError::OutcomeUnknown { .. }) => {
-                self.needs_barrier = true;
-                self.fail(group.done, error);
-                return Ok(());
-            }
-            Err(error) if error.is_temporary() => {
+            false => Next::Answer,
+        };
+        match next {
+            Next::Answer => self.answer(done),
+            Next::Fail(error) => self.fail(done, error),
+            Next::RunAgain => self.recall(),
+            Next::Pause(error) => {
                 self.recall();
                 return Err(error);
             }
-            Err(_) if !writes && !self.is_unresolved => self.has_claim = false,
-            Err(_) if steps > 1 => self.steps_max = steps / 2,
-            Err(error) => {
-                self.fail(group.done, error);
-                return Ok(());
-            }
         }
-        self.recall();
         Ok(())
-    }
-
-    fn must_commit(&self, group: &Group) -> bool {
-        !group.txn.then.is_empty() || self.has_claim || self.is_unresolved
     }
 
     /// Runs the first jobs over a new snapshot. If `is_fresh` is `true`, first waits for all acknowledged writes.
     async fn run_group(&mut self, is_fresh: bool) -> Result<Group, RequestError> {
-        let freshness = if is_fresh { Freshness::LINEARIZABLE } else { Freshness::at_least(self.revision) };
+        let freshness = if is_fresh { Freshness::LINEARIZABLE } else { Freshness::at_least(self.core.revision()) };
         let fresh = self.for_one_try().fresh(freshness).await?;
         let _turn = match &self.slow_turns {
             Some(turns) => turns.clone().acquire_owned().await.ok(),
             None => None,
         };
         self.jobs.retain(|job| !job.ticket.is_abandoned());
-        let tickets: Vec<Arc<Ticket>> = self.jobs.iter().take(self.steps_max).map(|job| job.ticket.clone()).collect();
+        let tickets: Vec<Arc<Ticket>> =
+            self.jobs.iter().take(self.core.steps_max()).map(|job| job.ticket.clone()).collect();
         let has_script = tickets.iter().any(|ticket| ticket.steps().iter().any(Step::has_script));
         let mut interpreter =
             self.interpreter.take().unwrap_or_else(|| Interpreter::new(self.budget, self.gate.node().tasks().rng()));
         let (attempt, steps_max, is_kept) =
-            (Attempt::new(&self.gate, fresh), self.steps_max, self.slow_turns.is_none());
+            (Attempt::new(&self.gate, fresh), self.core.steps_max(), self.slow_turns.is_none());
         let run = move || (Group::run(attempt, &tickets, steps_max, &mut interpreter), is_kept.then_some(interpreter));
         let ran = if has_script { self.gate.node().tasks().compute("script", run).await } else { Ok(run()) };
         let (group, interpreter) = ran.map_err(|error| RequestError::Unavailable { reason: error.to_string() })?;
@@ -225,21 +186,19 @@ impl Worker {
         Ok(group)
     }
 
-    /// Commits a group. Returns `None` without committing if one of its commands has already timed out. The caller must
-    /// then run the group again without that command.
-    async fn commit(
-        &mut self,
-        txn: Txn,
-        done: &[Done],
-        running_time: Duration,
-    ) -> Result<Option<TxnOutcome>, RequestError> {
-        let client_id = self.session().await?;
+    /// Sends a group to the leader, and repeats that while its outcome is unknown and a client waits.
+    async fn commit(&mut self, txn: Txn, done: &[Done], running_time: Duration) -> Result<Commit, RequestError> {
+        let id = loop {
+            match self.core.next_id() {
+                Some(id) => break id,
+                None => self.open_session().await?,
+            }
+        };
         let tickets = || self.jobs.iter().take(done.len()).map(|job| &job.ticket);
         if !tickets().zip(done).all(|(ticket, done)| ticket.send(done.replies.len())) {
-            return Ok(None);
+            return Ok(Commit::Withdrawn);
         }
-        self.sequence += 1;
-        let id = RequestId { client_id, sequence: self.sequence, first_unanswered: self.sequence };
+
         let addresses = tickets()
             .filter(|_| self.gate.node().options().audits_writes)
             .filter_map(|ticket| ticket.address)
@@ -250,7 +209,10 @@ impl Worker {
         loop {
             match self.write(command.clone()).await {
                 Ok(outcome) => match outcome.result {
-                    Some(OutcomeResult::Txn(outcome)) => return Ok(Some(outcome)),
+                    Some(OutcomeResult::Txn(TxnOutcome { revision, succeeded, .. })) => {
+                        self.metrics.count_commit(succeeded);
+                        return Ok(Commit::Applied { revision, succeeded });
+                    }
                     _ => {
                         return Err(RequestError::OutcomeUnknown {
                             reason: "unrecognized response from the leader".into(),
@@ -262,7 +224,7 @@ impl Worker {
                 // An earlier try may still take effect.
                 Err(_) => {}
             }
-            self.is_unresolved = true;
+
             if let Some(unknown) = unknown.as_ref().filter(|_| tickets().all(|ticket| ticket.is_abandoned())) {
                 return Err(unknown.clone());
             }
@@ -270,15 +232,15 @@ impl Worker {
         }
     }
 
-    async fn session(&mut self) -> Result<u64, RequestError> {
-        if let Some(session) = self.session {
-            return Ok(session);
-        }
+    async fn open_session(&mut self) -> Result<(), RequestError> {
         let deadline = self.for_one_try().deadline();
         let unavailable = |error: RequestError| RequestError::Unavailable { reason: error.to_string() };
         self.gate.node().require_level(ETCD, "Redis' protocol", deadline).await.map_err(unavailable)?;
         match self.write(command::open_session()).await.map(|outcome| outcome.result) {
-            Ok(Some(OutcomeResult::OpenSession(opened))) => Ok(*self.session.insert(opened.client_id)),
+            Ok(Some(OutcomeResult::OpenSession(opened))) => {
+                self.core.on_session(opened.client_id);
+                Ok(())
+            }
             Ok(_) | Err(RequestError::OutcomeUnknown { .. }) => {
                 Err(RequestError::Unavailable { reason: "the leader did not answer".into() })
             }
@@ -309,7 +271,6 @@ impl Worker {
         for (done, job) in done.iter_mut().zip(&self.jobs) {
             done.replies.iter_mut().zip(job.ticket.steps()).for_each(|(reply, step)| *reply = step.failed(&error));
         }
-        self.has_claim = false;
         self.answer(done);
     }
 
@@ -317,7 +278,7 @@ impl Worker {
         self.answered = done.len();
         for (job, done) in self.jobs.drain(..done.len()).zip(done) {
             // The connection may have given up.
-            drop(job.done.send(Done { is_in_doubt: self.is_unresolved, ..done }));
+            drop(job.done.send(Done { is_in_doubt: self.core.is_in_doubt(), ..done }));
         }
     }
 }

@@ -1,0 +1,257 @@
+//! The decisions of a commit queue, without I/O. `worker.rs` carries them out.
+
+use crate::environment::mutants::mutant;
+use crate::store::command::{Rejection, RequestId};
+use crate::types::error::RequestError;
+
+/// Maximum number of steps in a group.
+const STEPS_MAX: usize = 4096;
+
+/// How the latest commit ended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum LastCommit {
+    /// Nothing is left of it.
+    #[default]
+    Settled,
+    /// It had a conflict. The leader reserves its keys until the next commit.
+    Conflict,
+    /// It may still take effect. The next commit ends that, because the store then rejects the older one.
+    Unknown,
+}
+
+/// The size of a group that was sent to the leader.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sent {
+    pub(super) steps: usize,
+    pub(super) writes: bool,
+}
+
+/// What became of a group.
+#[derive(Debug)]
+pub(super) enum Commit {
+    /// The store has applied it at `revision`. It has written nothing unless it `succeeded`.
+    Applied {
+        revision: u64,
+        succeeded: bool,
+    },
+    /// It was not sent, because one of its commands had timed out.
+    Withdrawn,
+    Failed(RequestError),
+}
+
+/// What the worker must do with a group's jobs.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Next {
+    /// Send their replies.
+    Answer,
+    /// Send this error in place of their replies.
+    Fail(RequestError),
+    /// Run them again.
+    RunAgain,
+    /// Run them again after a pause. Jobs that time out meanwhile get this error.
+    Pause(RequestError),
+}
+
+#[derive(Debug)]
+pub(super) struct Core {
+    /// The ID of the client session, which lets the store deduplicate retried commits.
+    session: Option<u64>,
+    sequence: u64,
+    /// The revision of the latest commit. The next group must read from this revision or a later one.
+    revision: u64,
+    /// Current limit on the size of a group. It is halved when a group is rejected, to find the command at fault.
+    steps_max: usize,
+    /// Whether the next group must wait until this node has caught up with the leader.
+    needs_barrier: bool,
+    last: LastCommit,
+}
+
+impl Default for Core {
+    fn default() -> Self {
+        Self {
+            session: None,
+            sequence: 0,
+            revision: 0,
+            steps_max: STEPS_MAX,
+            needs_barrier: false,
+            last: LastCommit::Settled,
+        }
+    }
+}
+
+impl Core {
+    pub(super) fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    pub(super) fn steps_max(&self) -> usize {
+        self.steps_max
+    }
+
+    pub(super) fn needs_barrier(&self) -> bool {
+        self.needs_barrier
+    }
+
+    pub(super) fn had_conflict(&self) -> bool {
+        self.last == LastCommit::Conflict
+    }
+
+    /// Returns whether an earlier commit may still take effect.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.last == LastCommit::Unknown
+    }
+
+    /// Returns whether a group must go to the leader. One that writes nothing must if it ends what the last one left.
+    pub(super) fn must_commit(&self, writes: bool) -> bool {
+        writes || self.last != LastCommit::Settled
+    }
+
+    /// Returns the ID for the next commit, or `None` if a session must be opened first.
+    pub(super) fn next_id(&mut self) -> Option<RequestId> {
+        let client_id = self.session?;
+        self.sequence += 1;
+        Some(RequestId { client_id, sequence: self.sequence, first_unanswered: self.sequence })
+    }
+
+    pub(super) fn on_session(&mut self, client_id: u64) {
+        self.session = Some(client_id);
+    }
+
+    /// Records that a group has run over data that had every acknowledged write.
+    pub(super) fn on_barrier(&mut self) {
+        self.needs_barrier = false;
+    }
+
+    /// Records that the cluster could not be reached.
+    pub(super) fn on_outage(&mut self) {
+        self.needs_barrier = true;
+    }
+
+    pub(super) fn on_commit(&mut self, sent: Sent, commit: Commit) -> Next {
+        match commit {
+            Commit::Applied { revision, succeeded } => {
+                self.revision = revision;
+                self.last = if succeeded { LastCommit::Settled } else { LastCommit::Conflict };
+                if !succeeded && !mutant!(RedisConflictIgnored) {
+                    return Next::RunAgain;
+                }
+                self.steps_max = (self.steps_max * 2).min(STEPS_MAX);
+                Next::Answer
+            }
+            Commit::Withdrawn => Next::RunAgain,
+            Commit::Failed(error) => self.on_failure(sent, error),
+        }
+    }
+
+    fn on_failure(&mut self, sent: Sent, error: RequestError) -> Next {
+        match error {
+            RequestError::Rejected(Rejection::SessionExpired) => {
+                self.session = None;
+                // No commit of an expired session can take effect.
+                self.settle(LastCommit::Unknown);
+                Next::RunAgain
+            }
+            RequestError::OutcomeUnknown { .. } => {
+                self.last = LastCommit::Unknown;
+                self.needs_barrier = true;
+                Next::Fail(error)
+            }
+            _ if error.is_temporary() => Next::Pause(error),
+            _ if !sent.writes && !self.is_in_doubt() => {
+                self.settle(LastCommit::Conflict);
+                Next::RunAgain
+            }
+            _ if sent.steps > 1 => {
+                self.steps_max = sent.steps / 2;
+                Next::RunAgain
+            }
+            _ => {
+                self.settle(LastCommit::Conflict);
+                Next::Fail(error)
+            }
+        }
+    }
+
+    /// Forgets the latest commit if it has ended as `ended`.
+    fn settle(&mut self, ended: LastCommit) {
+        if self.last == ended {
+            self.last = LastCommit::Settled;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WRITES: Sent = Sent { steps: 8, writes: true };
+    const ONE_WRITE: Sent = Sent { steps: 1, ..WRITES };
+    const READS: Sent = Sent { writes: false, ..WRITES };
+
+    fn applied(succeeded: bool) -> Commit {
+        Commit::Applied { revision: 7, succeeded }
+    }
+
+    fn unknown() -> RequestError {
+        RequestError::OutcomeUnknown { reason: "the leader was lost".into() }
+    }
+
+    fn refused() -> RequestError {
+        RequestError::Refused("no".into())
+    }
+
+    fn after(commit: Commit) -> Core {
+        let mut core = Core::default();
+        core.on_session(1);
+        core.on_commit(WRITES, commit);
+        core
+    }
+
+    #[test]
+    fn a_conflict_is_run_again_and_committed_even_if_it_then_writes_nothing() {
+        let mut core = Core::default();
+        assert!(!core.must_commit(false));
+        assert_eq!(core.on_commit(WRITES, applied(false)), Next::RunAgain);
+        assert!(core.must_commit(false) && core.revision() == 7);
+        assert_eq!(core.on_commit(READS, applied(true)), Next::Answer);
+        assert!(!core.must_commit(false));
+    }
+
+    #[test]
+    fn reads_do_not_fail_because_the_keys_of_a_conflict_cannot_be_released() {
+        let mut core = after(applied(false));
+        assert_eq!(core.on_commit(READS, Commit::Failed(RequestError::DiskFull)), Next::RunAgain);
+        assert!(!core.must_commit(false));
+    }
+
+    #[test]
+    fn an_unknown_outcome_stays_in_doubt_until_a_later_commit_is_applied() {
+        let mut core = Core::default();
+        assert_eq!(core.on_commit(WRITES, Commit::Failed(unknown())), Next::Fail(unknown()));
+        assert!(core.needs_barrier());
+        let no_leader = RequestError::Unavailable { reason: "no leader".into() };
+        assert_eq!(core.on_commit(READS, Commit::Failed(no_leader.clone())), Next::Pause(no_leader));
+        assert_eq!(core.on_commit(READS, Commit::Withdrawn), Next::RunAgain);
+        assert_eq!(core.on_commit(ONE_WRITE, Commit::Failed(refused())), Next::Fail(refused()));
+        assert!(core.is_in_doubt() && core.must_commit(false));
+        core.on_commit(READS, applied(false));
+        assert!(!core.is_in_doubt());
+    }
+
+    #[test]
+    fn an_expired_session_ends_the_doubt_and_is_replaced() {
+        let mut core = after(Commit::Failed(unknown()));
+        let expired = Commit::Failed(RequestError::Rejected(Rejection::SessionExpired));
+        assert_eq!(core.on_commit(WRITES, expired), Next::RunAgain);
+        assert!(!core.is_in_doubt() && core.next_id().is_none());
+    }
+
+    #[test]
+    fn a_refused_group_is_halved_until_one_step_is_left() {
+        let mut core = after(Commit::Failed(refused()));
+        assert_eq!(core.steps_max(), 4);
+        assert_eq!(core.on_commit(ONE_WRITE, Commit::Failed(refused())), Next::Fail(refused()));
+        core.on_commit(ONE_WRITE, applied(true));
+        assert_eq!(core.steps_max(), 8);
+    }
+}
