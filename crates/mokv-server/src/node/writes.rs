@@ -265,19 +265,21 @@ fn accepted(outcome: Outcome) -> Result<Outcome, RequestError> {
             let rejection = Rejection::try_from(rejection).unwrap_or_default();
             Err(RequestError::Rejected(rejection))
         }
-        Some(OutcomeResult::PrefixFull(PrefixFull { prefix, limit })) => {
-            let limit = match limit {
-                Some(Limit::MaxKeys(keys)) => format!("{keys} keys"),
-                Some(Limit::MaxBytes(bytes)) => format!("{bytes} bytes"),
-                None => "unknown size".into(),
-            };
-            Err(RequestError::PrefixFull(format!(
-                "the prefix {:?} is full: the write would exceed its limit of {limit}. Delete keys under it, or raise \
-                 the limit with `mokv prefix set`. Kept versions count too: `mokv prefix list` shows their size, and \
-                 `mokv history KEY --purge` drops them",
-                String::from_utf8_lossy(&prefix)
-            )))
-        }
+        Some(OutcomeResult::PrefixFull(full)) => Err(prefix_full(full)),
         _ => Ok(outcome),
     }
+}
+
+pub(super) fn prefix_full(PrefixFull { prefix, limit }: PrefixFull) -> RequestError {
+    let limit = match limit {
+        Some(Limit::MaxKeys(keys)) => format!("{keys} keys"),
+        Some(Limit::MaxBytes(bytes)) => format!("{bytes} bytes"),
+        None => "unknown size".into(),
+    };
+    RequestError::PrefixFull(format!(
+        "the prefix {:?} is full: the write would exceed its limit of {limit}. Delete keys under it, or raise \
+                 the limit with `mokv prefix set`. Kept versions count too: `mokv prefix list` shows their size, and \
+                 `mokv history KEY --purge` drops them",
+        String::from_utf8_lossy(&prefix)
+    ))
 }

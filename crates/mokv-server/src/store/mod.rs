@@ -483,6 +483,11 @@ impl Store {
         }
     }
 
+    /// Returns the first limit of a prefix that `command` would exceed now.
+    pub fn full_prefix(&self, command: &Command) -> Option<mokv_proto::internal::PrefixFull> {
+        self.shared.read().pairs.full_prefix(command.op.as_ref()?)
+    }
+
     /// Returns the bytes that `command` would add to the store as it is now.
     pub fn growth(&self, command: &Command) -> u64 {
         command.op.as_ref().map_or(0, |op| self.shared.read().pairs.growth(op))

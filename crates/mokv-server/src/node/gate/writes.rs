@@ -9,11 +9,13 @@ use super::Gate;
 use crate::node::Freshness;
 use crate::node::account::SMALL_RESULT_BYTES;
 use crate::node::error::CallError;
+use crate::node::writes::prefix_full;
 use crate::store::VISITS_MAX;
 use crate::store::access::{Asker, Needs, Rules, RulesError};
 use crate::store::command::{self, Command};
 use crate::store::features::ETCD;
 use crate::types::error::RequestError;
+use bytes::Bytes;
 
 /// A command that visits this many keys is reported as very expensive.
 const EXPENSIVE_VISITS: u64 = VISITS_MAX / 2;
@@ -57,6 +59,22 @@ impl Gate {
             self.bill.report(&format!("expensive: it visits up to {} keys in one step", cost.visits));
         }
         Ok(cost.result_bytes().max(1))
+    }
+
+    /// Returns whether `command` would add to the store, as this node knows it.
+    pub(crate) fn grows(&self, command: &Command) -> bool {
+        self.node.store().growth(command) > 0
+    }
+
+    /// Returns the prefixes that have a limit, in ascending order. They must not be shown to the client.
+    pub(crate) fn limited_prefixes(&self) -> Vec<Bytes> {
+        let rules = self.node.store().prefixes().into_iter().map(|prefix| prefix.rule);
+        rules.filter(|rule| rule.max_keys > 0 || rule.max_bytes > 0).map(|rule| rule.prefix).collect()
+    }
+
+    /// Fails if `command` would exceed the limit of a prefix, as this node knows the store.
+    pub(crate) fn check_prefixes(&self, command: &Command) -> Result<(), RequestError> {
+        self.node.store().full_prefix(command).map_or(Ok(()), |full| Err(prefix_full(full)))
     }
 
     /// Adds the client's address to `command` if the leader needs it for the audit log.

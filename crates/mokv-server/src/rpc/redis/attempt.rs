@@ -3,7 +3,7 @@
 //! Each command sees the writes of those before it. The transaction succeeds only if no key that was read has changed,
 //! so the commands behave as if they all ran at the moment of the commit.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +15,9 @@ use crate::node::Gate;
 use crate::node::Pinned;
 use crate::node::TooLong;
 use crate::store::access::Needs;
+use crate::store::command::{self, Command, Op};
 use crate::store::{KeyRange, Record};
+use crate::types::error::RequestError;
 use crate::types::units::millis;
 
 /// Maximum number of keys that one command, transaction or script may use.
@@ -103,7 +105,8 @@ pub(super) struct Attempt {
     totals: Totals,
     /// The state before the current command, which is needed to roll it back.
     before: Totals,
-    undo: Vec<(Bytes, Option<Slot>)>,
+    /// Each key that the current command has used, with its slot before that, and whether it was written.
+    undo: Vec<(Bytes, Option<Slot>, bool)>,
 }
 
 impl Attempt {
@@ -179,10 +182,11 @@ impl Attempt {
     fn replace(&mut self, key: &Bytes, slot: Slot) {
         let sent_bytes = |slot: &Slot| key.len() + slot.value.as_ref().map_or(0, Value::sent_bytes);
         self.totals.sent_bytes += sent_bytes(&slot);
+        let is_write = slot.is_written;
         let replaced = self.slots.insert(key.clone(), slot);
         self.totals.sent_bytes -= replaced.as_ref().map_or(0, sent_bytes);
         self.totals.keys = self.slots.len();
-        self.undo.push((key.clone(), replaced));
+        self.undo.push((key.clone(), replaced, is_write));
     }
 
     fn count(&mut self, bytes: usize) -> Answer<()> {
@@ -237,13 +241,45 @@ impl Attempt {
 
     /// Discards the effects of the current step.
     pub(super) fn roll_back(&mut self) {
-        while let Some((key, slot)) = self.undo.pop() {
+        while let Some((key, slot, _)) = self.undo.pop() {
             match slot {
                 Some(slot) => self.slots.insert(key, slot),
                 None => self.slots.remove(&key),
             };
         }
         self.totals = self.before;
+        self.flushed = None;
+    }
+
+    /// Returns the keys that the current step has written.
+    fn step_keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.undo.iter().filter(|(_, _, is_write)| *is_write).map(|(key, ..)| key)
+    }
+
+    pub(super) fn step_writes(&self) -> bool {
+        self.step_keys().next().is_some() || self.flushed.is_some()
+    }
+
+    /// Returns whether the current step adds to the store.
+    pub(super) fn step_grows(&self) -> bool {
+        let keys: BTreeSet<&Bytes> = self.step_keys().collect();
+        self.gate().grows(&writes_of(keys.into_iter().filter_map(|key| self.slots.get_key_value(key))))
+    }
+
+    /// Returns the prefixes that have a limit, in ascending order.
+    pub(super) fn limited_prefixes(&self) -> Vec<Bytes> {
+        self.gate().limited_prefixes()
+    }
+
+    /// Fails if the writes so far exceed the limit of a prefix to which the current step writes.
+    pub(super) fn check_prefixes(&self, limited: &[Bytes]) -> Result<(), RequestError> {
+        // The first match is the shortest prefix, which contains the others.
+        let outermost = |key: &Bytes| limited.iter().find(|prefix| key.starts_with(prefix));
+        let prefixes: BTreeSet<&Bytes> = self.step_keys().filter_map(outermost).collect();
+        prefixes.into_iter().try_for_each(|prefix| {
+            let slots = self.slots.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(prefix));
+            self.gate().check_prefixes(&writes_of(slots))
+        })
     }
 
     /// Returns the number of bytes that were read and written.
@@ -271,13 +307,25 @@ impl Attempt {
                 let target = Some(compare::Target::ModRevision(revision));
                 txn.compare.push(Compare { key: key.clone(), target, ..Compare::default() });
             }
-            match value {
-                _ if !is_written => {}
-                Some(value) => add(txn_op::Op::Set(set(key, value))),
-                None => add(txn_op::Op::Delete(internal::Delete { key, ..Default::default() })),
+            if is_written {
+                add(write(key, value));
             }
         }
         txn
+    }
+}
+
+/// Returns a command with the writes among `slots`.
+fn writes_of<'a>(slots: impl Iterator<Item = (&'a Bytes, &'a Slot)>) -> Command {
+    let written = slots.filter(|(_, slot)| slot.is_written);
+    let then = written.map(|(key, slot)| TxnOp { op: Some(write(key.clone(), slot.value.clone())) }).collect();
+    command::of(Op::Txn(Txn { then, planned: true, ..Txn::default() }))
+}
+
+fn write(key: Bytes, value: Option<Value>) -> txn_op::Op {
+    match value {
+        Some(value) => txn_op::Op::Set(set(key, value)),
+        None => txn_op::Op::Delete(internal::Delete { key, ..Default::default() }),
     }
 }
 

@@ -19,9 +19,21 @@ enum LastCommit {
     Unknown,
 }
 
+/// Which steps of the next group are refused on this node, so that they do not make the leader refuse the others.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) enum Screen {
+    #[default]
+    Off,
+    /// Those that exceed the limit of a prefix. This stays on while it finds any.
+    Prefixes,
+    /// Those that need space, among the first `jobs`. The leader has just refused those jobs with `error`.
+    NoSpace { error: RequestError, jobs: usize },
+}
+
 /// The size of a group that was sent to the leader.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sent {
+    pub(super) jobs: usize,
     pub(super) steps: usize,
     pub(super) writes: bool,
 }
@@ -64,6 +76,9 @@ pub(super) struct Core {
     /// Whether the next group must wait until this node has caught up with the leader.
     needs_barrier: bool,
     last: LastCommit,
+    screen: Screen,
+    /// Whether the latest group was screened.
+    was_screened: bool,
 }
 
 impl Default for Core {
@@ -75,6 +90,8 @@ impl Default for Core {
             steps_max: STEPS_MAX,
             needs_barrier: false,
             last: LastCommit::Settled,
+            screen: Screen::Off,
+            was_screened: false,
         }
     }
 }
@@ -88,8 +105,12 @@ impl Core {
         self.steps_max
     }
 
+    pub(super) fn screen(&self) -> &Screen {
+        &self.screen
+    }
+
     pub(super) fn needs_barrier(&self) -> bool {
-        self.needs_barrier
+        self.needs_barrier || self.screen == Screen::Prefixes
     }
 
     pub(super) fn had_conflict(&self) -> bool {
@@ -117,9 +138,13 @@ impl Core {
         self.session = Some(client_id);
     }
 
-    /// Records that a group has run over data that had every acknowledged write.
-    pub(super) fn on_barrier(&mut self) {
-        self.needs_barrier = false;
+    /// Records that a group has run. `is_fresh` says whether its data had every acknowledged write.
+    pub(super) fn on_run(&mut self, is_fresh: bool, has_refusal: bool) {
+        self.needs_barrier &= !is_fresh;
+        self.was_screened = self.screen != Screen::Off;
+        if !(has_refusal && self.screen == Screen::Prefixes) {
+            self.screen = Screen::Off;
+        }
     }
 
     /// Records that the cluster could not be reached.
@@ -161,6 +186,14 @@ impl Core {
                 self.settle(LastCommit::Conflict);
                 Next::RunAgain
             }
+            RequestError::PrefixFull(_) if sent.steps > 1 && !self.was_screened => {
+                self.screen = Screen::Prefixes;
+                Next::RunAgain
+            }
+            _ if sent.steps > 1 && !self.was_screened && leaves_no_space(&error) => {
+                self.screen = Screen::NoSpace { error, jobs: sent.jobs };
+                Next::RunAgain
+            }
             _ if sent.steps > 1 => {
                 self.steps_max = sent.steps / 2;
                 Next::RunAgain
@@ -180,11 +213,20 @@ impl Core {
     }
 }
 
+/// Returns whether `error` says that even the smallest write that needs space would be refused.
+fn leaves_no_space(error: &RequestError) -> bool {
+    match error {
+        RequestError::DiskFull => true,
+        RequestError::QuotaExceeded { used, quota } => used >= quota,
+        _ => false,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const WRITES: Sent = Sent { steps: 8, writes: true };
+    const WRITES: Sent = Sent { jobs: 3, steps: 8, writes: true };
     const ONE_WRITE: Sent = Sent { steps: 1, ..WRITES };
     const READS: Sent = Sent { writes: false, ..WRITES };
 
@@ -244,6 +286,31 @@ mod tests {
         let expired = Commit::Failed(RequestError::Rejected(Rejection::SessionExpired));
         assert_eq!(core.on_commit(WRITES, expired), Next::RunAgain);
         assert!(!core.is_in_doubt() && core.next_id().is_none());
+    }
+
+    #[test]
+    fn a_full_prefix_is_screened_out_while_clients_keep_writing_to_it() {
+        let full = || Commit::Failed(RequestError::PrefixFull("full".into()));
+        let mut core = after(full());
+        assert_eq!((core.screen(), core.steps_max()), (&Screen::Prefixes, STEPS_MAX));
+        core.on_run(true, true);
+        assert!(*core.screen() == Screen::Prefixes && core.needs_barrier());
+        core.on_run(true, false);
+        assert_eq!(*core.screen(), Screen::Off);
+        core.on_commit(WRITES, full());
+        assert_eq!(core.steps_max(), 4, "what the screen misses is found by halving");
+    }
+
+    #[test]
+    fn a_refusal_for_space_counts_once_for_the_jobs_that_got_it() {
+        for error in [RequestError::DiskFull, RequestError::QuotaExceeded { used: 9, quota: 9 }] {
+            let mut core = after(Commit::Failed(error.clone()));
+            assert_eq!(*core.screen(), Screen::NoSpace { error, jobs: 3 });
+            core.on_run(true, true);
+            assert_eq!(*core.screen(), Screen::Off);
+        }
+        let too_large = after(Commit::Failed(RequestError::QuotaExceeded { used: 8, quota: 9 }));
+        assert_eq!(*too_large.screen(), Screen::Off, "smaller writes still fit");
     }
 
     #[test]

@@ -6,12 +6,13 @@ use std::time::Duration;
 use mokv_proto::internal::Txn;
 use tokio::time::Instant;
 
-use super::core::Sent;
+use super::core::{Screen, Sent};
 use super::job::{Done, Ticket};
 use crate::rpc::redis::attempt::Attempt;
 use crate::rpc::redis::reply::Failure;
 use crate::rpc::redis::script::Interpreter;
 use crate::rpc::redis::step::Step;
+use crate::types::error::RequestError;
 
 /// Limits on a group's running time and on the size of its replies. Further commands wait for the next group.
 const RUNNING_TIME_MAX: Duration = Duration::from_millis(5);
@@ -34,19 +35,37 @@ impl Group {
         mut attempt: Attempt,
         tickets: &[Arc<Ticket>],
         steps_max: usize,
+        screen: &Screen,
         interpreter: &mut Interpreter,
     ) -> Self {
         let (mut group, began) = (Self::default(), Instant::now());
         let (mut steps, mut reply_bytes, mut is_full) = (0, 0, false);
+        let limited = if *screen == Screen::Prefixes { attempt.limited_prefixes() } else { Vec::new() };
         for ticket in tickets {
             let mut done = Done::default();
+            let mut has_written = false;
             for step in ticket.steps() {
                 is_full |= matches!(step, Step::Flush(_)) && !attempt.is_empty();
                 if is_full {
                     break;
                 }
                 interpreter.begin_step();
-                match step.run(&mut attempt, Some(interpreter)) {
+                let answer = step.run(&mut attempt, Some(interpreter));
+                let refusal = match screen {
+                    Screen::Off => None,
+                    Screen::Prefixes => attempt.check_prefixes(&limited).err(),
+                    Screen::NoSpace { error: RequestError::DiskFull, .. } => {
+                        attempt.step_writes().then_some(RequestError::DiskFull)
+                    }
+                    Screen::NoSpace { error, .. } => attempt.step_grows().then(|| error.clone()),
+                };
+                // An earlier step of the same client may free the space, so commit that first.
+                if refusal.is_some() && has_written && matches!(screen, Screen::NoSpace { .. }) {
+                    attempt.roll_back();
+                    break;
+                }
+                has_written |= refusal.is_none() && *screen != Screen::Off && attempt.step_writes();
+                match answer.and_then(|reply| refusal.map_or(Ok(reply), |refusal| Err(refusal.into()))) {
                     Ok(reply) => done.replies.push(reply),
                     Err(failure) => {
                         attempt.roll_back();
@@ -81,6 +100,10 @@ impl Group {
     }
 
     pub(super) fn sent(&self) -> Sent {
-        Sent { steps: self.done.iter().map(|done| done.replies.len()).sum(), writes: self.writes() }
+        Sent {
+            jobs: self.done.len(),
+            steps: self.done.iter().map(|done| done.replies.len()).sum(),
+            writes: self.writes(),
+        }
     }
 }

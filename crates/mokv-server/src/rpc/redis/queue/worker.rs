@@ -9,7 +9,7 @@ use mokv_proto::internal::{Txn, TxnOutcome};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 
-use super::core::{Commit, Core, Next};
+use super::core::{Commit, Core, Next, Screen};
 use super::group::Group;
 use super::job::{Done, Job, Obstacle, Ticket};
 use crate::environment::mutants::mutant;
@@ -139,9 +139,7 @@ impl Worker {
             is_fresh = true;
             group = self.run_group(is_fresh).await?;
         }
-        if is_fresh {
-            self.core.on_barrier();
-        }
+        self.core.on_run(is_fresh, group.has_refusal);
         let sent = group.sent();
         let Group { done, txn, running_time, .. } = group;
         let next = match self.core.must_commit(sent.writes) {
@@ -172,14 +170,17 @@ impl Worker {
             None => None,
         };
         self.jobs.retain(|job| !job.ticket.is_abandoned());
-        let tickets: Vec<Arc<Ticket>> =
-            self.jobs.iter().take(self.core.steps_max()).map(|job| job.ticket.clone()).collect();
+        let screen = self.core.screen().clone();
+        let jobs_max = if let Screen::NoSpace { jobs, .. } = screen { jobs } else { self.core.steps_max() };
+        let tickets: Vec<Arc<Ticket>> = self.jobs.iter().take(jobs_max).map(|job| job.ticket.clone()).collect();
         let has_script = tickets.iter().any(|ticket| ticket.steps().iter().any(Step::has_script));
         let mut interpreter =
             self.interpreter.take().unwrap_or_else(|| Interpreter::new(self.budget, self.gate.node().tasks().rng()));
         let (attempt, steps_max, is_kept) =
             (Attempt::new(&self.gate, fresh), self.core.steps_max(), self.slow_turns.is_none());
-        let run = move || (Group::run(attempt, &tickets, steps_max, &mut interpreter), is_kept.then_some(interpreter));
+        let run = move || {
+            (Group::run(attempt, &tickets, steps_max, &screen, &mut interpreter), is_kept.then_some(interpreter))
+        };
         let ran = if has_script { self.gate.node().tasks().compute("script", run).await } else { Ok(run()) };
         let (group, interpreter) = ran.map_err(|error| RequestError::Unavailable { reason: error.to_string() })?;
         self.interpreter = interpreter;
