@@ -3,6 +3,9 @@
 //! Every call of a client, on any API, has a [`Bill`]. The bill runs the call in its connection's turns and holds its
 //! reservations. Memory reserved for a response stays reserved until the response has been written to the socket.
 //!
+//! A call waits for the [`Part`]s in their order. Before it waits for one, it gives back what it holds of that part and
+//! of later ones. Calls therefore cannot block each other.
+//!
 //! An HTTP request is translated into gRPC calls inside the process. They share the HTTP request's bill.
 
 use std::future::poll_fn;
@@ -85,6 +88,8 @@ struct State {
     result: Option<Reservation>,
     /// For the next piece of the response.
     response: Option<Reservation>,
+    /// Whether the call holds memory for all of its results. See [`Bill::reserve_all_results`].
+    has_all_results: bool,
 }
 
 impl Bill {
@@ -178,7 +183,7 @@ impl Bill {
         if let Some(reservation) = payer.try_reserve(Part::Requests, bytes) {
             return Ok(reservation);
         }
-        let _read = payer.try_borrow(length).ok_or(CallError::TooManyRequests)?;
+        let _read = (length > 0).then(|| payer.try_borrow(length).ok_or(CallError::TooManyRequests)).transpose()?;
         Ok(payer.reserve(Part::Requests, bytes).await)
     }
 
@@ -219,11 +224,31 @@ impl Bill {
     /// Reserves memory for a result before it is built, until the response is encoded. Keeps an earlier reservation
     /// that is large enough.
     pub(crate) async fn reserve_result(&self, bytes: usize) {
-        if bytes > SMALL_RESULT_BYTES && self.state().result.as_ref().is_none_or(|held| held.bytes() < bytes) {
-            self.state().result = None;
-            let reservation = self.blamed_for(bytes).reserve(Part::Results, bytes).await;
+        let is_covered =
+            |state: &State| state.has_all_results || state.result.as_ref().is_some_and(|held| held.bytes() >= bytes);
+        if bytes > SMALL_RESULT_BYTES && !is_covered(&self.state()) {
+            let reservation = self.wait_for_results(bytes).await;
             self.state().result = Some(reservation);
         }
+    }
+
+    /// Reserves memory for a result that is gathered from several steps. These then reserve none of their own.
+    pub(crate) async fn reserve_all_results(&self, bytes: usize) -> Reservation {
+        let reservation = self.wait_for_results(bytes).await;
+        self.state().has_all_results = self.is_http();
+        reservation
+    }
+
+    async fn wait_for_results(&self, bytes: usize) -> Reservation {
+        self.state().result = None;
+        self.release_response();
+        self.blamed_for(bytes).reserve(Part::Results, bytes).await
+    }
+
+    /// Charges for a result that is built already, until the response is encoded.
+    pub(crate) fn charge_result(&self, bytes: usize) {
+        let reservation = self.blamed_for(bytes).charge(Part::Results, bytes);
+        self.state().result = Some(reservation);
     }
 
     /// Reserves memory for the next piece of the response, before that piece is encoded.

@@ -204,8 +204,19 @@ impl Payer {
 
     /// Returns whether more of `part` is in use than there is, and this connection holds more than a little of it.
     pub fn is_overdrawn(&self, part: Part) -> bool {
+        self.held(part) > SMALL_BYTES_MAX && self.is_used_up(part)
+    }
+
+    /// Returns whether the part is more than half full, for all connections together.
+    pub fn is_scarce(&self, part: Part) -> bool {
         let main = &self.pool(part).main;
-        self.held(part) > SMALL_BYTES_MAX && main.used.load(Relaxed) > main.capacity
+        main.used.load(Relaxed) > main.capacity / 2
+    }
+
+    /// Returns whether more of the part is in use than there is, by all connections together.
+    pub fn is_used_up(&self, part: Part) -> bool {
+        let main = &self.pool(part).main;
+        main.used.load(Relaxed) > main.capacity
     }
 
     fn take_from_reserve(&self, part: Part, bytes: usize) -> Option<Reservation> {

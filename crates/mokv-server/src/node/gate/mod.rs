@@ -30,6 +30,7 @@ pub(crate) use self::watch::Watch;
 use super::Node;
 use super::account::{Bill, SMALL_RESULT_BYTES};
 use super::error::CallError;
+use crate::node::account::Reservation;
 use crate::store::access::{AUDIT, Asker, Needs};
 use crate::types::error::RequestError;
 
@@ -90,6 +91,11 @@ impl Gate {
         // Boxed, to keep the future of every call small.
         let reserved = Box::pin(timeout_at(self.deadline, self.bill.reserve_result(bytes)));
         reserved.await.map_err(|_| CallError::TooManyRequests)
+    }
+
+    /// Like [`Gate::reserve_result`], for a result that is gathered from several calls.
+    pub(crate) async fn reserve_all_results(&self, bytes: usize) -> Result<Reservation, CallError> {
+        timeout_at(self.deadline, self.bill.reserve_all_results(bytes)).await.map_err(|_| CallError::TooManyRequests)
     }
 
     /// Lets other tasks run between two slices of a long read. Fails if the deadline has passed.

@@ -26,7 +26,7 @@ use super::{Etcd, pair, range};
 use crate::node::CallError;
 use crate::node::Gate;
 use crate::node::Watch;
-use crate::node::account::{CALL_BYTES, Part, Reservation};
+use crate::node::account::{CALL_BYTES, Reservation};
 use crate::node::watches::WatchError;
 use crate::rpc::call::audit::Client;
 use crate::rpc::call::incoming::Requests;
@@ -452,7 +452,7 @@ impl One {
         let bytes = (size.keys as usize + self.parts.len()) * 2 * PAIR_BYTES + (size.key_bytes + values) as usize;
         let fits = bytes <= self.watch.gate().bill().payer().account().single_bytes_max();
         if fits {
-            self.gathered = Some(self.watch.gate().bill().payer().reserve(Part::Results, bytes).await);
+            self.gathered = Some(self.watch.gate().bill().reserve_all_results(bytes).await);
         }
         fits
     }

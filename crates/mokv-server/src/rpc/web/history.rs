@@ -61,6 +61,10 @@ pub(super) async fn of_key<S: HttpService>(
     };
     let (bytes_max, newest_first) = (web.node.limits().answer_bytes_max(), VecDeque::new());
     let mut found = Versions { key, with_values, limit, bytes_max, newest_first, value_bytes: 0, more: false };
+    // The values are held as they were received, as they are decoded, and in the list.
+    let value_bytes = if with_values { 3 * bytes_max } else { 0 };
+    let gate = caller.admit(&web.node, "/mokv.inspect.v1.Inspect/ListVersions").await?;
+    let _memory = gate.reserve_all_results(value_bytes + limit * (found.key.len() + EVENT_BYTES)).await?;
     let keep_versions = found.read_kept(caller).await?;
     let oldest_revision = match found.newest_first.back() {
         Some(oldest) => oldest.revision,
@@ -90,7 +94,6 @@ impl Versions {
             if self.more || !page.more {
                 return Ok(page.keep_versions);
             }
-            self.reserve(caller).await;
         }
     }
 
@@ -114,7 +117,7 @@ impl Versions {
                 Err(problem) => from = oldest(&problem).filter(|oldest| *oldest > from).ok_or(problem)?,
             }
         };
-        self.reserve(caller).await;
+
         while let Some(fields) = watch.next().await? {
             // Decode from a slice, so that each event owns its value and the rest of the response is freed.
             let answer = WatchResponse::decode(&*fields.data).map_err(|error| Status::internal(error.to_string()))?;
@@ -149,11 +152,6 @@ impl Versions {
             }
             Err(status) => Err(status.into()),
         }
-    }
-
-    async fn reserve<S: HttpService>(&self, caller: &Caller<S>) {
-        let value_bytes = if self.with_values { 3 * self.bytes_max } else { 0 };
-        caller.bill().reserve_result(value_bytes + self.limit * (self.key.len() + EVENT_BYTES)).await;
     }
 
     fn add_newer(&mut self, pair: GetResponse, deleted: bool) {
