@@ -122,7 +122,7 @@ impl Attempt {
         }
     }
 
-    fn gate(&self) -> &Gate {
+    pub(super) fn gate(&self) -> &Gate {
         self.view.gate()
     }
 
@@ -264,11 +264,6 @@ impl Attempt {
     pub(super) fn step_grows(&self) -> bool {
         let keys: BTreeSet<&Bytes> = self.step_keys().collect();
         self.gate().grows(&writes_of(keys.into_iter().filter_map(|key| self.slots.get_key_value(key))))
-    }
-
-    /// Returns the prefixes that have a limit, in ascending order.
-    pub(super) fn limited_prefixes(&self) -> Vec<Bytes> {
-        self.gate().limited_prefixes()
     }
 
     /// Fails if the writes so far exceed the limit of a prefix to which the current step writes.

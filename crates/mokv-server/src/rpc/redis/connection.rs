@@ -12,22 +12,21 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
-use super::decode::{Decoder, ProtocolError};
+use super::decode::{self, Decoder, ProtocolError, Request};
 use super::reply::Reply;
+use super::request_memory::{FREE_BYTES, RequestMemory};
 use super::session::{Action, Session};
-use super::socket::{READ_BYTES, Socket};
+use super::socket::Socket;
 use super::step::Step;
 use crate::node::Staleness;
-use crate::node::account::{Part, Payer, Reservation};
+use crate::node::account::Bill;
+use crate::node::account::Reservation;
 use crate::rpc::metrics::redis::RedisMetrics;
 use std::time::Duration;
 
-/// Limits on the number and total size of the commands in one batch.
+/// Limits on the number and the memory of the commands in one batch.
 const STEPS_MAX: usize = 1000;
-const STEPS_BYTES_MAX: usize = 256 << 10;
-
-/// Requests and replies up to this size need no reservation from the node's memory budget.
-const SMALL_BYTES_MAX: usize = 2 * READ_BYTES;
+const STEPS_BYTES_MAX: usize = 1 << 20;
 
 /// Time for which a connection that was opened during an outage stays open after its first reply. It keeps clients
 /// from reconnecting in a tight loop.
@@ -37,38 +36,32 @@ pub(super) struct Connection {
     socket: Socket,
     decoder: Decoder,
     session: Session,
-    payer: Payer,
+    bill: Bill,
     metrics: Arc<RedisMetrics>,
     /// The commands that wait to run.
     steps: Vec<Step>,
-    /// Total size of the commands in `steps`, in bytes.
+    /// Memory that the commands in `steps` take, in bytes.
     steps_bytes: usize,
     /// Memory reservations for the `MULTI` transactions in `steps`.
     transactions: Vec<Reservation>,
-    /// Memory reservations for large requests, held until they have run.
-    requests: Vec<Reservation>,
-    /// Total size of the reservations in `requests`, in bytes.
-    reserved_bytes: usize,
+    memory: RequestMemory,
     /// The time from which an outage closes this connection. `None` if it was opened during one, and has had no reply.
     stays_until: Option<Instant>,
 }
 
 impl Connection {
-    pub(super) fn new(socket: Socket, session: Session, payer: Payer, metrics: Arc<RedisMetrics>) -> Self {
-        let (decoder, steps, steps_bytes, transactions, requests, reserved_bytes) = Default::default();
-        let stays_until = (!session.should_leave()).then(Instant::now);
+    pub(super) fn new(socket: Socket, session: Session, bill: Bill, metrics: Arc<RedisMetrics>) -> Self {
         Self {
             socket,
-            decoder,
-            session,
-            payer,
+            decoder: Decoder::default(),
+            bill,
             metrics,
-            steps,
-            steps_bytes,
-            transactions,
-            requests,
-            reserved_bytes,
-            stays_until,
+            steps: Vec::new(),
+            steps_bytes: 0,
+            transactions: Vec::new(),
+            memory: RequestMemory::default(),
+            stays_until: (!session.should_leave()).then(Instant::now),
+            session,
         }
     }
 
@@ -83,8 +76,8 @@ impl Connection {
         let mut outage = self.until_outage();
         loop {
             let is_open = {
-                let _receiving = (self.reserved_bytes > 0).then(|| self.payer.receiving());
-                let read = poll_fn(|cx| match self.socket.poll_read(cx) {
+                let _receiving = self.memory.is_held().then(|| self.bill.payer().receiving());
+                let read = poll_fn(|cx| match self.socket.poll_read(cx, self.memory.is_held()) {
                     Poll::Pending if stopping.as_mut().poll(cx).is_ready() => Poll::Ready(Some(Ok(false))),
                     Poll::Pending => outage.as_mut().poll(cx).map(|()| None),
                     Poll::Ready(is_open) => Poll::Ready(Some(is_open)),
@@ -116,11 +109,13 @@ impl Connection {
     async fn serve_input(&mut self) -> io::Result<bool> {
         self.session.admit().await;
         loop {
-            let unread = self.socket.input.len();
             let decoded = self.decoder.next(&mut self.socket.input, self.session.request_bytes_max());
-            self.steps_bytes += unread - self.socket.input.len();
+
             let action = match decoded {
-                Ok(Some(request)) => self.session.prepare(request),
+                Ok(Some(request)) => {
+                    self.steps_bytes += request.memory_bytes();
+                    self.session.prepare(request)
+                }
                 Err(ProtocolError(reason)) => Action::Close(Some(Reply::Error(reason))),
                 Ok(None) if self.read_more().await? => continue,
                 Ok(None) => {
@@ -131,7 +126,7 @@ impl Connection {
                         return Ok(false);
                     }
                     // More requests may have been read while the replies were being sent.
-                    if self.socket.input.len() == incomplete {
+                    if self.socket.input.len() == incomplete && (self.try_cover() || !self.session.is_admitted()) {
                         return Ok(true);
                     }
                     continue;
@@ -143,21 +138,38 @@ impl Connection {
         }
     }
 
+    /// Returns the memory that the commands which have arrived need, in whole or in part.
+    fn needed_bytes(&self) -> usize {
+        self.steps_bytes + self.decoder.held_bytes() + self.socket.uncharged_bytes()
+    }
+
+    /// Reserves what the commands need, if that needs no waiting. A client that has not logged in gets no memory.
+    fn try_cover(&mut self) -> bool {
+        let bytes = self.needed_bytes();
+        if self.session.is_admitted() {
+            self.memory.try_cover(&self.bill, bytes)
+        } else {
+            self.steps_bytes <= FREE_BYTES
+        }
+    }
+
     /// Reserves memory for the pending requests, and then reads more input without waiting. Returns whether there was any.
     async fn read_more(&mut self) -> io::Result<bool> {
-        let bytes = self.steps_bytes.max(self.decoder.held_bytes());
-        if bytes > self.reserved_bytes.max(SMALL_BYTES_MAX) {
-            // Let the node close this connection while it waits for memory. Otherwise, connections with half-read
-            // requests could hold all of the memory and block each other forever.
-            let _receiving = self.payer.receiving();
-            let more = bytes - self.reserved_bytes + 2 * SMALL_BYTES_MAX;
-            self.requests.push(self.payer.reserve(Part::Requests, more).await);
-            self.reserved_bytes += more;
+        if !self.try_cover() {
+            // Answer the complete commands first, because that frees their memory.
+            if !self.steps.is_empty() || !self.socket.output.is_empty() || !self.session.is_admitted() {
+                return Ok(false);
+            }
+            let arrived = self.decoder.arrived_bytes() + self.socket.uncharged_bytes();
+            let needed = self.needed_bytes();
+            if self.memory.wait(&self.bill, needed, arrived).await.is_err() {
+                self.decoder.discard(Request::NoMemory);
+            }
         }
         if !self.socket.has_more || self.steps_bytes >= STEPS_BYTES_MAX {
             return Ok(false);
         }
-        match poll_fn(|cx| Poll::Ready(self.socket.poll_read(cx))).await {
+        match poll_fn(|cx| Poll::Ready(self.socket.poll_read(cx, self.memory.is_held()))).await {
             Poll::Ready(is_open) => is_open,
             Poll::Pending => Ok(false),
         }
@@ -169,7 +181,7 @@ impl Connection {
             Action::Step(step, memory) => {
                 self.steps.push(step);
                 self.transactions.extend(memory);
-                if self.steps.len() >= STEPS_MAX || self.steps_bytes >= STEPS_BYTES_MAX {
+                if self.steps.len() >= STEPS_MAX || self.steps_bytes >= STEPS_BYTES_MAX || !self.try_cover() {
                     self.run_steps().await?;
                     tokio::task::yield_now().await;
                     return Ok(!self.is_sent_away());
@@ -177,56 +189,79 @@ impl Connection {
             }
             Action::Control(control, words) => {
                 self.run_steps().await?;
+                self.steps_bytes = decode::memory_bytes(&words);
+                self.charge_requests();
                 let answer = Box::pin(self.session.control(control, &words)).await;
-                self.reply(&[answer.unwrap_or_else(Reply::from)]).await?;
+                self.reply(vec![answer.unwrap_or_else(Reply::from)]).await?;
+                self.steps_bytes = 0;
                 return Ok(!self.session.is_half_set_up());
             }
             Action::Close(reply) => {
                 self.run_steps().await?;
-                self.reply(reply.as_slice()).await?;
+                self.reply(Vec::from_iter(reply)).await?;
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
+    /// Charges for the commands that are about to run, even if the node has no memory left. Other connections then wait.
+    fn charge_requests(&mut self) {
+        if !self.try_cover() && self.session.is_admitted() && self.steps_bytes > 0 {
+            self.memory
+                .charge(&self.bill, self.steps_bytes + self.decoder.arrived_bytes() + self.socket.uncharged_bytes());
+        }
+    }
+
     async fn run_steps(&mut self) -> io::Result<()> {
+        self.charge_requests();
         let (steps, mut done) = (Arc::new(std::mem::take(&mut self.steps)), 0);
         while done < steps.len() {
             let began = Instant::now();
             let replies = self.session.run(&steps, done).await;
             self.metrics.observe(began.elapsed());
+            // Other replies share their values with the store.
+            if steps[done..done + replies.len()].iter().any(Step::has_script) {
+                self.bill.charge_result(replies.iter().map(Reply::bytes).sum());
+            }
             done += replies.len();
-            self.reply(&replies).await?;
+            self.reply(replies).await?;
             // Do not hold back these replies while later commands wait for the cluster.
             self.flush().await?;
         }
         (self.steps_bytes, self.transactions) = (0, Vec::new());
-        if self.decoder.held_bytes() <= SMALL_BYTES_MAX {
-            (self.requests, self.reserved_bytes) = (Vec::new(), 0);
-        }
+        self.memory.shrink(self.needed_bytes());
         Ok(())
     }
 
-    async fn reply(&mut self, replies: &[Reply]) -> io::Result<()> {
+    async fn reply(&mut self, replies: Vec<Reply>) -> io::Result<()> {
         let bytes = replies.iter().map(Reply::bytes).sum();
-        let is_large = self.socket.output.len() + bytes > SMALL_BYTES_MAX;
-        let _memory = if is_large { Some(self.payer.reserve(Part::Responses, bytes).await) } else { None };
+        let is_large = self.socket.output.len() + bytes > FREE_BYTES;
+        if is_large {
+            self.bill.reserve_response(bytes).await;
+        }
         self.socket.output.reserve(bytes);
         self.stays_until.get_or_insert_with(|| Instant::now() + OUTAGE_STAY);
         for reply in replies {
             reply.encode(self.session.protocol(), &mut self.socket.output);
-            if let Reply::Error(text) | Reply::Denied(text) = reply {
+            if let Reply::Error(text) | Reply::Denied(text) = &reply {
                 self.metrics.count_error(text);
             }
-            if let Reply::Denied(text) = reply {
+            if let Reply::Denied(text) = &reply {
                 self.session.note("redis", "refused", text);
             }
         }
-        if is_large { self.flush().await } else { Ok(()) }
+        self.bill.release_result();
+        if is_large {
+            self.flush().await?;
+            self.bill.release_response();
+        }
+        Ok(())
     }
 
     async fn flush(&mut self) -> io::Result<()> {
+        // A client that does not read may be disconnected if others wait for the memory of its requests.
+        let _receiving = self.memory.is_held().then(|| self.bill.payer().receiving());
         self.socket.flush(self.session.is_admitted()).await
     }
 }

@@ -15,8 +15,14 @@ const STRING_BYTES_MAX: usize = 512 << 20;
 /// Fixed memory overhead of each argument, in bytes.
 pub(super) const ARGUMENT_BYTES: usize = size_of::<Bytes>();
 
+/// Memory that each argument takes beyond [`ARGUMENT_BYTES`]: its allocation's header, and the slack of a growing list.
+const ARGUMENT_SLACK_BYTES: usize = 64;
+
+/// Memory that a command takes apart from its arguments: its step, its list of arguments and a short reply.
+const COMMAND_BYTES: usize = 320;
+
 /// Maximum size to preallocate for a string. The buffer of a longer string grows as its bytes arrive.
-const PREALLOCATED_BYTES_MAX: usize = 16 << 10;
+const PREALLOCATED_BYTES_MAX: usize = 1 << 10;
 
 /// A complete request.
 #[derive(Debug, PartialEq, Eq)]
@@ -25,6 +31,20 @@ pub(super) enum Request {
     Words(Vec<Bytes>),
     /// A request that exceeded the size limit. It was read and discarded.
     TooLarge,
+    /// A request for which the node had no memory. It was read and discarded.
+    NoMemory,
+}
+
+impl Request {
+    /// Returns the memory that the request takes until it is answered.
+    pub(super) fn memory_bytes(&self) -> usize {
+        memory_bytes(if let Self::Words(words) = self { words } else { &[] })
+    }
+}
+
+/// Returns the memory that a command with these words takes until it is answered.
+pub(super) fn memory_bytes(words: &[Bytes]) -> usize {
+    COMMAND_BYTES + words.iter().map(|word| ARGUMENT_BYTES + ARGUMENT_SLACK_BYTES + word.len()).sum::<usize>()
 }
 
 /// The client does not speak the protocol, so the connection must be closed.
@@ -41,13 +61,28 @@ pub(super) struct Decoder {
     missing_bytes: usize,
     /// Total size of the current request's strings, according to their length headers.
     bytes: usize,
-    is_too_large: bool,
+    /// Why the current request is being discarded.
+    discarded: Option<Request>,
 }
 
 impl Decoder {
     /// Returns the memory needed for the request that is being read, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
-        if self.is_too_large { 0 } else { self.bytes }
+        if self.discarded.is_some() { 0 } else { self.bytes + self.words.len() * ARGUMENT_SLACK_BYTES }
+    }
+
+    /// Returns the part of [`Decoder::held_bytes`] that has arrived.
+    pub(super) fn arrived_bytes(&self) -> usize {
+        self.held_bytes().saturating_sub(self.missing_bytes)
+    }
+
+    /// Frees the request that is being read, and discards the rest of it. It ends as `ending`.
+    pub(super) fn discard(&mut self, ending: Request) {
+        if self.missing_words > 0 {
+            self.discarded.get_or_insert(ending);
+            self.words = Vec::new();
+            self.word = Vec::new();
+        }
     }
 
     /// Takes the next request out of `input`. Returns `None` if more input is needed.
@@ -55,8 +90,8 @@ impl Decoder {
         while !input.is_empty() {
             if self.missing_bytes > 0 {
                 if self.read_string(input)? && self.missing_words == 0 {
-                    let Self { words, is_too_large, .. } = std::mem::take(self);
-                    return Ok(Some(if is_too_large { Request::TooLarge } else { Request::Words(words) }));
+                    let Self { words, discarded, .. } = std::mem::take(self);
+                    return Ok(Some(discarded.unwrap_or(Request::Words(words))));
                 }
                 continue;
             }
@@ -110,10 +145,10 @@ impl Decoder {
     fn begin_string(&mut self, length: usize, bytes_max: usize) {
         self.missing_bytes = length + 2;
         self.bytes = self.bytes.saturating_add(length + ARGUMENT_BYTES);
-        self.is_too_large |= self.bytes > bytes_max;
-        match self.is_too_large {
-            true => self.words = Vec::new(),
-            false => self.word = Vec::with_capacity(length.min(PREALLOCATED_BYTES_MAX)),
+        if self.bytes > bytes_max {
+            self.discard(Request::TooLarge);
+        } else if self.discarded.is_none() {
+            self.word = Vec::with_capacity(length.min(PREALLOCATED_BYTES_MAX));
         }
     }
 
@@ -124,7 +159,7 @@ impl Decoder {
         if !b"\r\n"[2_usize.saturating_sub(self.missing_bytes)..].starts_with(ending) {
             return Err(error("invalid CRLF in request"));
         }
-        if !self.is_too_large {
+        if self.discarded.is_none() {
             self.word.extend_from_slice(text);
         }
         input.advance(taken);
@@ -133,7 +168,7 @@ impl Decoder {
             return Ok(false);
         }
         self.missing_words -= 1;
-        if !self.is_too_large {
+        if self.discarded.is_none() {
             self.words.push(std::mem::take(&mut self.word).into_boxed_slice().into());
         }
         Ok(true)

@@ -3,6 +3,7 @@
 //! | file | job |
 //! |---|---|
 //! | `connection.rs`, `socket.rs` | read requests and send replies, in order |
+//! | `request_memory.rs` | charges for the requests that have been read |
 //! | `decode.rs`, `reply.rs` | the wire format |
 //! | `commands.rs` | the table of commands |
 //! | `session/` | the state of a connection, and the commands that use it |
@@ -22,6 +23,7 @@ mod glob;
 mod numbers;
 mod queue;
 mod reply;
+mod request_memory;
 mod script;
 mod session;
 mod shared;
@@ -121,8 +123,9 @@ impl Redis {
         let payer = open.info().open_account(node.account());
         payer.blame(Culprit { user: None, call: "redis" });
         let socket = Socket::new(Box::new(Transport::new(io, self.tls.clone(), open.info())), payer.clone());
-        let session = Session::new(self.shared.clone(), open.info(), Bill::new(payer.clone(), false));
-        let connection = Box::new(Connection::new(socket, session, payer.clone(), metrics.clone()));
+        let bill = Bill::new(payer.clone(), false);
+        let session = Session::new(self.shared.clone(), open.info(), bill.clone());
+        let connection = Box::new(Connection::new(socket, session, bill, metrics.clone()));
         let mut stopping = self.stopping.subscribe();
         node.tasks().spawn(async move {
             let _counted = (open, counted);

@@ -9,12 +9,16 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::node::account::Part;
 use crate::node::account::{Payer, Reservation};
 use std::time::Duration;
 use tokio::time::timeout;
 
 /// Maximum number of bytes that one read takes from the socket.
 pub(super) const READ_BYTES: usize = 16 << 10;
+
+/// The same while memory is scarce, for a connection that has reserved none.
+const SHORT_READ_BYTES: usize = 512;
 
 /// Maximum size of the requests to buffer while the client is not reading replies. Many clients send a whole pipeline
 /// before they read, and would deadlock without this buffer.
@@ -44,18 +48,25 @@ impl Socket {
     }
 
     /// Adds what has arrived to `input`. Returns `false` if the client has closed its side.
-    pub(super) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+    pub(super) fn poll_read(&mut self, cx: &mut Context<'_>, has_memory: bool) -> Poll<io::Result<bool>> {
         if self.input.len() <= READ_BYTES && !self.read_ahead.is_empty() {
             (self.input, self.read_ahead) = (self.input[..].into(), Vec::new());
-        } else if self.input.is_empty() {
-            self.input = BytesMut::new();
+        } else if self.input.len() <= SHORT_READ_BYTES {
+            // The few bytes that are left would keep their whole buffer alive.
+            self.input = self.input[..].into();
         }
-        self.poll_fill(cx)
+        let is_short = !has_memory && self.payer.is_scarce(Part::Requests);
+        self.poll_fill(cx, if is_short { SHORT_READ_BYTES } else { READ_BYTES })
     }
 
-    fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+    /// Returns the size of the input, unless it was charged for when it was read ahead.
+    pub(super) fn uncharged_bytes(&self) -> usize {
+        if self.read_ahead.is_empty() { self.input.len() } else { 0 }
+    }
+
+    fn poll_fill(&mut self, cx: &mut Context<'_>, bytes_max: usize) -> Poll<io::Result<bool>> {
         let mut space = [const { MaybeUninit::uninit() }; READ_BYTES];
-        let mut buffer = ReadBuf::uninit(&mut space);
+        let mut buffer = ReadBuf::uninit(&mut space[..bytes_max]);
         self.has_more = false;
         ready!(Pin::new(&mut self.io).poll_read(cx, &mut buffer))?;
         self.input.extend_from_slice(buffer.filled());
@@ -71,7 +82,8 @@ impl Socket {
         }
         poll_fn(|cx| {
             let sent = self.poll_send(cx);
-            while sent.is_pending() && reads_ahead && self.has_room_ahead() && ready!(self.poll_fill(cx))? {}
+            while sent.is_pending() && reads_ahead && self.has_room_ahead() && ready!(self.poll_fill(cx, READ_BYTES))? {
+            }
             sent
         })
         .await

@@ -8,8 +8,11 @@ use tokio::time::Instant;
 
 use super::core::{Screen, Sent};
 use super::job::{Done, Ticket};
+use crate::node::CallError;
+use crate::node::account::Part;
 use crate::rpc::redis::attempt::Attempt;
-use crate::rpc::redis::reply::Failure;
+use crate::rpc::redis::reply::{Answer, Failure, Reply};
+use crate::rpc::redis::request_memory::FREE_BYTES;
 use crate::rpc::redis::script::Interpreter;
 use crate::rpc::redis::step::Step;
 use crate::types::error::RequestError;
@@ -40,7 +43,7 @@ impl Group {
     ) -> Self {
         let (mut group, began) = (Self::default(), Instant::now());
         let (mut steps, mut reply_bytes, mut is_full) = (0, 0, false);
-        let limited = if *screen == Screen::Prefixes { attempt.limited_prefixes() } else { Vec::new() };
+        let limited = if *screen == Screen::Prefixes { attempt.gate().limited_prefixes() } else { Vec::new() };
         for ticket in tickets {
             let mut done = Done::default();
             let mut has_written = false;
@@ -50,7 +53,8 @@ impl Group {
                     break;
                 }
                 interpreter.begin_step();
-                let answer = step.run(&mut attempt, Some(interpreter));
+                let answer =
+                    step.run(&mut attempt, Some(interpreter)).and_then(|reply| with_memory(reply, step, &attempt));
                 let refusal = match screen {
                     Screen::Off => None,
                     Screen::Prefixes => attempt.check_prefixes(&limited).err(),
@@ -106,4 +110,13 @@ impl Group {
             writes: self.writes(),
         }
     }
+}
+
+/// Refuses a script with a large reply while earlier replies use up the memory for results.
+fn with_memory(reply: Reply, step: &Step, attempt: &Attempt) -> Answer {
+    let is_used_up = || attempt.gate().bill().payer().is_used_up(Part::Results);
+    if step.has_script() && is_used_up() && reply.bytes() > FREE_BYTES {
+        return Err(CallError::TooManyRequests.into());
+    }
+    Ok(reply)
 }

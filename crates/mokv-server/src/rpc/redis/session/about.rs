@@ -10,6 +10,9 @@ use crate::rpc::redis::glob;
 use crate::rpc::redis::numbers::parse_integer;
 use crate::rpc::redis::reply::{Answer, Failure, OK, Protocol, Reply};
 
+/// Memory that the reply to `COMMAND` takes.
+pub(super) const COMMANDS_BYTES: usize = COMMANDS.len() * 512;
+
 const NAME_BYTES_MAX: usize = 256;
 
 /// StackExchange.Redis subscribes to this channel when it connects. Nothing is ever published there.

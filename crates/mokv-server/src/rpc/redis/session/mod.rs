@@ -15,7 +15,7 @@ use self::multi::Multi;
 use super::arguments::{Database, integer, keyword};
 use super::attempt::Attempt;
 use super::commands::{self, COMMANDS, Call, Control, Effect, Kind, Pipelined};
-use super::decode::{ARGUMENT_BYTES, Request};
+use super::decode::{self, ARGUMENT_BYTES, Request};
 use super::queue::{Queue, REPLY_TIMEOUT};
 use super::reply::{Answer, Failure, OK, Protocol, Reply};
 use super::shared::{Shared, User};
@@ -150,6 +150,9 @@ impl Session {
     fn try_prepare(&mut self, request: Request) -> Answer<Action> {
         let Request::Words(words) = request else {
             self.check_admitted()?;
+            if request == Request::NoMemory {
+                return Err(CallError::TooManyRequests.into());
+            }
             return Err(Failure::error(format_args!(
                 "the command exceeds max-request-bytes ({})",
                 self.request_bytes_max()
@@ -180,6 +183,7 @@ impl Session {
             self.node().check_ready().map_err(|error| Failure::Command(error.into()))?;
         }
         let bytes = words.iter().map(|word| ARGUMENT_BYTES + word.len()).sum();
+        let memory_bytes = decode::memory_bytes(&words);
         let reply = |answer: Answer| Ok(Action::reply(answer.unwrap_or_else(Reply::from)));
         let outside_only = || Failure::error(format_args!("'{}' is not allowed inside a transaction", command.name));
         let step = match command.kind {
@@ -202,7 +206,7 @@ impl Session {
             Kind::Control(control) => return Ok(Action::Control(control, words)),
         };
         if self.multi.is_open() {
-            self.queue(step, bytes).map(Action::reply)
+            self.queue(step, bytes, memory_bytes).map(Action::reply)
         } else {
             Ok(Action::Step(step, Vec::new()))
         }
@@ -229,7 +233,10 @@ impl Session {
             Control::Auth => self.auth(arguments).await,
             Control::Hello => self.hello(arguments).await,
             Control::Client => self.client(arguments),
-            Control::Command => about::command(arguments),
+            Control::Command => {
+                self.gate().reserve_result(about::COMMANDS_BYTES).await?;
+                about::command(arguments)
+            }
             Control::Config => self.config(arguments),
             Control::Info => Ok(self.info(arguments)),
             Control::Role => Ok(Reply::Array(vec![Reply::text("master"), Reply::Integer(0), Reply::Array(Vec::new())])),

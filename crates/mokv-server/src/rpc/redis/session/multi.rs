@@ -76,10 +76,10 @@ impl Multi {
 }
 
 impl Session {
-    /// Adds a command to the open transaction. `bytes` is the size of the command.
-    pub(super) fn queue(&mut self, step: Step, bytes: usize) -> Answer {
+    /// Adds a command to the open transaction. `bytes` is the size of the command, and `memory_bytes` what it takes.
+    pub(super) fn queue(&mut self, step: Step, bytes: usize, memory_bytes: usize) -> Answer {
         if !self.multi.has_error {
-            self.reserve(bytes)?;
+            self.reserve(bytes, memory_bytes)?;
             self.multi.queued.get_or_insert_default().push(step);
         }
         Ok(Reply::status("QUEUED"))
@@ -102,7 +102,7 @@ impl Session {
             } else if self.multi.watched.len() >= STEP_KEYS_MAX {
                 return Err(Failure::error(format_args!("a connection may watch {STEP_KEYS_MAX} keys at most")));
             }
-            self.reserve(key.len())?;
+            self.reserve(key.len(), key.len())?;
             let seen = attempt.watch(&key)?;
             attempt.roll_back();
             self.multi.watched.insert(key, seen);
@@ -110,13 +110,13 @@ impl Session {
         Ok(())
     }
 
-    fn reserve(&mut self, bytes: usize) -> Answer<()> {
+    fn reserve(&mut self, bytes: usize, memory_bytes: usize) -> Answer<()> {
         let (bytes, bytes_max) = (ENTRY_BYTES + bytes, self.node().limits().request_bytes_max);
         if self.multi.bytes + bytes > bytes_max {
             return Err(Failure::error(format_args!("the transaction exceeds max-request-bytes ({bytes_max})")));
         }
         let no_memory = |_| Failure::Command(Reply::error("OOM the node has no memory left for open transactions"));
-        self.multi.memory.push(self.bill.keep(bytes).map_err(no_memory)?);
+        self.multi.memory.push(self.bill.keep(ENTRY_BYTES + memory_bytes).map_err(no_memory)?);
         self.multi.bytes += bytes;
         Ok(())
     }

@@ -5,7 +5,6 @@ use tokio::time::Instant;
 
 use super::Session;
 use crate::node::CallError;
-use crate::node::account::Part;
 use crate::rpc::redis::arguments::{integer, keyword};
 use crate::rpc::redis::glob;
 use crate::rpc::redis::reply::{Answer, Failure, Reply};
@@ -14,6 +13,9 @@ use crate::store::{ChunkLimit, KeyRange};
 
 /// Maximum size of a list of keys.
 const LIST_BYTES_MAX: usize = 16 << 20;
+
+/// Memory that the longest list takes if its keys are short.
+const LIST_MEMORY_BYTES_MAX: usize = 3 * LIST_BYTES_MAX;
 
 /// Maximum length of a pattern. It is limited because long patterns are slow to match.
 const PATTERN_BYTES_MAX: usize = 1 << 10;
@@ -88,8 +90,8 @@ impl Session {
             return Err(Failure::error(format_args!("a pattern may have {PATTERN_BYTES_MAX} bytes at most")));
         }
         let range = KeyRange::prefix(self.database.key(&glob::literal_prefix(&pattern).into())).starting_at(from);
-        let bytes_max = count.saturating_mul(self.node().limits().key_bytes_max).min(LIST_BYTES_MAX);
-        let _memory = self.bill.payer().reserve(Part::Results, bytes_max).await;
+        let bytes_max = count.saturating_mul(self.node().limits().key_bytes_max).min(LIST_MEMORY_BYTES_MAX);
+        self.gate().reserve_result(bytes_max).await?;
         let (prefix_bytes, deadline) = (self.database.prefix().len(), self.gate().deadline());
         let search = Search { range: range.clone(), prefix_bytes, pattern, count, deadline };
         self.with_view(range, move |view| search.run(view)).await
