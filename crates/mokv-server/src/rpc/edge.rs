@@ -29,6 +29,7 @@ use tonic::codegen::{Body as HttpBody, Service};
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
+use super::call::arguments::Arguments;
 use super::call::audit::{Audited, Client};
 use super::call::caller::STRANGER_REQUEST_BYTES_MAX;
 use super::call::incoming::ENCODING;
@@ -166,6 +167,7 @@ impl Service<Request<Body>> for Edge {
         let link = Link::of(&self.node, request.extensions());
         let admission = self.node.try_admit_client(link, Proof::of(request.headers()), audience);
         let audited = self.audited(&request, &admission, audience);
+
         let connection = request.extensions().get::<ConnectionInfo>();
         let is_stranger = matches!(admission.asker, Asker::Unknown(_));
         if !is_stranger {
@@ -184,6 +186,9 @@ impl Service<Request<Body>> for Edge {
                 other_cluster.or_else(|| leader.as_ref().and_then(RequiredLeader::refusal))
             }
         };
+        if let Some(arguments) = audited.as_ref().and_then(|audited| audited.arguments.clone()) {
+            request.extensions_mut().insert(arguments);
+        }
         let handler = match refusal {
             Some(refusal) => refused(refusal),
             None if admission.needs_fresh_rules => Either::Right(self.after_news(request, audience)),
@@ -260,7 +265,8 @@ impl Edge {
         }
         let client = Client::new(asker, request.extensions().get());
         let (is_of_operators, tasks) = (audience.is_of_operators(), self.node.tasks().clone());
-        Some(Box::new(Audited { client, uri: request.uri().clone(), is_of_operators, tasks }))
+        let arguments = is_of_operators.then(|| Arguments::of_call(request.uri().path())).flatten();
+        Some(Box::new(Audited { client, arguments, uri: request.uri().clone(), is_of_operators, tasks }))
     }
 }
 

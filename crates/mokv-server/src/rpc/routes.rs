@@ -111,7 +111,8 @@ impl Route {
         if matches!(head.extensions.get(), Some(Asker::Unknown(_))) {
             limits.request_bytes_max = STRANGER_REQUEST_BYTES_MAX;
         }
-        let incoming = Incoming::new(body, bill.clone(), self.shape, limits, uses_gzip);
+        let incoming =
+            Incoming::new(body, bill.clone(), self.shape, limits, uses_gzip).recorded_in(head.extensions.get());
         let translate = if error::is_of_etcd(self.path) { error::translated } else { std::convert::identity };
         Ok((self.serve)(services.clone(), head, incoming, Outgoing { bill, uses_gzip, translate }))
     }

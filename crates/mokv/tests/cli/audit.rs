@@ -184,6 +184,23 @@ fn each_refusal_and_each_key_of_a_revoked_lease_is_logged_once() {
 }
 
 #[test]
+fn a_purge_and_a_prefix_rule_name_their_keys() {
+    let dir = directory();
+    let file = dir.path().join("audit");
+    let node = Node::with_boss(&file);
+    node.as_node(&["prefix", "set", "config/", "--keep-versions", "3"]).expect("a rule");
+    node.as_node(&["set", "config/db", "leaked"]).expect("a key");
+    node.as_node(&["history", "config/db", "--purge", "--yes"]).expect("a purge");
+    let has = |call: &str, detail: &str| {
+        let lines = fs::read_to_string(&file).unwrap_or_default();
+        let mut records = lines.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+        records.any(|record| record["call"] == format!("mokv.cluster.v1.Cluster/{call}") && record["detail"] == detail)
+    };
+    wait_until("the purge is recorded", || has("PurgeVersions", r#"key="config/db""#));
+    assert!(has("SetPrefix", r#"prefix="config/" keep_versions=3"#));
+}
+
+#[test]
 fn changes_are_logged_even_if_the_caller_hangs_up() {
     let dir = tempfile::tempdir().expect("directory");
     let file = dir.path().join("audit");

@@ -9,11 +9,13 @@ use std::net::SocketAddr;
 use tonic::codegen::http::Uri;
 use tonic::{Code, Status};
 
+use super::arguments::Arguments;
 use crate::environment::runtime::Tasks;
 use crate::node::{Gate, audit};
 use crate::rpc::port::open_connections::ConnectionInfo;
 pub use crate::store::access::AUDIT as TARGET;
 use crate::store::access::Asker;
+use itertools::Itertools;
 
 /// A client's identity and address, as recorded in the audit log.
 #[derive(Debug, Clone, Default)]
@@ -64,6 +66,8 @@ pub(in crate::rpc) struct Audited {
     pub(in crate::rpc) uri: Uri,
     /// Whether this is an administrative call, which is logged whatever its result.
     pub(in crate::rpc) is_of_operators: bool,
+    /// What an administrative call names.
+    pub(in crate::rpc) arguments: Option<Arguments>,
     /// Finishes an administrative call whose client has gone.
     pub(in crate::rpc) tasks: Tasks,
 }
@@ -75,7 +79,9 @@ impl Audited {
     pub(in crate::rpc) fn ended(&self, status: Option<&Status>) {
         match status {
             _ if self.is_of_operators => {
-                self.client.note_change(self.call(), status, status.map_or("", Status::message))
+                let parts = [status.map_or("", Status::message), self.arguments.as_ref().map_or("", Arguments::words)];
+                let detail = parts.into_iter().filter(|part| !part.is_empty()).join("; ");
+                self.client.note_change(self.call(), status, detail);
             }
             Some(status) => self.refused(status),
             None => {}

@@ -15,6 +15,7 @@ use tonic::codegen::http::{HeaderMap, HeaderName};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
+use super::arguments::Arguments;
 use super::shape::{self, Shape};
 use crate::node::CallError;
 use crate::node::Limits;
@@ -66,17 +67,24 @@ pub(in crate::rpc) struct Incoming {
     uses_gzip: bool,
     /// The memory of the latest message.
     reserved: Option<Reservation>,
+    /// Where to record the request for the audit log.
+    arguments: Option<Box<Arguments>>,
 }
 
 impl Incoming {
     pub(in crate::rpc) fn new(body: Body, bill: Bill, shape: Shape, limits: Limits, uses_gzip: bool) -> Self {
-        Self { body, unread: Bytes::new(), bill, shape, limits, uses_gzip, reserved: None }
+        Self { body, unread: Bytes::new(), bill, shape, limits, uses_gzip, reserved: None, arguments: None }
+    }
+
+    pub(in crate::rpc) fn recorded_in(self, arguments: Option<&Arguments>) -> Self {
+        Self { arguments: arguments.cloned().map(Box::new), ..self }
     }
 
     /// Reads the only message of a request. If `lasts`, the call may stay open for a long time, and keeps the message.
     pub(in crate::rpc) async fn only<Q: Message + Default>(mut self, lasts: bool) -> Result<Q, Status> {
         let mut message = self.message().await?.ok_or_else(|| Status::internal("it has no message"))?;
         self.measure(&message).await?;
+        self.arguments.iter().for_each(|arguments| arguments.record(&message));
         // Read to the end of the request. Otherwise, HTTP/2 would reset the stream after the response.
         while self.fill().await? {
             self.unread.clear();

@@ -1,5 +1,6 @@
 //! Request handling shared by all APIs: authentication, deadlines, memory, encoding, audit logging and error statuses.
 
+pub(super) mod arguments;
 pub mod audit;
 mod bill;
 pub(super) mod caller;

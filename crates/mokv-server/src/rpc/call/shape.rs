@@ -51,7 +51,7 @@ struct Shapes {
     fields: Vec<Vec<(u32, Field)>>,
     by_name: BTreeMap<String, Shape>,
     /// The request type of each gRPC path.
-    by_path: BTreeMap<String, Shape>,
+    by_path: BTreeMap<String, (Shape, MessageDescriptor)>,
 }
 
 static SHAPES: LazyLock<Shapes> = LazyLock::new(|| {
@@ -61,7 +61,7 @@ static SHAPES: LazyLock<Shapes> = LazyLock::new(|| {
         for service in pool.services() {
             for method in service.methods() {
                 let shape = shapes.add(&method.input());
-                shapes.by_path.insert(format!("/{}/{}", service.full_name(), method.name()), shape);
+                shapes.by_path.insert(format!("/{}/{}", service.full_name(), method.name()), (shape, method.input()));
             }
         }
     }
@@ -89,10 +89,15 @@ impl Shapes {
     }
 }
 
+/// Returns the description of the requests of a gRPC method.
+pub(super) fn request_type(path: &str) -> Option<MessageDescriptor> {
+    SHAPES.by_path.get(path).map(|(_, descriptor)| descriptor.clone())
+}
+
 impl Shape {
     /// Returns the type of the requests of a gRPC method.
     pub(in crate::rpc) fn of_request(path: &str) -> Option<Self> {
-        SHAPES.by_path.get(path).copied()
+        SHAPES.by_path.get(path).map(|(shape, _)| *shape)
     }
 
     /// Returns the memory that the parts of `message` will take. Stops counting once that exceeds `bytes_max`, and at
