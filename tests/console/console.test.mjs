@@ -175,6 +175,10 @@ test("folders come first, and a search finds a part of a name", async () => {
   await link(page, "z/Pay-Config").click();
   await page.getByRole("heading", { name: "shop/z/Pay-Config" }).waitFor();
   assert.equal(await page.locator(".list tbody tr").count(), 1);
+  await page.getByRole("searchbox").fill("shop/[^az]*");
+  await button(page, "Search").click();
+  await link(page, "cache:product:1").waitFor();
+  assert.equal(await page.locator(".list tbody tr").count(), 1);
   await person.close();
 });
 

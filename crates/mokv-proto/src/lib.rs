@@ -15,6 +15,8 @@ mod names;
 #[doc(hidden)]
 pub mod phrases;
 
+pub mod pattern;
+
 pub use codec::Codec;
 
 /// The public key-value service, `api.KV`.

@@ -7,9 +7,9 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use clap::Args;
-use glob::Pattern;
 use mokv_client::messages::BrowseRequest;
 use mokv_client::{Client, KeyRange, List, Pair};
+use mokv_proto::pattern::KeyPattern;
 use serde_json::json;
 
 use crate::args::cluster::ClusterArgs;
@@ -51,9 +51,9 @@ pub(crate) struct ListArgs {
     reverse: bool,
 
     /// List only keys that match this pattern as a whole. * matches any text, including /. ? matches one character,
-    /// and [a-c] one of a set
-    #[arg(long = "match", value_name = "GLOB", value_parser = Pattern::new)]
-    pattern: Option<Pattern>,
+    /// [a-c] one of a set, and [^a] any other
+    #[arg(long = "match", value_name = "GLOB")]
+    pattern: Option<KeyPattern>,
 
     /// List only the names directly under the prefix, with each folder once. A folder ends at / or :
     #[arg(long, conflicts_with_all = ["start", "end", "reverse", "max_staleness"])]
@@ -137,20 +137,19 @@ fn or_unlimited(limit: u64) -> u64 {
     if limit == 0 { u64::MAX } else { limit }
 }
 
-fn matches(pattern: Option<&Pattern>, key: &[u8]) -> bool {
-    pattern.is_none_or(|pattern| pattern.matches(&String::from_utf8_lossy(key)))
+fn matches(pattern: Option<&KeyPattern>, key: &[u8]) -> bool {
+    pattern.is_none_or(|pattern| pattern.matches(key))
 }
 
 /// Narrows a range of all keys to the text before the pattern's first wildcard, so that fewer keys are transferred.
-fn narrowed(range: KeyRange, pattern: &Pattern) -> KeyRange {
-    let literal = pattern.as_str().split(['*', '?', '[']).next().unwrap_or_default();
-    if range == KeyRange::all() { KeyRange::prefix(literal) } else { range }
+fn narrowed(range: KeyRange, pattern: &KeyPattern) -> KeyRange {
+    if range == KeyRange::all() { KeyRange::prefix(pattern.prefix()) } else { range }
 }
 
 /// The first pairs of a list whose keys match a pattern.
 pub(crate) struct Matching {
     list: List,
-    pattern: Option<Pattern>,
+    pattern: Option<KeyPattern>,
     /// Number of pairs that may still be returned.
     left: u64,
 }

@@ -14,6 +14,7 @@ use super::convert;
 use super::operations::Operations;
 use crate::rpc::call::status;
 use crate::store::{ChunkLimit, KeyRange, View};
+use mokv_proto::pattern::KeyPattern;
 
 /// Default number of entries (keys and folders) per page.
 const LIMIT: u32 = 100;
@@ -37,6 +38,10 @@ const OTHER_DELIMITERS_MAX: usize = 8;
 /// Time after which a filtered page ends, even if it is not full. The client then sees its first results early.
 const FILTER_TIME_MAX: Duration = Duration::from_millis(200);
 
+/// Limits on a pattern, and on the chunks that it is matched against. The time for a chunk grows with their product.
+const PATTERN_BYTES_MAX: usize = 256;
+const PATTERN_CHUNK_BYTES: usize = 64 << 10;
+
 impl Operations {
     pub(super) async fn browse(&self, request: BrowseRequest) -> Result<BrowseResponse, Status> {
         let mut page = Page::new(&request)?;
@@ -49,7 +54,8 @@ impl Operations {
         let mut left = page.behind(range, after);
         let (mut bytes_left, mut chunk_keys, began) = (self.limits().answer_bytes_max(), CHUNK_KEYS, Instant::now());
         while let Some(range) = left {
-            let chunk = view.scan(&range, ChunkLimit { entries_max: chunk_keys, ..ChunkLimit::default() });
+            let bytes_max = if page.pattern.is_some() { PATTERN_CHUNK_BYTES } else { ChunkLimit::default().bytes_max };
+            let chunk = view.scan(&range, ChunkLimit { entries_max: chunk_keys, bytes_max });
             chunk_keys = ChunkLimit::default().entries_max.min(2 * chunk_keys);
             left = chunk.next.map(|next| range.clone().starting_at(next));
             for mut pair in chunk.pairs {
@@ -81,7 +87,7 @@ impl Operations {
                 page.answer.pairs.push(convert::stored_pair(pair, view.revision(), &self.remaining()));
                 page.room -= 1;
             }
-            let is_filtered = page.only != Only::Unspecified || page.search.is_some();
+            let is_filtered = page.only != Only::Unspecified || page.search.is_some() || page.pattern.is_some();
             if is_filtered && left.is_some() && !page.answer.next.is_empty() && began.elapsed() >= FILTER_TIME_MAX {
                 return Ok(page.answer);
             }
@@ -99,6 +105,7 @@ struct Page {
     only: Only,
     /// Finds the text to search for, in lower case.
     search: Option<Finder<'static>>,
+    pattern: Option<KeyPattern>,
     /// A buffer for the lower-case name of the key that is being searched.
     name: Vec<u8>,
     /// Number of entries that can still be added to the page.
@@ -110,17 +117,22 @@ struct Page {
 
 impl Page {
     fn new(request: &BrowseRequest) -> Result<Self, Status> {
-        let BrowseRequest { prefix, delimiter, other_delimiters, limit, search, .. } = request;
+        let BrowseRequest { prefix, delimiter, other_delimiters, limit, search, pattern, .. } = request;
         let only = Only::try_from(request.only).map_err(|_| status::invalid("only", "unknown value"))?;
         if other_delimiters.len() > OTHER_DELIMITERS_MAX {
             return Err(status::invalid("other_delimiters", format!("at most {OTHER_DELIMITERS_MAX} are allowed")));
         }
         let delimiters = other_delimiters.iter().chain([delimiter]).filter(|delimiter| !delimiter.is_empty());
         let delimiters: Vec<String> = delimiters.cloned().collect();
-        if !search.is_empty() && !delimiters.is_empty() {
+        if !(search.is_empty() && pattern.is_empty()) && !delimiters.is_empty() {
             return Err(status::invalid("search", "a search covers all folders, so it cannot have a delimiter"));
         }
+        if pattern.len() > PATTERN_BYTES_MAX {
+            return Err(status::invalid("pattern", format!("a pattern may have {PATTERN_BYTES_MAX} bytes at most")));
+        }
+        let pattern = (!pattern.is_empty()).then(|| pattern.parse()).transpose();
         Ok(Self {
+            pattern: pattern.map_err(|reason: String| status::invalid("pattern", reason))?,
             prefix_bytes: prefix.len(),
             delimiters,
             only,
@@ -143,6 +155,7 @@ impl Page {
     fn wants_key(&mut self, key: &[u8]) -> bool {
         let Self { search, name, .. } = self;
         self.only != Only::Folders
+            && self.pattern.as_ref().is_none_or(|pattern| pattern.matches(key))
             && search.as_ref().is_none_or(|search| {
                 name.clear();
                 name.extend(key[self.prefix_bytes..].iter().map(u8::to_ascii_lowercase));

@@ -70,6 +70,15 @@ fn match_set(mut pattern: &[u8], byte: u8) -> (bool, &[u8]) {
 mod tests {
     use super::*;
 
+    proptest::proptest! {
+    /// Redis' patterns also have `\`, match bytes, and take `[!` literally. Otherwise they are those of the other APIs.
+    #[test]
+    fn patterns_match_as_in_the_other_apis(pattern in r"(\*?([ab/?]|\[\^?(a|ab|a-c)\])){0,4}\*?", key in "[abc/]{0,5}") {
+        let other: mokv_proto::pattern::KeyPattern = pattern.parse().expect("a pattern");
+        proptest::prop_assert_eq!(matches(pattern.as_bytes(), key.as_bytes()), other.matches(key.as_bytes()));
+    }
+    }
+
     #[test]
     fn patterns_match_as_in_redis() {
         for (pattern, prefix, matching, other) in [

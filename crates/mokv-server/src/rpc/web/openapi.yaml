@@ -88,6 +88,7 @@ paths:
         - { name: delimiters, in: query, schema: { type: string, maxLength: 8 }, description: Group the keys by each of these characters. }
         - { name: only, in: query, schema: { enum: [folders, keys] }, description: A page may then be short or empty. }
         - { name: search, in: query, schema: { type: string }, description: "List the keys that contain this text, in any case. A page may then be short or empty." }
+        - { name: match, in: query, schema: { type: string, maxLength: 256 }, description: "List the keys that match this pattern as a whole: *, ?, [a-c], [^a]. A page may then be short or empty." }
         - { name: after, in: query, schema: { type: string } }
         - $ref: "#/components/parameters/Limit"
         - $ref: "#/components/parameters/Values"

@@ -14,12 +14,13 @@ use super::problem::Problem;
 use super::{HttpService, Web, json, kv, not_allowed, respond};
 
 /// The query parameters accepted when listing keys.
-const LIST: [&str; 11] = [
+const LIST: [&str; 12] = [
     "prefix",
     "delimiter",
     "delimiters",
     "only",
     "search",
+    "match",
     "after",
     "limit",
     "values",
@@ -66,6 +67,7 @@ async fn list<S: HttpService>(caller: &Caller<S>, text: &str) -> Result<Response
         other_delimiters: delimiters.unwrap_or_default().chars().map(String::from).collect(),
         only: only.into(),
         search: parameters.text("search")?.unwrap_or_default().to_owned(),
+        pattern: parameters.text("match")?.unwrap_or_default().to_owned(),
         prefix: prefix.to_owned(),
         delimiter: delimiter.unwrap_or_default().to_owned(),
         after: parameters.bytes("after").unwrap_or_default().to_vec().into(),

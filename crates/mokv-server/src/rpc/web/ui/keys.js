@@ -6,7 +6,7 @@ import { h, table } from "./dom.js";
 import { showNewKey } from "./editor.js";
 import { count, duration, nameOf, quote, visible } from "./format.js";
 import { showKey } from "./key.js";
-import { DELIMITERS, readPage } from "./listing.js";
+import { DELIMITERS, isPattern, readPage } from "./listing.js";
 import { describe } from "./pair.js";
 import { breadcrumbs, rootTable } from "./prefixes.js";
 import { newest } from "./refresh.js";
@@ -69,7 +69,8 @@ export function show(place, parameters, { access, signal }) {
 function pageContent(where, { folders, items, revision, next, isDone }, access) {
   const { prefix, search, page } = where;
   const rows = [...folders.map((folder) => folderRow(folder, prefix)), ...items.map((item) => keyRow(item, where))];
-  const none = search ? `No key here contains ${visible(search)}.` : "No keys here.";
+  const misses = isPattern(search) ? "matches" : "contains";
+  const none = search ? `No key here ${misses} ${visible(search)}.` : "No keys here.";
   const shown =
     rows.length === 0
       ? none
@@ -114,7 +115,7 @@ function toolbar({ prefix, search }, access) {
         name: "target",
         type: "search",
         value: search,
-        placeholder: "Key, prefix or part",
+        placeholder: "Key, prefix, part or pattern",
         "aria-label": "Go to a key or prefix",
         autocapitalize: "none",
         autocomplete: "off",

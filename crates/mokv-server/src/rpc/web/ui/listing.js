@@ -7,13 +7,17 @@ export const DELIMITERS = "/:";
 
 const PAGE_ENTRIES = 100;
 
+/** Returns whether a search is for a pattern, as with `mokv list --match`, and not for a part of a name. */
+export const isPattern = (search) => /[*?]/.test(search ?? "");
+
 /**
  * Yields the page each time that it has grown: first its folders, then its keys.
  * @param {{ prefix: string, search: string | null, page: string | null }} place `page` is the `next` of another page
  * @returns {AsyncGenerator<{ folders: any[], items: any[], revision: number, next: string | null, isDone: boolean }>}
  */
 export async function* readPage({ prefix, search, page }, signal) {
-  const first = search ? { prefix, search } : { prefix, delimiters: DELIMITERS, only: "folders" };
+  const filter = isPattern(search) ? { match: search } : { search };
+  const first = search ? { prefix, ...filter } : { prefix, delimiters: DELIMITERS, only: "folders" };
   const queryOf = (parameters) => `?${new URLSearchParams(parameters)}`;
   // Keep the query as text. Parsing it would damage the cursor of a key that is not UTF-8.
   let query = page?.startsWith("?") ? page : queryOf(first);
