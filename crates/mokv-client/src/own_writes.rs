@@ -35,7 +35,7 @@ impl OwnWrites {
 
 fn may_change(write: &Operation, prefix: &str) -> bool {
     match write {
-        Operation::Set(set) => set.key.starts_with(prefix),
+        Operation::Set(set) => set.any_key().starts_with(prefix.as_bytes()),
         Operation::Delete(delete) => delete.key.starts_with(prefix),
         Operation::Increment(increment) => increment.key.starts_with(prefix),
         Operation::DeleteRange(range) => may_overlap(range, prefix),
@@ -52,7 +52,7 @@ fn may_change(write: &Operation, prefix: &str) -> bool {
 
 fn txn_may_change(txn: &TxnRequest, prefix: &str) -> bool {
     txn.then.iter().chain(&txn.otherwise).filter_map(|op| op.op.as_ref()).any(|op| match op {
-        Op::Set(set) => set.key.starts_with(prefix),
+        Op::Set(set) => set.any_key().starts_with(prefix.as_bytes()),
         Op::Delete(delete) => delete.key.starts_with(prefix),
         Op::DeleteRange(range) => may_overlap(range, prefix),
         Op::Txn(txn) => txn_may_change(txn, prefix),

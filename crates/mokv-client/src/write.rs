@@ -28,6 +28,16 @@ impl Client {
         Set { client: self.clone(), request }
     }
 
+    /// Like [`Client::set`], for a key that need not be UTF-8. Nodes of older releases refuse a key that is not.
+    pub fn set_binary(&self, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) -> Set {
+        let mut set = self.set("", value);
+        match String::from_utf8(key.into()) {
+            Ok(text) => set.request.key = text,
+            Err(binary) => set.request.key_bytes = binary.into_bytes().into(),
+        }
+        set
+    }
+
     /// Sets a key to a copy of a borrowed value.
     ///
     /// ```no_run

@@ -26,6 +26,13 @@ pub mod api {
 
 /// The `mokv.*` protobuf packages. The module tree mirrors the package names, because the generated code uses relative
 /// paths.
+impl api::SetRequest {
+    /// Returns the key, from whichever field holds it.
+    pub fn any_key(&self) -> &[u8] {
+        if self.key.is_empty() { &self.key_bytes } else { self.key.as_bytes() }
+    }
+}
+
 mod mokv {
     pub mod auth {
         pub mod v1 {

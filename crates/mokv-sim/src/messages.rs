@@ -17,6 +17,7 @@ pub(crate) fn set(set: &Set, request_id: Option<RequestId>) -> api::SetRequest {
         return_previous: set.previous,
         keep_ttl: set.keep_ttl,
         keep_value: set.keep_value,
+        ..api::SetRequest::default()
     }
 }
 

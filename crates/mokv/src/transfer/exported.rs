@@ -29,8 +29,8 @@ struct Written {
 #[serde(deny_unknown_fields)]
 struct Read {
     key: Option<String>,
-    /// Present instead of `key` if the key is not valid UTF-8. Such keys cannot be imported.
-    key_base64: Option<IgnoredAny>,
+    /// Present instead of `key` if the key is not valid UTF-8.
+    key_base64: Option<String>,
     value: Option<Box<RawValue>>,
     value_base64: Option<String>,
     ttl_ms: Option<u64>,
@@ -82,7 +82,7 @@ struct ConsulPair {
 /// A key-value pair parsed from an import file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Exported {
-    pub(crate) key: String,
+    pub(crate) key: Vec<u8>,
     pub(crate) value: Vec<u8>,
     /// The key's remaining TTL at the time of the export.
     pub(crate) ttl: Option<Duration>,
@@ -107,8 +107,10 @@ pub(crate) enum LineError {
     Null,
     #[error("the \"key\" field is missing")]
     NoKey,
-    #[error("binary keys can't be imported from a file: write them through etcd's API instead")]
-    KeyBytes,
+    #[error("the object has both \"key\" and \"key_base64\": remove one")]
+    TwoKeys,
+    #[error("the key is not valid base64: {0}")]
+    KeyBase64(base64::DecodeError),
     #[error("the TTL must be greater than 0: omit it if the key should not expire")]
     NoTime,
     #[error("the value is not valid base64: {0}")]
@@ -129,7 +131,7 @@ pub(crate) fn plain_line(pair: &mokv_client::Pair) -> Result<String, serde_json:
 impl Exported {
     /// Creates a pair with no TTL or lease.
     pub(crate) fn lasting(key: String, value: Vec<u8>) -> Self {
-        Self { key, value, ttl: None, is_leased: false, has_flags: false }
+        Self { key: key.into(), value, ttl: None, is_leased: false, has_flags: false }
     }
 
     /// Parses one line of a JSON Lines file.
@@ -166,8 +168,8 @@ impl Exported {
 
     fn of_etcd(item: &RawValue) -> Result<Self, LineError> {
         let EtcdPair { key, value, lease } = serde_json::from_str(item.get())?;
-        let key = String::from_utf8(BASE64_STANDARD.decode(key.trim())?).map_err(|_| LineError::KeyBytes)?;
-        Ok(Self { is_leased: lease != 0, ..Self::lasting(key, BASE64_STANDARD.decode(value.trim())?) })
+        let key = BASE64_STANDARD.decode(key.trim()).map_err(LineError::KeyBase64)?;
+        Ok(Self { key, is_leased: lease != 0, ..Self::lasting(String::new(), BASE64_STANDARD.decode(value.trim())?) })
     }
 
     /// Returns the bytes to store for a JSON value: the content of a string, or else the JSON text as it was written.
@@ -188,9 +190,10 @@ impl Exported {
     fn of(read: Read) -> Result<Self, LineError> {
         let Read { key, key_base64, value, value_base64, ttl_ms, lease_id, flags, .. } = read;
         let key = match (key, key_base64) {
-            (_, Some(_)) => return Err(LineError::KeyBytes),
+            (Some(_), Some(_)) => return Err(LineError::TwoKeys),
+            (None, Some(encoded)) => BASE64_STANDARD.decode(encoded).map_err(LineError::KeyBase64)?,
             (None, None) => return Err(LineError::NoKey),
-            (Some(key), None) => key,
+            (Some(key), None) => key.into(),
         };
         let value = match (value, value_base64) {
             (Some(encoded), None) if flags.is_some() => BASE64_STANDARD.decode(Self::value_of(&encoded)?)?,
@@ -221,7 +224,8 @@ mod tests {
             "{",
             r#"{"key":"a"}"#,
             r#"{"value":"a"}"#,
-            r#"{"key_base64":"/w==","value":"a"}"#,
+            r#"{"key_base64":"!","value":"a"}"#,
+            r#"{"key":"a","key_base64":"/w==","value":"a"}"#,
             r#"{"key":"a","value":null}"#,
             r#"{"key":"a","value":"1","value_base64":"MQ=="}"#,
             r#"{"key":"a","value_base64":"!"}"#,
@@ -241,7 +245,7 @@ mod tests {
             let line = line(pair.into()).expect("JSON");
             prop_assert!(!line.contains('\n'));
             let ttl = (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms));
-            let expected = Exported { key, value, ttl, is_leased: lease_id > 0, has_flags: false };
+            let expected = Exported { key: key.into(), value, ttl, is_leased: lease_id > 0, has_flags: false };
             prop_assert_eq!(Exported::parse(line.as_bytes()).expect("a pair"), expected);
         }
 

@@ -83,13 +83,19 @@ fn copy_works_both_ways_and_mirrors_deletions() {
 }
 
 #[test]
-fn binary_keys_are_exported_but_rejected_on_import() {
+fn binary_keys_are_exported_and_imported() {
     let shell = Shell::start();
     put_bytes(&shell);
     let exported = shell.ask(&["export"]);
     assert_eq!(exported.out, "{\"key_base64\":\"/wA=\",\"value\":\"1\"}\n", "{}", exported.err);
-    let endpoints = shell.with_endpoints(&["import", "-"]);
-    let imported = crate::cli::run_with_stdin(&endpoints, exported.out.as_bytes());
-    assert_eq!(imported.code, 1);
-    assert!(imported.err.contains("etcd's API"), "{}", imported.err);
+    let import = |shell: &Shell, more: &[&str]| {
+        let arguments = [&["import", "-"], more].concat();
+        crate::cli::run_with_stdin(&shell.with_endpoints(&arguments), exported.out.as_bytes())
+    };
+    let other = Shell::start();
+    assert!(import(&other, &["--dry-run"]).err.contains("1 added"));
+    assert_eq!(other.ask(&["export"]).out, "");
+    assert_eq!(import(&other, &[]).code, 0);
+    assert_eq!(other.ask(&["export"]).out, exported.out);
+    assert!(import(&other, &["--dry-run"]).err.contains("1 unchanged"));
 }

@@ -16,6 +16,7 @@ use crate::rpc::call::status;
 use crate::store::command::{self, Command, Op, RequestId};
 use crate::store::{ClusterTime, KeyRange, Pair, Record};
 use crate::types::units::millis;
+use bytes::Bytes;
 
 /// Upper limit for a key's TTL: 1,000 years. This keeps expiry times from overflowing.
 pub(in crate::rpc) const TTL_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
@@ -70,8 +71,13 @@ pub(in crate::rpc) fn set(request: api::SetRequest, limits: &Limits) -> Result<C
 /// Validates and converts the fields of a `Set` request that are shared by standalone writes and transactions. The
 /// caller handles the request ID and the condition, which only standalone writes may have.
 pub(super) fn set_op(request: api::SetRequest, limits: &Limits) -> Result<internal::Set, Invalid> {
-    let api::SetRequest { key, value, ttl_ms, lease_id, return_previous, keep_ttl, keep_value, .. } = request;
-    check_key(&key, limits)?;
+    let api::SetRequest { key, key_bytes, value, ttl_ms, lease_id, return_previous, keep_ttl, keep_value, .. } =
+        request;
+    let key = match (key.is_empty(), key_bytes.is_empty()) {
+        (_, true) => check_key(&key, limits).map(|()| Bytes::from(key))?,
+        (true, false) => key_bytes,
+        (false, false) => return Err(Invalid::new("key_bytes", "set key or key_bytes, not both")),
+    };
     limits.check_pair(key.len(), value.len())?;
     check_ttl(ttl_ms)?;
     if ttl_ms > 0 && lease_id > 0 {
@@ -86,7 +92,6 @@ pub(super) fn set_op(request: api::SetRequest, limits: &Limits) -> Result<intern
     if keep_value && !value.is_empty() {
         return Err(Invalid::new("value", "the value must be empty when keep_value is set"));
     }
-    let key = key.into();
     Ok(internal::Set { key, value, ttl_ms, lease_id, condition: None, return_previous, keep_ttl, keep_value })
 }
 
@@ -424,6 +429,9 @@ mod tests {
                 (set_request(), ""),
                 (api::SetRequest { key: String::new(), ..set_request() }, "key"),
                 (api::SetRequest { key: "öö".into(), ..set_request() }, ""),
+                (api::SetRequest { key_bytes: "k".into(), ..set_request() }, "key_bytes"),
+                (api::SetRequest { key_bytes: vec![0xff; 4].into(), ..Default::default() }, ""),
+                (api::SetRequest { key_bytes: vec![0xff; 5].into(), ..Default::default() }, "key"),
                 (api::SetRequest { key: "öök".into(), ..set_request() }, "key"),
                 (api::SetRequest { value: vec![0; 8].into(), ..set_request() }, ""),
                 (api::SetRequest { value: vec![0; 9].into(), ..set_request() }, "value"),

@@ -526,7 +526,7 @@ fn touches(operation: &Operation) -> Option<Touches> {
     let key = |key: &String, access| Some(Touches::Key(Bytes::copy_from_slice(key.as_bytes()), access));
     match operation {
         Operation::Get(get) => key(&get.key, Access::Read),
-        Operation::Set(set) => key(&set.key, Access::Write),
+        Operation::Set(set) => Some(Touches::Key(Bytes::copy_from_slice(set.any_key()), Access::Write)),
         Operation::Delete(delete) => key(&delete.key, Access::Write),
         Operation::Increment(increment) => key(&increment.key, Access::Write),
         // `RevokeLease` is a multi-key operation because it deletes all keys attached to the lease.
@@ -541,7 +541,7 @@ fn touches(operation: &Operation) -> Option<Touches> {
 fn weight(operation: &Operation) -> usize {
     match operation {
         Operation::Get(get) => get.key.len(),
-        Operation::Set(set) => set.key.len() + set.value.len(),
+        Operation::Set(set) => set.any_key().len() + set.value.len(),
         Operation::Txn(txn) => txn.encoded_len() + parts(txn) * PART_BYTES / 2,
         Operation::DeleteRange(range) => range.encoded_len(),
         Operation::Count(count) => count.encoded_len(),

@@ -251,6 +251,7 @@ prop_compose! {
     ) -> api::SetRequest {
         api::SetRequest {
             key, value, request_id, ttl_ms, lease_id, condition, return_previous, keep_ttl, keep_value,
+            ..api::SetRequest::default()
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::transfer::exported::Exported;
 const LISTED_MAX: usize = 10;
 
 /// A revision that no key has. A write on this condition is checked like any other, but changes nothing.
-const NO_REVISION: u64 = i64::MAX.unsigned_abs();
+pub(super) const NO_REVISION: u64 = i64::MAX.unsigned_abs();
 
 /// What reading a file has found.
 #[derive(Default)]

@@ -189,7 +189,11 @@ mod tests {
         super::read(text.as_bytes(), &mut |record: Result<Record, BadLine>| {
             found.push(match record {
                 Ok(Record { line, pair, .. }) => {
-                    format!("{line} {}={}", pair.key, String::from_utf8(pair.value).expect("UTF-8"))
+                    format!(
+                        "{line} {}={}",
+                        String::from_utf8_lossy(&pair.key),
+                        String::from_utf8(pair.value).expect("UTF-8")
+                    )
                 }
                 Err(BadLine { line, reason }) => format!("{line} bad: {reason}"),
             });

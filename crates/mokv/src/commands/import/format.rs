@@ -158,7 +158,11 @@ mod tests {
             found.push(match record {
                 Ok(Record { line, pair, .. }) => {
                     let ttl = pair.ttl.map(|ttl| format!(" {ttl:?}")).unwrap_or_default();
-                    format!("{line} {}={}{ttl}", pair.key, String::from_utf8_lossy(&pair.value))
+                    format!(
+                        "{line} {}={}{ttl}",
+                        String::from_utf8_lossy(&pair.key),
+                        String::from_utf8_lossy(&pair.value)
+                    )
                 }
                 Err(BadLine { line, reason }) => format!("{line} bad: {reason}"),
             });

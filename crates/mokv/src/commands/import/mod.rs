@@ -32,6 +32,7 @@ use crate::exit::Failure;
 use crate::host::state_dir;
 use crate::input::text::Text;
 use crate::output;
+use crate::output::pair::line_key_of_bytes;
 use crate::output::progress::Progress;
 use crate::process::signals::Signals;
 use crate::transfer::etcd::{self, CopyOptions, EtcdArgs};
@@ -229,7 +230,7 @@ impl ImportArgs {
 struct Import {
     client: Client,
     writing: JoinSet<(Record, Result<(), Error>)>,
-    keys_in_flight: BTreeSet<String>,
+    keys_in_flight: BTreeSet<Vec<u8>>,
     ack_log: Option<(PathBuf, File)>,
     progress: Progress,
     /// Number of pairs that were skipped because they were attached to a lease.
@@ -346,7 +347,8 @@ impl Import {
             Err(error) => return Err(self.fail_at(record.line, error.into())),
         }
         if let Some((path, log)) = &mut self.ack_log {
-            let line = format!("{}\n", escaped(&record.pair.key));
+            let key = &record.pair.key;
+            let line = str::from_utf8(key).map_or_else(|_| line_key_of_bytes(key).into(), escaped) + "\n";
             log.write_all(line.as_bytes()).map_err(|error| Failure::error(format!("{}: {error}", path.display())))?;
         }
         self.progress.add(record.offset);
@@ -355,7 +357,7 @@ impl Import {
 }
 
 fn set(client: &Client, Exported { key, value, ttl, .. }: &Exported) -> Set {
-    ttl.iter().fold(client.set(key, value.clone()), |set, ttl| set.ttl(*ttl))
+    ttl.iter().fold(client.set_binary(key.clone(), value.clone()), |set, ttl| set.ttl(*ttl))
 }
 
 /// Opens the input. For a regular file, also returns its size for progress reporting.
@@ -412,7 +414,7 @@ fn read_records(input: Box<dyn Read + Send>, reading: &Reading, note: impl Fn(St
             // Discard offsets for compressed or UTF-16 input, because positions in the decoded text do not match
             // positions in the file.
             let measured = |mut record: Record| {
-                record.pair.key.insert_str(0, &reading.prefix);
+                record.pair.key.splice(..0, reading.prefix.bytes());
                 Record { offset: if is_plain { record.offset } else { 0 }, ..record }
             };
             let skipped = format.read(text, &mut |record: Result<Record, BadLine>| send(record.map(measured)));
@@ -439,7 +441,11 @@ mod tests {
     fn read(text: &'static str) -> Vec<Result<(u64, String, u64), u64>> {
         let mut read = Vec::new();
         read_records(Box::new(text.as_bytes()), &Reading::default(), drop, &mut |record: Result<Record, BadLine>| {
-            read.push(record.map(|r| (r.line, r.pair.key, r.offset)).map_err(|bad| bad.line));
+            read.push(
+                record
+                    .map(|r| (r.line, String::from_utf8(r.pair.key).expect("UTF-8"), r.offset))
+                    .map_err(|bad| bad.line),
+            );
             true
         });
         read

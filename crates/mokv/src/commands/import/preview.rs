@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, stream};
-use mokv_client::{Client, Error};
+use mokv_client::{Client, Error, Pair};
 use tokio::sync::mpsc;
 
+use super::check::NO_REVISION;
 use super::record::{BadLine, Record};
 use crate::exit::Failure;
-use crate::output::pair::line_key;
+use crate::output::pair::line_key_of_bytes;
 use crate::output::{self, counted, note};
 
 /// Compares each record with its stored key, and prints the keys that differ. Fails if a line is invalid.
@@ -19,7 +20,7 @@ pub(super) async fn print(
 ) -> Result<(), Failure> {
     let with_stored = async |record: Result<Record, BadLine>| {
         let record = record?;
-        match client.get(&record.pair.key).await {
+        match stored(client, &record.pair.key).await {
             Err(Error::Invalid(reason)) => Err(BadLine { line: record.line, reason }),
             stored => Ok((record.pair, stored)),
         }
@@ -48,7 +49,7 @@ pub(super) async fn print(
         signs.insert(new.key, sign);
     }
     for (key, sign) in signs.iter().filter(|(_, sign)| **sign != '=') {
-        output::line(format_args!("{sign} {}", line_key(key)))?;
+        output::line(format_args!("{sign} {}", line_key_of_bytes(key)))?;
     }
     let [added, changed, equal] = ['+', '~', '='].map(|kind| signs.values().filter(|sign| **sign == kind).count());
     note(format_args!("dry run, nothing was written: {added} added, {changed} changed, {equal} unchanged"));
@@ -59,5 +60,13 @@ pub(super) async fn print(
         Ok(())
     } else {
         Err(Failure::error(format!("{} would not be imported", counted(invalid, "line"))))
+    }
+}
+
+async fn stored(client: &Client, key: &[u8]) -> Result<Option<Pair>, Error> {
+    match str::from_utf8(key) {
+        Ok(key) => client.get(key).await,
+        // Only a write can name a binary key. One whose condition fails returns the pair, and changes nothing.
+        Err(_) => Ok(client.set_binary(key, "").if_revision(NO_REVISION).previous().await?.previous),
     }
 }

@@ -181,17 +181,17 @@ impl Copy {
         self.write(writes).await
     }
 
-    async fn write(&mut self, writes: Vec<(String, Bytes, Option<Duration>)>) -> Result<(), Failure> {
+    async fn write(&mut self, writes: Vec<(Vec<u8>, Bytes, Option<Duration>)>) -> Result<(), Failure> {
         let client = self.client.clone();
-        let write = async |(key, value, ttl): (String, Bytes, Option<Duration>)| {
-            let written = ttl.into_iter().fold(client.set(&key, value), |set, ttl| set.ttl(ttl)).await;
+        let write = async |(key, value, ttl): (Vec<u8>, Bytes, Option<Duration>)| {
+            let written = ttl.into_iter().fold(client.set_binary(key.clone(), value), |set, ttl| set.ttl(ttl)).await;
             (key, written)
         };
         let mut written = stream::iter(writes).map(write).buffer_unordered(self.in_flight_max);
         while let Some((key, result)) = written.next().await {
             match result {
                 Ok(_) => self.progress.add(0),
-                Err(Error::Invalid(reason)) => self.refuse(key.as_bytes(), &reason),
+                Err(Error::Invalid(reason)) => self.refuse(&key, &reason),
                 Err(error) => return Err(error.into()),
             }
         }
@@ -209,14 +209,13 @@ impl Copy {
     }
 }
 
-fn key_in_mokv(database: u32, key: &[u8]) -> Result<String, &'static str> {
-    let key = std::str::from_utf8(key).map_err(|_| "the key is not valid UTF-8")?;
+fn key_in_mokv(database: u32, key: &[u8]) -> Result<Vec<u8>, &'static str> {
     let is_of_other =
-        || key.starts_with("db") && (1..=DATABASE_MAX).any(|other| key.starts_with(&format!("db{other}/")));
+        || key.starts_with(b"db") && (1..=DATABASE_MAX).any(|other| key.starts_with(format!("db{other}/").as_bytes()));
     match database {
         0 if is_of_other() => Err("in mökv, keys with this prefix belong to another database"),
         0 => Ok(key.to_owned()),
-        _ => Ok(format!("db{database}/{key}")),
+        _ => Ok([format!("db{database}/").as_bytes(), key].concat()),
     }
 }
 
