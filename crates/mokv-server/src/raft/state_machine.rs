@@ -139,6 +139,12 @@ pub(crate) fn apply_entry(store: &Store, entry: &Entry, is_follower: bool) -> io
     Ok(Vec::new())
 }
 
+/// Stops the node before it applies an entry out of order, which would make its state differ from the others'.
+fn assert_follows(applied: Option<Position>, next: Position) {
+    let follows = applied.is_none_or(|applied| next.index == applied.index + 1 && next.term >= applied.term);
+    assert!(follows, "the entry {next:?} does not follow the last applied one, {applied:?}");
+}
+
 impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotInfo;
     type SnapshotBuilder = Self;
@@ -157,6 +163,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
             let began = Instant::now();
+            assert_follows(self.store.stats().applied, position(&entry.log_id));
             let outcomes = apply_entry(&self.store, &entry, responder.is_none())?;
             self.counters.applied(began.elapsed());
             self.awaited.take(position(&entry.log_id)).into_iter().for_each(|callback| callback(&outcomes));

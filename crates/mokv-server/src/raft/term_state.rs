@@ -176,6 +176,7 @@ impl TermState {
     pub(super) fn settle(&self, term: u64, index: u64, voters: Vec<NodeId>) {
         let mut state = self.lock();
         if term == state.term && index >= state.leading.changed_at {
+            debug_assert!(!voters.is_empty(), "no voters would mean that the membership is changing");
             state.leading.voters = voters;
         }
     }
@@ -242,6 +243,7 @@ impl TermState {
             leading.announced = leading.announced.max(entry.index);
             if !mutant!(EarlyCommitUnmarked) {
                 leading.mark = leading.mark.max(Some(entry.index));
+                assert!(leading.mark >= Some(leading.announced), "no follower commits above the leader's mark");
             }
         }
         is_allowed
@@ -276,6 +278,7 @@ impl TermState {
         let following = &mut state.following;
         update(following);
         let index = following.acknowledged.min(following.leader_synced);
+        assert!(index >= following.committed, "the commit index of a follower never falls");
         (index > std::mem::replace(&mut following.committed, index)).then_some(LogId { term, index })
     }
 

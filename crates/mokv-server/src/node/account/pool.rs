@@ -118,7 +118,8 @@ impl Pool {
             return None;
         }
         let waiter = first.remove();
-        self.waiting.fetch_sub(1, SeqCst);
+        let waiting = self.waiting.fetch_sub(1, SeqCst);
+        debug_assert_eq!(waiting, count, "the counter follows the queue");
         *reached = if count == 1 { *last } else { *reached + (waiter.bytes / count) as u64 };
         Some((waiter, is_wanted))
     }
@@ -141,6 +142,7 @@ impl Payer {
     }
 
     async fn wait_for(&self, part: Part, bytes: usize) -> Reservation {
+        debug_assert!(part.has_queue(), "a call is refused if this part is full, and never waits for it");
         let pool = self.pool(part);
         // Declared before `granted`, so that it is dropped after it and finds a cancelled waiter closed.
         let _waiting = Waiting::begin(self, part);
@@ -278,12 +280,12 @@ impl Reservation {
 
     fn release(&mut self, bytes: usize) {
         self.bytes -= bytes;
-        self.payer.0.held[self.part as usize].fetch_sub(bytes, Relaxed);
+        let held = self.payer.0.held[self.part as usize].fetch_sub(bytes, Relaxed);
         let pool = self.payer.pool(self.part);
-        if self.is_of_reserve {
-            pool.reserve.used.fetch_sub(bytes, SeqCst);
-        } else {
-            pool.main.used.fetch_sub(bytes, SeqCst);
+        let level = if self.is_of_reserve { &pool.reserve } else { &pool.main };
+        let used = level.used.fetch_sub(bytes, SeqCst);
+        debug_assert!(held >= bytes && used >= bytes, "only reserved memory is released");
+        if !self.is_of_reserve {
             pool.serve(self.part);
         }
     }

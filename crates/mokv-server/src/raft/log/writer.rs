@@ -377,6 +377,11 @@ impl Writer {
             if self.group.places.is_empty() {
                 self.group.first = index;
             }
+            debug_assert_eq!(
+                index,
+                self.group.first + self.group.places.len() as u64,
+                "a group of entries has no gaps"
+            );
             self.group.places.push(place);
         }
         Ok(())
@@ -388,6 +393,10 @@ impl Writer {
             if from >= tail.end() {
                 return Ok(());
             }
+            debug_assert!(
+                self.purged.is_none_or(|purged| from > purged.index),
+                "entries of a snapshot are never truncated"
+            );
             tail.truncate(from);
         }
         if mutant!(TruncationForgotten) {
