@@ -5,6 +5,7 @@
 //! setting, where it was set and what is expected. This module does no I/O. The binary reads the sources and passes
 //! them in.
 
+mod addresses;
 mod etcd;
 mod layer;
 pub(super) mod memory;
@@ -23,6 +24,7 @@ pub use settings::{SETTINGS, Setting};
 
 use tonic::codegen::http::Uri;
 
+use self::addresses::Addresses;
 use self::security::Security;
 use crate::backup::{BackupOptions, place};
 use crate::cluster::bootstrap::core::Mode;
@@ -300,50 +302,33 @@ impl Config {
         let defaults = Layer::defaults();
         let settings = Layers { layers, defaults: &defaults };
 
-        let bind: HostPort = settings.required("bind-addr", str::parse)?;
-        let rpc_port = settings.required("rpc-port", units::parse_port)?;
+        let addresses = Addresses::read(&settings)?;
         let given_name = settings.optional("node-name", |text| Ok(text.to_owned()))?;
         let has_default_name = given_name.is_none();
         let node_name = given_name.unwrap_or_else(|| host.hostname.clone());
-        let advertise = advertise_addr(&settings, &bind, rpc_port)?;
+
         let voter = settings.required("voter", parse_bool)?;
         let mode = if may_bootstrap(&settings, &node_name)? { mode(&settings, voter)? } else { Mode::Join };
         let read_lease = read_lease(&settings)?;
         let request_bytes = settings.size("max-request-bytes", MAX_REQUEST_BYTES_MIN, MAX_REQUEST_BYTES_MAX)?;
         let limits = Limits::of_request_bytes(usize::try_from(request_bytes).unwrap_or(usize::MAX));
         let memory_budget = memory_budget(&settings, host)?;
-        let history = settings.optional("history-size", |text| size_within(text, HISTORY_BYTES_MIN, u64::MAX))?;
-        let memory = MemoryPlan::new(memory_budget, history, settings.optional("memory-quota", units::parse_size)?);
-        let mut warnings: Vec<_> = layers.iter().flat_map(Layer::warnings).cloned().collect();
-        if let Some(budget) = memory_budget.filter(|budget| memory.is_tight(*budget)) {
-            warnings.push(format!(
-                "memory-quota and history-size are too large for the memory budget of {budget} bytes, so the node may \
-                 run out of memory while installing a snapshot. Unset memory-quota to use a safe default"
-            ));
-        }
+        let memory = memory_plan(&settings, memory_budget)?;
         let security = Security::read(&settings)?;
-        warnings.extend(security.warning());
-        let bind_host = if bind.host.is_empty() { "0.0.0.0".into() } else { bind.host };
-        let at_bind_host = |port| vec![HostPort { host: bind_host.clone(), port }.to_string()];
-        let metrics_port = settings.required("metrics-port", units::parse_port)?;
-        let metrics_listen = |text: &str| if text == "none" { Ok(Vec::new()) } else { listen_addrs(text) };
-        let advertise_gossip = settings.optional("advertise-gossip-addr", advertise_gossip_addr)?;
+        let warnings = layers.iter().flat_map(Layer::warnings).cloned();
+        let warnings = warnings.chain(memory_warning(&memory, memory_budget)).chain(security.warning()).collect();
         let config = Self {
             data_dir: data_dir(&settings, host, &node_name)?,
-            advertise_gossip_addr: advertise_gossip
-                .unwrap_or(HostPort { host: advertise.host.clone(), port: bind.port })
-                .to_string(),
-            advertise_addr: advertise.to_string(),
             node_name,
             has_default_name,
-            rpc_listen: settings.optional("rpc-listen", listen_addrs)?.unwrap_or_else(|| at_bind_host(rpc_port)),
-            metrics_listen: settings
-                .optional("metrics-listen", metrics_listen)?
-                .unwrap_or_else(|| at_bind_host(metrics_port)),
-            bind_host,
-            gossip_port: bind.port,
-            rpc_port,
-            metrics_port,
+            advertise_addr: addresses.advertise,
+            advertise_gossip_addr: addresses.advertise_gossip,
+            rpc_listen: addresses.rpc_listen,
+            metrics_listen: addresses.metrics_listen,
+            bind_host: addresses.bind_host,
+            gossip_port: addresses.gossip_port,
+            rpc_port: addresses.rpc_port,
+            metrics_port: addresses.metrics_port,
             redis_port: settings.optional("redis-port", units::parse_port)?,
             redis_scripts: settings.required("redis-scripts", parse_bool)?,
             redis_flush_all: settings.required("redis-flush-all", parse_bool)?,
@@ -375,9 +360,7 @@ impl Config {
             heartbeat_interval: settings.short_duration("heartbeat-interval", HEARTBEAT_INTERVAL_MIN)?,
             election_timeout_min: settings.short_duration("election-timeout-min", Duration::ZERO)?,
             election_timeout_max: settings.short_duration("election-timeout-max", Duration::ZERO)?,
-            has_own_timing: ["heartbeat-interval", "election-timeout-min", "election-timeout-max"]
-                .iter()
-                .any(|name| settings.layers.iter().any(|layer| layer.get(name).is_some())),
+            has_own_timing: has_own_timing(layers),
             lease_reads: settings.required("lease-reads", parse_bool)?,
             read_lease,
             leases_all_reads: settings.required("read-lease-reads", |text| leases_all_reads(text, read_lease))?,
@@ -387,10 +370,7 @@ impl Config {
             restore_from: settings.optional("restore-from", place::check)?,
             restore_unencrypted: settings.required("restore-unencrypted", parse_bool)?,
             backup_secrets: settings.optional("backup-secrets", |text| Ok(PathBuf::from(text)))?,
-            backup: BackupOptions {
-                interval: settings.duration("backup-interval", BACKUP_INTERVAL_MIN)?,
-                keep: settings.duration_up_to(BACKUP_KEEP_MAX, "backup-keep", Duration::ZERO)?,
-            },
+            backup: backup_options(&settings)?,
             request_timeout: settings.duration("request-timeout", Duration::from_millis(1))?,
             shutdown_grace: settings.duration("shutdown-grace", Duration::ZERO)?,
             shutdown_delay: settings.duration("shutdown-delay", Duration::ZERO)?,
@@ -508,6 +488,32 @@ impl Config {
     }
 }
 
+fn memory_plan(settings: &Layers<'_>, budget: Option<u64>) -> Result<MemoryPlan, ConfigError> {
+    let history = settings.optional("history-size", |text| size_within(text, HISTORY_BYTES_MIN, u64::MAX))?;
+    Ok(MemoryPlan::new(budget, history, settings.optional("memory-quota", units::parse_size)?))
+}
+
+fn memory_warning(memory: &MemoryPlan, budget: Option<u64>) -> Option<String> {
+    let budget = budget.filter(|budget| memory.is_tight(*budget))?;
+    Some(format!(
+        "memory-quota and history-size are too large for the memory budget of {budget} bytes, so the node may \
+         run out of memory while installing a snapshot. Unset memory-quota to use a safe default"
+    ))
+}
+
+fn backup_options(settings: &Layers<'_>) -> Result<BackupOptions, ConfigError> {
+    Ok(BackupOptions {
+        interval: settings.duration("backup-interval", BACKUP_INTERVAL_MIN)?,
+        keep: settings.duration_up_to(BACKUP_KEEP_MAX, "backup-keep", Duration::ZERO)?,
+    })
+}
+
+/// Returns whether the operator has set any of Raft's timings.
+fn has_own_timing(layers: &[Layer]) -> bool {
+    let timings = ["heartbeat-interval", "election-timeout-min", "election-timeout-max"];
+    timings.iter().any(|name| layers.iter().any(|layer| layer.get(name).is_some()))
+}
+
 fn data_dir(settings: &Layers<'_>, host: &Host, node_name: &str) -> Result<PathBuf, ConfigError> {
     let given = settings.optional("data-dir", |text| Ok(PathBuf::from(text)))?;
     // For non-root users, append the node name to the default path, because they often run several test nodes on one
@@ -615,50 +621,6 @@ fn encrypt_key(settings: &Layers<'_>) -> Result<Option<KeySource>, ConfigError> 
             Err(settings.invalid("encrypt-key-file", "conflicts with encrypt-key: set only one of the two".to_owned()))
         }
         (given, file) => Ok(given.map(KeySource::Given).or(file.map(KeySource::File))),
-    }
-}
-
-/// Parses a list of listen addresses. An empty host means all interfaces.
-fn listen_addrs(text: &str) -> Result<Vec<String>, String> {
-    let parse = |item: &str| {
-        let HostPort { host, port } = item.parse()?;
-        Ok(HostPort { host: if host.is_empty() { "0.0.0.0".into() } else { host }, port }.to_string())
-    };
-    let addresses = layer::split_list(text).map(parse).collect::<Result<Vec<_>, String>>()?;
-    if addresses.is_empty() { Err("expected at least one HOST:PORT address".into()) } else { Ok(addresses) }
-}
-
-fn advertise_gossip_addr(text: &str) -> Result<HostPort, String> {
-    let address: HostPort = text.parse()?;
-    match is_wildcard(&address.host) {
-        true => Err(format!("{text:?} is a wildcard address: use an address that other nodes can connect to")),
-        false => Ok(address),
-    }
-}
-
-fn advertise_addr(settings: &Layers<'_>, bind: &HostPort, rpc_port: u16) -> Result<HostPort, ConfigError> {
-    let given = settings.optional("advertise-addr", |text| {
-        let address = match units::parse_host(text).filter(|host| !host.is_empty()) {
-            Some(host) => HostPort { host: host.to_owned(), port: rpc_port },
-            None => text.parse()?,
-        };
-        if is_wildcard(&address.host) {
-            Err(format!("{text:?} is a wildcard address: use an address that other nodes can connect to"))
-        } else {
-            Ok(address)
-        }
-    })?;
-    match given {
-        Some(address) => Ok(address),
-        None if is_wildcard(&bind.host) => {
-            let reason = format!(
-                "{:?} listens on every address, so other nodes can't know which one to use: set advertise-addr to this \
-                 machine's address or name",
-                bind.to_string()
-            );
-            Err(settings.invalid("bind-addr", reason))
-        }
-        None => Ok(HostPort { host: bind.host.clone(), port: rpc_port }),
     }
 }
 
