@@ -1,5 +1,5 @@
 //! Continuous backup with point-in-time restore. The leader uploads applied log entries to a directory or bucket within
-//! seconds, and occasionally uploads a snapshot. See `names.rs` for the layout.
+//! seconds, and occasionally uploads a snapshot. See `format/names.rs` for the layout.
 //!
 //! Applied entries never change, so duplicate or overlapping uploads are harmless, even from two leaders. Objects are
 //! therefore never locked or modified. Client writes never wait for the backup.
@@ -9,46 +9,18 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `names`, `object`, `listing` | object names, their encoding, and paged listings |
-//! | [`catalog`], `clock`, `lineage` | which objects, which log entry and which cluster a restore uses |
-//! | [`target`], [`place`], `bucket`, `http`, `sealed`, `marker` | storage backends and encryption |
-//! | `lead`, `check`, `ship`, `ledger` | the leader's checks, repairs and uploads |
-//! | `history`, `retention` | the leader's listing of old objects, and their expiry |
+//! | `format/` | the names and the encoding of objects, and the [`catalog`] of what they can restore |
+//! | [`target`] | directories and buckets, their listings, and encryption |
+//! | `restore/` | point-in-time and automatic restores, test restores, and reads of past values |
+//! | `upload/` | the leader's checks, repairs and uploads, and the expiry of old objects |
 //! | `health`, `status` | the one verdict on the backup's health, and how each node gets it |
-//! | `source`, `load` | point-in-time restore |
-//! | `drill` | daily test restore on a follower |
-//! | `past` | historical reads of a key range |
-//! | `choice`, `revive` | automatic restore into a new cluster: from which backup, and how |
 
-mod bucket;
-pub mod catalog;
-mod check;
-mod choice;
-mod clock;
-mod drill;
+mod format;
 mod health;
-mod history;
-mod http;
-mod lead;
-mod ledger;
-mod lineage;
-mod listing;
-#[doc(hidden)]
-pub mod load;
-mod marker;
-#[doc(hidden)]
-pub mod names;
-mod object;
-mod past;
-pub mod place;
-mod retention;
-#[doc(hidden)]
-pub mod revive;
-mod sealed;
-mod ship;
-mod source;
+mod restore;
 mod status;
 pub mod target;
+mod upload;
 
 use std::fmt;
 use std::sync::Arc;
@@ -59,16 +31,22 @@ use mokv_proto::inspect::GetBackupResponse;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::time::Instant;
 
-pub use self::catalog::{Catalog, End, Moment, Span};
-use self::lineage::Location;
-pub use self::lineage::{find_cluster, known_until};
-pub use self::listing::read_catalog;
-use self::load::{Restored, Room};
-pub use self::marker::init;
+pub use self::format::catalog;
+pub use self::format::catalog::{Catalog, End, Moment, Span};
+#[doc(hidden)]
+pub use self::format::names;
 #[doc(hidden)]
 #[cfg(fuzzing)]
-pub use self::object::fuzz_object;
-pub use self::past::Past;
+pub use self::format::object::fuzz_object;
+use self::restore::lineage::Location;
+pub use self::restore::lineage::{find_cluster, known_until};
+use self::restore::load::{Restored, Room};
+pub use self::restore::past::Past;
+#[doc(hidden)]
+pub use self::restore::{load, revive};
+pub use self::target::listing::read_catalog;
+pub use self::target::marker::init;
+pub use self::target::place;
 use self::target::{Target, TargetError};
 use crate::node::Node;
 use crate::types::units::millis;
@@ -184,12 +162,12 @@ struct Inner {
     options: BackupOptions,
     started: Instant,
     /// What this node knows as the leader. It is empty on a follower.
-    ledger: watch::Sender<ledger::Ledger>,
+    ledger: watch::Sender<upload::ledger::Ledger>,
     /// What this node last heard from the leader.
     heard: watch::Sender<GetBackupResponse>,
-    requests: mpsc::Sender<lead::Request>,
+    requests: mpsc::Sender<upload::lead::Request>,
     expiry_due: Notify,
-    memo: Mutex<history::Memo>,
+    memo: Mutex<upload::history::Memo>,
     /// The error of this node's last test restore, if it failed.
     drill_error: watch::Sender<Option<String>>,
     /// Allows only one in-memory restore at a time, because concurrent restores could exhaust the node's memory.
@@ -222,9 +200,9 @@ impl Backup {
         inner.node.link_backup(Arc::<Inner>::downgrade(&inner));
         let backup = Self { inner };
         backup.inner.heard.send_replace(backup.unknown("this node has just started".into()).state.unwrap_or_default());
-        backup.node().tasks().spawn(lead::run(backup.clone(), requested));
+        backup.node().tasks().spawn(upload::lead::run(backup.clone(), requested));
         backup.node().tasks().spawn(status::follow(backup.clone()));
-        backup.node().tasks().spawn(drill::run(backup.clone()));
+        backup.node().tasks().spawn(restore::drill::run(backup.clone()));
         backup
     }
 
@@ -273,7 +251,7 @@ pub(crate) fn revisions_to_skip(restored: u64, highest: u64, bump: u64) -> u64 {
 /// Formats the error for an unusable object. A decryption failure may only mean that a key is missing.
 fn damage(problem: &str) -> String {
     match problem {
-        sealed::DECRYPTION_FAILED => {
+        target::sealed::DECRYPTION_FAILED => {
             "needs a key that is not in backup.key, or is damaged. Add the key if you have it".into()
         }
         _ => format!("is damaged ({problem})"),

@@ -11,9 +11,9 @@ use tokio::time::{Instant, timeout};
 use tonic::Code;
 
 use super::health::{Facts, judge};
-use super::lead::Request;
-use super::ledger::{Content, Ledger};
-use super::listing::read_newest;
+use super::target::listing::read_newest;
+use super::upload::lead::Request;
+use super::upload::ledger::{Content, Ledger};
 use super::{Backup, BackupError, Inner};
 use crate::node::Freshness;
 use crate::node::backup_link::BackupSource;

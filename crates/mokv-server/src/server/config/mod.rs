@@ -26,7 +26,8 @@ use tonic::codegen::http::Uri;
 
 use self::addresses::Addresses;
 use self::security::Security;
-use crate::backup::{BackupOptions, place};
+use crate::backup::BackupOptions;
+use crate::backup::place;
 use crate::cluster::bootstrap::core::Mode;
 use crate::node::{ClientPolicy, Limits};
 pub use crate::types::units::EncryptKey;

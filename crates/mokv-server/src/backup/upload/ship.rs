@@ -9,14 +9,14 @@ use openraft::{EntryPayload, RaftLogReader};
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 
-use super::clock::DAY_MS;
-use super::lead::{POLL, Shipper};
-use super::ledger::{Content, Ledger};
-use super::lineage::ALIVE_INTERVAL;
-use super::listing::LOGS_PER_BASE_MAX;
-use super::names::{BaseName, LogName, Note, PartName, log_path, note_path, part_path};
-use super::object::{self, PartWriter};
-use super::{BackupError, End};
+use crate::backup::format::clock::DAY_MS;
+use crate::backup::format::names::{BaseName, LogName, Note, PartName, log_path, note_path, part_path};
+use crate::backup::format::object::{self, PartWriter};
+use crate::backup::restore::lineage::ALIVE_INTERVAL;
+use crate::backup::target::listing::LOGS_PER_BASE_MAX;
+use crate::backup::upload::lead::{POLL, Shipper};
+use crate::backup::upload::ledger::{Content, Ledger};
+use crate::backup::{BackupError, End};
 use crate::environment::mutants::mutant;
 use crate::raft::snapshot::SnapshotInfo;
 use crate::raft::types::Entry;
@@ -42,7 +42,7 @@ fn not_copied(what: &str, error: impl std::fmt::Display) -> BackupError {
 
 impl Shipper<'_> {
     /// Returns whether there are changes to upload, or housekeeping entries that have waited long enough.
-    pub(super) fn has_news(&self) -> bool {
+    pub(in crate::backup) fn has_news(&self) -> bool {
         let (content, stats) = Content::of(self.backup.node().store());
         let has_entries = stats.applied.map(|applied| applied.index) > self.shipped;
         self.ledger().content != Some(content)
@@ -54,7 +54,7 @@ impl Shipper<'_> {
         self.backup.node().log().purged().is_some_and(|purged| Some(purged.index) > self.shipped)
     }
 
-    pub(super) fn is_base_due(&self) -> bool {
+    pub(in crate::backup) fn is_base_due(&self) -> bool {
         let Some(base) = self.ledger().base else { return true };
         let (node, now_ms) = (self.backup.node(), self.backup.now_ms());
         let is_old = now_ms > base.time_ms.saturating_add(DAY_MS) || base.time_ms > now_ms.saturating_add(FUTURE_MS);
@@ -64,7 +64,7 @@ impl Shipper<'_> {
     }
 
     /// Takes a snapshot of the current state and uploads it to the backup.
-    pub(super) async fn add_base(&mut self) -> Result<(), BackupError> {
+    pub(in crate::backup) async fn add_base(&mut self) -> Result<(), BackupError> {
         let (node, ledger) = (self.backup.node(), &self.backup.inner.ledger);
         // Append a log entry first, so that this snapshot has a higher index than all earlier ones. After encryption
         // was enabled, that entry also authenticates the older objects. A failure is harmless.
@@ -147,7 +147,7 @@ impl Shipper<'_> {
     }
 
     /// Uploads all applied log entries that the backup lacks.
-    pub(super) async fn add_log(&mut self) -> Result<(), BackupError> {
+    pub(in crate::backup) async fn add_log(&mut self) -> Result<(), BackupError> {
         let (node, began) = (self.backup.node(), Instant::now());
         let (content, stats) = Content::of(node.store());
         let last = match mutant!(BackupUnapplied) {
@@ -221,7 +221,7 @@ impl Shipper<'_> {
 
     /// Writes a note that the cluster is running: at the start of a term, after a new snapshot, and regularly while
     /// idle. A restore uses the note to distinguish an idle cluster from a stopped one.
-    pub(super) async fn note_alive(&mut self) -> Result<(), BackupError> {
+    pub(in crate::backup) async fn note_alive(&mut self) -> Result<(), BackupError> {
         let is_recent = |at: Instant| at.elapsed() < ALIVE_INTERVAL;
         let Ledger { base, safe, .. } = *self.ledger();
         let base = base.map_or(0, |base| base.index);

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use mokv_proto::internal::BackupRecord;
 use rand::Rng;
 
-use super::BackupError;
-use super::names::is_cluster_id;
-use super::target::{Target, TargetError};
+use crate::backup::BackupError;
+use crate::backup::format::names::is_cluster_id;
+use crate::backup::target::{Target, TargetError};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 
@@ -20,7 +20,7 @@ const BY_OPERATOR: &str = ".mokv-init-";
 const BY_CLUSTER: &str = ".mokv-backup-";
 
 /// The folder in which `mokv backup verify` tests its permissions.
-pub(super) const CHECK_FOLDER: &str = "check";
+pub(in crate::backup) const CHECK_FOLDER: &str = "check";
 
 /// Maximum length of each list in a cluster's record.
 const REMEMBERED_MAX: usize = 32;
@@ -50,14 +50,18 @@ fn is_marker(folder: &str) -> bool {
 }
 
 /// Returns whether a new cluster may start empty, given the top-level `folders` of a location that has no backup.
-pub(super) fn is_first_installation(folders: &[String], is_directory: bool) -> bool {
+pub(in crate::backup) fn is_first_installation(folders: &[String], is_directory: bool) -> bool {
     let is_ours = |folder: &String| is_marker(folder) || is_cluster_id(folder) || folder == CHECK_FOLDER;
     folders.iter().any(|folder| folder.starts_with(BY_OPERATOR)) || (!is_directory && folders.iter().all(is_ours))
 }
 
 /// Checks that the directory `target` has an acceptable marker, and adds the marker to `record`. A directory that the
 /// cluster has never used gets a new marker.
-pub(super) async fn confirm(tasks: &Tasks, target: &dyn Target, record: &mut BackupRecord) -> Result<(), BackupError> {
+pub(in crate::backup) async fn confirm(
+    tasks: &Tasks,
+    target: &dyn Target,
+    record: &mut BackupRecord,
+) -> Result<(), BackupError> {
     // Ignore differences in spelling, such as a trailing slash.
     let path = Path::new(&target.name()).components().collect::<PathBuf>().display().to_string();
     if adopt(record, &path, target.folders().await?) {

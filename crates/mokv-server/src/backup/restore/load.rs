@@ -10,12 +10,12 @@ use futures_util::{StreamExt, stream};
 use openraft::EntryPayload;
 use tokio::time::sleep;
 
-use super::listing::{LogPages, Logs};
-use super::names::{BaseName, LogName, log_path, part_path};
-use super::object::{LogObject, decode_log, uncompressed_size, unpack};
-use super::source::{self, Fetched, Source, fetch};
-use super::target::{Target, TargetError};
-use super::{BackupError, Catalog, Moment};
+use crate::backup::format::names::{BaseName, LogName, log_path, part_path};
+use crate::backup::format::object::{LogObject, decode_log, uncompressed_size, unpack};
+use crate::backup::restore::source::{self, Fetched, Source, fetch};
+use crate::backup::target::listing::{LogPages, Logs};
+use crate::backup::target::{Target, TargetError};
+use crate::backup::{BackupError, Catalog, Moment};
 use crate::environment::mutants::mutant;
 use crate::environment::process;
 use crate::environment::runtime::Tasks;
@@ -62,12 +62,12 @@ pub struct Restored {
 
 /// The memory that a restore may use.
 #[derive(Clone, Copy)]
-pub(super) struct Room<'a> {
-    pub(super) bytes_max: u64,
+pub(in crate::backup) struct Room<'a> {
+    pub(in crate::backup) bytes_max: u64,
     /// Memory in bytes that the whole process may use. The restore fails before it would exceed this.
-    pub(super) budget: Option<u64>,
+    pub(in crate::backup) budget: Option<u64>,
     /// A node's tasks, or `None` if nothing else runs in this process.
-    pub(super) tasks: Option<&'a Tasks>,
+    pub(in crate::backup) tasks: Option<&'a Tasks>,
 }
 
 impl Room<'_> {
@@ -80,7 +80,7 @@ impl Room<'_> {
     }
 
     /// Drops `store`, and waits until its memory is free.
-    pub(super) async fn free(self, store: Store) {
+    pub(in crate::backup) async fn free(self, store: Store) {
         drop(self.run(move || drop(store)).await);
     }
 }
@@ -232,22 +232,26 @@ pub async fn load(target: &dyn Target, folder: &str, moment: Moment) -> Result<R
 }
 
 /// A restore from one cluster's backup.
-pub(super) struct Restoring<'a> {
+pub(in crate::backup) struct Restoring<'a> {
     source: Source<'a>,
     room: Room<'a>,
     /// Size of the restored data when the process's memory was last measured.
     measured_at: u64,
     /// The unusable objects met so far, as paths within the cluster's folder. The restore may succeed without them.
-    pub(super) damaged: Vec<String>,
+    pub(in crate::backup) damaged: Vec<String>,
 }
 
 impl<'a> Restoring<'a> {
-    pub(super) async fn open(target: &'a dyn Target, folder: &'a str, room: Room<'a>) -> Result<Self, BackupError> {
+    pub(in crate::backup) async fn open(
+        target: &'a dyn Target,
+        folder: &'a str,
+        room: Room<'a>,
+    ) -> Result<Self, BackupError> {
         Ok(Self { source: Source::open(target, folder).await?, room, measured_at: 0, damaged: Vec::new() })
     }
 
     /// Restores the state at `moment`.
-    pub(super) async fn load(&mut self, moment: Moment) -> Result<Restored, BackupError> {
+    pub(in crate::backup) async fn load(&mut self, moment: Moment) -> Result<Restored, BackupError> {
         let (latest_base, stop) = match moment {
             Moment::Newest => (u64::MAX, Stop::Never),
             Moment::Revision(revision) => {

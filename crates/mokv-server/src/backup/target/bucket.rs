@@ -15,8 +15,8 @@ use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::path::Path;
 use object_store::{BackoffConfig, ClientOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
 
-use super::http::Connector;
-use super::target::{Listed, Target, TargetError, TargetFuture};
+use crate::backup::target::http::Connector;
+use crate::backup::target::{Listed, Target, TargetError, TargetFuture};
 
 /// Default timeout for one HTTP request, including the response body. It must allow for objects of several megabytes.
 const REQUEST_MAX: Duration = Duration::from_secs(60);
@@ -26,12 +26,12 @@ const REQUEST_MAX: Duration = Duration::from_secs(60);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// URL schemes of the supported object stores.
-pub(super) const SCHEMES: [&str; 3] = ["s3", "gs", "az"];
+pub(in crate::backup) const SCHEMES: [&str; 3] = ["s3", "gs", "az"];
 
 /// Returns whether the environment variable `name` is meant for the provider of the bucket at `url`.
 ///
 /// `object_store` also accepts general names such as `ENDPOINT` and `TOKEN`, which are often set for other programs.
-pub(super) fn is_provider_variable(url: &str, name: &str) -> bool {
+pub(in crate::backup) fn is_provider_variable(url: &str, name: &str) -> bool {
     let name = name.to_ascii_uppercase();
     match url.split_once("://").map(|(scheme, _)| scheme) {
         Some("s3") => name.starts_with("AWS_"),
@@ -43,7 +43,7 @@ pub(super) fn is_provider_variable(url: &str, name: &str) -> bool {
 }
 
 /// A backup target that stores objects under a path prefix in a bucket.
-pub(super) struct Bucket {
+pub(in crate::backup) struct Bucket {
     url: String,
     store: Arc<dyn ObjectStore>,
     /// The same S3 bucket, with a checksum on each upload. Object Lock requires one, but some servers reject it.
@@ -68,7 +68,11 @@ impl Bucket {
     /// `AWS_ACCESS_KEY_ID`. `ca` holds additional CA certificates in PEM format.
     ///
     /// If no credentials are given, they are fetched from the cloud's instance metadata service.
-    pub(super) fn open(url: &str, variables: &BTreeMap<String, String>, ca: Option<&[u8]>) -> Result<Self, String> {
+    pub(in crate::backup) fn open(
+        url: &str,
+        variables: &BTreeMap<String, String>,
+        ca: Option<&[u8]>,
+    ) -> Result<Self, String> {
         let failed = |error: object_store::Error| format!("{url}: {error}");
         let (scheme, rest) = url.split_once("://").ok_or_else(|| format!("{url} is not a valid URL"))?;
         let (bucket, folder) = rest.split_once('/').unwrap_or((rest, ""));
@@ -130,7 +134,7 @@ impl Bucket {
     }
 
     /// Switches to the folder with the encoded name if release `15c221b` has left a backup there.
-    pub(super) async fn find_folder(self) -> Result<Self, TargetError> {
+    pub(in crate::backup) async fn find_folder(self) -> Result<Self, TargetError> {
         if self.folder == self.encoded_folder {
             return Ok(self);
         }

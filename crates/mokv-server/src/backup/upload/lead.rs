@@ -6,10 +6,12 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::ledger::{Content, Ledger};
-use super::names::{BaseName, Note};
-use super::target::KeyIds;
-use super::{Backup, BackupError, history, retention};
+use crate::backup::format::names::{BaseName, Note};
+use crate::backup::target::KeyIds;
+use crate::backup::upload::history;
+use crate::backup::upload::ledger::{Content, Ledger};
+use crate::backup::upload::retention;
+use crate::backup::{Backup, BackupError};
 use crate::raft::Leadership;
 use crate::raft::types::LogId;
 
@@ -24,47 +26,47 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 const REST_PER_CHECK: u32 = 4;
 
 /// Polling interval while waiting for the store.
-pub(super) const POLL: Duration = Duration::from_millis(100);
+pub(in crate::backup) const POLL: Duration = Duration::from_millis(100);
 
 /// Interval at which the leader checks for changes that have not been uploaded yet.
 const LAG_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A request to check the backup now.
-pub(super) struct Request {
+pub(in crate::backup) struct Request {
     /// Whether to upload pending changes too.
-    pub(super) upload: bool,
+    pub(in crate::backup) upload: bool,
     /// Objects that a test restore could not use.
-    pub(super) suspects: Vec<String>,
+    pub(in crate::backup) suspects: Vec<String>,
     /// Dropped when the request has been served.
-    pub(super) _done: oneshot::Sender<()>,
+    pub(in crate::backup) _done: oneshot::Sender<()>,
 }
 
 /// The state of the task that checks the backup (`check.rs`) and uploads to it (`ship.rs`).
-pub(super) struct Shipper<'a> {
-    pub(super) backup: &'a Backup,
-    pub(super) cluster_id: String,
-    pub(super) folder: String,
+pub(in crate::backup) struct Shipper<'a> {
+    pub(in crate::backup) backup: &'a Backup,
+    pub(in crate::backup) cluster_id: String,
+    pub(in crate::backup) folder: String,
     /// Log index after which the next upload starts. `None` until the first check.
-    pub(super) shipped: Option<u64>,
+    pub(in crate::backup) shipped: Option<u64>,
     /// ID of the entry at `shipped`, if this leader uploaded it.
-    pub(super) last: Option<LogId>,
+    pub(in crate::backup) last: Option<LogId>,
     /// When this leader last uploaded log entries.
-    pub(super) logged: Option<Instant>,
+    pub(in crate::backup) logged: Option<Instant>,
     /// The latest [`Note::Alive`], and the time at which this leader wrote it.
-    pub(super) alive: Option<(Note, Instant)>,
-    pub(super) logs_since_base: usize,
+    pub(in crate::backup) alive: Option<(Note, Instant)>,
+    pub(in crate::backup) logs_since_base: usize,
     /// The last snapshot whose encryption was checked, and the fingerprint of its key.
-    pub(super) keyed: Option<(BaseName, Option<u64>)>,
+    pub(in crate::backup) keyed: Option<(BaseName, Option<u64>)>,
     /// Fingerprints of the encryption keys at the last check.
-    pub(super) keys: Option<KeyIds>,
+    pub(in crate::backup) keys: Option<KeyIds>,
     /// Objects to read at the next check, as paths within the cluster's folder.
-    pub(super) suspects: BTreeSet<String>,
+    pub(in crate::backup) suspects: BTreeSet<String>,
     /// Time of the last repair snapshot for damage that a follower reported and this node could not confirm.
-    pub(super) obliged: Option<Instant>,
+    pub(in crate::backup) obliged: Option<Instant>,
 }
 
 /// Keeps the backup whole and up to date whenever this node is the leader.
-pub(super) async fn run(backup: Backup, mut requests: mpsc::Receiver<Request>) {
+pub(in crate::backup) async fn run(backup: Backup, mut requests: mpsc::Receiver<Request>) {
     let mut leadership = backup.node().raft().leadership();
     while let Ok(term) = leadership.wait_for(Leadership::is_leader).await.map(|now| now.term) {
         tokio::select! {
@@ -201,7 +203,7 @@ impl Shipper<'_> {
         self.note_alive().await
     }
 
-    pub(super) fn ledger(&self) -> watch::Ref<'_, Ledger> {
+    pub(in crate::backup) fn ledger(&self) -> watch::Ref<'_, Ledger> {
         self.backup.inner.ledger.borrow()
     }
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mokv_proto::internal::BackupRecord;
 
-use super::listing::{LogPages, Outline};
-use super::names::{Note, is_cluster_id};
-use super::target::{Target, TargetError};
-use super::{BackupError, Moment, written};
+use crate::backup::format::names::{Note, is_cluster_id};
+use crate::backup::target::listing::{LogPages, Outline};
+use crate::backup::target::{Target, TargetError};
+use crate::backup::{BackupError, Moment, written};
 use crate::types::units::millis;
 
 /// Interval at which an idle leader writes a note to show that the cluster is still running.
-pub(super) const ALIVE_INTERVAL: Duration = Duration::from_secs(50);
+pub(in crate::backup) const ALIVE_INTERVAL: Duration = Duration::from_secs(50);
 
 /// A cluster counts as stopped if it has written nothing to the backup for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(180);
@@ -32,9 +32,9 @@ const CONCURRENT_FOLDERS: usize = 4;
 
 /// Summary of one cluster's backup. Times are Unix times in milliseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Cluster {
+pub(in crate::backup) struct Cluster {
     /// The cluster's ID, or an empty string if the location itself is the cluster's folder.
-    pub(super) id: String,
+    pub(in crate::backup) id: String,
     ancestors: Vec<String>,
     began_ms: u64,
     /// Timestamp of the newest [`Note::Origin`]. It is later than `began_ms` if an ancestor's clock was ahead.
@@ -42,7 +42,7 @@ pub(super) struct Cluster {
     /// Time and revision of the oldest snapshot, or `None` if the folder has lost all snapshots.
     oldest: Option<(u64, u64)>,
     /// The last time at which the cluster is known to have been running.
-    pub(super) last_ms: u64,
+    pub(in crate::backup) last_ms: u64,
     /// Time and revision of the last write in the backup.
     newest: (u64, u64),
     /// Whether the cluster writes notes while it is idle. Older releases do not, so their idle clusters look stopped.
@@ -51,7 +51,7 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Lists the folder of the cluster `id`. Returns `None` if that cluster never completed a backup.
-    pub(super) async fn read(target: &dyn Target, id: String) -> Result<Option<Self>, TargetError> {
+    pub(in crate::backup) async fn read(target: &dyn Target, id: String) -> Result<Option<Self>, TargetError> {
         let mut cluster = Self { id, began_ms: u64::MAX, ..Self::default() };
         let folder = cluster.folder();
         let Outline { catalog, notes } = Outline::read(target, &folder, 0).await?;
@@ -79,7 +79,7 @@ impl Cluster {
         Ok((oldest.is_some() || !logs.is_empty() || cluster.notes_life).then_some(cluster))
     }
 
-    pub(super) fn folder(&self) -> String {
+    pub(in crate::backup) fn folder(&self) -> String {
         if self.id.is_empty() { String::new() } else { format!("{}/", self.id) }
     }
 
@@ -90,7 +90,7 @@ impl Cluster {
     }
 
     /// Returns whether this cluster has replaced `earlier`: both have the same data, and `earlier` stopped first.
-    pub(super) fn succeeds(&self, earlier: &Self) -> bool {
+    pub(in crate::backup) fn succeeds(&self, earlier: &Self) -> bool {
         let is_related = self.descends_from(earlier) || self.ancestors.iter().any(|id| earlier.ancestors.contains(id));
         // Allow for an ancestor whose clock was ahead, but only by a few minutes. A lost note is rewritten with a later
         // time, which must not count.
@@ -112,7 +112,7 @@ impl Cluster {
     }
 
     /// Fails if the cluster had stopped uploading well before `moment`, so that writes may be missing.
-    pub(super) fn check_reaches(&self, moment: Moment) -> Result<(), BackupError> {
+    pub(in crate::backup) fn check_reaches(&self, moment: Moment) -> Result<(), BackupError> {
         match moment {
             Moment::Time(wanted) if self.notes_life && wanted > self.last_ms.saturating_add(millis(SILENCE_MAX)) => {
                 Err(BackupError::TooLate { revision: self.newest.1, time_ms: self.last_ms })
@@ -124,15 +124,15 @@ impl Cluster {
 
 /// The backups in one location.
 #[derive(Debug, Default)]
-pub(super) struct Location {
+pub(in crate::backup) struct Location {
     name: String,
     /// The top-level folders, including markers and those of other programs.
-    pub(super) folders: Vec<String>,
-    pub(super) clusters: Vec<Cluster>,
+    pub(in crate::backup) folders: Vec<String>,
+    pub(in crate::backup) clusters: Vec<Cluster>,
 }
 
 impl Location {
-    pub(super) async fn read(target: &dyn Target) -> Result<Self, TargetError> {
+    pub(in crate::backup) async fn read(target: &dyn Target) -> Result<Self, TargetError> {
         let folders = target.folders().await?;
         let ids = match folders.iter().any(|folder| ["base", "notes"].contains(&folder.as_str())) {
             true => vec![String::new()],
@@ -148,7 +148,7 @@ impl Location {
     }
 
     /// Returns the only cluster that no other has replaced.
-    pub(super) fn latest(&self) -> Result<&Cluster, BackupError> {
+    pub(in crate::backup) fn latest(&self) -> Result<&Cluster, BackupError> {
         let is_latest = |cluster: &&Cluster| !self.clusters.iter().any(|later| later.succeeds(cluster));
         let mut latest: Vec<&Cluster> = self.clusters.iter().filter(is_latest).collect();
         if latest.is_empty() {
@@ -167,7 +167,11 @@ impl Location {
     }
 
     /// Returns `cluster` if it had begun by `moment`. Otherwise returns the predecessor that was running then.
-    pub(super) fn at<'a>(&'a self, cluster: &'a Cluster, moment: Moment) -> Result<&'a Cluster, BackupError> {
+    pub(in crate::backup) fn at<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+        moment: Moment,
+    ) -> Result<&'a Cluster, BackupError> {
         if cluster.existed_at(moment) {
             return Ok(cluster);
         }
@@ -183,7 +187,7 @@ impl Location {
     }
 
     /// Lists the location that holds `target`, if `target` is the folder of a single cluster.
-    pub(super) async fn around(target: &dyn Target) -> Self {
+    pub(in crate::backup) async fn around(target: &dyn Target) -> Self {
         let Some(parent) = target.parent() else { return Self::default() };
         Self::read(&*parent).await.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot look for later clusters; their revisions may be reused");
@@ -192,26 +196,26 @@ impl Location {
     }
 
     /// Returns the highest revision that any cluster here is known to have given out.
-    pub(super) fn highest_revision(&self) -> u64 {
+    pub(in crate::backup) fn highest_revision(&self) -> u64 {
         self.clusters.iter().map(|cluster| cluster.newest.1).max().unwrap_or(0)
     }
 
     /// Returns the path of a cluster here that has replaced `source`, whose ID is `id`.
-    pub(super) fn successor_of(&self, source: &Cluster, id: &str) -> Option<String> {
+    pub(in crate::backup) fn successor_of(&self, source: &Cluster, id: &str) -> Option<String> {
         let source = Cluster { id: id.to_owned(), ..source.clone() };
         let is_heir = |later: &&Cluster| !later.id.is_empty() && later.succeeds(&source);
         self.clusters.iter().filter(is_heir).max_by_key(|later| later.began_ms).map(|later| self.path(later))
     }
 
     /// Returns the path of another backup of `source`, whose ID is `id`, if that backup has later writes.
-    pub(super) fn newer_backup_of(&self, source: &Cluster, id: &str) -> Option<String> {
+    pub(in crate::backup) fn newer_backup_of(&self, source: &Cluster, id: &str) -> Option<String> {
         let (time_ms, revision) = source.newest;
         let is_newer = |other: &&Cluster| other.id == id && (other.newest.1, other.newest.0) > (revision, time_ms);
         self.clusters.iter().find(is_newer).map(|newer| self.path(newer))
     }
 
     /// Describes each cluster, to help an operator choose.
-    pub(super) fn describe(&self) -> String {
+    pub(in crate::backup) fn describe(&self) -> String {
         let describe = |Cluster { id, ancestors, began_ms, last_ms, newest: (_, revision), .. }: &Cluster| {
             let origin =
                 if ancestors.is_empty() { String::new() } else { format!(" (restored from {})", ancestors.join(", ")) };
@@ -250,7 +254,7 @@ pub async fn known_until(target: &dyn Target, time_ms: u64) -> Result<u64, Backu
 }
 
 /// Transfers `record` to the restored cluster `heir`, and adds the previous cluster to its ancestors.
-pub(super) fn hand_on(record: &mut BackupRecord, heir: &str) {
+pub(in crate::backup) fn hand_on(record: &mut BackupRecord, heir: &str) {
     if record.cluster_id != heir && !record.ancestors.iter().any(|id| id == heir) {
         let parent = std::mem::replace(&mut record.cluster_id, heir.to_owned());
         record.ancestors.splice(..0, Some(parent).filter(|id| is_cluster_id(id)));

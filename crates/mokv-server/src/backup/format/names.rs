@@ -135,23 +135,23 @@ impl fmt::Display for Note {
 }
 
 /// Returns whether `name` has the form of a cluster ID.
-pub(super) fn is_cluster_id(name: &str) -> bool {
+pub(in crate::backup) fn is_cluster_id(name: &str) -> bool {
     name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-pub(super) fn log_path(folder: &str, name: &LogName) -> String {
+pub(in crate::backup) fn log_path(folder: &str, name: &LogName) -> String {
     format!("{folder}log/{name}")
 }
 
-pub(super) fn part_path(folder: &str, name: &PartName) -> String {
+pub(in crate::backup) fn part_path(folder: &str, name: &PartName) -> String {
     format!("{folder}base/{name}")
 }
 
-pub(super) fn proof_path(folder: &str, name: &ProofName) -> String {
+pub(in crate::backup) fn proof_path(folder: &str, name: &ProofName) -> String {
     format!("{folder}proof/{name}")
 }
 
-pub(super) fn note_path(folder: &str, note: &Note) -> String {
+pub(in crate::backup) fn note_path(folder: &str, note: &Note) -> String {
     format!("{folder}notes/{note}")
 }
 

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::clock::DAY_MS;
-use super::names::{BaseName, LogName, Note, PartName, ProofName};
+use crate::backup::format::clock::DAY_MS;
+use crate::backup::format::names::{BaseName, LogName, Note, PartName, ProofName};
 use crate::environment::mutants::mutant;
 
 /// Number of most recent snapshots that are always kept, regardless of their age.
@@ -57,11 +57,11 @@ pub struct Catalog {
 /// Evidence of how old the newest snapshot is, used to decide what has expired. The default assumes that no time has
 /// passed.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Elapsed {
+pub(in crate::backup) struct Elapsed {
     /// Time since the newest snapshot was taken, in milliseconds.
-    pub(super) since_newest_ms: u64,
+    pub(in crate::backup) since_newest_ms: u64,
     /// Whether the target's own clock agrees with the time in the newest snapshot's name.
-    pub(super) is_newest_confirmed: bool,
+    pub(in crate::backup) is_newest_confirmed: bool,
 }
 
 /// Backup objects that are no longer needed and can be deleted.
@@ -98,14 +98,14 @@ impl Catalog {
     }
 
     /// Replaces the catalog's log objects.
-    pub(super) fn with_logs(self, logs: impl IntoIterator<Item = LogName>) -> Self {
+    pub(in crate::backup) fn with_logs(self, logs: impl IntoIterator<Item = LogName>) -> Self {
         let mut logs: Vec<LogName> = logs.into_iter().collect();
         logs.sort_by_key(|log| (log.first, log.last));
         Self { logs, ..self }
     }
 
     /// Removes the objects that `notes` mark as damaged.
-    pub(super) fn without_damaged(mut self, notes: &[Note]) -> Self {
+    pub(in crate::backup) fn without_damaged(mut self, notes: &[Note]) -> Self {
         for note in notes {
             match note {
                 Note::DamagedLog(damaged) => self.logs.retain(|log| log != damaged),
@@ -117,22 +117,22 @@ impl Catalog {
     }
 
     /// Keeps only the snapshots for which `is_kept` returns `true`.
-    pub(super) fn retain_bases(&mut self, is_kept: impl Fn(&BaseName) -> bool) {
+    pub(in crate::backup) fn retain_bases(&mut self, is_kept: impl Fn(&BaseName) -> bool) {
         self.bases.retain(|base, _| is_kept(base));
     }
 
     /// Returns the complete snapshots, oldest first.
-    pub(super) fn bases(&self) -> Vec<BaseName> {
+    pub(in crate::backup) fn bases(&self) -> Vec<BaseName> {
         self.bases.keys().copied().collect()
     }
 
     /// Returns the parts of all incomplete snapshots.
-    pub(super) fn unfinished(&self) -> &[PartName] {
+    pub(in crate::backup) fn unfinished(&self) -> &[PartName] {
         &self.unfinished
     }
 
     /// Returns the records of successful test restores.
-    pub(super) fn proofs(&self) -> impl Iterator<Item = ProofName> {
+    pub(in crate::backup) fn proofs(&self) -> impl Iterator<Item = ProofName> {
         self.proofs.iter().copied()
     }
 
@@ -175,7 +175,7 @@ impl Catalog {
     }
 
     /// Like [`Catalog::after`], but continues after each gap.
-    pub(super) fn across_gaps(&self, index: u64) -> Vec<LogName> {
+    pub(in crate::backup) fn across_gaps(&self, index: u64) -> Vec<LogName> {
         let mut path = self.after(index);
         loop {
             let end = path.last().map_or(index, |log| log.last);
@@ -185,7 +185,7 @@ impl Catalog {
     }
 
     /// Returns whether the log ends at entry `index` although the backup has later objects.
-    pub(super) fn has_gap_after(&self, index: u64) -> bool {
+    pub(in crate::backup) fn has_gap_after(&self, index: u64) -> bool {
         let has_later =
             self.logs.iter().any(|log| log.last > index) || self.newest_base().is_some_and(|base| base.index > index);
         has_later && self.after(index).is_empty()
@@ -239,7 +239,7 @@ impl Catalog {
     ///
     /// A running cluster takes a snapshot every day, so a longer interval between two snapshots means downtime or a
     /// wrong clock. Such an interval counts as one day, unless the bucket's own timestamps confirm it.
-    pub(super) fn ages(&self, elapsed: Elapsed) -> Vec<u64> {
+    pub(in crate::backup) fn ages(&self, elapsed: Elapsed) -> Vec<u64> {
         let times: Vec<i128> = self.bases.keys().map(|base| base.time_ms.into()).collect();
         let Some(&newest) = times.last() else { return Vec::new() };
         let day = i128::from(DAY_MS);
@@ -257,7 +257,7 @@ impl Catalog {
     }
 
     /// Like [`Catalog::expired`], but adds the time since the newest snapshot to each snapshot's age.
-    pub(super) fn expired_after(&self, keep_ms: u64, elapsed: Elapsed) -> Expired {
+    pub(in crate::backup) fn expired_after(&self, keep_ms: u64, elapsed: Elapsed) -> Expired {
         let (bases, ages) = (self.bases(), self.ages(elapsed));
         let Some(newest) = bases.last() else { return Expired::default() };
         let proven = self.proof().and_then(|proof| bases.iter().rfind(|base| base.index <= proof.index));

@@ -6,25 +6,25 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use openraft::EntryPayload;
 
-use super::BackupError;
-use super::clock::{self, Reading, Stamp};
-use super::listing::{LogPages, Outline};
-use super::names::{BaseName, LogName, log_path};
-use super::object::decode_log;
-use super::target::{Object, Target, TargetError};
+use crate::backup::BackupError;
+use crate::backup::format::clock::{self, Reading, Stamp};
+use crate::backup::format::names::{BaseName, LogName, log_path};
+use crate::backup::format::object::decode_log;
+use crate::backup::target::listing::{LogPages, Outline};
+use crate::backup::target::{Object, Target, TargetError};
 
 /// Number of unreadable objects at which the search for a time gives up.
 const UNREADABLE_MAX: usize = 16;
 
 /// The decrypted contents of an object.
-pub(super) struct Fetched {
-    pub(super) bytes: Bytes,
+pub(in crate::backup) struct Fetched {
+    pub(in crate::backup) bytes: Bytes,
     /// `false` if a key is set and the object was not encrypted.
-    pub(super) is_authentic: bool,
+    pub(in crate::backup) is_authentic: bool,
 }
 
 /// Downloads an object. The inner error says why this object is unusable. The outer one means that the target failed.
-pub(super) async fn fetch(target: &dyn Target, path: &str) -> Result<Result<Fetched, String>, TargetError> {
+pub(in crate::backup) async fn fetch(target: &dyn Target, path: &str) -> Result<Result<Fetched, String>, TargetError> {
     Ok(match target.read(path).await {
         Ok(Object::Current(bytes) | Object::UnderOlderKey(bytes)) => Ok(Fetched { bytes, is_authentic: true }),
         Ok(Object::Unencrypted(bytes)) => Ok(Fetched { bytes, is_authentic: false }),
@@ -35,15 +35,15 @@ pub(super) async fn fetch(target: &dyn Target, path: &str) -> Result<Result<Fetc
 }
 
 /// One cluster's backup.
-pub(super) struct Source<'a> {
-    pub(super) target: &'a dyn Target,
-    pub(super) folder: &'a str,
-    pub(super) outline: Outline,
+pub(in crate::backup) struct Source<'a> {
+    pub(in crate::backup) target: &'a dyn Target,
+    pub(in crate::backup) folder: &'a str,
+    pub(in crate::backup) outline: Outline,
 }
 
 /// The position in the log at which to end a restore.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Position {
+pub(in crate::backup) enum Position {
     /// After the entry with this index.
     After(u64),
     /// The log has a gap after the entry with this index, and the requested time may be inside the gap.
@@ -55,7 +55,7 @@ pub(super) enum Position {
 }
 
 impl<'a> Source<'a> {
-    pub(super) async fn open(target: &'a dyn Target, folder: &'a str) -> Result<Self, BackupError> {
+    pub(in crate::backup) async fn open(target: &'a dyn Target, folder: &'a str) -> Result<Self, BackupError> {
         let outline = Outline::read(target, folder, 0).await?;
         match outline.catalog.newest_base() {
             Some(_) => Ok(Self { target, folder, outline }),
@@ -64,7 +64,7 @@ impl<'a> Source<'a> {
     }
 
     /// Finds the last entry that was written at or before `time_ms`.
-    pub(super) async fn locate(&self, time_ms: u64) -> Result<Position, BackupError> {
+    pub(in crate::backup) async fn locate(&self, time_ms: u64) -> Result<Position, BackupError> {
         let bases = self.outline.catalog.bases();
         let Some(last) = bases.iter().rposition(|base| base.time_ms <= time_ms) else {
             return Err(BackupError::TooEarly(bases.iter().map(|base| base.time_ms).min().unwrap_or(0)));

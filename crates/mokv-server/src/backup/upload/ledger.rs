@@ -2,20 +2,20 @@
 
 use tokio::time::Instant;
 
-use super::names::BaseName;
-use super::{End, Span};
+use crate::backup::format::names::BaseName;
+use crate::backup::{End, Span};
 use crate::store::{Stats, Store};
 
 /// A summary of the store that changes whenever clients change something, but not when leases are renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Content([u64; 5]);
+pub(in crate::backup) struct Content([u64; 5]);
 
 impl Content {
     /// A placeholder for outdated content. It never equals the content of a real store.
-    pub(super) const OLDER: Self = Self([u64::MAX; 5]);
+    pub(in crate::backup) const OLDER: Self = Self([u64::MAX; 5]);
 
     /// Returns a summary of the store's content, and the statistics that the summary is based on.
-    pub(super) fn of(store: &Store) -> (Self, Stats) {
+    pub(in crate::backup) fn of(store: &Store) -> (Self, Stats) {
         let rules = store.access().version();
         let stats = store.stats();
         (Self([rules, stats.revision, stats.keys, stats.sessions, stats.leases]), stats)
@@ -24,40 +24,40 @@ impl Content {
 
 /// What the leader has learned about the backup in its current term.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Ledger {
+pub(in crate::backup) struct Ledger {
     /// The newest usable snapshot.
-    pub(super) base: Option<BaseName>,
+    pub(in crate::backup) base: Option<BaseName>,
     /// The latest point that can be restored from `base`.
-    pub(super) safe: End,
+    pub(in crate::backup) safe: End,
     /// What the store contained at the last upload. `None` before the first upload, and after an error or a defect.
-    pub(super) content: Option<Content>,
+    pub(in crate::backup) content: Option<Content>,
     /// When the store was first seen to have changes that the backup lacks.
-    pub(super) behind_since: Option<Instant>,
-    pub(super) checked: Option<Instant>,
+    pub(in crate::backup) behind_since: Option<Instant>,
+    pub(in crate::backup) checked: Option<Instant>,
     /// Time of the last successful check or snapshot upload request.
-    pub(super) heard: Option<Instant>,
-    pub(super) error: Option<String>,
+    pub(in crate::backup) heard: Option<Instant>,
+    pub(in crate::backup) error: Option<String>,
     /// Why the backup needs a new snapshot.
-    pub(super) defect: Option<String>,
+    pub(in crate::backup) defect: Option<String>,
     /// The snapshot that is being uploaded.
-    pub(super) uploading: Option<BaseName>,
+    pub(in crate::backup) uploading: Option<BaseName>,
     /// Unix time in milliseconds of the last successful test restore, or 0.
-    pub(super) proven_ms: u64,
+    pub(in crate::backup) proven_ms: u64,
     /// The time ranges that could be restored when all objects were last listed. Later uploads extend the newest range.
-    pub(super) history: Option<Vec<Span>>,
+    pub(in crate::backup) history: Option<Vec<Span>>,
     /// Incremented whenever `history` is invalidated. A listing is discarded if this counter changed while it ran.
-    pub(super) breaks: u64,
+    pub(in crate::backup) breaks: u64,
     /// Why expired objects could not be deleted.
-    pub(super) expiry_error: Option<String>,
+    pub(in crate::backup) expiry_error: Option<String>,
 }
 
 impl Ledger {
-    pub(super) fn forget_history(&mut self) {
+    pub(in crate::backup) fn forget_history(&mut self) {
         (self.history, self.breaks) = (None, self.breaks + 1);
     }
 
     /// Returns the ranges that can be restored, oldest first. Without a history, that is only the newest range.
-    pub(super) fn spans(&self) -> Vec<Span> {
+    pub(in crate::backup) fn spans(&self) -> Vec<Span> {
         let Some(base) = self.base else { return Vec::new() };
         let mut spans = self.history.clone().unwrap_or_default();
         let from_ms = spans.pop().map_or(base.time_ms, |last| last.from_ms);

@@ -20,16 +20,17 @@ use ring::digest::{SHA256, digest};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::target::{KeyIds, Listed, Object, Target, TargetError, TargetFuture};
+use crate::backup::target::{KeyIds, Listed, Object, Target, TargetError, TargetFuture};
 
 const MAGIC: &[u8; 8] = b"mokvseal";
 
-pub(super) const DECRYPTION_FAILED: &str = "decryption failed: the object was altered, or its key is not in backup.key";
+pub(in crate::backup) const DECRYPTION_FAILED: &str =
+    "decryption failed: the object was altered, or its key is not in backup.key";
 
 /// The encryption keys from `backup.key`, which has one base64-encoded 32-byte key per line. The first key encrypts new
 /// objects. All keys are tried for decryption.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Keys(Vec<[u8; 32]>);
+pub(in crate::backup) struct Keys(Vec<[u8; 32]>);
 
 impl fmt::Debug for Keys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -38,7 +39,7 @@ impl fmt::Debug for Keys {
 }
 
 impl Keys {
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(in crate::backup) fn parse(text: &str) -> Result<Self, String> {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         let keys: Option<Vec<[u8; 32]>> =
             lines.map(|line| BASE64_STANDARD.decode(line).ok()?.try_into().ok()).collect();
@@ -91,12 +92,12 @@ fn object_key(key: &[u8], name: &str) -> Result<LessSafeKey, ring::error::Unspec
 
 /// Wraps a backup target to encrypt objects on write and decrypt them on read.
 #[derive(Debug)]
-pub(super) struct Sealed {
-    pub(super) target: Arc<dyn Target>,
+pub(in crate::backup) struct Sealed {
+    pub(in crate::backup) target: Arc<dyn Target>,
     /// The encryption keys. If `None`, objects are stored unencrypted.
-    pub(super) keys: Option<Keys>,
+    pub(in crate::backup) keys: Option<Keys>,
     /// Whether unencrypted objects count as [`Object::Current`] although a key is set.
-    pub(super) allows_unencrypted: bool,
+    pub(in crate::backup) allows_unencrypted: bool,
 }
 
 impl Sealed {

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::BackupError;
-use super::lineage::Location;
-use super::marker::is_first_installation;
-use super::target::{Target, TargetError};
+use crate::backup::BackupError;
+use crate::backup::restore::lineage::Location;
+use crate::backup::target::marker::is_first_installation;
+use crate::backup::target::{Target, TargetError};
 use crate::node::Node;
 
 /// Interval at which a running node checks which backup a restore would choose.
@@ -17,16 +17,16 @@ const REHEARSAL_INTERVAL: Duration = Duration::from_secs(3600);
 const REHEARSAL_RETRY: Duration = Duration::from_secs(30);
 
 /// The backup that a restore starts from.
-pub(super) struct Choice {
+pub(in crate::backup) struct Choice {
     cluster_id: String,
-    pub(super) folder: String,
+    pub(in crate::backup) folder: String,
     /// The highest revision that any cluster in or next to the location has used.
-    pub(super) highest: u64,
+    pub(in crate::backup) highest: u64,
 }
 
 /// The reason why the operator has to choose the backup.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ChoiceError {
+pub(in crate::backup) enum ChoiceError {
     #[error(transparent)]
     Target(#[from] TargetError),
     #[error(transparent)]
@@ -56,7 +56,10 @@ pub(super) enum ChoiceError {
 }
 
 /// Chooses the backup to restore from `target`. Returns `None` if this is a first installation.
-pub(super) async fn choose(target: &dyn Target, backup_to: Option<&dyn Target>) -> Result<Option<Choice>, ChoiceError> {
+pub(in crate::backup) async fn choose(
+    target: &dyn Target,
+    backup_to: Option<&dyn Target>,
+) -> Result<Option<Choice>, ChoiceError> {
     let backup_to = backup_to.filter(|other| other.name() != target.name());
     // List `backup_to` first. Otherwise an upload between the two listings could make the source look outdated.
     let own = match backup_to {
@@ -93,7 +96,7 @@ pub(super) async fn choose(target: &dyn Target, backup_to: Option<&dyn Target>) 
 }
 
 /// Regularly checks that a restore would choose this cluster's own backup, and warns if it would not.
-pub(super) async fn rehearse(node: &Node, target: &dyn Target, backup_to: &dyn Target) {
+pub(in crate::backup) async fn rehearse(node: &Node, target: &dyn Target, backup_to: &dyn Target) {
     let mut pause = REHEARSAL_RETRY;
     loop {
         sleep(pause).await;

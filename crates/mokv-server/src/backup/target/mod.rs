@@ -1,5 +1,12 @@
 //! The storage interface for backups. A backup consists of named objects that are written once and never modified.
 
+pub(super) mod bucket;
+pub(super) mod http;
+pub(super) mod listing;
+pub(super) mod marker;
+pub mod place;
+pub(super) mod sealed;
+
 use std::fmt;
 use std::io;
 use std::path::PathBuf;

@@ -12,11 +12,11 @@ use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::bucket::{Bucket, SCHEMES, is_provider_variable};
-use super::http::is_proxy_variable;
-use super::names::is_cluster_id;
-use super::sealed::{Keys, Sealed};
-use super::target::{Folder, KeyIds, Listed, Object, Target, TargetError, TargetFuture};
+use crate::backup::format::names::is_cluster_id;
+use crate::backup::target::bucket::{Bucket, SCHEMES, is_provider_variable};
+use crate::backup::target::http::is_proxy_variable;
+use crate::backup::target::sealed::{Keys, Sealed};
+use crate::backup::target::{Folder, KeyIds, Listed, Object, Target, TargetError, TargetFuture};
 use crate::environment::disk::{self, Disk};
 use crate::environment::runtime::Tasks;
 

@@ -27,14 +27,14 @@ const PART_BYTES: usize = 4 << 20;
 const RESERVED_BYTES_MAX: usize = 16 << 20;
 
 /// The decoded contents of a log object in the backup.
-pub(super) struct LogObject {
-    pub(super) entries: Vec<Entry>,
+pub(in crate::backup) struct LogObject {
+    pub(in crate::backup) entries: Vec<Entry>,
     /// Hash of the store's contents after the last entry was applied, if the leader recorded one.
-    pub(super) state_hash: Option<StateHash>,
+    pub(in crate::backup) state_hash: Option<StateHash>,
 }
 
 /// Encodes applied log entries as a compressed backup object, omitting the token signing key.
-pub(super) fn encode_log(
+pub(in crate::backup) fn encode_log(
     previous: Option<&LogId>,
     entries: &[Entry],
     state_hash: Option<StateHash>,
@@ -59,7 +59,7 @@ pub(super) fn encode_log(
     encoder.finish().map(Bytes::from)
 }
 
-pub(super) fn decode_log(bytes: &[u8]) -> Result<LogObject, String> {
+pub(in crate::backup) fn decode_log(bytes: &[u8]) -> Result<LogObject, String> {
     // Allocate the buffer once, because a growing buffer would waste memory.
     let mut plain = Vec::with_capacity((uncompressed_size(bytes) as usize).min(RESERVED_BYTES_MAX));
     GzDecoder::new(bytes).read_to_end(&mut plain).map_err(|error| error.to_string())?;
@@ -78,7 +78,7 @@ pub(super) fn decode_log(bytes: &[u8]) -> Result<LogObject, String> {
 }
 
 /// Returns the size that the gzip file `bytes` states in its last four bytes.
-pub(super) fn uncompressed_size(bytes: &[u8]) -> u64 {
+pub(in crate::backup) fn uncompressed_size(bytes: &[u8]) -> u64 {
     bytes.last_chunk().map_or(0, |size| u32::from_le_bytes(*size).into())
 }
 
@@ -101,7 +101,7 @@ fn without_secrets(batch: &Batch) -> Result<Batch, prost::DecodeError> {
 /// Splits a snapshot file into compressed parts, omitting the token signing key. Decompressing and concatenating the
 /// parts yields a valid input file for `mokv snapshot restore`.
 #[derive(Default)]
-pub(super) struct PartWriter {
+pub(in crate::backup) struct PartWriter {
     decoder: Decoder,
     encoder: Option<Encoder>,
     packed: Packed,
@@ -118,7 +118,7 @@ impl Default for Packed {
 
 /// An error while converting a snapshot file into backup parts.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum CopyError {
+pub(in crate::backup) enum CopyError {
     #[error(transparent)]
     Decode(#[from] DecodeError),
     #[error(transparent)]
@@ -129,7 +129,7 @@ pub(super) enum CopyError {
 
 impl PartWriter {
     /// Consumes the next chunk of the snapshot file. Returns a compressed part once enough data has accumulated.
-    pub(super) fn push(&mut self, bytes: &[u8]) -> Result<Option<Bytes>, CopyError> {
+    pub(in crate::backup) fn push(&mut self, bytes: &[u8]) -> Result<Option<Bytes>, CopyError> {
         self.decoder.push(bytes);
         while let Some(block) = self.decoder.next_block()? {
             match block {
@@ -163,7 +163,7 @@ impl PartWriter {
     }
 
     /// Finishes the snapshot and returns its final compressed part.
-    pub(super) fn finish(mut self) -> Result<Bytes, CopyError> {
+    pub(in crate::backup) fn finish(mut self) -> Result<Bytes, CopyError> {
         std::mem::take(&mut self.decoder).finish()?;
         let last = self.encoder.take().map(Encoder::finish);
         self.pack(last)?;
@@ -181,12 +181,12 @@ fn without_token_key(mut head: SnapshotHead) -> SnapshotHead {
 }
 
 /// Returns whether `bytes` decompress without an error.
-pub(super) fn is_intact(bytes: &[u8]) -> bool {
+pub(in crate::backup) fn is_intact(bytes: &[u8]) -> bool {
     io::copy(&mut GzDecoder::new(bytes), &mut io::sink()).is_ok()
 }
 
 /// Decompresses a snapshot part in pieces of at most `piece_bytes`.
-pub(super) fn unpack(part: &[u8], piece_bytes: u64) -> impl Iterator<Item = io::Result<Vec<u8>>> {
+pub(in crate::backup) fn unpack(part: &[u8], piece_bytes: u64) -> impl Iterator<Item = io::Result<Vec<u8>>> {
     let mut decoder = GzDecoder::new(part);
     std::iter::from_fn(move || {
         let mut piece = Vec::new();

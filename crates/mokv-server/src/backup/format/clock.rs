@@ -3,20 +3,20 @@
 //! Each log entry has two timestamps: the leader's wall clock and the cluster time. Cluster time never runs faster than
 //! real time. A wall clock that advanced less than the cluster time must therefore have been set back.
 
-use super::names::LogName;
+use crate::backup::format::names::LogName;
 
-pub(super) const DAY_MS: u64 = 86_400_000;
+pub(in crate::backup) const DAY_MS: u64 = 86_400_000;
 
 /// Maximum difference in milliseconds between two leaders' clocks that does not count as a clock jump.
-pub(super) const SKEW_MS: u64 = 2000;
+pub(in crate::backup) const SKEW_MS: u64 = 2000;
 
 /// The times of one log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stamp {
-    pub(super) index: u64,
-    pub(super) wall_ms: u64,
+pub(in crate::backup) struct Stamp {
+    pub(in crate::backup) index: u64,
+    pub(in crate::backup) wall_ms: u64,
     /// The cluster time, or 0 if unknown.
-    pub(super) cluster_ms: u64,
+    pub(in crate::backup) cluster_ms: u64,
 }
 
 impl Stamp {
@@ -29,16 +29,16 @@ impl Stamp {
 
 /// The place in the log that a time refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Reading {
+pub(in crate::backup) struct Reading {
     /// Index of the first entry after the time, or `None` if the log has no such entry.
-    pub(super) next: Option<u64>,
+    pub(in crate::backup) next: Option<u64>,
     /// An earlier log index that also matches the time. Set only if a clock was set back, so that the time occurred
     /// twice.
-    pub(super) rival: Option<u64>,
+    pub(in crate::backup) rival: Option<u64>,
 }
 
 /// Finds `time_ms` among `stamps`, which are in log order and follow `start`.
-pub(super) fn read(start: Stamp, stamps: impl IntoIterator<Item = Stamp>, time_ms: u64) -> Reading {
+pub(in crate::backup) fn read(start: Stamp, stamps: impl IntoIterator<Item = Stamp>, time_ms: u64) -> Reading {
     let (mut reading, mut before, mut highest) = (Reading { next: None, rival: None }, start, 0);
     for stamp in stamps {
         if stamp.wall_ms > time_ms {
@@ -58,7 +58,7 @@ pub(super) fn read(start: Stamp, stamps: impl IntoIterator<Item = Stamp>, time_m
 
 /// Returns the log objects that must be downloaded to locate `time_ms`: the objects near that time or near a clock
 /// jump. For all other objects, the timestamp in the name is enough.
-pub(super) fn worth_opening(path: &[LogName], time_ms: u64) -> Vec<LogName> {
+pub(in crate::backup) fn worth_opening(path: &[LogName], time_ms: u64) -> Vec<LogName> {
     let is_later = |log: &LogName| log.time_ms > time_ms;
     // The second object may contain the requested time or a clock jump.
     let turns = |pair: &&[LogName]| match is_later(&pair[0]) {

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::ledger::Ledger;
-use super::listing::{LogPages, Outline};
-use super::names::{BaseName, LogName, Note, part_path};
-use super::source::fetch;
-use super::target::{KeyIds, TargetError};
-use super::{Backup, Catalog};
+use crate::backup::format::names::{BaseName, LogName, Note, part_path};
+use crate::backup::restore::source::fetch;
+use crate::backup::target::listing::{LogPages, Outline};
+use crate::backup::target::{KeyIds, TargetError};
+use crate::backup::upload::ledger::Ledger;
+use crate::backup::{Backup, Catalog};
 
 /// Interval at which all objects are listed again.
 const INTERVAL: Duration = Duration::from_secs(6 * 3600);
@@ -27,7 +27,7 @@ const TRIED_MAX: usize = 64;
 
 /// Cached results of earlier listings.
 #[derive(Debug, Default)]
-pub(super) struct Memo {
+pub(in crate::backup) struct Memo {
     took: Option<Duration>,
     keys: Option<KeyIds>,
     /// Whether `keys` can decrypt each snapshot that has been tried.
@@ -35,7 +35,7 @@ pub(super) struct Memo {
 }
 
 /// Keeps the history in the leader's ledger up to date.
-pub(super) async fn run(backup: &Backup, folder: &str) {
+pub(in crate::backup) async fn run(backup: &Backup, folder: &str) {
     let mut ledger = backup.inner.ledger.subscribe();
     loop {
         let is_wanted = |ledger: &Ledger| ledger.history.is_none() && ledger.base.is_some() && ledger.defect.is_none();
@@ -51,7 +51,7 @@ pub(super) async fn run(backup: &Backup, folder: &str) {
 
 impl Backup {
     /// Updates the list of restorable periods if the last listing was fast. Then waits until the list is available.
-    pub(super) async fn refresh_history(&self, folder: &str) {
+    pub(in crate::backup) async fn refresh_history(&self, folder: &str) {
         let mut memo = self.inner.memo.lock().await;
         if memo.took.is_some_and(|took| took < CHEAP) {
             // Ignore an error here. If the target fails, the leader's regular check reports that.

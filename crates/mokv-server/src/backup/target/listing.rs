@@ -4,28 +4,28 @@ use std::collections::BTreeMap;
 
 use futures_util::future::try_join3;
 
-use super::names::{BaseName, LogName, Note};
-use super::target::{Target, TargetError};
-use super::{BackupError, Catalog};
+use crate::backup::format::names::{BaseName, LogName, Note};
+use crate::backup::target::{Target, TargetError};
+use crate::backup::{BackupError, Catalog};
 
 /// Number of log objects after which the leader uploads a new snapshot. One day at the default interval stays below it.
-pub(super) const LOGS_PER_BASE_MAX: usize = 20_000;
+pub(in crate::backup) const LOGS_PER_BASE_MAX: usize = 20_000;
 
 /// Number of names in one page. The log between two snapshots fits into one.
-pub(super) const PAGE: usize = LOGS_PER_BASE_MAX + 1000;
+pub(in crate::backup) const PAGE: usize = LOGS_PER_BASE_MAX + 1000;
 
 /// Log objects, each with its size in bytes if the target reports it.
-pub(super) type Logs = BTreeMap<LogName, Option<u64>>;
+pub(in crate::backup) type Logs = BTreeMap<LogName, Option<u64>>;
 
 /// Everything in a cluster's folder except the log objects.
-pub(super) struct Outline {
-    pub(super) catalog: Catalog,
-    pub(super) notes: Vec<Note>,
+pub(in crate::backup) struct Outline {
+    pub(in crate::backup) catalog: Catalog,
+    pub(in crate::backup) notes: Vec<Note>,
 }
 
 impl Outline {
     /// Lists the proofs, the notes, and the snapshots from the log index `from` on.
-    pub(super) async fn read(target: &dyn Target, folder: &str, from: u64) -> Result<Self, TargetError> {
+    pub(in crate::backup) async fn read(target: &dyn Target, folder: &str, from: u64) -> Result<Self, TargetError> {
         let [base, proof, notes] = ["base", "proof", "notes"].map(|kind| format!("{folder}{kind}"));
         let after = if from == 0 { String::new() } else { format!("{from:020}") };
         let listed = try_join3(target.list(&base, &after), target.list(&proof, ""), target.list(&notes, ""));
@@ -35,7 +35,7 @@ impl Outline {
     }
 
     /// Returns the highest log index that the backup is known to have reached.
-    pub(super) fn reached(&self) -> u64 {
+    pub(in crate::backup) fn reached(&self) -> u64 {
         let noted = self.notes.iter().filter_map(|note| match note {
             Note::Alive { index, .. } => Some(*index),
             other => other.damaged_index(),
@@ -46,7 +46,7 @@ impl Outline {
 }
 
 /// Reads the log objects of a folder page by page, ordered by their last entry.
-pub(super) struct LogPages<'a> {
+pub(in crate::backup) struct LogPages<'a> {
     target: &'a dyn Target,
     folder: String,
     /// The name to continue after, or `None` after the last page.
@@ -55,11 +55,11 @@ pub(super) struct LogPages<'a> {
 
 impl<'a> LogPages<'a> {
     /// Starts at the first object that holds an entry after `index`.
-    pub(super) fn after(target: &'a dyn Target, folder: &str, index: u64) -> Self {
+    pub(in crate::backup) fn after(target: &'a dyn Target, folder: &str, index: u64) -> Self {
         Self { target, folder: format!("{folder}log"), after: Some(format!("{:020}", index.saturating_add(1))) }
     }
 
-    pub(super) async fn next(&mut self) -> Result<Option<Logs>, TargetError> {
+    pub(in crate::backup) async fn next(&mut self) -> Result<Option<Logs>, TargetError> {
         let Some(after) = self.after.take() else { return Ok(None) };
         let page = self.target.page(&self.folder, &after, PAGE).await?;
         self.after = page.last().filter(|_| page.len() >= PAGE).map(|last| last.name.clone());
@@ -67,7 +67,7 @@ impl<'a> LogPages<'a> {
     }
 
     /// Reads pages until they have passed the entry `index` or there are no more.
-    pub(super) async fn until(mut self, index: u64) -> Result<Logs, TargetError> {
+    pub(in crate::backup) async fn until(mut self, index: u64) -> Result<Logs, TargetError> {
         let mut logs = Logs::new();
         while logs.last_key_value().is_none_or(|(log, _)| log.last <= index)
             && let Some(mut page) = self.next().await?
@@ -79,12 +79,16 @@ impl<'a> LogPages<'a> {
 }
 
 /// Lists the log objects that follow the snapshot `base`.
-pub(super) async fn logs_after(target: &dyn Target, folder: &str, base: BaseName) -> Result<Vec<LogName>, TargetError> {
+pub(in crate::backup) async fn logs_after(
+    target: &dyn Target,
+    folder: &str,
+    base: BaseName,
+) -> Result<Vec<LogName>, TargetError> {
     Ok(LogPages::after(target, folder, base.index).until(u64::MAX).await?.into_keys().collect())
 }
 
 /// Lists the newest snapshot that is not known to be damaged, and the log objects that follow it.
-pub(super) async fn read_newest(target: &dyn Target, folder: &str) -> Result<Catalog, TargetError> {
+pub(in crate::backup) async fn read_newest(target: &dyn Target, folder: &str) -> Result<Catalog, TargetError> {
     let Outline { catalog, notes } = Outline::read(target, folder, 0).await?;
     let mut catalog = catalog.without_damaged(&notes);
     let Some(newest) = catalog.newest_base() else { return Ok(catalog) };

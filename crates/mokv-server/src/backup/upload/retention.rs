@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::catalog::{Elapsed, Expired};
-use super::clock::DAY_MS;
-use super::lineage::Cluster;
-use super::listing::{Outline, PAGE};
-use super::names::{BaseName, LogName, Note, PartName, note_path, part_path, proof_path};
-use super::target::{Target, TargetError};
-use super::{Backup, Catalog};
+use crate::backup::format::catalog::{Elapsed, Expired};
+use crate::backup::format::clock::DAY_MS;
+use crate::backup::format::names::{BaseName, LogName, Note, PartName, note_path, part_path, proof_path};
+use crate::backup::restore::lineage::Cluster;
+use crate::backup::target::listing::{Outline, PAGE};
+use crate::backup::target::{Target, TargetError};
+use crate::backup::{Backup, Catalog};
 use crate::types::units::millis;
 
 /// Maximum and minimum time between two rounds. A round also follows each new snapshot, test restore and failed upload.
@@ -25,7 +25,7 @@ const ABANDONED_MS: u64 = 3_600_000;
 const UNFINISHED: &str = ".tmp";
 
 /// Deletes expired objects while this node is the leader.
-pub(super) async fn run(backup: &Backup, cluster_id: &str) {
+pub(in crate::backup) async fn run(backup: &Backup, cluster_id: &str) {
     let mut retention = Retention { backup, target: &**backup.target(), cluster_id, newest: None };
     loop {
         drop(timeout(INTERVAL_MAX, backup.inner.expiry_due.notified()).await);

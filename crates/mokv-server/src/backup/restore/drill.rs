@@ -9,11 +9,11 @@ use mokv_proto::internal::{BackupRequest, BackupResponse};
 use rand::{Rng, RngExt};
 use tokio::time::sleep;
 
-use super::clock::DAY_MS;
-use super::load::Restoring;
-use super::marker::CHECK_FOLDER;
-use super::names::{ProofName, proof_path};
-use super::{Backup, BackupError, Moment};
+use crate::backup::format::clock::DAY_MS;
+use crate::backup::format::names::{ProofName, proof_path};
+use crate::backup::restore::load::Restoring;
+use crate::backup::target::marker::CHECK_FOLDER;
+use crate::backup::{Backup, BackupError, Moment};
 
 /// Average interval between checks for whether a test restore is due.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
@@ -22,7 +22,7 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(600);
 const LEADER_WITHIN_MS: u64 = 30_000;
 
 /// Periodically verifies the backup with a test restore. The leader does this only if it is the sole voter.
-pub(super) async fn run(backup: Backup) {
+pub(in crate::backup) async fn run(backup: Backup) {
     loop {
         // Add jitter, so that the nodes do not all start a test restore at the same time.
         let pause = LOOK_INTERVAL.mul_f64(backup.node().tasks().rng().random_range(0.5..1.5));

@@ -6,11 +6,11 @@ use mokv_proto::internal::BackupRequest;
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, sleep};
 
-use super::clock::SKEW_MS;
-use super::lineage::Location;
-use super::listing::Outline;
-use super::load::{Restored, Restoring};
-use super::{Backup, BackupError, End, Moment};
+use crate::backup::format::clock::SKEW_MS;
+use crate::backup::restore::lineage::Location;
+use crate::backup::restore::load::{Restored, Restoring};
+use crate::backup::target::listing::Outline;
+use crate::backup::{Backup, BackupError, End, Moment};
 use crate::store::{Chunk, ChunkLimit, KeyRange, Store};
 
 /// Time allowed for the leader to upload recent changes. A read from the backup waits at most this long plus one upload

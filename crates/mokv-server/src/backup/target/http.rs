@@ -14,13 +14,13 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 const PROXY_VARIABLES: [&str; 4] = ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY"];
 
 /// Returns whether `name` is one of the usual variables that configure a proxy.
-pub(super) fn is_proxy_variable(name: &str) -> bool {
+pub(in crate::backup) fn is_proxy_variable(name: &str) -> bool {
     PROXY_VARIABLES.contains(&name.to_ascii_uppercase().as_str())
 }
 
 /// Creates HTTP clients for the `object_store` crate.
 #[derive(Clone)]
-pub(super) struct Connector {
+pub(in crate::backup) struct Connector {
     tls: ClientConfig,
     /// The values of [`PROXY_VARIABLES`], in that order.
     proxies: [Option<String>; 4],
@@ -35,7 +35,7 @@ impl std::fmt::Debug for Connector {
 
 impl Connector {
     /// Takes the proxies from `variables`. `ca` holds additional CA certificates in PEM format.
-    pub(super) fn new(variables: &BTreeMap<String, String>, ca: Option<&[u8]>) -> Result<Self, String> {
+    pub(in crate::backup) fn new(variables: &BTreeMap<String, String>, ca: Option<&[u8]>) -> Result<Self, String> {
         let value = |name: &str| variables.get(name).filter(|value| !value.is_empty()).cloned();
         let proxies = PROXY_VARIABLES.map(|name| value(name).or_else(|| value(&name.to_ascii_lowercase())));
         Ok(Self { tls: tls(ca)?, proxies })

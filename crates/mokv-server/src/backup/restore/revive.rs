@@ -17,11 +17,11 @@ use mokv_proto::internal::{
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::choice::{Choice, ChoiceError, choose, rehearse};
-use super::lineage::hand_on;
-use super::load::{Restored, Restoring, Room};
-use super::target::Target;
-use super::{BackupError, Moment, revisions_to_skip};
+use crate::backup::restore::choice::{Choice, ChoiceError, choose, rehearse};
+use crate::backup::restore::lineage::hand_on;
+use crate::backup::restore::load::{Restored, Restoring, Room};
+use crate::backup::target::Target;
+use crate::backup::{BackupError, Moment, revisions_to_skip};
 use crate::node::Node;
 use crate::peer;
 use crate::raft::Leader;

@@ -6,16 +6,17 @@ use bytes::Bytes;
 use mokv_proto::internal::BackupRecord;
 use tokio::time::Instant;
 
-use super::clock::DAY_MS;
-use super::lead::Shipper;
-use super::ledger::Ledger;
-use super::lineage::{Cluster, hand_on};
-use super::listing::{Outline, logs_after};
-use super::names::{BaseName, LogName, Note, log_path, note_path, part_path};
-use super::object::is_intact;
-use super::source::fetch;
-use super::target::{KeyIds, Object};
-use super::{BackupError, Catalog, End, marker};
+use crate::backup::format::clock::DAY_MS;
+use crate::backup::format::names::{BaseName, LogName, Note, log_path, note_path, part_path};
+use crate::backup::format::object::is_intact;
+use crate::backup::restore::lineage::{Cluster, hand_on};
+use crate::backup::restore::source::fetch;
+use crate::backup::target::listing::{Outline, logs_after};
+use crate::backup::target::marker;
+use crate::backup::target::{KeyIds, Object};
+use crate::backup::upload::lead::Shipper;
+use crate::backup::upload::ledger::Ledger;
+use crate::backup::{BackupError, Catalog, End};
 use crate::environment::mutants::mutant;
 use crate::store::access::{Asker, Rules};
 use crate::store::features::PERMISSIONS;
@@ -42,7 +43,7 @@ impl Shipper<'_> {
     }
 
     /// Fails if the backup directory is an unmounted share. Also updates the cluster's replicated record of its backup.
-    pub(super) async fn confirm_location(&self) -> Result<(), BackupError> {
+    pub(in crate::backup) async fn confirm_location(&self) -> Result<(), BackupError> {
         let (node, target, mut record) = (self.backup.node(), self.backup.target(), self.record());
         if target.is_directory() {
             marker::confirm(node.tasks(), &**target, &mut record).await?;
@@ -60,7 +61,7 @@ impl Shipper<'_> {
 
     /// Lists the backup's objects. Records the last restorable revision in the ledger, and whether a new snapshot is
     /// needed.
-    pub(super) async fn check(&mut self) -> Result<(), BackupError> {
+    pub(in crate::backup) async fn check(&mut self) -> Result<(), BackupError> {
         let known = self.ledger().clone();
         let keys = self.backup.target().key_ids().await?;
         let mut found = self.list(known.base.map_or(0, |base| base.index)).await?;

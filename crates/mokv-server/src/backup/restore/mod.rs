@@ -1,0 +1,9 @@
+//! Reads a backup: to restore it, to test it, or to look up past values.
+
+pub(super) mod choice;
+pub(super) mod drill;
+pub(super) mod lineage;
+pub mod load;
+pub(super) mod past;
+pub mod revive;
+pub(super) mod source;

@@ -1,0 +1,8 @@
+//! The leader's work: checks, repairs, uploads and the expiry of old objects.
+
+pub(super) mod check;
+pub(super) mod history;
+pub(super) mod lead;
+pub(super) mod ledger;
+pub(super) mod retention;
+pub(super) mod ship;
