@@ -14,7 +14,6 @@ mod compaction;
 pub mod diagnosis;
 mod error;
 pub mod forward;
-pub mod freshness;
 mod gate;
 mod leader;
 pub mod leases;
@@ -24,10 +23,6 @@ pub mod peer_service;
 pub mod placed;
 pub mod proposer;
 mod quota;
-pub mod read_index;
-mod read_lease;
-pub mod read_rounds;
-mod read_sample;
 mod readiness;
 mod reads;
 mod staleness;
@@ -50,16 +45,16 @@ use self::account::Account;
 use self::backup_link::BackupLink;
 use self::claims::Claims;
 use self::diagnosis::Notes;
-pub use self::freshness::{Consistency, Freshness};
 use self::leases::cluster_clock::SharedClusterClock;
 use self::leases::expiry::Expired;
 pub use self::leases::lessor::LeaseTime;
 use self::leases::lessor::Lessor;
 use self::proposer::Proposer;
 use self::quota::InFlight;
-use self::read_lease::ReadLease;
-use self::read_rounds::ReadIndexRounds;
-use self::read_sample::ReadSample;
+pub use self::reads::freshness::{Consistency, Freshness};
+use self::reads::lease::ReadLease;
+use self::reads::rounds::ReadIndexRounds;
+use self::reads::sample::ReadSample;
 use self::status::NodeStatus;
 use self::watches::Watches;
 use crate::cluster::addresses::Addresses;
@@ -90,6 +85,7 @@ pub(crate) use gate::{CHUNK, Fresh, Gate, HeldView, Pinned, Watch, audit, chunk_
 pub use leader::LeaderClient;
 pub use limits::{Limits, TooLong};
 pub use options::{ClientCert, ClientPolicy, Environment, NodeOptions, PlainClients};
+pub use reads::{freshness, index as read_index, rounds as read_rounds};
 pub(crate) use staleness::Staleness;
 pub use start::NodeError;
 pub(crate) use start::check_no_gap;
@@ -126,7 +122,7 @@ impl Readiness {
 /// | `mod.rs` | accessors |
 /// | `start.rs` | startup |
 /// | `writes.rs` | writes and the leader's admission checks |
-/// | `reads.rs` | read barriers |
+/// | `reads/mod.rs` | read barriers |
 /// | `leader.rs` | sending and handling requests to the leader |
 /// | `leases/mod.rs` | keep-alives and lease lifetimes |
 /// | `access/mod.rs` | authorization |

@@ -10,7 +10,7 @@ use crate::cluster::failover::CutOff;
 use crate::node::Readiness;
 
 use crate::node::backup_link::BackupLink;
-use crate::node::read_index::ReadIndexBatcher;
+use crate::node::reads::index::ReadIndexBatcher;
 use crate::raft::room::Shortage;
 use crate::raft::{Parts, Role};
 

@@ -28,7 +28,7 @@ use tokio::time::timeout;
 
 use self::core::{LeaseDeadlines, Renewal};
 use crate::node::leases::cluster_clock::{SharedClusterClock, Stamp};
-use crate::node::read_index::ReadIndexBatcher;
+use crate::node::reads::index::ReadIndexBatcher;
 use crate::raft::ReadIndexError;
 use crate::store::features::LOGGED_RENEWALS;
 use crate::store::{ClusterTime, Lease, Progress, Store};

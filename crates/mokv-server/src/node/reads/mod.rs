@@ -1,11 +1,17 @@
 //! Read barriers, which delay a read until the local state is fresh enough.
 
+pub mod freshness;
+pub mod index;
+pub(super) mod lease;
+pub mod rounds;
+pub(super) mod sample;
+
 use std::time::Duration;
 
 use mokv_proto::internal::LogId;
 use tokio::time::{Instant, timeout_at};
 
-use super::read_lease::ReadLease;
+use self::lease::ReadLease;
 use super::{Consistency, Freshness, Node};
 use crate::environment::mutants::mutant;
 use crate::environment::traces;

@@ -15,7 +15,7 @@ use crate::raft::Raft;
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// Handle through which reads use the lease.
-pub(super) struct ReadLease {
+pub(in crate::node) struct ReadLease {
     raft: Raft,
     demand: Arc<Demand>,
 }
@@ -30,7 +30,7 @@ struct Demand {
 
 impl ReadLease {
     /// Spawns the task that renews a lease of the given `length`. Returns `None` if the length is zero.
-    pub(super) fn start(tasks: &Tasks, raft: &Raft, length: Duration) -> Option<Self> {
+    pub(in crate::node) fn start(tasks: &Tasks, raft: &Raft, length: Duration) -> Option<Self> {
         (!length.is_zero()).then(|| {
             let demand = Arc::<Demand>::default();
             tasks.spawn(renew(raft.clone(), demand.clone(), length));
@@ -39,7 +39,7 @@ impl ReadLease {
     }
 
     /// Returns the entry that a lease read must wait for. If this node holds no lease, returns `None` and asks for one.
-    pub(super) fn mark(&self) -> Option<LogId> {
+    pub(in crate::node) fn mark(&self) -> Option<LogId> {
         self.demand.is_used.store(true, Ordering::Relaxed);
         let mark = self.raft.term_state().lease_mark();
         if mark.is_none() && self.raft.is_leader() {
