@@ -173,10 +173,10 @@ fn layers_do_not_import_upwards() {
 /// The methods of a node that skip a rule. They are public, because the simulator and embedding programs use them.
 const UNGUARDED: [&str; 11] = [
     ".store()",
-    "payer.reserve(",
-    "payer().reserve(",
-    ".let_in(",
-    ".let_read(",
+    "budget.reserve(",
+    "connection().reserve(",
+    ".authorize(",
+    ".authorize_read(",
     "_barrier(",
     "node.write(",
     "node().write(",

@@ -5,12 +5,12 @@ use mokv_proto::internal::{Txn, TxnOutcome, txn_result};
 
 use super::Node;
 use crate::store::KeyRange;
-use crate::store::access::{AUDIT, Asker, Needs};
+use crate::store::access::{AUDIT, Needs, Principal};
 use crate::store::command::{self, Command, Op, Outcome, OutcomeResult};
 
 /// A write that is being proposed. Dropping it writes the entry, so a write is recorded even if its caller hangs up.
 pub(super) struct AuditedWrite<'a> {
-    asker: &'a Asker,
+    principal: &'a Principal,
     /// The keys and ranges that the write changes, as the entry names them. If this is empty, no entry is written.
     keys: Vec<String>,
     /// How many of `keys` belong to the first branch of a transaction. The others belong to the second.
@@ -23,7 +23,7 @@ pub(super) struct AuditedWrite<'a> {
 
 impl<'a> AuditedWrite<'a> {
     /// Call this before the proposal, while a revoked lease still has its keys.
-    pub(super) fn begin(node: &Node, asker: &'a Asker, command: &Command) -> Self {
+    pub(super) fn begin(node: &Node, principal: &'a Principal, command: &Command) -> Self {
         let (mut keys, mut then_keys) = (Vec::new(), 0);
         if node.options().audits_writes {
             let needs = Needs::of_command(command);
@@ -34,7 +34,7 @@ impl<'a> AuditedWrite<'a> {
                 then_keys = Needs::of_command(&command::of(Op::Txn(then))).write.len();
             }
         }
-        Self { asker, keys, then_keys, result: "unknown", address: command.address.clone(), revision: None }
+        Self { principal, keys, then_keys, result: "unknown", address: command.address.clone(), revision: None }
     }
 
     pub(super) fn end(mut self, outcome: &Outcome) {
@@ -62,9 +62,9 @@ impl<'a> AuditedWrite<'a> {
 
 impl Drop for AuditedWrite<'_> {
     fn drop(&mut self) {
-        let Self { asker, keys, result, address, revision, .. } = self;
+        let Self { principal, keys, result, address, revision, .. } = self;
         if !keys.is_empty() {
-            tracing::info!(target: AUDIT, user = %asker, address, call = "write", result, revision, detail = keys.join(", "));
+            tracing::info!(target: AUDIT, user = %principal, address, call = "write", result, revision, detail = keys.join(", "));
         }
     }
 }

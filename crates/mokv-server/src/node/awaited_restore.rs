@@ -7,7 +7,7 @@ use mokv_proto::internal::access_rules::Restore;
 use tokio::time::{Instant, sleep};
 
 use super::Node;
-use crate::store::access::{Asker, Rules};
+use crate::store::access::{Principal, Rules};
 use crate::types::error::RequestError;
 
 /// Interval between checks while the cluster awaits its restore.
@@ -51,7 +51,7 @@ async fn record(node: &Node, from: Restore, to: Restore) -> Result<(), RequestEr
         }
         Ok(())
     };
-    node.change_rules(&Asker::Node, edit, Instant::now() + TIMEOUT).await
+    node.change_rules(&Principal::Node, edit, Instant::now() + TIMEOUT).await
 }
 
 /// Hands the leadership to a voter that has `restore-from`. Ends the wait if all members say that they lack it.

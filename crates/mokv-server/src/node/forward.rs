@@ -32,7 +32,7 @@ use crate::raft::log::Log;
 use crate::raft::types::{MemberInfo, NodeId};
 use crate::raft::{Raft, leader_changed};
 use crate::store::Progress;
-use crate::store::access::Asker;
+use crate::store::access::Principal;
 use crate::store::command::{Outcome, OutcomeResult, Rejection};
 use crate::types::error::RequestError;
 
@@ -92,7 +92,7 @@ impl Link {
 }
 
 struct Job {
-    asker: Asker,
+    principal: Principal,
     call: Call,
     deadline: Instant,
     reply: oneshot::Sender<Result<LeaderAnswer, ForwardFailure>>,
@@ -124,12 +124,12 @@ impl Forwarder {
     pub async fn ask(
         &self,
         leader: &(NodeId, MemberInfo),
-        asker: Asker,
+        principal: Principal,
         call: Call,
         deadline: Instant,
     ) -> Result<LeaderAnswer, ForwardFailure> {
         let (reply, answer) = oneshot::channel();
-        if self.jobs(leader).send(Job { asker, call, deadline, reply }).await.is_err() {
+        if self.jobs(leader).send(Job { principal, call, deadline, reply }).await.is_err() {
             return Err(ForwardFailure::NotLeader);
         }
         // If the reply channel was dropped, the request was never sent, so it is safe to retry.
@@ -361,7 +361,7 @@ impl Pending {
             unanswered.jobs.insert(number, Sent { is_write, after, reply: job.reply });
             let timeout_ms = millis(job.deadline.saturating_duration_since(now));
             let term = after.map_or(0, |entry| entry.term);
-            items.push(ForwardItem { number, call: Some(job.call), timeout_ms, asker: job.asker.into(), term });
+            items.push(ForwardItem { number, call: Some(job.call), timeout_ms, asker: job.principal.into(), term });
         }
         ForwardRequest { items }
     }
@@ -411,7 +411,7 @@ pub fn serve<H, F>(
     leader_mark: impl Fn() -> Option<LeaderMark> + Send + 'static,
 ) -> MessageStream<ForwardResponse>
 where
-    H: Fn(Asker, Call, Instant, Placed) -> F + Send + 'static,
+    H: Fn(Principal, Call, Instant, Placed) -> F + Send + 'static,
     F: Future<Output = Result<LeaderAnswer, ForwardFailure>> + Send + 'static,
 {
     let (follower, mut placements) = mpsc::unbounded_channel();
@@ -422,9 +422,9 @@ where
         .flat_map(|ForwardRequest { items, .. }| stream::iter(items))
         .map(move |item| {
             let deadline = Instant::now() + Duration::from_millis(item.timeout_ms.into());
-            let (asker, term) = (item.asker.into(), (item.term > 0).then_some(item.term));
+            let (principal, term) = (item.asker.into(), (item.term > 0).then_some(item.term));
             let placed = Placed { number: item.number, term, follower: Some(follower.clone()) };
-            let answer = item.call.map(|call| handle(asker, call, deadline, placed));
+            let answer = item.call.map(|call| handle(principal, call, deadline, placed));
             async move {
                 let answer = match answer {
                     Some(answer) => answer.await,
@@ -600,7 +600,7 @@ mod tests {
         let pending = Pending::default();
         let job = |call| {
             let (reply, answer) = oneshot::channel();
-            (Job { asker: Asker::Plain, call, deadline: Instant::now(), reply }, answer)
+            (Job { principal: Principal::Plain, call, deadline: Instant::now(), reply }, answer)
         };
         let (write, write_answer) = job(Call::Command(crate::store::command::set("k", "v")));
         let (read, read_answer) = job(Call::ReadIndex(ReadIndex {}));

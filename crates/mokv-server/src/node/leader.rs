@@ -22,7 +22,7 @@ use crate::environment::traces;
 use crate::node::forward::{ForwardFailure, Forwarder};
 use crate::node::placed::Placed;
 use crate::raft::{Leader, Leadership, Raft, ReadIndexError, leader_changed};
-use crate::store::access::{Asker, Needs};
+use crate::store::access::{Needs, Principal};
 use crate::types::error::RequestError;
 
 /// Delay before retrying a request with the same leader. A leader change triggers an immediate retry.
@@ -107,7 +107,7 @@ impl LeaderClient {
         has_caught_up
     }
 
-    /// Sends a request to the leader once, on behalf of `asker`. If this node is the leader, runs `own` instead.
+    /// Sends a request to the leader once, on behalf of `principal`. If this node is the leader, runs `own` instead.
     ///
     /// If the leader changes, a forwarded write waits for its response as long as the old leader may still send it. Other
     /// requests are abandoned at once, because they are safe to retry.
@@ -117,7 +117,7 @@ impl LeaderClient {
     /// See [`ForwardFailure`].
     pub async fn ask<F: Future<Output = Result<LeaderAnswer, ForwardFailure>>>(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         call: &Call,
         own: impl FnOnce() -> F,
         deadline: Instant,
@@ -131,7 +131,7 @@ impl LeaderClient {
             Leader::ThisNode => own().await,
             Leader::Other(id, info) => {
                 let leader = (id, info);
-                let answer = Box::pin(self.forwarder.ask(&leader, asker.clone(), call.clone(), deadline));
+                let answer = Box::pin(self.forwarder.ask(&leader, principal.clone(), call.clone(), deadline));
                 if is_write {
                     traces::event("forwarded to the leader");
                     let answer = answer.await;
@@ -207,22 +207,22 @@ impl Node {
     /// Handles a request locally if this node is the leader, and forwards it to the leader otherwise.
     pub(super) async fn ask_leader(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         call: &Call,
         deadline: Instant,
     ) -> Result<LeaderAnswer, ForwardFailure> {
-        self.inner.leader.ask(asker, call, || self.answer_as_leader(asker, call, None), deadline).await
+        self.inner.leader.ask(principal, call, || self.answer_as_leader(principal, call, None), deadline).await
     }
 
     /// Handles a request that a follower forwarded to this node.
     pub(crate) async fn answer_forwarded(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         call: Call,
         deadline: Instant,
         placed: Placed,
     ) -> Result<LeaderAnswer, ForwardFailure> {
-        match timeout_at(deadline, self.answer_as_leader(asker, &call, Some(placed))).await {
+        match timeout_at(deadline, self.answer_as_leader(principal, &call, Some(placed))).await {
             Ok(answer) => answer,
             Err(_) if matches!(call, Call::Command(_)) => {
                 Err(ForwardFailure::Unknown("the write was not committed in time".into()))
@@ -247,19 +247,19 @@ impl Node {
     /// Handles a request as the leader. Fails if this node is not the leader.
     async fn answer_as_leader(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         call: &Call,
         placed: Option<Placed>,
     ) -> Result<LeaderAnswer, ForwardFailure> {
         let (rounds, lessor) = (&self.inner.rounds, &self.inner.lessor);
         let not_leader = |_: ReadIndexError| ForwardFailure::NotLeader;
         match call {
-            Call::Command(command) => self.write_placed(asker, command, placed).await.map(LeaderAnswer::Outcome),
+            Call::Command(command) => self.write_placed(principal, command, placed).await.map(LeaderAnswer::Outcome),
             Call::ReadIndex(ReadIndex {}) => {
                 rounds.leader().read_index().await.map(LeaderAnswer::ReadIndex).map_err(not_leader)
             }
             Call::KeepAlive(KeepAlive { lease_id }) => {
-                self.let_in(asker, || Needs::lease(*lease_id)).map_err(ForwardFailure::Refused)?;
+                self.authorize(principal, || Needs::lease(*lease_id)).map_err(ForwardFailure::Refused)?;
                 Box::pin(self.keep_alive_as_leader(*lease_id)).await.map(lease_to_proto)
             }
             Call::LeaseTime(AskLeaseTime { lease_id }) => {

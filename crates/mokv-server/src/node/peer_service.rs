@@ -66,7 +66,7 @@ impl PeerService {
 /// leader, or is still checking at startup that its disk was not rolled back.
 ///
 /// The stream ends as soon as a request is rejected or only some of its entries are accepted.
-fn let_in(node: Node, admission: Admission, requests: MessageStream<AppendRequest>) -> MessageStream<AppendRequest> {
+fn authorize(node: Node, admission: Admission, requests: MessageStream<AppendRequest>) -> MessageStream<AppendRequest> {
     let admitted = stream::unfold(Some((requests, node, admission)), |state| async move {
         let (mut requests, node, admission) = state?;
         let request = requests.next().await?;
@@ -87,7 +87,7 @@ fn let_in(node: Node, admission: Admission, requests: MessageStream<AppendReques
 impl Peer for PeerService {
     async fn append(&self, requests: MessageStream<AppendRequest>) -> Result<AnswerStream<AppendResponse>, Status> {
         let admission = Admission::new(self.node.log().clone(), self.node.raft().term_state().clone());
-        let answers = self.node.raft().append(let_in(self.node.clone(), admission.clone(), requests));
+        let answers = self.node.raft().append(authorize(self.node.clone(), admission.clone(), requests));
         Ok(answers.inspect(move |_| admission.answered()).boxed())
     }
 
@@ -120,9 +120,9 @@ impl Peer for PeerService {
 
     async fn forward(&self, requests: MessageStream<ForwardRequest>) -> Result<AnswerStream<ForwardResponse>, Status> {
         let node = self.node.clone();
-        let handle = move |asker, call, deadline, placed| {
+        let handle = move |principal, call, deadline, placed| {
             let node = node.clone();
-            async move { node.answer_forwarded(&asker, call, deadline, placed).await }
+            async move { node.answer_forwarded(&principal, call, deadline, placed).await }
         };
         let progress = self.node.store().progress();
         let applied = move || progress.borrow().applied.map(|Position { term, index }| LogId { term, index });

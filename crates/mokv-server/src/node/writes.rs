@@ -19,7 +19,7 @@ use crate::node::forward::{ForwardFailure, has_effect};
 use crate::node::placed::Placed;
 use crate::node::proposer::CHEAP_VISITS_MAX;
 use crate::raft::ProposeError;
-use crate::store::access::{Asker, Needs};
+use crate::store::access::{Needs, Principal};
 use crate::store::command::{Command, Group, Op, Outcome, OutcomeResult, Rejection};
 use crate::store::features::{CHOSEN_SESSION_IDS, PERMISSIONS};
 use crate::types::error::RequestError;
@@ -28,13 +28,18 @@ use crate::types::error::RequestError;
 const ID_MAX: u64 = (1 << 53) - 1;
 
 impl Node {
-    /// Replicates and applies a command on behalf of `asker`, forwarding it to the leader if necessary.
+    /// Replicates and applies a command on behalf of `principal`, forwarding it to the leader if necessary.
     ///
     /// # Errors
     ///
     /// See [`RequestError`].
-    pub async fn write(&self, asker: &Asker, command: Command, deadline: Instant) -> Result<Outcome, RequestError> {
-        self.write_after(None, asker, command, deadline).await
+    pub async fn write(
+        &self,
+        principal: &Principal,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Outcome, RequestError> {
+        self.write_after(None, principal, command, deadline).await
     }
 
     /// Like [`Node::write`], but runs several commands concurrently. On the leader, they are proposed as one batch.
@@ -44,7 +49,7 @@ impl Node {
     /// Each command succeeds or fails independently. See [`RequestError`].
     pub async fn write_all(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         commands: Vec<Command>,
         deadline: Instant,
     ) -> Vec<Result<Outcome, RequestError>> {
@@ -53,9 +58,9 @@ impl Node {
         let is_cheap = |command: &Command| self.store().cost(command).is_ok_and(|cost| cost.work() <= CHEAP_VISITS_MAX);
         let may_propose = self.inner.raft.is_leader() && self.refusal().is_none() && self.inner.claims.is_empty();
         let is_taken = may_propose && commands.iter().all(is_cheap);
-        let complete = |command| self.complete(asker, command).ok();
+        let complete = |command| self.complete(principal, command).ok();
         let completed = is_taken.then(|| commands.iter().map(complete).collect::<Option<Vec<_>>>()).flatten();
-        let one = |failed, command: &Command| self.write_after(failed, asker, command.clone(), deadline);
+        let one = |failed, command: &Command| self.write_after(failed, principal, command.clone(), deadline);
         let side_by_side =
             |failed: Option<ForwardFailure>| join_all(commands.iter().map(move |command| one(failed.clone(), command)));
         let admitted =
@@ -65,7 +70,7 @@ impl Node {
             Group::new(completed.iter().zip(&commands).map(|(complete, given)| complete.as_ref().unwrap_or(given)));
         let began = Instant::now();
         traces::event("proposed");
-        let audited: Vec<_> = commands.iter().map(|command| AuditedWrite::begin(self, asker, command)).collect();
+        let audited: Vec<_> = commands.iter().map(|command| AuditedWrite::begin(self, principal, command)).collect();
         let proposed = timeout_at(deadline, self.propose_placed(group, None, growth)).await;
         if matches!(proposed, Ok(Ok(_))) {
             traces::event("committed and applied");
@@ -96,7 +101,7 @@ impl Node {
     async fn write_after(
         &self,
         mut failed: Option<ForwardFailure>,
-        asker: &Asker,
+        principal: &Principal,
         command: Command,
         deadline: Instant,
     ) -> Result<Outcome, RequestError> {
@@ -108,7 +113,7 @@ impl Node {
             async move {
                 let answer = match failed {
                     Some(failed) => Err(failed),
-                    None => self.ask_leader(asker, call, deadline).await,
+                    None => self.ask_leader(principal, call, deadline).await,
                 };
                 match answer {
                     Ok(LeaderAnswer::Outcome(outcome)) => accepted(outcome).map_err(ForwardFailure::Refused),
@@ -127,14 +132,18 @@ impl Node {
     }
 
     /// Replicates and applies a command. Fails if this node is not the leader.
-    pub(crate) async fn write_as_leader(&self, asker: &Asker, command: &Command) -> Result<Outcome, ForwardFailure> {
-        self.write_placed(asker, command, None).await
+    pub(crate) async fn write_as_leader(
+        &self,
+        principal: &Principal,
+        command: &Command,
+    ) -> Result<Outcome, ForwardFailure> {
+        self.write_placed(principal, command, None).await
     }
 
     /// Like [`Node::write_as_leader`]. If a follower has forwarded the command, `placed` lets it commit the command early.
     pub(super) async fn write_placed(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         command: &Command,
         placed: Option<Placed>,
     ) -> Result<Outcome, ForwardFailure> {
@@ -148,13 +157,13 @@ impl Node {
             if let Some(refusal) = self.refusal() {
                 return Err(ForwardFailure::Refused(refusal));
             }
-            let complete = self.complete(asker, command).map_err(ForwardFailure::Refused)?;
+            let complete = self.complete(principal, command).map_err(ForwardFailure::Refused)?;
             let cost =
                 self.store().cost(command).map_err(|why| ForwardFailure::Refused(RequestError::Rejected(why)))?;
             let growth = self.admit_growth(command).await.map_err(ForwardFailure::Refused)?;
             traces::event("proposed");
             let group = Group::new([complete.as_ref().unwrap_or(command)]);
-            let audited = AuditedWrite::begin(self, asker, command);
+            let audited = AuditedWrite::begin(self, principal, command);
             let proposed = self.propose_placed(group.costing(cost.work()), placed.clone(), growth).await;
             if proposed.is_ok() {
                 traces::event("committed and applied");
@@ -188,13 +197,13 @@ impl Node {
     ///
     /// Returns `None` if there is nothing to fill in. IDs are large random numbers, so that they don't collide after a
     /// restore or across clusters.
-    fn complete(&self, asker: &Asker, command: &Command) -> Result<Option<Command>, RequestError> {
-        self.let_data_in(command)?;
-        let access_version = self.let_in(asker, || Needs::of_command(command))?;
+    fn complete(&self, principal: &Principal, command: &Command) -> Result<Option<Command>, RequestError> {
+        self.check_takes_data(command)?;
+        let access_version = self.authorize(principal, || Needs::of_command(command))?;
         let has = |level| self.inner.store.feature_level() >= level;
         let draw = || self.inner.tasks.rng().random_range(1..=ID_MAX);
-        let owner = || if has(PERMISSIONS) { asker.as_owner() } else { String::new() };
-        let user = if self.adds_versions(asker, command) { asker.to_string() } else { String::new() };
+        let owner = || if has(PERMISSIONS) { principal.as_owner() } else { String::new() };
+        let user = if self.adds_versions(principal, command) { principal.to_string() } else { String::new() };
         let has_notes_for_leader = !command.address.is_empty() || command.running_ms > 0;
         let op = match &command.op {
             Some(Op::GrantLease(grant)) => {
@@ -214,8 +223,8 @@ impl Node {
     }
 
     /// Returns whether a command of an identified client may add kept versions.
-    fn adds_versions(&self, asker: &Asker, command: &Command) -> bool {
-        if !self.store().keeps_versions() || *asker == Asker::Plain {
+    fn adds_versions(&self, principal: &Principal, command: &Command) -> bool {
+        if !self.store().keeps_versions() || *principal == Principal::Plain {
             return false;
         }
         let Needs { write, ended_leases, .. } = Needs::of_command(command);

@@ -18,7 +18,7 @@ use crate::node::Link;
 use crate::node::Node;
 use crate::rpc::call::caller::gate_of;
 use crate::store::KeyRange;
-use crate::store::access::{Asker, Role, Rules};
+use crate::store::access::{Principal, Role, Rules};
 use crate::types::units::millis;
 
 /// Implementation of the `Auth` gRPC service.
@@ -43,13 +43,13 @@ impl Auth for AuthService {
 
     async fn who_am_i(&self, request: Request<WhoAmIRequest>) -> Result<Response<WhoAmIResponse>, Status> {
         let gate = gate_of(&self.node, &request);
-        let asker = gate.asker();
+        let principal = gate.principal();
         let access = self.node.newest_access(gate.deadline()).await?;
-        let user = asker.user().and_then(|name| access.rules().user(name));
+        let user = principal.user().and_then(|name| access.rules().user(name));
         let mut answer = WhoAmIResponse {
             mode: mode_to_proto(access.rules().mode()).into(),
-            user: asker.user().map(|name| name.to_string()).unwrap_or_default(),
-            is_node: *asker == Asker::Node,
+            user: principal.user().map(|name| name.to_string()).unwrap_or_default(),
+            is_node: *principal == Principal::Node,
             ..WhoAmIResponse::default()
         };
         if let Some(user) = user {

@@ -96,7 +96,7 @@ impl ClusterService {
 impl Cluster for ClusterService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let mut status = self.node.status();
-        if !self.node.may_see_fingerprints(gate_of(&self.node, &request).asker()) {
+        if !self.node.may_see_fingerprints(gate_of(&self.node, &request).principal()) {
             status.state_hash.clear();
         }
         let warnings: Vec<_> =

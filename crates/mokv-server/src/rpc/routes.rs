@@ -33,10 +33,10 @@ use super::etcd::Etcd;
 use super::etcd::error;
 use super::inspect::InspectService;
 use super::kv::KvService;
-use crate::node::Audience::{self, Known, Role, Strangers};
+use crate::node::Audience::{self, Known, Role, Unauthenticated};
 use crate::node::Limits;
-use crate::node::account::Bill;
-use crate::store::access::Asker;
+use crate::node::account::CallBudget;
+use crate::store::access::Principal;
 use crate::store::access::{BACKUP, ROOT};
 
 /// What bounds the time and memory of a method, beyond the size of its request.
@@ -104,17 +104,18 @@ impl Route {
         ROUTES.get(path)
     }
 
-    /// Starts a call. The request's extensions must hold its [`Bill`].
+    /// Starts a call. The request's extensions must hold its [`CallBudget`].
     pub(super) fn call(&self, services: &Arc<Services>, request: Request<Body>) -> Result<Answer, Status> {
         let (head, body) = request.into_parts();
-        let (bill, uses_gzip, mut limits) = (Bill::of(&head.extensions), uses_gzip(&head.headers)?, services.limits);
-        if matches!(head.extensions.get(), Some(Asker::Unknown(_))) {
+        let (budget, uses_gzip, mut limits) =
+            (CallBudget::of(&head.extensions), uses_gzip(&head.headers)?, services.limits);
+        if matches!(head.extensions.get(), Some(Principal::Unknown(_))) {
             limits.request_bytes_max = STRANGER_REQUEST_BYTES_MAX;
         }
         let incoming =
-            Incoming::new(body, bill.clone(), self.shape, limits, uses_gzip).recorded_in(head.extensions.get());
+            Incoming::new(body, budget.clone(), self.shape, limits, uses_gzip).recorded_in(head.extensions.get());
         let translate = if error::is_of_etcd(self.path) { error::translated } else { std::convert::identity };
-        Ok((self.serve)(services.clone(), head, incoming, Outgoing { bill, uses_gzip, translate }))
+        Ok((self.serve)(services.clone(), head, incoming, Outgoing { budget, uses_gzip, translate }))
     }
 }
 
@@ -151,7 +152,7 @@ macro_rules! routes {
                     let message = read!($read, incoming, BOUND);
                     let metadata = MetadataMap::from_headers(head.headers);
                     let request = tonic::Request::from_parts(metadata, head.extensions, message);
-                    outgoing.bill.reserve_result(BOUND.result_bytes()).await;
+                    outgoing.budget.reserve_result(BOUND.result_bytes()).await;
                     let response = $kind::$handler(&services.$service, request).await?;
                     outgoing.$write(response).await
                 }),
@@ -206,8 +207,8 @@ routes! {
     "/etcdserverpb.Maintenance/Downgrade": Role(ROOT), Small, only => Maintenance::downgrade(etcd) => one;
     "/etcdserverpb.Auth/AuthEnable": Role(ROOT), Rules, only => EtcdAuth::auth_enable(etcd) => one;
     "/etcdserverpb.Auth/AuthDisable": Role(ROOT), Rules, only => EtcdAuth::auth_disable(etcd) => one;
-    "/etcdserverpb.Auth/AuthStatus": Strangers, Small, only => EtcdAuth::auth_status(etcd) => one;
-    "/etcdserverpb.Auth/Authenticate": Strangers, Password, only => EtcdAuth::authenticate(etcd) => one;
+    "/etcdserverpb.Auth/AuthStatus": Unauthenticated, Small, only => EtcdAuth::auth_status(etcd) => one;
+    "/etcdserverpb.Auth/Authenticate": Unauthenticated, Password, only => EtcdAuth::authenticate(etcd) => one;
     "/etcdserverpb.Auth/UserAdd": Role(ROOT), Rules, only => EtcdAuth::user_add(etcd) => one;
     "/etcdserverpb.Auth/UserGet": Known, Rules, only => EtcdAuth::user_get(etcd) => one;
     "/etcdserverpb.Auth/UserList": Role(ROOT), Rules, only => EtcdAuth::user_list(etcd) => one;
@@ -228,7 +229,7 @@ routes! {
     "/v3electionpb.Election/Leader": Known, Slices, only => Election::leader(etcd) => one;
     "/v3electionpb.Election/Observe": Known, Stream, only => Election::observe(etcd) => stream;
     "/v3electionpb.Election/Resign": Known, Command, only => Election::resign(etcd) => one;
-    "/mokv.auth.v1.Auth/LogIn": Strangers, Password, only => Auth::log_in(auth) => one;
+    "/mokv.auth.v1.Auth/LogIn": Unauthenticated, Password, only => Auth::log_in(auth) => one;
     "/mokv.auth.v1.Auth/WhoAmI": Known, Rules, only => Auth::who_am_i(auth) => one;
     "/mokv.auth.v1.Auth/GetRules": Role(ROOT), Rules, only => Auth::get_rules(auth) => one;
     "/mokv.auth.v1.Auth/Change": Role(ROOT), Rules, only => Auth::change(auth) => one;

@@ -11,7 +11,7 @@ use mokv_server::cluster::discovery::NodeRole;
 use mokv_server::cluster::policy::Policy;
 use mokv_server::node::peer_service::PeerService;
 use mokv_server::peer::Peer;
-use mokv_server::store::access::Asker;
+use mokv_server::store::access::Principal;
 use mokv_server::store::command;
 use mokv_server::types::error::RequestError;
 use mokv_sim::gray::{self, Gray};
@@ -377,7 +377,7 @@ fn a_batch_in_flight_on_a_deaf_leader_has_an_unknown_outcome() {
         let outcomes = tokio::select! {
             biased;
             never = Gray::Deaf.last(&world.cluster, leader) => never,
-            outcomes = running.node.write_all(&Asker::Plain, vec![command::delete("absent")], deadline) => outcomes,
+            outcomes = running.node.write_all(&Principal::Plain, vec![command::delete("absent")], deadline) => outcomes,
         };
         gray::heal(&world.cluster);
         ensure(matches!(outcomes[..], [Err(RequestError::OutcomeUnknown { .. })]), format_args!("{outcomes:?}"))

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mokv_proto::api::{GetRequest, SetRequest};
 use mokv_proto::internal::access_rules::Mode;
-use mokv_server::store::access::{Asker, ROOT, Rules, RulesError};
+use mokv_server::store::access::{Principal, ROOT, Rules, RulesError};
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
 use rand::RngExt;
@@ -62,7 +62,7 @@ async fn change(world: &World, edit: fn(&mut Rules) -> Result<(), RulesError>) -
         let host = rng.random_range(0..world.cluster.len());
         if let Some(running) = world.cluster.running(host) {
             let (node, timeout) = (running.node.clone(), Instant::now() + CALL_TIMEOUT);
-            let changing = async move { node.change_rules(&Asker::Node, edit, timeout).await };
+            let changing = async move { node.change_rules(&Principal::Node, edit, timeout).await };
             if matches!(running.node.tasks().spawn(changing).await, Ok(Ok(()))) {
                 return Ok(());
             }

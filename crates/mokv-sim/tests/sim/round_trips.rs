@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mokv_server::node::Freshness;
-use mokv_server::store::access::Asker;
+use mokv_server::store::access::Principal;
 use mokv_server::store::command;
 use mokv_sim::net::Weather;
 use mokv_sim::plan::Plan;
@@ -66,7 +66,7 @@ fn a_forwarded_write_takes_one_round_trip_and_every_read_sees_it() {
             let (leading, follower) = (node(0)?, node(1)?);
             // Deleting a missing key changes nothing, so the history need not know of this write.
             let began = Instant::now();
-            let written = follower.write(&Asker::Plain, command::delete("missing"), began + PATIENCE).await;
+            let written = follower.write(&Principal::Plain, command::delete("missing"), began + PATIENCE).await;
             ensure(written.is_ok() && began.elapsed() < ONE_TRIP, format_args!("{written:?} {:?}", began.elapsed()))?;
 
             let applied = |node: &mokv_server::node::Node| node.store().stats().applied.map(|at| at.index);

@@ -25,7 +25,7 @@ use crate::backup::{BackupError, Moment, revisions_to_skip};
 use crate::node::Node;
 use crate::peer;
 use crate::raft::Leader;
-use crate::store::access::{Asker, Rules, RulesError};
+use crate::store::access::{Principal, Rules, RulesError};
 use crate::store::command::{self, Command, Group, Op, OutcomeResult};
 use crate::store::features::{INSTALL, KEPT_VERSIONS};
 use crate::store::{ChunkLimit, ClusterTime, IDS_SKIPPED, KeyRange, Position, REVISIONS_SKIPPED, Store};
@@ -182,7 +182,7 @@ async fn advance(node: &Node, to: Restore) -> Result<(), RequestError> {
         }
         Ok(())
     };
-    node.change_rules(&Asker::Node, edit, Instant::now() + REQUEST_MAX).await
+    node.change_rules(&Principal::Node, edit, Instant::now() + REQUEST_MAX).await
 }
 
 /// One leader's attempt to install a backup.

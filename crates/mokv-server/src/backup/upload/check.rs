@@ -18,7 +18,7 @@ use crate::backup::upload::lead::Shipper;
 use crate::backup::upload::ledger::Ledger;
 use crate::backup::{BackupError, Catalog, End};
 use crate::environment::mutants::mutant;
-use crate::store::access::{Asker, Rules};
+use crate::store::access::{Principal, Rules};
 use crate::store::features::PERMISSIONS;
 
 /// Timeout for writing the cluster's record of its backup.
@@ -55,7 +55,7 @@ impl Shipper<'_> {
             rules.set_backup(record.clone());
             Ok(())
         };
-        let recorded = node.change_rules(&Asker::Node, edit, Instant::now() + RECORD_TIMEOUT).await;
+        let recorded = node.change_rules(&Principal::Node, edit, Instant::now() + RECORD_TIMEOUT).await;
         recorded.map_err(|error| BackupError::Local(format!("failed to record the backup's location: {error}")))
     }
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::node::Node;
 use crate::node::error::{CallError, Missing};
 use crate::node::options::ClientCert;
-use crate::store::access::{Asker, Needs};
+use crate::store::access::{Needs, Principal};
 use crate::types::error::RequestError;
 
 const PLAIN_REFUSED: &str =
@@ -43,7 +43,7 @@ pub(crate) enum Proof<'a> {
     /// A token. It takes precedence over a certificate, even if it is invalid.
     Token(&'a [u8]),
     /// The result of an earlier login on the same connection.
-    Login(&'a Asker),
+    Login(&'a Principal),
 }
 
 /// Who may make a call.
@@ -52,7 +52,7 @@ pub(crate) enum Audience {
     /// Any client that can connect to the port.
     Everybody,
     /// Any client that may send a password, even if it is not authenticated.
-    Strangers,
+    Unauthenticated,
     /// Any authenticated user or node.
     Known,
     /// Users with this role. Enforced only while permissions are on.
@@ -63,12 +63,12 @@ pub(crate) enum Audience {
 
 impl Audience {
     /// Returns whether unauthenticated clients may make the call.
-    pub(crate) fn is_open_to_strangers(self) -> bool {
-        matches!(self, Self::Everybody | Self::Strangers)
+    pub(crate) fn is_open_to_unauthenticated(self) -> bool {
+        matches!(self, Self::Everybody | Self::Unauthenticated)
     }
 
     /// Returns whether the call changes the cluster or exposes all data. Such a call is always audited.
-    pub(crate) fn is_of_operators(self) -> bool {
+    pub(crate) fn is_admin_call(self) -> bool {
         matches!(self, Self::Role(_))
     }
 }
@@ -76,7 +76,7 @@ impl Audience {
 /// Who a client is, and whether it may make its call.
 #[derive(Debug)]
 pub(crate) struct Admission {
-    pub(crate) asker: Asker,
+    pub(crate) principal: Principal,
     /// Why the client may not make the call, or `None` if it may.
     pub(crate) refusal: Option<CallError>,
     /// Whether this node's copy of the access rules is too old to decide. See [`Node::admit_client`].
@@ -108,38 +108,38 @@ impl Node {
     pub(crate) fn try_admit_client(&self, link: Link<'_>, proof: Proof<'_>, audience: Audience) -> Admission {
         let is_open = !self.has_permissions() && !self.options().begins_with_permissions;
         if matches!(link, Link::Unprotected) && is_open {
-            return Admission { asker: Asker::Plain, refusal: None, needs_fresh_rules: false };
+            return Admission { principal: Principal::Plain, refusal: None, needs_fresh_rules: false };
         }
         let is_for_anybody = audience == Audience::Everybody
-            || (audience == Audience::Strangers && link.refusal_of_password(self).is_none());
+            || (audience == Audience::Unauthenticated && link.refusal_of_password(self).is_none());
         match self.identify_client(link, proof, audience) {
-            Ok(asker) => {
-                let refusal = if is_for_anybody { None } else { self.check_audience(&asker, audience).err() };
+            Ok(principal) => {
+                let refusal = if is_for_anybody { None } else { self.check_audience(&principal, audience).err() };
                 let needs_fresh_rules = match audience {
-                    Audience::Role(_) => asker.user().is_some(),
-                    _ => asker.user().is_some() && audience != Audience::Nodes && refusal.is_some(),
+                    Audience::Role(_) => principal.user().is_some(),
+                    _ => principal.user().is_some() && audience != Audience::Nodes && refusal.is_some(),
                 };
-                Admission { asker, refusal, needs_fresh_rules }
+                Admission { principal, refusal, needs_fresh_rules }
             }
             Err((missing, reason)) => Admission {
                 refusal: (!is_for_anybody).then(|| CallError::Unauthenticated { missing, reason: reason.to_string() }),
                 needs_fresh_rules: !is_for_anybody && missing == Missing::Token,
-                asker: Asker::Unknown(reason),
+                principal: Principal::Unknown(reason),
             },
         }
     }
 
-    fn check_audience(&self, asker: &Asker, audience: Audience) -> Result<(), CallError> {
-        let checked = match (audience, asker) {
-            (Audience::Nodes, Asker::Node) => return Ok(()),
-            (Audience::Nodes, Asker::User { name, .. }) => Err(RequestError::PermissionDenied(format!(
+    fn check_audience(&self, principal: &Principal, audience: Audience) -> Result<(), CallError> {
+        let checked = match (audience, principal) {
+            (Audience::Nodes, Principal::Node) => return Ok(()),
+            (Audience::Nodes, Principal::User { name, .. }) => Err(RequestError::PermissionDenied(format!(
                 "user {name:?} is not a node: calls between nodes require a node certificate"
             ))),
-            (Audience::Role(role), _) => self.let_in(asker, || Needs::role(role)),
-            _ => self.check_permissions(asker, Needs::nothing),
+            (Audience::Role(role), _) => self.authorize(principal, || Needs::role(role)),
+            _ => self.check_permissions(principal, Needs::nothing),
         };
         checked.map(drop).map_err(|error| match error {
-            RequestError::Unauthenticated(reason) if *asker == Asker::Plain => {
+            RequestError::Unauthenticated(reason) if *principal == Principal::Plain => {
                 CallError::Unauthenticated { missing: Missing::Login, reason }
             }
             error => error.into(),
@@ -152,10 +152,10 @@ impl Node {
         link: Link<'_>,
         proof: Proof<'_>,
         audience: Audience,
-    ) -> Result<Asker, (Missing, Arc<str>)> {
+    ) -> Result<Principal, (Missing, Arc<str>)> {
         match (link, audience) {
-            (Link::Unprotected, _) => return Ok(Asker::Plain),
-            (Link::Peer(Identity::Node { .. }), Audience::Nodes) => return Ok(Asker::Node),
+            (Link::Unprotected, _) => return Ok(Principal::Plain),
+            (Link::Peer(Identity::Node { .. }), Audience::Nodes) => return Ok(Principal::Node),
             (Link::Peer(Identity::Anonymous(reason)), Audience::Nodes) => {
                 return Err((Missing::Certificate, reason.clone()));
             }
@@ -169,16 +169,16 @@ impl Node {
             (_, Proof::Token(token)) if is_of_client => {
                 self.user_of(&String::from_utf8_lossy(token)).map_err(|reason| (Missing::Token, reason.into()))
             }
-            (_, Proof::Login(asker)) if is_of_client => Ok(asker.clone()),
+            (_, Proof::Login(principal)) if is_of_client => Ok(principal.clone()),
             (Link::Secure { identity: Identity::User(name), .. }, _) if !self.options().clients.ignores_common_name => {
-                Ok(Asker::User { name: name.clone(), password: 0 })
+                Ok(Principal::User { name: name.clone(), password: 0 })
             }
             (Link::Secure { identity: Identity::Node { is_out_of_date: true }, .. }, _) if is_of_client => {
                 let reason = "your certificate has expired: the grace period applies only to calls between nodes";
                 Err((Missing::Certificate, reason.into()))
             }
-            (Link::Secure { identity: Identity::Node { .. }, .. }, _) => Ok(Asker::Node),
-            _ if is_of_client && link.suffices(self) && !self.enforces_permissions() => Ok(Asker::Plain),
+            (Link::Secure { identity: Identity::Node { .. }, .. }, _) => Ok(Principal::Node),
+            _ if is_of_client && link.suffices(self) && !self.enforces_permissions() => Ok(Principal::Plain),
             (Link::Secure { identity: Identity::Anonymous(reason), has_certificate }, _) => {
                 Err((if has_certificate { Missing::Certificate } else { Missing::Login }, reason.clone()))
             }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::login_turns::LoginTurns;
 use crate::node::Node;
 use crate::store::ClusterTime;
-use crate::store::access::{Asker, password_mark};
+use crate::store::access::{Principal, password_fingerprint};
 use crate::types::error::RequestError;
 
 /// Lifetime of a token. Clients automatically log in again when their token expires.
@@ -100,15 +100,15 @@ impl Node {
         deadline: Instant,
     ) -> Result<(String, Duration), RequestError> {
         self.newest_access(deadline).await?;
-        let mark = self.check_password(name, password, from, None, deadline).await?;
+        let fingerprint = self.check_password(name, password, from, None, deadline).await?;
         let mut access = self.store().access();
         while access.token_key().is_empty() {
             let key = Bytes::from_owner(random::<KEY_BYTES>().map_err(unavailable)?);
-            self.replace_access(&Asker::Node, &access, access.rules(), key, deadline).await?;
+            self.replace_access(&Principal::Node, &access, access.rules(), key, deadline).await?;
             access = self.newest_access(deadline).await?;
         }
         let now = self.cluster_clock().now();
-        let token = Token { user: name.to_owned(), expires_ms: (now + TOKEN_TTL).as_millis(), password: mark };
+        let token = Token { user: name.to_owned(), expires_ms: (now + TOKEN_TTL).as_millis(), password: fingerprint };
         Ok((sign(access.token_key(), &token), TOKEN_TTL))
     }
 
@@ -127,7 +127,7 @@ impl Node {
         password: String,
         from: Option<IpAddr>,
         deadline: Instant,
-    ) -> Result<Asker, RequestError> {
+    ) -> Result<Principal, RequestError> {
         let current = async {
             if self.has_outage() {
                 self.check_ready()?;
@@ -136,7 +136,7 @@ impl Node {
         };
         let outage = current.await.err();
         match self.check_password(name, password, from, Some(&self.inner.logins.remembered), deadline).await {
-            Ok(mark) => Ok(Asker::User { name: name.into(), password: mark }),
+            Ok(fingerprint) => Ok(Principal::User { name: name.into(), password: fingerprint }),
             Err(refusal) => Err(outage.unwrap_or(refusal)),
         }
     }
@@ -169,7 +169,7 @@ impl Node {
         if let Some((remembered, digest)) = remembered.zip(digest) {
             remembered.lock().insert(name.to_owned(), digest);
         }
-        Ok(password_mark(&hash))
+        Ok(password_fingerprint(&hash))
     }
 
     /// Verifies a token and returns the user that it was issued to.
@@ -177,13 +177,13 @@ impl Node {
     /// # Errors
     ///
     /// Returns an error message if the token is invalid or expired. The user must log in again.
-    pub fn user_of(&self, token: &str) -> Result<Asker, String> {
+    pub fn user_of(&self, token: &str) -> Result<Principal, String> {
         let access = self.store().access();
         let Token { user, expires_ms, password } = verify(access.token_key(), token)
             .ok_or("the token was not issued by this cluster, or predates a restore: log in again")?;
         match self.remaining(ClusterTime::from_millis(expires_ms)) {
             Duration::ZERO => Err("the token has expired: log in again".into()),
-            _ => Ok(Asker::User { name: user.into(), password }),
+            _ => Ok(Principal::User { name: user.into(), password }),
         }
     }
 

@@ -20,7 +20,7 @@ use super::watches::{TooManyWatchers, Watcher};
 use super::{Freshness, Node};
 use crate::environment::mutants::mutant;
 use crate::store::KeyRange;
-use crate::store::access::{AUDIT, Access, Asker, BACKUP, Denied, Needs, Rights, Rules, RulesError, is_of_client};
+use crate::store::access::{AUDIT, Access, BACKUP, Denied, Needs, Principal, Rights, Rules, RulesError, is_of_client};
 use crate::store::command::{self, Command, Op, OutcomeResult, Rejection};
 use crate::store::features::{HIDDEN_FINGERPRINTS, PERMISSIONS};
 use crate::types::error::RequestError;
@@ -54,7 +54,7 @@ pub(super) async fn begin(node: Node) {
         sleep(BEGIN_INTERVAL).await;
         // Submit a no-op change to the access rules. In a new cluster, `change_rules` also enables permissions as part
         // of the first change.
-        let begun = node.change_rules(&Asker::Node, |_| Ok(()), Instant::now() + BEGIN_TIMEOUT).await;
+        let begun = node.change_rules(&Principal::Node, |_| Ok(()), Instant::now() + BEGIN_TIMEOUT).await;
         match begun {
             Ok(()) if node.store().has_permissions() => return,
             Ok(()) => return tracing::warn!("{AUTH_IS_OFF}"),
@@ -113,39 +113,51 @@ impl Node {
     /// # Errors
     ///
     /// Returns [`RequestError::Unauthenticated`] or [`RequestError::PermissionDenied`] if access is denied.
-    pub fn let_in(&self, asker: &Asker, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {
+    pub fn authorize(&self, principal: &Principal, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {
         if !self.awaits_restore() {
-            return self.check_permissions(asker, needs);
+            return self.check_permissions(principal, needs);
         }
         // The users come with the backup. Until then, only a caller with a node certificate may manage the cluster.
-        if *asker == Asker::Node { Ok(self.store().access().version()) } else { Err(self.restoring()) }
+        if *principal == Principal::Node { Ok(self.store().access().version()) } else { Err(self.restoring()) }
     }
 
-    /// Like [`Node::let_in`], for a request that neither reads nor changes what a restore brings.
-    fn check_permissions(&self, asker: &Asker, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {
+    #[doc(hidden)]
+    #[deprecated = "use `authorize`"]
+    pub fn let_in(&self, principal: &Principal, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {
+        self.authorize(principal, needs)
+    }
+
+    #[doc(hidden)]
+    #[deprecated = "use `authorize_read`"]
+    pub fn let_read(&self, principal: &Principal, key: &[u8]) -> Result<(), RequestError> {
+        self.authorize_read(principal, key)
+    }
+
+    /// Like [`Node::authorize`], for a request that neither reads nor changes what a restore brings.
+    fn check_permissions(&self, principal: &Principal, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {
         if !self.store().has_permissions() {
-            return match *asker != Asker::Node && self.awaits_permissions() {
+            return match *principal != Principal::Node && self.awaits_permissions() {
                 true => Err(no_permissions_yet()),
                 false => Ok(0),
             };
         }
         let access = self.store().access();
-        let denied = match self.look(&access, asker, &needs()) {
+        let denied = match self.look(&access, principal, &needs()) {
             Ok(()) => return Ok(access.version()),
             Err(denied) => denied,
         };
         if access.rules().mode() == Mode::ReportOnly {
-            tracing::info!(target: AUDIT, user = %asker, result = "would be refused", detail = %denied);
+            tracing::info!(target: AUDIT, user = %principal, result = "would be refused", detail = %denied);
             return Ok(access.version());
         }
         Err(denied)
     }
 
-    /// Returns whether the caller has what `needs` asks for. Unlike [`Node::let_in`], this logs nothing, so it suits
+    /// Returns whether the caller has what `needs` asks for. Unlike [`Node::authorize`], this logs nothing, so it suits
     /// leaving things out of a report.
-    pub fn may(&self, asker: &Asker, needs: &Needs) -> bool {
+    pub fn may(&self, principal: &Principal, needs: &Needs) -> bool {
         let access = self.store().access();
-        access.rules().mode() != Mode::On || self.look(&access, asker, needs).is_ok()
+        access.rules().mode() != Mode::On || self.look(&access, principal, needs).is_ok()
     }
 
     /// Fails while the cluster awaits its restore.
@@ -173,7 +185,7 @@ impl Node {
     /// # Errors
     ///
     /// Returns [`RequestError::Unavailable`] until both steps are done.
-    pub(super) fn let_data_in(&self, command: &Command) -> Result<(), RequestError> {
+    pub(super) fn check_takes_data(&self, command: &Command) -> Result<(), RequestError> {
         let prepares = matches!(command.op, Some(Op::SetAccess(_) | Op::BeginRevisions(_)));
         if prepares || !command.op.as_ref().is_some_and(is_of_client) {
             Ok(())
@@ -186,26 +198,26 @@ impl Node {
         }
     }
 
-    /// Authorizes a read of a single key. Like [`Node::let_in`], but much cheaper when the read is allowed.
+    /// Authorizes a read of a single key. Like [`Node::authorize`], but much cheaper when the read is allowed.
     ///
     /// # Errors
     ///
-    /// See [`Node::let_in`].
-    pub fn let_read(&self, asker: &Asker, key: &[u8]) -> Result<(), RequestError> {
+    /// See [`Node::authorize`].
+    pub fn authorize_read(&self, principal: &Principal, key: &[u8]) -> Result<(), RequestError> {
         let may = |rights: Option<&Rights>| rights.is_none_or(|rights| rights.may_read(key));
         if self.store().has_permissions()
-            && self.store().access().rights(asker).is_ok_and(may)
+            && self.store().access().rights(principal).is_ok_and(may)
             && !self.awaits_restore()
         {
             return Ok(());
         }
-        self.let_in(asker, || Needs::read(KeyRange::key(Bytes::copy_from_slice(key)))).map(drop)
+        self.authorize(principal, || Needs::read(KeyRange::key(Bytes::copy_from_slice(key)))).map(drop)
     }
 
-    fn look(&self, access: &Access, asker: &Asker, needs: &Needs) -> Result<(), RequestError> {
-        let rights = access.rights(asker).map_err(RequestError::from)?;
+    fn look(&self, access: &Access, principal: &Principal, needs: &Needs) -> Result<(), RequestError> {
+        let rights = access.rights(principal).map_err(RequestError::from)?;
         let Some(rights) = rights else { return Ok(()) };
-        let name = asker.user().map(|name| &**name).unwrap_or_default();
+        let name = principal.user().map(|name| &**name).unwrap_or_default();
         let forbidden = |what: String| Err(RequestError::PermissionDenied(format!("user {name:?} may not {what}")));
         if let Some(missing) = rights.missing(needs) {
             return forbidden(missing);
@@ -245,14 +257,14 @@ impl Node {
         }
     }
 
-    /// Starts a watch for `asker`, whose permission to read `range` must be checked separately.
+    /// Starts a watch for `principal`, whose permission to read `range` must be checked separately.
     ///
     /// # Errors
     ///
     /// Fails if the node has no watches left, or the user has none left in its share.
-    pub fn watch(&self, asker: &Asker, range: KeyRange, after: u64) -> Result<Watcher, TooManyWatchers> {
+    pub fn watch(&self, principal: &Principal, range: KeyRange, after: u64) -> Result<Watcher, TooManyWatchers> {
         let mut watcher = self.watches().watch(range, after)?;
-        if let Some(user) = asker.user().filter(|_| self.store().access().rules().mode() == Mode::On) {
+        if let Some(user) = principal.user().filter(|_| self.store().access().rules().mode() == Mode::On) {
             self.watches().assign(&mut watcher, user, self.account().watches_max())?;
         }
         Ok(watcher)
@@ -262,21 +274,21 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Fails if the lease does not exist, or as [`Node::let_in`] does.
-    pub fn lease_keys(&self, asker: &Asker, lease_id: u64, from: Bytes) -> Result<Vec<Bytes>, RequestError> {
+    /// Fails if the lease does not exist, or as [`Node::authorize`] does.
+    pub fn lease_keys(&self, principal: &Principal, lease_id: u64, from: Bytes) -> Result<Vec<Bytes>, RequestError> {
         let mut keys =
             self.store().lease_keys(lease_id, from).ok_or(RequestError::Rejected(Rejection::LeaseNotFound))?;
-        self.let_in(asker, || Needs { read_leases: vec![lease_id], ..Needs::default() })?;
+        self.authorize(principal, || Needs { read_leases: vec![lease_id], ..Needs::default() })?;
         // A key may have left the lease between the read and the check.
-        keys.retain(|key| self.let_read(asker, key).is_ok());
+        keys.retain(|key| self.authorize_read(principal, key).is_ok());
         Ok(keys)
     }
 
     /// Returns whether the caller may see hashes of the whole store, such as the state hash. These hashes are
     /// restricted because they can be used to confirm a guessed value.
-    pub fn may_see_fingerprints(&self, asker: &Asker) -> bool {
+    pub fn may_see_fingerprints(&self, principal: &Principal) -> bool {
         if self.awaits_restore() {
-            return *asker == Asker::Node;
+            return *principal == Principal::Node;
         }
         // Let every caller see the hash if permissions are off or some members are not upgraded yet. Older releases
         // don't hide the hash, so hiding it here would not help.
@@ -285,7 +297,7 @@ impl Node {
         }
         let access = self.store().access();
         let has = |rights: &Rights, needs| rights.missing(&needs).is_none();
-        access.rights(asker).is_ok_and(|rights| {
+        access.rights(principal).is_ok_and(|rights| {
             rights.is_none_or(|rights| has(rights, Needs::read(KeyRange::all())) || has(rights, Needs::role(BACKUP)))
         })
     }
@@ -300,7 +312,7 @@ impl Node {
     /// See [`RequestError`].
     pub async fn change_rules(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         edit: impl Fn(&mut Rules) -> Result<(), RulesError>,
         deadline: Instant,
     ) -> Result<(), RequestError> {
@@ -321,7 +333,7 @@ impl Node {
                 let reason = "this change would leave no user with the root role, so nobody could manage the cluster: give another user that role first";
                 return Err(RequestError::Refused(reason.into()));
             }
-            if self.replace_access(asker, &access, &rules, access.token_key().clone(), deadline).await? {
+            if self.replace_access(principal, &access, &rules, access.token_key().clone(), deadline).await? {
                 return Ok(());
             }
         }
@@ -359,7 +371,7 @@ impl Node {
     /// `false` if the rules have changed since then.
     pub(super) async fn replace_access(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         read: &Access,
         rules: &Rules,
         token_key: Bytes,
@@ -373,7 +385,7 @@ impl Node {
         }
         let enforced = rules.mode() == Mode::On;
         let access = internal::Access { version: 0, enforced, rules: rules.encode()?, token_key };
-        let outcome = self.write(asker, command::set_access(read.version(), access), deadline).await?;
+        let outcome = self.write(principal, command::set_access(read.version(), access), deadline).await?;
         Ok(matches!(outcome.result, Some(OutcomeResult::SetAccess(set)) if !set.unmet))
     }
 

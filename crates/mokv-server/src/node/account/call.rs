@@ -1,12 +1,12 @@
 //! Tracks the memory and processor time of one call in the node's [`Account`].
 //!
-//! Every call of a client, on any API, has a [`Bill`]. The bill runs the call in its connection's turns and holds its
+//! Every call of a client, on any API, has a [`CallBudget`]. The budget runs the call in its connection's turns and holds its
 //! reservations. Memory reserved for a response stays reserved until the response has been written to the socket.
 //!
 //! A call waits for the [`Part`]s in their order. Before it waits for one, it gives back what it holds of that part and
 //! of later ones. Calls therefore cannot block each other.
 //!
-//! An HTTP request is translated into gRPC calls inside the process. They share the HTTP request's bill.
+//! An HTTP request is translated into gRPC calls inside the process. They share the HTTP request's budget.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,9 +15,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use super::{Account, CALL_BYTES, Culprit, Part, Payer, Reservation};
+use super::{Account, CALL_BYTES, ConnectionBudget, Culprit, Part, Reservation};
 use crate::node::error::CallError;
-use crate::store::access::Asker;
+use crate::store::access::Principal;
 use crate::store::{KeyRange, View};
 
 /// Memory needed to turn a protobuf response into JSON, as a multiple of its size.
@@ -70,11 +70,11 @@ pub(crate) enum Admitted {
 
 /// The reservations of one call. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Bill(Arc<Inner>);
+pub(crate) struct CallBudget(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    payer: Payer,
+    connection: ConnectionBudget,
     is_http: bool,
     state: Mutex<State>,
 }
@@ -88,22 +88,22 @@ struct State {
     result: Option<Reservation>,
     /// For the next piece of the response.
     response: Option<Reservation>,
-    /// Whether the call holds memory for all of its results. See [`Bill::reserve_all_results`].
+    /// Whether the call holds memory for all of its results. See [`CallBudget::reserve_all_results`].
     has_all_results: bool,
 }
 
-impl Bill {
-    /// Starts the bill of a gRPC call, or of an HTTP request if `is_http`.
-    pub(crate) fn new(payer: Payer, is_http: bool) -> Self {
-        payer.note_call();
-        Self(Arc::new(Inner { payer, is_http, state: Mutex::default() }))
+impl CallBudget {
+    /// Starts the budget of a gRPC call, or of an HTTP request if `is_http`.
+    pub(crate) fn new(connection: ConnectionBudget, is_http: bool) -> Self {
+        connection.note_call();
+        Self(Arc::new(Inner { connection, is_http, state: Mutex::default() }))
     }
 
-    pub(crate) fn payer(&self) -> &Payer {
-        &self.0.payer
+    pub(crate) fn connection(&self) -> &ConnectionBudget {
+        &self.0.connection
     }
 
-    /// Returns whether the bill belongs to an HTTP request. That request has already paid for the messages that it
+    /// Returns whether the budget belongs to an HTTP request. That request has already paid for the messages that it
     /// passes to the gRPC services.
     pub(crate) fn is_http(&self) -> bool {
         self.0.is_http
@@ -114,20 +114,20 @@ impl Bill {
     }
 
     /// Names the caller and the call, for the user's share and for `mokv doctor`.
-    pub(crate) fn name(&self, asker: &Asker, call: &'static str) {
-        asker.user().into_iter().for_each(|user| self.payer().note_user(user));
-        self.state().culprit = Culprit { user: asker.user().cloned(), call };
+    pub(crate) fn name(&self, principal: &Principal, call: &'static str) {
+        principal.user().into_iter().for_each(|user| self.connection().note_user(user));
+        self.state().culprit = Culprit { user: principal.user().cloned(), call };
     }
 
-    /// Returns the bill of one operation of a pipeline, which reserves memory for its own result.
+    /// Returns the budget of one operation of a pipeline, which reserves memory for its own result.
     pub(crate) fn of_operation(&self) -> Self {
         let state = State { culprit: self.state().culprit.clone(), ..State::default() };
-        Self(Arc::new(Inner { payer: self.payer().clone(), is_http: false, state: Mutex::new(state) }))
+        Self(Arc::new(Inner { connection: self.connection().clone(), is_http: false, state: Mutex::new(state) }))
     }
 
     /// Names the caller and the call, and charges for keeping the call open. Fails if too many calls are open.
-    pub(crate) fn begin(&self, asker: &Asker, call: &'static str) -> Result<(), CallError> {
-        self.name(asker, call);
+    pub(crate) fn begin(&self, principal: &Principal, call: &'static str) -> Result<(), CallError> {
+        self.name(principal, call);
         let mut state = self.state();
 
         // An HTTP request is done with the response to its previous call.
@@ -140,12 +140,12 @@ impl Bill {
 
     /// Reserves memory that may be held for a long time, such as that of a watch. Fails instead of waiting.
     pub(crate) fn keep(&self, bytes: usize) -> Result<Reservation, CallError> {
-        self.payer().try_reserve(Part::Streams, bytes).ok_or(CallError::TooManyCalls)
+        self.connection().try_reserve(Part::Streams, bytes).ok_or(CallError::TooManyCalls)
     }
 
     /// Reserves memory for a step that ends soon, such as a keep-alive. Fails instead of waiting.
     pub(crate) fn keep_briefly(&self, bytes: usize) -> Result<Reservation, CallError> {
-        self.payer().try_reserve(Part::Calls, bytes).ok_or(CallError::TooManyCalls)
+        self.connection().try_reserve(Part::Calls, bytes).ok_or(CallError::TooManyCalls)
     }
 
     /// Counts the call as a stream, which holds `bytes` more until it ends. Fails instead of waiting.
@@ -165,33 +165,34 @@ impl Bill {
     }
 
     async fn queue(&self, bytes: usize, length: usize) -> Result<Admitted, CallError> {
-        let payer = self.payer();
+        let connection = self.connection();
         // Unread requests use up the connection's HTTP/2 window. Leave room for the request that gets the next turn, or
         // it could never arrive.
-        let (windows, held) = (Windows::of(payer.account()), payer.held(Part::Queued));
+        let (windows, held) = (Windows::of(connection.account()), connection.held(Part::Queued));
         let unread = length.min(windows.stream);
         let leaves_room = held + unread <= windows.connection - windows.stream;
-        match leaves_room.then(|| payer.try_reserve(Part::Queued, unread)).flatten() {
-            Some(_unread) => Ok(Admitted::Now(payer.reserve(Part::Requests, bytes).await)),
-            None => payer.try_borrow(length).map(Admitted::AfterReading).ok_or(CallError::TooManyRequests),
+        match leaves_room.then(|| connection.try_reserve(Part::Queued, unread)).flatten() {
+            Some(_unread) => Ok(Admitted::Now(connection.reserve(Part::Requests, bytes).await)),
+            None => connection.try_borrow(length).map(Admitted::AfterReading).ok_or(CallError::TooManyRequests),
         }
     }
 
     /// Reserves `bytes` for a request of `length` bytes that is in memory, waiting for its turn if necessary.
     pub(crate) async fn admit_read(&self, bytes: usize, length: usize) -> Result<Reservation, CallError> {
-        let payer = self.blamed_for(bytes);
-        if let Some(reservation) = payer.try_reserve(Part::Requests, bytes) {
+        let connection = self.blamed_for(bytes);
+        if let Some(reservation) = connection.try_reserve(Part::Requests, bytes) {
             return Ok(reservation);
         }
-        let _read = (length > 0).then(|| payer.try_borrow(length).ok_or(CallError::TooManyRequests)).transpose()?;
-        Ok(payer.reserve(Part::Requests, bytes).await)
+        let _read =
+            (length > 0).then(|| connection.try_borrow(length).ok_or(CallError::TooManyRequests)).transpose()?;
+        Ok(connection.reserve(Part::Requests, bytes).await)
     }
 
     /// Returns the reservation of `bytes` for an admitted request, once it has been read.
     pub(crate) async fn after_reading(&self, admitted: Admitted, bytes: usize) -> Reservation {
         match admitted {
             Admitted::Now(reservation) => reservation,
-            Admitted::AfterReading(_read) => self.payer().reserve(Part::Requests, bytes).await,
+            Admitted::AfterReading(_read) => self.connection().reserve(Part::Requests, bytes).await,
         }
     }
 
@@ -288,7 +289,7 @@ impl Bill {
     /// run a slice of each of them.
     pub(crate) fn in_turns<T: 'static>(self, mut work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
         let mut spent = Duration::ZERO;
-        Box::pin(poll_fn(move |cx| self.payer().poll_in_turn(cx, &mut spent, |cx| work.as_mut().poll(cx))))
+        Box::pin(poll_fn(move |cx| self.connection().poll_in_turn(cx, &mut spent, |cx| work.as_mut().poll(cx))))
     }
 
     /// Runs a job that parses, formats or compresses about `bytes` of data. A large job runs on another thread.
@@ -300,7 +301,7 @@ impl Bill {
         if bytes <= SLOW_BYTES {
             return Ok(job());
         }
-        let done = Box::pin(self.payer().compute(job)).await;
+        let done = Box::pin(self.connection().compute(job)).await;
         done.ok_or(CallError::ThreadFailed)
     }
 
@@ -333,17 +334,17 @@ impl Bill {
         self.compute(bytes / JSON_TIMES, job).await
     }
 
-    fn blamed_for(&self, bytes: usize) -> &Payer {
+    fn blamed_for(&self, bytes: usize) -> &ConnectionBudget {
         if bytes >= BLAMED_BYTES {
-            self.payer().blame(self.state().culprit.clone());
+            self.connection().blame(self.state().culprit.clone());
         }
-        self.payer()
+        self.connection()
     }
 
     /// Records the call for `mokv doctor`.
     pub(crate) fn report(&self, what: &str) {
         let culprit = self.state().culprit.clone();
-        self.payer().report(&culprit, what);
+        self.connection().report(&culprit, what);
     }
 
     /// Records the call if it took very long to compute.
@@ -364,7 +365,8 @@ impl Bill {
     pub(crate) fn attach(&self, data: Bytes) -> Bytes {
         let mut state = self.state();
         state.request = None;
-        let mut reservation = state.response.take().unwrap_or_else(|| self.payer().charge(Part::Responses, data.len()));
+        let mut reservation =
+            state.response.take().unwrap_or_else(|| self.connection().charge(Part::Responses, data.len()));
         reservation.resize(data.len());
         charged(data, reservation)
     }

@@ -1,6 +1,6 @@
 //! The account of what clients cost this node, in memory and in processor time.
 //!
-//! Each client connection is a [`Payer`]. It reserves memory before it uses it, and takes turns with the others when
+//! Each client connection is a [`ConnectionBudget`]. It reserves memory before it uses it, and takes turns with the others when
 //! its requests keep a thread busy. Calls between nodes are not charged, so Raft never waits for the account.
 //!
 //! | file | job |
@@ -27,11 +27,11 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use tokio::sync::Notify;
 
-pub(crate) use self::call::{Admitted, Bill, PARSE_SLOWDOWN, SMALL_RESULT_BYTES, Windows, charged};
+pub(crate) use self::call::{Admitted, CallBudget, PARSE_SLOWDOWN, SMALL_RESULT_BYTES, Windows, charged};
 pub use self::offenders::{Culprit, Offenders};
 use self::pool::Pool;
 pub use self::pool::Reservation;
-use self::turns::{Debt, Turns};
+use self::turns::{CpuUse, Turns};
 use crate::environment::runtime::Tasks;
 
 /// Size of the account on a node that has no memory budget.
@@ -114,7 +114,7 @@ struct Shared {
     bytes: usize,
     pools: [Pool; Part::ALL.len()],
     /// The open connections, by ID.
-    tabs: Mutex<BTreeMap<u64, Weak<Tab>>>,
+    states: Mutex<BTreeMap<u64, Weak<BudgetState>>>,
     last_id: AtomicU64,
     /// Notified when a reservation begins to wait.
     queued: Notify,
@@ -129,7 +129,7 @@ impl Account {
         let account = Self(Arc::new(Shared {
             bytes,
             pools: Part::ALL.map(|part| Pool::new(part, bytes / 100 * part.percent())),
-            tabs: Mutex::default(),
+            states: Mutex::default(),
             last_id: AtomicU64::default(),
             queued: Notify::new(),
             turns: Turns::new(),
@@ -142,8 +142,8 @@ impl Account {
     }
 
     /// Registers a client connection.
-    pub fn open(&self, address: Option<SocketAddr>) -> Payer {
-        let tab = Arc::new(Tab {
+    pub fn open(&self, address: Option<SocketAddr>) -> ConnectionBudget {
+        let state = Arc::new(BudgetState {
             id: self.0.last_id.fetch_add(1, Ordering::Relaxed),
             account: self.clone(),
             address,
@@ -153,12 +153,12 @@ impl Account {
             positions: Default::default(),
             receiving: AtomicUsize::default(),
             moved: AtomicUsize::default(),
-            debt: Debt::default(),
+            cpu_use: CpuUse::default(),
             culprit: Mutex::default(),
             evicted: Notify::new(),
         });
-        lock(&self.0.tabs).insert(tab.id, Arc::downgrade(&tab));
-        Payer(tab)
+        lock(&self.0.states).insert(state.id, Arc::downgrade(&state));
+        ConnectionBudget(state)
     }
 
     /// Returns the size of the whole account in bytes.
@@ -178,13 +178,13 @@ impl Account {
 
     /// Returns the number of open connections.
     pub fn connections(&self) -> usize {
-        lock(&self.0.tabs).len()
+        lock(&self.0.states).len()
     }
 
-    fn payers(&self) -> Vec<Payer> {
+    fn budgets(&self) -> Vec<ConnectionBudget> {
         // Upgrade after unlocking, because dropping the last handle of a connection takes the same lock.
-        let tabs: Vec<_> = lock(&self.0.tabs).values().cloned().collect();
-        tabs.iter().filter_map(Weak::upgrade).map(Payer).collect()
+        let states: Vec<_> = lock(&self.0.states).values().cloned().collect();
+        states.iter().filter_map(Weak::upgrade).map(ConnectionBudget).collect()
     }
 
     /// Returns the current use of each part.
@@ -210,9 +210,12 @@ impl fmt::Debug for Account {
 
 /// One client connection's handle to the account. Cheap to clone.
 #[derive(Clone)]
-pub struct Payer(Arc<Tab>);
+pub struct ConnectionBudget(Arc<BudgetState>);
 
-struct Tab {
+#[doc(hidden)]
+pub use ConnectionBudget as Payer;
+
+struct BudgetState {
     id: u64,
     account: Account,
     address: Option<SocketAddr>,
@@ -228,19 +231,19 @@ struct Tab {
     receiving: AtomicUsize,
     /// Bytes sent and received so far. Wraps around.
     moved: AtomicUsize,
-    debt: Debt,
+    cpu_use: CpuUse,
     /// The latest call that reserved much memory. It is blamed if the connection is evicted.
     culprit: Mutex<Culprit>,
     evicted: Notify,
 }
 
-impl Drop for Tab {
+impl Drop for BudgetState {
     fn drop(&mut self) {
-        lock(&self.account.0.tabs).remove(&self.id);
+        lock(&self.account.0.states).remove(&self.id);
     }
 }
 
-impl Payer {
+impl ConnectionBudget {
     /// Returns the account that this connection uses.
     pub fn account(&self) -> &Account {
         &self.0.account
@@ -293,15 +296,15 @@ impl Payer {
     }
 }
 
-impl fmt::Debug for Payer {
+impl fmt::Debug for ConnectionBudget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Payer").field("held", &self.0.held).finish_non_exhaustive()
+        f.debug_struct("ConnectionBudget").field("held", &self.0.held).finish_non_exhaustive()
     }
 }
 
-/// The guard that [`Payer::receiving`] returns.
+/// The guard that [`ConnectionBudget::receiving`] returns.
 #[derive(Debug)]
-pub struct Receiving<'a>(&'a Payer);
+pub struct Receiving<'a>(&'a ConnectionBudget);
 
 impl Drop for Receiving<'_> {
     fn drop(&mut self) {

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use tokio::sync::oneshot;
 
-use super::{CALL_BYTES, Part, PartStats, Payer, lock};
+use super::{CALL_BYTES, ConnectionBudget, Part, PartStats, lock};
 use crate::environment::mutants::mutant;
 
 /// A connection that holds at most this many bytes of a part is not the cause of a shortage.
@@ -70,7 +70,7 @@ struct Queue {
 }
 
 struct Waiter {
-    payer: Payer,
+    budget: ConnectionBudget,
     bytes: usize,
     grant: oneshot::Sender<Reservation>,
 }
@@ -104,7 +104,7 @@ impl Pool {
         {
             if has_memory {
                 self.served.fetch_add(1, Relaxed);
-                drop(waiter.grant.send(waiter.payer.hold(part, waiter.bytes, false)));
+                drop(waiter.grant.send(waiter.budget.hold(part, waiter.bytes, false)));
             }
         }
     }
@@ -125,7 +125,7 @@ impl Pool {
     }
 }
 
-impl Payer {
+impl ConnectionBudget {
     fn pool(&self, part: Part) -> &Pool {
         self.account().pool(part)
     }
@@ -154,7 +154,7 @@ impl Payer {
             own.store(position, Relaxed);
             (*arrivals, *last) = (*arrivals + 1, position.max(*last));
             let position = if mutant!(WaitersInOrderOfArrival) { 0 } else { position };
-            waiters.insert((position, *arrivals), Waiter { payer: self.clone(), bytes, grant });
+            waiters.insert((position, *arrivals), Waiter { budget: self.clone(), bytes, grant });
             pool.waiting.fetch_add(1, SeqCst);
         }
         self.account().0.queued.notify_one();
@@ -192,8 +192,8 @@ impl Payer {
     /// Returns the bytes of `part` that all connections of this connection's user hold, or 0 if it has no user.
     fn held_by_user(&self, part: Part) -> usize {
         let Some(user) = self.0.user.get() else { return 0 };
-        let payers = self.account().payers();
-        payers.iter().filter(|payer| payer.0.user.get() == Some(user)).map(|payer| payer.held(part)).sum()
+        let budgets = self.account().budgets();
+        budgets.iter().filter(|budget| budget.0.user.get() == Some(user)).map(|budget| budget.held(part)).sum()
     }
 
     /// Records memory that is already in use, even if that overdraws the pool. Others then wait until it is released.
@@ -229,26 +229,26 @@ impl Payer {
 
     fn hold(&self, part: Part, bytes: usize, is_of_reserve: bool) -> Reservation {
         self.0.held[part as usize].fetch_add(bytes, Relaxed);
-        Reservation { payer: self.clone(), part, bytes, is_of_reserve }
+        Reservation { budget: self.clone(), part, bytes, is_of_reserve }
     }
 }
 
 /// Counts a waiter. When a waiter gives up, the one behind it may fit.
-struct Waiting<'a>(&'a Payer, Part);
+struct Waiting<'a>(&'a ConnectionBudget, Part);
 
 impl<'a> Waiting<'a> {
-    fn begin(payer: &'a Payer, part: Part) -> Self {
-        payer.0.waiting[part as usize].fetch_add(1, Relaxed);
-        Self(payer, part)
+    fn begin(budget: &'a ConnectionBudget, part: Part) -> Self {
+        budget.0.waiting[part as usize].fetch_add(1, Relaxed);
+        Self(budget, part)
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let Self(payer, part) = *self;
-        payer.0.waiting[part as usize].fetch_sub(1, Relaxed);
+        let Self(budget, part) = *self;
+        budget.0.waiting[part as usize].fetch_sub(1, Relaxed);
         if !mutant!(CancelledWaiterBlocks) {
-            payer.pool(part).serve(part);
+            budget.pool(part).serve(part);
         }
     }
 }
@@ -257,7 +257,7 @@ impl Drop for Waiting<'_> {
 #[derive(Debug)]
 #[must_use = "the memory is released when the reservation is dropped"]
 pub struct Reservation {
-    payer: Payer,
+    budget: ConnectionBudget,
     part: Part,
     bytes: usize,
     is_of_reserve: bool,
@@ -269,19 +269,19 @@ impl Reservation {
         self.bytes
     }
 
-    /// Changes the amount to what is really in use, without waiting. See [`Payer::charge`].
+    /// Changes the amount to what is really in use, without waiting. See [`ConnectionBudget::charge`].
     pub fn resize(&mut self, bytes: usize) {
         if bytes < self.bytes {
             self.release(self.bytes - bytes);
         } else if bytes > self.bytes {
-            *self = self.payer.charge(self.part, bytes);
+            *self = self.budget.charge(self.part, bytes);
         }
     }
 
     fn release(&mut self, bytes: usize) {
         self.bytes -= bytes;
-        let held = self.payer.0.held[self.part as usize].fetch_sub(bytes, Relaxed);
-        let pool = self.payer.pool(self.part);
+        let held = self.budget.0.held[self.part as usize].fetch_sub(bytes, Relaxed);
+        let pool = self.budget.pool(self.part);
         let level = if self.is_of_reserve { &pool.reserve } else { &pool.main };
         let used = level.used.fetch_sub(bytes, SeqCst);
         debug_assert!(held >= bytes && used >= bytes, "only reserved memory is released");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::pool::SMALL_BYTES_MAX;
-use super::{Account, Part, Payer, lock};
+use super::{Account, ConnectionBudget, Part, lock};
 
 /// How long a connection may stall while others wait for its memory.
 pub(super) const STALL: Duration = Duration::from_secs(2);
@@ -26,52 +26,53 @@ const MOVED_BYTES_MIN: usize = 128 << 10;
 pub(super) const PATIENCE: Duration = Duration::from_secs(7);
 
 /// A counter's value, and the time since which it has not grown much.
-type Mark<T> = (T, Instant);
+type Sample<T> = (T, Instant);
 
 pub(super) async fn evict(account: Account) {
     // For each queue, the number of waiters served. For each suspected connection, the number of bytes transferred.
-    let (mut queues, mut suspects) = ([None::<Mark<u64>>; Part::ALL.len()], BTreeMap::<u64, Mark<usize>>::new());
+    let (mut queues, mut suspects) = ([None::<Sample<u64>>; Part::ALL.len()], BTreeMap::<u64, Sample<usize>>::new());
     loop {
         let now = Instant::now();
-        for (part, mark) in Part::ALL.into_iter().zip(&mut queues) {
+        for (part, sample) in Part::ALL.into_iter().zip(&mut queues) {
             let served = account.pool(part).served_while_waiting();
-            *mark = served.map(|served| mark.filter(|mark| mark.0 == served).unwrap_or((served, now)));
+            *sample = served.map(|served| sample.filter(|sample| sample.0 == served).unwrap_or((served, now)));
         }
         if queues.iter().all(Option::is_none) {
             suspects.clear();
             account.0.queued.notified().await;
             continue;
         }
-        check(&account.payers(), &queues, &mut suspects);
+        check(&account.budgets(), &queues, &mut suspects);
         sleep(INTERVAL).await;
     }
 }
 
 /// Closes the connections that have stalled for too long, and updates `suspects`.
-fn check(payers: &[Payer], queues: &[Option<Mark<u64>>], suspects: &mut BTreeMap<u64, Mark<usize>>) {
+fn check(budgets: &[ConnectionBudget], queues: &[Option<Sample<u64>>], suspects: &mut BTreeMap<u64, Sample<usize>>) {
     let (now, earlier) = (Instant::now(), std::mem::take(suspects));
-    let waits_for_client = |payer: &&Payer| payer.held(Part::Responses) > 0 || payer.0.receiving.load(Relaxed) > 0;
-    for (part, mark) in Part::ALL.into_iter().zip(queues) {
-        let Some((_, since)) = mark else { continue };
-        let holders = payers.iter().filter(|payer| payer.held(part) > 0).filter(waits_for_client);
-        for payer in holders.clone().filter(|payer| payer.held(part) > SMALL_BYTES_MAX) {
-            let moved = payer.0.moved.load(Relaxed);
-            let mark = earlier.get(&payer.0.id).filter(|mark| moved.wrapping_sub(mark.0) < MOVED_BYTES_MIN);
-            let mark = mark.copied().unwrap_or((moved, now));
-            if suspects.insert(payer.0.id, mark).is_none() && now - mark.1 >= STALL {
-                close(payer, "it stopped reading or sending");
+    let waits_for_client =
+        |budget: &&ConnectionBudget| budget.held(Part::Responses) > 0 || budget.0.receiving.load(Relaxed) > 0;
+    for (part, sample) in Part::ALL.into_iter().zip(queues) {
+        let Some((_, since)) = sample else { continue };
+        let holders = budgets.iter().filter(|budget| budget.held(part) > 0).filter(waits_for_client);
+        for budget in holders.clone().filter(|budget| budget.held(part) > SMALL_BYTES_MAX) {
+            let moved = budget.0.moved.load(Relaxed);
+            let sample = earlier.get(&budget.0.id).filter(|sample| moved.wrapping_sub(sample.0) < MOVED_BYTES_MIN);
+            let sample = sample.copied().unwrap_or((moved, now));
+            if suspects.insert(budget.0.id, sample).is_none() && now - sample.1 >= STALL {
+                close(budget, "it stopped reading or sending");
             }
         }
         if now - *since >= PATIENCE
-            && let Some(largest) = holders.max_by_key(|payer| payer.held(part))
+            && let Some(largest) = holders.max_by_key(|budget| budget.held(part))
         {
             close(largest, "it was reading or sending slowly");
         }
     }
 }
 
-fn close(payer: &Payer, reason: &str) {
-    let culprit = lock(&payer.0.culprit).clone();
-    payer.report(&culprit, &format!("disconnected: {reason} while other clients waited for its memory"));
-    payer.0.evicted.notify_one();
+fn close(budget: &ConnectionBudget, reason: &str) {
+    let culprit = lock(&budget.0.culprit).clone();
+    budget.report(&culprit, &format!("disconnected: {reason} while other clients waited for its memory"));
+    budget.0.evicted.notify_one();
 }

@@ -78,8 +78,8 @@ async fn smaller_waiter_passes_large_ones_but_they_do_not_starve() {
     let (account, part) = (account(), Part::Requests);
     let mut held = account.open(None).reserve(part, 100 * MIB).await;
     let wait = |bytes| {
-        let payer = account.open(None);
-        let mut waiting = Box::pin(async move { payer.reserve(part, bytes).await });
+        let budget = account.open(None);
+        let mut waiting = Box::pin(async move { budget.reserve(part, bytes).await });
         assert!(waiting.as_mut().now_or_never().is_none());
         waiting
     };
@@ -101,9 +101,9 @@ async fn smaller_waiter_passes_large_ones_but_they_do_not_starve() {
 async fn streams_leaked_on_many_connections_leave_room_for_others() {
     let account = account();
     let open = |user: Option<&str>, part| {
-        let payer = account.open(None);
-        user.into_iter().for_each(|user| payer.note_user(&user.into()));
-        std::iter::from_fn(|| payer.try_reserve(part, CALL_BYTES)).collect::<Vec<_>>()
+        let budget = account.open(None);
+        user.into_iter().for_each(|user| budget.note_user(&user.into()));
+        std::iter::from_fn(|| budget.try_reserve(part, CALL_BYTES)).collect::<Vec<_>>()
     };
     let _of_one_user: Vec<_> = (0..50).map(|_| open(Some("clumsy"), Part::Streams)).collect();
     assert!(open(Some("other"), Part::Streams).len() > 500);
@@ -130,7 +130,9 @@ async fn slow_client_is_evicted_before_the_waiting_calls_time_out() {
 #[tokio::test]
 async fn connection_with_fewer_calls_still_gets_some() {
     let account = account();
-    let open = |payer: Payer| std::iter::from_fn(|| payer.try_reserve(Part::Streams, CALL_BYTES)).collect::<Vec<_>>();
+    let open = |budget: ConnectionBudget| {
+        std::iter::from_fn(|| budget.try_reserve(Part::Streams, CALL_BYTES)).collect::<Vec<_>>()
+    };
     let (first, second) = (open(account.open(None)), open(account.open(None)));
     assert!(first.len() > account.watches_max() && second.len() > 500, "{}, {}", first.len(), second.len());
 }
@@ -168,11 +170,11 @@ async fn client_that_waits_for_the_cluster_is_not_evicted() {
 #[tokio::test(start_paused = true)]
 async fn other_tasks_run_between_the_slices_of_a_busy_connection() {
     let tasks = Tasks::new(1, DiskTasks::Inline);
-    let (payer, order) = (Account::start(&tasks, 100 * MIB).open(None), Arc::new(Mutex::new(String::new())));
+    let (budget, order) = (Account::start(&tasks, 100 * MIB).open(None), Arc::new(Mutex::new(String::new())));
     let slices = [(); 20].map(|()| {
-        let (payer, order) = (payer.clone(), order.clone());
+        let (budget, order) = (budget.clone(), order.clone());
         tasks.spawn(poll_fn(move |cx| {
-            payer.poll_in_turn(cx, &mut Duration::default(), |_| {
+            budget.poll_in_turn(cx, &mut Duration::default(), |_| {
                 // The clock moves as soon as this future is polled.
                 tokio::time::advance(QUANTUM).now_or_never();
                 lock(&order).push('s');

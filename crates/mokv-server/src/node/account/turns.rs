@@ -15,7 +15,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use super::{Account, CALL_BYTES, Part, Payer, lock};
+use super::{Account, CALL_BYTES, ConnectionBudget, Part, lock};
 
 /// Time that a connection may use in one turn.
 pub(super) const QUANTUM: Duration = Duration::from_millis(1);
@@ -55,14 +55,14 @@ pub(super) struct Turns {
 #[derive(Default)]
 struct Queue {
     /// The connections that wait for a turn, by position and ID. The one that has used the least time goes first.
-    waiting: BTreeMap<(Duration, u64), Payer>,
+    waiting: BTreeMap<(Duration, u64), ConnectionBudget>,
     /// The highest position that has had its turn.
     reached: Duration,
 }
 
 /// The time that one connection has used.
 #[derive(Default)]
-pub(super) struct Debt {
+pub(super) struct CpuUse {
     /// Whether the connection must wait for a turn.
     is_due: AtomicBool,
     state: Mutex<DebtState>,
@@ -92,18 +92,18 @@ impl Turns {
         Self { queue: Mutex::default(), queued: Notify::new(), threads }
     }
 
-    fn push(&self, payer: &Payer, state: &mut DebtState) {
+    fn push(&self, budget: &ConnectionBudget, state: &mut DebtState) {
         let mut queue = lock(&self.queue);
         state.position = state.position.max(queue.reached.saturating_sub(HEAD_START)) + state.spent.max(QUANTUM);
-        queue.waiting.insert((state.position, payer.0.id), payer.clone());
+        queue.waiting.insert((state.position, budget.0.id), budget.clone());
         self.queued.notify_one();
     }
 
-    fn pop(&self) -> Option<Payer> {
+    fn pop(&self) -> Option<ConnectionBudget> {
         let mut queue = lock(&self.queue);
-        let ((position, _), payer) = queue.waiting.pop_first()?;
+        let ((position, _), budget) = queue.waiting.pop_first()?;
         queue.reached = queue.reached.max(position);
-        Some(payer)
+        Some(budget)
     }
 }
 
@@ -121,20 +121,20 @@ async fn give_turns(account: Account) {
         for _ in (0..DELAYS_MAX).take_while(|_| runtime.global_queue_depth() > 0) {
             yield_now().await;
         }
-        let Some(payer) = turns.pop() else {
+        let Some(budget) = turns.pop() else {
             turns.queued.notified().await;
             continue;
         };
         let woken: Vec<_> = {
-            let mut state = lock(&payer.0.debt.state);
+            let mut state = lock(&budget.0.cpu_use.state);
             // Wake about as many calls as fit into the turn.
             let step = state.spent.checked_div(state.steps).unwrap_or_default();
             let fitting = QUANTUM.as_nanos().checked_div(step.as_nanos()).map_or(WOKEN_MAX, |steps| steps as usize + 1);
             let count = state.wakers.len().min(fitting).min(WOKEN_MAX);
             (state.spent, state.steps) = (Duration::ZERO, 0);
-            payer.0.debt.is_due.store(false, Ordering::Relaxed);
+            budget.0.cpu_use.is_due.store(false, Ordering::Relaxed);
             if state.wakers.len() > count {
-                turns.push(&payer, &mut state);
+                turns.push(&budget, &mut state);
             }
             state.wakers.drain(..count).collect()
         };
@@ -142,7 +142,7 @@ async fn give_turns(account: Account) {
     }
 }
 
-impl Payer {
+impl ConnectionBudget {
     /// Runs one step of a call, unless the connection must first wait for its turn. Adds the step's time to `spent`.
     pub fn poll_in_turn<T>(
         &self,
@@ -163,10 +163,10 @@ impl Payer {
 
     /// Returns `Pending` if the connection has used up its [`QUANTUM`] and must wait for a turn.
     pub fn poll_turn(&self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.0.debt.is_due.load(Ordering::Relaxed) {
+        if !self.0.cpu_use.is_due.load(Ordering::Relaxed) {
             return Poll::Ready(());
         }
-        let mut state = lock(&self.0.debt.state);
+        let mut state = lock(&self.0.cpu_use.state);
         state.wakers.push_back(cx.waker().clone());
         if state.wakers.len() == 1 {
             self.account().0.turns.push(self, &mut state);
@@ -186,26 +186,26 @@ impl Payer {
     }
 
     fn spend(&self, began: Instant, took: Duration) {
-        let mut state = lock(&self.0.debt.state);
+        let mut state = lock(&self.0.cpu_use.state);
         if state.since.is_none_or(|since| began - since > MEMORY) {
             (state.spent, state.steps, state.since) = (Duration::ZERO, 0, Some(began));
         }
         (state.spent, state.steps) = (state.spent + took, state.steps + 1);
-        self.0.debt.is_due.fetch_or(state.spent >= QUANTUM, Ordering::Relaxed);
+        self.0.cpu_use.is_due.fetch_or(state.spent >= QUANTUM, Ordering::Relaxed);
     }
 }
 
-impl Payer {
+impl ConnectionBudget {
     /// Runs a job that would keep a thread of the runtime busy for too long. Jobs wait for one of a few threads, which
     /// the connections get in rotation. Returns `None` if the job panicked, no thread could be started, or the node is
     /// stopping.
     pub async fn compute<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let (mut done, result) = oneshot::channel();
-        let payer = self.clone();
+        let budget = self.clone();
         // Wait in a task, because a caller that is no longer polled would keep its place for ever.
         self.account().0.tasks.spawn(async move {
-            let account = &payer.account().0;
-            let turn = async { (payer.0.debt.computing.lock().await, account.turns.threads.acquire().await) };
+            let account = &budget.account().0;
+            let turn = async { (budget.0.cpu_use.computing.lock().await, account.turns.threads.acquire().await) };
             let _turn = tokio::select! {
                 biased;
                 () = done.closed() => return,

@@ -23,7 +23,7 @@ use crate::peer::Target;
 use crate::raft::types::NodeId;
 use crate::raft::{Lag, Member};
 use crate::store::KeyRange;
-use crate::store::access::{Asker, Needs, ROOT};
+use crate::store::access::{Needs, Principal, ROOT};
 use crate::types::units::{micros, millis};
 
 /// Timeout for fetching a member's health report, including the time the member spends probing its peers.
@@ -185,8 +185,8 @@ impl Node {
     }
 
     /// Collects health reports from all members and analyzes them for problems. Leaves out the prefixes and clients
-    /// that `asker` may not see.
-    pub async fn diagnose(&self, asker: &Asker) -> Diagnosis {
+    /// that `principal` may not see.
+    pub async fn diagnose(&self, principal: &Principal) -> Diagnosis {
         let (members, began) = (self.raft().members(), Instant::now());
         let others = members.iter().filter(|member| member.node_id != self.node_id());
         let answers = join_all(others.map(async |member| (member.node_id, self.report_of(member).await)));
@@ -205,7 +205,7 @@ impl Node {
             nodes.extend(reports.into_values().filter_map(|report| report.report));
         }
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
-        let sees_clients = self.may(asker, &Needs::role(ROOT));
+        let sees_clients = self.may(principal, &Needs::role(ROOT));
         // A ping that the member sent just before it died may still arrive after the diagnosis has begun.
         let has_pinged =
             |member| self.raft().links().to(member).is_some_and(|link| link.called > began + REACH_TIMEOUT);
@@ -214,7 +214,7 @@ impl Node {
                 node.reaches.push(self.node_id());
             }
             node.zone = self.membership().role_of(node.node_id).zone.unwrap_or_default();
-            node.full_prefixes.retain(|full| self.may(asker, &Needs::read(KeyRange::prefix(full.prefix.clone()))));
+            node.full_prefixes.retain(|full| self.may(principal, &Needs::read(KeyRange::prefix(full.prefix.clone()))));
             node.offenders.retain(|_| sees_clients);
         }
         let view = View { nodes: &nodes, events: &events, now_ms: own_time(&nodes, self.node_id()) };

@@ -19,7 +19,7 @@ impl Gate {
     /// Renews a lease and returns its TTL, or `None` if the lease does not exist.
     pub(crate) async fn keep_alive(&self, lease_id: u64) -> Result<Option<Duration>, RequestError> {
         self.node.check_has_data()?;
-        self.node.keep_alive(&self.asker, lease_id, self.deadline).await
+        self.node.keep_alive(&self.principal, lease_id, self.deadline).await
     }
 
     /// Asks the leader for the TTL and the remaining time of a lease. Returns `None` if the lease does not exist.
@@ -54,7 +54,7 @@ impl Gate {
     ) -> Result<(), RequestError> {
         loop {
             self.node.check_has_data()?;
-            let keys = self.node.lease_keys(&self.asker, lease_id, from)?;
+            let keys = self.node.lease_keys(&self.principal, lease_id, from)?;
             let Some(last) = keys.last() else { return Ok(()) };
             from = successor(last);
             if !keys.into_iter().all(&mut take) {

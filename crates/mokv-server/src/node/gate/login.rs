@@ -6,7 +6,7 @@ use super::{Gate, audit};
 use crate::node::access::admission::Link;
 use crate::node::error::CallError;
 use crate::node::limits::TooLong;
-use crate::store::access::Asker;
+use crate::store::access::Principal;
 use crate::types::error::RequestError;
 
 /// Maximum length in bytes of the user name in a login.
@@ -36,7 +36,7 @@ impl Gate {
         link: Link<'_>,
         name: &[u8],
         password: &[u8],
-    ) -> Result<Asker, CallError> {
+    ) -> Result<Principal, CallError> {
         let result = async {
             let (name, password) = self.check_login(link, name, password)?;
             Ok(self.node.log_in_connection(name, password, self.ip(), self.deadline).await?)
@@ -54,7 +54,7 @@ impl Gate {
     }
 
     fn ip(&self) -> Option<std::net::IpAddr> {
-        self.bill.payer().address().map(|address| address.ip())
+        self.budget.connection().address().map(|address| address.ip())
     }
 
     /// Checks the link and the form of a login, and returns its name and password as text.
@@ -76,7 +76,7 @@ impl Gate {
         // Quote a name with whitespace, so that a client cannot imitate the label `(a node)`.
         let name = if name.contains(char::is_whitespace) { format!("{name:?}").into() } else { name.into() };
         let note = |result, detail: &str| {
-            audit(&Asker::User { name, password: 0 }, self.bill.payer().address(), "log in", result, detail);
+            audit(&Principal::User { name, password: 0 }, self.budget.connection().address(), "log in", result, detail);
         };
         match &result {
             Ok(_) => note("ok", ""),

@@ -5,7 +5,7 @@
 //! | state | nothing is read before a restore is complete |
 //! | freshness | a read takes a [`Fresh`], which says how recent the store is |
 //! | permission | it is checked after each read, so a revoked user sees no later value. The leader checks writes |
-//! | cost | results, views and watches are charged to the call's [`Bill`] |
+//! | cost | results, views and watches are charged to the call's [`CallBudget`] |
 //! | audit | writes and logins carry the client's address |
 //!
 //! The APIs only translate. `tests/layers.rs` keeps them from using the store directly.
@@ -28,38 +28,38 @@ pub(crate) use self::held_view::{CHUNK, HeldView, chunk_for};
 pub(crate) use self::reads::{Fresh, Pinned};
 pub(crate) use self::watch::Watch;
 use super::Node;
-use super::account::{Bill, SMALL_RESULT_BYTES};
+use super::account::{CallBudget, SMALL_RESULT_BYTES};
 use super::error::CallError;
 use crate::node::account::Reservation;
-use crate::store::access::{AUDIT, Asker, Needs};
+use crate::store::access::{AUDIT, Needs, Principal};
 use crate::types::error::RequestError;
 
 /// One client's access to a node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Gate {
     node: Node,
-    asker: Asker,
-    bill: Bill,
+    principal: Principal,
+    budget: CallBudget,
     /// Limits every wait for the cluster or for memory.
     deadline: Instant,
 }
 
 impl Gate {
-    /// Creates the gate of a client that [`Node::admit_client`] has identified as `asker`.
-    pub(crate) fn new(node: Node, asker: Asker, bill: Bill, deadline: Instant) -> Self {
-        Self { node, asker, bill, deadline }
+    /// Creates the gate of a client that [`Node::admit_client`] has identified as `principal`.
+    pub(crate) fn new(node: Node, principal: Principal, budget: CallBudget, deadline: Instant) -> Self {
+        Self { node, principal, budget, deadline }
     }
 
     pub(crate) fn node(&self) -> &Node {
         &self.node
     }
 
-    pub(crate) fn asker(&self) -> &Asker {
-        &self.asker
+    pub(crate) fn principal(&self) -> &Principal {
+        &self.principal
     }
 
-    pub(crate) fn bill(&self) -> &Bill {
-        &self.bill
+    pub(crate) fn budget(&self) -> &CallBudget {
+        &self.budget
     }
 
     pub(crate) fn deadline(&self) -> Instant {
@@ -80,7 +80,7 @@ impl Gate {
     /// check this themselves.
     pub(crate) fn require(&self, needs: impl FnOnce() -> Needs) -> Result<(), RequestError> {
         self.node.check_has_data()?;
-        self.node.let_in(&self.asker, needs).map(drop)
+        self.node.authorize(&self.principal, needs).map(drop)
     }
 
     /// Reserves memory for a result before it is built, until the response is encoded.
@@ -89,13 +89,13 @@ impl Gate {
             return Ok(());
         }
         // Boxed, to keep the future of every call small.
-        let reserved = Box::pin(timeout_at(self.deadline, self.bill.reserve_result(bytes)));
+        let reserved = Box::pin(timeout_at(self.deadline, self.budget.reserve_result(bytes)));
         reserved.await.map_err(|_| CallError::TooManyRequests)
     }
 
     /// Like [`Gate::reserve_result`], for a result that is gathered from several calls.
     pub(crate) async fn reserve_all_results(&self, bytes: usize) -> Result<Reservation, CallError> {
-        timeout_at(self.deadline, self.bill.reserve_all_results(bytes)).await.map_err(|_| CallError::TooManyRequests)
+        timeout_at(self.deadline, self.budget.reserve_all_results(bytes)).await.map_err(|_| CallError::TooManyRequests)
     }
 
     /// Lets other tasks run between two slices of a long read. Fails if the deadline has passed.
@@ -109,12 +109,18 @@ impl Gate {
 
     /// Writes an entry about this client to the audit log.
     pub(crate) fn audit(&self, call: &str, result: &str, detail: impl Display) {
-        audit(&self.asker, self.bill.payer().address(), call, result, detail);
+        audit(&self.principal, self.budget.connection().address(), call, result, detail);
     }
 }
 
 /// Writes an entry to the audit log.
-pub(crate) fn audit(asker: &Asker, address: Option<SocketAddr>, call: &str, result: &str, detail: impl Display) {
+pub(crate) fn audit(
+    principal: &Principal,
+    address: Option<SocketAddr>,
+    call: &str,
+    result: &str,
+    detail: impl Display,
+) {
     let address = address.map(|address| address.to_string()).unwrap_or_default();
-    tracing::info!(target: AUDIT, user = %asker, address, call, result, %detail);
+    tracing::info!(target: AUDIT, user = %principal, address, call, result, %detail);
 }

@@ -9,7 +9,7 @@ use mokv_proto::internal::{Txn, TxnOutcome};
 use super::Gate;
 use crate::node::error::CallError;
 use crate::node::{Consistency, Freshness};
-use crate::store::access::{Access, Asker, BACKUP, Needs};
+use crate::store::access::{Access, BACKUP, Needs, Principal};
 use crate::store::{
     Change, Changes, Checkpoint, ChunkLimit, Compacted, Cursor, KeptVersions, KeyRange, Lookup, Prefix, ReadView,
     Record, Store, View,
@@ -61,7 +61,7 @@ impl Gate {
     ) -> Result<T, RequestError> {
         self.node.check_has_data()?;
         let found = read(self.node.store());
-        self.node.let_in(&self.asker, needs)?;
+        self.node.authorize(&self.principal, needs)?;
         Ok(found)
     }
 
@@ -69,7 +69,7 @@ impl Gate {
     pub(crate) fn get(&self, _: Fresh, key: &[u8]) -> Result<Lookup, RequestError> {
         self.node.check_has_data()?;
         let found = self.node.store().get(key);
-        self.node.let_read(&self.asker, key)?;
+        self.node.authorize_read(&self.principal, key)?;
         self.node.read_sample().note(key);
         Ok(found)
     }
@@ -83,7 +83,7 @@ impl Gate {
 
     /// Returns a view for reading `range` in many chunks, at `revision` or at the latest revision if that is 0.
     pub(crate) async fn view(&self, fresh: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
-        self.bill.index(self.unindexed_view(fresh, range, revision)?, range).await
+        self.budget.index(self.unindexed_view(fresh, range, revision)?, range).await
     }
 
     /// Reads one chunk of `range` at `revision`, and keeps no view open.
@@ -94,16 +94,16 @@ impl Gate {
         revision: u64,
         read: impl FnOnce(View) -> T + Send + 'static,
     ) -> Result<T, CallError> {
-        self.bill.read_once(self.unindexed_view(fresh, range, revision)?, read).await
+        self.budget.read_once(self.unindexed_view(fresh, range, revision)?, read).await
     }
 
     /// Returns a view of the whole store for computing a hash, which could confirm a guessed value.
     pub(crate) async fn view_to_hash(&self, _: Fresh, revision: u64) -> Result<View, CallError> {
         let view = self.checked(Needs::nothing, |store| store.view(revision))?;
-        if !self.node.may_see_fingerprints(&self.asker) {
+        if !self.node.may_see_fingerprints(&self.principal) {
             return Err(RequestError::PermissionDenied("a hash needs permission to read all keys".into()).into());
         }
-        self.bill.index(view?, &KeyRange::all()).await
+        self.budget.index(view?, &KeyRange::all()).await
     }
 
     /// Pins the latest revision, for reading keys that are not known in advance.
@@ -147,14 +147,14 @@ impl Gate {
         let mut prefixes = self.checked(Needs::nothing, Store::prefixes)?;
         prefixes.retain(|prefix| {
             let keys = KeyRange::prefix(prefix.rule.prefix.clone());
-            !keys.clone().within(range).is_empty() && self.node.may(&self.asker, &Needs::read(keys))
+            !keys.clone().within(range).is_empty() && self.node.may(&self.principal, &Needs::read(keys))
         });
         Ok(prefixes)
     }
 
     /// Returns the number of all keys, or `None` if the client may not read them all.
     pub(crate) fn key_count(&self, _: Fresh) -> Option<u64> {
-        let may_count = !self.node.awaits_restore() && self.node.may(&self.asker, &Needs::read(KeyRange::all()));
+        let may_count = !self.node.awaits_restore() && self.node.may(&self.principal, &Needs::read(KeyRange::all()));
         may_count.then(|| self.node.store().stats().keys)
     }
 
@@ -168,7 +168,7 @@ impl Gate {
     /// Returns the latest users, roles and permissions. The call's audience decides who may see them.
     pub(crate) async fn rules(&self) -> Result<Arc<Access>, RequestError> {
         // A restore brings the users, but an operator may prepare some before it.
-        if self.asker != Asker::Node {
+        if self.principal != Principal::Node {
             self.node.check_has_data()?;
         }
         self.node.newest_access(self.deadline).await
@@ -195,7 +195,7 @@ impl Pinned {
     /// Fails unless the client may read `key`. Use it before showing the client a value that it has not committed.
     pub(crate) fn require_read(&self, key: &[u8]) -> Result<(), RequestError> {
         self.gate.node.read_sample().note(key);
-        self.gate.node.let_read(&self.gate.asker, key)
+        self.gate.node.authorize_read(&self.gate.principal, key)
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Record>, RequestError> {

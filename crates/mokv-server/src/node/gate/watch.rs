@@ -26,7 +26,7 @@ impl Gate {
         let access = self.node.store().watch_access();
         self.require_watch(&range)?;
         let after = self.node.watches().go_on(&range, after).await.map_err(WatchError::Compacted)?;
-        let watcher = self.node.watch(&self.asker, range.clone(), after)?;
+        let watcher = self.node.watch(&self.principal, range.clone(), after)?;
         Ok(Watch { gate: self.clone(), range, access, watcher })
     }
 

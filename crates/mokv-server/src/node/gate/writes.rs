@@ -11,7 +11,7 @@ use crate::node::account::SMALL_RESULT_BYTES;
 use crate::node::error::CallError;
 use crate::node::writes::prefix_full;
 use crate::store::VISITS_MAX;
-use crate::store::access::{Asker, Needs, Rules, RulesError};
+use crate::store::access::{Needs, Principal, Rules, RulesError};
 use crate::store::command::{self, Command};
 use crate::store::features::ETCD;
 use crate::types::error::RequestError;
@@ -27,20 +27,20 @@ impl Gate {
     /// Reserves memory for the result of `command`, and then replicates and applies it.
     pub(crate) async fn write(&self, command: Command) -> Result<Outcome, CallError> {
         self.reserve_result(self.result_bytes(&command)?).await?;
-        Ok(self.node.write(&self.asker, self.with_address(command), self.deadline).await?)
+        Ok(self.node.write(&self.principal, self.with_address(command), self.deadline).await?)
     }
 
     /// Writes several commands side by side. Each must have a [`Gate::result_bytes`] of 0.
     pub(crate) async fn write_all(&self, commands: Vec<Command>) -> Vec<Result<Outcome, RequestError>> {
         let commands = commands.into_iter().map(|command| self.with_address(command)).collect();
-        self.node.write_all(&self.asker, commands, self.deadline).await
+        self.node.write_all(&self.principal, commands, self.deadline).await
     }
 
     /// Undoes a write of this client in the background. This uses the node's rights, because the client may have lost
     /// its own.
     pub(crate) fn clean_up(&self, command: Command) {
         let Self { node, deadline, .. } = self.renewed();
-        self.node.tasks().spawn(async move { drop(node.write(&Asker::Node, command, deadline).await) });
+        self.node.tasks().spawn(async move { drop(node.write(&Principal::Node, command, deadline).await) });
     }
 
     /// Returns the memory to reserve for the result of `command`, or 0 if it needs none. Fails if the command is too
@@ -51,12 +51,12 @@ impl Gate {
             return Ok(0);
         }
         // Reveal nothing about keys that the caller may not read. It is up to the leader to refuse the caller.
-        if !self.node.may(&self.asker, &Needs::of_command(command)) {
+        if !self.node.may(&self.principal, &Needs::of_command(command)) {
             return Ok(0);
         }
         let cost = cost.map_err(RequestError::Rejected)?;
         if cost.visits >= EXPENSIVE_VISITS {
-            self.bill.report(&format!("expensive: it visits up to {} keys in one step", cost.visits));
+            self.budget.report(&format!("expensive: it visits up to {} keys in one step", cost.visits));
         }
         Ok(cost.result_bytes().max(1))
     }
@@ -79,7 +79,7 @@ impl Gate {
 
     /// Adds the client's address to `command` if the leader needs it for the audit log.
     fn with_address(&self, command: Command) -> Command {
-        match self.bill.payer().address().filter(|_| self.node.options().audits_writes) {
+        match self.budget.connection().address().filter(|_| self.node.options().audits_writes) {
             Some(address) => Command { address: address.to_string(), ..command },
             None => command,
         }
@@ -90,7 +90,7 @@ impl Gate {
         &self,
         edit: impl Fn(&mut Rules) -> Result<(), RulesError>,
     ) -> Result<(), RequestError> {
-        self.node.change_rules(&self.asker, edit, self.deadline).await
+        self.node.change_rules(&self.principal, edit, self.deadline).await
     }
 
     /// Waits until all members support the etcd API, and raises an empty store to etcd's first revision.
@@ -108,7 +108,7 @@ impl Gate {
             self.node.read_barrier(Freshness::LINEARIZABLE, self.deadline).await?;
         }
         if store.revision() == 0 {
-            self.node.write(&Asker::Node, command::begin_revisions(), self.deadline).await?;
+            self.node.write(&Principal::Node, command::begin_revisions(), self.deadline).await?;
             self.node.read_barrier(Freshness::at_least(1), self.deadline).await?;
         }
         Ok(())

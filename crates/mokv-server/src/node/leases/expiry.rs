@@ -19,7 +19,7 @@ use crate::node::Node;
 use crate::node::forward::ForwardFailure;
 use crate::node::leases::lessor::{Due, PendingRevocation};
 use crate::store::Progress;
-use crate::store::access::Asker;
+use crate::store::access::Principal;
 use crate::store::command::{self, Command, OutcomeResult};
 
 /// Minimum interval between expiry checks. Without this limit, a check would run after every applied entry, thousands
@@ -144,7 +144,7 @@ impl Expiry {
     }
 
     async fn propose(&self, command: Command) -> Proposed {
-        match self.node.write_as_leader(&Asker::Node, &command).await {
+        match self.node.write_as_leader(&Principal::Node, &command).await {
             Ok(outcome) => {
                 if let Some(OutcomeResult::Expire(done)) = outcome.result {
                     self.expired.keys.fetch_add(done.deleted, Ordering::Relaxed);

@@ -20,7 +20,7 @@ use crate::environment::mutants::mutant;
 use crate::node::Node;
 use crate::node::forward::ForwardFailure;
 use crate::store::ClusterTime;
-use crate::store::access::Asker;
+use crate::store::access::Principal;
 use crate::store::command::{self, Group, OutcomeResult};
 use crate::store::features::LOGGED_RENEWALS;
 use crate::types::error::RequestError;
@@ -34,11 +34,11 @@ impl Node {
     /// See [`RequestError`]. The lease may have been renewed even if an error is returned.
     pub async fn keep_alive(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         lease_id: u64,
         deadline: Instant,
     ) -> Result<Option<Duration>, RequestError> {
-        let lease = self.ask_for_lease(asker, Call::KeepAlive(KeepAlive { lease_id }), deadline).await?;
+        let lease = self.ask_for_lease(principal, Call::KeepAlive(KeepAlive { lease_id }), deadline).await?;
         Ok(lease.map(|lease| lease.ttl))
     }
 
@@ -78,14 +78,15 @@ impl Node {
     }
 
     async fn log_renewal(&self, lease_id: u64) -> Result<Option<LeaseTime>, ForwardFailure> {
-        let outcome =
-            self.write_as_leader(&Asker::Node, &command::renew_leases(vec![lease_id])).await.map_err(|failure| {
+        let outcome = self.write_as_leader(&Principal::Node, &command::renew_leases(vec![lease_id])).await.map_err(
+            |failure| {
                 match failure {
                     // Renewing a lease twice is harmless, so treat an unknown outcome as retryable.
                     ForwardFailure::Unknown(_) => ForwardFailure::NotLeader,
                     failure => failure,
                 }
-            })?;
+            },
+        )?;
         let Some(OutcomeResult::RenewLeases(renewed)) = outcome.result else { return Err(ForwardFailure::NotLeader) };
         let ttl = renewed.ttl_ms.first().copied().filter(|ttl_ms| *ttl_ms > 0).map(Duration::from_millis);
         Ok(ttl.map(|ttl| LeaseTime { ttl, remaining: ttl }))
@@ -97,7 +98,7 @@ impl Node {
     ///
     /// See [`RequestError`].
     pub async fn lease_time(&self, lease_id: u64, deadline: Instant) -> Result<Option<LeaseTime>, RequestError> {
-        self.ask_for_lease(&Asker::Plain, Call::LeaseTime(AskLeaseTime { lease_id }), deadline).await
+        self.ask_for_lease(&Principal::Plain, Call::LeaseTime(AskLeaseTime { lease_id }), deadline).await
     }
 
     /// Returns the approximate time until `deadline`, based on this node's estimate of the cluster time.
@@ -108,11 +109,11 @@ impl Node {
     /// Sends a lease request to the leader, retrying until `deadline`. Lease requests are always safe to retry.
     async fn ask_for_lease(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         call: Call,
         deadline: Instant,
     ) -> Result<Option<LeaseTime>, RequestError> {
-        let ask = async || match self.ask_leader(asker, &call, deadline).await? {
+        let ask = async || match self.ask_leader(principal, &call, deadline).await? {
             LeaderAnswer::Lease(state) => Ok(lease_from_proto(state)),
             _ => Err(ForwardFailure::NotLeader),
         };

@@ -21,7 +21,7 @@ use crate::node::reads::freshness::FreshSince;
 use crate::node::reads::index::{Overlap, ReadIndexBatcher};
 use crate::raft::{Raft, ReadIndexError};
 use crate::store::Position;
-use crate::store::access::Asker;
+use crate::store::access::Principal;
 
 /// Batches requests for the read index, which is the log index that a linearizable read must wait for. Cheap to clone.
 #[derive(Clone)]
@@ -95,7 +95,7 @@ async fn ask_leader(
 ) -> Result<LogId, ReadIndexError> {
     let own =
         || async { leader.read_index().await.map(LeaderAnswer::ReadIndex).map_err(|_| ForwardFailure::NotLeader) };
-    match timeout_at(deadline, client.ask(&Asker::Plain, &Call::ReadIndex(ReadIndex {}), own, deadline)).await {
+    match timeout_at(deadline, client.ask(&Principal::Plain, &Call::ReadIndex(ReadIndex {}), own, deadline)).await {
         Ok(Ok(LeaderAnswer::ReadIndex(log_id))) => Ok(log_id),
         _ => Err(ReadIndexError::NotLeader),
     }

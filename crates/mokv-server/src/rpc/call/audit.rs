@@ -14,28 +14,28 @@ use crate::environment::runtime::Tasks;
 use crate::node::{Gate, audit};
 use crate::rpc::port::open_connections::ConnectionInfo;
 pub use crate::store::access::AUDIT as TARGET;
-use crate::store::access::Asker;
+use crate::store::access::Principal;
 use itertools::Itertools;
 
 /// A client's identity and address, as recorded in the audit log.
 #[derive(Debug, Clone, Default)]
 pub(in crate::rpc) struct Client {
-    pub(in crate::rpc) asker: Asker,
+    pub(in crate::rpc) principal: Principal,
     pub(in crate::rpc) address: Option<SocketAddr>,
 }
 
 impl Client {
     pub(in crate::rpc) fn of(gate: &Gate) -> Self {
-        Self { asker: gate.asker().clone(), address: gate.bill().payer().address() }
+        Self { principal: gate.principal().clone(), address: gate.budget().connection().address() }
     }
 
-    pub(in crate::rpc) fn new(asker: Asker, connection: Option<&ConnectionInfo>) -> Self {
-        Self { asker, address: connection.and_then(ConnectionInfo::address) }
+    pub(in crate::rpc) fn new(principal: Principal, connection: Option<&ConnectionInfo>) -> Self {
+        Self { principal, address: connection.and_then(ConnectionInfo::address) }
     }
 
     /// Writes the result of a call to the audit log.
     pub(in crate::rpc) fn note(&self, call: &str, result: &str, detail: impl Display) {
-        audit(&self.asker, self.address, call, result, detail);
+        audit(&self.principal, self.address, call, result, detail);
     }
 
     /// Writes the result of a call that changes the cluster. `failure` is `None` if it succeeded.
@@ -65,7 +65,7 @@ pub(in crate::rpc) struct Audited {
     pub(in crate::rpc) client: Client,
     pub(in crate::rpc) uri: Uri,
     /// Whether this is an administrative call, which is logged whatever its result.
-    pub(in crate::rpc) is_of_operators: bool,
+    pub(in crate::rpc) is_admin_call: bool,
     /// What an administrative call names.
     pub(in crate::rpc) arguments: Option<Arguments>,
     /// Finishes an administrative call whose client has gone.
@@ -78,7 +78,7 @@ impl Audited {
     /// `status` is `None` if the call succeeded or started a response stream.
     pub(in crate::rpc) fn ended(&self, status: Option<&Status>) {
         match status {
-            _ if self.is_of_operators => {
+            _ if self.is_admin_call => {
                 let parts = [status.map_or("", Status::message), self.arguments.as_ref().map_or("", Arguments::words)];
                 let detail = parts.into_iter().filter(|part| !part.is_empty()).join("; ");
                 self.client.note_change(self.call(), status, detail);

@@ -5,7 +5,7 @@ use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{Extensions, HeaderMap};
 
 use super::deadline;
-use crate::node::account::Bill;
+use crate::node::account::CallBudget;
 use crate::node::{Gate, Link, Node, PlainClients, Proof};
 use crate::rpc::port::open_connections::{ConnectionInfo, Speaker};
 
@@ -60,7 +60,7 @@ impl<'a> Proof<'a> {
 
 /// Returns the gate of a call that the middleware has admitted.
 pub(in crate::rpc) fn gate_of<T>(node: &Node, request: &Request<T>) -> Gate {
-    let asker = request.extensions().get().cloned().unwrap_or_default();
+    let principal = request.extensions().get().cloned().unwrap_or_default();
     let deadline = deadline::of_call(request.metadata(), node.limits().request_timeout);
-    Gate::new(node.clone(), asker, Bill::of(request.extensions()), deadline)
+    Gate::new(node.clone(), principal, CallBudget::of(request.extensions()), deadline)
 }

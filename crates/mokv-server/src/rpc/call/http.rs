@@ -13,7 +13,7 @@ use super::incoming::PREFIX_BYTES;
 use super::shape::{JsonShape, parts_bytes_max};
 use crate::node::CallError;
 use crate::node::Limits;
-use crate::node::account::{Admitted, Bill};
+use crate::node::account::{Admitted, CallBudget};
 
 /// A body of at most this size needs no reservation. The charge for its call covers it.
 const SMALL_BYTES: usize = 1 << 10;
@@ -44,14 +44,14 @@ pub(in crate::rpc) enum Content {
 /// Reads a whole request body of at most `bytes_max` bytes. Reserves the memory for reading and converting it, until
 /// the response begins.
 pub(in crate::rpc) async fn read_body(
-    bill: &Bill,
+    budget: &CallBudget,
     body: Body,
     content: Content,
     bytes_max: usize,
     limits: &Limits,
 ) -> Result<Bytes, BodyError> {
     let (mut admitted, mut shape) = (None, JsonShape::default());
-    let received = receive(bill, body, bytes_max, &mut admitted, |data| {
+    let received = receive(budget, body, bytes_max, &mut admitted, |data| {
         if content == Content::Json {
             shape.read(data);
         }
@@ -59,12 +59,12 @@ pub(in crate::rpc) async fn read_body(
     });
     let data = timeout(limits.request_timeout, received).await.map_err(|_| BodyError::TooSlow)??;
     let mut reserved = match admitted {
-        Some(admitted) => Some(bill.after_reading(admitted, BODY_TIMES * data.len()).await),
+        Some(admitted) => Some(budget.after_reading(admitted, BODY_TIMES * data.len()).await),
         None => None,
     };
     reserved.iter_mut().for_each(|reserved| reserved.resize(reserved.bytes().min(BODY_TIMES * data.len())));
-    bill.add_parts(&mut reserved, data.len(), shape.parts_bytes()).await.map_err(BodyError::Refused)?;
-    bill.hold_request(reserved);
+    budget.add_parts(&mut reserved, data.len(), shape.parts_bytes()).await.map_err(BodyError::Refused)?;
+    budget.hold_request(reserved);
     Ok(data)
 }
 
@@ -73,7 +73,7 @@ pub(in crate::rpc) fn has_too_many_values(shape: &JsonShape, limits: &Limits) ->
 }
 
 async fn receive(
-    bill: &Bill,
+    budget: &CallBudget,
     mut body: Body,
     bytes_max: usize,
     admitted: &mut Option<Admitted>,
@@ -88,8 +88,8 @@ async fn receive(
         }
         if known > SMALL_BYTES && admitted.is_none() {
             let expected = length.unwrap_or(if body.is_end_stream() { known } else { bytes_max });
-            *admitted = Some(bill.admit(BODY_TIMES * expected, expected).await.map_err(BodyError::Refused)?);
-            receiving = Some(bill.payer().receiving());
+            *admitted = Some(budget.admit(BODY_TIMES * expected, expected).await.map_err(BodyError::Refused)?);
+            receiving = Some(budget.connection().receiving());
             data.reserve_exact(known - data.len());
         }
         let Some(frame) = body.frame().await else {
@@ -97,7 +97,7 @@ async fn receive(
             return Ok(data.into());
         };
         let more = frame.map_err(|_| BodyError::TooSlow)?.into_data().unwrap_or_default();
-        bill.payer().note_moved(more.len());
+        budget.connection().note_moved(more.len());
         check(&more)?;
         data.extend_from_slice(&more);
     }

@@ -19,7 +19,7 @@ use super::arguments::Arguments;
 use super::shape::{self, Shape};
 use crate::node::CallError;
 use crate::node::Limits;
-use crate::node::account::Bill;
+use crate::node::account::CallBudget;
 use crate::node::account::Reservation;
 
 /// Header that says how the messages of a call are compressed.
@@ -61,7 +61,7 @@ pub(in crate::rpc) struct Incoming {
     body: Body,
     /// What is left of the latest frame.
     unread: Bytes,
-    bill: Bill,
+    budget: CallBudget,
     shape: Shape,
     limits: Limits,
     uses_gzip: bool,
@@ -72,8 +72,8 @@ pub(in crate::rpc) struct Incoming {
 }
 
 impl Incoming {
-    pub(in crate::rpc) fn new(body: Body, bill: Bill, shape: Shape, limits: Limits, uses_gzip: bool) -> Self {
-        Self { body, unread: Bytes::new(), bill, shape, limits, uses_gzip, reserved: None, arguments: None }
+    pub(in crate::rpc) fn new(body: Body, budget: CallBudget, shape: Shape, limits: Limits, uses_gzip: bool) -> Self {
+        Self { body, unread: Bytes::new(), budget, shape, limits, uses_gzip, reserved: None, arguments: None }
     }
 
     pub(in crate::rpc) fn recorded_in(self, arguments: Option<&Arguments>) -> Self {
@@ -90,12 +90,12 @@ impl Incoming {
             self.unread.clear();
         }
         if lasts {
-            self.bill.keep_until_end(REQUEST_TIMES * message.len())?;
+            self.budget.keep_until_end(REQUEST_TIMES * message.len())?;
             // A slice would keep the connection's whole read buffer alive.
             message = Bytes::copy_from_slice(&message);
-            self.bill.release_result();
+            self.budget.release_result();
         } else if self.reserved.is_some() {
-            self.bill.hold_request(self.reserved);
+            self.budget.hold_request(self.reserved);
         }
         decode(message)
     }
@@ -145,9 +145,9 @@ impl Incoming {
         drop(prefix);
         self.check_size(length)?;
         let message = if self.needs_reservation(length) {
-            let admitted = self.bill.admit(REQUEST_TIMES * length, length).await?;
+            let admitted = self.budget.admit(REQUEST_TIMES * length, length).await?;
             let message = self.take(length).await?;
-            self.reserved = Some(self.bill.after_reading(admitted, REQUEST_TIMES * length).await);
+            self.reserved = Some(self.budget.after_reading(admitted, REQUEST_TIMES * length).await);
             message
         } else {
             self.take(length).await?
@@ -167,14 +167,14 @@ impl Incoming {
         // Never wait while holding memory of the same pool.
         self.reserved = None;
         if self.needs_reservation(length) {
-            self.reserved = Some(self.bill.admit_read(REQUEST_TIMES * length, message.len()).await?);
+            self.reserved = Some(self.budget.admit_read(REQUEST_TIMES * length, message.len()).await?);
         }
         let decompress = move || {
             let mut plain = Vec::with_capacity(length + 1);
             let read = GzDecoder::new(&*message).take(length as u64 + 1).read_to_end(&mut plain);
             read.is_ok_and(|read| read == length).then(|| Bytes::from(plain))
         };
-        let plain = self.bill.compute(length, decompress).await?;
+        let plain = self.budget.compute(length, decompress).await?;
         plain.ok_or_else(|| Status::internal("its message is not valid gzip"))
     }
 
@@ -206,11 +206,11 @@ impl Incoming {
             return Ok(());
         }
         let parts_bytes = self.parts_bytes(message)?;
-        Ok(self.bill.add_parts(&mut self.reserved, message.len(), parts_bytes).await?)
+        Ok(self.budget.add_parts(&mut self.reserved, message.len(), parts_bytes).await?)
     }
 
     fn needs_reservation(&self, length: usize) -> bool {
-        length > SMALL_BYTES && !self.bill.is_http()
+        length > SMALL_BYTES && !self.budget.is_http()
     }
 
     /// Reads exactly `length` bytes. They are copied only if they span several frames.
@@ -223,14 +223,14 @@ impl Incoming {
     }
 
     async fn gather(&mut self, length: usize) -> Result<Bytes, Status> {
-        let payer = self.bill.payer().clone();
-        let (_receiving, mut taken) = (payer.receiving(), Vec::with_capacity(length));
+        let connection_budget = self.budget.connection().clone();
+        let (_receiving, mut taken) = (connection_budget.receiving(), Vec::with_capacity(length));
         while taken.len() < length {
             if !self.fill().await? {
                 return Err(Status::internal("it ends in the middle of a message"));
             }
             let more = self.unread.split_to(self.unread.len().min(length - taken.len()));
-            payer.note_moved(more.len());
+            connection_budget.note_moved(more.len());
             taken.extend_from_slice(&more);
         }
         Ok(taken.into())

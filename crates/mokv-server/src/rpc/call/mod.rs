@@ -2,7 +2,7 @@
 
 pub(super) mod arguments;
 pub mod audit;
-mod bill;
+mod budget;
 pub(super) mod caller;
 pub(super) mod deadline;
 

@@ -28,7 +28,7 @@ use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 
 use super::incoming::{ENCODING, PREFIX_BYTES};
 use crate::node::account::Part;
-use crate::node::account::{Bill, charged};
+use crate::node::account::{CallBudget, charged};
 use tonic::Code;
 
 /// Small messages of a stream are sent together, up to this many bytes.
@@ -59,7 +59,7 @@ pub(in crate::rpc) enum Large<A> {
 /// Builds the HTTP response of one gRPC call.
 #[derive(Clone)]
 pub(in crate::rpc) struct Outgoing {
-    pub(in crate::rpc) bill: Bill,
+    pub(in crate::rpc) budget: CallBudget,
     pub(in crate::rpc) uses_gzip: bool,
     /// Puts the error that ends a stream into the words of its API.
     pub(in crate::rpc) translate: fn(Status) -> Status,
@@ -72,12 +72,12 @@ impl Outgoing {
     ) -> Result<Response<Body>, Status> {
         let (metadata, message, _) = response.into_parts();
         let length = message.encoded_len();
-        self.bill.report_size(length);
+        self.budget.report_size(length);
         let data = match self.encode_at_once(slice::from_ref(&message), length, Framing::Each) {
             Some(data) => data,
             None => Box::pin(self.encode(vec![message], length, Framing::Each)).await?,
         };
-        self.bill.release_result();
+        self.budget.release_result();
         Ok(self.response(metadata, Body::new(UnaryBody { data: Some(data), has_ended: false })))
     }
 
@@ -92,7 +92,7 @@ impl Outgoing {
                 Box::pin(self.compress_pieces(metadata, length, pieces)).await
             }
             Large::Pieces { length, pieces } => {
-                self.bill.report_size(length);
+                self.budget.report_size(length);
                 let prefix = stream::iter([Ok(Frame::data(prefix(length, false)?.to_vec().into()))]);
                 let frames = Self { uses_gzip: false, ..self.clone() }.frames(pieces, Framing::None);
                 Ok(self.response(metadata, Body::new(StreamBody::new(prefix.chain(frames)))))
@@ -105,7 +105,7 @@ impl Outgoing {
         response: tonic::Response<impl Stream<Item = Result<A, Status>> + Send + 'static>,
     ) -> Result<Response<Body>, Status> {
         let (metadata, messages, _) = response.into_parts();
-        self.bill.hold_request(None);
+        self.budget.hold_request(None);
         let response = self.response(metadata, Body::empty());
         Ok(response.map(|_| Body::new(StreamBody::new(self.frames(messages.boxed(), Framing::Each)))))
     }
@@ -116,15 +116,15 @@ impl Outgoing {
         length: usize,
         mut pieces: Responses<A>,
     ) -> Result<Response<Body>, Status> {
-        self.bill.reserve_response(2 * length).await;
+        self.budget.reserve_response(2 * length).await;
         let mut plain = Vec::with_capacity(length);
         while let Some(piece) = pieces.next().await {
             piece?.encode(&mut plain).expect("a vector grows as needed");
             tokio::task::yield_now().await;
         }
-        let data = self.bill.compute(length, move || compress(&plain)).await??;
+        let data = self.budget.compute(length, move || compress(&plain)).await??;
         let data = self.for_client(data);
-        self.bill.release_result();
+        self.budget.release_result();
         Ok(self.response(metadata, Body::new(UnaryBody { data: Some(data), has_ended: false })))
     }
 
@@ -141,7 +141,7 @@ impl Outgoing {
     /// Like [`Outgoing::encode`], for the common case: a small frame for which memory is free.
     fn encode_at_once<A: Message>(&self, messages: &[A], length: usize, framing: Framing) -> Option<Bytes> {
         let bytes = length + PREFIX_BYTES * messages.len();
-        let reservation = if self.uses_gzip { None } else { self.bill.try_reserve_response(bytes) }?;
+        let reservation = if self.uses_gzip { None } else { self.budget.try_reserve_response(bytes) }?;
         Some(charged(concatenate(messages, length, framing).ok()?, reservation))
     }
 
@@ -153,18 +153,18 @@ impl Outgoing {
         framing: Framing,
     ) -> Result<Bytes, Status> {
         let (bytes, uses_gzip) = (length + PREFIX_BYTES * messages.len(), self.uses_gzip);
-        self.bill.reserve_response(if uses_gzip { 2 * bytes } else { bytes }).await;
+        self.budget.reserve_response(if uses_gzip { 2 * bytes } else { bytes }).await;
         let encode = move || match &messages[..] {
             [message] if uses_gzip => compress(&message.encode_to_vec()),
             _ => concatenate(&messages, length, framing),
         };
-        let data = self.bill.compute(if uses_gzip { bytes } else { bytes / ENCODE_SPEEDUP }, encode).await??;
+        let data = self.budget.compute(if uses_gzip { bytes } else { bytes / ENCODE_SPEEDUP }, encode).await??;
         Ok(self.for_client(data))
     }
 
     /// Ties the reserved memory to a frame. An HTTP request keeps it for the JSON that it makes of the frame.
     fn for_client(&self, data: Vec<u8>) -> Bytes {
-        if self.bill.is_http() { data.into() } else { self.bill.attach(data.into()) }
+        if self.budget.is_http() { data.into() } else { self.budget.attach(data.into()) }
     }
 
     fn frames<A>(self, messages: Responses<A>, framing: Framing) -> Frames<A> {
@@ -206,15 +206,20 @@ impl<A: Message + 'static> Stream for Frames<A> {
             return Poll::Ready(None);
         }
         // An HTTP request takes its turns itself.
-        let polled = match Some(&self.outgoing.bill).filter(|bill| !bill.is_http()).map(|bill| bill.payer().clone()) {
-            Some(payer) => payer.poll_in_turn(cx, &mut Duration::default(), |cx| self.poll_data(cx)),
+        let polled = match Some(&self.outgoing.budget)
+            .filter(|budget| !budget.is_http())
+            .map(|budget| budget.connection().clone())
+        {
+            Some(connection_budget) => {
+                connection_budget.poll_in_turn(cx, &mut Duration::default(), |cx| self.poll_data(cx))
+            }
             None => self.poll_data(cx),
         };
         Poll::Ready(Some(match ready!(polled) {
             Ok(data) => Ok(Frame::data(data)),
             Err(end) => {
                 self.has_ended = true;
-                self.outgoing.bill.report_refusal(&end);
+                self.outgoing.budget.report_refusal(&end);
                 let mut trailers = HeaderMap::new();
                 let end = if end.code() == Code::Ok { end } else { (self.outgoing.translate)(end) };
                 end.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
@@ -241,10 +246,10 @@ impl<A: Message + 'static> Frames<A> {
                     true
                 }
                 // Without a ticket, thousands of streams could each hold a message while they wait for memory.
-                None if self.outgoing.bill.payer().is_waiting(Part::Responses) => {
-                    let bill = self.outgoing.bill.clone();
+                None if self.outgoing.budget.connection().is_waiting(Part::Responses) => {
+                    let budget = self.outgoing.budget.clone();
                     self.waiting =
-                        Some(Waiting::Ticket(Box::pin(async move { bill.reserve_response(TICKET_BYTES).await })));
+                        Some(Waiting::Ticket(Box::pin(async move { budget.reserve_response(TICKET_BYTES).await })));
                     continue;
                 }
                 None => false,
@@ -252,8 +257,8 @@ impl<A: Message + 'static> Frames<A> {
             self.waiting = None;
             let (messages, length) = self.take_ready(cx);
             if messages.is_empty() {
-                if has_ticket || self.outgoing.bill.is_http() {
-                    self.outgoing.bill.release_response();
+                if has_ticket || self.outgoing.budget.is_http() {
+                    self.outgoing.budget.release_response();
                 }
                 return self.end.take().map_or(Poll::Pending, |end| Poll::Ready(Err(end)));
             }
@@ -269,7 +274,7 @@ impl<A: Message + 'static> Frames<A> {
     /// Takes the messages that are ready, up to one frame's worth. Also returns their total size.
     fn take_ready(&mut self, cx: &mut Context<'_>) -> (Vec<A>, usize) {
         // Don't combine messages that will be compressed or converted to JSON, because each needs its own reservation.
-        let is_batched = !self.outgoing.bill.is_http() && !self.outgoing.uses_gzip;
+        let is_batched = !self.outgoing.budget.is_http() && !self.outgoing.uses_gzip;
         let (mut messages, mut length) = (Vec::new(), 0);
         while length + PREFIX_BYTES * messages.len() < FRAME_BYTES && (is_batched || messages.is_empty()) {
             match self.messages.poll_next_unpin(cx) {

@@ -173,7 +173,7 @@ impl Auth for Etcd {
         let access = gate.rules().await?;
         let name = request.into_inner().name;
         // Users may look up their own account. Looking up any other user requires the root role.
-        if gate.asker().user().is_none_or(|user| **user != *name) {
+        if gate.principal().user().is_none_or(|user| **user != *name) {
             gate.require(|| Needs::role(ROOT))?;
         }
         let user = access.rules().user(&name).ok_or_else(|| error::refused("user name not found"))?;
@@ -253,7 +253,7 @@ impl Auth for Etcd {
         let gate = self.gate(&request);
         let access = gate.rules().await?;
         let role = request.into_inner().role;
-        let user = gate.asker().user().and_then(|name| access.rules().user(name));
+        let user = gate.principal().user().and_then(|name| access.rules().user(name));
         if user.is_none_or(|user| !user.roles.contains(&role)) {
             gate.require(|| Needs::role(ROOT))?;
         }

@@ -68,7 +68,7 @@ impl Etcd {
             _ => return Err(unexpected()),
         };
         let work = previous.len() * PAIR_WORK;
-        let prev_kvs = gate.bill().compute(work, || previous.into_iter().map(pair_of_outcome).collect()).await?;
+        let prev_kvs = gate.budget().compute(work, || previous.into_iter().map(pair_of_outcome).collect()).await?;
         Ok(Response::new(DeleteRangeResponse { header: Some(self.header(revision)), deleted, prev_kvs }))
     }
 
@@ -97,7 +97,7 @@ impl Etcd {
         let header = self.header(outcome.revision);
         let work = txn::pairs(&outcome) * PAIR_WORK;
         Ok(Response::new(
-            gate.bill().compute(work, move || txn::response(request, outcome, past.responses(), header)).await?,
+            gate.budget().compute(work, move || txn::response(request, outcome, past.responses(), header)).await?,
         ))
     }
 

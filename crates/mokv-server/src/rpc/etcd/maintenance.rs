@@ -95,8 +95,8 @@ impl Maintenance for Etcd {
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         let client = self
             .gate(&request)
-            .bill()
-            .payer()
+            .budget()
+            .connection()
             .address()
             .map_or_else(|| "a client".into(), |from| from.ip().to_string());
         observer::note_etcd_snapshot(&self.node, &client);

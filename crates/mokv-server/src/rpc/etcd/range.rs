@@ -30,7 +30,7 @@ use crate::store::{KeyRange, View};
 /// Memory that a collected pair takes apart from its key and value, including its share of the room for sorting.
 pub(super) const PAIR_BYTES: usize = 256;
 
-/// Sorting or converting a pair takes about as long as formatting this many bytes. See [`Bill::compute`].
+/// Sorting or converting a pair takes about as long as formatting this many bytes. See [`CallBudget::compute`].
 pub(super) const PAIR_WORK: usize = 32;
 
 /// What a first pass over a range has found.
@@ -122,7 +122,7 @@ impl Etcd {
         let (mut survey, mut walk) = (Survey::default(), start.clone());
         let first = piece(view.read(|view| walk.step(view))?);
         // Keep the pairs only if they are all there is, and can be encoded without waiting.
-        if walk.is_over() && !gate.bill().payer().is_waiting(Part::Responses) {
+        if walk.is_over() && !gate.budget().connection().is_waiting(Part::Responses) {
             return Ok(Large::Whole(RangeResponse { header, kvs: first.kvs, ..ending(&walk) }));
         }
         survey.add(&first);
@@ -212,7 +212,7 @@ fn in_pieces(mut response: RangeResponse) -> Large<RangeResponse> {
 
 /// Reserves memory for pairs that must be collected. Refuses at once if they could never fit.
 pub(super) async fn reserve(gate: &Gate, bytes: usize) -> Result<(), Status> {
-    let bytes_max = gate.bill().payer().account().single_bytes_max();
+    let bytes_max = gate.budget().connection().account().single_bytes_max();
     if bytes > bytes_max {
         let reason = format!(
             "the result needs {} MiB of memory, and a request may use {} MiB: set a limit, read in pages, or use Range \
@@ -244,7 +244,7 @@ pub(super) async fn collect(
             // Keep the values until the end, because they may be sorted again.
             let request = RangeRequest { keys_only: request.keys_only && walk.is_over(), ..request.clone() };
             let is_cut;
-            (kvs, is_cut) = gate.bill().compute(kvs.len() * PAIR_WORK, move || arrange(kvs, &request)).await?;
+            (kvs, is_cut) = gate.budget().compute(kvs.len() * PAIR_WORK, move || arrange(kvs, &request)).await?;
             more |= is_cut;
         }
         if walk.is_over() {

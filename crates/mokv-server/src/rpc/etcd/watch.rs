@@ -56,7 +56,7 @@ impl Etcd {
         let gate = self.begin(&request).await?;
         // Refuse the whole stream before a restore, because clients take a cancelled watch as final.
         gate.require(Needs::nothing)?;
-        gate.bill().keep_until_end(0)?;
+        gate.budget().keep_until_end(0)?;
         let watches = Watches {
             etcd: self.clone(),
             gate,
@@ -229,7 +229,7 @@ impl Watches {
         let newest = self.etcd.node.revision();
         let start = u64::try_from(create.start_revision).unwrap_or(0);
         let opening = async {
-            let kept = self.gate.bill().keep(CALL_BYTES / 2 + 3 * (key.len() + create.range_end.len()))?;
+            let kept = self.gate.budget().keep(CALL_BYTES / 2 + 3 * (key.len() + create.range_end.len()))?;
             let watch = self.gate.watch(keys, if start == 0 { newest } else { start - 1 }).await?;
             check_not_compacted(&self.gate, start)?;
             Ok((watch, kept))
@@ -244,7 +244,7 @@ impl Watches {
                 return self.ready.push_back(refuse(reason));
             }
             Err(refusal) => {
-                self.gate.bill().report_refusal(&refusal.into());
+                self.gate.budget().report_refusal(&refusal.into());
                 return self.ready.push_back(refuse("etcdserver: too many requests"));
             }
         };
@@ -296,7 +296,7 @@ impl Watches {
         self.running.insert(one.id, abort);
         // A few watches cannot make one poll long, and timing them would slow down every event.
         let news = match self.running.len() > FEW_WATCHES {
-            true => self.gate.bill().clone().in_turns(one.news().boxed()),
+            true => self.gate.budget().clone().in_turns(one.news().boxed()),
             false => one.news().boxed(),
         };
         self.news.push(Abortable::new(news, registration));
@@ -356,7 +356,7 @@ impl Watches {
             // Report it like a compaction. Clients then list the keys again, and watch from a later revision.
             Update::TooLarge(revision) => {
                 let reason = "one revision has more events than this node can hold in memory: set fragment";
-                self.gate.bill().report(&format!("cancelled: {reason}"));
+                self.gate.budget().report(&format!("cancelled: {reason}"));
                 self.running.remove(&id);
                 self.forget_progress_of(id);
                 let cancelled = self.compacted(id, Compacted { oldest: revision });
@@ -450,9 +450,9 @@ impl One {
         let size = self.watch.rest_of_revision().await;
         let values = if self.create.prev_kv { size.value_bytes } else { 0 };
         let bytes = (size.keys as usize + self.parts.len()) * 2 * PAIR_BYTES + (size.key_bytes + values) as usize;
-        let fits = bytes <= self.watch.gate().bill().payer().account().single_bytes_max();
+        let fits = bytes <= self.watch.gate().budget().connection().account().single_bytes_max();
         if fits {
-            self.gathered = Some(self.watch.gate().bill().reserve_all_results(bytes).await);
+            self.gathered = Some(self.watch.gate().budget().reserve_all_results(bytes).await);
         }
         fits
     }

@@ -45,8 +45,8 @@ impl Inspect for InspectService {
 
     async fn diagnose(&self, request: Request<DiagnoseRequest>) -> Result<Response<DiagnoseResponse>, Status> {
         let gate = gate_of(&self.node, &request);
-        let Diagnosis { findings, mut nodes, events, voters, tolerates } = self.node.diagnose(gate.asker()).await;
-        if !self.node.may_see_fingerprints(gate.asker()) {
+        let Diagnosis { findings, mut nodes, events, voters, tolerates } = self.node.diagnose(gate.principal()).await;
+        if !self.node.may_see_fingerprints(gate.principal()) {
             nodes.iter_mut().for_each(|node| node.state_hash.clear());
         }
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);

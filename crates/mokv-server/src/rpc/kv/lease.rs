@@ -94,7 +94,7 @@ where
     F: Future<Output = Result<A, Status>> + Send + 'static,
 {
     let answers = requests.map(move |request| {
-        let kept = gate.bill().keep_briefly(KEEP_ALIVE_BYTES);
+        let kept = gate.budget().keep_briefly(KEEP_ALIVE_BYTES);
         let answer = request.map(|request| keep_alive(gate.renewed(), request));
         async move {
             let _kept = kept?;

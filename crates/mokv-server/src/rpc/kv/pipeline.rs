@@ -33,7 +33,7 @@ use crate::node::CallError;
 use crate::node::Fresh;
 use crate::node::Freshness;
 use crate::node::Gate;
-use crate::node::account::Bill;
+use crate::node::account::CallBudget;
 use crate::node::account::{Part, Reservation};
 use crate::rpc::call::audit::Client;
 use crate::rpc::call::shape::PART_BYTES;
@@ -77,7 +77,7 @@ struct Ticket {
     /// The operation's entry in the ordering queue. `None` for unordered operations.
     place: Option<PendingOperation>,
     /// Holds the memory for the result of an operation that runs on its own.
-    result: Option<Bill>,
+    result: Option<CallBudget>,
 }
 
 /// A `Get` for a key's latest value. It is served as soon as this node is known to be sufficiently up to date.
@@ -113,7 +113,7 @@ impl Finished {
 
 /// An operation whose response can be sent without further waiting.
 enum Ready {
-    Answer(u64, Result<OperationResult, Status>, Option<Bill>),
+    Answer(u64, Result<OperationResult, Status>, Option<CallBudget>),
     Read(Read, Fresh),
 }
 
@@ -161,7 +161,7 @@ pub(in crate::rpc) fn answers(
         Status::from(CallError::Stopping)
     };
     let pipeline = Pipeline {
-        charged: operations.gate.bill().payer().charge(Part::Requests, 0),
+        charged: operations.gate.budget().connection().charge(Part::Requests, 0),
         operations,
         requests: requests.boxed(),
         order: Order::default(),
@@ -221,7 +221,7 @@ impl Pipeline {
         // Stop reading while too much is in flight. No waker is needed, because the stream is polled again after every
         // response.
         let is_full = self.in_flight >= OPERATIONS_MAX || self.bytes_in_flight >= REQUEST_BYTES_MAX;
-        if is_full || (self.in_flight > 0 && self.bill().payer().is_overdrawn(Part::Requests)) {
+        if is_full || (self.in_flight > 0 && self.budget().connection().is_overdrawn(Part::Requests)) {
             return false;
         }
         match self.requests.poll_next_unpin(cx) {
@@ -239,8 +239,8 @@ impl Pipeline {
         false
     }
 
-    fn bill(&self) -> &Bill {
-        self.operations.gate.bill()
+    fn budget(&self) -> &CallBudget {
+        self.operations.gate.budget()
     }
 
     fn charge(&mut self) {
@@ -304,14 +304,15 @@ impl Pipeline {
         let deadline = deadline::of_operation(timeout_ms, self.operations.limits().request_timeout);
         ticket.bytes += STARTED_BYTES;
         self.bytes_in_flight += STARTED_BYTES;
-        let bill = self.bill().of_operation();
-        ticket.result = Some(bill.clone());
+        let budget = self.budget().of_operation();
+        ticket.result = Some(budget.clone());
         let gate = &self.operations.gate;
-        let operations = Operations::new(Gate::new(gate.node().clone(), gate.asker().clone(), bill.clone(), deadline));
+        let operations =
+            Operations::new(Gate::new(gate.node().clone(), gate.principal().clone(), budget.clone(), deadline));
         self.run(
             "api.KV/Pipeline operation",
             1,
-            bill.in_turns(Box::pin(async move {
+            budget.in_turns(Box::pin(async move {
                 if let Some(turn) = turn
                     && timeout_at(deadline, turn).await.is_err()
                 {
@@ -428,7 +429,7 @@ impl Pipeline {
             };
             let told = told.unwrap_or_else(|status| {
                 Client::of(&self.operations.gate).note_refusal("api.KV/Pipeline", &status);
-                self.bill().report_refusal(&status);
+                self.budget().report_refusal(&status);
                 OperationResult::Error(error(&status))
             });
             let more = RESULT_BYTES + result_bytes(&told);

@@ -26,7 +26,7 @@ use super::authority::{AuthorityFilter, PREFACE};
 use super::joined_writes::JoinedWrites;
 use super::open_connections::Addresses;
 use super::open_connections::{ConnectionInfo, OpenConnection, OpenConnections};
-use super::strangers::Strangers;
+use super::strangers::UnauthenticatedConnections;
 use super::tls::{Tls, Transport};
 
 /// Maximum number of concurrent client connections. The process's open file limit may reduce it.
@@ -121,12 +121,12 @@ pub(in crate::rpc) struct Places {
     free: Arc<Semaphore>,
     /// Maximum number of client connections.
     pub(in crate::rpc) max: usize,
-    strangers: Strangers,
+    strangers: UnauthenticatedConnections,
 }
 
 impl Places {
     pub(in crate::rpc) fn new(max: usize) -> Self {
-        Self { free: Arc::new(Semaphore::new(max)), max, strangers: Strangers::new((max / 2).max(1)) }
+        Self { free: Arc::new(Semaphore::new(max)), max, strangers: UnauthenticatedConnections::new((max / 2).max(1)) }
     }
 
     /// Returns the number of connection slots in use. This may include one slot acquired in advance for the next
@@ -197,7 +197,7 @@ pub(in crate::rpc) struct Connection<I> {
     /// `None` once such a request has arrived.
     node_timeout: Option<Pin<Box<Sleep>>>,
     /// Signals that this connection has been evicted because there are too many unauthenticated connections. `None`
-    /// once the client has authenticated (see [`Strangers`]).
+    /// once the client has authenticated (see [`UnauthenticatedConnections`]).
     closed: Option<oneshot::Receiver<()>>,
     open: OpenConnection,
     _permit: OwnedSemaphorePermit,
@@ -359,7 +359,7 @@ impl<I> Connection<I> {
 
 impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Connection<I> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.open.payer().is_some_and(|payer| payer.poll_turn(cx).is_pending()) {
+        if self.open.connection().is_some_and(|budget| budget.poll_turn(cx).is_pending()) {
             return Poll::Pending;
         }
         let before = buf.filled().len();
@@ -384,8 +384,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Connection<I> {
 impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Connection<I> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.io).poll_write(cx, data);
-        if let (Poll::Ready(Ok(bytes)), Some(payer)) = (&written, self.open.payer()) {
-            payer.note_moved(*bytes);
+        if let (Poll::Ready(Ok(bytes)), Some(budget)) = (&written, self.open.connection()) {
+            budget.note_moved(*bytes);
         }
         self.unless_silent(cx, written)
     }

@@ -11,8 +11,8 @@ use mokv_tls::Identity;
 use tokio::sync::watch;
 use tonic::codegen::http::Extensions;
 
-use super::strangers::Stranger;
-use crate::node::account::{Account, Payer};
+use super::strangers::UnauthenticatedConnection;
+use crate::node::account::{Account, ConnectionBudget};
 
 /// Counts the open connections that graceful shutdown waits for. The listener counts as one connection, because it can
 /// still accept new ones.
@@ -21,11 +21,15 @@ pub(in crate::rpc) struct OpenConnections(Arc<watch::Sender<usize>>);
 
 impl OpenConnections {
     /// Registers a connection. It counts as open until the returned [`OpenConnection`] is dropped.
-    pub(in crate::rpc) fn open(&self, addresses: Option<Addresses>, stranger: Option<Stranger>) -> OpenConnection {
+    pub(in crate::rpc) fn open(
+        &self,
+        addresses: Option<Addresses>,
+        stranger: Option<UnauthenticatedConnection>,
+    ) -> OpenConnection {
         self.0.send_modify(|open| *open += 1);
         let (open, is_counted) = (self.clone(), AtomicBool::new(true));
-        let (is_for_nodes, speaker, payer) = Default::default();
-        let state = State { open, is_counted, is_for_nodes, speaker, payer, addresses, stranger };
+        let (is_for_nodes, speaker, budget) = Default::default();
+        let state = State { open, is_counted, is_for_nodes, speaker, budget, addresses, stranger };
         OpenConnection(ConnectionInfo(Arc::new(state)))
     }
 
@@ -52,8 +56,8 @@ impl OpenConnection {
         self.0.clone()
     }
 
-    pub(super) fn payer(&self) -> Option<&Payer> {
-        self.0.0.payer.get()
+    pub(super) fn connection(&self) -> Option<&ConnectionBudget> {
+        self.0.0.budget.get()
     }
 }
 
@@ -89,10 +93,10 @@ struct State {
     /// The client's identity. Unset for a plaintext connection to a server that does not require TLS.
     speaker: OnceLock<Speaker>,
     /// Set before the first request is read.
-    payer: OnceLock<Payer>,
+    budget: OnceLock<ConnectionBudget>,
     addresses: Option<Addresses>,
     /// Entry in the registry of unauthenticated connections. `None` if the connection is reserved for nodes.
-    stranger: Option<Stranger>,
+    stranger: Option<UnauthenticatedConnection>,
 }
 
 impl ConnectionInfo {
@@ -103,12 +107,12 @@ impl ConnectionInfo {
     }
 
     /// Registers the connection with the node's account.
-    pub(in crate::rpc) fn open_account(&self, account: &Account) -> Payer {
-        self.0.payer.get_or_init(|| account.open(self.address())).clone()
+    pub(in crate::rpc) fn open_account(&self, account: &Account) -> ConnectionBudget {
+        self.0.budget.get_or_init(|| account.open(self.address())).clone()
     }
 
     /// Returns who pays for a request. A request from inside the process counts as a connection of its own.
-    pub(in crate::rpc) fn payer_of(request: &Extensions, account: &Account) -> Payer {
+    pub(in crate::rpc) fn budget_of(request: &Extensions, account: &Account) -> ConnectionBudget {
         request.get::<Self>().map_or_else(|| account.open(None), |connection| connection.open_account(account))
     }
 

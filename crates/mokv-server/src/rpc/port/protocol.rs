@@ -29,14 +29,14 @@ pub(in crate::rpc) async fn serve<I>(
     {
         let mut connections = pin!(connections.take_until(shutdown));
         while let Some(connection) = connections.next().await {
-            let payer = connection.info().open_account(&account);
+            let budget = connection.info().open_account(&account);
             let serving =
                 serve_one(connection, account.clone(), service.clone(), stopping.clone(), draining.subscribe());
             tasks.spawn(async move {
                 tokio::select! {
                     biased;
                     () = serving => {}
-                    () = payer.evicted() => {}
+                    () = budget.evicted() => {}
                 }
             });
         }

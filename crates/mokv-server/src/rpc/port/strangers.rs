@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 /// Registry of the connections that have not made an authenticated request yet. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(in crate::rpc) struct Strangers(Arc<Mutex<Registry>>);
+pub(in crate::rpc) struct UnauthenticatedConnections(Arc<Mutex<Registry>>);
 
 #[derive(Debug)]
 struct Registry {
@@ -24,13 +24,13 @@ struct Registry {
 
 /// Registration of an unauthenticated connection. Dropping it removes the connection from the registry.
 #[derive(Debug)]
-pub(in crate::rpc) struct Stranger {
-    registry: Strangers,
+pub(in crate::rpc) struct UnauthenticatedConnection {
+    registry: UnauthenticatedConnections,
     number: u64,
     is_known: AtomicBool,
 }
 
-impl Strangers {
+impl UnauthenticatedConnections {
     /// Creates a registry for up to `max` connections.
     pub(in crate::rpc) fn new(max: usize) -> Self {
         Self(Arc::new(Mutex::new(Registry { max, next_number: 0, connections: BTreeMap::new() })))
@@ -44,7 +44,7 @@ impl Strangers {
     ///
     /// The returned receiver yields `Ok` if this connection is later evicted. It yields an error if the client
     /// authenticates or disconnects first.
-    pub(in crate::rpc) fn add(&self) -> (Stranger, oneshot::Receiver<()>) {
+    pub(in crate::rpc) fn add(&self) -> (UnauthenticatedConnection, oneshot::Receiver<()>) {
         let (close, closed) = oneshot::channel();
         let mut registry = self.lock();
         let number = registry.next_number;
@@ -57,11 +57,11 @@ impl Strangers {
             oldest.send(()).unwrap_or_default();
         }
         drop(registry);
-        (Stranger { registry: self.clone(), number, is_known: AtomicBool::new(false) }, closed)
+        (UnauthenticatedConnection { registry: self.clone(), number, is_known: AtomicBool::new(false) }, closed)
     }
 }
 
-impl Stranger {
+impl UnauthenticatedConnection {
     /// Marks the connection as authenticated, so that it can no longer be evicted. Repeated calls are cheap.
     pub(super) fn become_known(&self) {
         if !self.is_known.load(Ordering::Relaxed) && !self.is_known.swap(true, Ordering::Relaxed) {
@@ -70,7 +70,7 @@ impl Stranger {
     }
 }
 
-impl Drop for Stranger {
+impl Drop for UnauthenticatedConnection {
     fn drop(&mut self) {
         self.become_known();
     }
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn evicts_oldest_unauthenticated_connection() {
-        let strangers = Strangers::new(2);
+        let strangers = UnauthenticatedConnections::new(2);
         let (known, mut of_known) = strangers.add();
         let (_first, mut of_first) = strangers.add();
         known.become_known();

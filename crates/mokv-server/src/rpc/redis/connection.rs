@@ -19,7 +19,7 @@ use super::session::{Action, Session};
 use super::socket::Socket;
 use super::step::Step;
 use crate::node::Staleness;
-use crate::node::account::Bill;
+use crate::node::account::CallBudget;
 use crate::node::account::Reservation;
 use crate::rpc::metrics::redis::RedisMetrics;
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub(super) struct Connection {
     socket: Socket,
     decoder: Decoder,
     session: Session,
-    bill: Bill,
+    budget: CallBudget,
     metrics: Arc<RedisMetrics>,
     /// The commands that wait to run.
     steps: Vec<Step>,
@@ -50,11 +50,11 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(socket: Socket, session: Session, bill: Bill, metrics: Arc<RedisMetrics>) -> Self {
+    pub(super) fn new(socket: Socket, session: Session, budget: CallBudget, metrics: Arc<RedisMetrics>) -> Self {
         Self {
             socket,
             decoder: Decoder::default(),
-            bill,
+            budget,
             metrics,
             steps: Vec::new(),
             steps_bytes: 0,
@@ -76,7 +76,7 @@ impl Connection {
         let mut outage = self.until_outage();
         loop {
             let is_open = {
-                let _receiving = self.memory.is_held().then(|| self.bill.payer().receiving());
+                let _receiving = self.memory.is_held().then(|| self.budget.connection().receiving());
                 let read = poll_fn(|cx| match self.socket.poll_read(cx, self.memory.is_held()) {
                     Poll::Pending if stopping.as_mut().poll(cx).is_ready() => Poll::Ready(Some(Ok(false))),
                     Poll::Pending => outage.as_mut().poll(cx).map(|()| None),
@@ -147,7 +147,7 @@ impl Connection {
     fn try_cover(&mut self) -> bool {
         let bytes = self.needed_bytes();
         if self.session.is_admitted() {
-            self.memory.try_cover(&self.bill, bytes)
+            self.memory.try_cover(&self.budget, bytes)
         } else {
             self.steps_bytes <= FREE_BYTES
         }
@@ -162,7 +162,7 @@ impl Connection {
             }
             let arrived = self.decoder.arrived_bytes() + self.socket.uncharged_bytes();
             let needed = self.needed_bytes();
-            if self.memory.wait(&self.bill, needed, arrived).await.is_err() {
+            if self.memory.wait(&self.budget, needed, arrived).await.is_err() {
                 self.decoder.discard(Request::NoMemory);
             }
         }
@@ -209,7 +209,7 @@ impl Connection {
     fn charge_requests(&mut self) {
         if !self.try_cover() && self.session.is_admitted() && self.steps_bytes > 0 {
             self.memory
-                .charge(&self.bill, self.steps_bytes + self.decoder.arrived_bytes() + self.socket.uncharged_bytes());
+                .charge(&self.budget, self.steps_bytes + self.decoder.arrived_bytes() + self.socket.uncharged_bytes());
         }
     }
 
@@ -222,7 +222,7 @@ impl Connection {
             self.metrics.observe(began.elapsed());
             // Other replies share their values with the store.
             if steps[done..done + replies.len()].iter().any(Step::has_script) {
-                self.bill.charge_result(replies.iter().map(Reply::bytes).sum());
+                self.budget.charge_result(replies.iter().map(Reply::bytes).sum());
             }
             done += replies.len();
             self.reply(replies).await?;
@@ -238,7 +238,7 @@ impl Connection {
         let bytes = replies.iter().map(Reply::bytes).sum();
         let is_large = self.socket.output.len() + bytes > FREE_BYTES;
         if is_large {
-            self.bill.reserve_response(bytes).await;
+            self.budget.reserve_response(bytes).await;
         }
         self.socket.output.reserve(bytes);
         self.stays_until.get_or_insert_with(|| Instant::now() + OUTAGE_STAY);
@@ -251,17 +251,17 @@ impl Connection {
                 self.session.note("redis", "refused", text);
             }
         }
-        self.bill.release_result();
+        self.budget.release_result();
         if is_large {
             self.flush().await?;
-            self.bill.release_response();
+            self.budget.release_response();
         }
         Ok(())
     }
 
     async fn flush(&mut self) -> io::Result<()> {
         // A client that does not read may be disconnected if others wait for the memory of its requests.
-        let _receiving = self.memory.is_held().then(|| self.bill.payer().receiving());
+        let _receiving = self.memory.is_held().then(|| self.budget.connection().receiving());
         self.socket.flush(self.session.is_admitted()).await
     }
 }

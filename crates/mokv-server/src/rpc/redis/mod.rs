@@ -54,10 +54,10 @@ use super::metrics::GrpcMetrics;
 use super::metrics::redis::RedisMetrics;
 use super::port::incoming::{self, Listener};
 use super::port::open_connections::{Addresses, OpenConnections};
-use super::port::strangers::Strangers;
+use super::port::strangers::UnauthenticatedConnections;
 use super::port::tls::{Tls, Transport};
 use crate::node::Node;
-use crate::node::account::Bill;
+use crate::node::account::CallBudget;
 use crate::node::account::Culprit;
 
 /// The server of the Redis port. See [`Server::redis`](super::Server::redis).
@@ -66,7 +66,7 @@ pub struct Redis {
     shared: Arc<Shared>,
     tls: Option<Tls>,
     open: OpenConnections,
-    strangers: Strangers,
+    strangers: UnauthenticatedConnections,
     /// Dropping this tells the connections to close.
     stopping: watch::Sender<()>,
 }
@@ -81,7 +81,7 @@ impl Redis {
     ) -> Self {
         let metrics =
             page.show_redis(RedisMetrics::new(COMMANDS.iter().map(|command| command.name), options.connections_max));
-        let strangers = Strangers::new((options.connections_max / 2).max(1));
+        let strangers = UnauthenticatedConnections::new((options.connections_max / 2).max(1));
         Self {
             shared: Arc::new(Shared::new(node, options, metrics)),
             tls,
@@ -120,12 +120,13 @@ impl Redis {
         let Shared { node, metrics, .. } = &*self.shared;
         let (stranger, displaced) = self.strangers.add();
         let (open, counted) = (self.open.open(addresses, Some(stranger)), metrics.count_connection());
-        let payer = open.info().open_account(node.account());
-        payer.blame(Culprit { user: None, call: "redis" });
-        let socket = Socket::new(Box::new(Transport::new(io, self.tls.clone(), open.info())), payer.clone());
-        let bill = Bill::new(payer.clone(), false);
-        let session = Session::new(self.shared.clone(), open.info(), bill.clone());
-        let connection = Box::new(Connection::new(socket, session, bill, metrics.clone()));
+        let connection_budget = open.info().open_account(node.account());
+        connection_budget.blame(Culprit { user: None, call: "redis" });
+        let socket =
+            Socket::new(Box::new(Transport::new(io, self.tls.clone(), open.info())), connection_budget.clone());
+        let budget = CallBudget::new(connection_budget.clone(), false);
+        let session = Session::new(self.shared.clone(), open.info(), budget.clone());
+        let connection = Box::new(Connection::new(socket, session, budget, metrics.clone()));
         let mut stopping = self.stopping.subscribe();
         node.tasks().spawn(async move {
             let _counted = (open, counted);
@@ -134,8 +135,8 @@ impl Redis {
             tokio::select! {
                 biased;
                 // Ignore I/O errors, which only mean that the client has disconnected.
-                _ = poll_fn(|cx| payer.poll_in_turn(cx, &mut Duration::default(), |cx| serving.as_mut().poll(cx))) => {}
-                () = payer.evicted() => {}
+                _ = poll_fn(|cx| connection_budget.poll_in_turn(cx, &mut Duration::default(), |cx| serving.as_mut().poll(cx))) => {}
+                () = connection_budget.evicted() => {}
                 Ok(()) = displaced => {}
             }
         });

@@ -2,7 +2,7 @@
 
 use super::socket::READ_BYTES;
 use crate::node::CallError;
-use crate::node::account::{Bill, Part, Reservation};
+use crate::node::account::{CallBudget, Part, Reservation};
 
 /// Requests and replies up to this size need no reservation. The limit on connections covers them.
 pub(super) const FREE_BYTES: usize = 2 << 10;
@@ -25,9 +25,9 @@ impl RequestMemory {
     }
 
     /// Makes the reservation cover `bytes` and the next read, if that needs no waiting. Returns whether it covers them.
-    pub(super) fn try_cover(&mut self, bill: &Bill, bytes: usize) -> bool {
+    pub(super) fn try_cover(&mut self, budget: &CallBudget, bytes: usize) -> bool {
         if !self.covers(bytes)
-            && let Some(reservation) = bill.payer().try_reserve(Part::Requests, bytes + READ_BYTES)
+            && let Some(reservation) = budget.connection().try_reserve(Part::Requests, bytes + READ_BYTES)
         {
             *self = Self { reservation: Some(reservation), bytes: bytes + READ_BYTES };
         }
@@ -35,17 +35,17 @@ impl RequestMemory {
     }
 
     /// Charges for `bytes` that are in use already.
-    pub(super) fn charge(&mut self, bill: &Bill, bytes: usize) {
-        *self = Self { reservation: Some(bill.payer().charge(Part::Requests, bytes)), bytes };
+    pub(super) fn charge(&mut self, budget: &CallBudget, bytes: usize) {
+        *self = Self { reservation: Some(budget.connection().charge(Part::Requests, bytes)), bytes };
     }
 
     /// Gives back what is held, and waits for `bytes`, of which `arrived` are in use. Fails if those cannot be kept
     /// meanwhile.
-    pub(super) async fn wait(&mut self, bill: &Bill, bytes: usize, arrived: usize) -> Result<(), CallError> {
+    pub(super) async fn wait(&mut self, budget: &CallBudget, bytes: usize, arrived: usize) -> Result<(), CallError> {
         *self = Self::default();
         // Ask for more the more has arrived, so that a request with many arguments waits only a few times.
         let bytes = bytes + arrived + READ_BYTES;
-        *self = Self { reservation: Some(bill.admit_read(bytes, arrived.saturating_sub(FREE_BYTES)).await?), bytes };
+        *self = Self { reservation: Some(budget.admit_read(bytes, arrived.saturating_sub(FREE_BYTES)).await?), bytes };
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use super::queue::{Queues, Turns};
 use super::script::Cache;
 use crate::node::Node;
 use crate::rpc::metrics::redis::RedisMetrics;
-use crate::store::access::Asker;
+use crate::store::access::Principal;
 
 /// Maximum number of connections to the Redis port. The open file limit and the memory budget may reduce it.
 pub const REDIS_CONNECTIONS_MAX: usize = 16_384;
@@ -63,14 +63,15 @@ impl Shared {
         self.last_client_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    pub(super) fn user(&self, asker: &Asker) -> Arc<User> {
-        let (name, password) = (asker.as_owner(), if let Asker::User { password, .. } = asker { *password } else { 0 });
+    pub(super) fn user(&self, principal: &Principal) -> Arc<User> {
+        let (name, password) =
+            (principal.as_owner(), if let Principal::User { password, .. } = principal { *password } else { 0 });
         let mut users = lock(&self.users);
         if password != 0 {
             users.retain(|(other, earlier), _| *other != name || [0, password].contains(earlier));
         }
         let start = || User {
-            queues: Queues::start(&self.node, asker, &self.metrics, &self.turns),
+            queues: Queues::start(&self.node, principal, &self.metrics, &self.turns),
             scripts: Mutex::default(),
             cursors: Mutex::new(Cursors::new(self.node.tasks().rng().random())),
         };

@@ -10,7 +10,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::node::account::Part;
-use crate::node::account::{Payer, Reservation};
+use crate::node::account::{ConnectionBudget, Reservation};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -34,7 +34,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin + Send> Io for I {}
 
 pub(super) struct Socket {
     io: Box<dyn Io>,
-    payer: Payer,
+    budget: ConnectionBudget,
     pub(super) input: BytesMut,
     pub(super) output: BytesMut,
     /// Whether the latest read filled its buffer, which means that more data is probably available.
@@ -43,8 +43,8 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    pub(super) fn new(io: Box<dyn Io>, payer: Payer) -> Self {
-        Self { io, payer, input: BytesMut::new(), output: BytesMut::new(), has_more: false, read_ahead: Vec::new() }
+    pub(super) fn new(io: Box<dyn Io>, budget: ConnectionBudget) -> Self {
+        Self { io, budget, input: BytesMut::new(), output: BytesMut::new(), has_more: false, read_ahead: Vec::new() }
     }
 
     /// Adds what has arrived to `input`. Returns `false` if the client has closed its side.
@@ -55,7 +55,7 @@ impl Socket {
             // The few bytes that are left would keep their whole buffer alive.
             self.input = self.input[..].into();
         }
-        let is_short = !has_memory && self.payer.is_scarce(Part::Requests);
+        let is_short = !has_memory && self.budget.is_scarce(Part::Requests);
         self.poll_fill(cx, if is_short { SHORT_READ_BYTES } else { READ_BYTES })
     }
 
@@ -70,7 +70,7 @@ impl Socket {
         self.has_more = false;
         ready!(Pin::new(&mut self.io).poll_read(cx, &mut buffer))?;
         self.input.extend_from_slice(buffer.filled());
-        self.payer.note_moved(buffer.filled().len());
+        self.budget.note_moved(buffer.filled().len());
         self.has_more = buffer.remaining() == 0;
         Poll::Ready(Ok(!buffer.filled().is_empty()))
     }
@@ -93,7 +93,7 @@ impl Socket {
         // Reserve twice the size of each step, because the buffer doubles its capacity when it grows.
         const STEP_BYTES: usize = 4 * READ_BYTES;
         if self.input.len() >= self.read_ahead.len() * STEP_BYTES && self.input.len() < READ_AHEAD_BYTES_MAX {
-            self.read_ahead.extend(self.payer.try_borrow(2 * STEP_BYTES));
+            self.read_ahead.extend(self.budget.try_borrow(2 * STEP_BYTES));
         }
         self.input.len() < self.read_ahead.len() * STEP_BYTES
     }
@@ -104,7 +104,7 @@ impl Socket {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 sent => {
                     self.output.advance(sent);
-                    self.payer.note_moved(sent);
+                    self.budget.note_moved(sent);
                 }
             }
         }

@@ -25,7 +25,7 @@ use tonic::transport::Channel;
 
 use super::{Running, Setup, get, reason, set};
 use crate::node::account::Part;
-use crate::store::access::Asker;
+use crate::store::access::Principal;
 use crate::store::command::{self, Group};
 
 const ACCOUNT_BYTES: usize = 16 << 20;
@@ -108,7 +108,7 @@ async fn sorted_range_that_cannot_fit_is_refused_with_the_way_out() {
     assert!(refused.code() == Code::ResourceExhausted && refused.message().contains("set a limit"), "{refused}");
     let offender = &server.node.account().offenders().list()[0];
     assert!(offender.call == "etcdserverpb.KV/Range" && offender.address.starts_with("127.0.0.1:"), "{offender:?}");
-    let findings = server.node.diagnose(&Asker::Plain).await.findings;
+    let findings = server.node.diagnose(&Principal::Plain).await.findings;
     assert!(findings.iter().flat_map(|finding| &finding.evidence).any(|line| line.contains(&offender.address)));
 
     let oldest = RangeRequest { limit: 40, ..sorted.clone() };

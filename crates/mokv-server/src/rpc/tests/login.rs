@@ -7,13 +7,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Setup;
 use crate::node::Node;
-use crate::store::access::Asker;
+use crate::store::access::Principal;
 use crate::types::error::RequestError;
 
 async fn with_user(node: &Node) {
     let deadline = Instant::now() + Duration::from_secs(30);
     let hash = node.hash_password("secret".into(), deadline).await.expect("a hash");
-    let add = || node.change_rules(&Asker::Node, |rules| rules.add_user("alice", Some(hash.clone()), &[]), deadline);
+    let add =
+        || node.change_rules(&Principal::Node, |rules| rules.add_user("alice", Some(hash.clone()), &[]), deadline);
     // Retry, because a new cluster rejects permission changes until it has raised its feature level.
     while let Err(error) = add().await {
         assert!(matches!(error, RequestError::Refused(_)) && Instant::now() < deadline, "{error}");

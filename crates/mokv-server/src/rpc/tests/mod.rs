@@ -36,11 +36,11 @@ use crate::cluster::bootstrap::core::Mode;
 use crate::environment::disk::OsDisk;
 use crate::environment::runtime::Tasks;
 use crate::node::Gate;
-use crate::node::account::Bill;
+use crate::node::account::CallBudget;
 use crate::node::{Environment, Limits, Node, NodeOptions, Readiness};
 use crate::raft::RaftOptions;
 use crate::raft::log::LogOptions;
-use crate::store::access::Asker;
+use crate::store::access::Principal;
 use tokio::time::Instant;
 
 /// Configuration of a test node.
@@ -140,8 +140,8 @@ impl Running {
     }
 
     fn gate(&self) -> Gate {
-        let bill = Bill::new(self.node.account().open(None), false);
-        Gate::new(self.node.clone(), Asker::Plain, bill, Instant::now()).renewed()
+        let budget = CallBudget::new(self.node.account().open(None), false);
+        Gate::new(self.node.clone(), Principal::Plain, budget, Instant::now()).renewed()
     }
 
     async fn channel(&self) -> Channel {

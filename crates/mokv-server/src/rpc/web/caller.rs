@@ -25,7 +25,7 @@ use crate::node::Gate;
 use crate::node::Link;
 use crate::node::Node;
 use crate::node::Proof;
-use crate::node::account::Bill;
+use crate::node::account::CallBudget;
 use crate::rpc::call::audit::Client;
 use crate::rpc::call::caller::STRANGER_REQUEST_BYTES_MAX;
 use crate::rpc::call::http::{self, BodyError, Content, Reply};
@@ -40,7 +40,7 @@ const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 #[derive(Debug, Clone)]
 pub(super) struct Caller<S> {
     grpc: S,
-    bill: Bill,
+    budget: CallBudget,
     connection: Option<ConnectionInfo>,
     authorization: Option<HeaderValue>,
     /// The HTTP request's `traceparent` header, forwarded with each gRPC call.
@@ -70,7 +70,7 @@ impl<S: HttpService> Caller<S> {
         let traceparent = head.headers.get(TRACEPARENT).cloned();
         Self {
             grpc,
-            bill: Bill::of(&head.extensions),
+            budget: CallBudget::of(&head.extensions),
             connection: head.extensions.get().cloned(),
             authorization: None,
             traceparent,
@@ -103,8 +103,8 @@ impl<S: HttpService> Caller<S> {
         InspectClient::new(self.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    pub(super) fn bill(&self) -> &Bill {
-        &self.bill
+    pub(super) fn budget(&self) -> &CallBudget {
+        &self.budget
     }
 
     /// Calls a method that streams its responses. Unlike a generated client, this keeps no buffer between them.
@@ -119,7 +119,7 @@ impl<S: HttpService> Caller<S> {
         &self,
         to_json: impl FnOnce() -> Value + Send + 'static,
     ) -> Result<Response<Body>, Problem> {
-        Ok(self.bill.format(|| respond(&to_json())).await?)
+        Ok(self.budget.format(|| respond(&to_json())).await?)
     }
 
     /// Checks that the caller may call the gRPC method at `path`, then reads the request body.
@@ -130,18 +130,18 @@ impl<S: HttpService> Caller<S> {
         body: Body,
         content: Content,
     ) -> Result<Bytes, Problem> {
-        self.bill.begin(self.admit(node, path).await?.asker(), path)?;
+        self.budget.begin(self.admit(node, path).await?.principal(), path)?;
         let limits = node.limits();
-        let bytes_max = if audience_of(path).is_open_to_strangers() {
+        let bytes_max = if audience_of(path).is_open_to_unauthenticated() {
             STRANGER_REQUEST_BYTES_MAX
         } else {
             limits.request_bytes_max
         };
         let too_large = |detail: String| {
-            self.bill.report(&format!("refused: {detail}"));
+            self.budget.report(&format!("refused: {detail}"));
             Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE", detail)
         };
-        http::read_body(&self.bill, body, content, bytes_max, limits).await.map_err(|wrong| match wrong {
+        http::read_body(&self.budget, body, content, bytes_max, limits).await.map_err(|wrong| match wrong {
             BodyError::TooLarge => too_large(format!("the body is larger than {bytes_max} bytes")),
             BodyError::TooManyValues => too_large("the body has too many operations or other JSON values".into()),
             BodyError::TooSlow => {
@@ -150,7 +150,7 @@ impl<S: HttpService> Caller<S> {
             }
             BodyError::Refused(refusal) => {
                 let refusal = Status::from(refusal);
-                self.bill.report_refusal(&refusal);
+                self.budget.report_refusal(&refusal);
                 refusal.into()
             }
         })
@@ -161,16 +161,16 @@ impl<S: HttpService> Caller<S> {
         let headers = self.authorization.iter().map(|value| (AUTHORIZATION, value.clone())).collect();
         let link = Link::of_connection(node, self.connection.as_ref());
         let deadline = Instant::now() + node.limits().request_timeout;
-        let Admission { asker, refusal, .. } =
+        let Admission { principal, refusal, .. } =
             node.admit_client(link, Proof::of(&headers), audience_of(path), deadline).await;
-        let gate = Gate::new(node.clone(), asker, self.bill.clone(), deadline);
+        let gate = Gate::new(node.clone(), principal, self.budget.clone(), deadline);
         let Some(refusal) = refusal.map(Status::from) else { return Ok(gate) };
         Client::of(&gate).note_refusal(path.trim_start_matches('/'), &refusal);
         Err(refusal.into())
     }
 
     fn sign(&self, call: &mut Request<Body>) {
-        call.extensions_mut().insert(self.bill.clone());
+        call.extensions_mut().insert(self.budget.clone());
         if let Some(connection) = &self.connection {
             call.extensions_mut().insert(connection.clone());
         }

@@ -71,7 +71,7 @@ pub(super) async fn of_key<S: HttpService>(
         None => found.replay(caller).await?,
     };
     caller
-        .bill()
+        .budget()
         .reserve_response(found.value_bytes + found.newest_first.len() * (found.key.len() + EVENT_BYTES / 4))
         .await;
     let to_json = move || {

@@ -67,8 +67,8 @@ use super::port::HttpService;
 use super::port::open_connections::ConnectionInfo;
 use crate::environment::runtime::WallClock;
 use crate::node::Node;
-use crate::node::account::Bill;
-use crate::store::access::Asker;
+use crate::node::account::CallBudget;
+use crate::store::access::Principal;
 
 /// The content type prefix that identifies gRPC requests.
 ///
@@ -178,16 +178,16 @@ impl<S: HttpService> Service<Request<Body>> for Front<S> {
                 }
             };
         }
-        let bill = Bill::new(ConnectionInfo::payer_of(request.extensions(), self.web.node.account()), true);
-        request.extensions_mut().insert(bill.clone());
+        let budget = CallBudget::new(ConnectionInfo::budget_of(request.extensions(), self.web.node.account()), true);
+        request.extensions_mut().insert(budget.clone());
         let (is_head, request) =
             (request.method() == Method::HEAD, unread::read_to_end(request, self.web.node.tasks()));
         let (mut answer, mut spent) = (answer(self.grpc.clone(), self.web.clone(), request).boxed(), Duration::ZERO);
         let answer = poll_fn(move |cx| {
-            let response = ready!(bill.payer().poll_in_turn(cx, &mut spent, |cx| answer.poll_unpin(cx)));
-            bill.report_time(spent);
+            let response = ready!(budget.connection().poll_in_turn(cx, &mut spent, |cx| answer.poll_unpin(cx)));
+            budget.report_time(spent);
             let response = if is_head { without_body(response) } else { response };
-            Poll::Ready(Ok(with_date(response).map(|body| bill.clone().meter(body))))
+            Poll::Ready(Ok(with_date(response).map(|body| budget.clone().meter(body))))
         });
         Either::Right(answer.boxed())
     }
@@ -228,7 +228,7 @@ async fn answer<S: HttpService>(grpc: S, web: Arc<Web>, request: Request<Body>) 
     let hosts = if matches!(route, Route::Etcd) { HostCheck::BrowsersOnly } else { HostCheck::Always };
     let checked = web.origins.check(&head, &web.node, hosts).inspect_err(|refused| {
         if web.node.has_permissions() {
-            let client = Client::new(Asker::Unknown("".into()), head.extensions.get());
+            let client = Client::new(Principal::Unknown("".into()), head.extensions.get());
             client.note(head.method.as_str(), "refused", refused.detail());
         }
     });

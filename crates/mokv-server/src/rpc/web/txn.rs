@@ -41,7 +41,7 @@ pub(super) async fn run<S: HttpService>(
     let id = request_id(&head.headers)?;
     let body = caller.body(&web.node, "/api.KV/Txn", body, Content::Json).await?;
     let mut txn =
-        caller.bill().compute(body.len() * PARSE_SLOWDOWN, move || parse(&body)).await?.map_err(Problem::invalid)?;
+        caller.budget().compute(body.len() * PARSE_SLOWDOWN, move || parse(&body)).await?.map_err(Problem::invalid)?;
     if id.zip(txn.request_id).is_some_and(|(of_header, of_body)| of_header != of_body) {
         return Err(Problem::invalid("the header mokv-request and the field request_id differ: send only one"));
     }

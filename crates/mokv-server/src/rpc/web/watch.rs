@@ -143,7 +143,7 @@ impl<S: HttpService> Watch<S> {
                         let answer = WatchResponse::decode(fields.data).ok()?;
                         Some((messages(&answer, with_values, newest, needs_list), answer.more, answer.revision))
                     };
-                    let (text, more, revision) = watch.caller.bill().format(format).await.ok()??;
+                    let (text, more, revision) = watch.caller.budget().format(format).await.ok()??;
                     watch.needs_list &= more;
                     watch.newest = watch.newest.max(revision);
                     Some((Ok(frame(text)), Some((watch, answers))))

@@ -31,7 +31,7 @@ pub const AUDIT: &str = "mokv::audit";
 
 /// The identity of the caller that made a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Asker {
+pub enum Principal {
     /// A caller that is let in without identifying itself, as on a node without TLS.
     #[default]
     Plain,
@@ -49,7 +49,7 @@ pub enum Asker {
     Unknown(Arc<str>),
 }
 
-impl Asker {
+impl Principal {
     /// Returns the user name, or `None` if the caller is not an authenticated user.
     pub fn user(&self) -> Option<&Arc<str>> {
         match self {
@@ -71,7 +71,7 @@ impl Asker {
 }
 
 /// Formats the caller's identity for log output.
-impl fmt::Display for Asker {
+impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Plain | Self::Unknown(_) => "",
@@ -81,23 +81,28 @@ impl fmt::Display for Asker {
     }
 }
 
-impl From<Asker> for Option<internal::Asker> {
-    fn from(asker: Asker) -> Self {
+#[doc(hidden)]
+pub use Principal as Asker;
+
+impl From<Principal> for Option<internal::Asker> {
+    fn from(principal: Principal) -> Self {
         use internal::asker::Who;
-        let who = match asker {
-            Asker::Plain => return None,
-            Asker::Node => Who::Node(true),
-            Asker::User { name, password } => Who::User(internal::AskingUser { name: (*name).to_owned(), password }),
-            Asker::Unknown(reason) => Who::Unknown((*reason).to_owned()),
+        let who = match principal {
+            Principal::Plain => return None,
+            Principal::Node => Who::Node(true),
+            Principal::User { name, password } => {
+                Who::User(internal::AskingUser { name: (*name).to_owned(), password })
+            }
+            Principal::Unknown(reason) => Who::Unknown((*reason).to_owned()),
         };
         Some(internal::Asker { who: Some(who) })
     }
 }
 
-impl From<Option<internal::Asker>> for Asker {
-    fn from(asker: Option<internal::Asker>) -> Self {
+impl From<Option<internal::Asker>> for Principal {
+    fn from(principal: Option<internal::Asker>) -> Self {
         use internal::asker::Who;
-        match asker.map(|asker| asker.who) {
+        match principal.map(|principal| principal.who) {
             None => Self::Plain,
             Some(Some(Who::Node(true))) => Self::Node,
             Some(Some(Who::User(user))) => Self::User { name: user.name.into(), password: user.password },
@@ -216,20 +221,20 @@ impl Access {
     /// # Errors
     ///
     /// Returns [`Denied`] if the caller is not authenticated or the user does not exist.
-    pub fn rights(&self, asker: &Asker) -> Result<Option<&Rights>, Denied> {
+    pub fn rights(&self, principal: &Principal) -> Result<Option<&Rights>, Denied> {
         let unauthenticated = |reason: String| Err(Denied::Unauthenticated(reason));
-        let (name, password) = match asker {
-            Asker::Node => return Ok(None),
-            Asker::Plain => {
+        let (name, password) = match principal {
+            Principal::Node => return Ok(None),
+            Principal::Plain => {
                 return unauthenticated(
                     "authentication is required: connect with TLS and use a client certificate or a password".into(),
                 );
             }
-            Asker::Unknown(reason) => return unauthenticated(reason.to_string()),
-            Asker::User { name, password } => (name, *password),
+            Principal::Unknown(reason) => return unauthenticated(reason.to_string()),
+            Principal::User { name, password } => (name, *password),
         };
         match self.rules.user(name) {
-            Some(user) if password == 0 || user.password.as_deref().map(password_mark) == Some(password) => {
+            Some(user) if password == 0 || user.password.as_deref().map(password_fingerprint) == Some(password) => {
                 Ok(Some(&user.rights))
             }
             _ if password != 0 => unauthenticated(format!(
@@ -243,7 +248,7 @@ impl Access {
 /// Returns a non-zero fingerprint of a password hash, for embedding in auth tokens.
 ///
 /// Changing the password or recreating the user changes the fingerprint, which invalidates existing tokens.
-pub fn password_mark(hash: &str) -> u64 {
+pub fn password_fingerprint(hash: &str) -> u64 {
     xxh3_64(hash.as_bytes()).max(1)
 }
 
@@ -280,9 +285,9 @@ mod tests {
 
     #[test]
     fn caller_identity_round_trips() {
-        let user = Asker::User { name: "app".into(), password: 7 };
-        for asker in [Asker::Plain, Asker::Node, user, Asker::Unknown("why".into())] {
-            assert_eq!(Asker::from(Option::<internal::Asker>::from(asker.clone())), asker);
+        let user = Principal::User { name: "app".into(), password: 7 };
+        for principal in [Principal::Plain, Principal::Node, user, Principal::Unknown("why".into())] {
+            assert_eq!(Principal::from(Option::<internal::Asker>::from(principal.clone())), principal);
         }
     }
 
@@ -291,12 +296,12 @@ mod tests {
         let mut rules = Rules::default();
         rules.add_user("app", Some("hash".into()), &[]).expect("the name should be unused");
         let access = Access { rules, ..Access::default() };
-        let rights = |name: &str, password| access.rights(&Asker::User { name: name.into(), password }).map(|_| ());
-        assert_eq!((rights("app", 0), rights("app", password_mark("hash"))), (Ok(()), Ok(())));
+        let rights = |name: &str, password| access.rights(&Principal::User { name: name.into(), password }).map(|_| ());
+        assert_eq!((rights("app", 0), rights("app", password_fingerprint("hash"))), (Ok(()), Ok(())));
         assert!(matches!(rights("app", 7), Err(Denied::Unauthenticated(_))));
         assert!(matches!(rights("other", 7), Err(Denied::Unauthenticated(_))));
         assert!(matches!(rights("other", 0), Err(Denied::Forbidden(_))));
-        assert!(matches!(access.rights(&Asker::Plain), Err(Denied::Unauthenticated(_))));
-        assert!(matches!(access.rights(&Asker::Node), Ok(None)));
+        assert!(matches!(access.rights(&Principal::Plain), Err(Denied::Unauthenticated(_))));
+        assert!(matches!(access.rights(&Principal::Node), Ok(None)));
     }
 }

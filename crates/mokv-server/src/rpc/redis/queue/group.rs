@@ -114,7 +114,7 @@ impl Group {
 
 /// Refuses a script with a large reply while earlier replies use up the memory for results.
 fn with_memory(reply: Reply, step: &Step, attempt: &Attempt) -> Answer {
-    let is_used_up = || attempt.gate().bill().payer().is_used_up(Part::Results);
+    let is_used_up = || attempt.gate().budget().connection().is_used_up(Part::Results);
     if step.has_script() && is_used_up() && reply.bytes() > FREE_BYTES {
         return Err(CallError::TooManyRequests.into());
     }

@@ -26,9 +26,9 @@ use super::script::Budget;
 use super::step::Step;
 use crate::node::Gate;
 use crate::node::Node;
-use crate::node::account::Bill;
+use crate::node::account::CallBudget;
 use crate::rpc::metrics::redis::RedisMetrics;
-use crate::store::access::Asker;
+use crate::store::access::Principal;
 use crate::types::error::RequestError;
 
 /// Timeout for a command. It is below 2 s, because many clients resend a command after that time, which would make `INCR`
@@ -54,9 +54,14 @@ pub(super) struct Queues([Queue; 3]);
 
 impl Queues {
     /// Starts the queues' tasks, which end when this value is dropped.
-    pub(super) fn start(node: &Node, asker: &Asker, metrics: &Arc<RedisMetrics>, turns: &Turns) -> Self {
-        // The queues act for all connections of the user, so they have a bill of their own.
-        let gate = Gate::new(node.clone(), asker.clone(), Bill::new(node.account().open(None), false), Instant::now());
+    pub(super) fn start(node: &Node, principal: &Principal, metrics: &Arc<RedisMetrics>, turns: &Turns) -> Self {
+        // The queues act for all connections of the user, so they have a budget of their own.
+        let gate = Gate::new(
+            node.clone(),
+            principal.clone(),
+            CallBudget::new(node.account().open(None), false),
+            Instant::now(),
+        );
         let start = |budget, slow_turns| {
             let (obstacle, (jobs, submitted)) = (Arc::<Obstacle>::default(), mpsc::unbounded_channel());
             let worker = Worker::new(gate.clone(), obstacle.clone(), metrics.clone(), budget, slow_turns);

@@ -85,7 +85,7 @@ impl Session {
                 self.connection.address().map(|address| address.to_string()).unwrap_or_default(),
                 String::from_utf8_lossy(&self.name),
                 self.database.0,
-                self.asker.user().map_or("default", |name| name),
+                self.principal.user().map_or("default", |name| name),
                 self.protocol as u8,
             ))),
             _ => Err(unknown_subcommand("CLIENT", arguments)),

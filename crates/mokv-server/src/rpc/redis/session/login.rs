@@ -10,7 +10,7 @@ use crate::node::Link;
 use crate::node::Proof;
 use crate::rpc::redis::queue::REPLY_TIMEOUT;
 use crate::rpc::redis::reply::{Answer, Failure, OK, Reply};
-use crate::store::access::Asker;
+use crate::store::access::Principal;
 use crate::types::error::RequestError;
 use tokio::time::Instant;
 
@@ -22,20 +22,20 @@ impl Session {
     pub(in crate::rpc::redis) async fn admit(&mut self) {
         let node = &self.server.node;
         let link = Link::of_connection(node, Some(&self.connection));
-        let proof = if self.has_logged_in { Proof::Login(&self.asker) } else { Proof::Connection };
-        let Admission { asker, refusal, .. } =
+        let proof = if self.has_logged_in { Proof::Login(&self.principal) } else { Proof::Connection };
+        let Admission { principal, refusal, .. } =
             node.admit_client(link, proof, Audience::Known, Instant::now() + REPLY_TIMEOUT).await;
-        self.become_user(asker);
+        self.become_user(principal);
         self.refusal = refusal.map(Box::new);
         if self.refusal.is_none() {
             self.connection.called_by_known();
         }
     }
 
-    fn become_user(&mut self, asker: Asker) {
-        if asker != self.asker {
-            self.bill.name(&asker, "redis");
-            self.asker = asker;
+    fn become_user(&mut self, principal: Principal) {
+        if principal != self.principal {
+            self.budget.name(&principal, "redis");
+            self.principal = principal;
             self.user = None;
         }
     }
@@ -48,8 +48,8 @@ impl Session {
         };
         let link = Link::of_connection(self.node(), Some(&self.connection));
         match self.gate().renewed().log_in_connection(link, name, password).await {
-            Ok(asker) => {
-                self.become_user(asker);
+            Ok(principal) => {
+                self.become_user(principal);
                 self.has_logged_in = true;
                 self.admit().await;
                 Ok(OK)

@@ -24,14 +24,14 @@ use crate::node::CallError;
 use crate::node::Fresh;
 use crate::node::Gate;
 use crate::node::Missing;
-use crate::node::account::Bill;
+use crate::node::account::CallBudget;
 use crate::node::account::Reservation;
 use crate::node::{Freshness, Node};
 use crate::rpc::call::caller::STRANGER_REQUEST_BYTES_MAX;
 use crate::rpc::port::open_connections::ConnectionInfo;
 use crate::store::KeyRange;
-use crate::store::access::Asker;
 use crate::store::access::Needs;
+use crate::store::access::Principal;
 use crate::types::error::RequestError;
 
 /// Maximum size of the replies to one batch of reads. They are sent before further reads run.
@@ -58,9 +58,9 @@ impl Action {
 pub(super) struct Session {
     server: Arc<Shared>,
     connection: ConnectionInfo,
-    bill: Bill,
+    budget: CallBudget,
     id: u64,
-    asker: Asker,
+    principal: Principal,
     has_logged_in: bool,
     /// The error that commands get until the client has authenticated.
     refusal: Option<Box<CallError>>,
@@ -79,13 +79,13 @@ pub(super) struct Session {
 
 impl Session {
     /// Creates a session that refuses commands until [`Session::admit`] has run.
-    pub(super) fn new(server: Arc<Shared>, connection: ConnectionInfo, bill: Bill) -> Self {
+    pub(super) fn new(server: Arc<Shared>, connection: ConnectionInfo, budget: CallBudget) -> Self {
         Self {
             id: server.next_client_id(),
             server,
             connection,
-            bill,
-            asker: Asker::Plain,
+            budget,
+            principal: Principal::Plain,
             has_logged_in: false,
             refusal: Some(Box::new(CallError::Unauthenticated { missing: Missing::Login, reason: String::new() })),
             is_half_set_up: false,
@@ -103,12 +103,12 @@ impl Session {
     }
 
     fn user(&mut self) -> &Arc<User> {
-        self.user.get_or_insert_with(|| self.server.user(&self.asker))
+        self.user.get_or_insert_with(|| self.server.user(&self.principal))
     }
 
     /// Returns the gate for a command that starts now.
     fn gate(&self) -> Gate {
-        Gate::new(self.node().clone(), self.asker.clone(), self.bill.clone(), Instant::now() + REPLY_TIMEOUT)
+        Gate::new(self.node().clone(), self.principal.clone(), self.budget.clone(), Instant::now() + REPLY_TIMEOUT)
     }
 
     pub(super) fn protocol(&self) -> Protocol {
@@ -248,7 +248,7 @@ impl Session {
             Control::Ignored => Ok(OK),
             Control::Select => Database::parse(&arguments[0]).map(|database| self.database = database).map(|()| OK),
             Control::Reset => {
-                let new = Self::new(self.server.clone(), self.connection.clone(), self.bill.clone());
+                let new = Self::new(self.server.clone(), self.connection.clone(), self.budget.clone());
                 *self = Self { id: self.id, unsettled: self.unsettled.take(), ..new };
                 self.admit().await;
                 Ok(Reply::status("RESET"))
@@ -273,8 +273,11 @@ impl Session {
         let ready = match rest.iter().map(Step::effect).max() {
             Some(Effect::Writes) => match self.settle(&gate).await {
                 Ok(()) => {
-                    let (replies, unsettled) =
-                        self.user().queues.run(steps, first, gate.bill().payer().address(), gate.deadline()).await;
+                    let (replies, unsettled) = self
+                        .user()
+                        .queues
+                        .run(steps, first, gate.budget().connection().address(), gate.deadline())
+                        .await;
                     self.unsettled = unsettled;
                     return replies;
                 }

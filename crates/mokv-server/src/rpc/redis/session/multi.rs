@@ -116,7 +116,7 @@ impl Session {
             return Err(Failure::error(format_args!("the transaction exceeds max-request-bytes ({bytes_max})")));
         }
         let no_memory = |_| Failure::Command(Reply::error("OOM the node has no memory left for open transactions"));
-        self.multi.memory.push(self.bill.keep(ENTRY_BYTES + memory_bytes).map_err(no_memory)?);
+        self.multi.memory.push(self.budget.keep(ENTRY_BYTES + memory_bytes).map_err(no_memory)?);
         self.multi.bytes += bytes;
         Ok(())
     }

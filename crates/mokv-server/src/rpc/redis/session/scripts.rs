@@ -42,7 +42,7 @@ impl Session {
                 let script = Arc::new(Script::new(source)?);
                 if self.user().scripts().get(script.sha().as_bytes()).is_none() {
                     let checked = script.clone();
-                    let checked = self.bill.payer().compute(move || script::check_syntax(&checked)).await;
+                    let checked = self.budget.connection().compute(move || script::check_syntax(&checked)).await;
                     checked.ok_or_else(|| Failure::error("the node is stopping"))??;
                 }
                 Ok(Reply::text(self.user().scripts().add(script).sha()))

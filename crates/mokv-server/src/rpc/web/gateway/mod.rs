@@ -27,7 +27,7 @@ use tonic::{Code, Status};
 use self::json::Object;
 use crate::node::CallError;
 use crate::node::Link;
-use crate::node::account::{Bill, PARSE_SLOWDOWN};
+use crate::node::account::{CallBudget, PARSE_SLOWDOWN};
 use crate::node::{Limits, Node};
 use crate::rpc::call::caller::{self};
 use crate::rpc::call::http::{
@@ -151,8 +151,8 @@ where
         let said = "Method Not Allowed";
         return page(StatusCode::METHOD_NOT_ALLOWED, &json!({ "error": said, "message": said, "code": 12 }));
     }
-    let (bill, body_error) = (Bill::of(request.extensions()), Arc::new(OnceLock::new()));
-    let call = match call_of(method, bill.clone(), request.into_body(), *node.limits(), body_error.clone()) {
+    let (budget, body_error) = (CallBudget::of(request.extensions()), Arc::new(OnceLock::new()));
+    let call = match call_of(method, budget.clone(), request.into_body(), *node.limits(), body_error.clone()) {
         Ok(call) => call,
         Err(refused) => return failed(&refused),
     };
@@ -164,7 +164,7 @@ where
         Ok(reply) => reply,
         Err(refused) => return failed(&refused),
     };
-    let answers = Answers { reply, bill, kind: method.output(), object: None };
+    let answers = Answers { reply, budget, kind: method.output(), object: None };
     let body = match method.is_server_streaming() {
         true => Ok(answers.lines()),
         false => answers.document().await,
@@ -176,22 +176,22 @@ where
 /// error is stored in `body_error`.
 fn call_of(
     method: &MethodDescriptor,
-    bill: Bill,
+    budget: CallBudget,
     body: Body,
     limits: Limits,
     body_error: Arc<OnceLock<Status>>,
 ) -> Result<Request<Body>, Status> {
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    let bytes_max = match audience_of(&path).is_open_to_strangers() {
+    let bytes_max = match audience_of(&path).is_open_to_unauthenticated() {
         true => caller::STRANGER_REQUEST_BYTES_MAX,
         false => JSON_TIMES * limits.request_bytes_max,
     };
     let body = match method.is_client_streaming() {
-        true => Body::new(StreamBody::new(messages(bill, body, method.input(), limits))),
+        true => Body::new(StreamBody::new(messages(budget, body, method.input(), limits))),
         false => {
             let kind = method.input();
             let message = async move {
-                let message = only_message(&bill, body, kind, bytes_max, &limits).await;
+                let message = only_message(&budget, body, kind, bytes_max, &limits).await;
                 message.map(Frame::data).inspect_err(|wrong| drop(body_error.set(wrong.clone())))
             };
             Body::new(StreamBody::new(stream::once(message.boxed())))
@@ -218,13 +218,13 @@ where
 
 /// Reads a JSON body and translates it into one gRPC message.
 async fn only_message(
-    bill: &Bill,
+    budget: &CallBudget,
     body: Body,
     kind: MessageDescriptor,
     bytes_max: usize,
     limits: &Limits,
 ) -> Result<Bytes, Status> {
-    let text = read_body(bill, body, Content::Json, bytes_max, limits).await.map_err(|wrong| match wrong {
+    let text = read_body(budget, body, Content::Json, bytes_max, limits).await.map_err(|wrong| match wrong {
         BodyError::TooLarge | BodyError::TooManyValues => error::too_large(),
         BodyError::TooSlow => {
             Status::deadline_exceeded(format!("the request did not arrive within {:?}", limits.request_timeout))
@@ -232,7 +232,7 @@ async fn only_message(
         BodyError::Refused(refusal) => error::translated(refusal.into()),
     })?;
     let text = if text.trim_ascii().is_empty() { Bytes::from_static(b"{}") } else { text };
-    bill.compute(text.len() * PARSE_SLOWDOWN, move || read(&text, kind)).await?
+    budget.compute(text.len() * PARSE_SLOWDOWN, move || read(&text, kind)).await?
 }
 
 /// Parses one JSON value and encodes it as a length-prefixed gRPC message.
@@ -251,13 +251,14 @@ fn read_strictly(text: &[u8], kind: MessageDescriptor) -> Result<Bytes, Status> 
 
 /// Converts a streaming JSON body to gRPC messages, yielding each message as soon as it has fully arrived.
 fn messages(
-    bill: Bill,
+    budget: CallBudget,
     body: Body,
     kind: MessageDescriptor,
     limits: Limits,
 ) -> BoxStream<'static, Result<Frame<Bytes>, Status>> {
-    let messages =
-        stream::try_unfold((bill, body, kind, Bytes::new()), move |(bill, mut body, kind, mut unread)| async move {
+    let messages = stream::try_unfold(
+        (budget, body, kind, Bytes::new()),
+        move |(budget, mut body, kind, mut unread)| async move {
             let (mut text, mut shape, mut _kept) = (Vec::new(), JsonShape::default(), None);
             loop {
                 if text.is_empty() {
@@ -272,7 +273,7 @@ fn messages(
                     break;
                 }
                 (unread, _kept) = (Bytes::new(), None);
-                _kept = Some(bill.keep(text.capacity())?);
+                _kept = Some(budget.keep(text.capacity())?);
                 match body.frame().await {
                     Some(Ok(frame)) => unread = frame.into_data().unwrap_or_default(),
                     Some(Err(_)) | None if text.is_empty() => return Ok(None),
@@ -280,16 +281,17 @@ fn messages(
                 }
             }
             let of_message = kind.clone();
-            let message = bill.compute(text.len() * PARSE_SLOWDOWN, move || read(&text, of_message)).await??;
-            Ok(Some((Frame::data(message), (bill, body, kind, unread))))
-        });
+            let message = budget.compute(text.len() * PARSE_SLOWDOWN, move || read(&text, of_message)).await??;
+            Ok(Some((Frame::data(message), (budget, body, kind, unread))))
+        },
+    );
     messages.boxed()
 }
 
 /// Reads the messages of a gRPC response and converts them to JSON.
 struct Answers {
     reply: Reply,
-    bill: Bill,
+    budget: CallBudget,
     kind: MessageDescriptor,
     /// The JSON object being written, while the rest of its message has not arrived yet.
     object: Option<Object>,
@@ -309,7 +311,7 @@ impl Answers {
             object.end(&mut text);
             Ok::<_, Status>((text, None))
         };
-        (text, self.object) = self.bill.format(convert).await??;
+        (text, self.object) = self.budget.format(convert).await??;
         Ok(Some(text))
     }
 

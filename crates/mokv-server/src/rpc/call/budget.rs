@@ -1,4 +1,4 @@
-//! Connects a call's [`Bill`] to its HTTP request, its response body and its status.
+//! Connects a call's [`CallBudget`] to its HTTP request, its response body and its status.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -12,12 +12,12 @@ use tonic::codegen::Body as HttpBody;
 use tonic::codegen::http::Extensions;
 
 use super::status;
-use crate::node::account::Bill;
+use crate::node::account::CallBudget;
 
-impl Bill {
-    /// Returns the bill that the middleware stored in a request.
+impl CallBudget {
+    /// Returns the budget that the middleware stored in a request.
     pub(in crate::rpc) fn of(extensions: &Extensions) -> Self {
-        extensions.get::<Self>().expect("every call of a client has a bill").clone()
+        extensions.get::<Self>().expect("every call of a client has a budget").clone()
     }
 
     /// Records the call if `status` says that it exceeded a limit. A full disk or store is not the caller's fault.
@@ -29,7 +29,7 @@ impl Bill {
 
     /// Wraps a body that goes to the client, so that it is produced in turns and charged.
     pub(in crate::rpc) fn meter(self, body: Body) -> Body {
-        if body.is_end_stream() { body } else { Body::new(Metered { body, bill: self }) }
+        if body.is_end_stream() { body } else { Body::new(Metered { body, budget: self }) }
     }
 }
 
@@ -37,7 +37,7 @@ impl Bill {
 /// sent.
 struct Metered {
     body: Body,
-    bill: Bill,
+    budget: CallBudget,
 }
 
 impl HttpBody for Metered {
@@ -45,9 +45,10 @@ impl HttpBody for Metered {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Self { body, bill } = &mut *self;
-        let frame = ready!(bill.payer().poll_in_turn(cx, &mut Duration::default(), |cx| Pin::new(body).poll_frame(cx)));
-        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(|data| bill.attach(data)))))
+        let Self { body, budget } = &mut *self;
+        let frame =
+            ready!(budget.connection().poll_in_turn(cx, &mut Duration::default(), |cx| Pin::new(body).poll_frame(cx)));
+        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(|data| budget.attach(data)))))
     }
 
     fn is_end_stream(&self) -> bool {
