@@ -195,12 +195,17 @@ impl Proposer {
 
     /// Replicates and applies a group of commands in a single batch. Dropping the future cancels the commands if they
     /// have not been proposed yet. `placed` learns the position of the first command once this node has synced it.
-    /// If it names a term, this node must lead in that term. `growth` is held until the commands are applied.
+    /// If it names a term, this node must lead in that term.
     ///
     /// # Errors
     ///
     /// Returns a [`ProposeError`] that applies to all commands in the group.
-    pub async fn propose(
+    pub async fn propose(&self, group: Group, placed: Option<Placed>) -> Result<Vec<Outcome>, ProposeError> {
+        self.propose_growing(group, placed, None).await
+    }
+
+    /// Like [`Proposer::propose`]. `growth` is held until the commands are applied.
+    pub(super) async fn propose_growing(
         &self,
         group: Group,
         placed: Option<Placed>,

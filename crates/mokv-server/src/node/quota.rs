@@ -29,7 +29,7 @@ struct Shared {
 
 /// Counts the growth of one write until it is dropped. Drop it when the write is applied, or can no longer be.
 #[derive(Debug)]
-pub struct Growth {
+pub(super) struct Growth {
     in_flight: InFlight,
     bytes: u64,
 }

@@ -250,7 +250,7 @@ impl Node {
         placed: Option<Placed>,
         growth: Option<Growth>,
     ) -> Result<Vec<Outcome>, ForwardFailure> {
-        self.inner.proposer.propose(group, placed, growth).await.map_err(|error| match error {
+        self.inner.proposer.propose_growing(group, placed, growth).await.map_err(|error| match error {
             ProposeError::NotLeader => ForwardFailure::NotLeader,
             ProposeError::Unknown(reason) => ForwardFailure::Unknown(reason),
         })
