@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use mokv_proto::internal::{
     AppendRequest, AppendResponse, ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse, SnapshotChunk,
@@ -15,6 +15,7 @@ use mokv_proto::internal::{
 use tonic::{Code, Status};
 
 use crate::cluster::discovery::{self, PeerState, Peers};
+use crate::environment::lock::Locked;
 use crate::peer::{Answer, AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Question, Target};
 use crate::raft::types::NodeId;
 
@@ -54,7 +55,7 @@ impl Addresses {
 }
 
 fn lock(known: &Mutex<Known>) -> MutexGuard<'_, Known> {
-    known.lock().unwrap_or_else(PoisonError::into_inner)
+    known.locked()
 }
 
 /// Returns the gRPC addresses to try for a peer. If the advertised address uses a host name, the peer's gossip IP is

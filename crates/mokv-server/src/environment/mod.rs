@@ -5,6 +5,7 @@ pub mod disk;
 pub mod histogram;
 pub mod huge_pages;
 pub mod lease_clock;
+pub(crate) mod lock;
 pub mod mutants;
 pub mod process;
 pub mod runtime;

@@ -7,11 +7,12 @@
 // This module implements task spawning, so it is allowed to spawn tasks and threads directly.
 #![allow(clippy::disallowed_methods)]
 
+use crate::environment::lock::Locked;
 use std::fmt;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -182,7 +183,7 @@ impl Tasks {
 
     /// Returns a new random number generator, seeded from the node's generator.
     pub fn rng(&self) -> SmallRng {
-        let mut rng = self.inner.rng.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rng = self.inner.rng.locked();
         SmallRng::seed_from_u64(rng.next_u64())
     }
 
@@ -200,11 +201,11 @@ impl Tasks {
     }
 
     fn lock_paused(&self) -> std::sync::MutexGuard<'_, Option<Vec<Waker>>> {
-        self.inner.paused.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.paused.locked()
     }
 
     fn lock_running(&self) -> std::sync::MutexGuard<'_, Running> {
-        self.inner.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.running.locked()
     }
 }
 

@@ -16,10 +16,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::watch;
 
+use crate::environment::lock::Locked;
 use crate::store::Store;
 use crate::types::NodeId;
 pub use crate::types::{HISTORY_MAX, IncarnationHistory, StaleIncarnation, Start};
@@ -144,7 +145,7 @@ impl Starts {
     }
 
     fn heard(&self) -> MutexGuard<'_, BTreeMap<NodeId, IncarnationHistory>> {
-        self.inner.heard.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.heard.locked()
     }
 }
 

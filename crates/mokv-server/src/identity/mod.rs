@@ -22,7 +22,7 @@ pub mod rejoin;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -32,6 +32,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::environment::disk::{self, Disk, Lock, OpenMode};
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::types::{IncarnationHistory, NodeId};
@@ -358,7 +359,7 @@ impl DataDir {
 
     /// Releases the directory's lock. The caller must first close all files in the directory.
     pub fn close(&self) {
-        drop(self.inner.lock.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(self.inner.lock.locked().take());
     }
 
     /// Persists the ID of the existing cluster that this node is joining. Does nothing if the node already has this

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use mokv_proto::internal::Txn;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
+use crate::environment::lock::Locked;
 use crate::store::access::Needs;
 use crate::store::command::{Command, Op, Outcome, OutcomeResult};
 
@@ -118,7 +119,7 @@ impl Claims {
 
     /// Returns the claims that have not ended.
     fn queue(&self) -> MutexGuard<'_, Vec<Claim>> {
-        let (mut queue, now) = (self.queue.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut queue, now) = (self.queue.locked(), Instant::now());
         queue.retain(|claim| now < claim.until);
         self.has_claims.store(!queue.is_empty(), Ordering::Relaxed);
         queue

@@ -8,7 +8,7 @@
 //! early, and then takes the result from its own store.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::failover::CutOff;
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::node::abandon::Abandon;
@@ -138,7 +139,7 @@ impl Forwarder {
 
     /// Returns the request queue of the stream to `leader`, opening a new stream if needed.
     fn jobs(&self, leader: &(NodeId, MemberInfo)) -> mpsc::Sender<Job> {
-        let mut link = self.link.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut link = self.link.locked();
         if let Some(link) = link.as_ref().filter(|link| link.leader == *leader && link.is_open()) {
             return link.jobs.clone();
         }
@@ -166,7 +167,7 @@ impl Forwarder {
             }
             // Drop the closed link now, so that requests left in its queue fail instead of waiting for their deadline.
             if let Some(current) = current.upgrade() {
-                current.lock().unwrap_or_else(PoisonError::into_inner).take_if(|link| !link.is_open());
+                current.locked().take_if(|link| !link.is_open());
             }
         });
         *link = Some(Link { leader: leader.clone(), jobs: jobs.clone(), pending });
@@ -339,7 +340,7 @@ struct Sent {
 
 impl Pending {
     fn lock(&self) -> std::sync::MutexGuard<'_, Unanswered> {
-        self.unanswered.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unanswered.locked()
     }
 
     fn number(&self, jobs: Vec<Job>, after: Option<LogId>) -> ForwardRequest {

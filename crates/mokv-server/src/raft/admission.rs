@@ -11,13 +11,14 @@
 //!   are already in the log.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mokv_proto::internal::entry::Payload;
 use mokv_proto::internal::{AppendRequest, Entry};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::environment::lock::Locked;
 use crate::raft::log::{ENTRY_OVERHEAD_BYTES, Log};
 use crate::raft::term_state::TermState;
 
@@ -42,7 +43,7 @@ impl Admission {
 
     /// Releases the permit of the oldest in-flight request. Call this once its entries are persisted or rejected.
     pub fn answered(&self) {
-        self.under_way.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+        self.under_way.locked().pop_front();
     }
 
     /// Decides how much of an append request this follower can accept. Waits while too many bytes are already being
@@ -55,7 +56,7 @@ impl Admission {
         // Cap the number of permits, so that an oversized request runs alone instead of waiting forever.
         let share = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.bytes_max);
         let permit = self.free.clone().acquire_many_owned(share).await.ok()?;
-        self.under_way.lock().unwrap_or_else(PoisonError::into_inner).push_back(permit);
+        self.under_way.locked().push_back(permit);
         if self.log.has_room() || request.entries.is_empty() {
             return Some((request, true));
         }

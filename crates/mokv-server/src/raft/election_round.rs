@@ -4,13 +4,14 @@
 //! no election would ever finish. After voting, a node therefore treats the round as open for a while. It neither
 //! requests nor grants pre-votes during that time.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::types::Vote;
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::types::backoff::Backoff;
 
@@ -44,7 +45,7 @@ impl ElectionRound {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.locked()
     }
 
     /// Records that the write of `vote` begins. `committed_term` is the term of the last committed entry.

@@ -5,7 +5,7 @@
 //! `mokv doctor`, the alerts and the choice of a successor all use this measure.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mokv_proto::internal::LogId;
@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Raft;
 use super::types::{NodeId, log_id_to_proto};
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::store::Position;
 
@@ -88,7 +89,7 @@ pub(super) struct Lags(Arc<Mutex<BTreeMap<NodeId, Goals>>>);
 
 impl Lags {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Goals>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked()
     }
 }
 

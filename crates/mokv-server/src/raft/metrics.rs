@@ -1,13 +1,14 @@
 //! Metrics for Raft proposals, snapshots and heartbeats.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::environment::histogram::{Histogram, HistogramSnapshot, latencies};
+use crate::environment::lock::Locked;
 use crate::raft::types::NodeId;
 
 /// Histogram buckets for the time to apply an entry, ranging from one small write to a very large batch.
@@ -108,7 +109,7 @@ impl ConsensusMetrics {
     }
 
     pub(crate) fn heard(&self, from: NodeId, took: Duration, votes: bool) {
-        let mut round_trips = self.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut round_trips = self.round_trips.locked();
         let first = || (took, Histogram::new(latencies(Duration::from_micros(100), Duration::from_millis(2500))));
         let (latest, all) = round_trips.entry(from).or_insert_with(first);
         *latest = took;
@@ -137,7 +138,7 @@ impl ConsensusMetrics {
         // count of proposed writes.
         let settled = self.settled.load(Ordering::Relaxed);
         let proposed = self.proposed.load(Ordering::Relaxed);
-        let round_trips = self.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+        let round_trips = self.round_trips.locked();
         ConsensusStats {
             proposed,
             pending: proposed.saturating_sub(settled),

@@ -40,6 +40,7 @@ use super::types::{
     stored_membership_to_proto, vote_from_proto, vote_to_proto,
 };
 use super::unanswered::{AppendTimedOut, Unanswered};
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::peer::{AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Target};
 use crate::raft::metrics::ConsensusMetrics;
@@ -104,7 +105,7 @@ struct Detours(Arc<Mutex<BTreeMap<NodeId, usize>>>);
 
 impl Detours {
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked()
     }
 }
 

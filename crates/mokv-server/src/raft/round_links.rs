@@ -3,7 +3,7 @@
 //! A round never waits for a connection. It uses the streams that are open, and the others open in the background.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -11,6 +11,7 @@ use mokv_proto::internal::{ConfirmRequest, ConfirmResponse};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::peer::{Caller, ConnectionClass, Peer, PeerNetwork, Target};
@@ -45,7 +46,7 @@ struct Link {
 }
 
 fn lock(links: &Mutex<BTreeMap<NodeId, Link>>) -> MutexGuard<'_, BTreeMap<NodeId, Link>> {
-    links.lock().unwrap_or_else(PoisonError::into_inner)
+    links.locked()
 }
 
 impl RoundLinks {

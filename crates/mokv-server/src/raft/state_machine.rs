@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
@@ -20,6 +20,7 @@ use super::types::{
     self, Entry, LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig, log_id, log_id_from_proto,
     stored_membership_from_proto,
 };
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::raft::metrics::ConsensusMetrics;
 use crate::raft::snapshot::{SnapshotError, SnapshotInfo, Snapshots};
@@ -42,12 +43,12 @@ pub(super) struct Awaited(Arc<Mutex<BTreeMap<Position, Vec<Callback>>>>);
 
 impl Awaited {
     pub(super) fn add(&self, entry: Position, callback: Callback) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(entry).or_default().push(callback);
+        self.0.locked().entry(entry).or_default().push(callback);
     }
 
     /// Removes the callbacks of all entries up to `applied`, and returns those of `applied` itself.
     fn take(&self, applied: Position) -> Vec<Callback> {
-        let mut awaited = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut awaited = self.0.locked();
         while let Some(missed) = awaited.first_entry().filter(|first| *first.key() < applied) {
             missed.remove();
         }

@@ -11,12 +11,13 @@
 //!   promised or the old leader itself, so no later term commits anything while the lease lasts.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mokv_proto::internal::{ConfirmRequest, ConfirmResponse, LeaderMark, LogId, Matched};
 
 use crate::environment::lease_clock::LeaseClock;
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::types::NodeId;
 
@@ -108,7 +109,7 @@ impl TermState {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.locked()
     }
 
     /// Returns the current term.

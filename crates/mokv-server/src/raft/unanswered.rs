@@ -4,13 +4,14 @@
 //! timeout, the leader would keep resending large entries over a slow link, and they would never arrive.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
 use tokio::time::{Instant, timeout_at};
 
 use super::lag::transfer_time;
+use crate::environment::lock::Locked;
 
 /// The requests of one stream that await a response. A follower answers each request once, in order. Cheap to clone.
 #[derive(Clone)]
@@ -30,7 +31,7 @@ impl Unanswered {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<(Instant, u64)>> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
+        self.requests.locked()
     }
 
     pub(super) fn sent(&self, bytes: u64) {

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::error::Error;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -36,6 +36,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::port::FRAME_BYTES;
 use super::port::open_connections::ConnectionInfo;
 use super::refused_nodes::log_failed_call;
+use crate::environment::lock::Locked;
 use crate::identity::incarnation::{IncarnationHistory, Start};
 use crate::node::Node;
 use crate::node::peer_service::PeerService;
@@ -102,7 +103,7 @@ impl GrpcNetwork {
     }
 
     fn channel(&self, rpc_addr: &str, class: ConnectionClass) -> Result<Channel, Status> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.locked();
         let key = (rpc_addr.to_owned(), class);
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
@@ -138,7 +139,7 @@ impl PeerNetwork for GrpcNetwork {
     }
 
     fn reconnect(&self, target: &Target, class: ConnectionClass) {
-        self.channels.lock().unwrap_or_else(PoisonError::into_inner).remove(&(target.rpc_addr.clone(), class));
+        self.channels.locked().remove(&(target.rpc_addr.clone(), class));
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::iter;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use mokv_tls::TlsError;
@@ -15,6 +15,7 @@ use tonic::codegen::http::Request;
 use tonic::{Code, Status};
 
 use super::port::open_connections::ConnectionInfo;
+use crate::environment::lock::Locked;
 
 /// Minimum interval between two log messages about the same rejection.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
@@ -31,7 +32,7 @@ struct Logged(Mutex<BTreeMap<(String, String), Instant>>);
 impl Logged {
     /// Returns `true` if the rejection has not been logged recently, and marks it as logged.
     fn is_due(&self, peer: &str, reason: &str, now: Instant) -> bool {
-        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.0.locked();
         logged.retain(|_, at| now.saturating_duration_since(*at) < REPEAT_INTERVAL);
         // Strip digits so that "expired 20 seconds ago" and "expired 21 seconds ago" count as the same reason.
         let refusal = (peer.to_owned(), reason.replace(|c: char| c.is_ascii_digit(), ""));

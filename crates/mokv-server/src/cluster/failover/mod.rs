@@ -21,7 +21,7 @@ mod monitor;
 mod suspicion;
 
 use std::future::ready;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -36,6 +36,7 @@ use self::favourite::Favourite;
 pub use self::monitor::{CutOff, until_cut_off};
 use self::monitor::{Monitor, Suspect};
 use crate::cluster::rejoin_check::RejoinCheck;
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::peer::{ConnectionClass, Peer, Target, is_refused};
 use crate::raft::types::{LogId, MemberInfo, NodeId, log_id_from_proto, log_id_to_proto};
@@ -127,7 +128,7 @@ impl Failover {
     /// Returns the vote of the leader of `term` if this node has detected that its process has exited, and has heard from
     /// no leader since.
     pub(crate) fn gone_leader(&self, term: u64) -> Option<Vote> {
-        let Gone { vote, at } = (*self.gone.lock().unwrap_or_else(PoisonError::into_inner))?;
+        let Gone { vote, at } = (*self.gone.locked())?;
         (vote.term == term && !self.parts.raft.leader_contact().was_after(at)).then_some(vote)
     }
 
@@ -143,7 +144,7 @@ impl Failover {
     pub fn would_vote(&self, request: &VoteRequest) -> VoteResponse {
         let until = Instant::now() + self.parts.raft.links().patience();
         let held_back = self.suspect.borrow().as_ref().map(|suspect| (suspect.vote, until));
-        *self.held_back.lock().unwrap_or_else(PoisonError::into_inner) = held_back;
+        *self.held_back.locked() = held_back;
         let (vote, last) = (self.parts.raft.greeting(0).vote, self.parts.log.last());
         let candidate = request.vote.map_or(0, |vote| vote.node_id);
         let is_ahead = request.last_log_id.as_ref().map(log_id_from_proto) > last;
@@ -158,12 +159,12 @@ impl Failover {
     /// Returns the time until which this node delays append requests from `leader`, or `None` if it does not. Voters
     /// stop appending during a pre-vote, because otherwise their logs could outgrow the candidate's.
     pub fn holds_back(&self, leader: Option<Vote>) -> Option<Instant> {
-        let (suspect, until) = (*self.held_back.lock().unwrap_or_else(PoisonError::into_inner))?;
+        let (suspect, until) = (*self.held_back.locked())?;
         (Some(suspect) == leader && Instant::now() < until && !mutant!(SuspectKeepsAppending)).then_some(until)
     }
 
     fn favourite(&self) -> MutexGuard<'_, Favourite> {
-        self.favourite.lock().unwrap_or_else(PoisonError::into_inner)
+        self.favourite.locked()
     }
 
     async fn run(self) {
@@ -210,7 +211,7 @@ impl Failover {
                 tracing::info!(leader = info.name, term = now.term, "the leader's process is gone");
                 let vote = Vote { term: now.term, node_id: leader, committed: true };
                 let gone = Gone { vote, at: Instant::now() };
-                *self.gone.lock().unwrap_or_else(PoisonError::into_inner) = Some(gone);
+                *self.gone.locked() = Some(gone);
                 if !*self.stopping.borrow() {
                     self.stand(leader, ASK_TIMEOUT, ASKED_MAX).await;
                 }

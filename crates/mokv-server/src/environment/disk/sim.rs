@@ -5,14 +5,15 @@
 //! Linux, a failed sync discards the file's unsynced data, although it stays readable until the crash.
 //!
 //! [`File::sync`] yields to the runtime, so that requests queue up during a sync as they do in production. No other
-//! operation yields, except a deliberately stalled [`File::set_size`].
+//! operation yields, unless a test has stalled it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::{Disk, DiskFuture, File, Lock, OpenMode};
+use crate::environment::lock::Locked;
 
 /// Sector size in bytes. A disk writes each sector atomically.
 pub const SECTOR: usize = 512;
@@ -70,6 +71,8 @@ struct State {
     capacity: Option<usize>,
     /// While `true`, calls to `set_size` block.
     growth_is_stalled: bool,
+    /// Once `true`, no file sync ever returns.
+    syncs_hang: bool,
     syncs_to_fail: usize,
     writes_to_fail: usize,
     /// Index of the disk operation that should fail, and the error to return.
@@ -169,7 +172,7 @@ pub struct SimDisk {
 
 impl SimDisk {
     fn lock_state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.locked()
     }
 
     /// Returns a copy of the disk as it would be after a power loss.
@@ -241,6 +244,11 @@ impl SimDisk {
     /// Blocks or unblocks calls to [`File::set_size`].
     pub fn stall_growth(&self, stall: bool) {
         self.lock_state().growth_is_stalled = stall;
+    }
+
+    /// Makes all later file syncs hang for ever.
+    pub fn hang_syncs(&self) {
+        self.lock_state().syncs_hang = true;
     }
 
     /// Makes the next `count` file syncs fail. A failed sync discards the file's unsynced changes.
@@ -435,6 +443,9 @@ impl File for SimFile {
     fn sync(&self) -> DiskFuture<'_, ()> {
         Box::pin(async move {
             tokio::task::yield_now().await;
+            if self.disk.lock_state().syncs_hang {
+                std::future::pending::<()>().await;
+            }
             let mut state = self.disk.lock_state();
             let mut synced = state.before_change();
             if state.syncs_to_fail > 0 {

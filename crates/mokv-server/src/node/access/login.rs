@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use argon2::Argon2;
@@ -22,6 +22,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::login_turns::LoginTurns;
+use crate::environment::lock::Locked;
 use crate::node::Node;
 use crate::store::ClusterTime;
 use crate::store::access::{Principal, password_fingerprint};
@@ -75,7 +76,7 @@ impl RightPasswords {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
-        self.digests.lock().unwrap_or_else(PoisonError::into_inner)
+        self.digests.locked()
     }
 }
 

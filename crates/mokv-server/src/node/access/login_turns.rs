@@ -4,9 +4,10 @@
 //! client addresses, and across users within an address. A client that brute-forces passwords can therefore delay a
 //! login from another address by at most one check.
 
+use crate::environment::lock::Locked;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -73,7 +74,7 @@ impl LoginTurns {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Queue>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked()
     }
 }
 

@@ -9,13 +9,14 @@
 //! An HTTP request is translated into gRPC calls inside the process. They share the HTTP request's budget.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::{Account, CALL_BYTES, ConnectionBudget, Culprit, Part, Reservation};
+use crate::environment::lock::Locked;
 use crate::node::error::CallError;
 use crate::store::access::Principal;
 use crate::store::{KeyRange, View};
@@ -110,7 +111,7 @@ impl CallBudget {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.locked()
     }
 
     /// Names the caller and the call, for the user's share and for `mokv doctor`.

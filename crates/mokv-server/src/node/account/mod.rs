@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 
 use tokio::sync::Notify;
 
@@ -32,6 +32,7 @@ pub use self::offenders::{Culprit, Offenders};
 use self::pool::Pool;
 pub use self::pool::Reservation;
 use self::turns::{CpuUse, Turns};
+use crate::environment::lock::Locked;
 use crate::environment::runtime::Tasks;
 
 /// Size of the account on a node that has no memory budget.
@@ -314,5 +315,5 @@ impl Drop for Receiving<'_> {
 
 /// Locks a mutex, and ignores poisoning. No code of the account can panic while its state is half changed.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.locked()
 }

@@ -6,13 +6,14 @@
 use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use mokv_proto::inspect::Event;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::environment::disk::{self, Disk, OpenMode};
+use crate::environment::lock::Locked;
 use crate::environment::runtime::Tasks;
 
 /// Maximum number of events kept in the journal.
@@ -57,7 +58,7 @@ impl Journal {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Event>> {
-        self.0.events.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.events.locked()
     }
 
     /// Spawns a task that loads earlier events from the journal file, then rewrites the file after every change.

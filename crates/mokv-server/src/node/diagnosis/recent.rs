@@ -1,13 +1,14 @@
 //! Computes rates and latencies from cumulative counters, for the last minute and for the charts of the console.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mokv_proto::inspect::LoadSample;
 use tokio::time::Instant;
 
 use crate::environment::histogram::HistogramSnapshot;
+use crate::environment::lock::Locked;
 use crate::types::units::millis;
 
 /// Length of the sliding window over which statistics are computed.
@@ -45,7 +46,7 @@ pub(super) struct Figures {
 
 impl Recent {
     pub(super) fn add(&self, now: Instant, sample: Sample) {
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.samples.locked();
         if let Some((at, before)) = samples.back().filter(|(_, before)| before.is_ready) {
             let rate =
                 |before: u64, after: u64| after.saturating_sub(before) as f64 / (now - *at).as_secs_f64().max(1.0);
@@ -56,7 +57,7 @@ impl Recent {
                 write_p99_us: p99(&before.commits, &sample.commits).as_micros() as u64,
                 memory_bytes: sample.memory_bytes,
             };
-            let mut load = self.load.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut load = self.load.locked();
             load.retain(|(at, _)| now - *at <= LOAD_SPAN);
             load.push_back((now, interval));
         }
@@ -68,19 +69,19 @@ impl Recent {
 
     /// Returns the load of each interval in the last 15 minutes, oldest first.
     pub(super) fn load(&self, now: Instant) -> Vec<LoadSample> {
-        let load = self.load.lock().unwrap_or_else(PoisonError::into_inner);
+        let load = self.load.locked();
         load.iter().map(|(at, interval)| LoadSample { ago_ms: millis(now - *at), ..*interval }).collect()
     }
 
     /// Returns the age of the oldest sample and the store revision at that time.
     pub fn since(&self) -> Option<(Duration, u64)> {
-        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.samples.locked();
         samples.front().map(|(at, oldest)| (at.elapsed(), oldest.writes))
     }
 
     /// Computes latency and throughput between the oldest stored sample and `sample`.
     pub(super) fn figures(&self, now: Instant, sample: &Sample) -> Figures {
-        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.samples.locked();
         let Some((at, oldest)) = samples.front() else { return Figures::default() };
         let seconds = (now - *at).as_secs_f64().max(1.0);
         Figures {

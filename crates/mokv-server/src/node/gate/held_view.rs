@@ -4,12 +4,13 @@
 //! if the client is too slow. The response cannot do that itself, because it is not polled while the client reads
 //! nothing.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
+use crate::environment::lock::Locked;
 use crate::node::CallError;
 use crate::node::Node;
 use crate::store::{ChunkLimit, View};
@@ -98,5 +99,5 @@ async fn guard(state: Arc<Mutex<State>>, node: Node, deadline: Option<Instant>) 
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
+    state.locked()
 }

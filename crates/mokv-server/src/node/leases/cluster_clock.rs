@@ -7,12 +7,13 @@
 //! A timestamp is only valid in the term in which it was taken ([`Stamp::term`]), because an old leader's clock keeps
 //! running during an election. [`Raft::propose`](crate::raft::Raft::propose) enforces this rule.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::raft::Leadership;
 use crate::store::{ClusterTime, Progress, Store};
@@ -104,7 +105,7 @@ impl SharedClusterClock {
     }
 
     fn clock(&self) -> MutexGuard<'_, ClusterClock> {
-        self.inner.clock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.clock.locked()
     }
 
     /// Returns the current cluster time if this node is the leader and has applied an entry from its own term.

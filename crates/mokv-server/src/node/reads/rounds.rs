@@ -5,7 +5,7 @@
 //! - `any` works on every node. It runs one confirmation round for each batch, and asks the leader if that fails.
 //! - `leader` works only on the leader, and confirms its leadership with openraft's heartbeats.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mokv_proto::internal::forward_item::Call;
@@ -13,6 +13,7 @@ use mokv_proto::internal::forward_result::Result as LeaderAnswer;
 use mokv_proto::internal::{LogId, ReadIndex};
 use tokio::time::{Instant, timeout_at};
 
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::node::LeaderClient;
@@ -61,7 +62,7 @@ impl ReadIndexRounds {
                         mark = round => mark?,
                         _ = client.until_cut_off() => return Err(ReadIndexError::NotLeader),
                     };
-                    fresh.lock().unwrap_or_else(PoisonError::into_inner).note_round(began, Position { term, index });
+                    fresh.locked().note_round(began, Position { term, index });
                     Ok(LogId { term, index })
                 }
             }
@@ -82,7 +83,7 @@ impl ReadIndexRounds {
 
     /// Returns whether the state at index `applied` is known to be at most `max_staleness` old.
     pub fn is_fresh(&self, max_staleness: Duration, applied: Position) -> bool {
-        let mut fresh = self.fresh.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut fresh = self.fresh.locked();
         mutant!(StaleReadServed) || fresh.is_within(max_staleness, applied, Instant::now())
     }
 }

@@ -1,8 +1,9 @@
 //! Samples reads to estimate the read rate for each key prefix.
 
+use crate::environment::lock::Locked;
 use std::collections::VecDeque;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,7 +32,7 @@ impl ReadSample {
             return;
         }
         let now = Instant::now();
-        let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut noted = self.noted.locked();
         while noted.len() >= NOTED_MAX || noted.front().is_some_and(|(at, _)| now - *at > SPAN) {
             noted.pop_front();
         }
@@ -46,7 +47,7 @@ impl ReadSample {
     /// Returns the sampled keys, and the number of reads per second that each sample represents.
     pub fn rates(&self) -> (Vec<Bytes>, f64) {
         let now = Instant::now();
-        let noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
+        let noted = self.noted.locked();
         let recent: Vec<&(Instant, Bytes)> = noted.iter().filter(|(at, _)| now - *at <= SPAN).collect();
         // A full buffer may have evicted recent reads, so measure the time span from the oldest remaining sample.
         let span = match recent.first() {

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
 use self::hub::{Closed, Hub};
+use crate::environment::lock::Locked;
 use crate::environment::runtime::Tasks;
 use crate::store::{Changes, ChunkLimit, Compacted, Cursor, KeyRange, Search, Size, Store, is_within_share};
 
@@ -180,11 +181,11 @@ impl fmt::Debug for Watches {
 impl Shared {
     /// Locks the hub. Poisoning is ignored, because every hub method leaves the hub in a consistent state.
     fn hub(&self) -> MutexGuard<'_, Hub> {
-        self.hub.lock().unwrap_or_else(PoisonError::into_inner)
+        self.hub.locked()
     }
 
     fn by_user(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, usize>> {
-        self.by_user.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_user.locked()
     }
 
     /// Runs `act` with the hub locked, then wakes the collected wakers after releasing the lock.

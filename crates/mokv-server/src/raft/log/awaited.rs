@@ -1,10 +1,11 @@
 //! Tells the proposer which entry holds its batch. openraft reveals that only once the entry is committed.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use openraft::EntryPayload;
 use tokio::sync::oneshot;
 
+use crate::environment::lock::Locked;
 use crate::raft::types::{Entry, LogId};
 use crate::store::command::Batch;
 
@@ -18,7 +19,7 @@ pub(super) struct AwaitedBatches(Arc<Mutex<Vec<(Batch, Synced)>>>);
 impl AwaitedBatches {
     pub(super) fn add(&self, batch: &Batch) -> oneshot::Receiver<LogId> {
         let (synced, receiver) = oneshot::channel();
-        let mut awaited = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut awaited = self.0.locked();
         awaited.retain(|(_, synced)| !synced.is_closed());
         awaited.push((batch.clone(), synced));
         receiver
@@ -26,7 +27,7 @@ impl AwaitedBatches {
 
     /// Removes the batches that `entries` hold, and returns their channels.
     pub(super) fn take(&self, entries: &[Entry]) -> Vec<(LogId, Synced)> {
-        let mut awaited = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut awaited = self.0.locked();
         let of_entry = |entry: &Entry| {
             let EntryPayload::Normal(batch) = &entry.payload else { return None };
             // Compare addresses, because two proposals can have equal bytes. Clones of a batch share their buffer.

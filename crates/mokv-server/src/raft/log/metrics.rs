@@ -1,12 +1,13 @@
 //! Metrics for the Raft log. They can be read at any time.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::environment::histogram::{Histogram, HistogramSnapshot, latencies};
+use crate::environment::lock::Locked;
 
 /// Metrics collected since the log was opened.
 #[derive(Debug)]
@@ -31,7 +32,7 @@ impl LogMetrics {
 
     pub(super) fn synced(&self, took: Duration) {
         self.syncs.observe(took);
-        *self.last_sync.lock().unwrap_or_else(PoisonError::into_inner) = Some((took, Instant::now()));
+        *self.last_sync.locked() = Some((took, Instant::now()));
     }
 
     pub(super) fn wrote(&self, bytes: usize) {
@@ -49,7 +50,7 @@ impl LogMetrics {
 
     /// Returns the duration of the last sync, or zero if that sync ended more than `within` ago.
     pub fn last_sync(&self, within: Duration) -> Duration {
-        let last = *self.last_sync.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = *self.last_sync.locked();
         last.filter(|(_, ended)| ended.elapsed() < within).map_or(Duration::ZERO, |(took, _)| took)
     }
 

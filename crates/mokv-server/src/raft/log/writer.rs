@@ -15,7 +15,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -35,6 +35,7 @@ use super::segment::{PIECE_BYTES, RecordLocation, Segment};
 use super::tail::Tail;
 use super::{LogOptions, LogStatus};
 use crate::environment::disk::Disk;
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
@@ -136,31 +137,31 @@ impl Shared {
     /// Claims `bytes` of the space that is reserved for appending entries while the disk is full. Returns `false` and
     /// claims nothing if too little is left.
     pub(super) fn take_allowance(&self, bytes: u64) -> bool {
-        let mut allowance = self.allowance.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut allowance = self.allowance.locked();
         let left = allowance.left.checked_sub(bytes);
         allowance.left = left.unwrap_or(allowance.left);
         left.is_some()
     }
 
     pub(super) fn tail(&self) -> MutexGuard<'_, Tail> {
-        self.tail.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tail.locked()
     }
 
     /// Returns how long the current disk write has been running, or zero if the writer is idle.
     pub(super) fn writing_for(&self) -> Duration {
-        let since = *self.writing_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = *self.writing_since.locked();
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     fn set_writing(&self, since: Option<Instant>) {
-        *self.writing_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
+        *self.writing_since.locked() = since;
     }
 
     /// Records whether disk space is available. Returns `true` if the status changed.
     fn set_room(&self, has_room: bool) -> bool {
         if has_room {
             // A new segment has been allocated, so reset the byte budget for appending entries while the disk is full.
-            let mut allowance = self.allowance.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut allowance = self.allowance.locked();
             allowance.left = allowance.whole;
         }
         self.status.send_if_modified(|status| std::mem::replace(&mut status.has_room, has_room) != has_room)

@@ -10,7 +10,7 @@
 mod link;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mokv_proto::internal::{Health, LogId, PingRequest, PingResponse, Unacknowledged};
@@ -22,6 +22,7 @@ use self::link::Timing;
 pub use self::link::{Link, Quality};
 use super::types::{MemberInfo, NodeId};
 use super::{Leader, Raft, RaftOptions};
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::identity::incarnation::{Start, Starts};
@@ -92,7 +93,7 @@ impl Links {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.locked()
     }
 
     fn update<T>(&self, voter: NodeId, update: impl FnOnce(&mut Link) -> T) -> Option<T> {

@@ -15,7 +15,7 @@ use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use mokv_proto::internal::{LogId, SnapshotHead};
@@ -26,6 +26,7 @@ use super::load::load_file;
 use super::reader::CheckedFile;
 use super::{SnapshotError, SnapshotReader, SnapshotReceiver, run};
 use crate::environment::disk::{Disk, OpenMode};
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::store::{Checkpoint, ChunkLimit, KeyRange, Loaded};
@@ -286,7 +287,7 @@ impl Snapshots {
     }
 
     fn lock_complete(&self) -> MutexGuard<'_, Vec<SnapshotInfo>> {
-        self.inner.complete.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.complete.locked()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Implements etcd's `etcdserverpb.Auth` service on top of mökv's users and roles.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use mokv_proto::auth as auth_proto;
@@ -23,6 +23,7 @@ use mokv_proto::internal::access_rules::Mode;
 use tonic::{Request, Response, Status};
 
 use super::{Etcd, error, range};
+use crate::environment::lock::Locked;
 use crate::node::CallError;
 use crate::node::Gate;
 use crate::node::Link;
@@ -45,7 +46,7 @@ impl Etcd {
     {
         let gate = self.begin(request).await?;
         let refused = Mutex::new(None);
-        let lock = || refused.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || refused.locked();
         let edit = |rules: &mut Rules| edit(rules).inspect_err(|error| *lock() = Some(error.clone()));
         let changed = gate.change_rules(edit).await;
         let changed = changed.map_err(|failure| lock().as_ref().map_or_else(|| failure.into(), in_words));

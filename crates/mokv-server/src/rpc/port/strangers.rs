@@ -4,9 +4,10 @@
 //! At the limit, each new connection evicts the oldest unauthenticated one. Legitimate clients authenticate within
 //! milliseconds, so they are very unlikely to be evicted.
 
+use crate::environment::lock::Locked;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::oneshot;
 
@@ -37,7 +38,7 @@ impl UnauthenticatedConnections {
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked()
     }
 
     /// Registers an unauthenticated connection, evicting the oldest one if the registry is full.

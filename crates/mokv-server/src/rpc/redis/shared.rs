@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use rand::RngExt;
 
 use super::cursors::Cursors;
 use super::queue::{Queues, Turns};
 use super::script::Cache;
+use crate::environment::lock::Locked;
 use crate::node::Node;
 use crate::rpc::metrics::redis::RedisMetrics;
 use crate::store::access::Principal;
@@ -90,5 +91,5 @@ impl User {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.locked()
 }

@@ -1,7 +1,7 @@
 //! HTTP login. A password is exchanged for a token, which browsers store in a cookie.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use mokv_proto::auth::{LogInRequest, WhoAmIRequest, WhoAmIResponse};
@@ -16,6 +16,7 @@ use tonic::codegen::http::{Method, Response};
 use super::caller::{Caller, bearer, check_is_json};
 use super::problem::Problem;
 use super::{HttpService, Web, json, not_allowed, respond};
+use crate::environment::lock::Locked;
 use crate::node::{Node, PlainClients};
 use crate::rpc::call::http::Content;
 
@@ -46,14 +47,14 @@ impl Logins {
         let version = node.access_version();
         let known = digest(&SHA256, format!("{version}\0{user}\0{password}").as_bytes()).as_ref().to_vec();
         let now = Instant::now();
-        let remembered = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&known).cloned();
+        let remembered = self.0.locked().get(&known).cloned();
         if let Some((authorization, _)) = remembered.filter(|(_, until)| *until > now) {
             return Ok(authorization);
         }
         let request = LogInRequest { user: user.to_owned(), password: password.to_owned() };
         let answer = caller.auth().log_in(request).await?.into_inner();
         let authorization = bearer(&answer.token)?;
-        let mut tokens = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tokens = self.0.locked();
         if tokens.len() >= REMEMBERED_MAX {
             tokens.clear();
         }

@@ -1,12 +1,13 @@
 //! Consistent views of the store that are unaffected by concurrent writes.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mokv_proto::internal;
 use prost::Message;
 
+use crate::environment::lock::Locked;
 use crate::store::cluster_time::ClusterTime;
 use crate::store::hash::StateHash;
 use crate::store::record::Record;
@@ -176,7 +177,7 @@ impl Checkpoint {
     /// Returns the next chunk of kept versions as snapshot items, or `None` after the last chunk. They can be read only
     /// once. They come in no particular order, and some may come twice.
     pub fn next_versions(&self, limit: ChunkLimit) -> Option<Vec<internal::Pair>> {
-        let mut cursor = self.version_cursor.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cursor = self.version_cursor.locked();
         let records = self.pin.shared.read().pairs_of(self.pin.generation).versions.read(&mut cursor, limit)?;
         Some(records.iter().map(|record| record.export(true)).collect())
     }

@@ -1,10 +1,11 @@
 //! The records of all kept versions, and the cursors that snapshots read them with.
 
 use std::mem;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
 
+use crate::environment::lock::Locked;
 use crate::store::map::page::SharedPage;
 use crate::store::map::record_map::RecordMap;
 use crate::store::map::size::Size;
@@ -48,7 +49,7 @@ impl Table {
         self.cursors.retain(|(revision, dropped)| {
             let Some(dropped) = dropped.upgrade() else { return false };
             let needed = pages.iter().filter(|page| page.records().iter().any(|one| one.mod_revision() <= *revision));
-            dropped.lock().unwrap_or_else(PoisonError::into_inner).extend(needed.cloned());
+            dropped.locked().extend(needed.cloned());
             true
         });
         let mut size = Size::default();
@@ -89,7 +90,7 @@ impl Table {
                 }
                 if cursor.rest.is_none() {
                     let dropped = mem::take(&mut cursor.dropped);
-                    cursor.last_pages = mem::take(&mut dropped.lock().unwrap_or_else(PoisonError::into_inner));
+                    cursor.last_pages = mem::take(&mut dropped.locked());
                 }
             }
             None => records.extend_from_slice(cursor.last_pages.pop()?.records()),

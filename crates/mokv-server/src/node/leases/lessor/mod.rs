@@ -19,7 +19,7 @@ pub mod core;
 mod tests;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mokv_proto::internal::access_rules::Restore;
@@ -27,6 +27,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use self::core::{LeaseDeadlines, Renewal};
+use crate::environment::lock::Locked;
 use crate::node::leases::cluster_clock::{SharedClusterClock, Stamp};
 use crate::node::reads::index::ReadIndexBatcher;
 use crate::raft::ReadIndexError;
@@ -248,7 +249,7 @@ impl Lessor {
 
 impl Inner {
     fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kept.locked()
     }
 
     /// Confirms this node's leadership with a quorum, then waits until all previously acknowledged writes are applied.

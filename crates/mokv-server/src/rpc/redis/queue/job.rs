@@ -3,10 +3,11 @@
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::oneshot;
 
+use crate::environment::lock::Locked;
 use crate::rpc::redis::reply::Reply;
 use crate::rpc::redis::step::Step;
 use crate::types::error::RequestError;
@@ -74,10 +75,10 @@ pub(super) struct Obstacle(Mutex<Option<RequestError>>);
 
 impl Obstacle {
     pub(super) fn set(&self, error: Option<RequestError>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = error;
+        *self.0.locked() = error;
     }
 
     pub(super) fn get(&self) -> Option<RequestError> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.locked().clone()
     }
 }

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::Pace;
+use crate::environment::lock::Locked;
 use crate::rpc::redis::reply::{Answer, Failure};
 
 /// Maximum size of a script. Compiling cannot be interrupted, and takes a few milliseconds at this size.
@@ -43,11 +44,11 @@ impl Script {
 impl Script {
     /// Returns how long the script has recently taken.
     pub(super) fn pace(&self) -> Pace {
-        *self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.pace.locked()
     }
 
     pub(super) fn set_pace(&self, pace: Pace) {
-        *self.pace.lock().unwrap_or_else(PoisonError::into_inner) = pace;
+        *self.pace.locked() = pace;
     }
 }
 

@@ -1,0 +1,15 @@
+//! Locks a mutex, whether or not a thread has panicked while it held the mutex.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// A mutex whose state is whole after every statement, so that a panic cannot leave it half changed.
+pub(crate) trait Locked<T> {
+    /// Locks the mutex, and ignores poisoning.
+    fn locked(&self) -> MutexGuard<'_, T>;
+}
+
+impl<T> Locked<T> for Mutex<T> {
+    fn locked(&self) -> MutexGuard<'_, T> {
+        self.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
