@@ -13,7 +13,7 @@ use mokv_proto::api::{
 use mokv_proto::cluster::cluster_client::ClusterClient;
 use mokv_proto::cluster::{AddMemberRequest, StatusRequest, StatusResponse};
 use mokv_server::cluster::bootstrap::core::Mode;
-use mokv_server::environment::disk::OsDisk;
+use mokv_server::environment::disk::{Disk, OsDisk};
 use mokv_server::environment::runtime::Tasks;
 use mokv_server::node::{Environment, NodeOptions};
 use mokv_server::raft::RaftOptions;
@@ -50,6 +50,13 @@ pub(crate) struct TestNode {
     pub(crate) addr: SocketAddr,
     metrics: SocketAddr,
     pub(crate) data_dir: PathBuf,
+    pub(crate) disk: Arc<dyn Disk>,
+    /// The address of the Redis port, if the node has one.
+    pub(crate) redis: Option<SocketAddr>,
+    /// Separate certificates for calls between nodes.
+    pub(crate) peer_tls: Option<Arc<ServerTls>>,
+    /// How long the node keeps serving after it is told to stop.
+    pub(crate) shutdown_delay: Duration,
     /// TLS connector that authenticates with a node certificate, or `None` for plaintext.
     connector: Option<Connector>,
     running: Option<Running>,
@@ -74,7 +81,7 @@ impl Cluster {
     /// Like [`Cluster::start_with`], but with optional TLS. The harness's clients authenticate with the node
     /// certificate.
     pub(crate) async fn start_secure(count: usize, options: fn(&mut NodeOptions), tls: Option<Arc<ServerTls>>) -> Self {
-        let mut cluster = Self { nodes: Vec::new(), options, tls, dir: TempDir::new().expect("directory") };
+        let mut cluster = Self::without_nodes(options, tls);
         for _ in 0..count {
             cluster.add_node().await;
         }
@@ -85,15 +92,36 @@ impl Cluster {
         cluster
     }
 
+    pub(crate) fn without_nodes(options: fn(&mut NodeOptions), tls: Option<Arc<ServerTls>>) -> Self {
+        Self { nodes: Vec::new(), options, tls, dir: TempDir::new().expect("directory") }
+    }
+
     /// Starts a new node and returns its index. The first node bootstraps the cluster, and later nodes must be joined
     /// explicitly.
     pub(crate) async fn add_node(&mut self) -> usize {
+        self.add_node_with(|_| {}).await
+    }
+
+    /// Like [`Cluster::add_node`], but calls `change` before the node starts.
+    pub(crate) async fn add_node_with(&mut self, change: impl FnOnce(&mut TestNode)) -> usize {
         let index = self.nodes.len();
         let name = format!("node-{index}");
         let data_dir = self.dir.path().join(&name);
         let (addr, metrics) = (free_addr(), free_addr());
         let connector = self.connector();
-        self.nodes.push(TestNode { name, addr, metrics, data_dir, connector, running: None });
+        self.nodes.push(TestNode {
+            name,
+            addr,
+            metrics,
+            data_dir,
+            disk: Arc::new(OsDisk),
+            redis: None,
+            peer_tls: None,
+            shutdown_delay: Duration::ZERO,
+            connector,
+            running: None,
+        });
+        change(&mut self.nodes[index]);
         self.start_node(index).await;
         index
     }
@@ -106,7 +134,7 @@ impl Cluster {
     /// Starts node `index`. Panics if it is already running.
     pub(crate) async fn start_node(&mut self, index: usize) {
         let (change, connector) = (self.options, self.connector());
-        let tls = self.tls.clone().map(|tls| rpc::Tls::new(tls, false));
+        let tls = self.tls.clone().map(|tls| rpc::Tls::new(tls, false).with_nodes(self.nodes[index].peer_tls.clone()));
         let node = &mut self.nodes[index];
         assert!(node.running.is_none(), "{} runs already", node.name);
         let mut options = options(&node.name, node.data_dir.clone(), node.addr);
@@ -116,7 +144,7 @@ impl Cluster {
         let tasks = Tasks::from_os().expect("seed");
         let environment = Environment {
             tasks: tasks.clone(),
-            disk: Arc::new(OsDisk),
+            disk: node.disk.clone(),
             peers: Arc::new(match connector {
                 Some(connector) => GrpcNetwork::new(move |endpoint| connector.connect(endpoint)),
                 None => GrpcNetwork::default(),
@@ -126,10 +154,13 @@ impl Cluster {
         let listeners = Listeners {
             rpc: vec![TcpListener::bind(node.addr).await.expect("rpc port")],
             metrics: vec![TcpListener::bind(node.metrics).await.expect("metrics port")],
-            redis: Vec::new(),
+            redis: match node.redis {
+                Some(addr) => vec![TcpListener::bind(addr).await.expect("Redis port")],
+                None => Vec::new(),
+            },
         };
         let connections_max = rpc::CONNECTIONS_MAX;
-        let (host_name, tls_of_pages, delay) = (None, None, Duration::ZERO);
+        let (host_name, tls_of_pages, delay) = (None, None, node.shutdown_delay);
         let serving = Server {
             backup: None,
             restore_from: None,
@@ -141,7 +172,7 @@ impl Cluster {
             tls,
             tls_of_pages,
             connections_max,
-            redis: rpc::RedisOptions::default(),
+            redis: rpc::RedisOptions { allows_flush_all: true, ..rpc::RedisOptions::default() },
             delay,
             grace: GRACE,
         };
@@ -162,6 +193,11 @@ impl Cluster {
         let running = self.nodes[index].running.take().expect("running");
         drop(running.stop);
         running.ended.await.expect("no panic").expect("a clean stop");
+    }
+
+    /// Tells a node to stop, and does not wait for it.
+    pub(crate) fn begin_to_stop(&mut self, index: usize) {
+        drop(self.nodes[index].running.take().expect("running").stop);
     }
 
     /// Starts a node that is expected to fail, and returns its error message.
@@ -235,7 +271,7 @@ impl Cluster {
 }
 
 impl TestNode {
-    fn channel(&self) -> Channel {
+    pub(crate) fn channel(&self) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.addr)).expect("address");
         self.connector.as_ref().map_or_else(|| endpoint.connect_lazy(), |connector| connector.connect(&endpoint))
     }

@@ -21,6 +21,7 @@ mod permissions;
 #[path = "../../../mokv/tests/support/ports.rs"]
 mod ports;
 mod reads;
+mod rules;
 mod runtimes;
 mod sessions;
 mod stopping;

@@ -9,10 +9,12 @@ use mokv_client::messages::{AccessChange, AccessMode, AddUser, Permission, RoleP
 use mokv_client::{Client, ClientTls, Error};
 use mokv_server::node::NodeOptions;
 use mokv_tls::create::{Authority, Created};
-use mokv_tls::{Connector, Fallback, Files, NODE_NAME, ServerTls, ServerTlsOptions};
+use mokv_tls::{Certificate, Connector, Fallback, Files, NODE_NAME, ServerTls, ServerTlsOptions};
+use rcgen::{CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
-use tokio_rustls::rustls::pki_types::UnixTime;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::harness::{Cluster, PATIENCE};
@@ -21,6 +23,7 @@ use crate::harness::{Cluster, PATIENCE};
 pub(crate) struct Secure {
     pub(crate) cluster: Cluster,
     pub(crate) authority: Authority,
+    ca: Created,
     pub(crate) tls: Arc<ServerTls>,
     pub(crate) dir: TempDir,
 }
@@ -36,6 +39,13 @@ impl Secure {
 
     /// Starts a TLS cluster with custom options and a node certificate issued at Unix time `made`.
     pub(crate) async fn start_with(made: u64, options: fn(&mut NodeOptions)) -> Self {
+        let mut secure = Self::without_nodes(made, options);
+        secure.cluster = Cluster::start_secure(3, options, Some(secure.tls.clone())).await;
+        secure
+    }
+
+    /// Creates the certificates, and leaves it to the caller to add nodes.
+    pub(crate) fn without_nodes(made: u64, options: fn(&mut NodeOptions)) -> Self {
         let dir = TempDir::new().expect("a folder");
         let ca = Created::authority("test", now()).expect("an authority");
         fs::write(dir.path().join("ca.crt"), &ca.cert).expect("written");
@@ -44,8 +54,8 @@ impl Secure {
         let files = folder(&dir, "node", &node);
         let tls_options = ServerTlsOptions { node_name: NODE_NAME.into(), expiry_grace: Duration::from_secs(60) };
         let tls = Arc::new(ServerTls::new(Files::in_dir(files).read().expect("files"), tls_options).expect("TLS"));
-        let cluster = Cluster::start_secure(3, options, Some(tls.clone())).await;
-        Self { cluster, authority, tls, dir }
+        let cluster = Cluster::without_nodes(options, Some(tls.clone()));
+        Self { cluster, authority, ca, tls, dir }
     }
 
     /// Starts a TLS cluster with access control enabled. User `app` can read and write `app/`, and read `shared/`.
@@ -138,6 +148,33 @@ impl Secure {
     pub(crate) fn reload(&self, minutes: u64) -> bool {
         let contents = Files::in_dir(self.dir.path().join("node")).read().expect("files");
         self.tls.reload(contents, Duration::from_secs(60 * minutes), UnixTime::now()).expect("a whole")
+    }
+
+    /// Returns a revocation list that names the certificate in the folder `name`.
+    pub(crate) fn revocation_of(&self, name: &str) -> String {
+        let der = CertificateDer::from_pem_file(self.dir.path().join(name).join("tls.crt")).expect("a certificate");
+        let serial = Certificate::read(&der).expect("a certificate").serial;
+        let serial: Vec<u8> = serial.split(':').map(|byte| u8::from_str_radix(byte, 16).expect("a byte")).collect();
+        let past = rcgen::date_time_ymd(2020, 1, 1);
+        let revoked = RevokedCertParams {
+            serial_number: serial.into(),
+            revocation_time: past,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let list = CertificateRevocationListParams {
+            this_update: past,
+            next_update: rcgen::date_time_ymd(2200, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![revoked],
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        list.signed_by(&self.issuer()).expect("a list").pem().expect("text")
+    }
+
+    pub(crate) fn issuer(&self) -> Issuer<'static, KeyPair> {
+        Issuer::from_ca_cert_pem(&self.ca.cert, KeyPair::from_pem(&self.ca.key).expect("a key")).expect("an authority")
     }
 
     /// Returns a client that logs in with a password instead of a certificate.

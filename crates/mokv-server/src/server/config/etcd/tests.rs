@@ -58,6 +58,13 @@ fn members_recognize_each_other_by_the_listed_hosts() {
 }
 
 #[test]
+fn only_the_http_urls_serve_plain_clients() {
+    let config = config(&format!("{HTTPS} --listen-client-http-urls http://localhost:4001")).expect("valid");
+    let listed: Vec<String> = config.plain_listen.iter().map(ToString::to_string).collect();
+    assert_eq!(listed, ["127.0.0.1:4001", "[::1]:4001"]);
+}
+
+#[test]
 fn the_configuration_file_means_the_same_as_the_flags() {
     let yaml = "name: 'a'\nwal-dir:\nlisten-client-urls: https://0.0.0.0:2379\nlog-level: debug\n\
                 client-transport-security:\n  cert-file: c\n  key-file: k\n  client-cert-auth: false\n\
