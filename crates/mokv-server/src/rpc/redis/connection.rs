@@ -77,7 +77,8 @@ impl Connection {
         loop {
             let is_open = {
                 let _receiving = self.memory.is_held().then(|| self.budget.connection().receiving());
-                let read = poll_fn(|cx| match self.socket.poll_read(cx, self.memory.is_held()) {
+                let has_memory = self.memory.covers_read(self.needed_bytes());
+                let read = poll_fn(|cx| match self.socket.poll_read(cx, has_memory) {
                     Poll::Pending if stopping.as_mut().poll(cx).is_ready() => Poll::Ready(Some(Ok(false))),
                     Poll::Pending => outage.as_mut().poll(cx).map(|()| None),
                     Poll::Ready(is_open) => Poll::Ready(Some(is_open)),
@@ -110,7 +111,6 @@ impl Connection {
         self.session.admit().await;
         loop {
             let decoded = self.decoder.next(&mut self.socket.input, self.session.request_bytes_max());
-
             let action = match decoded {
                 Ok(Some(request)) => {
                     self.steps_bytes += request.memory_bytes();
@@ -169,7 +169,8 @@ impl Connection {
         if !self.socket.has_more || self.steps_bytes >= STEPS_BYTES_MAX {
             return Ok(false);
         }
-        match poll_fn(|cx| Poll::Ready(self.socket.poll_read(cx, self.memory.is_held()))).await {
+        let has_memory = self.memory.covers_read(self.needed_bytes());
+        match poll_fn(|cx| Poll::Ready(self.socket.poll_read(cx, has_memory))).await {
             Poll::Ready(is_open) => is_open,
             Poll::Pending => Ok(false),
         }

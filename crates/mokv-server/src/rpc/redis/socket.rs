@@ -17,7 +17,7 @@ use tokio::time::timeout;
 /// Maximum number of bytes that one read takes from the socket.
 pub(super) const READ_BYTES: usize = 16 << 10;
 
-/// The same while memory is scarce, for a connection that has reserved none.
+/// The same while memory is scarce, for a connection that has not reserved enough.
 const SHORT_READ_BYTES: usize = 512;
 
 /// Maximum size of the requests to buffer while the client is not reading replies. Many clients send a whole pipeline
