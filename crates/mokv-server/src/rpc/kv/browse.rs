@@ -124,7 +124,8 @@ impl Page {
         }
         let delimiters = other_delimiters.iter().chain([delimiter]).filter(|delimiter| !delimiter.is_empty());
         let delimiters: Vec<String> = delimiters.cloned().collect();
-        if !(search.is_empty() && pattern.is_empty()) && !delimiters.is_empty() {
+        let is_search = !search.is_empty() || !pattern.is_empty();
+        if is_search && !delimiters.is_empty() {
             return Err(status::invalid("search", "a search covers all folders, so it cannot have a delimiter"));
         }
         if pattern.len() > PATTERN_BYTES_MAX {
