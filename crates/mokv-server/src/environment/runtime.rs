@@ -7,14 +7,12 @@
 // This module implements task spawning, so it is allowed to spawn tasks and threads directly.
 #![allow(clippy::disallowed_methods)]
 
-use crate::environment::lock::Locked;
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fmt, io};
 
 use futures_util::FutureExt;
 use openraft_rt::AsyncRuntime;
@@ -22,6 +20,8 @@ use openraft_rt_tokio::TokioRuntime;
 use rand::rngs::{SmallRng, SysRng};
 use rand::{Rng, SeedableRng, TryRng};
 use tokio::task::{AbortHandle, JoinHandle};
+
+use crate::environment::lock::Locked;
 
 /// A boxed future that can be spawned as a task.
 pub type BoxTask = Pin<Box<dyn Future<Output = ()> + Send + 'static>>;

@@ -172,8 +172,7 @@ pub const REMEDY: &str = "This node may have lost votes or acknowledged writes, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::command;
-    use crate::store::{ClusterTime, Position};
+    use crate::store::{ClusterTime, Position, command};
 
     fn incarnations(numbers: &[u64]) -> IncarnationHistory {
         numbers.iter().fold(IncarnationHistory::default(), |incarnations, number| incarnations.next(*number))

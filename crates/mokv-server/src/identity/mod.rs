@@ -25,6 +25,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use file::{DecodeError, encode};
+pub use file::{Identity, Origin};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use rand::Rng;
@@ -36,9 +38,6 @@ use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::types::{IncarnationHistory, NodeId};
-
-use file::{DecodeError, encode};
-pub use file::{Identity, Origin};
 
 /// Name of the identity file in the data directory.
 pub const FILE: &str = "identity";

@@ -1,5 +1,6 @@
 //! What a node is started with: its settings and its external dependencies.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -11,7 +12,6 @@ use crate::environment::runtime::{Tasks, WallClock};
 use crate::peer::PeerNetwork;
 use crate::raft::RaftOptions;
 use crate::raft::log::LogOptions;
-use std::net::SocketAddr;
 
 /// A node's external dependencies. All nondeterminism enters through them, so that a simulator can control it.
 pub struct Environment {

@@ -18,8 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use crate::cluster::members::leave::LastMember;
-use crate::node::Node;
-use crate::node::forward;
+use crate::node::{Node, forward};
 use crate::peer::{Answer, AnswerStream, MessageStream, Peer, Question, admin_status};
 use crate::raft::admission::Admission;
 use crate::store::Position;

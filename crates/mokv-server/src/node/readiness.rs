@@ -8,7 +8,6 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use crate::cluster::bootstrap::BootstrapStatus;
 use crate::cluster::failover::CutOff;
 use crate::node::Readiness;
-
 use crate::node::backup_link::BackupLink;
 use crate::node::reads::index::ReadIndexBatcher;
 use crate::raft::room::Shortage;

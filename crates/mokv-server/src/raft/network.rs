@@ -19,7 +19,9 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either, FutureExt, select};
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
-use mokv_proto::internal::{self, append_response::Result as Answer, snapshot_chunk::Part};
+use mokv_proto::internal::append_response::Result as Answer;
+use mokv_proto::internal::snapshot_chunk::Part;
+use mokv_proto::internal::{self};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{

@@ -13,9 +13,7 @@ use tonic::{Request, Response, Status};
 
 use super::call::audit::Client;
 use super::call::status;
-use crate::node::Gate;
-use crate::node::Link;
-use crate::node::Node;
+use crate::node::{Gate, Link, Node};
 use crate::rpc::call::caller::gate_of;
 use crate::store::KeyRange;
 use crate::store::access::{Principal, Role, Rules};

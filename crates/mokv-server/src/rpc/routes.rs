@@ -29,15 +29,13 @@ use super::call::incoming::{Incoming, uses_gzip};
 use super::call::outgoing::Outgoing;
 use super::call::shape::Shape;
 use super::cluster::ClusterService;
-use super::etcd::Etcd;
-use super::etcd::error;
+use super::etcd::{Etcd, error};
 use super::inspect::InspectService;
 use super::kv::KvService;
 use crate::node::Audience::{self, Known, Role, Unauthenticated};
 use crate::node::Limits;
 use crate::node::account::CallBudget;
-use crate::store::access::Principal;
-use crate::store::access::{BACKUP, ROOT};
+use crate::store::access::{BACKUP, Principal, ROOT};
 
 /// What bounds the time and memory of a method, beyond the size of its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

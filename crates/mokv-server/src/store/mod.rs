@@ -54,11 +54,8 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use access::{Access, KeySet};
 use bytes::Bytes;
-use mokv_proto::internal::access_rules::{Mode, Restore};
-use mokv_proto::internal::{Txn, TxnOutcome};
-use tokio::sync::watch;
-
 pub use cluster_time::ClusterTime;
 pub use cost::{Cost, VISITS_MAX};
 pub use hash::StateHash;
@@ -67,6 +64,8 @@ pub use leases::{LEASES_MAX, Lease};
 pub(crate) use load::PairBatch;
 pub use load::{LoadError, Loaded, Loader};
 pub use map::size::Size;
+use mokv_proto::internal::access_rules::{Mode, Restore};
+use mokv_proto::internal::{Txn, TxnOutcome};
 pub use prefixes::Prefix;
 pub use read::forgotten::Search;
 pub use read::pin::{Checkpoint, ReadView};
@@ -76,6 +75,9 @@ pub use record::pair_ref::PairRef;
 pub use scan::{Chunk, ChunkLimit, KeyRange, Pair};
 pub use sessions::{ANSWERS_BYTES_MAX, ANSWERS_MAX, CACHED_BYTES_MAX, SESSIONS_MAX};
 pub use share::is_within_share;
+use state::{State, garbage_bytes};
+use superseded::Collected;
+use tokio::sync::watch;
 pub use txn::{PLANNED_RESULT_BYTES_MAX, TXN_RESULT_BYTES_MAX};
 pub use versions::{KeptVersions, Version};
 pub use writes::EXPIRED_MAX;
@@ -83,11 +85,7 @@ pub use writes::EXPIRED_MAX;
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::store::command::{Command, Op, Outcome, Rejection};
-use crate::types::NodeId;
-use crate::types::Start;
-use access::{Access, KeySet};
-use state::{State, garbage_bytes};
-use superseded::Collected;
+use crate::types::{NodeId, Start};
 
 /// Number of session and lease IDs to skip on restore, so that IDs issued after the backup are not reused. A 64-bit ID
 /// still allows billions of restores.

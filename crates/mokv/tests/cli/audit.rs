@@ -1,12 +1,11 @@
 //! Tests for the contents and rotation of the audit log.
 
-use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use mokv_client::{Client, ClientTls, Error};
 use serde_json::Value;

@@ -7,11 +7,10 @@ pub(super) mod marker;
 pub mod place;
 pub(super) mod sealed;
 
-use std::fmt;
-use std::io;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use bytes::Bytes;
 

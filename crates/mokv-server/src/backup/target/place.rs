@@ -1,12 +1,10 @@
 //! Opens the configured backup directory or bucket, and reopens it when its secrets change.
 
 use std::collections::BTreeMap;
-use std::env;
-use std::fmt;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{env, fmt, io};
 
 use bytes::Bytes;
 use tokio::sync::Mutex;

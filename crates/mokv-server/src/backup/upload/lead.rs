@@ -8,9 +8,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::backup::format::names::{BaseName, Note};
 use crate::backup::target::KeyIds;
-use crate::backup::upload::history;
 use crate::backup::upload::ledger::{Content, Ledger};
-use crate::backup::upload::retention;
+use crate::backup::upload::{history, retention};
 use crate::backup::{Backup, BackupError};
 use crate::raft::Leadership;
 use crate::raft::types::LogId;

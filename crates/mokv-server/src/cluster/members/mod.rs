@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mokv_proto::cluster;
-use mokv_proto::internal::access_rules::Mode;
+use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::admin_request::Change;
 use mokv_proto::internal::{AdminRequest, AdoptRequest, IdentifyRequest, IdentifyResponse, RemovedNotice};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -26,7 +26,6 @@ use crate::raft::types::{MemberInfo, NodeId};
 use crate::raft::{ChangeError, Leader, Member, Members, MembersChange, MembersState};
 use crate::types::error::RequestError;
 use crate::types::units;
-use mokv_proto::internal::access_rules::Restore;
 
 /// Polling interval while waiting for a membership change to become possible.
 const POLL: Duration = Duration::from_millis(20);

@@ -4,12 +4,13 @@
 //! client addresses, and across users within an address. A client that brute-forces passwords can therefore delay a
 //! login from another address by at most one check.
 
-use crate::environment::lock::Locked;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::environment::lock::Locked;
 
 /// Maximum number of pending logins from one IP address.
 const PENDING_MAX: usize = 1024;

@@ -11,8 +11,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::environment::lock::Locked;
-use crate::node::CallError;
-use crate::node::Node;
+use crate::node::{CallError, Node};
 use crate::store::{ChunkLimit, View};
 
 /// The size of the chunks in which a long response is read. It is small, because every connection that waits for

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use mokv_proto::internal::Outcome;
 use tokio::time::{Instant, timeout_at};
 
@@ -15,7 +16,6 @@ use crate::store::access::{Needs, Principal, Rules, RulesError};
 use crate::store::command::{self, Command};
 use crate::store::features::ETCD;
 use crate::types::error::RequestError;
-use bytes::Bytes;
 
 /// A command that visits this many keys is reported as very expensive.
 const EXPENSIVE_VISITS: u64 = VISITS_MAX / 2;

@@ -146,8 +146,7 @@ mod tests {
 
     use super::*;
     use crate::raft::Role;
-    use crate::store::Position;
-    use crate::store::command;
+    use crate::store::{Position, command};
 
     fn ms(millis: u64) -> ClusterTime {
         ClusterTime::from_millis(millis)

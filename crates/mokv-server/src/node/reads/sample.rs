@@ -1,6 +1,5 @@
 //! Samples reads to estimate the read rate for each key prefix.
 
-use crate::environment::lock::Locked;
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,6 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+
+use crate::environment::lock::Locked;
 
 /// One in this many reads is sampled, because recording every key would slow down all reads.
 const EACH: u64 = 16;

@@ -10,12 +10,11 @@
 //! previous process may have died just after a rename. A snapshot must be durable before the log entries it covers are
 //! purged.
 
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use mokv_proto::internal::{LogId, SnapshotHead};

@@ -6,6 +6,7 @@
 use std::fmt::Display;
 use std::net::SocketAddr;
 
+use itertools::Itertools;
 use tonic::codegen::http::Uri;
 use tonic::{Code, Status};
 
@@ -15,7 +16,6 @@ use crate::node::{Gate, audit};
 use crate::rpc::port::open_connections::ConnectionInfo;
 pub use crate::store::access::AUDIT as TARGET;
 use crate::store::access::Principal;
-use itertools::Itertools;
 
 /// A client's identity and address, as recorded in the audit log.
 #[derive(Debug, Clone, Default)]

@@ -11,9 +11,8 @@ use tonic::{Code, Status};
 
 use super::incoming::PREFIX_BYTES;
 use super::shape::{JsonShape, parts_bytes_max};
-use crate::node::CallError;
-use crate::node::Limits;
 use crate::node::account::{Admitted, CallBudget};
+use crate::node::{CallError, Limits};
 
 /// A body of at most this size needs no reservation. The charge for its call covers it.
 const SMALL_BYTES: usize = 1 << 10;

@@ -17,10 +17,8 @@ use tonic::{Code, Status};
 
 use super::arguments::Arguments;
 use super::shape::{self, Shape};
-use crate::node::CallError;
-use crate::node::Limits;
-use crate::node::account::CallBudget;
-use crate::node::account::Reservation;
+use crate::node::account::{CallBudget, Reservation};
+use crate::node::{CallError, Limits};
 
 /// Header that says how the messages of a call are compressed.
 pub(in crate::rpc) const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");

@@ -4,11 +4,10 @@
 //! would keep the largest buffer that a stream ever needed, for as long as the stream is open.
 
 use std::io::Write;
-use std::mem;
 use std::pin::Pin;
-use std::slice;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use std::{mem, slice};
 
 use bytes::{BufMut, Bytes};
 use flate2::Compression;
@@ -19,17 +18,15 @@ use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use prost::Message;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Body as HttpBody;
 use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Response};
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
+use tonic::{Code, Status};
 
 use super::incoming::{ENCODING, PREFIX_BYTES};
-use crate::node::account::Part;
-use crate::node::account::{CallBudget, charged};
-use tonic::Code;
+use crate::node::account::{CallBudget, Part, charged};
 
 /// Small messages of a stream are sent together, up to this many bytes.
 const FRAME_BYTES: usize = 32 << 10;

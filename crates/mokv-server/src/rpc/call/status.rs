@@ -39,21 +39,20 @@
 //! | `DEADLINE_EXCEEDED` | `DEADLINE_EXCEEDED` | | none |
 //! | `INTERNAL` | `INTERNAL` | | unknown: a bug |
 
+use std::error::Error as _;
+use std::iter::successors;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mokv_proto::phrases::METRICS_PORT;
 use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt};
+use tonic_types::{ErrorDetails, ErrorInfo, StatusExt};
 
 use crate::node::watches::WatchError;
 use crate::node::{CallError, Missing};
 use crate::store::command::Rejection;
 use crate::store::{Compacted, VISITS_MAX, ViewError};
 use crate::types::error::RequestError;
-use std::error::Error as _;
-use std::iter::successors;
-use std::sync::Arc;
-use tonic_types::ErrorInfo;
 
 /// The `domain` field of every `google.rpc.ErrorInfo` that the server returns.
 pub const DOMAIN: &str = "mokv";

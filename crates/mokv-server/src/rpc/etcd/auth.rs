@@ -24,9 +24,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Etcd, error, range};
 use crate::environment::lock::Locked;
-use crate::node::CallError;
-use crate::node::Gate;
-use crate::node::Link;
+use crate::node::{CallError, Gate, Link};
 use crate::rpc::auth::{self as native_auth};
 use crate::rpc::call::audit::Client;
 use crate::store::KeyRange;

@@ -1,18 +1,18 @@
 //! Errors for the etcd API. The messages must match etcd's exactly, because clients identify errors by comparing
 //! strings.
 
+use std::error::Error;
+use std::sync::Arc;
+
 use mokv_proto::phrases::ETCD_QUOTA;
 use tonic::{Code, Status};
 
-use crate::node::CallError;
-use crate::node::Missing;
 use crate::node::watches::WatchError;
+use crate::node::{CallError, Missing};
 use crate::rpc::call::status::cause;
 use crate::store::ViewError;
 use crate::store::command::Rejection;
 use crate::types::error::RequestError;
-use std::error::Error;
-use std::sync::Arc;
 
 /// The prefix of etcd's error messages.
 const PREFIX: &str = "etcdserver: ";

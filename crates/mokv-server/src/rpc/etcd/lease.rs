@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-
 use mokv_proto::etcd::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
@@ -11,10 +10,8 @@ use mokv_proto::etcd::etcdserverpb::{
 };
 use tonic::{Code, Request, Response, Status};
 
-use super::write;
-use super::{Etcd, error, unexpected};
-use crate::node::Fresh;
-use crate::node::Gate;
+use super::{Etcd, error, unexpected, write};
+use crate::node::{Fresh, Gate};
 use crate::rpc::call::incoming::Requests;
 use crate::rpc::call::outgoing::Responses;
 use crate::rpc::kv::lease::keep_alives;

@@ -15,13 +15,9 @@ use mokv_proto::internal::{self, txn_op};
 use tonic::{Code, Request, Response, Status};
 
 use super::commands::check_sizes;
-use super::queue::{failed, members, while_held};
-use super::queue::{first, join};
-use super::write;
-use super::{Etcd, deadline, pair, unexpected};
-use crate::node::CallError;
-use crate::node::Fresh;
-use crate::node::Gate;
+use super::queue::{failed, first, join, members, while_held};
+use super::{Etcd, deadline, pair, unexpected, write};
+use crate::node::{CallError, Fresh, Gate};
 use crate::store::command::{self, OutcomeResult};
 
 #[tonic::async_trait]

@@ -15,9 +15,8 @@ use tonic::{Code, Request, Response, Status};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Etcd, Release, error};
-use crate::node::Fresh;
-use crate::node::Readiness;
 use crate::node::diagnosis::observer;
+use crate::node::{Fresh, Readiness};
 use crate::store::access::{Needs, ROOT};
 use crate::store::{KeyRange, Pair, View};
 

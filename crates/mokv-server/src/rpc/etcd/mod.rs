@@ -19,9 +19,8 @@ mod txn;
 mod walk;
 mod watch;
 
-use std::sync::Arc;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use mokv_proto::etcd::etcdserverpb::ResponseHeader;
 use mokv_proto::etcd::mvccpb::KeyValue;
@@ -30,9 +29,7 @@ use tonic::{Code, Request, Status};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(super) use self::require_leader::RequiredLeader;
-use crate::node::Fresh;
-use crate::node::Gate;
-use crate::node::{Freshness, Node};
+use crate::node::{Fresh, Freshness, Gate, Node};
 use crate::rpc::call::caller::gate_of;
 use crate::rpc::call::deadline;
 use crate::store::command::{Command, OutcomeResult};

@@ -11,12 +11,8 @@ use tokio::task::yield_now;
 use tonic::Status;
 
 use super::range;
-use super::range::view;
-use super::range::{Survey, collect};
-use crate::node::CallError;
-use crate::node::Fresh;
-use crate::node::Gate;
-use crate::node::HeldView;
+use super::range::{Survey, collect, view};
+use crate::node::{CallError, Fresh, Gate, HeldView};
 
 /// Maximum number of guards. Each nests the transaction one level deeper, and protobuf decoders limit the depth.
 const GUARDS_MAX: usize = 16;

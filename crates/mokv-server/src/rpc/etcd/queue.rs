@@ -12,18 +12,13 @@ use tonic::{Code, Status};
 
 use super::commands::check_sizes;
 use super::lease::grant;
-use super::write;
-use super::{Etcd, error, unexpected};
-use crate::node::CallError;
-use crate::node::Fresh;
-use crate::node::Freshness;
-use crate::node::Gate;
+use super::{Etcd, error, unexpected, write};
 use crate::node::watches::WatchError;
+use crate::node::{CallError, Fresh, Freshness, Gate};
 use crate::rpc::kv::watch::at;
-use crate::store::View;
 use crate::store::access::Needs;
 use crate::store::command::{self, Command, Op, OutcomeResult};
-use crate::store::{KeyRange, Pair};
+use crate::store::{KeyRange, Pair, View};
 
 /// TTL in seconds of the lease that is created when a lock or election request does not specify one.
 const TTL: i64 = 60;

@@ -14,18 +14,12 @@ use prost::Message;
 use tokio::task::yield_now;
 use tonic::{Code, Status};
 
-use super::fresh_keys;
 use super::walk::{Filter, Walk, limit_of, needs_sorting};
-use super::{Etcd, error, pair, range};
-use crate::node::CallError;
-use crate::node::Fresh;
-use crate::node::Gate;
+use super::{Etcd, error, fresh_keys, pair, range};
 use crate::node::account::Part;
-use crate::node::{CHUNK, HeldView};
+use crate::node::{CHUNK, CallError, Fresh, Gate, HeldView};
 use crate::rpc::call::outgoing::{Large, Responses};
-use crate::store::Compacted;
-use crate::store::ViewError;
-use crate::store::{KeyRange, View};
+use crate::store::{Compacted, KeyRange, View, ViewError};
 
 /// Memory that a collected pair takes apart from its key and value, including its share of the room for sorting.
 pub(super) const PAIR_BYTES: usize = 256;

@@ -10,11 +10,9 @@ use mokv_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamRes
 use tokio::task::yield_now;
 use tonic::Status;
 
-use super::fresh_keys;
-use super::range::check_not_compacted;
-use super::range::{check, ending, piece};
+use super::range::{check, check_not_compacted, ending, piece};
 use super::walk::{Walk, needs_sorting};
-use super::{Etcd, range};
+use super::{Etcd, fresh_keys, range};
 use crate::node::Gate;
 use crate::rpc::call::outgoing::{Large, Responses};
 use crate::store::access::Needs;

@@ -20,14 +20,11 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::range::PAIR_BYTES;
-use super::range::check_not_compacted;
+use super::range::{PAIR_BYTES, check_not_compacted};
 use super::{Etcd, pair, range};
-use crate::node::CallError;
-use crate::node::Gate;
-use crate::node::Watch;
 use crate::node::account::{CALL_BYTES, Reservation};
 use crate::node::watches::WatchError;
+use crate::node::{CallError, Gate, Watch};
 use crate::rpc::call::audit::Client;
 use crate::rpc::call::incoming::Requests;
 use crate::rpc::call::outgoing::Responses;

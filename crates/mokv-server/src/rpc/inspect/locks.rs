@@ -8,8 +8,7 @@ use mokv_proto::inspect::{ListLocksResponse, Lock, Place};
 use tonic::Status;
 
 use crate::node::Gate;
-use crate::store::KeyRange;
-use crate::store::{Lease, Pair};
+use crate::store::{KeyRange, Lease, Pair};
 use crate::types::units::millis;
 
 /// Maximum number of locks in one response.

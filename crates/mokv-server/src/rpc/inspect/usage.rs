@@ -8,9 +8,7 @@ use bytes::Bytes;
 use mokv_proto::inspect::{GetUsageRequest, GetUsageResponse, LimitedPrefix, PrefixUsage};
 use tonic::Status;
 
-use crate::node::Fresh;
-use crate::node::Gate;
-use crate::node::Node;
+use crate::node::{Fresh, Gate, Node};
 use crate::store::{Cursor, KeyRange};
 
 /// Default number of prefixes in a usage report.

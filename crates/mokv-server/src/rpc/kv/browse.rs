@@ -7,6 +7,7 @@ use bytes::Bytes;
 use memchr::memmem::{self, Finder};
 use mokv_proto::api::browse_request::Only;
 use mokv_proto::api::{BrowseRequest, BrowseResponse, Folder};
+use mokv_proto::pattern::KeyPattern;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -14,7 +15,6 @@ use super::convert;
 use super::operations::Operations;
 use crate::rpc::call::status;
 use crate::store::{ChunkLimit, KeyRange, View};
-use mokv_proto::pattern::KeyPattern;
 
 /// Default number of entries (keys and folders) per page.
 const LIMIT: u32 = 100;

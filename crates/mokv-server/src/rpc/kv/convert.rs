@@ -7,16 +7,15 @@ use std::borrow::Cow;
 use std::fmt::Display;
 use std::time::Duration;
 
+use bytes::Bytes;
 use mokv_proto::{api, internal};
 use tonic::Status;
 
-use crate::node::TooLong;
-use crate::node::{Consistency, Freshness, Limits};
+use crate::node::{Consistency, Freshness, Limits, TooLong};
 use crate::rpc::call::status;
 use crate::store::command::{self, Command, Op, RequestId};
 use crate::store::{ClusterTime, KeyRange, Pair, Record};
 use crate::types::units::millis;
-use bytes::Bytes;
 
 /// Upper limit for a key's TTL: 1,000 years. This keeps expiry times from overflowing.
 pub(in crate::rpc) const TTL_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);

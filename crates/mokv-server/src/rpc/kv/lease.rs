@@ -8,8 +8,7 @@ use tonic::Status;
 
 use super::convert;
 use super::operations::Operations;
-use crate::node::CallError;
-use crate::node::Gate;
+use crate::node::{CallError, Gate};
 use crate::rpc::call::incoming::Requests;
 use crate::rpc::call::outgoing::Responses;
 use crate::rpc::call::status;

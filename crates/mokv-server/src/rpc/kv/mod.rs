@@ -18,8 +18,7 @@ use tonic::{Request, Response, Status};
 
 use self::list::Query;
 use self::operations::Operations;
-use crate::node::HeldView;
-use crate::node::Node;
+use crate::node::{HeldView, Node};
 use crate::rpc::call::caller::gate_of;
 use crate::rpc::call::incoming::Requests;
 use crate::rpc::call::outgoing::Responses;

@@ -11,10 +11,7 @@ use mokv_proto::{api, internal};
 use tonic::Status;
 
 use super::{convert, txn};
-use crate::node::CallError;
-use crate::node::Fresh;
-use crate::node::Gate;
-use crate::node::{Freshness, Limits};
+use crate::node::{CallError, Fresh, Freshness, Gate, Limits};
 use crate::rpc::call::status;
 use crate::store::command::{self, Command, Outcome, OutcomeResult};
 use crate::store::{ChunkLimit, ClusterTime, KeyRange, Lookup, View};

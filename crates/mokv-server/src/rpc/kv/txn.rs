@@ -13,8 +13,7 @@ use prost::Message;
 use tonic::Status;
 
 use super::convert::{self, Invalid};
-use crate::node::Limits;
-use crate::node::TooLong;
+use crate::node::{Limits, TooLong};
 use crate::rpc::call::status;
 use crate::store::ClusterTime;
 use crate::store::command::{self, Command, Op};

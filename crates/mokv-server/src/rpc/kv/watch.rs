@@ -18,12 +18,8 @@ use tokio::time::{Instant, sleep_until};
 use tonic::{Request, Response, Status};
 
 use super::convert;
-use crate::node::CallError;
-use crate::node::Fresh;
-use crate::node::Watch;
-use crate::node::chunk_for;
 use crate::node::watches::WatchError;
-use crate::node::{Consistency, Limits, Node, Staleness};
+use crate::node::{CallError, Consistency, Fresh, Limits, Node, Staleness, Watch, chunk_for};
 use crate::rpc::call::caller::gate_of;
 use crate::rpc::call::{deadline, status};
 use crate::store::{Change, Changes, KeyRange, Pair, Record, ViewError};

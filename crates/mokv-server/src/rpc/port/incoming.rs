@@ -24,8 +24,7 @@ use tokio_util::io::poll_read_buf;
 
 use super::authority::{AuthorityFilter, PREFACE};
 use super::joined_writes::JoinedWrites;
-use super::open_connections::Addresses;
-use super::open_connections::{ConnectionInfo, OpenConnection, OpenConnections};
+use super::open_connections::{Addresses, ConnectionInfo, OpenConnection, OpenConnections};
 use super::strangers::UnauthenticatedConnections;
 use super::tls::{Tls, Transport};
 

@@ -9,8 +9,7 @@ use tokio::sync::watch;
 use super::incoming::Connection;
 use super::{HttpService, http1, http2};
 use crate::environment::runtime::Tasks;
-use crate::node::account::Account;
-use crate::node::account::Windows;
+use crate::node::account::{Account, Windows};
 
 /// Serves `connections` until `shutdown` completes. Then closes the listener, and waits for the HTTP/2 connections to
 /// finish their open requests. HTTP/1.1 connections start to close when `stopping` becomes `true`.

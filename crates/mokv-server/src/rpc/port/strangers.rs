@@ -4,12 +4,13 @@
 //! At the limit, each new connection evicts the oldest unauthenticated one. Legitimate clients authenticate within
 //! milliseconds, so they are very unlikely to be evicted.
 
-use crate::environment::lock::Locked;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::oneshot;
+
+use crate::environment::lock::Locked;
 
 /// Registry of the connections that have not made an authenticated request yet. Cheap to clone.
 #[derive(Debug, Clone)]

@@ -10,10 +10,7 @@ use bytes::Bytes;
 use mokv_proto::internal::{self, Compare, Txn, TxnOp, compare, txn_op};
 
 use super::reply::{Answer, Failure};
-use crate::node::Fresh;
-use crate::node::Gate;
-use crate::node::Pinned;
-use crate::node::TooLong;
+use crate::node::{Fresh, Gate, Pinned, TooLong};
 use crate::store::access::Needs;
 use crate::store::command::{self, Command, Op};
 use crate::store::{KeyRange, Record};

@@ -7,6 +7,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -19,10 +20,8 @@ use super::session::{Action, Session};
 use super::socket::Socket;
 use super::step::Step;
 use crate::node::Staleness;
-use crate::node::account::CallBudget;
-use crate::node::account::Reservation;
+use crate::node::account::{CallBudget, Reservation};
 use crate::rpc::metrics::redis::RedisMetrics;
-use std::time::Duration;
 
 /// Limits on the number and the memory of the commands in one batch.
 const STEPS_MAX: usize = 1000;

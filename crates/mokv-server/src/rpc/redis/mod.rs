@@ -57,8 +57,7 @@ use super::port::open_connections::{Addresses, OpenConnections};
 use super::port::strangers::UnauthenticatedConnections;
 use super::port::tls::{Tls, Transport};
 use crate::node::Node;
-use crate::node::account::CallBudget;
-use crate::node::account::Culprit;
+use crate::node::account::{CallBudget, Culprit};
 
 /// The server of the Redis port. See [`Server::redis`](super::Server::redis).
 #[derive(Debug)]

@@ -3,11 +3,10 @@
 use std::fmt::Write;
 
 use bytes::{Bytes, BytesMut};
-
-use crate::node::CallError;
-use crate::node::Missing;
-use crate::types::error::RequestError;
 use tonic::Status;
+
+use crate::node::{CallError, Missing};
+use crate::types::error::RequestError;
 
 /// Maximum number of bytes that the encoding adds to the content of a reply.
 const FRAMING_BYTES: usize = 32;

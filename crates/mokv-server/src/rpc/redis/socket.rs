@@ -5,14 +5,13 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-
-use crate::node::account::Part;
-use crate::node::account::{ConnectionBudget, Reservation};
-use std::time::Duration;
 use tokio::time::timeout;
+
+use crate::node::account::{ConnectionBudget, Part, Reservation};
 
 /// Maximum number of bytes that one read takes from the socket.
 pub(super) const READ_BYTES: usize = 16 << 10;

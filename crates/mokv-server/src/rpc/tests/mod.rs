@@ -26,6 +26,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -35,13 +36,11 @@ use super::{DOMAIN, Server, Service};
 use crate::cluster::bootstrap::core::Mode;
 use crate::environment::disk::OsDisk;
 use crate::environment::runtime::Tasks;
-use crate::node::Gate;
 use crate::node::account::CallBudget;
-use crate::node::{Environment, Limits, Node, NodeOptions, Readiness};
+use crate::node::{Environment, Gate, Limits, Node, NodeOptions, Readiness};
 use crate::raft::RaftOptions;
 use crate::raft::log::LogOptions;
 use crate::store::access::Principal;
-use tokio::time::Instant;
 
 /// Configuration of a test node.
 struct Setup {

@@ -12,6 +12,7 @@ use mokv_proto::cluster::cluster_client::ClusterClient;
 use mokv_proto::inspect::inspect_client::InspectClient;
 use serde_json::Value;
 use tokio::time::Instant;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
@@ -20,18 +21,13 @@ use tonic::codegen::http::{Request, Response, StatusCode};
 
 use super::problem::Problem;
 use super::{HttpService, Web, respond};
-use crate::node::Admission;
-use crate::node::Gate;
-use crate::node::Link;
-use crate::node::Node;
-use crate::node::Proof;
 use crate::node::account::CallBudget;
+use crate::node::{Admission, Gate, Link, Node, Proof};
 use crate::rpc::call::audit::Client;
 use crate::rpc::call::caller::STRANGER_REQUEST_BYTES_MAX;
 use crate::rpc::call::http::{self, BodyError, Content, Reply};
 use crate::rpc::port::open_connections::ConnectionInfo;
 use crate::rpc::routes::audience_of;
-use tonic::Status;
 
 /// The W3C Trace Context header that identifies the client's span.
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");

@@ -165,10 +165,8 @@ fn http_status(code: Code, reason: &str) -> StatusCode {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    use crate::store::Compacted;
-    use crate::store::ViewError;
     use crate::store::command::Rejection;
+    use crate::store::{Compacted, ViewError};
     use crate::types::error::RequestError;
 
     #[test]

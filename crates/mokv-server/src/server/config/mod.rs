@@ -12,7 +12,7 @@ pub(super) mod memory;
 mod security;
 mod settings;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -21,19 +21,15 @@ pub use layer::Layer;
 pub use memory::MemoryPlan;
 pub use security::{PeerTlsConfig, TlsConfig};
 pub use settings::{SETTINGS, Setting};
-
 use tonic::codegen::http::Uri;
 
 use self::addresses::Addresses;
 use self::security::Security;
-use crate::backup::BackupOptions;
-use crate::backup::place;
+use crate::backup::{BackupOptions, place};
 use crate::cluster::bootstrap::core::Mode;
 use crate::node::{ClientPolicy, Limits};
-pub use crate::types::units::EncryptKey;
 use crate::types::units::{self, HostPort, parse_bool};
-pub use crate::types::units::{parse_duration, parse_size};
-use std::net::SocketAddr;
+pub use crate::types::units::{EncryptKey, parse_duration, parse_size};
 
 /// Maximum length of a node name. The limit comes from Serf.
 pub(super) const NODE_NAME_CHARS_MAX: usize = 128;

@@ -2,16 +2,15 @@
 //! certificate. No combination of the settings here lets a client act as a node, except no TLS at all and `tls-mode:
 //! prefer`.
 
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use mokv_tls::{Files, ServerTlsOptions};
 
-use super::HostPort;
 use super::layer::split_list;
-use super::{ConfigError, Layers, layer};
+use super::{ConfigError, HostPort, Layers, layer};
 use crate::node::{ClientCert, ClientPolicy, PlainClients};
 use crate::types::units::{self, parse_bool};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// The TLS settings of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -21,7 +21,9 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Args;
+use format::Format;
 use mokv_client::{Client, Error, Set};
+use record::{BadLine, Record, Sink};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -37,8 +39,6 @@ use crate::output::progress::Progress;
 use crate::process::signals::Signals;
 use crate::transfer::etcd::{self, CopyOptions, EtcdArgs};
 use crate::transfer::exported::Exported;
-use format::Format;
-use record::{BadLine, Record, Sink};
 
 /// Maximum number of parsed records buffered between the reader thread and the writers.
 const READ_AHEAD: usize = 256;

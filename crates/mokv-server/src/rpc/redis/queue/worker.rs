@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools;
-use mokv_proto::internal::{Txn, TxnOutcome};
+use mokv_proto::internal::{Outcome, Txn, TxnOutcome};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 
@@ -13,9 +13,7 @@ use super::core::{Commit, Core, Next, Screen};
 use super::group::Group;
 use super::job::{Done, Job, Obstacle, Ticket};
 use crate::environment::mutants::mutant;
-use crate::node::CallError;
-use crate::node::Freshness;
-use crate::node::Gate;
+use crate::node::{CallError, Freshness, Gate};
 use crate::rpc::metrics::redis::RedisMetrics;
 use crate::rpc::redis::attempt::Attempt;
 use crate::rpc::redis::reply::Reply;
@@ -25,7 +23,6 @@ use crate::store::command::{self, Command, Op, OutcomeResult};
 use crate::store::features::ETCD;
 use crate::types::error::RequestError;
 use crate::types::units::millis;
-use mokv_proto::internal::Outcome;
 
 /// Timeout for one request to the leader. The request is then retried, because the leader may have been replaced.
 const TRY_TIMEOUT: Duration = Duration::from_millis(500);

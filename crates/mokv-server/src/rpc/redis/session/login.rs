@@ -1,18 +1,14 @@
 //! Identifies the client, by its certificate or by `AUTH`.
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::Session;
-use crate::node::Admission;
-use crate::node::Audience;
-use crate::node::CallError;
-use crate::node::Link;
-use crate::node::Proof;
+use crate::node::{Admission, Audience, CallError, Link, Proof};
 use crate::rpc::redis::queue::REPLY_TIMEOUT;
 use crate::rpc::redis::reply::{Answer, Failure, OK, Reply};
 use crate::store::access::Principal;
 use crate::types::error::RequestError;
-use tokio::time::Instant;
 
 /// As in Redis, `AUTH` without a user name logs in as this user.
 const DEFAULT_USER: &[u8] = b"default";

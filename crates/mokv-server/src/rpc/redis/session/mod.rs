@@ -20,18 +20,12 @@ use super::queue::{Queue, REPLY_TIMEOUT};
 use super::reply::{Answer, Failure, OK, Protocol, Reply};
 use super::shared::{Shared, User};
 use super::step::Step;
-use crate::node::CallError;
-use crate::node::Fresh;
-use crate::node::Gate;
-use crate::node::Missing;
-use crate::node::account::CallBudget;
-use crate::node::account::Reservation;
-use crate::node::{Freshness, Node};
+use crate::node::account::{CallBudget, Reservation};
+use crate::node::{CallError, Fresh, Freshness, Gate, Missing, Node};
 use crate::rpc::call::caller::STRANGER_REQUEST_BYTES_MAX;
 use crate::rpc::port::open_connections::ConnectionInfo;
 use crate::store::KeyRange;
-use crate::store::access::Needs;
-use crate::store::access::Principal;
+use crate::store::access::{Needs, Principal};
 use crate::types::error::RequestError;
 
 /// Maximum size of the replies to one batch of reads. They are sent before further reads run.

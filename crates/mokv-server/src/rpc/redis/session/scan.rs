@@ -8,8 +8,7 @@ use crate::node::CallError;
 use crate::rpc::redis::arguments::{integer, keyword};
 use crate::rpc::redis::glob;
 use crate::rpc::redis::reply::{Answer, Failure, Reply};
-use crate::store::View;
-use crate::store::{ChunkLimit, KeyRange};
+use crate::store::{ChunkLimit, KeyRange, View};
 
 /// Maximum size of a list of keys.
 const LIST_BYTES_MAX: usize = 16 << 20;

@@ -25,10 +25,8 @@ use tonic::codegen::http::{Method, Request, Response, StatusCode};
 use tonic::{Code, Status};
 
 use self::json::Object;
-use crate::node::CallError;
-use crate::node::Link;
 use crate::node::account::{CallBudget, PARSE_SLOWDOWN};
-use crate::node::{Limits, Node};
+use crate::node::{CallError, Limits, Link, Node};
 use crate::rpc::call::caller::{self};
 use crate::rpc::call::http::{
     BodyError, Content, Fields, Reply, exactly, framed, grpc_call, has_too_many_values, read_body, text,
