@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A mutex whose state is whole after every statement, so that a panic cannot leave it half changed.
+/// A mutex that ignores poisoning. Use it only if a panic cannot leave the protected state half changed.
 pub(crate) trait Locked<T> {
     /// Locks the mutex, and ignores poisoning.
     fn locked(&self) -> MutexGuard<'_, T>;

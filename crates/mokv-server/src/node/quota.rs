@@ -1,7 +1,7 @@
 //! The memory quota. The leader admits a write by what it adds to the store, and counts the writes in flight too.
 //!
-//! What a write adds depends on the writes before it. While the most that all of them can add fits, they run side by
-//! side. Otherwise a write waits until the others are applied, because its exact growth is known then.
+//! The growth of a write depends on the writes before it, so each write in flight counts with its maximum growth. If
+//! that sum would exceed the quota, a new write waits for the others. Its exact growth is known then.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -72,7 +72,8 @@ enum Decision {
 }
 
 impl Usage {
-    /// Decides on a write that adds `at_most` bytes in any state, and `now()` bytes in the current one.
+    /// Decides on a write. `at_most` is its maximum growth in bytes, and `now` computes its growth in the current
+    /// store.
     fn decide(self, at_most: u64, now: impl FnOnce() -> u64) -> Decision {
         let Self { used, in_flight, quota, slack } = self;
         let limit = quota.saturating_add(slack);
@@ -132,7 +133,8 @@ impl Node {
         let now = || if let [command] = commands { store.growth(command) } else { at_most };
         let Shared { bytes: counted, waiting, .. } = &*self.inner.in_flight.0;
         loop {
-            // Read the writes in flight first. A write that is applied in between then counts twice, and not never.
+            // Read the counter before the store's size. A write that is applied in between is then counted twice, which
+            // is safe.
             let in_flight = counted.load(SeqCst);
             let used = of_voter.map_or_else(|| store.data_bytes(), |(used, _)| used);
             let usage = Usage { used, in_flight, quota, slack: limits.request_bytes_max as u64 };

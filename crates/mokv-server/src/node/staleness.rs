@@ -18,7 +18,7 @@ use crate::types::error::RequestError;
 /// Maximum random delay before a stale watch is ended. It keeps the clients from all reconnecting at once.
 const SPREAD: Duration = Duration::from_millis(250);
 
-/// Reason why this node cannot serve. The more certain it is that watches miss changes, the greater the reason compares.
+/// Reason why this node cannot serve. Later variants are more serious for watches, and compare as greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Staleness {
     /// This node cannot serve all calls, but its watches are current.

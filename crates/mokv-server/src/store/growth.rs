@@ -134,7 +134,8 @@ impl Pairs {
 /// Returns the most that `op` can add to the store, whatever other writes do before it. `kept_bytes` returns the size
 /// of a key's current pair if its versions are kept, because the first version copies that pair.
 pub(super) fn growth_max(op: &Op, value_bytes_max: usize, kept_bytes: impl Fn(&[u8]) -> Option<u64>) -> u64 {
-    // `value_bytes` is `None` if the write keeps the value, which an earlier write may still enlarge.
+    // If a write keeps the current value, `value_bytes` is `None`. Assume the largest value then, because another write
+    // may replace it first.
     let of_key = |key: &[u8], value_bytes: Option<usize>| {
         let pair_bytes = |value_bytes: usize| (key.len() + value_bytes) as u64 + OVERHEAD_BYTES;
         let version_bytes =
@@ -147,7 +148,8 @@ pub(super) fn growth_max(op: &Op, value_bytes_max: usize, kept_bytes: impl Fn(&[
         Op::Increment(increment) => of_key(&increment.key, Some(NUMBER_BYTES)),
         Op::Txn(txn) => larger_branch(txn, &of_set),
         Op::GrantLease(_) => OVERHEAD_BYTES,
-        // Sessions do not count, because their total size is limited, and clients need them to delete keys.
+        // Other commands are exempt from the quota. That includes opening a session, which a client needs to delete
+        // keys.
         _ => 0,
     }
 }

@@ -1,4 +1,4 @@
-//! The names and the encoding of backup objects, and what they say can be restored.
+//! The names and the encoding of backup objects, and the catalog of the points that they can restore.
 
 pub mod catalog;
 pub(super) mod clock;

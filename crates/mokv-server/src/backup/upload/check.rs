@@ -123,7 +123,7 @@ impl Shipper<'_> {
             if let Some(defect) = self.check_key(&found.outline.catalog, base).await? {
                 return Ok(Some(defect));
             }
-            // Read the newest log object too, because the previous leader may have had another key.
+            // Also read the newest log object, because the previous leader may have encrypted it with another key.
             newest = found.logs.last().map(|log| log_path("", log));
         }
         let defect = self.read_suspects(base, newest, found).await?;

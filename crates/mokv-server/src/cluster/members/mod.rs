@@ -306,7 +306,8 @@ impl Membership {
                 newcomer.name
             )));
         }
-        // A member without the setting learns from the log that it must not serve the empty store.
+        // Wait until the log says that a restore is awaited. Otherwise a newcomer without `restore-from` would serve
+        // the empty store.
         if !newcomer.restores && self.store.restore() == Restore::None && self.store.awaits_restore(self.restores) {
             return Err(RequestError::Unavailable { reason: "the cluster is preparing its restore: try again".into() });
         }

@@ -31,7 +31,8 @@ pub(crate) enum Link<'a> {
     PlainRefused,
     /// With TLS.
     Secure { identity: &'a Identity, has_certificate: bool },
-    /// With TLS, under the name that only nodes use. It serves no call of a client, whatever the certificate is.
+    /// With TLS and the server name that is reserved for nodes. Calls of clients are refused, whatever the certificate
+    /// is.
     Peer(&'a Identity),
 }
 

@@ -116,8 +116,9 @@ impl Node {
     /// Like [`Node::log_in`], but returns no token. Redis clients send the password on every connection, so a correct
     /// password is cached to avoid hashing it each time.
     ///
-    /// Without a leader, this node's copy of the rules may accept the password, but never refuses it. That is safe,
-    /// because every read and write checks again that the password is still the user's.
+    /// Without a leader, the password is checked against this node's copy of the rules. A match logs the client in,
+    /// which is safe because every read and write checks the password again. A mismatch returns a temporary error,
+    /// because the copy may be outdated.
     ///
     /// # Errors
     ///

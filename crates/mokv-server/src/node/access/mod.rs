@@ -133,7 +133,7 @@ impl Node {
         self.authorize_read(principal, key)
     }
 
-    /// Like [`Node::authorize`], for a request that neither reads nor changes what a restore brings.
+    /// Like [`Node::authorize`], but also works while the cluster awaits its restore.
     fn check_permissions(&self, principal: &Principal, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {
         if !self.store().has_permissions() {
             return match *principal != Principal::Node && self.awaits_permissions() {
@@ -165,7 +165,7 @@ impl Node {
         if self.awaits_restore() { Err(self.restoring()) } else { Ok(()) }
     }
 
-    /// Returns whether permissions are checked, whether violations are refused or only logged.
+    /// Returns whether permissions are on, or in report-only mode.
     pub(crate) fn has_permissions(&self) -> bool {
         self.store().has_permissions()
     }

@@ -104,8 +104,8 @@ impl CallBudget {
         &self.0.connection
     }
 
-    /// Returns whether the budget belongs to an HTTP request. That request has already paid for the messages that it
-    /// passes to the gRPC services.
+    /// Returns whether this is the budget of an HTTP request. The gRPC calls that it makes need no memory for their
+    /// requests, because the HTTP body is charged.
     pub(crate) fn is_http(&self) -> bool {
         self.0.is_http
     }
@@ -234,7 +234,8 @@ impl CallBudget {
         }
     }
 
-    /// Reserves memory for a result that is gathered from several steps. These then reserve none of their own.
+    /// Reserves memory for a result that several calls build together. Those calls then reserve no memory for their own
+    /// results.
     pub(crate) async fn reserve_all_results(&self, bytes: usize) -> Reservation {
         let reservation = self.wait_for_results(bytes).await;
         self.state().has_all_results = self.is_http();

@@ -209,13 +209,13 @@ impl ConnectionBudget {
         self.held(part) > SMALL_BYTES_MAX && self.is_used_up(part)
     }
 
-    /// Returns whether the part is more than half full, for all connections together.
+    /// Returns whether all connections together use more than half of the memory of `part`.
     pub fn is_scarce(&self, part: Part) -> bool {
         let main = &self.pool(part).main;
         main.used.load(Relaxed) > main.capacity / 2
     }
 
-    /// Returns whether more of the part is in use than there is, by all connections together.
+    /// Returns whether all connections together use more memory than `part` has.
     pub fn is_used_up(&self, part: Part) -> bool {
         let main = &self.pool(part).main;
         main.used.load(Relaxed) > main.capacity

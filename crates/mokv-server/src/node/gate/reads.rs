@@ -16,12 +16,13 @@ use crate::store::{
 };
 use crate::types::error::RequestError;
 
-/// Says how recent the store is known to be. Every read takes one, so that none can skip its wait by mistake.
+/// Proof that the caller has waited for the store to be recent enough. Every read requires one, so no read can skip the
+/// wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fresh(Consistency);
 
 impl Fresh {
-    /// The store may be stale. This is for a read that goes on from an earlier one, or whose result a commit verifies.
+    /// Allows a read of stale data. Use it to continue an earlier read, or if a commit will verify the result.
     pub(crate) const LOCAL: Self = Self(Consistency::Local);
 
     /// Returns the consistency level that a read has.
@@ -97,7 +98,8 @@ impl Gate {
         self.budget.read_once(self.unindexed_view(fresh, range, revision)?, read).await
     }
 
-    /// Returns a view of the whole store for computing a hash, which could confirm a guessed value.
+    /// Returns a view of the whole store for computing its hash. The client must be allowed to read all keys, because a
+    /// hash can confirm a guessed value.
     pub(crate) async fn view_to_hash(&self, _: Fresh, revision: u64) -> Result<View, CallError> {
         let view = self.checked(Needs::nothing, |store| store.view(revision))?;
         if !self.node.may_see_fingerprints(&self.principal) {
@@ -165,9 +167,9 @@ impl Gate {
         checkpoint.ok_or_else(|| RequestError::Unavailable { reason: "it has no state yet".into() })
     }
 
-    /// Returns the latest users, roles and permissions. The call's audience decides who may see them.
+    /// Returns the latest users, roles and permissions. The caller must check that the client may see them.
     pub(crate) async fn rules(&self) -> Result<Arc<Access>, RequestError> {
-        // A restore brings the users, but an operator may prepare some before it.
+        // Let a caller with a node certificate see the rules before a restore, so that an operator can add users.
         if self.principal != Principal::Node {
             self.node.check_has_data()?;
         }
@@ -192,7 +194,7 @@ impl Pinned {
         self.view.as_ref().map_or(0, ReadView::revision)
     }
 
-    /// Fails unless the client may read `key`. Use it before showing the client a value that it has not committed.
+    /// Fails unless the client may read `key`. Call this before returning a value that an uncommitted write has set.
     pub(crate) fn require_read(&self, key: &[u8]) -> Result<(), RequestError> {
         self.gate.node.read_sample().note(key);
         self.gate.node.authorize_read(&self.gate.principal, key)

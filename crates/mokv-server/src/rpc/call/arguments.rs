@@ -18,7 +18,7 @@ pub(in crate::rpc) struct Arguments {
 }
 
 impl Arguments {
-    /// Returns `None` if `path` is no method of a client.
+    /// Prepares to record a call of the gRPC method at `path`. Returns `None` if the method is unknown.
     pub(in crate::rpc) fn of_call(path: &str) -> Option<Self> {
         Some(Self { request_type: shape::request_type(path)?, words: Arc::default() })
     }

@@ -66,7 +66,7 @@ pub(in crate::rpc) struct Audited {
     pub(in crate::rpc) uri: Uri,
     /// Whether this is an administrative call, which is logged whatever its result.
     pub(in crate::rpc) is_admin_call: bool,
-    /// What an administrative call names.
+    /// The arguments of an administrative call.
     pub(in crate::rpc) arguments: Option<Arguments>,
     /// Finishes an administrative call whose client has gone.
     pub(in crate::rpc) tasks: Tasks,

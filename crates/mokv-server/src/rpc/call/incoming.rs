@@ -1,6 +1,6 @@
 //! Reads the messages of a gRPC request. Each is measured, and its memory reserved, before it is decoded.
 //!
-//! A malformed message gets the code that tonic would use.  The middleware translates that for each API.
+//! A malformed message gets the code that tonic would use. The middleware translates that for each API.
 
 use std::io::Read;
 

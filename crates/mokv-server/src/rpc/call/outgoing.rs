@@ -58,7 +58,7 @@ pub(in crate::rpc) enum Large<A> {
 pub(in crate::rpc) struct Outgoing {
     pub(in crate::rpc) budget: CallBudget,
     pub(in crate::rpc) uses_gzip: bool,
-    /// Puts the error that ends a stream into the words of its API.
+    /// Translates the error that ends a stream for the stream's API.
     pub(in crate::rpc) translate: fn(Status) -> Status,
 }
 

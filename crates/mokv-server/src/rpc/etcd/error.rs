@@ -17,7 +17,7 @@ use crate::types::error::RequestError;
 /// The prefix of etcd's error messages.
 const PREFIX: &str = "etcdserver: ";
 
-/// The source of a status that is in etcd's words already.
+/// Marks a status that has already been translated to an etcd error.
 #[derive(Debug, thiserror::Error)]
 #[error("an error of the etcd API")]
 struct Translated(#[source] Option<CallError>);

@@ -31,7 +31,7 @@ pub(super) async fn begin(
     }
     let fresh = fresh_keys(&gate, request.serializable).await?;
     let keys = range(&request.key, &request.range_end);
-    // Refuse the call itself, and not only its first chunk.
+    // Check before the stream begins, so that the client gets the error as the result of its call.
     gate.require(|| Needs::read(keys.clone()))?;
     let newest = etcd.node.revision();
     let revision = u64::try_from(request.revision).ok().filter(|revision| *revision > 0).unwrap_or(newest);

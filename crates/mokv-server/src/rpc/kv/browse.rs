@@ -38,7 +38,7 @@ const OTHER_DELIMITERS_MAX: usize = 8;
 /// Time after which a filtered page ends, even if it is not full. The client then sees its first results early.
 const FILTER_TIME_MAX: Duration = Duration::from_millis(200);
 
-/// Limits on a pattern, and on the chunks that it is matched against. The time for a chunk grows with their product.
+/// Maximum sizes of a pattern and of a chunk of keys. Both are small, because matching time grows with their product.
 const PATTERN_BYTES_MAX: usize = 256;
 const PATTERN_CHUNK_BYTES: usize = 64 << 10;
 

@@ -53,7 +53,7 @@ impl Tls {
         self.server.certificate().not_after.min(self.of_nodes().certificate().not_after)
     }
 
-    /// Returns how often the files have changed that verify a client, or a node if `is_for_nodes`.
+    /// Returns how often the TLS files have been reloaded. The files for nodes count only if `is_for_nodes` is set.
     fn reloads(&self, is_for_nodes: bool) -> u64 {
         let of_nodes = self.of_nodes.as_ref().filter(|_| is_for_nodes);
         self.server.reloads() + of_nodes.map_or(0, |of_nodes| of_nodes.reloads())
@@ -143,7 +143,7 @@ impl<I> Secure<I> {
             return self.tls.server.identify(&self.stream, now);
         }
         match self.tls.of_nodes().identify(&self.stream, now) {
-            // One CA often signs for clients and for nodes, and only the list for clients is set.
+            // Also check the clients' revocation list, because many clusters use one CA and configure only that list.
             Identity::Node { .. } if self.tls.server.has_revoked(&self.stream) => {
                 Identity::Anonymous("your certificate has been revoked".into())
             }

@@ -44,7 +44,8 @@ pub(super) struct Connection {
     /// Memory reservations for the `MULTI` transactions in `steps`.
     transactions: Vec<Reservation>,
     memory: RequestMemory,
-    /// The time from which an outage closes this connection. `None` if it was opened during one, and has had no reply.
+    /// The earliest time at which an outage may close this connection. A connection that is opened during an outage has
+    /// none until its first reply.
     stays_until: Option<Instant>,
 }
 
@@ -137,7 +138,7 @@ impl Connection {
         }
     }
 
-    /// Returns the memory that the commands which have arrived need, in whole or in part.
+    /// Returns the memory needed for all commands that have arrived, including an incomplete one.
     fn needed_bytes(&self) -> usize {
         self.steps_bytes + self.decoder.held_bytes() + self.socket.uncharged_bytes()
     }
@@ -220,7 +221,8 @@ impl Connection {
             let began = Instant::now();
             let replies = self.session.run(&steps, done).await;
             self.metrics.observe(began.elapsed());
-            // Other replies share their values with the store.
+            // Charge for the replies of scripts. Other replies only point to stored values, and take no memory of their
+            // own.
             if steps[done..done + replies.len()].iter().any(Step::has_script) {
                 self.budget.charge_result(replies.iter().map(Reply::bytes).sum());
             }

@@ -76,7 +76,7 @@ impl Decoder {
         self.held_bytes().saturating_sub(self.missing_bytes)
     }
 
-    /// Frees the request that is being read, and discards the rest of it. It ends as `ending`.
+    /// Discards the request that is being read. Once all of it has arrived, [`Decoder::next`] returns `ending`.
     pub(super) fn discard(&mut self, ending: Request) {
         if self.missing_words > 0 {
             self.discarded.get_or_insert(ending);

@@ -52,7 +52,7 @@ impl RequestMemory {
     /// meanwhile.
     pub(super) async fn wait(&mut self, budget: &CallBudget, bytes: usize, arrived: usize) -> Result<(), CallError> {
         *self = Self::default();
-        // Ask for more the more has arrived, so that a request with many arguments waits only a few times.
+        // Reserve twice what has arrived, so that a request with many arguments waits only a few times.
         let bytes = bytes + arrived + READ_BYTES;
         let reservation = budget.admit_read(bytes, arrived.saturating_sub(FREE_BYTES)).await?;
         *self = Self { reservations: vec![reservation], bytes };

@@ -16,7 +16,7 @@ use crate::node::account::{ConnectionBudget, Part, Reservation};
 /// Maximum number of bytes that one read takes from the socket.
 pub(super) const READ_BYTES: usize = 16 << 10;
 
-/// The same while memory is scarce, for a connection that has not reserved enough.
+/// Maximum size of one read while memory is scarce, unless the connection has reserved enough for a full read.
 const SHORT_READ_BYTES: usize = 512;
 
 /// Maximum size of the requests to buffer while the client is not reading replies. Many clients send a whole pipeline
@@ -51,7 +51,7 @@ impl Socket {
         if self.input.len() <= READ_BYTES && !self.read_ahead.is_empty() {
             (self.input, self.read_ahead) = (self.input[..].into(), Vec::new());
         } else if self.input.len() <= SHORT_READ_BYTES {
-            // The few bytes that are left would keep their whole buffer alive.
+            // Copy the remaining bytes, so that the larger buffer is freed.
             self.input = self.input[..].into();
         }
         let is_short = !has_memory && self.budget.is_scarce(Part::Requests);

@@ -61,7 +61,7 @@ pub(super) async fn of_key<S: HttpService>(
     };
     let (bytes_max, newest_first) = (web.node.limits().answer_bytes_max(), VecDeque::new());
     let mut found = Versions { key, with_values, limit, bytes_max, newest_first, value_bytes: 0, more: false };
-    // The values are held as they were received, as they are decoded, and in the list.
+    // Each value is held up to three times: encoded, decoded, and in the list of versions.
     let value_bytes = if with_values { 3 * bytes_max } else { 0 };
     let gate = caller.admit(&web.node, "/mokv.inspect.v1.Inspect/ListVersions").await?;
     let _memory = gate.reserve_all_results(value_bytes + limit * (found.key.len() + EVENT_BYTES)).await?;

@@ -10,23 +10,23 @@ const STEPS_MAX: usize = 4096;
 /// How the latest commit ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum LastCommit {
-    /// Nothing is left of it.
+    /// The commit succeeded, or was refused.
     #[default]
     Settled,
-    /// It had a conflict. The leader reserves its keys until the next commit.
+    /// The commit had a conflict. The leader reserves its keys until the next commit.
     Conflict,
-    /// It may still take effect. The next commit ends that, because the store then rejects the older one.
+    /// The commit may still take effect. Once a later commit is applied, the store rejects this one.
     Unknown,
 }
 
-/// Which steps of the next group are refused on this node, so that they do not make the leader refuse the others.
+/// Says which steps this node refuses by itself. The leader would refuse a whole group because of one such step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum Screen {
     #[default]
     Off,
-    /// Those that exceed the limit of a prefix. This stays on while it finds any.
+    /// Refuse steps that exceed the limit of a prefix. This lasts until a group has no refused step.
     Prefixes,
-    /// Those that need space, among the first `jobs`. The leader has just refused those jobs with `error`.
+    /// Refuse steps that need space with `error`, which the leader has just returned for the first `jobs` jobs.
     NoSpace { error: RequestError, jobs: usize },
 }
 
@@ -41,12 +41,13 @@ pub(super) struct Sent {
 /// What became of a group.
 #[derive(Debug)]
 pub(super) enum Commit {
-    /// The store has applied it at `revision`. It has written nothing unless it `succeeded`.
+    /// The store applied the commit at `revision`. If `succeeded` is false, a comparison failed and nothing was
+    /// written.
     Applied {
         revision: u64,
         succeeded: bool,
     },
-    /// It was not sent, because one of its commands had timed out.
+    /// The group was not sent, because one of its commands had timed out.
     Withdrawn,
     Failed(RequestError),
 }
@@ -122,7 +123,8 @@ impl Core {
         self.last == LastCommit::Unknown
     }
 
-    /// Returns whether a group must go to the leader. One that writes nothing must if it ends what the last one left.
+    /// Returns whether a group must be sent to the leader. After a conflict or an unknown outcome, even a read-only
+    /// group is sent.
     pub(super) fn must_commit(&self, writes: bool) -> bool {
         writes || self.last != LastCommit::Settled
     }
@@ -205,7 +207,7 @@ impl Core {
         }
     }
 
-    /// Forgets the latest commit if it has ended as `ended`.
+    /// Marks the latest commit as settled if its state is `ended`.
     fn settle(&mut self, ended: LastCommit) {
         if self.last == ended {
             self.last = LastCommit::Settled;
