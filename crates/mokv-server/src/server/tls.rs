@@ -1,6 +1,6 @@
 //! Loads the server's TLS certificates at startup and reloads them when the files change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +25,10 @@ const TELL_AGAIN: Duration = Duration::from_secs(3600);
 
 /// Interval at which the hosts of the members are added to the peer hosts.
 const HOSTS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time for which a host stays trusted after it has left the membership. An announced member leaves it for a moment,
+/// when its placeholder is replaced by the running node.
+const HOST_GRACE: Duration = Duration::from_secs(30);
 
 /// One set of TLS files, and whom it is for.
 #[derive(Clone)]
@@ -82,10 +86,13 @@ pub(super) fn network(tls: Option<&Tls>) -> GrpcNetwork {
 /// has announced can then join without a restart of the others.
 pub(super) async fn follow_members(node: Node, server: Arc<ServerTls>) {
     let Audience::Nodes { hosts: listed } = server.audience() else { return };
+    let mut last_seen = BTreeMap::new();
     while !listed.is_empty() {
         let members = node.membership().members_and_expected();
         let hosts = members.iter().filter_map(|member| member.rpc_addr.parse().ok()).map(|at: HostPort| at.host);
-        let hosts: BTreeSet<String> = hosts.chain(listed.iter().cloned()).collect();
+        last_seen.extend(hosts.map(|host| (host, Instant::now())));
+        last_seen.retain(|_, seen| seen.elapsed() < HOST_GRACE);
+        let hosts: BTreeSet<String> = last_seen.keys().chain(&listed).cloned().collect();
         if let Err(error) = server.set_node_hosts(hosts.into_iter().collect()) {
             tracing::error!(%error, "failed to update the peer hosts");
         }
