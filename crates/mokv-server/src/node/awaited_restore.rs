@@ -60,7 +60,7 @@ async fn resign(node: &Node) -> Result<(), RequestError> {
     let mut others = node.raft().members();
     others.retain(|member| member.node_id != node.node_id());
     let answers = join_all(others.iter().map(|member| node.identity_of(member, deadline))).await;
-    let restores: Vec<Option<bool>> = answers.into_iter().map(|answer| answer.map(|answer| answer.restores)).collect();
+    let restores: Vec<Option<bool>> = answers.into_iter().map(|answer| answer?.restores).collect();
     let able = others.iter().zip(&restores).find(|(member, restores)| member.is_voter && **restores == Some(true));
     if let Some((voter, _)) = able {
         return node.membership().transfer_leader(&voter.info.name, deadline + TIMEOUT).await.map(drop);

@@ -222,7 +222,7 @@ impl PeerService {
             leaving: self.node.membership().leave_state.has_begun(),
             stopping: self.node.is_stopping(),
             never_votes: self.node.options().never_votes,
-            restores: self.node.options().begins_with_backup,
+            restores: Some(self.node.options().begins_with_backup),
         }
     }
 

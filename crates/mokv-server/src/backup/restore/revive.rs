@@ -86,7 +86,7 @@ async fn restore_if_new(node: &Node, target: &dyn Target, backup_to: Option<&dyn
             continue;
         }
         if !node.awaits_restore() {
-            if node.store().restore() == Restore::None {
+            if node.store().restore() != Restore::Done {
                 tracing::warn!(
                     "restore-from is ignored, because this cluster began without it. If the cluster should have been \
                      restored, set restore-from on all nodes and start them with empty data directories"

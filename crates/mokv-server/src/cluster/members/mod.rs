@@ -306,10 +306,18 @@ impl Membership {
                 newcomer.name
             )));
         }
-        // Wait until the log says that a restore is awaited. Otherwise a newcomer without `restore-from` would serve
-        // the empty store.
-        if !newcomer.restores && self.store.restore() == Restore::None && self.store.awaits_restore(self.restores) {
-            return Err(RequestError::Unavailable { reason: "the cluster is preparing its restore: try again".into() });
+        if self.store.awaits_restore(self.restores) {
+            // A newcomer must learn from its own setting or from the log that it may not serve the empty store.
+            let reason = match newcomer.restores {
+                None => Some("it runs an older release, so it can join only after the cluster's restore"),
+                Some(false) if self.store.restore() == Restore::None => Some("the cluster is preparing its restore"),
+                Some(_) => None,
+            };
+            if let Some(reason) = reason {
+                return Err(RequestError::Unavailable {
+                    reason: format!("node {} must wait: {reason}", newcomer.name),
+                });
+            }
         }
         match newcomer.leaving {
             true => Err(RequestError::Refused(format!(
