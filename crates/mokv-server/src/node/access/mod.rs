@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::watches::{TooManyWatchers, Watcher};
 use super::{Freshness, Node};
 use crate::environment::mutants::mutant;
+use crate::node::Readiness;
 use crate::store::KeyRange;
 use crate::store::access::{AUDIT, Access, BACKUP, Denied, Needs, Principal, Rights, Rules, RulesError, is_of_client};
 use crate::store::command::{self, Command, Op, OutcomeResult, Rejection};
@@ -176,7 +177,12 @@ impl Node {
     }
 
     fn restoring(&self) -> RequestError {
-        RequestError::Unavailable { reason: self.inner.backup.restore_reason() }
+        // Without a leader, a restarted node may not know yet that the restore is complete.
+        let reason = match &*self.inner.readiness.borrow() {
+            Readiness::NoLeader(reason) => reason.clone(),
+            _ => self.inner.backup.restore_reason(),
+        };
+        RequestError::Unavailable { reason }
     }
 
     /// Rejects data writes until a new cluster has been restored and has enabled permissions, even if the caller has a

@@ -169,10 +169,7 @@ impl Gate {
 
     /// Returns the latest users, roles and permissions. The caller must check that the client may see them.
     pub(crate) async fn rules(&self) -> Result<Arc<Access>, RequestError> {
-        // Let a caller with a node certificate see the rules before a restore, so that an operator can add users.
-        if self.principal != Principal::Node {
-            self.node.check_has_data()?;
-        }
+        self.node.check_has_data()?;
         self.node.newest_access(self.deadline).await
     }
 }

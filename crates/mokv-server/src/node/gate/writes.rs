@@ -90,6 +90,8 @@ impl Gate {
         &self,
         edit: impl Fn(&mut Rules) -> Result<(), RulesError>,
     ) -> Result<(), RequestError> {
+        // A restore replaces all rules, so a change before it would be lost.
+        self.node.check_has_data()?;
         self.node.change_rules(&self.principal, edit, self.deadline).await
     }
 

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::{StreamExt, stream};
-use mokv_proto::cluster::TransferLeaderRequest;
+use mokv_proto::cluster::{SetPrefixRequest, TransferLeaderRequest};
 use mokv_server::rpc::{GATEWAY_PATHS, HTTP_ROUTES};
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -192,6 +192,15 @@ async fn a_node_without_a_leader_sends_redis_clients_away_between_transactions()
     assert_eq!(busy.replies("set k 2").await, ["+QUEUED"]);
     assert_eq!(busy.call("exec").await.0, Outcome::Unavailable);
     timeout(PATIENCE, busy.closed()).await.expect("the connection is closed after its transaction");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn not_even_a_node_changes_the_rules_that_a_restore_will_replace() {
+    let mut scene = Scene::start(State::AwaitsRestore).await;
+    scene.enter_state().await;
+    let rule = SetPrefixRequest { prefix: "a/".into(), max_keys: Some(1), ..SetPrefixRequest::default() };
+    let refused = scene.node().cluster().set_prefix(rule).await.expect_err("the rule would be lost");
+    assert_eq!(refused.code(), Code::Unavailable, "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
