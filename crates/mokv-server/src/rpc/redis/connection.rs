@@ -47,6 +47,8 @@ pub(super) struct Connection {
     /// The earliest time at which an outage may close this connection. A connection that is opened during an outage has
     /// none until its first reply.
     stays_until: Option<Instant>,
+    /// Whether the latest reply was an error.
+    has_error: bool,
 }
 
 impl Connection {
@@ -60,7 +62,8 @@ impl Connection {
             steps_bytes: 0,
             transactions: Vec::new(),
             memory: RequestMemory::default(),
-            stays_until: (!session.should_leave()).then(Instant::now),
+            stays_until: (!session.should_leave(false)).then(Instant::now),
+            has_error: false,
             session,
         }
     }
@@ -103,7 +106,7 @@ impl Connection {
 
     /// Returns whether the connection must be closed now, because its client is better served by another node.
     fn is_sent_away(&self) -> bool {
-        self.session.should_leave() && self.stays_until.is_some_and(|until| Instant::now() >= until)
+        self.session.should_leave(self.has_error) && self.stays_until.is_some_and(|until| Instant::now() >= until)
     }
 
     /// Answers all requests that have arrived. Returns `false` if the connection must be closed.
@@ -244,6 +247,7 @@ impl Connection {
         }
         self.socket.output.reserve(bytes);
         self.stays_until.get_or_insert_with(|| Instant::now() + OUTAGE_STAY);
+        self.has_error = matches!(replies.last(), Some(Reply::Error(_)));
         for reply in replies {
             reply.encode(self.session.protocol(), &mut self.socket.output);
             if let Reply::Error(text) | Reply::Denied(text) = &reply {

@@ -187,11 +187,15 @@ async fn a_node_without_a_leader_sends_redis_clients_away_between_transactions()
     let mut busy = scene.redis(Caller::Root).await;
     assert_eq!(idle.call("set k 1").await.0, Outcome::Served);
     assert_eq!(busy.replies("multi").await, ["+OK"]);
+    let mut watching = scene.redis(Caller::Root).await;
+    assert_eq!(watching.replies("watch k").await, ["+OK"]);
     scene.enter_state().await;
     timeout(PATIENCE, idle.closed()).await.expect("the idle connection is closed");
     assert_eq!(busy.replies("set k 2").await, ["+QUEUED"]);
     assert_eq!(busy.call("exec").await.0, Outcome::Unavailable);
     timeout(PATIENCE, busy.closed()).await.expect("the connection is closed after its transaction");
+    assert_eq!(watching.call("get k").await.0, Outcome::Unavailable);
+    timeout(PATIENCE, watching.closed()).await.expect("the connection is closed after its first error");
 }
 
 #[tokio::test(flavor = "multi_thread")]

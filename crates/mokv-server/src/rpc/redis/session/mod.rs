@@ -122,9 +122,10 @@ impl Session {
         self.is_half_set_up
     }
 
-    /// Returns whether the client should connect to another node. It first gets to finish its transaction.
-    pub(super) fn should_leave(&self) -> bool {
-        self.node().has_outage() && self.multi.is_empty()
+    /// Returns whether the client should connect to another node. A client that has sent `MULTI` stays until `EXEC`. One
+    /// that watches keys stays until it `has_error`, because it could reconnect without noticing that they are unwatched.
+    pub(super) fn should_leave(&self, has_error: bool) -> bool {
+        self.node().has_outage() && !self.multi.is_open() && (has_error || !self.multi.is_watching())
     }
 
     fn check_admitted(&mut self) -> Answer<()> {

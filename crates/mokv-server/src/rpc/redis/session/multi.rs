@@ -32,9 +32,8 @@ impl Multi {
         self.queued.is_some()
     }
 
-    /// Returns whether no transaction is open and no key is watched.
-    pub(super) fn is_empty(&self) -> bool {
-        !self.is_open() && self.watched.is_empty()
+    pub(super) fn is_watching(&self) -> bool {
+        !self.watched.is_empty()
     }
 
     pub(super) fn begin(&mut self) -> Answer {
