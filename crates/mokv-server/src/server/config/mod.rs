@@ -463,6 +463,12 @@ impl Config {
             let reason = format!("port {port} is already used by bind-addr, rpc-port or metrics-port");
             return Err(settings.invalid("redis-port", reason));
         }
+        let ports = self.rpc_listen.iter().filter_map(|address| address.parse().ok()).map(|at: HostPort| at.port);
+        let ports: Vec<u16> = ports.chain(self.redis_port).collect();
+        if let Some(unused) = self.plain_listen.iter().find(|address| !ports.contains(&address.port())) {
+            let reason = format!("no client port is at {unused}: add that address to rpc-listen");
+            return Err(settings.invalid("plain-clients", reason));
+        }
         if self.election_timeout_min < 2 * self.heartbeat_interval {
             let reason = format!(
                 "{:?} is less than twice the heartbeat-interval ({:?}), so one late heartbeat could trigger an \

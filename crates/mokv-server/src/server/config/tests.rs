@@ -200,6 +200,8 @@ fn wildcard_bind_requires_advertise_addr() {
     assert_eq!(config.advertise_gossip_addr, "[fd00::1]:8401");
     assert_eq!(with_flags(&[("advertise-addr", "[fd00::1]")]).expect("IPv6").advertise_addr, "[fd00::1]:8400");
     assert!(complaint(with_flags(&[("advertise-addr", "0.0.0.0")])).contains("is a wildcard address"));
+    let unused = complaint(with_flags(&[("tls-dir", "/tls"), ("plain-clients", "127.0.0.1:4001")]));
+    assert!(unused.contains("add that address to rpc-listen"), "{unused}");
     let config = with_flags(&[("bind-addr", "[::1]:8401")]).expect("IPv6");
     assert_eq!(config.rpc_listen_addr(), "[::1]:8400");
 }
