@@ -30,8 +30,9 @@ impl Arguments {
         }
     }
 
-    pub(super) fn words(&self) -> &str {
-        self.words.get().map_or("", String::as_str)
+    /// Returns `None` if the request has not been read, or was malformed.
+    pub(super) fn words(&self) -> Option<&str> {
+        self.words.get().map(String::as_str)
     }
 }
 
@@ -77,7 +78,7 @@ mod tests {
     fn words(path: &str, request: &impl Message) -> String {
         let arguments = Arguments::of_call(path).expect("a method");
         arguments.record(&request.encode_to_vec());
-        arguments.words().to_owned()
+        arguments.words().expect("a request").to_owned()
     }
 
     #[test]

@@ -79,7 +79,15 @@ impl Audited {
     pub(in crate::rpc) fn ended(&self, status: Option<&Status>) {
         match status {
             _ if self.is_admin_call => {
-                let parts = [status.map_or("", Status::message), self.arguments.as_ref().map_or("", Arguments::words)];
+                let arguments = self.arguments.as_ref().and_then(Arguments::words);
+                let failure = match status {
+                    // A parser's error may quote the request, and so a password.
+                    Some(status) if status.code() == Code::InvalidArgument && arguments.is_none() => {
+                        "the request is malformed"
+                    }
+                    status => status.map_or("", Status::message),
+                };
+                let parts = [failure, arguments.unwrap_or_default()];
                 let detail = parts.into_iter().filter(|part| !part.is_empty()).join("; ");
                 self.client.note_change(self.call(), status, detail);
             }
