@@ -94,7 +94,8 @@ async fn publish_staleness(
     publish: watch::Sender<Option<Staleness>>,
 ) {
     while readiness.wait_for(|now| Staleness::of(now).is_some()).await.is_ok() {
-        if timeout(patience, readiness.wait_for(|now| Staleness::of(now).is_none())).await.is_ok() {
+        let recovered = timeout(patience, readiness.wait_for(|now| Staleness::of(now).is_none())).await;
+        if recovered.is_ok_and(|recovered| recovered.is_ok()) {
             continue;
         }
         loop {
@@ -138,5 +139,10 @@ mod tests {
         assert_eq!(began.elapsed(), PATIENCE);
         publish.send_replace(Readiness::Ready);
         staleness.wait_for(Option::is_none).await.expect("the task is running");
+
+        publish.send_replace(Readiness::NotReady("consensus has stopped".into()));
+        drop(publish);
+        staleness.wait_for(|now| *now == Some(Staleness::NotReady)).await.expect("the last state is published");
+        assert!(staleness.changed().await.is_err(), "the task ends with the readiness check");
     }
 }
