@@ -171,13 +171,17 @@ fn layers_do_not_import_upwards() {
 }
 
 /// The methods of a node that skip a rule. They are public, because the simulator and embedding programs use them.
-const UNGUARDED: [&str; 11] = [
+const UNGUARDED: [&str; 15] = [
     ".store()",
     "budget.reserve(",
     "connection().reserve(",
     ".authorize(",
+    ".let_in(",
+    ".let_read(",
     ".authorize_read(",
-    "_barrier(",
+    ".read_barrier(",
+    ".key_barrier(",
+    ".state_barrier(",
     "node.write(",
     "node().write(",
     "node.watch(",
