@@ -9,7 +9,7 @@ use mokv_proto::internal::{Txn, TxnOutcome};
 use super::Gate;
 use crate::node::error::CallError;
 use crate::node::{Consistency, Freshness};
-use crate::store::access::{Access, BACKUP, Needs, Principal};
+use crate::store::access::{Access, BACKUP, Needs};
 use crate::store::{
     Change, Changes, Checkpoint, ChunkLimit, Compacted, Cursor, KeptVersions, KeyRange, Lookup, Prefix, ReadView,
     Record, Store, View,
