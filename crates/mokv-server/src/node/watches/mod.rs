@@ -133,7 +133,7 @@ impl Watches {
         let id = hub.join(&range, Instant::now());
         drop(hub);
         let (shared, cursor) = (self.shared.clone(), Cursor::after(after));
-        Ok(Watcher { shared, id, user: None, range, cursor, is_within: false, search: None })
+        Ok(Watcher { shared, id, user: None, range, cursor, is_within: false, is_waiting: false, search: None })
     }
 
     /// Counts a new watcher towards the share of `user`. `max` is the number of watchers that all users share.
@@ -225,6 +225,8 @@ pub struct Watcher {
     cursor: Cursor,
     /// Whether the last batch of changes ended in the middle of a revision.
     is_within: bool,
+    /// Whether the hub lists this watcher as waiting. It still does after a wait has been cancelled.
+    is_waiting: bool,
     /// Progress of the check for missed changes after a compaction. Stored here so that a cancelled call can resume the
     /// check.
     search: Option<Search>,
@@ -240,6 +242,7 @@ impl Watcher {
     ///
     /// See [`WatchError`].
     pub async fn changes(&mut self) -> Result<Changes, WatchError> {
+        self.stop_waiting();
         loop {
             let changes = match self.shared.store.changes(self.cursor, &self.range, ChunkLimit::default()) {
                 Ok(changes) => changes,
@@ -294,9 +297,11 @@ impl Watcher {
     }
 
     async fn wait(&mut self) -> Result<(), WatchError> {
-        let Self { shared, id, range, cursor, .. } = self;
+        let Self { shared, id, range, cursor, is_waiting, .. } = self;
+        *is_waiting = true;
         let seen = cursor.revision();
         let woken = poll_fn(|cx| shared.hub().wait(*id, range, seen, cx.waker())).await;
+        *is_waiting = false;
         let seen = woken.map_err(|Closed| WatchError::Stopping)?;
         *cursor = Cursor::after(seen);
         Ok(())
@@ -307,14 +312,21 @@ impl Watcher {
     ///
     /// Returns `None` if the watch starts at a future revision, or if a revision has only been partly delivered.
     pub fn progress(&mut self) -> Option<u64> {
+        self.stop_waiting();
+        let seen = self.cursor.revision();
+        (!self.cursor.is_within() && seen <= self.shared.store.revision()).then_some(seen)
+    }
+
+    /// Ends a wait that was cancelled. Otherwise the hub would later send this watcher back to where that wait began.
+    fn stop_waiting(&mut self) {
+        if !std::mem::take(&mut self.is_waiting) {
+            return;
+        }
         let mut hub = self.shared.hub();
         if let Some(seen) = hub.stop_waiting(self.id, &self.range) {
             self.cursor = Cursor::after(seen);
             hub.give(self.id, false, Instant::now());
         }
-        drop(hub);
-        let seen = self.cursor.revision();
-        (!self.cursor.is_within() && seen <= self.shared.store.revision()).then_some(seen)
     }
 }
 
