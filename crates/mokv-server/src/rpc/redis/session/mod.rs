@@ -7,6 +7,7 @@ mod scan;
 mod scripts;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -30,6 +31,9 @@ use crate::types::error::RequestError;
 
 /// Maximum size of the replies to one batch of reads. They are sent before further reads run.
 const READ_BYTES_MAX: usize = 1 << 20;
+
+/// Time for which a connection outlasts an outage after `OUTCOME_UNKNOWN`, so that its client can learn the outcome.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 /// What the connection must do for a request.
 #[derive(Debug)]
@@ -63,8 +67,8 @@ pub(super) struct Session {
     is_half_set_up: bool,
     /// State shared by all connections of this user. It is looked up on first use.
     user: Option<Arc<User>>,
-    /// The queue in which a write of this connection ended with an unknown outcome.
-    unsettled: Option<Queue>,
+    /// The queue in which a write of this connection ended with an unknown outcome, and when that happened.
+    unsettled: Option<(Queue, Instant)>,
     protocol: Protocol,
     database: Database,
     name: Bytes,
@@ -125,7 +129,8 @@ impl Session {
     /// Returns whether the client should connect to another node. A client that has sent `MULTI` stays until `EXEC`. One
     /// that watches keys stays until it `has_error`, because it could reconnect without noticing that they are unwatched.
     pub(super) fn should_leave(&self, has_error: bool) -> bool {
-        self.node().has_outage() && !self.multi.is_open() && (has_error || !self.multi.is_watching())
+        let may_settle = || self.unsettled.as_ref().is_some_and(|(_, since)| since.elapsed() < SETTLE_TIME);
+        self.node().has_outage() && !may_settle() && !self.multi.is_open() && (has_error || !self.multi.is_watching())
     }
 
     fn check_admitted(&mut self) -> Answer<()> {
@@ -273,7 +278,7 @@ impl Session {
                         .queues
                         .run(steps, first, gate.budget().connection().address(), gate.deadline())
                         .await;
-                    self.unsettled = unsettled;
+                    self.unsettled = unsettled.map(|queue| (queue, Instant::now()));
                     return replies;
                 }
                 Err(error) => Err(error),
@@ -298,7 +303,7 @@ impl Session {
     /// Waits until a write that got `OUTCOME_UNKNOWN` can no longer take effect, so that a read shows its outcome.
     async fn settle(&mut self, gate: &Gate) -> Result<(), RequestError> {
         gate.require(Needs::nothing)?;
-        if let Some(queue) = &self.unsettled {
+        if let Some((queue, _)) = &self.unsettled {
             queue.settle(gate.deadline()).await?;
             self.unsettled = None;
         }
