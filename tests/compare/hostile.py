@@ -15,6 +15,7 @@ import multiprocessing
 import multiprocessing.synchronize
 import os
 import re
+import resource
 import shutil
 import sys
 import tempfile
@@ -24,12 +25,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from loads import LOADS, MIB, Address, Load, fill
+from loads import CONNECTIONS, LOADS, MIB, Address, Load, fill
 from network import Host
 from page import publish, table
 from stores import Server, Store, encoded, start_etcd, start_mokv, wait_for
 
-CONNECTIONS = 16
 BUDGET_MIB = 256
 # mökv's budget is 90% of its limit. etcd has no budget, so its cap only protects the machine.
 MOKV_CAP_MIB = BUDGET_MIB * 10 // 9
@@ -214,7 +214,7 @@ def run_all(start: Callable[[Path], Store], loads: list[Load], seconds: float, c
                 print(store.name, name, *results[name].cells(), sep="\t", file=sys.stderr)
                 # If a node is still busy, use a new cluster, so that the next load is not blamed. A restart would not
                 # do, because it replays the load from the log.
-                if not is_idle(store):
+                if (load and load.leaves_data) or not is_idle(store):
                     break
         if not waiting:
             return store.name, results
@@ -245,9 +245,12 @@ def main() -> None:
     parser.add_argument("--write", type=Path, help="the page whose table is replaced")
     arguments = parser.parse_args()
     loads, hosts = [load for load in LOADS if re.search(arguments.only, load.name)], [Host()] * 3
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     os.environ["MOKV_MEMORY_BUDGET"] = f"{BUDGET_MIB}MiB"
     binary, seconds = arguments.mokv.resolve(), arguments.seconds
-    runs = [run_all(lambda work: start_mokv(binary, "mökv", work, hosts), loads, seconds, MOKV_CAP_MIB)]
+    start = functools.partial(start_mokv, binary, "mökv", hosts=hosts, has_redis=True)
+    runs = [run_all(start, loads, seconds, MOKV_CAP_MIB)]
     if shutil.which("etcd") and not arguments.no_etcd:
         runs.append(run_all(lambda work: start_etcd(work, hosts), loads, seconds, ETCD_CAP_MIB))
     results, ours = dict(runs), runs[0][1]

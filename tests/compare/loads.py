@@ -9,6 +9,8 @@ import socket
 import time
 from collections.abc import Callable
 
+from resp import encode
+from stores import REDIS_OFFSET
 from wire import Connection, field, framed
 
 SMALL_KEYS = 250_000
@@ -16,6 +18,8 @@ LARGE_KEYS = 4_000
 LEASE = 77
 LEASED_EVERY = 5
 MIB = 1 << 20
+CONNECTIONS = 16
+MANY_CONNECTIONS = 3_000
 
 Address = tuple[str, int]
 
@@ -27,6 +31,7 @@ class Load:
     name: str
     run: Callable[[Address], None]
     is_native: bool = False
+    leaves_data: bool = False
 
 
 def put(key: bytes, value: bytes, lease: int = 0) -> bytes:
@@ -102,6 +107,59 @@ def unread_pages(path: str, count: int) -> Callable[[Address], None]:
     return run
 
 
+def repeated(request: bytes, connections: int, *, reads: bool, port_offset: int = 0) -> Callable[[Address], None]:
+    """Opens its share of `connections`. Each sends `request` again and again, and reads the responses if `reads`."""
+
+    def run(address: Address) -> None:
+        with contextlib.ExitStack() as stack:
+            unsent: dict[socket.socket, memoryview] = {}
+            for _ in range(-(-connections // CONNECTIONS)):
+                one = stack.enter_context(socket.socket())
+                # A small buffer keeps the kernel from taking the responses off the node.
+                one.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, MIB if reads else 4096)
+                one.connect((address[0], address[1] + port_offset))
+                one.setblocking(False)
+                unsent[one] = memoryview(request)
+            while unsent:
+                for one, rest in list(unsent.items()):
+                    try:
+                        with contextlib.suppress(BlockingIOError):
+                            unsent[one] = rest[one.send(rest) :] or memoryview(request)
+                        with contextlib.suppress(BlockingIOError):
+                            while reads and one.recv(MIB):
+                                pass
+                    except OSError:
+                        del unsent[one]
+                time.sleep(0.05)
+
+    return run
+
+
+def redis(commands: bytes, connections: int, *, reads: bool = False) -> Callable[[Address], None]:
+    """Sends Redis commands on many connections."""
+    return repeated(commands, connections, reads=reads, port_offset=REDIS_OFFSET)
+
+
+def page(method: str, path: str, body: str = "") -> bytes:
+    """Returns an HTTP request."""
+    return f"{method} {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
+
+
+def with_versions(run: Callable[[Address], None]) -> Callable[[Address], None]:
+    """Keeps 100 versions of the key `big`, adds a few, and then runs a load."""
+
+    def run_after(address: Address) -> None:
+        connection = Connection(*address, reads=True)
+        with connection.socket, connection.input:
+            connection.call("/mokv.cluster.v1.Cluster/SetPrefix", framed(field(1, b"big") + field(4, 100)))
+            connection.finish()
+            connection.call("/etcdserverpb.KV/Put", framed(field(1, b"big") + field(5, 1)))
+            connection.finish()
+        run(address)
+
+    return run_after
+
+
 def read_in_sessions(address: Address) -> None:
     """Opens one session after another, and leaves a result of 1 MiB in each."""
     with contextlib.closing(http.client.HTTPConnection(*address, timeout=15)) as connection:
@@ -128,6 +186,31 @@ EMPTY_JSON = "{}," * (MIB // 3) + "{}"
 def compare(end: bytes) -> bytes:
     """Returns an etcd comparison that holds for every key from `k/` to `end`."""
     return field(1, field(1, 1) + field(3, b"k/") + field(4, 0) + field(64, end))
+
+
+def of_connections(count: int) -> list[Load]:
+    """Returns the loads that run with few and with many connections."""
+    renew = page("POST", "/v3/kv/put", '{"key":"Ymln","ignore_value":true}')
+    history = page("GET", "/v1/history/big?values=1")
+    long_reply = encode("EVAL", "return string.rep('x', 500000)", 0)
+    of_redis = {
+        "KEYS of 250,000 keys, never read": redis(encode("KEYS", "k/*"), count),
+        "small reads and writes, 1,000 at once": redis(b"GET a\r\nINCR n\r\n" * 500, count, reads=True),
+        "small reads, never read": redis(b"GET v/000001\r\n" * 1000, count),
+        "MGET of 100,000 keys": redis(encode("MGET", *["a"] * 100_000), count, reads=True),
+        "SET of 1 MiB": redis(encode("SET", "big", b"\1" * MIB), count, reads=True),
+        "a script that returns 500 kB, never read": redis(long_reply, count),
+    }
+    of_versions = {
+        "small writes that each keep a version of 1 MiB": repeated(renew, count, reads=True),
+        "/v1/history of kept versions": repeated(history, count, reads=True),
+        "/v1/history of kept versions, never read": repeated(history, count, reads=False),
+    }
+    on = "" if count == CONNECTIONS else f", on {count:,} connections"
+    loads = [Load(f"Redis: {name}{on}", run, is_native=True) for name, run in of_redis.items()]
+    return loads + [
+        Load(name + on, with_versions(run), is_native=True, leaves_data=True) for name, run in of_versions.items()
+    ]
 
 
 LOADS = [
@@ -175,5 +258,7 @@ LOADS = [
     Load("/v1/usage", posts("/v1/usage", ""), is_native=True),
     Load("/v1/locks", posts("/v1/locks", ""), is_native=True),
     Load("/v1/history of a large value", posts("/v1/history/big?values=1", ""), is_native=True),
+    *of_connections(CONNECTIONS),
+    *of_connections(MANY_CONNECTIONS),
     Load("revoking a lease of 50,000 keys", calls("/etcdserverpb.Lease/LeaseRevoke", field(1, LEASE))),
 ]
