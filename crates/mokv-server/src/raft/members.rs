@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Instant, Precondition, RaftMetrics};
@@ -172,6 +174,17 @@ impl Raft {
     pub fn name_of(&self, node_id: NodeId) -> String {
         let stored = self.raft.metrics().borrow_watched().membership_config.clone();
         stored.membership().get_node(&node_id).map_or_else(|| node_id.to_string(), |info| info.name.clone())
+    }
+
+    /// Returns a stream that yields when the membership may have changed. It ends when Raft stops.
+    pub(crate) fn membership_changes(&self) -> BoxStream<'static, ()> {
+        let changes = stream::unfold(self.raft.server_metrics(), |mut metrics| async move {
+            metrics.changed().await.ok()?;
+            // openraft updates the metrics that `membership` reads a moment after these.
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+            Some(((), metrics))
+        });
+        changes.fuse().boxed()
     }
 
     /// Returns the latest membership in this node's log, which may be uncommitted.

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use mokv_tls::{Audience, ClientTls, Connector, Contents, Fallback, Files, ServerTls, ServerTlsOptions, TlsError};
 use tokio::time::{Instant, sleep};
 use tokio_rustls::rustls::pki_types::UnixTime;
@@ -87,6 +88,7 @@ pub(super) fn network(tls: Option<&Tls>) -> GrpcNetwork {
 pub(super) async fn follow_members(node: Node, server: Arc<ServerTls>) {
     let Audience::Nodes { hosts: listed } = server.audience() else { return };
     let mut last_seen = BTreeMap::new();
+    let mut changes = node.raft().membership_changes();
     while !listed.is_empty() {
         let members = node.membership().members_and_expected();
         let hosts = members.iter().filter_map(|member| member.rpc_addr.parse().ok()).map(|at: HostPort| at.host);
@@ -96,7 +98,11 @@ pub(super) async fn follow_members(node: Node, server: Arc<ServerTls>) {
         if let Err(error) = server.set_node_hosts(hosts.into_iter().collect()) {
             tracing::error!(%error, "failed to update the peer hosts");
         }
-        sleep(HOSTS_INTERVAL).await;
+        tokio::select! {
+            biased;
+            Some(()) = changes.next() => {}
+            () = sleep(HOSTS_INTERVAL) => {}
+        }
     }
 }
 
