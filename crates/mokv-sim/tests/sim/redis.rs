@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mokv_server::node::account::Part;
 use mokv_sim::plan::{Load, Plan};
 use mokv_sim::redis_client::Connection;
 use mokv_sim::run::{self, World};
@@ -114,5 +115,22 @@ fn every_node_gets_its_share_of_a_hot_key() {
         ensure(counts.iter().all(|count| *count > total / 9 / 4), format_args!("unfair shares: {counts:?}"))?;
         let read = call(&mut connect(&world, 0)?, "GET n").await?;
         ensure(read == format!("${total}"), format_args!("{read} after {total} increments"))
+    });
+}
+
+#[test]
+fn a_long_line_for_which_there_is_no_memory_ends_its_connection() {
+    on_three_nodes(|world| async move {
+        let host = leader(&world).await?;
+        let account = world.cluster.running(host).ok_or("the leader is down")?.node.account().clone();
+        let other_client = account.open(None);
+        let all_memory = [Part::Streams, Part::Requests].map(|part| other_client.charge(part, account.bytes()));
+        // Connections that hold little have a reserve of their own.
+        let reserve: Vec<_> = std::iter::from_fn(|| account.open(None).try_reserve(Part::Requests, 16 << 10)).collect();
+        let mut connection = connect(&world, host)?;
+        let reply = call(&mut connection, &format!("ECHO {}", "a".repeat(8 << 10))).await?;
+        ensure(reply.starts_with("-LOADING"), format_args!("the long line got {reply}"))?;
+        drop((all_memory, reserve));
+        ensure(connection.call("PING").await.is_err(), "the rest of the line was read as a command")
     });
 }

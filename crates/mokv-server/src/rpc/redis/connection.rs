@@ -14,13 +14,13 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use super::decode::{self, Decoder, ProtocolError, Request};
-use super::reply::Reply;
+use super::reply::{Failure, Reply};
 use super::request_memory::{FREE_BYTES, RequestMemory};
 use super::session::{Action, Session};
 use super::socket::Socket;
 use super::step::Step;
-use crate::node::Staleness;
 use crate::node::account::{CallBudget, Reservation};
+use crate::node::{CallError, Staleness};
 use crate::rpc::metrics::redis::RedisMetrics;
 
 /// Limits on the number and the memory of the commands in one batch.
@@ -120,6 +120,9 @@ impl Connection {
                     self.session.prepare(request)
                 }
                 Err(ProtocolError(reason)) => Action::Close(Some(Reply::Error(reason))),
+                Ok(None) if !self.wait_for_memory().await => {
+                    Action::Close(Some(Failure::from(CallError::TooManyRequests).into()))
+                }
                 Ok(None) if self.read_more().await? => continue,
                 Ok(None) => {
                     let incomplete = self.socket.input.len();
@@ -156,20 +159,25 @@ impl Connection {
         }
     }
 
-    /// Reserves memory for the pending requests, and then reads more input without waiting. Returns whether there was any.
-    async fn read_more(&mut self) -> io::Result<bool> {
-        if !self.try_cover() {
-            // Answer the complete commands first, because that frees their memory.
-            if !self.steps.is_empty() || !self.socket.output.is_empty() || !self.session.is_admitted() {
-                return Ok(false);
-            }
-            let arrived = self.decoder.arrived_bytes() + self.socket.uncharged_bytes();
-            let needed = self.needed_bytes();
-            if self.memory.wait(&self.budget, needed, arrived).await.is_err() {
-                self.decoder.discard(Request::NoMemory);
-            }
+    /// Waits for the memory of an incomplete request, or discards the request. Returns `false` if it can do neither,
+    /// which happens in the middle of a long line.
+    async fn wait_for_memory(&mut self) -> bool {
+        // Answer the complete commands first, because that frees their memory.
+        let has_work = !self.steps.is_empty() || !self.socket.output.is_empty();
+        if self.try_cover() || has_work || !self.session.is_admitted() {
+            return true;
         }
-        if !self.socket.has_more || self.steps_bytes >= STEPS_BYTES_MAX {
+        let arrived = self.decoder.arrived_bytes() + self.socket.uncharged_bytes();
+        let needed = self.needed_bytes();
+        if self.memory.wait(&self.budget, needed, arrived).await.is_err() {
+            self.decoder.discard(Request::NoMemory);
+        }
+        self.try_cover()
+    }
+
+    /// Reads more input without waiting, if there is memory for it. Returns whether there was any.
+    async fn read_more(&mut self) -> io::Result<bool> {
+        if !self.try_cover() || !self.socket.has_more || self.steps_bytes >= STEPS_BYTES_MAX {
             return Ok(false);
         }
         let has_memory = self.memory.covers_read(self.needed_bytes());
