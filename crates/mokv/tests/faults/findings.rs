@@ -34,11 +34,20 @@ async fn found(asked: &Node, kind: &str, words: &str) -> Finding {
     finding
 }
 
+/// Returns whether `findings` are those of a healthy cluster. The nodes use the test machine's disk, so they are right
+/// to warn if that disk is nearly full.
+fn are_healthy(findings: &[Finding]) -> bool {
+    let disk = rustix::fs::statvfs(std::env::temp_dir()).expect("a disk");
+    // Doctor warns at a tenth. Other programs may have freed some space since it looked.
+    let is_nearly_full = disk.f_bavail < disk.f_blocks / 8;
+    findings.iter().all(|finding| is_nearly_full && finding.kind == "disk_nearly_full")
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn doctor_explains_an_election_and_a_lost_majority() {
     let mut cluster = Cluster::start(&[]).await;
     eventually("a healthy cluster has no findings", async || match cluster.nodes[0].client().diagnose().await {
-        Ok(answer) if answer.findings.is_empty() && answer.tolerates == 1 => Ok(()),
+        Ok(answer) if are_healthy(&answer.findings) && answer.tolerates == 1 => Ok(()),
         other => Err(format!("{other:?}")),
     })
     .await;
@@ -209,7 +218,7 @@ fn doctor_reports_broken_links() {
         found(&cluster.nodes[leader], "unreachable", &words).await;
         network.heal();
         eventually("nothing is left to say", async || match cluster.nodes[leader].client().diagnose().await {
-            Ok(answer) if answer.findings.is_empty() => Ok(()),
+            Ok(answer) if are_healthy(&answer.findings) => Ok(()),
             other => Err(format!("{other:?}")),
         })
         .await;
