@@ -17,6 +17,7 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
 
+use crate::rules::calls;
 use crate::secure::Secure;
 
 static NOTED: Mutex<Vec<String>> = Mutex::new(Vec::new());
@@ -93,4 +94,10 @@ async fn etcd_calls_appear_in_audit_log() {
     let grant = AuthUserGrantRoleRequest { user: "app".into(), role: "backup".into() };
     AuthClient::new(secure.channel(secure.tls("node"))).user_grant_role(grant).await.expect("granted");
     assert_noted(&["call=change access ", "result=ok ", "detail=grant user app role backup "]);
+
+    let password_as_number = r#"/v3/auth/user/add {"name":"new","password":987654321}"#;
+    calls::http(secure.channel(secure.tls("node")), "POST", password_as_number).await;
+    assert_noted(&["detail=the request is malformed "]);
+    let noted = NOTED.lock().unwrap_or_else(PoisonError::into_inner);
+    assert!(noted.iter().all(|line| !line.contains("987654321")), "{noted:#?}");
 }

@@ -101,7 +101,7 @@ fn of_status(code: Code, message: &str) -> Answer {
 }
 
 /// Makes an HTTP request. `request` is the path, which a space and a body may follow.
-pub(super) async fn http(channel: Channel, method: &str, request: &str) -> Answer {
+pub(crate) async fn http(channel: Channel, method: &str, request: &str) -> Answer {
     let (path, body) = request.split_once(' ').unwrap_or((request, ""));
     let (head, mut body) = send(channel, method, path, "application/json", body.to_owned().into()).await.into_parts();
     let first = body.frame().await.and_then(|frame| frame.expect("a frame").into_data().ok()).unwrap_or_default();

@@ -91,7 +91,7 @@ impl State {
 
 /// How a call ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     /// The call was carried out, even if it found nothing.
     Served,
     Unauthenticated,

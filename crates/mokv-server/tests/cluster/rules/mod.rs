@@ -5,7 +5,7 @@
 //!
 //! `links.rs` and `space.rs` test the rules that a single call cannot show.
 
-mod calls;
+pub(crate) mod calls;
 mod expected;
 mod links;
 mod space;
