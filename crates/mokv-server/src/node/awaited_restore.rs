@@ -21,7 +21,7 @@ pub(super) async fn run(node: Node) {
     let has_setting = node.options().begins_with_backup;
     let mut access = node.store().watch_access();
     drop(access.wait_for(|access| has_setting || access.rules().restore() != Restore::None).await);
-    while node.store().restore() != Restore::Done && !node.is_past_restore() {
+    while node.store().awaits_restore(true) {
         sleep(POLL).await;
         if node.raft().is_leader() && node.awaits_restore() {
             let done =
@@ -30,13 +30,6 @@ pub(super) async fn run(node: Node) {
                 tracing::debug!(%error, "failed to prepare the restore; retrying");
             }
         }
-    }
-}
-
-impl Node {
-    /// Returns whether the cluster has data that no restore will replace.
-    fn is_past_restore(&self) -> bool {
-        !self.store().awaits_restore(true)
     }
 }
 
