@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use tokio::sync::Notify;
 
@@ -158,7 +158,7 @@ impl Account {
             culprit: Mutex::default(),
             evicted: Notify::new(),
         });
-        lock(&self.0.states).insert(state.id, Arc::downgrade(&state));
+        self.0.states.locked().insert(state.id, Arc::downgrade(&state));
         ConnectionBudget(state)
     }
 
@@ -179,12 +179,12 @@ impl Account {
 
     /// Returns the number of open connections.
     pub fn connections(&self) -> usize {
-        lock(&self.0.states).len()
+        self.0.states.locked().len()
     }
 
     fn budgets(&self) -> Vec<ConnectionBudget> {
         // Upgrade after unlocking, because dropping the last handle of a connection takes the same lock.
-        let states: Vec<_> = lock(&self.0.states).values().cloned().collect();
+        let states: Vec<_> = self.0.states.locked().values().cloned().collect();
         states.iter().filter_map(Weak::upgrade).map(ConnectionBudget).collect()
     }
 
@@ -240,7 +240,7 @@ struct BudgetState {
 
 impl Drop for BudgetState {
     fn drop(&mut self) {
-        lock(&self.account.0.states).remove(&self.id);
+        self.account.0.states.locked().remove(&self.id);
     }
 }
 
@@ -283,7 +283,7 @@ impl ConnectionBudget {
 
     /// Sets the call to blame if this connection is evicted.
     pub fn blame(&self, culprit: Culprit) {
-        *lock(&self.0.culprit) = culprit;
+        *self.0.culprit.locked() = culprit;
     }
 
     /// Records a refused or very expensive call of this connection.
@@ -311,9 +311,4 @@ impl Drop for Receiving<'_> {
     fn drop(&mut self) {
         self.0.0.receiving.fetch_sub(1, Ordering::Relaxed);
     }
-}
-
-/// Locks a mutex, and ignores poisoning. No code of the account can panic while its state is half changed.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.locked()
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mokv_proto::inspect::Offender;
 use tokio::time::Instant;
 
-use super::lock;
+use crate::environment::lock::Locked;
 use crate::types::units::millis;
 
 /// Number of entries to keep. When a new one arrives, the one with the fewest requests goes.
@@ -43,7 +43,7 @@ struct Entry {
 
 impl Offenders {
     pub(super) fn note(&self, culprit: &Culprit, address: Option<SocketAddr>, what: &str) {
-        let (mut entries, now) = (lock(&self.0), Instant::now());
+        let (mut entries, now) = (self.0.locked(), Instant::now());
         let key = (culprit.clone(), address.map(|address| address.ip()));
         let count = entries.remove(&key).filter(|entry| now - entry.last < KEPT_FOR).map_or(0, |entry| entry.count) + 1;
         if entries.len() >= ENTRIES_MAX {
@@ -57,7 +57,7 @@ impl Offenders {
 
     /// Returns the entries, those with the most requests first.
     pub fn list(&self) -> Vec<Offender> {
-        let entries = lock(&self.0);
+        let entries = self.0.locked();
         let recent = entries.iter().filter(|(_, entry)| entry.last.elapsed() < KEPT_FOR);
         let offenders = recent.map(|((culprit, _), entry)| Offender {
             user: culprit.user.as_deref().unwrap_or_default().to_owned(),

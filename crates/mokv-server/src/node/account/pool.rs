@@ -16,7 +16,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use tokio::sync::oneshot;
 
-use super::{CALL_BYTES, ConnectionBudget, Part, PartStats, lock};
+use super::{CALL_BYTES, ConnectionBudget, Part, PartStats};
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 
 /// A connection that holds at most this many bytes of a part is not the cause of a shortage.
@@ -111,7 +112,7 @@ impl Pool {
 
     /// Removes the next waiter if it fits or has given up. Also returns whether memory was taken for it.
     fn next_waiter(&self) -> Option<(Waiter, bool)> {
-        let Queue { waiters, reached, last, .. } = &mut *lock(&self.queue);
+        let Queue { waiters, reached, last, .. } = &mut *self.queue.locked();
         let (count, first) = (waiters.len(), waiters.first_entry()?);
         let is_wanted = !first.get().grant.is_closed();
         if is_wanted && !self.main.take(first.get().bytes, |_| true) {
@@ -148,7 +149,7 @@ impl ConnectionBudget {
         let _waiting = Waiting::begin(self, part);
         let (grant, granted) = oneshot::channel();
         {
-            let Queue { waiters, arrivals, reached, last } = &mut *lock(&pool.queue);
+            let Queue { waiters, arrivals, reached, last } = &mut *pool.queue.locked();
             let (bytes, own) = (bytes.min(pool.main.capacity), &self.0.positions[part as usize]);
             let position = own.load(Relaxed).max(*reached) + bytes as u64;
             own.store(position, Relaxed);

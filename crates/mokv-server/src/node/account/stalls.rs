@@ -10,7 +10,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::pool::SMALL_BYTES_MAX;
-use super::{Account, ConnectionBudget, Part, lock};
+use super::{Account, ConnectionBudget, Part};
+use crate::environment::lock::Locked;
 
 /// How long a connection may stall while others wait for its memory.
 pub(super) const STALL: Duration = Duration::from_secs(2);
@@ -72,7 +73,7 @@ fn check(budgets: &[ConnectionBudget], queues: &[Option<Sample<u64>>], suspects:
 }
 
 fn close(budget: &ConnectionBudget, reason: &str) {
-    let culprit = lock(&budget.0.culprit).clone();
+    let culprit = budget.0.culprit.locked().clone();
     budget.report(&culprit, &format!("disconnected: {reason} while other clients waited for its memory"));
     budget.0.evicted.notify_one();
 }

@@ -177,7 +177,7 @@ async fn other_tasks_run_between_the_slices_of_a_busy_connection() {
             budget.poll_in_turn(cx, &mut Duration::default(), |_| {
                 // The clock moves as soon as this future is polled.
                 tokio::time::advance(QUANTUM).now_or_never();
-                lock(&order).push('s');
+                order.locked().push('s');
                 Poll::Ready(())
             })
         }))
@@ -185,12 +185,12 @@ async fn other_tasks_run_between_the_slices_of_a_busy_connection() {
     let heartbeats = order.clone();
     tasks.spawn(async move {
         loop {
-            lock(&heartbeats).push('h');
+            heartbeats.locked().push('h');
             tokio::task::yield_now().await;
         }
     });
     futures_util::future::try_join_all(slices).await.expect("slices");
-    let order = lock(&order).clone();
+    let order = order.locked().clone();
     assert!(order.matches('s').count() == 20 && !order.contains("sss"), "{order}");
 }
 

@@ -15,7 +15,8 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use super::{Account, CALL_BYTES, ConnectionBudget, Part, lock};
+use super::{Account, CALL_BYTES, ConnectionBudget, Part};
+use crate::environment::lock::Locked;
 
 /// Time that a connection may use in one turn.
 pub(super) const QUANTUM: Duration = Duration::from_millis(1);
@@ -93,14 +94,14 @@ impl Turns {
     }
 
     fn push(&self, budget: &ConnectionBudget, state: &mut DebtState) {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.locked();
         state.position = state.position.max(queue.reached.saturating_sub(HEAD_START)) + state.spent.max(QUANTUM);
         queue.waiting.insert((state.position, budget.0.id), budget.clone());
         self.queued.notify_one();
     }
 
     fn pop(&self) -> Option<ConnectionBudget> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.locked();
         let ((position, _), budget) = queue.waiting.pop_first()?;
         queue.reached = queue.reached.max(position);
         Some(budget)
@@ -126,7 +127,7 @@ async fn give_turns(account: Account) {
             continue;
         };
         let woken: Vec<_> = {
-            let mut state = lock(&budget.0.cpu_use.state);
+            let mut state = budget.0.cpu_use.state.locked();
             // Wake about as many calls as fit into the turn.
             let step = state.spent.checked_div(state.steps).unwrap_or_default();
             let fitting = QUANTUM.as_nanos().checked_div(step.as_nanos()).map_or(WOKEN_MAX, |steps| steps as usize + 1);
@@ -166,7 +167,7 @@ impl ConnectionBudget {
         if !self.0.cpu_use.is_due.load(Ordering::Relaxed) {
             return Poll::Ready(());
         }
-        let mut state = lock(&self.0.cpu_use.state);
+        let mut state = self.0.cpu_use.state.locked();
         state.wakers.push_back(cx.waker().clone());
         if state.wakers.len() == 1 {
             self.account().0.turns.push(self, &mut state);
@@ -186,7 +187,7 @@ impl ConnectionBudget {
     }
 
     fn spend(&self, began: Instant, took: Duration) {
-        let mut state = lock(&self.0.cpu_use.state);
+        let mut state = self.0.cpu_use.state.locked();
         if state.since.is_none_or(|since| began - since > MEMORY) {
             (state.spent, state.steps, state.since) = (Duration::ZERO, 0, Some(began));
         }

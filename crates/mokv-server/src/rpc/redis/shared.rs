@@ -67,7 +67,7 @@ impl Shared {
     pub(super) fn user(&self, principal: &Principal) -> Arc<User> {
         let (name, password) =
             (principal.as_owner(), if let Principal::User { password, .. } = principal { *password } else { 0 });
-        let mut users = lock(&self.users);
+        let mut users = self.users.locked();
         if password != 0 {
             users.retain(|(other, earlier), _| *other != name || [0, password].contains(earlier));
         }
@@ -82,14 +82,10 @@ impl Shared {
 
 impl User {
     pub(super) fn scripts(&self) -> MutexGuard<'_, Cache> {
-        lock(&self.scripts)
+        self.scripts.locked()
     }
 
     pub(super) fn cursors(&self) -> MutexGuard<'_, Cursors> {
-        lock(&self.cursors)
+        self.cursors.locked()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.locked()
 }
