@@ -41,7 +41,7 @@ impl Staleness {
 }
 
 impl Node {
-    /// Fails if a load balancer should send clients to another node. An election alone is no reason for that.
+    /// Fails if a load balancer should send clients to another node. A short election does not make this fail.
     pub(crate) fn check_ready(&self) -> Result<(), RequestError> {
         self.inner.leader.refusal().map_or(Ok(()), Err)?;
         self.check_has_data()?;
