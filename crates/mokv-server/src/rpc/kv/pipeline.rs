@@ -416,8 +416,8 @@ impl Pipeline {
         while bytes < RESPONSE_BYTES
             && let Some(ready) = self.ready.pop_front()
         {
-            let (number, told, refresh) = match ready {
-                Ready::Answer(number, told, refresh) => (number, told, refresh),
+            let (number, told, budget) = match ready {
+                Ready::Answer(number, told, budget) => (number, told, budget),
                 Ready::Read(Read { ticket, key }, fresh) => {
                     let found = self.operations.look_up(fresh, key);
                     (self.leave(ticket), found.map(OperationResult::Get), None)
@@ -431,7 +431,7 @@ impl Pipeline {
             let more = RESULT_BYTES + result_bytes(&told);
             if bytes > 0 && more > RESPONSE_BYTES {
                 // Send a large result in a separate message to stay within the client's message size limit.
-                self.ready.push_front(Ready::Answer(number, Ok(told), refresh));
+                self.ready.push_front(Ready::Answer(number, Ok(told), budget));
                 break;
             }
             self.in_flight -= 1;
