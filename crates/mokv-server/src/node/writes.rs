@@ -287,8 +287,8 @@ pub(super) fn prefix_full(PrefixFull { prefix, limit }: PrefixFull) -> RequestEr
     };
     RequestError::PrefixFull(format!(
         "the prefix {:?} is full: the write would exceed its limit of {limit}. Delete keys under it, or raise \
-                 the limit with `mokv prefix set`. Kept versions count too: `mokv prefix list` shows their size, and \
-                 `mokv history KEY --purge` drops them",
+         the limit with `mokv prefix set`. Kept versions count too: `mokv prefix list` shows their size, and \
+         `mokv history KEY --purge` drops them",
         String::from_utf8_lossy(&prefix)
     ))
 }
