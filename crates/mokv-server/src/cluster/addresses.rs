@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use mokv_proto::internal::{
     AppendRequest, AppendResponse, ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse, SnapshotChunk,
@@ -50,12 +50,8 @@ impl Addresses {
                 }
             }
         }
-        lock(&self.known).addresses = addresses;
+        self.known.locked().addresses = addresses;
     }
-}
-
-fn lock(known: &Mutex<Known>) -> MutexGuard<'_, Known> {
-    known.locked()
 }
 
 /// Returns the gRPC addresses to try for a peer. If the advertised address uses a host name, the peer's gossip IP is
@@ -75,7 +71,7 @@ impl PeerNetwork for Addresses {
             return self.network.peer(caller, target, class);
         };
         let addresses = self.all_addresses_of(node_id, &target.rpc_addr);
-        let detour = lock(&self.known).detours.get(&node_id).copied().filter(|detour| *detour < addresses.len());
+        let detour = self.known.locked().detours.get(&node_id).copied().filter(|detour| *detour < addresses.len());
         let detour = detour.unwrap_or(0);
         let rpc_addr = addresses[detour].clone();
         let peer = self.network.peer(caller, &Target { node_id: Some(node_id), rpc_addr }, class);
@@ -88,7 +84,7 @@ impl PeerNetwork for Addresses {
     }
 
     fn addresses_of(&self, node_id: NodeId) -> Vec<String> {
-        lock(&self.known).addresses.get(&node_id).cloned().unwrap_or_default()
+        self.known.locked().addresses.get(&node_id).cloned().unwrap_or_default()
     }
 }
 
@@ -104,7 +100,7 @@ struct PeerWithDetours {
 impl PeerWithDetours {
     fn note<T>(&self, answer: Result<T, Status>) -> Result<T, Status> {
         if answer.as_ref().is_err_and(|status| matches!(status.code(), Code::Unavailable | Code::Cancelled)) {
-            lock(&self.known).detours.insert(self.node_id, self.next);
+            self.known.locked().detours.insert(self.node_id, self.next);
         }
         answer
     }

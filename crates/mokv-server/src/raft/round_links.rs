@@ -3,7 +3,7 @@
 //! A round never waits for a connection. It uses the streams that are open, and the others open in the background.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -45,10 +45,6 @@ struct Link {
     unanswered: VecDeque<(u64, Answers)>,
 }
 
-fn lock(links: &Mutex<BTreeMap<NodeId, Link>>) -> MutexGuard<'_, BTreeMap<NodeId, Link>> {
-    links.locked()
-}
-
 impl RoundLinks {
     pub(super) fn new(tasks: Tasks, caller: Caller, peers: Arc<dyn PeerNetwork>) -> Self {
         Self { tasks, caller, peers, links: Arc::default() }
@@ -56,7 +52,7 @@ impl RoundLinks {
 
     /// Sends `request` to `voter`. Returns `false` if the stream is not open or is backed up.
     pub(super) fn ask(&self, voter: NodeId, rpc_addr: &str, request: ConfirmRequest, answers: &Answers) -> bool {
-        let mut links = lock(&self.links);
+        let mut links = self.links.locked();
         let Some(link) = links.get_mut(&voter) else {
             links.insert(voter, Link::default());
             drop(links);
@@ -79,9 +75,9 @@ async fn run(links: Arc<Mutex<BTreeMap<NodeId, Link>>>, voter: NodeId, peer: Arc
     let (requests, mut queued) = mpsc::unbounded_channel();
     let queued = stream::poll_fn(move |context| queued.poll_recv(context));
     if let Ok(Ok(mut answers)) = timeout(OPEN_TIMEOUT, peer.confirm(queued.boxed())).await {
-        lock(&links).entry(voter).or_default().requests = Some(requests);
+        links.locked().entry(voter).or_default().requests = Some(requests);
         while let Some(Ok(answer)) = answers.next().await {
-            let mut links = lock(&links);
+            let mut links = links.locked();
             let unanswered = &mut links.entry(voter).or_default().unanswered;
             if let Some((_, latest)) = unanswered.back().filter(|_| mutant!(AnswerOfEarlierRound)) {
                 drop(latest.send((voter, answer.clone())));
@@ -92,10 +88,10 @@ async fn run(links: Arc<Mutex<BTreeMap<NodeId, Link>>>, voter: NodeId, peer: Arc
             }
         }
     }
-    let broken = lock(&links).insert(voter, Link::default());
+    let broken = links.locked().insert(voter, Link::default());
     for (_, round) in broken.into_iter().flat_map(|link| link.unanswered) {
         drop(round.send((voter, ConfirmResponse::default())));
     }
     sleep(REOPEN_AFTER).await;
-    lock(&links).remove(&voter);
+    links.locked().remove(&voter);
 }

@@ -4,7 +4,7 @@
 //! if the client is too slow. The response cannot do that itself, because it is not polled while the client reads
 //! nothing.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::task::AbortHandle;
@@ -54,7 +54,7 @@ impl HeldView {
 
     /// Reads from the view. Fails if it has been closed.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&View) -> T) -> Result<T, CallError> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.locked();
         state.last_read = Instant::now();
         state.view.as_ref().map(read).map_err(CallError::clone)
     }
@@ -72,7 +72,7 @@ impl Drop for HeldView {
     fn drop(&mut self) {
         self.guard.iter().for_each(AbortHandle::abort);
         // Close the view now, because the aborted task keeps its handle a little longer.
-        lock(&self.state).view = Err(CallError::DeadlineExceeded);
+        self.state.locked().view = Err(CallError::DeadlineExceeded);
     }
 }
 
@@ -83,10 +83,10 @@ async fn guard(state: Arc<Mutex<State>>, node: Node, deadline: Option<Instant>) 
     let retains_too_much = || store.retained_bytes() > bytes_max.max(retained_before + bytes_max / 4);
     let reason = loop {
         sleep(TICK).await;
-        let keeps_history = lock(&state).view.as_ref().is_ok_and(View::is_of_past);
+        let keeps_history = state.locked().view.as_ref().is_ok_and(View::is_of_past);
         if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             break CallError::DeadlineExceeded;
-        } else if lock(&state).last_read.elapsed() >= STALL_MAX {
+        } else if state.locked().last_read.elapsed() >= STALL_MAX {
             break CallError::ReadTooSlow(format!("the client read nothing for {STALL_MAX:?}"));
         } else if retains_too_much() {
             break CallError::ReadTooSlow("too many keys were changed while the client read it".into());
@@ -94,9 +94,5 @@ async fn guard(state: Arc<Mutex<State>>, node: Node, deadline: Option<Instant>) 
             break CallError::ReadTooSlow("its revision was compacted while the client read it".into());
         }
     };
-    lock(&state).view = Err(reason);
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.locked()
+    state.locked().view = Err(reason);
 }
