@@ -197,6 +197,7 @@ impl Server {
             () = node.membership().left() => Ok(ExitReason::Left),
             () = added(&node), if self.waits_to_be_added => Ok(ExitReason::Added),
             reason = node.failed() => Err(RunError::Failed(reason)),
+            reason = open_files::exhausted() => Err(RunError::Failed(reason)),
             served = &mut serving => Err(RunError::Failed(format!("the gRPC server exited unexpectedly: {served:?}"))),
         };
         let running = Running { node, backup, gossip, stop, page, delay: self.delay, grace: self.grace };

@@ -1,9 +1,20 @@
-//! Raises the process's limit on open file descriptors, which is low by default on most systems.
+//! Raises the process's limit on open file descriptors, which is low by default on most systems, and notices when the
+//! process has none left.
 
+use std::time::Duration;
+
+use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::time::{Instant, sleep};
 
 /// Number of file descriptors reserved for the log, snapshots, gossip and connections to other nodes.
 const OWN_FILES: u64 = 256;
+
+/// A node exits after this long without a free descriptor.
+const SHORTAGE_MAX: Duration = Duration::from_secs(10);
+
+/// Time between two checks for a free descriptor.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Raises the open file limit as far as possible. Returns how many of the `wanted` client connections it allows.
 pub(super) fn prepare(wanted: usize) -> usize {
@@ -20,6 +31,28 @@ pub(super) fn prepare(wanted: usize) -> usize {
         );
     }
     connections
+}
+
+/// Waits until the process has had no free descriptor for [`SHORTAGE_MAX`], and returns a message for the operator.
+///
+/// Such a node accepts no connection. If it also receives no entries, its log never fails, and nothing else would stop
+/// it.
+pub(super) async fn exhausted() -> String {
+    let mut last_free = Instant::now();
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        match fcntl_dupfd_cloexec(std::io::stderr(), 0) {
+            Err(error @ Errno::MFILE) if last_free.elapsed() >= SHORTAGE_MAX => {
+                return format!(
+                    "no file descriptor has been free for {} s: {error}. Raise the open file limit (ulimit -n, or \
+                     LimitNOFILE= in the systemd unit) and start the node again",
+                    SHORTAGE_MAX.as_secs()
+                );
+            }
+            Err(Errno::MFILE) => {}
+            _ => last_free = Instant::now(),
+        }
+    }
 }
 
 /// Tries to raise the soft limit to the hard limit, and falls back to what `connections` need. The fallback is for macOS, which

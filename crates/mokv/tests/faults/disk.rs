@@ -122,3 +122,18 @@ async fn node_exits_when_out_of_file_descriptors() {
     let counts = cluster.judge(&load.stop().await).await;
     say(format_args!("no descriptors: {counts:?}"));
 }
+
+/// Without writes, the log needs no new file and never fails. The node must still exit, because nobody can connect to it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs prlimit"]
+async fn idle_node_exits_when_out_of_file_descriptors() {
+    if !has("idle_node_exits_when_out_of_file_descriptors", &[Tool::UtilLinux]) {
+        return;
+    }
+    let mut cluster = Cluster::start(&[]).await;
+    let leader = cluster.leader().await;
+    run("prlimit", [&format!("--pid={}", cluster.nodes[leader].pid()), "--nofile=10:10"]);
+    let said = cluster.nodes[leader].failure().await;
+    assert!(said.contains("Too many open files") && said.contains("Raise the open file limit"), "{said}");
+    cluster.serving().await;
+}
