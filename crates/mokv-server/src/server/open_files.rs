@@ -1,14 +1,19 @@
 //! Raises the process's limit on open file descriptors, which is low by default on most systems, and notices when the
 //! process has none left.
 
+use std::io;
 use std::time::Duration;
 
 use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::{Instant, sleep};
 
-/// Number of file descriptors reserved for the log, snapshots, gossip and connections to other nodes.
-const OWN_FILES: u64 = 256;
+/// Number of file descriptors that clients cannot use. Gossip may take 256 connections, and the metrics port and the
+/// other nodes 64 each. The rest is for the log, snapshots and connections to other nodes.
+const OWN_FILES: u64 = 512;
+
+/// The lowest open file limit with which a node starts. It is Linux's traditional default.
+const FILES_MIN: u64 = 1024;
 
 /// A node exits after this long without a free descriptor.
 const SHORTAGE_MAX: Duration = Duration::from_secs(10);
@@ -17,12 +22,12 @@ const SHORTAGE_MAX: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Raises the open file limit as far as possible. Returns how many of the `wanted` client connections it allows.
-pub(super) fn prepare(wanted: usize) -> usize {
+pub(super) fn prepare(wanted: usize) -> io::Result<usize> {
     let limit = getrlimit(Resource::Nofile);
     // Failing to raise the limit is not fatal. A warning is logged below if the limit is too low.
     raise(&limit, wanted, |limit| setrlimit(Resource::Nofile, limit).is_ok());
     let open_files = getrlimit(Resource::Nofile).current;
-    let connections = connections(open_files, wanted);
+    let connections = connections(open_files, wanted)?;
     if let (Some(open_files), true) = (open_files, connections < wanted) {
         tracing::warn!(
             open_files,
@@ -30,7 +35,7 @@ pub(super) fn prepare(wanted: usize) -> usize {
             "the open file limit is low; raise it (ulimit -n) to allow more client connections"
         );
     }
-    connections
+    Ok(connections)
 }
 
 /// Waits until the process has had no free descriptor for [`SHORTAGE_MAX`], and returns a message for the operator.
@@ -41,7 +46,7 @@ pub(super) async fn exhausted() -> String {
     let mut last_free = Instant::now();
     loop {
         sleep(CHECK_INTERVAL).await;
-        match fcntl_dupfd_cloexec(std::io::stderr(), 0) {
+        match fcntl_dupfd_cloexec(io::stderr(), 0) {
             Err(error @ Errno::MFILE) if last_free.elapsed() >= SHORTAGE_MAX => {
                 return format!(
                     "no file descriptor has been free for {} s: {error}. Raise the open file limit (ulimit -n, or \
@@ -62,11 +67,16 @@ fn raise(limit: &Rlimit, connections: usize, set: impl Fn(Rlimit) -> bool) {
     wanted.into_iter().any(|current| set(Rlimit { current, maximum: limit.maximum }));
 }
 
-fn connections(open_files: Option<u64>, most: usize) -> usize {
-    // Give clients at least half of the descriptors, so that the node can serve requests even with a very low limit.
-    open_files
-        .map_or(most, |files| usize::try_from(files.saturating_sub(OWN_FILES).max(files / 2)).unwrap_or(most))
-        .min(most)
+/// Returns the number of client connections that fit beside the node's own descriptors.
+fn connections(open_files: Option<u64>, most: usize) -> io::Result<usize> {
+    match open_files {
+        Some(files @ ..FILES_MIN) => Err(io::Error::other(format!(
+            "the open file limit is {files}, but a node needs at least {FILES_MIN}. Raise the hard limit (ulimit -Hn, or \
+             LimitNOFILE= in the systemd unit)"
+        ))),
+        Some(files) => Ok(usize::try_from(files - OWN_FILES).unwrap_or(most).min(most)),
+        None => Ok(most),
+    }
 }
 
 #[cfg(test)]
@@ -89,7 +99,7 @@ mod tests {
             now.get().current
         };
         let macos = Rlimit { current: Some(256), maximum: None };
-        assert_eq!(connections(raised(macos, 10_240), 8192), 8192);
+        assert_eq!(connections(raised(macos, 10_240), 8192).ok(), Some(8192));
         assert_eq!(
             raised(Rlimit { current: Some(20_000), ..macos }, 30_000),
             Some(20_000),
@@ -101,9 +111,9 @@ mod tests {
 
     #[test]
     fn connection_limit_excludes_reserved_descriptors() {
-        let table = [(None, 8192), (Some(1 << 20), 8192), (Some(1024), 768), (Some(256), 128)];
+        let table = [(None, Some(8192)), (Some(1 << 20), Some(8192)), (Some(1024), Some(512)), (Some(256), None)];
         for (open_files, clients) in table {
-            assert_eq!(connections(open_files, 8192), clients, "{open_files:?}");
+            assert_eq!(connections(open_files, 8192).ok(), clients, "{open_files:?}");
         }
     }
 }

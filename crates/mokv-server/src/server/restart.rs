@@ -63,7 +63,7 @@ fn run_boxed(config: Config, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, Resul
 async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Result<(), RunError> {
     log_warnings(&config);
     etcd_data::check(&OsDisk, &config.data_dir).await.map_err(NodeError::Identity)?;
-    let (connections_max, redis) = port_limits(&config);
+    let (connections_max, redis) = port_limits(&config)?;
     let host_name = config.has_default_name.then(|| config.node_name.clone());
     let (mut patience, stop_max) = (Duration::ZERO, config.shutdown_delay + config.shutdown_grace);
     loop {
@@ -142,20 +142,20 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
 }
 
 /// Returns the maximum number of connections to the gRPC port, and the settings of the Redis port.
-fn port_limits(config: &Config) -> (usize, rpc::RedisOptions) {
+fn port_limits(config: &Config) -> Result<(usize, rpc::RedisOptions), RunError> {
     /// An idle Redis connection takes far less memory than a gRPC connection.
     const REDIS_PER_GRPC: usize = 4;
     let affordable = super::config::memory::connections_max(config.memory_budget);
     let of_redis = if config.redis_port.is_some() { rpc::REDIS_CONNECTIONS_MAX } else { 0 };
     let wanted = rpc::CONNECTIONS_MAX + of_redis;
-    let allowed = open_files::prepare(wanted);
+    let allowed = open_files::prepare(wanted)?;
     let of_redis = allowed * of_redis / wanted;
     let redis = rpc::RedisOptions {
         connections_max: of_redis.min(affordable.saturating_mul(REDIS_PER_GRPC)),
         has_scripts: config.redis_scripts,
         allows_flush_all: config.redis_flush_all,
     };
-    ((allowed - of_redis).min(affordable), redis)
+    Ok(((allowed - of_redis).min(affordable), redis))
 }
 
 fn log_warnings(config: &Config) {
