@@ -123,7 +123,7 @@ async fn node_exits_when_out_of_file_descriptors() {
     say(format_args!("no descriptors: {counts:?}"));
 }
 
-/// Without writes, the log needs no new file and never fails. The node must still exit, because nobody can connect to it.
+/// An idle node must exit too, because it can accept no connections. Its log opens no files, so it reports no error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs prlimit"]
 async fn idle_node_exits_when_out_of_file_descriptors() {
