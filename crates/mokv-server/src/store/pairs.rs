@@ -270,6 +270,11 @@ impl Pairs {
         self.versions.purge(&mut self.prefixes, key)
     }
 
+    /// Returns the number of live pairs in `range`.
+    pub(super) fn count_live(&self, range: &KeyRange) -> u64 {
+        self.live.count(range)
+    }
+
     /// Returns the size of the first `keys_max` live pairs in `range`.
     pub(super) fn measure(&self, range: &KeyRange, keys_max: u64) -> Size {
         self.live.measure(range, keys_max)

@@ -255,7 +255,7 @@ impl Pairs {
     fn scan_in_txn(&self, scan: &internal::Scan, budget: &mut Budget) -> txn_result::Result {
         let range = KeyRange::of_bounds(&scan.start, &scan.end);
         let limit = if scan.limit == 0 { u64::MAX } else { scan.limit };
-        let count = if scan.count { self.measure(&range, u64::MAX).keys } else { 0 };
+        let count = if scan.count { self.count_live(&range) } else { 0 };
         let mut found = ScanOutcome { count, ..ScanOutcome::default() };
         let mut add = |stored: &Stored| {
             found.more = found.pairs.len() as u64 >= limit || !budget.has_room();

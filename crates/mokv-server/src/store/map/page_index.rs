@@ -27,12 +27,15 @@ pub(in crate::store) struct Slot {
 struct Group {
     hints: Hints,
     slots: Vec<Slot>,
+    /// Number of records in all pages of the group.
+    records: usize,
 }
 
 impl Group {
     fn new(mut slots: Vec<Slot>) -> Self {
         slots.shrink_to_fit();
-        Self { hints: Hints::new(slots.iter().map(|slot| slot.start.as_slice())), slots }
+        let hints = Hints::new(slots.iter().map(|slot| slot.start.as_slice()));
+        Self { hints, records: records_in(&slots), slots }
     }
 
     /// Recomputes the hints and frees spare capacity.
@@ -45,6 +48,10 @@ impl Group {
         let candidates = self.hints.candidates(key);
         candidates.start + self.slots[candidates].partition_point(|slot| slot.start.as_slice() <= key) - 1
     }
+}
+
+fn records_in(slots: &[Slot]) -> usize {
+    slots.iter().map(|slot| slot.page.records().len()).sum()
 }
 
 /// Pages ordered by their start keys.
@@ -85,11 +92,24 @@ impl PageIndex {
         slots.iter().zip(keys).map(|(slot, key)| (&*slot.page, *key)).collect()
     }
 
-    /// Returns the page that `key` belongs to, along with its start key.
-    pub(in crate::store) fn find_mut(&mut self, key: &[u8]) -> (&Key, &mut Page) {
-        let (group, slot) = self.position(key);
-        let Slot { start, page } = &mut self.groups[group].slots[slot];
-        (start, page)
+    /// Modifies the page that `key` belongs to. `change` also gets the page's start key.
+    pub(in crate::store) fn update<T>(&mut self, key: &[u8], change: impl FnOnce(&Key, &mut Page) -> T) -> T {
+        let (number, slot) = self.position(key);
+        let group = &mut self.groups[number];
+        let Slot { start, page } = &mut group.slots[slot];
+        group.records -= page.records().len();
+        let result = change(start, page);
+        group.records += page.records().len();
+        result
+    }
+
+    /// Returns the number of records whose keys are less than `key`. Only the page of `key` is searched.
+    pub(in crate::store) fn records_before(&self, key: &[u8]) -> usize {
+        let (number, slot) = self.position(key);
+        let slots = &self.groups[number].slots;
+        let in_groups: usize = self.groups[..number].iter().map(|group| group.records).sum();
+        let in_page = slots[slot].page.search(key).unwrap_or_else(|index| index);
+        in_groups + records_in(&slots[..slot]) + in_page
     }
 
     /// Iterates over the pages that cover `range`, including the page of its end key. The range must not be empty.
@@ -108,7 +128,9 @@ impl PageIndex {
     pub(in crate::store) fn insert(&mut self, start: Key, page: Page) {
         let (number, previous) = self.position(start.as_slice());
         let group = &mut self.groups[number];
+        group.records += page.records().len();
         if group.slots[previous].start == start {
+            group.records -= group.slots[previous].page.records().len();
             *group.slots[previous].page = page;
             return;
         }
@@ -131,6 +153,7 @@ impl PageIndex {
         let group = &mut self.groups[number];
         group.hints.remove(slot..slot + 1);
         let removed = group.slots.remove(slot);
+        group.records -= removed.page.records().len();
         if group.slots.len() < group.slots.capacity() / 4 {
             group.rebuild();
         }
@@ -198,7 +221,7 @@ mod tests {
                 }
                 for key in [key, end] {
                     let start = starts.range(..=key.clone()).next_back().expect("the empty key");
-                    prop_assert_eq!(index.find_mut(&key).0.as_slice(), start);
+                    prop_assert_eq!(&index.update(&key, |start, _| start.as_slice().to_vec()), start);
                 }
                 prop_assert!(index.covering(&KeyRange::all()).map(|slot| slot.start.as_slice()).eq(&starts));
             }

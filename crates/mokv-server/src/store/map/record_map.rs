@@ -68,6 +68,12 @@ impl RecordMap {
         slots.into_iter().flatten().flat_map(|slot| slot.page.range(range))
     }
 
+    /// Returns the number of records in `range`, without reading the pages between its ends.
+    pub(in crate::store) fn count(&self, range: &KeyRange) -> u64 {
+        let end = range.end().map_or(self.totals.records, |end| self.pages.records_before(end));
+        end.saturating_sub(self.pages.records_before(range.start())) as u64
+    }
+
     /// Returns the size of the first `keys_max` records in `range`. Only the first and the last page are read record by
     /// record, so this is much faster than iterating over the range.
     pub(in crate::store) fn measure(&self, range: &KeyRange, keys_max: u64) -> Size {
@@ -137,19 +143,20 @@ impl RecordMap {
 
     /// Modifies the page that is responsible for `key`, and updates the totals and the deadline index.
     fn update<T>(&mut self, key: &[u8], change: impl FnOnce(&mut Page) -> T) -> T {
-        let (start, page) = self.pages.find_mut(key);
-        self.totals.subtract(page.totals());
-        let old_deadline = page.next_deadline();
-        let result = change(page);
-        self.totals.add(page.totals());
-        let new_deadline = page.next_deadline();
-        if new_deadline != old_deadline {
-            if let Some(deadline) = old_deadline {
-                self.deadlines.remove(&(deadline, start.clone()));
+        self.pages.update(key, |start, page| {
+            self.totals.subtract(page.totals());
+            let old_deadline = page.next_deadline();
+            let result = change(page);
+            self.totals.add(page.totals());
+            let new_deadline = page.next_deadline();
+            if new_deadline != old_deadline {
+                if let Some(deadline) = old_deadline {
+                    self.deadlines.remove(&(deadline, start.clone()));
+                }
+                self.deadlines.extend(new_deadline.map(|deadline| (deadline, start.clone())));
             }
-            self.deadlines.extend(new_deadline.map(|deadline| (deadline, start.clone())));
-        }
-        result
+            result
+        })
     }
 
     fn add_page(&mut self, page: Page) {
@@ -276,6 +283,7 @@ pub(in crate::store) mod tests {
                 let range = KeyRange::of_bounds(&key.clone().into(), &other.clone().into());
                 let inside: Vec<Vec<u8>> = model.keys().filter(|key: &&Vec<u8>| range.contains(key)).cloned().collect();
                 prop_assert_eq!(&keys(map.range(&range)), &inside);
+                prop_assert_eq!(map.count(&range), inside.len() as u64);
                 prop_assert!(keys(map.range(&range).rev()).iter().eq(inside.iter().rev()));
                 prop_assert_eq!(map.get(&key).map(value), model.get(&key).cloned());
                 match kind {
