@@ -81,7 +81,7 @@ pub(crate) use access::login::is_bcrypt;
 pub use error::{CallError, Missing};
 #[cfg(test)]
 pub(crate) use gate::STALL_MAX;
-pub(crate) use gate::{CHUNK, Fresh, Gate, HeldView, Pinned, Watch, audit, chunk_for};
+pub(crate) use gate::{CHUNK, Fresh, Gate, HeldView, Pinned, Watch, audit};
 pub use leader::LeaderClient;
 pub use limits::{Limits, TooLong};
 pub use options::{ClientCert, ClientPolicy, Environment, NodeOptions, PlainClients};

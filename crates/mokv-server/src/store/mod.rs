@@ -358,6 +358,13 @@ impl Store {
         Lookup { revision, record: stored.map(Record::from) }
     }
 
+    /// Reads the record that `key` had at `revision`, if the key's own changes show it quickly. If the result is `None`,
+    /// use a [view](Store::view).
+    pub fn trace(&self, key: &Bytes, revision: u64) -> Option<Option<Record>> {
+        let stored = self.shared.read().pairs.trace(key, revision)?.cloned();
+        Some(stored.map(Record::from))
+    }
+
     /// Returns the kept versions of `key`.
     pub fn versions(&self, key: &[u8]) -> KeptVersions {
         let pairs = &self.shared.read().pairs;
@@ -545,6 +552,15 @@ impl Store {
     pub fn changes(&self, from: Cursor, range: &KeyRange, limit: ChunkLimit) -> Result<Changes, Compacted> {
         let found = self.shared.read().pairs.changes(from, range, limit);
         found.map(Changes::from)
+    }
+
+    /// Moves a cursor past changes that are all outside `range`. It may stop before the next change in `range`.
+    pub fn skip_unrelated(&self, from: Cursor, range: &KeyRange) -> Cursor {
+        let segments = self.shared.read().pairs.history().segments_after(from.revision());
+        match history::index::unchanged_until(&segments, range) {
+            until if until > from.revision() && !from.is_within() => Cursor::after(until),
+            _ => from,
+        }
     }
 
     /// Starts a search for changes to `range` that happened after revision `after` but were evicted from the history.

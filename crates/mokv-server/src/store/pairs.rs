@@ -13,8 +13,9 @@ use mokv_proto::internal::{self, CompactOutcome};
 use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
 use super::history::deletions::Deletions;
+use super::history::past::Past;
 use super::history::segment::Entry;
-use super::history::{Compacted, Cursor, Forgotten, Found as FoundChanges, History, HistoryStats, Past};
+use super::history::{Compacted, Cursor, Forgotten, Found as FoundChanges, History, HistoryStats};
 use super::leases::Leases;
 use super::map::page::{Page, SharedPage};
 use super::map::record_map::RecordMap;
@@ -40,6 +41,9 @@ const BULK_PAGES_MIN: usize = if cfg!(test) { 3 } else { 32 };
 
 /// When a lease is revoked, its keys are removed as a range if at least this many of them are adjacent.
 const ADJACENT_KEYS_MIN: usize = if cfg!(test) { 16 } else { 8192 };
+
+/// Maximum number of a key's changes that [`Pairs::trace`] follows.
+const TRACED_CHANGES_MAX: usize = 32;
 
 /// A key and the record that it had at some revision.
 type KeyAtRevision<'a> = (&'a [u8], Option<&'a Stored>);
@@ -359,6 +363,23 @@ impl Pairs {
         present.or_else(|| Version::at(self.superseded.of(key), revision))
     }
 
+    /// Returns the record that `key` had at `revision`, by following the key's own changes backwards. Returns `None` if
+    /// that does not decide it, or if the revision cannot be read.
+    pub(super) fn trace(&self, key: &Bytes, revision: u64) -> Option<Option<&Stored>> {
+        if revision > self.revision || self.history.check(revision).is_err() {
+            return None;
+        }
+        let mut record = self.get(key);
+        for _ in 0..TRACED_CHANGES_MAX {
+            match record {
+                Some(found) if found.mod_revision() <= revision => return Some(record),
+                Some(newer) => record = self.history.change_at(newer.mod_revision(), key)?.old,
+                None => return (self.deletions().last_in(&KeyRange::key(key.clone())) <= revision).then_some(None),
+            }
+        }
+        None
+    }
+
     /// Returns the next chunk of pairs in `range` as they were at `revision`. If that is a past revision, a read view
     /// must be open at it.
     pub(super) fn scan(&self, revision: u64, range: &KeyRange, limit: ChunkLimit, order: Order) -> Found {
@@ -430,6 +451,10 @@ impl Pairs {
     /// Returns all changes made after `revision`.
     pub(super) fn past(&self, revision: u64) -> Result<Past, Compacted> {
         self.history.past(revision)
+    }
+
+    pub(super) fn history(&self) -> &History {
+        &self.history
     }
 
     pub(super) fn history_stats(&self) -> HistoryStats {

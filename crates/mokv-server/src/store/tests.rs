@@ -3,12 +3,14 @@
 mod bounds;
 mod data_model;
 mod history;
+mod long_history;
 mod model;
 mod range_deletes;
 mod rules;
 mod tenants;
 mod threads;
 mod versions;
+pub(super) mod visits;
 
 use super::*;
 use crate::store::command::{self, OutcomeResult, Rejection, RequestId};

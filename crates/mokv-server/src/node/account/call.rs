@@ -19,7 +19,6 @@ use super::{Account, CALL_BYTES, ConnectionBudget, Culprit, Part, Reservation};
 use crate::environment::lock::Locked;
 use crate::node::error::CallError;
 use crate::store::access::Principal;
-use crate::store::{KeyRange, View};
 
 /// Memory needed to turn a protobuf response into JSON, as a multiple of its size.
 const JSON_TIMES: usize = 4;
@@ -35,10 +34,6 @@ pub(crate) const PARSE_SLOWDOWN: usize = 8;
 
 /// Data of this size takes about a millisecond to format as JSON or to compress.
 const SLOW_BYTES: usize = 64 << 10;
-
-/// Going through one change of the history counts as formatting this many bytes. It is faster than that, but a read
-/// in chunks does it many times.
-const CHANGE_WORK: usize = 16;
 
 /// A call that takes this much processor time before its response begins is reported as very expensive.
 const EXPENSIVE_TIME: Duration = Duration::from_millis(250);
@@ -305,26 +300,6 @@ impl CallBudget {
         }
         let done = Box::pin(self.connection().compute(job)).await;
         done.ok_or(CallError::ThreadFailed)
-    }
-
-    /// Reads from a view once. If that means going through a long history, it happens on another thread.
-    pub(in crate::node) async fn read_once<T: Send + 'static>(
-        &self,
-        view: View,
-        read: impl FnOnce(View) -> T + Send + 'static,
-    ) -> Result<T, CallError> {
-        self.compute(view.unsorted_changes() * CHANGE_WORK, move || read(view)).await
-    }
-
-    /// Prepares a view for reading `range` in many chunks. Each would otherwise go through the whole history.
-    pub(in crate::node) async fn index(&self, view: View, range: &KeyRange) -> Result<View, CallError> {
-        if view.unsorted_changes() * CHANGE_WORK <= SLOW_BYTES {
-            return Ok(view);
-        }
-        let range = range.clone();
-        let (bytes, mut view) = self.read_once(view, move |mut view| (view.index(&range), view)).await?;
-        view.keep(self.keep(bytes)?);
-        Ok(view)
     }
 
     /// Runs a job that formats the latest gRPC response as JSON.

@@ -18,11 +18,6 @@ use crate::store::{ChunkLimit, View};
 /// memory holds one.
 pub(crate) const CHUNK: ChunkLimit = ChunkLimit { entries_max: 256, bytes_max: 128 << 10 };
 
-/// Returns the size of the chunks to read from `view`. They are larger if each has to go through a long history.
-pub(crate) fn chunk_for(view: &View) -> ChunkLimit {
-    if view.unsorted_changes() > 16 * CHUNK.entries_max { ChunkLimit::default() } else { CHUNK }
-}
-
 /// A view is closed if the client reads nothing for this long.
 pub(crate) const STALL_MAX: Duration = Duration::from_secs(30);
 

@@ -71,7 +71,7 @@ impl Gate {
         range: &KeyRange,
         mut take: impl FnMut(&Lease, Pair),
     ) -> Result<(), CallError> {
-        let view = self.unindexed_view(fresh, range, 0)?;
+        let view = self.latest_view(fresh, range)?;
         let store = self.node.store();
         let mut checked = 0;
         for lease in store.leases().iter().filter(|lease| lease.keys > 0) {

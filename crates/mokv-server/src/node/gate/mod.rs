@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout_at};
 
 #[cfg(test)]
 pub(crate) use self::held_view::STALL_MAX;
-pub(crate) use self::held_view::{CHUNK, HeldView, chunk_for};
+pub(crate) use self::held_view::{CHUNK, HeldView};
 pub(crate) use self::reads::{Fresh, Pinned};
 pub(crate) use self::watch::Watch;
 use super::Node;

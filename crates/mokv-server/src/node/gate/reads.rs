@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mokv_proto::internal::{Txn, TxnOutcome};
+use tokio::task::yield_now;
 
 use super::Gate;
 use crate::node::error::CallError;
@@ -75,27 +76,25 @@ impl Gate {
         Ok(found)
     }
 
-    /// Returns a view of `range` at `revision`, where 0 means the latest. Each read of an older revision goes through
-    /// the history, so prefer [`Gate::view`] or [`Gate::read_chunk`] for those.
-    pub(crate) fn unindexed_view(&self, _: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
-        let view = self.checked(|| Needs::read(range.clone()), |store| store.view(revision))?;
+    /// Reads the record that `key` had at `revision`, which must not be 0.
+    pub(crate) async fn get_at(&self, fresh: Fresh, key: &Bytes, revision: u64) -> Result<Option<Record>, CallError> {
+        let keys = || KeyRange::key(key.clone());
+        match self.checked(|| Needs::read(keys()), |store| store.trace(key, revision))? {
+            Some(record) => Ok(record),
+            None => Ok(Box::pin(self.view(fresh, &keys(), revision)).await?.get(key)),
+        }
+    }
+
+    /// Returns a view of `range` at the latest revision.
+    pub(crate) fn latest_view(&self, _: Fresh, range: &KeyRange) -> Result<View, CallError> {
+        let view = self.checked(|| Needs::read(range.clone()), |store| store.view(0))?;
         Ok(view?.restricted_to(range))
     }
 
-    /// Returns a view for reading `range` in many chunks, at `revision` or at the latest revision if that is 0.
-    pub(crate) async fn view(&self, fresh: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
-        self.budget.index(self.unindexed_view(fresh, range, revision)?, range).await
-    }
-
-    /// Reads one chunk of `range` at `revision`, and keeps no view open.
-    pub(crate) async fn read_chunk<T: Send + 'static>(
-        &self,
-        fresh: Fresh,
-        range: &KeyRange,
-        revision: u64,
-        read: impl FnOnce(View) -> T + Send + 'static,
-    ) -> Result<T, CallError> {
-        self.budget.read_once(self.unindexed_view(fresh, range, revision)?, read).await
+    /// Returns a view of `range` at `revision`, or at the latest revision if that is 0.
+    pub(crate) async fn view(&self, _: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
+        let view = self.checked(|| Needs::read(range.clone()), |store| store.view(revision))?;
+        Ok(sorted(view?).await.restricted_to(range))
     }
 
     /// Returns a view of the whole store for computing its hash. The client must be allowed to read all keys, because a
@@ -105,7 +104,7 @@ impl Gate {
         if !self.node.may_see_fingerprints(&self.principal) {
             return Err(RequestError::PermissionDenied("a hash needs permission to read all keys".into()).into());
         }
-        self.budget.index(view?, &KeyRange::all()).await
+        Ok(sorted(view?).await)
     }
 
     /// Pins the latest revision, for reading keys that are not known in advance.
@@ -172,6 +171,14 @@ impl Gate {
         self.node.check_has_data()?;
         self.node.newest_access(self.deadline).await
     }
+}
+
+/// Builds the indexes that a view of the past needs, and lets other tasks run meanwhile.
+async fn sorted(view: View) -> View {
+    while view.sort_some() {
+        yield_now().await;
+    }
+    view
 }
 
 /// One revision of the store, from which a client reads single keys.

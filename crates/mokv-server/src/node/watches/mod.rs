@@ -260,8 +260,11 @@ impl Watcher {
             }
             match changes.is_end {
                 true => self.wait().await?,
-                // Yield so that skipping many unrelated changes does not starve other tasks.
-                false => yield_now().await,
+                false => {
+                    self.cursor = self.shared.store.skip_unrelated(self.cursor, &self.range);
+                    // Yield so that skipping many unrelated changes does not starve other tasks.
+                    yield_now().await;
+                }
             }
         }
     }

@@ -19,7 +19,7 @@ use super::{Etcd, error, fresh_keys, pair, range};
 use crate::node::account::Part;
 use crate::node::{CHUNK, CallError, Fresh, Gate, HeldView};
 use crate::rpc::call::outgoing::{Large, Responses};
-use crate::store::{Compacted, KeyRange, View, ViewError};
+use crate::store::{Compacted, KeyRange, Lookup, View, ViewError};
 
 /// Memory that a collected pair takes apart from its key and value, including its share of the room for sorting.
 pub(super) const PAIR_BYTES: usize = 256;
@@ -88,10 +88,18 @@ impl Etcd {
     pub(super) async fn read(&self, gate: &Gate, request: RangeRequest) -> Result<Large<RangeResponse>, Status> {
         check(&request)?;
         let fresh = fresh_keys(gate, request.serializable).await?;
-        if request.range_end.is_empty() && request.revision <= 0 {
-            return self.look_up(gate, fresh, request).map(Large::Whole);
+        if !request.range_end.is_empty() {
+            return Box::pin(self.read_range(gate, fresh, request)).await;
         }
-        Box::pin(self.read_range(gate, fresh, request)).await
+        let found = match u64::try_from(request.revision) {
+            Ok(revision @ 1..) => {
+                let record = Box::pin(gate.get_at(fresh, &request.key, revision)).await?;
+                check_not_compacted(gate, revision)?;
+                Lookup { revision: self.node.revision().max(revision), record }
+            }
+            _ => gate.get(fresh, &request.key)?,
+        };
+        Ok(Large::Whole(self.one_key(found, &request)))
     }
 
     async fn read_range(
@@ -129,14 +137,13 @@ impl Etcd {
         Ok(Large::Pieces { length, pieces: pieces.boxed() })
     }
 
-    /// Reads a single key at the latest revision.
-    fn look_up(&self, gate: &Gate, fresh: Fresh, request: RangeRequest) -> Result<RangeResponse, Status> {
-        let found = gate.get(fresh, &request.key)?;
+    /// Builds the response to a request for a single key.
+    fn one_key(&self, found: Lookup, request: &RangeRequest) -> RangeResponse {
         let header = Some(self.header(found.revision));
         let count = i64::from(found.record.is_some());
         let kvs = found.record.map(|record| pair(request.key.clone(), record)).into_iter().collect();
-        let (kvs, more) = if request.count_only { (Vec::new(), false) } else { arrange(kvs, &request) };
-        Ok(RangeResponse { header, kvs, more, count })
+        let (kvs, more) = if request.count_only { (Vec::new(), false) } else { arrange(kvs, request) };
+        RangeResponse { header, kvs, more, count }
     }
 }
 

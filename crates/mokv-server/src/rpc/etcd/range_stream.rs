@@ -40,8 +40,7 @@ pub(super) async fn begin(
         let Some((gate, mut walk, keys)) = state else { return Ok(None) };
         while !walk.is_over() {
             check_not_compacted(&gate, revision)?;
-            let kvs;
-            (kvs, walk) = gate.read_chunk(fresh, &keys, revision, move |view| (walk.step(&view), walk)).await?;
+            let kvs = walk.step(&gate.view(fresh, &keys, revision).await?);
             if !kvs.is_empty() {
                 return Ok(Some((part(piece(kvs)), Some((gate, walk, keys)))));
             }

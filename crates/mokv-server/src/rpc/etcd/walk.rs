@@ -6,11 +6,8 @@ use mokv_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mokv_proto::etcd::mvccpb::KeyValue;
 
 use super::pair;
-use crate::node::{CHUNK, chunk_for};
+use crate::node::CHUNK;
 use crate::store::{ChunkLimit, KeyRange, View};
-
-/// Number of keys that are counted in one step, once the limit is reached. Counting the past is much slower.
-const COUNTED: ChunkLimit = ChunkLimit { entries_max: 4096, ..CHUNK };
 
 /// The progress of a read.
 #[derive(Debug, Clone)]
@@ -105,14 +102,13 @@ impl Walk {
     pub(super) fn step(&mut self, view: &View) -> Vec<KeyValue> {
         let Some(keys) = self.rest.take() else { return Vec::new() };
         if self.only_counts {
-            let (count, next) = view.count(&keys, if view.is_of_past() { ChunkLimit::default() } else { COUNTED });
+            let (count, next) = view.count(&keys, ChunkLimit::default());
             self.count += count;
             self.rest = next.map(|next| keys.starting_at(next));
             return Vec::new();
         }
         let wanted = if self.filter == Filter::default() { self.left.saturating_add(1) } else { u64::MAX };
-        let limit = chunk_for(view);
-        let limit = ChunkLimit { entries_max: limit.entries_max.min(wanted.try_into().unwrap_or(usize::MAX)), ..limit };
+        let limit = ChunkLimit { entries_max: CHUNK.entries_max.min(wanted.try_into().unwrap_or(usize::MAX)), ..CHUNK };
         let chunk = if self.is_descending { view.scan_back(&keys, limit) } else { view.scan(&keys, limit) };
         self.rest =
             chunk.next.map(|next| if self.is_descending { keys.ending_before(next) } else { keys.starting_at(next) });

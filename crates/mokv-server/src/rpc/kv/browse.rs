@@ -201,7 +201,7 @@ fn count(view: &View, mut range: KeyRange, most: u64) -> (u64, bool) {
         keys += counted;
         match next {
             Some(next) => range = range.starting_at(next),
-            None => return (keys, false),
+            None => return (keys.min(most), keys > most),
         }
     }
     (keys, true)

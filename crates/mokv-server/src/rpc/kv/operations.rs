@@ -136,8 +136,8 @@ impl Operations {
         if revision == 0 {
             return self.look_up(fresh, key);
         }
-        let record = match Box::pin(self.gate.view(fresh, &KeyRange::key(key.clone()), revision)).await {
-            Ok(view) => view.get(key.as_bytes()),
+        let record = match Box::pin(self.gate.get_at(fresh, &key.clone().into(), revision)).await {
+            Ok(record) => record,
             // The revision has been compacted, but a kept version may still say what the key held then.
             Err(missing @ CallError::View(_)) => {
                 self.gate.version_at(fresh, key.as_bytes(), revision)?.ok_or(missing)?

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 
 use super::convert;
 use crate::node::watches::WatchError;
-use crate::node::{CallError, Consistency, Fresh, Limits, Node, Staleness, Watch, chunk_for};
+use crate::node::{CHUNK, CallError, Consistency, Fresh, Limits, Node, Staleness, Watch};
 use crate::rpc::call::caller::gate_of;
 use crate::rpc::call::{deadline, status};
 use crate::store::{Change, Changes, KeyRange, Pair, Record, ViewError};
@@ -199,12 +199,8 @@ impl Answers {
         if self.begin == 0 {
             return Ok(answer);
         }
-        let keys = range.clone();
-        let chunk = self
-            .watch
-            .gate()
-            .read_chunk(Fresh::LOCAL, range, self.begin, move |view| view.scan(&keys, chunk_for(&view)));
-        let chunk = chunk.await.map_err(|error| match error {
+        let view = self.watch.gate().view(Fresh::LOCAL, range, self.begin).await;
+        let chunk = view.map(|view| view.scan(range, CHUNK)).map_err(|error| match error {
             CallError::View(ViewError::Compacted(compacted)) => WatchError::Compacted(compacted).into(),
             error => error,
         })?;

@@ -11,6 +11,8 @@
 //! have had time to read it, and does not count towards the limit until then.
 
 pub(super) mod deletions;
+pub(super) mod index;
+pub(super) mod past;
 pub(super) mod segment;
 
 use std::collections::VecDeque;
@@ -20,6 +22,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::deletions::Deletions;
+use self::index::GROUP_SEGMENTS;
+use self::past::Past;
 use self::segment::{Entry, Segment};
 use super::map::page::SharedPage;
 use super::record::{Record, Stored};
@@ -41,6 +45,9 @@ const LARGE_PART: usize = 4;
 /// Limits the extra memory used to keep very large writes until watchers have read them. Together, these writes may use
 /// this multiple of the history's size limit. The newest one is kept even if it is larger.
 const LARGE_TIMES_MAX: usize = 4;
+
+/// Maximum number of segments that a watcher skips in one step.
+const SKIPPED_SEGMENTS_MAX: usize = 32 * GROUP_SEGMENTS;
 
 /// A change to a single key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,35 +143,6 @@ impl Drop for Forgotten {
             segment.prefetch();
             drop(segment);
         }
-    }
-}
-
-/// All changes made after a given revision. Full segments are shared with the history instead of being copied.
-pub(super) struct Past {
-    segments: Vec<Arc<Segment>>,
-    after: u64,
-}
-
-impl Past {
-    /// Iterates over the segments, oldest first. The first segment may begin with changes from before the revision.
-    pub(super) fn segments(&self) -> impl Iterator<Item = &Segment> {
-        self.segments.iter().map(|segment| &**segment)
-    }
-
-    /// Iterates over the changes to the keys in `range`, oldest first.
-    pub(super) fn entries(&self, range: &KeyRange) -> impl Iterator<Item = Entry<&Stored>> {
-        self.segments().flat_map(|segment| segment.range(range)).skip_while(|entry| entry.revision <= self.after)
-    }
-
-    /// Builds an index of the keys that were deleted at revision `self.after + 1`, the oldest revision in this set of
-    /// changes.
-    pub(super) fn first_deletions(&self) -> Deletions {
-        let mut deletions = Deletions::default();
-        let first = self.after + 1;
-        for segment in self.segments.iter().take_while(|segment| segment.first_revision() <= Some(first)) {
-            segment.note_deletions(&mut deletions, |revision| revision == first);
-        }
-        deletions
     }
 }
 
@@ -361,8 +339,9 @@ impl History {
 
     fn seal(&mut self) {
         let next = self.open.first + self.open.len() as u64;
+        let number = self.full.back().and_then(|last| last.number).map_or(0, |last| last + 1);
         let full = mem::replace(&mut self.open, Segment { first: next, ..Segment::default() });
-        self.full.push_back(Arc::new(full));
+        self.full.push_back(Arc::new(Segment { number: Some(number), ..full }));
     }
 
     /// Evicts the oldest segment from the history.
@@ -429,9 +408,30 @@ impl History {
     /// Returns all changes after `revision`. Full segments are shared instead of being copied.
     pub(super) fn past(&self, revision: u64) -> Result<Past, Compacted> {
         self.check(revision)?;
-        let begin = self.full.partition_point(|segment| segment.last_revision() <= Some(revision));
-        let segments = self.full.range(begin..).cloned().chain([Arc::new(self.open.clone())]).collect();
+        let mut segments: Vec<_> = self.full_after(revision).cloned().collect();
+        if let Some(first) = segments.first_mut().filter(|first| first.first_revision() <= Some(revision)) {
+            *first = Arc::new(first.copy_after(revision));
+        }
+        if self.open.last_revision() > Some(revision) {
+            segments.push(Arc::new(self.open.copy_after(revision)));
+        }
         Ok(Past { segments, after: revision })
+    }
+
+    /// Returns the next full segments that hold changes after `revision`. Returns none if the revision was evicted.
+    pub(super) fn segments_after(&self, revision: u64) -> Vec<Arc<Segment>> {
+        let count = if revision >= self.oldest { SKIPPED_SEGMENTS_MAX } else { 0 };
+        self.full_after(revision).take(count).cloned().collect()
+    }
+
+    fn full_after(&self, revision: u64) -> impl Iterator<Item = &Arc<Segment>> {
+        self.full.range(self.full.partition_point(|segment| segment.last_revision() <= Some(revision))..)
+    }
+
+    /// Returns the first change that `revision` made to `key`. Gives up if the revision has very many changes.
+    pub(super) fn change_at(&self, revision: u64, key: &[u8]) -> Option<Entry<&Stored>> {
+        let changes = self.unseen(Cursor::after(revision - 1)).map(|(_, entry)| entry).take(SEGMENT_CHANGES_MAX);
+        changes.take_while(|entry| entry.revision == revision).find(|entry| entry.key() == key)
     }
 
     pub(super) fn check(&self, after: u64) -> Result<(), Compacted> {

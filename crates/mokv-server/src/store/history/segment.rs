@@ -1,12 +1,13 @@
 //! Segments, the units in which the history stores and evicts changes.
 
 use std::hint::black_box;
+use std::sync::OnceLock;
 
 use super::deletions::Deletions;
+use super::index::{INDEX_BYTES, KeyIndex};
 use crate::store::map::page::SharedPage;
 use crate::store::record::Stored;
 use crate::store::record::memory::vec_entry_bytes;
-use crate::store::scan::KeyRange;
 
 /// A change to one key. `R` is an owned or a borrowed record. At least one of `new` and `old` is set.
 #[derive(Clone, Copy)]
@@ -21,12 +22,12 @@ impl Entry {
         Entry { revision: self.revision, new: self.new.as_ref(), old: self.old.as_ref() }
     }
 
-    /// Returns the memory used by this history entry and its old record, in bytes.
+    /// Returns the memory used by this history entry, its indexes and its old record, in bytes.
     ///
     /// The new record is left out to avoid counting it twice. It is either still live, or is the old record of a later
     /// entry.
     pub(in crate::store) fn bytes(&self) -> usize {
-        vec_entry_bytes(size_of::<Self>()) + self.old.as_ref().map_or(0, Stored::heap_bytes)
+        vec_entry_bytes(size_of::<Self>()) + INDEX_BYTES + self.old.as_ref().map_or(0, Stored::heap_bytes)
     }
 }
 
@@ -50,7 +51,7 @@ impl<'a> Entry<&'a Stored> {
 ///
 /// The individual changes in `entries` come first. They may be followed by `deleted`, a whole page of keys that a range
 /// delete removed.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(in crate::store) struct Segment {
     /// Sequence number of the first change in this segment.
     pub(in crate::store) first: u64,
@@ -58,9 +59,20 @@ pub(in crate::store) struct Segment {
     /// The revision of a large range delete, and one of the pages that it removed.
     pub(in crate::store) deleted: Option<(u64, SharedPage)>,
     pub(in crate::store) bytes: usize,
+    /// The position among the history's full segments. `None` for the open segment and for a copy.
+    pub(super) number: Option<u64>,
+    pub(super) index: OnceLock<KeyIndex>,
+    /// The index of the group that begins with this segment.
+    pub(super) group_index: OnceLock<KeyIndex>,
 }
 
 impl Segment {
+    /// Copies the changes after `revision`.
+    pub(super) fn copy_after(&self, revision: u64) -> Self {
+        let begin = self.entries.partition_point(|entry| entry.revision <= revision);
+        let deleted = self.deleted.clone().filter(|(deleted_at, _)| *deleted_at > revision);
+        Self { entries: self.entries[begin..].to_vec(), deleted, ..Self::default() }
+    }
     /// Loads the records into the CPU cache. Call this before dropping the segment.
     ///
     /// Dropping a record decrements its reference count atomically, so the CPU waits for one cache miss at a time. The
@@ -89,13 +101,6 @@ impl Segment {
 
     pub(in crate::store) fn iter(&self) -> impl DoubleEndedIterator<Item = Entry<&Stored>> {
         (0..self.len()).map(|index| self.get(index))
-    }
-
-    /// Iterates over the changes to the keys in `range`.
-    pub(in crate::store) fn range(&self, range: &KeyRange) -> impl Iterator<Item = Entry<&Stored>> {
-        let deleted = self.deleted.iter().flat_map(|(_, page)| page.indexes(range));
-        let entries = self.entries.iter().map(Entry::as_ref).filter(|entry| range.contains(entry.key()));
-        entries.chain(deleted.map(|index| self.get(self.entries.len() + index)))
     }
 
     pub(in crate::store) fn first_revision(&self) -> Option<u64> {

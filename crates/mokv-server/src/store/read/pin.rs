@@ -76,6 +76,16 @@ impl ReadView {
         (count, next.map(|key| Bytes::copy_from_slice(key.as_slice())))
     }
 
+    /// Counts all keys in `range` at once: the live keys, corrected by the creations and deletions since the pinned
+    /// revision. Returns `None` if those were evicted, or if there are too many to sort in one step.
+    pub(super) fn count_all(&self, range: &KeyRange) -> Option<u64> {
+        let state = self.shared.read();
+        let pairs = state.pairs_of(self.generation);
+        let (live, later) = (pairs.count_live(range), pairs.past(self.revision).ok()?);
+        drop(state);
+        (!later.sort_some()).then(|| live.saturating_add_signed(-later.added_keys(range)))
+    }
+
     pub(in crate::store) fn find(&self, range: &KeyRange, limit: ChunkLimit, order: Order) -> Found {
         self.shared.read().pairs_of(self.generation).scan(self.revision, range, limit, order)
     }

@@ -1,21 +1,21 @@
 //! Read-only views of the store at the current revision or an older one.
 //!
 //! To read an older revision, a view starts from the current data and undoes all changes made since that revision.
-//! Nothing is copied when the view is created. Instead, the changes are undone each time a chunk is read, which takes
-//! tens of nanoseconds per change. If there are many, [`View::index`] sorts them once, and chunks become fast.
+//! Nothing is copied when the view is created. Instead, each chunk looks up the changes of its own keys in the
+//! history's indexes, and undoes those.
 
-use std::any::Any;
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use itertools::Itertools;
 
 use super::pin::ReadView;
 use crate::store::Shared;
-use crate::store::history::segment::Entry as Change;
-use crate::store::history::{Compacted, Past};
+use crate::store::history::Compacted;
+use crate::store::history::past::Past;
 use crate::store::record::key::Key;
 use crate::store::record::{Record, Stored};
 use crate::store::scan::{Chunk, ChunkLimit, Found, KeyRange, Order, Pair};
@@ -45,15 +45,7 @@ pub struct View {
     scope: KeyRange,
     /// The changes made between `revision` and the creation of this view, or `None` if there are none. Reads undo these
     /// changes to recover the older values.
-    past: Option<Undo>,
-    /// Dropped with the view. See [`View::keep`].
-    kept: Option<Box<dyn Any + Send + Sync>>,
-}
-
-enum Undo {
-    History(Past),
-    /// The first change of each key in the range that the view was indexed for, in key order.
-    Index(Vec<Change>),
+    past: Option<Past>,
 }
 
 impl View {
@@ -64,10 +56,10 @@ impl View {
             0 => None,
             future if future > newest => return Err(ViewError::Future { newest }),
             present if present == newest => None,
-            old => Some(Undo::History(state.pairs.past(old)?)),
+            old => Some(state.pairs.past(old)?),
         };
         let revision = if revision == 0 { newest } else { revision };
-        Ok(Self { pin: ReadView::locked(shared, &mut state), revision, scope: KeyRange::all(), past, kept: None })
+        Ok(Self { pin: ReadView::locked(shared, &mut state), revision, scope: KeyRange::all(), past })
     }
 
     /// Hides all keys outside `range`.
@@ -86,31 +78,10 @@ impl View {
         self.past.is_some()
     }
 
-    /// Returns the number of changes that each read goes through.
-    pub fn unsorted_changes(&self) -> usize {
-        match &self.past {
-            Some(Undo::History(past)) => past.segments().map(|segment| segment.len()).sum(),
-            Some(Undo::Index(_)) | None => 0,
-        }
-    }
-
-    /// Sorts the changes within `range`, and returns the memory that they take. Afterwards, only that range may be
-    /// read.
-    pub fn index(&mut self, range: &KeyRange) -> usize {
-        let Some(Undo::History(past)) = &self.past else { return 0 };
-        let mut changes: Vec<Change> = past.entries(range).map(Change::cloned).collect();
-        // Use a stable sort, so that a key's first change stays first even if a transaction changed the key twice.
-        changes.sort_by(|a, b| a.as_ref().key().cmp(b.as_ref().key()));
-        changes.dedup_by(|later, first| later.as_ref().key() == first.as_ref().key());
-        changes.shrink_to_fit();
-        let bytes = size_of_val(&changes[..]);
-        self.past = Some(Undo::Index(changes));
-        bytes
-    }
-
-    /// Keeps `value` for as long as the view exists, such as a reservation for its index.
-    pub fn keep(&mut self, value: impl Any + Send + Sync) {
-        self.kept = Some(Box::new(value));
+    /// Builds some of the history's indexes that the view needs. Returns `true` if more may be missing. Otherwise the
+    /// first read builds them all, which can take seconds.
+    pub fn sort_some(&self) -> bool {
+        self.past.as_ref().is_some_and(Past::sort_some)
     }
 
     /// Returns the record for `key` as of the view's revision.
@@ -119,12 +90,7 @@ impl View {
             return None;
         }
         let range = KeyRange::key(Bytes::copy_from_slice(key));
-        let changed = match &self.past {
-            Some(Undo::History(past)) => past.entries(&range).next(),
-            Some(Undo::Index(changes)) => within(changes, &range).first().map(Change::as_ref),
-            None => None,
-        };
-        match changed {
+        match self.past.iter().flat_map(Past::spans).find_map(|span| span.first_changes(&range).next()) {
             Some(entry) => entry.old.cloned().map(Record::from),
             None => self.pin.get(key),
         }
@@ -151,13 +117,19 @@ impl View {
         self.find(range, limit, Order::Descending).into()
     }
 
-    /// Counts the keys in the next chunk of `range`. See [`ReadView::count`].
+    /// Counts the keys in `range`, normally all at once. If the history no longer reaches back to the view's creation,
+    /// counts only the next chunk. See [`ReadView::count`].
     pub fn count(&self, range: &KeyRange, limit: ChunkLimit) -> (u64, Option<Bytes>) {
-        if self.past.is_none() {
-            return self.pin.count(&range.clone().within(&self.scope), limit);
+        let range = &range.clone().within(&self.scope);
+        match (self.pin.count_all(range), &self.past) {
+            (Some(count), None) => (count, None),
+            (Some(count), Some(past)) => (count.saturating_add_signed(-past.added_keys(range)), None),
+            (None, None) => self.pin.count(range, limit),
+            (None, Some(_)) => {
+                let found = self.find(range, limit, Order::Ascending);
+                (found.pairs.len() as u64, found.next_key())
+            }
         }
-        let found = self.find(range, limit, Order::Ascending);
-        (found.pairs.len() as u64, found.next.map(|key| Bytes::copy_from_slice(key.as_slice())))
     }
 
     fn find(&self, range: &KeyRange, limit: ChunkLimit, order: Order) -> Found {
@@ -166,23 +138,17 @@ impl View {
         let Some(past) = &self.past else { return present };
         // The scan may have stopped early at the chunk limit. If so, undo changes only for keys up to that point.
         let mut part = Part { range: range.clone(), next: None, order };
-        if let Some(next) = present.next {
-            part.end_at(next);
+        if let Some(next) = &present.next {
+            part.end_at(next.clone());
         }
-        let undone = match past {
-            Undo::History(past) => part.undo_history(past, self.revision, limit),
-            Undo::Index(changes) => part.undo_index(changes, limit),
-        };
-        let mut pairs: BTreeMap<Key, Stored> =
-            present.pairs.into_iter().map(|record| (Key::new(record.key()), record)).collect();
-        pairs.retain(|key, _| part.range.contains(key.as_slice()));
-        for (key, old) in undone {
-            match old {
-                Some(record) => drop(pairs.insert(key, record)),
-                None => drop(pairs.remove(&key)),
-            }
+        let undone = part.undo(past, limit);
+        if undone.is_empty() {
+            return present;
         }
-        part.fill(pairs, limit)
+        let mut unchanged = present.pairs;
+        unchanged.retain(|record| part.range.contains(record.key()) && !undone.contains_key(record.key()));
+        let earlier = order.apply(undone.into_values().flatten()).cloned();
+        part.fill(earlier.merge_by(unchanged, |a, b| order.is_before(a.key(), b.key())), limit)
     }
 }
 
@@ -201,44 +167,24 @@ struct Part {
 }
 
 /// The record that each changed key had at a view's revision, or `None` if it did not exist.
-type Undone = BTreeMap<Key, Option<Stored>>;
-
-/// Returns those of the sorted `changes` that lie in `range`.
-fn within<'a>(changes: &'a [Change], range: &KeyRange) -> &'a [Change] {
-    let from = &changes[changes.partition_point(|change| change.as_ref().key() < &range.start()[..])..];
-    &from[..from.partition_point(|change| range.contains(change.as_ref().key()))]
-}
+type Undone<'a> = BTreeMap<&'a [u8], Option<&'a Stored>>;
 
 impl Part {
-    /// Finds the keys that changed after `revision`. Shortens the part if there are more than `limit` allows.
-    fn undo_history(&mut self, past: &Past, revision: u64, limit: ChunkLimit) -> Undone {
+    /// Finds the keys that have changed since the view's revision. Shortens the part if there are more than `limit`
+    /// allows.
+    fn undo<'a>(&mut self, past: &'a Past, limit: ChunkLimit) -> Undone<'a> {
         let mut undone = Undone::new();
-        for segment in past.segments() {
-            let range = self.range.clone();
-            for entry in segment.range(&range) {
-                if entry.revision <= revision || !self.range.contains(entry.key()) {
-                    continue;
+        for span in past.spans() {
+            for change in self.order.apply(span.first_changes(&self.range)) {
+                if !self.range.contains(change.key()) {
+                    break;
                 }
-                // If a key changed several times after the view's revision, use only the first change. The value before
-                // that change is the one that the view must return.
-                if let Entry::Vacant(place) = undone.entry(Key::new(entry.key())) {
-                    place.insert(entry.old.cloned());
-                    if undone.len() > limit.entries_max.max(1) {
-                        self.leave_last(&mut undone);
-                    }
+                // Only a key's first change has the record that the view must return.
+                undone.entry(change.key()).or_insert(change.old);
+                if undone.len() > limit.entries_max.max(1) {
+                    self.leave_last(&mut undone);
                 }
             }
-        }
-        undone
-    }
-
-    /// Like [`Part::undo_history`], for a view that has an index.
-    fn undo_index(&mut self, changes: &[Change], limit: ChunkLimit) -> Undone {
-        let keys_max = limit.entries_max.max(1);
-        let first = self.order.apply(within(changes, &self.range).iter()).take(keys_max.saturating_add(1));
-        let mut undone: Undone = first.map(|change| (Key::new(change.as_ref().key()), change.old.clone())).collect();
-        if undone.len() > keys_max {
-            self.leave_last(&mut undone);
         }
         undone
     }
@@ -253,34 +199,32 @@ impl Part {
         self.next = Some(next);
     }
 
-    /// Shortens the chunk by one key. Removes the key that the scan would return last from the map `of`, so that the
-    /// next chunk starts with that key.
-    fn leave_last<V>(&mut self, of: &mut BTreeMap<Key, V>) {
+    /// Shortens the chunk by one key. Removes the key that the scan would return last from `undone`, so that the next
+    /// chunk starts with that key.
+    fn leave_last(&mut self, undone: &mut Undone<'_>) {
         let last = match self.order {
-            Order::Ascending => of.pop_last(),
-            Order::Descending => of.pop_first(),
+            Order::Ascending => undone.pop_last(),
+            Order::Descending => undone.pop_first(),
         };
         if let Some((key, _)) = last {
-            self.end_before(&key);
+            self.end_before(key);
         }
     }
 
-    fn end_before(&mut self, key: &Key) {
+    fn end_before(&mut self, key: &[u8]) {
         self.end_at(match self.order {
-            Order::Ascending => key.clone(),
-            Order::Descending => Key::new(&[key.as_slice(), &[0]].concat()),
+            Order::Ascending => Key::new(key),
+            Order::Descending => Key::new(&[key, &[0]].concat()),
         });
     }
 
-    /// Builds a chunk from as many of `pairs` as `limit` allows.
-    fn fill(mut self, pairs: BTreeMap<Key, Stored>, limit: ChunkLimit) -> Found {
-        let order = self.order;
-        let mut chunk = Vec::with_capacity(pairs.len().min(limit.entries_max.max(1)));
-        let mut bytes = 0;
-        for (key, record) in order.apply(pairs.into_iter()) {
-            let more = key.as_slice().len() + record.value().len();
+    /// Builds a chunk from as many of `records` as `limit` allows. They must be in scan order.
+    fn fill(mut self, records: impl Iterator<Item = Stored>, limit: ChunkLimit) -> Found {
+        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        for record in records {
+            let more = record.key().len() + record.value().len();
             if chunk.len() >= limit.entries_max.max(1) || !limit.has_room(bytes, more) {
-                self.end_before(&key);
+                self.end_before(record.key());
                 break;
             }
             bytes += more;

@@ -131,6 +131,8 @@ impl Stored {
 
     /// Returns the key and the bytes that follow it.
     fn split_key(&self) -> (&[u8], &[u8]) {
+        #[cfg(test)]
+        super::tests::visits::count_one();
         let mut slice = &self.0.slice;
         let key_bytes = take_varint(&mut slice);
         slice.split_at(key_bytes as usize)

@@ -343,10 +343,8 @@ proptest! {
         let begin = list.partition_point(|(revision, _)| *revision <= after);
         prop_assert_eq!(&came[..], &list[begin..]);
         let past = history.past(after).expect("the revision should be in the history");
-        let all = KeyRange::all();
-        let shared = past.entries(&all).map(|entry| Bytes::copy_from_slice(entry.key()));
-        prop_assert!(shared.eq(list[begin..].iter().map(|(_, key)| key.clone())));
-    }
+        prop_assert_eq!(past.added_keys(&KeyRange::all()), -(list[begin..].len() as i64));
+}
 }
 
 #[test]

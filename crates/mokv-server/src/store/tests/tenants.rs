@@ -238,19 +238,25 @@ fn lease_is_within_a_set_only_if_all_its_keys_are() {
 
 proptest! {
     #[test]
-    fn view_with_an_index_reads_the_same_as_without(
+    fn view_of_the_past_reads_the_same_as_a_view_that_was_opened_then(
         txns in prop::collection::vec(prop::collection::vec(step(), 1..4), 2..40),
-        (start, entries_max, back) in ("[ab]{0,2}", 1..6usize, 0..40u64),
+        (start, entries_max, back) in ("[ab]{0,2}", 1..6usize, 0..40usize),
     ) {
         let mut log = Log { store: Store::with_history(1 << 20), ..Log::new() };
-        txns.into_iter().for_each(|steps| _ = log.one(txn(steps)));
-        let (revision, range) = (log.store.revision().saturating_sub(back), KeyRange::prefix(start));
-        let [plain, mut indexed] = [(); 2].map(|()| log.store.view(revision).expect("a remembered revision"));
-        indexed.index(&range);
+        log.one(command::set("first", ""));
+        let (earlier, later) = txns.split_at(txns.len().saturating_sub(back));
+        earlier.iter().for_each(|steps| _ = log.one(txn(steps.clone())));
+        let (plain, range) = (log.store.pin(), KeyRange::prefix(start));
+        later.iter().for_each(|steps| _ = log.one(txn(steps.clone())));
+        let indexed = log.store.view(plain.revision()).expect("a remembered revision");
         let limit = ChunkLimit { entries_max, ..ChunkLimit::default() };
         let pairs = scan_all(|range| plain.scan(range, ChunkLimit::default()), range.clone());
         prop_assert_eq!(&scan_all(|range| indexed.scan(range, limit), range.clone()), &pairs);
-        prop_assert_eq!(indexed.scan_back(&range, limit), plain.scan_back(&range, limit));
+        prop_assert_eq!(indexed.count(&range, limit), (pairs.len() as u64, None));
+        prop_assert_eq!(indexed.scan_back(&range, ChunkLimit::default()), plain.scan_back(&range, ChunkLimit::default()));
+        for key in pairs.iter().map(|pair| &pair.key) {
+            prop_assert!(log.store.trace(key, plain.revision()).is_none_or(|traced| traced == plain.get(key)));
+        }
         prop_assert!(pairs.iter().all(|pair| indexed.get(&pair.key) == plain.get(&pair.key)));
     }
 }

@@ -118,7 +118,7 @@ impl Session {
         let gate = self.gate();
         let fresh = self.fresh_keys(&gate).await?;
         // Open the view on the thread, so that it keeps no old values while the job waits for its turn.
-        let job = move || gate.unindexed_view(fresh, &range, 0).map(|view| read(&view));
+        let job = move || gate.latest_view(fresh, &range).map(|view| read(&view));
         Ok(self.budget.connection().compute(job).await.ok_or(CallError::Stopping)??)
     }
 }

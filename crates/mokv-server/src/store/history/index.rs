@@ -1,0 +1,131 @@
+//! Finds the changes of a key range in the history, without reading the changes of other keys.
+//!
+//! Each segment can be sorted by key, and so can each aligned group of [`GROUP_SEGMENTS`] segments. The first reader
+//! that needs such an index builds it, and all later readers share it. Writers never pay for it. The index of a group
+//! is stored in the group's first segment, so it is freed as soon as the group is incomplete.
+
+use std::sync::{Arc, OnceLock};
+
+use itertools::Itertools;
+
+use super::segment::{Entry, Segment};
+use crate::store::record::Stored;
+use crate::store::scan::KeyRange;
+
+/// Number of segments that are sorted together. Sorting them takes about 2 ms.
+pub(super) const GROUP_SEGMENTS: usize = 16;
+
+/// A reader lets other tasks run after it has sorted this many changes.
+pub(super) const SORTED_AT_ONCE: usize = 4096;
+
+/// Maximum memory for one change in the indexes, in bytes. It can be in two lists of its segment and two of its group.
+pub(super) const INDEX_BYTES: usize = 4 * size_of::<Place>();
+
+/// The position of a change in a span. The high bits select the segment, and the low bits the change.
+#[derive(Clone, Copy)]
+struct Place(u16);
+
+/// Upper bound for the number of changes in a segment, including a deleted page.
+const PLACES_PER_SEGMENT: usize = (1 << u16::BITS) / GROUP_SEGMENTS;
+
+/// The changes of a span, sorted by key.
+pub(super) struct KeyIndex {
+    /// The first change of each key.
+    first: Box<[Place]>,
+    creations: Box<[Place]>,
+    deletions: Box<[Place]>,
+}
+
+/// One segment or one group of segments, together with its index.
+#[derive(Clone, Copy)]
+pub(in crate::store) struct Span<'a> {
+    segments: &'a [Arc<Segment>],
+    index: &'a OnceLock<KeyIndex>,
+}
+
+/// Divides consecutive segments into as few spans as possible, oldest first.
+pub(super) fn spans(mut segments: &[Arc<Segment>]) -> impl Iterator<Item = Span<'_>> {
+    std::iter::from_fn(move || {
+        let first = segments.first()?;
+        let is_aligned = first.number.is_some_and(|number| number.is_multiple_of(GROUP_SEGMENTS as u64));
+        let is_group = is_aligned && segments.get(GROUP_SEGMENTS - 1).is_some_and(|last| last.number.is_some());
+        let (len, index) = if is_group { (GROUP_SEGMENTS, &first.group_index) } else { (1, &first.index) };
+        Some(Span { segments: segments.split_off(..len)?, index })
+    })
+}
+
+/// Returns a revision up to which `segments` have no change in `range`, or 0. It may stop early, to limit its work.
+pub(in crate::store) fn unchanged_until(segments: &[Arc<Segment>], range: &KeyRange) -> u64 {
+    let (mut revision, mut sorted) = (0, 0);
+    for span in spans(segments) {
+        if sorted >= SORTED_AT_ONCE {
+            break;
+        }
+        sorted += span.sort();
+        if span.first_changes(range).next().is_some() {
+            break;
+        }
+        // The span's last revision may continue in the next span.
+        revision = span.segments.last().and_then(|last| last.last_revision()).map_or(revision, |last| last - 1);
+    }
+    revision
+}
+
+impl<'a> Span<'a> {
+    /// Builds the index if it is missing. Returns the number of changes that this has sorted.
+    pub(super) fn sort(self) -> usize {
+        if self.index.get().is_some() {
+            return 0;
+        }
+        self.index();
+        self.segments.iter().map(|segment| segment.len()).sum()
+    }
+
+    /// Iterates over the first change of each key in `range`, in key order.
+    pub(in crate::store) fn first_changes(
+        self,
+        range: &KeyRange,
+    ) -> impl DoubleEndedIterator<Item = Entry<&'a Stored>> + use<'a> {
+        self.within(&self.index().first, range).iter().map(move |place| self.get(*place))
+    }
+
+    /// Returns by how much the span has changed the number of keys in `range`.
+    pub(super) fn added_keys(self, range: &KeyRange) -> i64 {
+        let KeyIndex { creations, deletions, .. } = self.index();
+        self.within(creations, range).len() as i64 - self.within(deletions, range).len() as i64
+    }
+
+    fn index(self) -> &'a KeyIndex {
+        self.index.get_or_init(|| {
+            let mut changes = Vec::with_capacity(self.segments.iter().map(|segment| segment.len()).sum());
+            for (start, segment) in (0..).step_by(PLACES_PER_SEGMENT).zip(self.segments) {
+                changes.extend((start..).zip(segment.iter()).map(|(place, entry)| (entry.key(), Place(place as u16))));
+            }
+            // The sort is stable, so the changes of a key stay in their order.
+            changes.sort_by_key(|(key, _)| *key);
+            let places = changes.iter().map(|(_, place)| *place);
+            KeyIndex {
+                first: changes.iter().dedup_by(|a, b| a.0 == b.0).map(|(_, place)| *place).collect(),
+                creations: places.clone().filter(|place| self.get(*place).old.is_none()).collect(),
+                deletions: places.filter(|place| self.get(*place).new.is_none()).collect(),
+            }
+        })
+    }
+
+    fn get(self, place: Place) -> Entry<&'a Stored> {
+        let place = usize::from(place.0);
+        self.segments[place / PLACES_PER_SEGMENT].get(place % PLACES_PER_SEGMENT)
+    }
+
+    /// Returns the part of a sorted list whose keys are in `range`.
+    fn within(self, places: &'a [Place], range: &KeyRange) -> &'a [Place] {
+        let is_before_start = |place: &Place| self.get(*place).key() < &range.start()[..];
+        let is_before_end = |place: &Place| range.end().is_none_or(|end| self.get(*place).key() < &end[..]);
+        // Check both ends first, because many spans hold only keys of other prefixes.
+        if places.last().is_none_or(is_before_start) || !places.first().is_some_and(is_before_end) {
+            return &[];
+        }
+        let from = &places[places.partition_point(is_before_start)..];
+        &from[..from.partition_point(is_before_end)]
+    }
+}

@@ -1,0 +1,46 @@
+//! The changes after one revision, which a view undoes to show that revision.
+
+use std::sync::Arc;
+
+use super::deletions::Deletions;
+use super::index::{SORTED_AT_ONCE, Span, spans};
+use super::segment::Segment;
+use crate::store::scan::KeyRange;
+
+/// All changes made after a given revision. Whole segments are shared with the history instead of being copied.
+pub(in crate::store) struct Past {
+    /// Oldest first.
+    pub(super) segments: Vec<Arc<Segment>>,
+    pub(super) after: u64,
+}
+
+impl Past {
+    /// Iterates over the spans that hold the changes, oldest first.
+    pub(in crate::store) fn spans(&self) -> impl Iterator<Item = Span<'_>> {
+        spans(&self.segments)
+    }
+
+    /// Builds some of the missing indexes. Returns `true` if more may be missing.
+    pub(in crate::store) fn sort_some(&self) -> bool {
+        let mut sorted = 0;
+        self.spans().any(|span| {
+            sorted += span.sort();
+            sorted >= SORTED_AT_ONCE
+        })
+    }
+
+    /// Returns by how much the changes have altered the number of keys in `range`.
+    pub(in crate::store) fn added_keys(&self, range: &KeyRange) -> i64 {
+        self.spans().map(|span| span.added_keys(range)).sum()
+    }
+
+    /// Builds an index of the keys that the oldest of the revisions has deleted.
+    pub(in crate::store) fn first_deletions(&self) -> Deletions {
+        let mut deletions = Deletions::default();
+        let first = self.after + 1;
+        for segment in self.segments.iter().take_while(|segment| segment.first_revision() <= Some(first)) {
+            segment.note_deletions(&mut deletions, |revision| revision == first);
+        }
+        deletions
+    }
+}
