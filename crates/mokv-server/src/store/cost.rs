@@ -261,6 +261,11 @@ impl Estimate<'_> {
             false => ((TXN_RESULT_BYTES_MAX / outcome_pair_bytes(&[], &[])) as u64).saturating_sub(*listed),
         };
         let limit = if scan.limit == 0 { returned_max } else { scan.limit.min(returned_max) };
+        if scan.ranking.is_some() {
+            // Every key is visited, and any of them may be returned.
+            let all = self.measure(&range, VISITS_MAX + 1);
+            return Cost { result: Size { keys: all.keys.min(limit), ..all }, ..Cost::of_visits(all.keys.max(1)) };
+        }
         let mut result = self.measure(&range, limit);
         *listed += result.keys;
         if scan.keys_only {

@@ -8,7 +8,7 @@
 
 /// The highest feature level that this release supports. When adding a command or a field, increment this value and add
 /// a named constant for the feature.
-pub const FEATURE_LEVEL: u32 = 11;
+pub const FEATURE_LEVEL: u32 = 12;
 
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
@@ -51,3 +51,6 @@ pub const CONFIRMATION_ROUNDS: u32 = 10;
 
 /// Minimum feature level at which a prefix can keep versions, and at which they can be purged.
 pub const KEPT_VERSIONS: u32 = 11;
+
+/// Minimum feature level at which a transaction sorts a range and applies its limit in the store.
+pub const RANKED_SCANS: u32 = 12;

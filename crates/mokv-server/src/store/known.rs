@@ -3,6 +3,7 @@
 //! A variant added by a newer release decodes as `None`. Treating it as "no condition" or as a failed comparison would
 //! make this node's state diverge from the newer nodes.
 
+use mokv_proto::internal::ranking::By;
 use mokv_proto::internal::{Compare, Condition, Txn, compare, txn_op};
 
 use crate::store::command::{Command, Op};
@@ -32,7 +33,8 @@ fn is_txn(txn: &Txn) -> bool {
             Some(txn_op::Op::Set(set)) => is_condition(set.condition.as_ref()),
             Some(txn_op::Op::Delete(delete)) => is_condition(delete.condition.as_ref()),
             Some(txn_op::Op::Txn(txn)) => is_txn(txn),
-            Some(txn_op::Op::DeleteRange(_) | txn_op::Op::Get(_) | txn_op::Op::Scan(_)) => true,
+            Some(txn_op::Op::Scan(scan)) => scan.ranking.is_none_or(|ranking| By::try_from(ranking.by).is_ok()),
+            Some(txn_op::Op::DeleteRange(_) | txn_op::Op::Get(_)) => true,
             None => false,
         })
 }

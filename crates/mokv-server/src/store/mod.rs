@@ -34,6 +34,7 @@ mod load;
 mod map;
 mod pairs;
 mod prefixes;
+mod ranking;
 mod read;
 mod record;
 mod scan;

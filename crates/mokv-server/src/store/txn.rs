@@ -14,6 +14,7 @@ use mokv_proto::internal::{
 
 use super::cluster_time::ClusterTime;
 use super::pairs::Pairs;
+use super::ranking;
 use super::record::Stored;
 use super::record::memory::outcome_pair_bytes;
 use super::scan::KeyRange;
@@ -213,6 +214,11 @@ impl Pairs {
                 of_range(&KeyRange::of_bounds(&range.start, &range.end), 0, true)
             }
             txn_op::Op::Get(get) => self.get(&get.key).map_or(0, |current| current.value().len()),
+            txn_op::Op::Scan(scan @ internal::Scan { ranking: Some(ranking), .. }) => {
+                let bytes =
+                    |stored: &Stored| stored.key().len() + if scan.keys_only { 0 } else { stored.value().len() };
+                self.ranked(scan, *ranking).into_iter().map(bytes).sum()
+            }
             txn_op::Op::Scan(scan) => {
                 of_range(&KeyRange::of_bounds(&scan.start, &scan.end), scan.limit, !scan.keys_only)
             }
@@ -264,11 +270,18 @@ impl Pairs {
             }
             !found.more
         };
-        match scan.reverse {
-            false => self.range(&range).all(&mut add),
-            true => self.range(&range).rev().all(&mut add),
+        match (scan.ranking, scan.reverse) {
+            (Some(ranking), _) => self.ranked(scan, ranking).into_iter().all(&mut add),
+            (None, false) => self.range(&range).all(&mut add),
+            (None, true) => self.range(&range).rev().all(&mut add),
         };
         txn_result::Result::Scan(found)
+    }
+
+    /// Returns the records that a scan with a ranking selects.
+    fn ranked(&self, scan: &internal::Scan, ranking: internal::Ranking) -> Vec<&Stored> {
+        let count = usize::try_from(scan.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        ranking::first(self.range(&KeyRange::of_bounds(&scan.start, &scan.end)), ranking, count).collect()
     }
 }
 

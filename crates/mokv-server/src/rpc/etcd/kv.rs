@@ -74,7 +74,7 @@ impl Etcd {
     pub(in crate::rpc) async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let gate = self.begin(&request).await?;
         let request = request.into_inner();
-        let command = command::of(Op::Txn(txn::check(&request, self.node.limits())?));
+        let command = command::of(Op::Txn(txn::check(&request, &self.node)?));
         let result_bytes = gate.result_bytes(&command)?;
         let past = if Past::is_read_by(&request) {
             reserve(&gate, Box::pin(Past::bytes(&gate, &request)).await? + result_bytes).await?;

@@ -114,9 +114,12 @@ impl Etcd {
         let header = Some(self.header(if request.revision > 0 { newest } else { view.revision() }));
         let mut view = HeldView::new(self.node.clone(), view, None);
         if needs_sorting(&request) {
-            let bytes = Survey::bytes_to_collect(gate, &mut view, keys.clone(), &request).await?;
-            view.guard();
-            reserve(gate, bytes).await?;
+            // A lock asks for one pair. That needs no more memory than the read of a single key, so skip the first pass.
+            if request.limit != 1 {
+                let bytes = Survey::bytes_to_collect(gate, &mut view, keys.clone(), &request).await?;
+                view.guard();
+                reserve(gate, bytes).await?;
+            }
             let sorted = collect(gate, &mut view, keys, &request).await?;
             return Ok(in_pieces(RangeResponse { header, ..sorted }));
         }

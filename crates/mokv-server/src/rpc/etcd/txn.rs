@@ -19,18 +19,19 @@ use tonic::Status;
 use super::commands::{delete, set};
 use super::past::reads_of_past;
 use super::range::arrange;
-use super::walk::looked_at;
+use super::walk::{Filter, looked_at, ranking_of};
 use super::{error, pair_of_outcome, range};
-use crate::node::Limits;
+use crate::node::Node;
 use crate::store::command::Op;
+use crate::store::features::RANKED_SCANS;
 
 /// Maximum nesting depth of transactions. Protobuf decoders allow only 100 levels of nested messages, and each
 /// transaction uses several levels.
 const DEPTH_MAX: usize = 16;
 
 /// Validates an etcd transaction and converts it to the state machine's format.
-pub(super) fn check(request: &TxnRequest, limits: &Limits) -> Result<internal::Txn, Status> {
-    let mut txn = translate(request, limits, limits.txn_operations_max, DEPTH_MAX)?;
+pub(super) fn check(request: &TxnRequest, node: &Node) -> Result<internal::Txn, Status> {
+    let mut txn = translate(request, node, node.limits().txn_operations_max, DEPTH_MAX)?;
     Writes::of(&request.success)?;
     Writes::of(&request.failure)?;
     txn.planned = true;
@@ -41,7 +42,7 @@ pub(super) fn check(request: &TxnRequest, limits: &Limits) -> Result<internal::T
 ///
 /// The `compare`, `success` and `failure` lists may each have up to `parts` items. For nested transactions, the limit
 /// is reduced by the length of the longest list.
-fn translate(request: &TxnRequest, limits: &Limits, parts: usize, depth: usize) -> Result<internal::Txn, Status> {
+fn translate(request: &TxnRequest, node: &Node, parts: usize, depth: usize) -> Result<internal::Txn, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(left) = parts.checked_sub(longest).filter(|_| depth > 0) else {
         return Err(error::invalid("too many operations in txn request"));
@@ -50,23 +51,23 @@ fn translate(request: &TxnRequest, limits: &Limits, parts: usize, depth: usize) 
         return Err(error::invalid("key is not provided"));
     }
     let translated = |ops: &[RequestOp]| -> Result<Vec<_>, Status> {
-        ops.iter().map(|op| operation(op, limits, left, depth - 1)).collect()
+        ops.iter().map(|op| operation(op, node, left, depth - 1)).collect()
     };
     let compare = request.compare.iter().map(comparison).collect::<Result<_, _>>()?;
     let (then, otherwise) = (translated(&request.success)?, translated(&request.failure)?);
     Ok(internal::Txn { compare, then, otherwise, planned: false })
 }
 
-fn operation(op: &RequestOp, limits: &Limits, left: usize, depth: usize) -> Result<internal::TxnOp, Status> {
+fn operation(op: &RequestOp, node: &Node, left: usize, depth: usize) -> Result<internal::TxnOp, Status> {
     let op = match &op.request {
-        Some(Asked::RequestRange(range)) => Meant::Scan(scan(range)?),
-        Some(Asked::RequestPut(put)) => Meant::Set(set(put.clone(), limits)?),
+        Some(Asked::RequestRange(range)) => Meant::Scan(scan(range, node)?),
+        Some(Asked::RequestPut(put)) => Meant::Set(set(put.clone(), node.limits())?),
         Some(Asked::RequestDeleteRange(range)) => match delete(range)? {
             Op::Delete(delete) => Meant::Delete(delete),
             Op::DeleteRange(delete) => Meant::DeleteRange(delete),
             _ => return Err(super::unexpected()),
         },
-        Some(Asked::RequestTxn(txn)) => Meant::Txn(translate(txn, limits, left, depth)?),
+        Some(Asked::RequestTxn(txn)) => Meant::Txn(translate(txn, node, left, depth)?),
         None => return Err(error::invalid("key not found")),
     };
     Ok(internal::TxnOp { op: Some(op) })
@@ -74,16 +75,21 @@ fn operation(op: &RequestOp, limits: &Limits, left: usize, depth: usize) -> Resu
 
 /// Converts a `Range` request within a transaction to a scan. Reads at past revisions are served separately, outside
 /// the state machine, so they get an empty scan as a placeholder.
-fn scan(request: &RangeRequest) -> Result<internal::Scan, Status> {
+fn scan(request: &RangeRequest, node: &Node) -> Result<internal::Scan, Status> {
     super::range::check(request)?;
     let (start, end) = match request.revision {
         ..=0 => range(&request.key, &request.range_end).to_bounds(),
         _ => (request.key.clone(), request.key.clone()),
     };
-    let limit = if request.count_only { 1 } else { looked_at(request) };
+    let may_rank = || Filter::of(request) == Filter::default() && node.feature_level() >= RANKED_SCANS;
+    let (ranking, limit) = match ranking_of(request).filter(|_| may_rank()) {
+        Some((ranking, count)) => (Some(ranking), count as u64),
+        None if request.count_only => (None, 1),
+        None => (None, looked_at(request)),
+    };
     // A keys-only request can skip the values only if it sorts by key. Otherwise the values may be needed for sorting.
     let keys_only = request.count_only || (request.keys_only && request.sort_target == 0);
-    Ok(internal::Scan { start, end, limit, keys_only, reverse: false, count: true })
+    Ok(internal::Scan { start, end, limit, keys_only, reverse: false, count: true, ranking })
 }
 
 fn comparison(compare: &Compare) -> Result<internal::Compare, Status> {

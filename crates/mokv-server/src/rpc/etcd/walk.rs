@@ -4,6 +4,8 @@ use bytes::Bytes;
 use mokv_proto::etcd::etcdserverpb::RangeRequest;
 use mokv_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mokv_proto::etcd::mvccpb::KeyValue;
+use mokv_proto::internal::Ranking;
+use mokv_proto::internal::ranking::By;
 
 use super::pair;
 use crate::node::CHUNK;
@@ -15,6 +17,8 @@ pub(super) struct Walk {
     /// The part of the range that has not been read yet.
     rest: Option<KeyRange>,
     filter: Filter,
+    /// How each chunk is reduced to the pairs that can be in a sorted response. See [`ranking_of`].
+    ranking: Option<(Ranking, usize)>,
     is_descending: bool,
     drops_values: bool,
     /// Number of pairs that may still be returned.
@@ -43,8 +47,12 @@ impl Filter {
     }
 
     pub(super) fn admits(&self, kv: &KeyValue) -> bool {
+        self.admits_revisions(kv.create_revision, kv.mod_revision)
+    }
+
+    fn admits_revisions(&self, created: i64, modified: i64) -> bool {
         let is_within = |revision, (min, max)| (min == 0 || revision >= min) && (max == 0 || revision <= max);
-        is_within(kv.mod_revision, self.modified) && is_within(kv.create_revision, self.created)
+        is_within(modified, self.modified) && is_within(created, self.created)
     }
 }
 
@@ -66,6 +74,21 @@ pub(super) fn looked_at(request: &RangeRequest) -> u64 {
     if needs_all { 0 } else { limit_of(request).checked_add(1).unwrap_or(0) }
 }
 
+/// Returns the order and the number of the pairs that decide the response, if a request sorts a whole range for a few
+/// pairs. The number is one more than the limit, which determines the response's `more` flag.
+pub(super) fn ranking_of(request: &RangeRequest) -> Option<(Ranking, usize)> {
+    let by = match request.sort_target() {
+        SortTarget::Key => return None,
+        SortTarget::Version => By::Version,
+        SortTarget::Create => By::CreateRevision,
+        SortTarget::Mod => By::ModRevision,
+        SortTarget::Value => By::Value,
+    };
+    let ranking = Ranking { by: by.into(), descending: request.sort_order() == SortOrder::Descend };
+    let limit = usize::try_from(limit_of(request)).ok().filter(|limit| *limit < CHUNK.entries_max)?;
+    (!request.count_only && looked_at(request) == 0).then_some((ranking, limit + 1))
+}
+
 impl Walk {
     /// Starts a walk that returns the pairs of the response. If they [need sorting](needs_sorting), it returns the
     /// pairs to sort.
@@ -74,6 +97,7 @@ impl Walk {
         Self {
             rest: Some(keys),
             filter: Filter::of(request),
+            ranking: ranking_of(request),
             is_descending: !sorts && request.sort_order() == SortOrder::Descend,
             drops_values: request.keys_only && request.sort_target() != SortTarget::Value,
             left: match looked_at(request) {
@@ -109,10 +133,19 @@ impl Walk {
         }
         let wanted = if self.filter == Filter::default() { self.left.saturating_add(1) } else { u64::MAX };
         let limit = ChunkLimit { entries_max: CHUNK.entries_max.min(wanted.try_into().unwrap_or(usize::MAX)), ..CHUNK };
-        let chunk = if self.is_descending { view.scan_back(&keys, limit) } else { view.scan(&keys, limit) };
+        let admits =
+            |created: u64, modified: u64| self.filter.admits_revisions(created.cast_signed(), modified.cast_signed());
+        let (chunk, count) = match self.ranking {
+            Some(ranking) => view.scan_ranked(&keys, ranking, admits),
+            None => {
+                let chunk = if self.is_descending { view.scan_back(&keys, limit) } else { view.scan(&keys, limit) };
+                let count = chunk.pairs.len();
+                (chunk, count)
+            }
+        };
         self.rest =
             chunk.next.map(|next| if self.is_descending { keys.ending_before(next) } else { keys.starting_at(next) });
-        self.count += chunk.pairs.len() as u64;
+        self.count += count as u64;
         let kvs = chunk.pairs.into_iter().map(|found| pair(found.key, found.record));
         let mut kvs: Vec<_> = kvs.filter(|kv| self.filter.admits(kv)).collect();
         self.more = kvs.len() as u64 > self.left;

@@ -11,14 +11,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use itertools::Itertools;
+use mokv_proto::internal::Ranking;
 
 use super::pin::ReadView;
-use crate::store::Shared;
 use crate::store::history::Compacted;
 use crate::store::history::past::Past;
 use crate::store::record::key::Key;
 use crate::store::record::{Record, Stored};
 use crate::store::scan::{Chunk, ChunkLimit, Found, KeyRange, Order, Pair};
+use crate::store::{Shared, ranking};
 
 /// Error returned when the requested revision cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -99,6 +100,20 @@ impl View {
     /// Returns the next chunk of pairs in `range`, in ascending key order. See [`ReadView::scan`].
     pub fn scan(&self, range: &KeyRange, limit: ChunkLimit) -> Chunk {
         self.find(range, limit, Order::Ascending).into()
+    }
+
+    /// Like [`View::scan`], but returns only the chunk's `count` pairs that rank first among those that `admits` accepts.
+    /// `admits` gets a pair's create revision and its last modified revision. Also returns the number of all pairs.
+    pub fn scan_ranked(
+        &self,
+        range: &KeyRange,
+        (ranking, count): (Ranking, usize),
+        admits: impl Fn(u64, u64) -> bool,
+    ) -> (Chunk, usize) {
+        let Found { pairs, next } = self.find(range, ChunkLimit::default(), Order::Ascending);
+        let admitted = pairs.iter().filter(|record| admits(record.meta().create_revision, record.mod_revision()));
+        let first = ranking::first(admitted, ranking, count).cloned().collect();
+        (Found { pairs: first, next }.into(), pairs.len())
     }
 
     /// Iterates over the pairs in `range`, in ascending key order, one chunk at a time.

@@ -101,3 +101,17 @@ fn resumed_watch_does_not_visit_the_changes_of_other_keys() {
         assert!(visits < 5000, "{visits} for {range:?}");
     }
 }
+
+#[test]
+fn transaction_returns_only_the_first_waiters_of_a_queue() {
+    let (mut log, _) = list_of(1000);
+    log.apply(&[command::delete(key(0)), command::set(key(0), "last")]);
+    let ranking = Some(internal::Ranking { by: internal::ranking::By::CreateRevision.into(), descending: false });
+    let scan = internal::Scan { limit: 2, count: true, ranking, ..Default::default() };
+    let then = vec![internal::TxnOp { op: Some(internal::txn_op::Op::Scan(scan)) }];
+    let txn = command::of(Op::Txn(internal::Txn { then, planned: true, ..Default::default() }));
+    assert_eq!(log.store.cost(&txn).map(|cost| (cost.visits, cost.result.keys)), Ok((1000, 2)));
+    let OutcomeResult::Txn(mut outcome) = log.one(txn) else { panic!("the transaction should run") };
+    let Some(internal::txn_result::Result::Scan(found)) = outcome.results.remove(0).result else { panic!("no scan") };
+    assert_eq!((found.pairs.into_iter().map(|pair| pair.key).collect(), found.count), (vec![key(1), key(2)], 1000));
+}
