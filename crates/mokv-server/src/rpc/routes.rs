@@ -182,7 +182,7 @@ routes! {
     "/etcdserverpb.KV/RangeStream": Known, Stream, only => Etcd::range_stream(etcd) => stream;
     "/etcdserverpb.KV/Put": Known, Command, only => Etcd::put(etcd) => one;
     "/etcdserverpb.KV/DeleteRange": Known, Command, only => Etcd::delete_range(etcd) => one;
-    "/etcdserverpb.KV/Txn": Known, Command, only => Etcd::txn(etcd) => one;
+    "/etcdserverpb.KV/Txn": Known, Command, only => Etcd::txn(etcd) => large;
     "/etcdserverpb.KV/Compact": Known, Command, only => Etcd::compact(etcd) => one;
     "/etcdserverpb.Watch/Watch": Known, Stream, all => Etcd::watch(etcd) => stream;
     "/etcdserverpb.Lease/LeaseGrant": Known, Command, only => Etcd::lease_grant(etcd) => one;

@@ -534,6 +534,18 @@ impl Store {
         self.shared.read().pairs.read_txn(txn)
     }
 
+    /// Like [`Store::read_txn`], but leaves the results of all ranges empty. Also returns a view of the same revision.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the comparisons would visit more than [`VISITS_MAX`] keys.
+    pub fn read_branches(&self, txn: &Txn) -> Result<(TxnOutcome, View), Rejection> {
+        let txn = txn::without_ranges(txn);
+        let mut state = self.shared.write();
+        let outcome = state.pairs.read_txn(&txn)?;
+        Ok((outcome, View::latest(ReadView::locked(&self.shared, &mut state))))
+    }
+
     /// Returns the revision of the last compaction requested through the etcd API, or 0 if there was none.
     pub fn compacted(&self) -> u64 {
         self.shared.read().pairs.compacted()

@@ -8,6 +8,7 @@
 //! | comparisons in a nested transaction | see the effects of earlier operations | see the state before the outer transaction |
 //! | results exceed the size limit | values and pairs are omitted | the transaction is rejected |
 
+use bytes::Bytes;
 use mokv_proto::internal::{
     self, Compare, GetOutcome, ScanOutcome, Txn, TxnOp, TxnOutcome, TxnResult, compare, txn_op, txn_result,
 };
@@ -283,6 +284,19 @@ impl Pairs {
         let count = usize::try_from(scan.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         ranking::first(self.range(&KeyRange::of_bounds(&scan.start, &scan.end)), ranking, count).collect()
     }
+}
+
+/// Returns `txn` with an empty range in place of each range that it reads.
+pub(super) fn without_ranges(txn: &Txn) -> Txn {
+    let nothing = Bytes::from_static(&[0]);
+    let empty = internal::Scan { start: nothing.clone(), end: nothing, ..internal::Scan::default() };
+    let emptied = |op: &TxnOp| match &op.op {
+        Some(txn_op::Op::Scan(_)) => TxnOp { op: Some(txn_op::Op::Scan(empty.clone())) },
+        Some(txn_op::Op::Txn(nested)) => TxnOp { op: Some(txn_op::Op::Txn(without_ranges(nested))) },
+        _ => op.clone(),
+    };
+    let [then, otherwise] = [&txn.then, &txn.otherwise].map(|ops| ops.iter().map(emptied).collect());
+    Txn { compare: txn.compare.clone(), then, otherwise, planned: txn.planned }
 }
 
 /// Returns the `then` branch if the comparisons succeeded, and the `otherwise` branch if they failed.

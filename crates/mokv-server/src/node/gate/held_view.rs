@@ -4,7 +4,7 @@
 //! if the client is too slow. The response cannot do that itself, because it is not polled while the client reads
 //! nothing.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tokio::task::AbortHandle;
@@ -31,7 +31,7 @@ pub(crate) struct HeldView {
     node: Node,
     /// The client's deadline, if it set one.
     deadline: Option<Instant>,
-    guard: Option<AbortHandle>,
+    guard: OnceLock<AbortHandle>,
 }
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ struct State {
 impl HeldView {
     pub(crate) fn new(node: Node, view: View, deadline: Option<Instant>) -> Self {
         let state = Arc::new(Mutex::new(State { view: Ok(view), last_read: Instant::now() }));
-        Self { state, node, deadline, guard: None }
+        Self { state, node, deadline, guard: OnceLock::new() }
     }
 
     /// Reads from the view. Fails if it has been closed.
@@ -55,17 +55,15 @@ impl HeldView {
     }
 
     /// Starts the task that guards the view. Call this before waiting for the client with more left to read.
-    pub(crate) fn guard(&mut self) {
-        if self.guard.is_none() {
-            let task = self.node.tasks().spawn(guard(self.state.clone(), self.node.clone(), self.deadline));
-            self.guard = Some(task.abort_handle());
-        }
+    pub(crate) fn guard(&self) {
+        let task = || guard(self.state.clone(), self.node.clone(), self.deadline);
+        self.guard.get_or_init(|| self.node.tasks().spawn(task()).abort_handle());
     }
 }
 
 impl Drop for HeldView {
     fn drop(&mut self) {
-        self.guard.iter().for_each(AbortHandle::abort);
+        self.guard.get().into_iter().for_each(AbortHandle::abort);
         // Close the view now, because the aborted task keeps its handle a little longer.
         self.state.locked().view = Err(CallError::DeadlineExceeded);
     }

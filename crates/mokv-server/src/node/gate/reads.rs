@@ -11,11 +11,18 @@ use super::Gate;
 use crate::node::error::CallError;
 use crate::node::{Consistency, Freshness};
 use crate::store::access::{Access, BACKUP, Needs};
+use crate::store::command::Command;
 use crate::store::{
-    Change, Changes, Checkpoint, ChunkLimit, Compacted, Cursor, KeptVersions, KeyRange, Lookup, Prefix, ReadView,
+    Change, Changes, Checkpoint, ChunkLimit, Compacted, Cost, Cursor, KeptVersions, KeyRange, Lookup, Prefix, ReadView,
     Record, Store, View,
 };
 use crate::types::error::RequestError;
+
+/// Maximum memory for the results of a read-only transaction that are built in one step.
+const SMALL_TXN_BYTES: usize = 2 << 20;
+
+/// Maximum number of keys that a read-only transaction visits in one step.
+const SMALL_TXN_VISITS: u64 = 10_000;
 
 /// Proof that the caller has waited for the store to be recent enough. Every read requires one, so no read can skip the
 /// wait.
@@ -116,6 +123,17 @@ impl Gate {
     /// Runs a transaction that writes nothing.
     pub(crate) fn read_txn(&self, _: Fresh, txn: &Txn) -> Result<TxnOutcome, RequestError> {
         self.checked(|| Needs::of_txn(txn), |store| store.read_txn(txn))?.map_err(RequestError::Rejected)
+    }
+
+    /// Returns whether a transaction that writes nothing is small enough for [`Gate::read_txn`].
+    pub(crate) fn is_small(&self, command: &Command) -> bool {
+        let is_small = |cost: Cost| cost.result_bytes() <= SMALL_TXN_BYTES && cost.visits <= SMALL_TXN_VISITS;
+        self.node.store().cost(command).is_ok_and(is_small)
+    }
+
+    /// Runs a transaction that writes nothing, but leaves its ranges empty. Also returns a view to read them from.
+    pub(crate) fn read_branches(&self, _: Fresh, txn: &Txn) -> Result<(TxnOutcome, View), RequestError> {
+        self.checked(|| Needs::of_txn(txn), |store| store.read_branches(txn))?.map_err(RequestError::Rejected)
     }
 
     /// Returns the kept versions of `key`.

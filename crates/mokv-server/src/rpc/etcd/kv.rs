@@ -2,19 +2,21 @@
 
 use mokv_proto::etcd::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
+    RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest,
 };
 use mokv_proto::internal::{Condition, Txn, TxnOutcome, condition};
 use tonic::{Request, Response, Status};
 
 use super::commands::{delete, set};
+use super::large_txn::TxnPiece;
 use super::past::{self, Past};
 use super::range::{PAIR_WORK, reserve};
 use super::{Etcd, error, fresh_keys, pair_of_outcome, range_stream, txn, unexpected, write};
 use crate::node::Gate;
 use crate::rpc::call::outgoing::{Large, Responses};
 use crate::store::access::Needs;
-use crate::store::command::{self, Op, OutcomeResult};
+use crate::store::command::{self, Op, OutcomeResult, Rejection};
+use crate::types::error::RequestError;
 
 /// The handlers of the methods. See `routes.rs`.
 impl Etcd {
@@ -71,10 +73,15 @@ impl Etcd {
         Ok(Response::new(DeleteRangeResponse { header: Some(self.header(revision)), deleted, prev_kvs }))
     }
 
-    pub(in crate::rpc) async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+    pub(in crate::rpc) async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<Large<TxnPiece>>, Status> {
         let gate = self.begin(&request).await?;
         let request = request.into_inner();
-        let command = command::of(Op::Txn(txn::check(&request, &self.node)?));
+        let command = command::of(Op::Txn(txn::check(&request, self.node.limits(), self.node.feature_level())?));
+        let Some(Op::Txn(txn)) = &command.op else { return Err(unexpected()) };
+        let is_read = Needs::of_txn(txn).write.is_empty();
+        if is_read && !gate.is_small(&command) {
+            return Box::pin(self.read_large_txn(&gate, &request, txn)).await.map(Response::new);
+        }
         let result_bytes = gate.result_bytes(&command)?;
         let past = if Past::is_read_by(&request) {
             reserve(&gate, Box::pin(Past::bytes(&gate, &request)).await? + result_bytes).await?;
@@ -83,21 +90,25 @@ impl Etcd {
             gate.reserve_result(result_bytes).await?;
             Past::default()
         };
-        let outcome = match &command.op {
-            Some(Op::Txn(txn)) if Needs::of_txn(txn).write.is_empty() => {
-                let is_local = txn::is_serializable(&request.success) && txn::is_serializable(&request.failure);
-                let outcome = gate.read_txn(fresh_keys(&gate, is_local).await?, txn)?;
-                past.check(&request, txn, &outcome)?;
-                outcome
-            }
-            Some(Op::Txn(txn)) if !past.is_complete() => Box::pin(write_around(&gate, &past, &request, txn)).await?,
-            _ => write_txn(&gate, command).await?,
+        let outcome = if is_read {
+            let outcome = match gate.read_txn(fresh_keys(&gate, txn::is_local(&request)).await?, txn) {
+                // The ranges have grown while this node caught up.
+                Err(RequestError::Rejected(Rejection::AnswerTooLarge | Rejection::TooManyKeys)) => {
+                    return Box::pin(self.read_large_txn(&gate, &request, txn)).await.map(Response::new);
+                }
+                outcome => outcome?,
+            };
+            past.check(&request, txn, &outcome)?;
+            outcome
+        } else if past.is_complete() {
+            write_txn(&gate, command).await?
+        } else {
+            Box::pin(write_around(&gate, &past, &request, txn)).await?
         };
         let header = self.header(outcome.revision);
         let work = txn::pairs(&outcome) * PAIR_WORK;
-        Ok(Response::new(
-            gate.budget().compute(work, move || txn::response(request, outcome, past.responses(), header)).await?,
-        ))
+        let response = gate.budget().compute(work, move || txn::response(request, outcome, past.responses(), header));
+        Ok(Response::new(Large::Whole(TxnPiece::Txn(response.await?))))
     }
 
     pub(in crate::rpc) async fn compact(

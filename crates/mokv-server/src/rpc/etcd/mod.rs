@@ -7,6 +7,7 @@ mod cluster;
 mod commands;
 pub(super) mod error;
 mod kv;
+mod large_txn;
 mod lease;
 mod lock;
 mod maintenance;

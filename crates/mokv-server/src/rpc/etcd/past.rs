@@ -39,8 +39,8 @@ impl Past {
                 Err(CallError::View(_)) => continue,
                 view => view?,
             };
-            let mut view = HeldView::new(gate.node().clone(), view, None);
-            bytes += Survey::bytes_to_collect(gate, &mut view, keys, request).await?;
+            let view = HeldView::new(gate.node().clone(), view, None);
+            bytes += Survey::bytes_to_collect(gate, &view, keys, request).await?;
             // Stop measuring, because the response is already too large to be sent.
             if bytes > gate.node().account().single_bytes_max() {
                 break;
@@ -63,8 +63,8 @@ impl Past {
                 view => view?,
             };
 
-            let mut view = HeldView::new(gate.node().clone(), view, None);
-            found.push(Ok(collect(gate, &mut view, keys, request).await?));
+            let view = HeldView::new(gate.node().clone(), view, None);
+            found.push(Ok(collect(gate, &view, keys, request).await?));
             gate.pause().await?;
         }
         Ok(Self(found))

@@ -4,11 +4,12 @@
 //! view: once to measure it, and once to send it in pieces. Only a range that must be sorted is held in memory.
 
 use std::iter;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use mokv_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
-use mokv_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
+use mokv_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use mokv_proto::etcd::mvccpb::KeyValue;
 use prost::Message;
 use tokio::task::yield_now;
@@ -26,6 +27,28 @@ pub(super) const PAIR_BYTES: usize = 256;
 
 /// Sorting or converting a pair takes about as long as formatting this many bytes. See [`CallBudget::compute`].
 pub(super) const PAIR_WORK: usize = 32;
+
+/// A response in pieces, and its total size.
+pub(super) struct Pieces {
+    pub(super) length: usize,
+    pub(super) pieces: Responses<RangeResponse>,
+}
+
+impl Pieces {
+    /// Splits a response that is in memory, so that it is never encoded as a whole.
+    pub(super) fn of(mut response: RangeResponse) -> Self {
+        let length = response.encoded_len();
+        let head = RangeResponse { header: response.header.take(), ..RangeResponse::default() };
+        let kvs = std::mem::take(&mut response.kvs).into_iter().map(|kv| piece(vec![kv]));
+        Self { length, pieces: stream::iter(iter::once(head).chain(kvs).chain([response]).map(Ok)).boxed() }
+    }
+}
+
+impl From<Pieces> for Large<RangeResponse> {
+    fn from(Pieces { length, pieces }: Pieces) -> Self {
+        Self::Pieces { length, pieces }
+    }
+}
 
 /// What a first pass over a range has found.
 #[derive(Default)]
@@ -61,7 +84,7 @@ impl Survey {
     }
 
     /// Reads to the end of the range.
-    async fn finish(&mut self, gate: &Gate, view: &mut HeldView, walk: &mut Walk) -> Result<(), Status> {
+    async fn finish(&mut self, gate: &Gate, view: &HeldView, walk: &mut Walk) -> Result<(), Status> {
         while !walk.is_over() {
             pause(gate, view).await?;
             self.add(&piece(view.read(|view| walk.step(view))?));
@@ -69,10 +92,27 @@ impl Survey {
         Ok(())
     }
 
+    /// Measures the rest of the range, and returns a response that reads it again. `walks` are the walk at the start of
+    /// the range and the walk that has been surveyed so far.
+    pub(super) async fn respond(
+        mut self,
+        gate: &Gate,
+        view: Arc<HeldView>,
+        (start, mut walk): (Walk, Walk),
+        header: Option<ResponseHeader>,
+    ) -> Result<Pieces, Status> {
+        view.guard();
+        self.finish(gate, &view, &mut walk).await?;
+        let (head, end) = (RangeResponse { header, ..RangeResponse::default() }, ending(&walk));
+        let length = head.encoded_len() + self.length + end.encoded_len();
+        let pieces = stream::iter([Ok(head)]).chain(pieces(view, start)).chain(stream::iter([Ok(end)]));
+        Ok(Pieces { length, pieces: pieces.boxed() })
+    }
+
     /// Returns the memory that [`collect`] needs for the request.
     pub(super) async fn bytes_to_collect(
         gate: &Gate,
-        view: &mut HeldView,
+        view: &HeldView,
         keys: KeyRange,
         request: &RangeRequest,
     ) -> Result<usize, Status> {
@@ -112,16 +152,21 @@ impl Etcd {
         let view = view(gate, fresh, &keys, request.revision).await?;
         let newest = self.node.revision().max(view.revision());
         let header = Some(self.header(if request.revision > 0 { newest } else { view.revision() }));
-        let mut view = HeldView::new(self.node.clone(), view, None);
+        let view = HeldView::new(self.node.clone(), view, None);
         if needs_sorting(&request) {
             // A lock asks for one pair. That needs no more memory than the read of a single key, so skip the first pass.
             if request.limit != 1 {
-                let bytes = Survey::bytes_to_collect(gate, &mut view, keys.clone(), &request).await?;
+                let bytes = Survey::bytes_to_collect(gate, &view, keys.clone(), &request).await?;
                 view.guard();
                 reserve(gate, bytes).await?;
             }
-            let sorted = collect(gate, &mut view, keys, &request).await?;
-            return Ok(in_pieces(RangeResponse { header, ..sorted }));
+            let sorted = collect(gate, &view, keys, &request).await?;
+            let sorted = RangeResponse { header, ..sorted };
+            return Ok(if sorted.encoded_len() <= CHUNK.bytes_max {
+                Large::Whole(sorted)
+            } else {
+                Pieces::of(sorted).into()
+            });
         }
         let start = Walk::new(keys, &request);
         let (mut survey, mut walk) = (Survey::default(), start.clone());
@@ -132,12 +177,7 @@ impl Etcd {
         }
         survey.add(&first);
         drop(first);
-        view.guard();
-        survey.finish(gate, &mut view, &mut walk).await?;
-        let (head, end) = (RangeResponse { header, ..RangeResponse::default() }, ending(&walk));
-        let length = head.encoded_len() + survey.length + end.encoded_len();
-        let pieces = stream::iter([Ok(head)]).chain(pieces(view, start)).chain(stream::iter([Ok(end)]));
-        Ok(Large::Pieces { length, pieces: pieces.boxed() })
+        Ok(survey.respond(gate, Arc::new(view), (start, walk), header).await?.into())
     }
 
     /// Builds the response to a request for a single key.
@@ -184,12 +224,12 @@ pub(super) fn ending(walk: &Walk) -> RangeResponse {
 }
 
 /// Lets other tasks run between two chunks.
-async fn pause(gate: &Gate, view: &mut HeldView) -> Result<(), CallError> {
+async fn pause(gate: &Gate, view: &HeldView) -> Result<(), CallError> {
     view.guard();
     gate.pause().await
 }
 
-fn pieces(view: HeldView, walk: Walk) -> Responses<RangeResponse> {
+fn pieces(view: Arc<HeldView>, walk: Walk) -> Responses<RangeResponse> {
     let pieces = stream::try_unfold((view, walk), async |(view, mut walk)| {
         while walk.has_pairs() {
             let kvs = view.read(|view| walk.step(view))?;
@@ -201,17 +241,6 @@ fn pieces(view: HeldView, walk: Walk) -> Responses<RangeResponse> {
         Ok(None)
     });
     pieces.boxed()
-}
-
-/// Splits a large response that is in memory, so that it is never encoded as a whole.
-fn in_pieces(mut response: RangeResponse) -> Large<RangeResponse> {
-    let length = response.encoded_len();
-    if length <= CHUNK.bytes_max {
-        return Large::Whole(response);
-    }
-    let head = RangeResponse { header: response.header.take(), ..RangeResponse::default() };
-    let kvs = std::mem::take(&mut response.kvs).into_iter().map(|kv| piece(vec![kv]));
-    Large::Pieces { length, pieces: stream::iter(iter::once(head).chain(kvs).chain([response]).map(Ok)).boxed() }
 }
 
 /// Reserves memory for pairs that must be collected. Refuses at once if they could never fit.
@@ -237,7 +266,7 @@ fn kept_max(request: &RangeRequest) -> usize {
 /// Builds a whole response in memory, without its header. The memory must be reserved already.
 pub(super) async fn collect(
     gate: &Gate,
-    view: &mut HeldView,
+    view: &HeldView,
     keys: KeyRange,
     request: &RangeRequest,
 ) -> Result<RangeResponse, Status> {

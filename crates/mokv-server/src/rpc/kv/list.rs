@@ -27,7 +27,7 @@ pub(in crate::rpc) struct Query {
 /// Returns the pairs that `query` selects. The view is released when the last of them has been read from it, or when the
 /// stream is dropped. `remaining` converts a key's expiry time to its remaining TTL.
 pub(in crate::rpc) fn pairs(
-    mut view: HeldView,
+    view: HeldView,
     query: Query,
     remaining: impl Fn(ClusterTime) -> Duration + Send + 'static,
 ) -> Responses<GetResponse> {

@@ -63,6 +63,11 @@ impl View {
         Ok(Self { pin: ReadView::locked(shared, &mut state), revision, scope: KeyRange::all(), past })
     }
 
+    /// Creates a view of the revision that `pin` holds.
+    pub(in crate::store) fn latest(pin: ReadView) -> Self {
+        Self { revision: pin.revision(), pin, scope: KeyRange::all(), past: None }
+    }
+
     /// Hides all keys outside `range`.
     #[must_use]
     pub fn restricted_to(self, range: &KeyRange) -> Self {
