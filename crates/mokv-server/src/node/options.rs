@@ -12,6 +12,7 @@ use crate::environment::runtime::{Tasks, WallClock};
 use crate::peer::PeerNetwork;
 use crate::raft::RaftOptions;
 use crate::raft::log::LogOptions;
+use crate::store::RecentHistory;
 
 /// A node's external dependencies. All nondeterminism enters through them, so that a simulator can control it.
 pub struct Environment {
@@ -93,9 +94,11 @@ pub struct NodeOptions {
     /// A snapshot is taken when the log has grown by this many bytes, or by a quarter of the store's size if that
     /// is larger. The same amount of log is kept after a snapshot, so that lagging members can catch up.
     pub snapshot_log_bytes: u64,
-    /// Maximum size of the change history in bytes. The history serves reads at older revisions, and watches that lag
+    /// Size of the change history in bytes. The history serves reads at older revisions, and watches that lag
     /// or start in the past.
     pub history_bytes: u64,
+    /// How far recent changes may exceed `history_bytes`.
+    pub recent_history: RecentHistory,
     /// UID of the Kubernetes pod that this node runs in, if any.
     pub pod_uid: Option<String>,
     /// Whether this node deletes its data at the next start after it has left. It then never leaves as the last member.
@@ -149,6 +152,7 @@ impl NodeOptions {
             account_bytes: account::DEFAULT_BYTES,
             snapshot_log_bytes: 64 << 20,
             history_bytes: 64 << 20,
+            recent_history: RecentHistory::Off,
             pod_uid: None,
             rejoins_after_leave: false,
             requires_tls: false,

@@ -20,7 +20,9 @@ use super::reads::lease::ReadLease;
 use super::reads::rounds::ReadIndexRounds;
 use super::reads::sample::ReadSample;
 use super::watches::Watches;
-use super::{Environment, Inner, LeaderClient, Node, NodeOptions, access, awaited_restore, compaction, staleness};
+use super::{
+    Environment, Inner, LeaderClient, Node, NodeOptions, access, awaited_restore, compaction, history, staleness,
+};
 use crate::cluster::addresses::Addresses;
 use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::bootstrap::core::LocalNode;
@@ -150,6 +152,7 @@ impl Node {
         };
         let node = Self { inner: Arc::new(inner) };
         expiry::start(&node, node.inner.expired.clone());
+        node.tasks().spawn(history::expire(node.clone()));
         node.tasks().spawn(awaited_restore::run(node.clone()));
         if node.options().begins_with_permissions {
             node.tasks().spawn(access::begin(node.clone()));
@@ -168,6 +171,7 @@ async fn start_raft(
     let data_dir = DataDir::open(&tasks, disk.clone(), options.data_dir.clone(), &options.name).await?;
     let node_id = data_dir.identity().node_id;
     let store = Store::with_history(options.history_bytes);
+    store.keep_recent_history(options.recent_history);
     store.free_on(tasks.clone());
     let snapshots = Snapshots::open(&tasks, disk.clone(), data_dir.snapshot_dir()).await?;
     let is_large = snapshots.latest().is_some_and(|latest| latest.size >= HUGE_PAGES_SNAPSHOT_BYTES_MIN);

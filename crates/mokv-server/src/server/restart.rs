@@ -27,6 +27,7 @@ use crate::raft::log::LogOptions;
 use crate::raft::network::NetworkOptions;
 use crate::raft::{LeaseOptions, RaftOptions};
 use crate::rpc;
+use crate::store::RecentHistory;
 use crate::types::units::HostPort;
 
 /// Timeout for a follower to persist appended entries, as a multiple of the maximum election timeout.
@@ -256,6 +257,10 @@ fn node_options(config: &Config) -> NodeOptions {
         rejoins_after_leave: config.rejoin_after_leave,
         snapshot_log_bytes: config.snapshot_log_bytes,
         history_bytes: config.memory.history,
+        recent_history: match config.has_default_history {
+            true => config.memory.recent_history(config.memory_budget),
+            false => RecentHistory::Off,
+        },
         begins_with_permissions: config.auth,
         begins_with_backup: config.restore_from.is_some(),
         audits_writes: config.audit_writes,

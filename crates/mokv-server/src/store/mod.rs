@@ -60,6 +60,7 @@ use bytes::Bytes;
 pub use cluster_time::ClusterTime;
 pub use cost::{Cost, VISITS_MAX};
 pub use hash::StateHash;
+pub use history::limit::{RECENT_AGE, RecentHistory};
 pub use history::{Change, Changes, Compacted, Cursor, HISTORY_BYTES, HistoryStats};
 pub use leases::{LEASES_MAX, Lease};
 pub(crate) use load::PairBatch;
@@ -245,6 +246,17 @@ impl Store {
         store
     }
 
+    /// Lets recent changes exceed the history's size. Call [`Store::expire_history`] regularly to free them again.
+    pub fn keep_recent_history(&self, recent: RecentHistory) {
+        self.shared.write().pairs.history.keep_recent(recent);
+    }
+
+    /// Frees some changes that exceed the history's size and are no longer recent. Returns `false` if there are none.
+    pub fn expire_history(&self, now: ClusterTime) -> bool {
+        let expired = self.shared.write().pairs.history.expire(now);
+        expired.is_some()
+    }
+
     /// Makes the store free large amounts of memory on background threads. By default, the calling thread does that.
     pub fn free_on(&self, tasks: Tasks) {
         self.shared.tasks.get_or_init(|| tasks);
@@ -286,7 +298,9 @@ impl Store {
         loop {
             let (now, later) = rest.split_at(locked_together(rest));
             let mut state = self.shared.write();
-            state.cluster_time = state.cluster_time.max(cluster_time);
+            let time = state.cluster_time.max(cluster_time);
+            state.cluster_time = time;
+            state.pairs.history.set_time(time);
             state.pairs.prefetch(now.iter().filter_map(|(_, op)| match op {
                 Op::Set(set) => Some(&set.key[..]),
                 Op::Delete(delete) => Some(&delete.key[..]),
@@ -569,7 +583,7 @@ impl Store {
 
     /// Moves a cursor past changes that are all outside `range`. It may stop before the next change in `range`.
     pub fn skip_unrelated(&self, from: Cursor, range: &KeyRange) -> Cursor {
-        let segments = self.shared.read().pairs.history().segments_after(from.revision());
+        let segments = self.shared.read().pairs.history.segments_after(from.revision());
         match history::index::unchanged_until(&segments, range) {
             until if until > from.revision() && !from.is_within() => Cursor::after(until),
             _ => from,

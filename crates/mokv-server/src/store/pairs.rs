@@ -61,7 +61,7 @@ pub(super) struct Pairs {
     pub(super) prefixes: Prefixes,
     pub(super) versions: Versions,
     superseded: Superseded,
-    history: History,
+    pub(super) history: History,
     revision: u64,
     /// The revision of the last compaction requested through the etcd API.
     compacted: u64,
@@ -451,10 +451,6 @@ impl Pairs {
     /// Returns all changes made after `revision`.
     pub(super) fn past(&self, revision: u64) -> Result<Past, Compacted> {
         self.history.past(revision)
-    }
-
-    pub(super) fn history(&self) -> &History {
-        &self.history
     }
 
     pub(super) fn history_stats(&self) -> HistoryStats {

@@ -197,6 +197,7 @@ impl State {
 
     /// Replaces the state with a loaded snapshot. The old data is kept as long as any read view uses it.
     pub(super) fn replace(&mut self, loaded: Loaded) -> Garbage {
+        self.pairs.history.set_time(loaded.cluster_time);
         let garbage = self.replace_pairs(loaded.pairs);
         if !mutant!(SnapshotKeepsOldSessions) || self.sessions.len() == 0 {
             self.sessions = loaded.sessions;
@@ -234,7 +235,9 @@ impl State {
     pub(super) fn take_discarded(&mut self) -> (usize, impl Send + use<>) {
         let (keys, versions) = (self.pairs.leases.take_discarded(), self.pairs.versions.take_discarded());
         let bytes = keys.iter().map(AttachedKeys::memory_bytes).chain(versions.iter().map(|page| page.totals().bytes));
-        (bytes.sum(), (keys, versions))
+        let data_bytes = self.data_bytes();
+        let history = self.pairs.history.fit(data_bytes);
+        (bytes.sum(), (keys, versions, history))
     }
 
     /// Unregisters a read view that is being closed. Returns any data that can now be freed.

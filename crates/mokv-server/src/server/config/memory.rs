@@ -1,5 +1,7 @@
 //! Divides a node's memory budget among the stored data, the change history, the log cache and the clients.
 
+use crate::store::RecentHistory;
+
 /// Bytes of memory that a node needs even with an empty store, for its code, connections and in-flight requests.
 const BASE: u64 = 32 << 20;
 
@@ -8,6 +10,9 @@ const CACHE_PART: u64 = 16;
 
 /// Default size of the change history in bytes. A small memory budget reduces it.
 const HISTORY: u64 = 64 << 20;
+
+/// Maximum size of the change history in bytes, including recent changes, on a node without a memory budget.
+const RECENT_HISTORY: u64 = 1 << 30;
 
 /// Minimum size in bytes of the change history and of the log cache. Each should be able to hold the largest request,
 /// so that it is not evicted before it is read.
@@ -39,7 +44,8 @@ pub(in crate::server) fn connections_max(budget: Option<u64>) -> usize {
 /// Memory limits for the components of a node, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
-    /// Maximum size of the change history.
+    /// Size of the change history. Unless `history-size` is set, recent changes may also use memory that the data leaves
+    /// free.
     pub history: u64,
     /// Maximum size of the cache of recent log entries.
     pub log_cache: u64,
@@ -73,6 +79,14 @@ impl MemoryPlan {
         usize::try_from(room.max(ACCOUNT_MIN)).unwrap_or(usize::MAX)
     }
 
+    /// Returns the memory for recent changes beyond the history's size. With a budget, they borrow the room for data that
+    /// is not stored yet.
+    pub(in crate::server) fn recent_history(&self, budget: Option<u64>) -> RecentHistory {
+        let Some(budget) = budget else { return RecentHistory::UpTo(RECENT_HISTORY) };
+        let for_data = budget.saturating_sub(BASE + self.history + self.log_cache) / STATES;
+        RecentHistory::SharedWithData(self.quota.map_or(for_data, |quota| quota.min(for_data)))
+    }
+
     /// Returns true if installing a snapshot while the store is full could exceed `budget`.
     pub(super) fn is_tight(&self, budget: u64) -> bool {
         let data = self.quota.unwrap_or(u64::MAX).saturating_mul(STATES);
@@ -93,6 +107,7 @@ mod tests {
             let quota = plan.quota.expect("a quota");
             assert!(2 * quota + plan.history + plan.log_cache + BASE <= budget && quota > budget / 8, "{plan:?}");
             assert!(!plan.is_tight(budget), "{plan:?}");
+            assert_eq!(plan.recent_history(Some(budget)), RecentHistory::SharedWithData(quota));
         }
         assert_eq!(MemoryPlan::new(Some(1), None, None).quota, Some(CACHE_MIN / 2));
     }

@@ -146,6 +146,8 @@ pub struct Config {
     pub log_level: String,
     /// Memory limits for the stored data, the change history and the log cache.
     pub memory: MemoryPlan,
+    /// Whether `history-size` is unset. If so, the changes of the last five minutes may exceed that size.
+    pub has_default_history: bool,
     /// Total memory that the process may use, in bytes.
     pub memory_budget: Option<u64>,
     /// Interval at which the leader sends heartbeats to its followers.
@@ -353,6 +355,7 @@ impl Config {
             etcd_peer_urls: settings.required("etcd-peer-urls", parse_bool)?,
             log_level: settings.required("log-level", |text| Ok(text.to_owned()))?,
             memory,
+            has_default_history: settings.optional("history-size", units::parse_size)?.is_none(),
             memory_budget,
             heartbeat_interval: settings.short_duration("heartbeat-interval", HEARTBEAT_INTERVAL_MIN)?,
             election_timeout_min: settings.short_duration("election-timeout-min", Duration::ZERO)?,

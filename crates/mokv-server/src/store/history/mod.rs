@@ -1,8 +1,9 @@
 //! An ordered history of recent changes, each stored with the record it replaced.
 //!
 //! Watches read their events from the history, and reads at older revisions use it to undo newer changes. When the
-//! history exceeds its size limit, whole revisions are evicted, oldest first. The history is not replicated. A
-//! restarted node rebuilds it by replaying the log, and installing a snapshot resets it.
+//! history exceeds its size, whole revisions are evicted, oldest first. Recent changes may exceed that size (see
+//! [`limit`]). The history is not replicated. A restarted node rebuilds it by replaying the log, and installing a
+//! snapshot resets it.
 //!
 //! Changes are stored in segments, which become immutable and shared once full. A reader clones the segment pointers
 //! under the store lock and then reads without the lock. Eviction frees one segment at a time.
@@ -12,6 +13,7 @@
 
 pub(super) mod deletions;
 pub(super) mod index;
+pub(super) mod limit;
 pub(super) mod past;
 pub(super) mod segment;
 
@@ -23,8 +25,10 @@ use bytes::Bytes;
 
 use self::deletions::Deletions;
 use self::index::GROUP_SEGMENTS;
+use self::limit::{RECENT_AGE, RecentHistory};
 use self::past::Past;
 use self::segment::{Entry, Segment};
+use super::ClusterTime;
 use super::map::page::SharedPage;
 use super::record::{Record, Stored};
 use super::scan::{ChunkLimit, KeyRange};
@@ -48,6 +52,9 @@ const LARGE_TIMES_MAX: usize = 4;
 
 /// Maximum number of segments that a watcher skips in one step.
 const SKIPPED_SEGMENTS_MAX: usize = 32 * GROUP_SEGMENTS;
+
+/// Maximum number of segments that are evicted for their age in one step.
+const EXPIRED_SEGMENTS_MAX: usize = 4;
 
 /// A change to a single key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,6 +123,8 @@ pub struct HistoryStats {
     pub bytes: u64,
     /// The oldest revision that can still be read.
     pub oldest: u64,
+    /// All changes after this time are in the history.
+    pub since: ClusterTime,
     /// The oldest revision that is exempt from the history's size limit, if any. Very large revisions are exempt so
     /// that watchers have time to read them. See [`Store::hold_large`](super::Store::hold_large).
     pub large: Option<u64>,
@@ -157,8 +166,16 @@ pub(super) struct History {
     full: VecDeque<Arc<Segment>>,
     open: Segment,
     bytes: usize,
+    /// Changes of any age are kept within this many bytes.
+    size: usize,
+    recent: RecentHistory,
+    /// The limit for `bytes`, which follows from `size`, `recent` and the size of the data.
     bytes_max: usize,
     oldest: u64,
+    /// The time of the revision `oldest`.
+    since: ClusterTime,
+    /// The time that new changes get.
+    now: ClusterTime,
     /// The newest revision and the number of bytes recorded for it so far.
     newest: (u64, usize),
     holds_large: bool,
@@ -176,15 +193,19 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Creates an empty history that starts at `revision` and holds up to `bytes_max` bytes.
-    pub(super) fn new(bytes_max: usize, revision: u64) -> Self {
+    /// Creates an empty history that starts at `revision` and holds up to `size` bytes.
+    pub(super) fn new(size: usize, revision: u64) -> Self {
         let deletions = Deletions::unknown_until(revision);
         Self {
             full: VecDeque::new(),
             open: Segment::default(),
             bytes: 0,
-            bytes_max,
+            size,
+            recent: RecentHistory::Off,
+            bytes_max: size,
             oldest: revision,
+            since: ClusterTime::default(),
+            now: ClusterTime::default(),
             newest: (revision, 0),
             holds_large: false,
             large: VecDeque::new(),
@@ -199,8 +220,37 @@ impl History {
     /// up to that revision.
     pub(super) fn anew(&self, revision: u64, deletions: Deletions) -> Self {
         let forgotten_deletions = deletions.clone();
-        let holds_large = self.holds_large;
-        Self { holds_large, deletions, forgotten_deletions, ..Self::new(self.bytes_max, revision) }
+        let Self { holds_large, recent, bytes_max, now, .. } = *self;
+        let empty = Self::new(self.size, revision);
+        Self { holds_large, recent, bytes_max, now, since: now, deletions, forgotten_deletions, ..empty }
+    }
+
+    /// Sets the time of the changes that follow.
+    pub(super) fn set_time(&mut self, now: ClusterTime) {
+        self.now = now;
+    }
+
+    /// Lets recent changes exceed the history's size. This takes effect with the next [`History::fit`].
+    pub(super) fn keep_recent(&mut self, recent: RecentHistory) {
+        self.recent = recent;
+    }
+
+    /// Adjusts the limit to the size of the data, and evicts what no longer fits.
+    pub(super) fn fit(&mut self, data_bytes: usize) -> Forgotten {
+        self.bytes_max = self.recent.bytes_max(self.size, data_bytes);
+        self.forget_surplus()
+    }
+
+    /// Evicts a few segments that exceed the history's size and are no longer recent. Returns `None` if there are none.
+    pub(super) fn expire(&mut self, now: ClusterTime) -> Option<Forgotten> {
+        let mut segments = Vec::new();
+        while segments.len() < EXPIRED_SEGMENTS_MAX
+            && self.bytes - self.large_bytes > self.size
+            && self.full.front().is_some_and(|oldest| oldest.time + RECENT_AGE <= now)
+        {
+            segments.extend(self.forget());
+        }
+        (!segments.is_empty()).then_some(Forgotten { segments })
     }
 
     /// Returns the changes made by `revision`, which must be the newest revision. Returns `None` if they were evicted
@@ -305,18 +355,19 @@ impl History {
     /// Adds `bytes` to the history's size after a change was appended.
     fn grow(&mut self, revision: u64, bytes: usize) {
         self.open.bytes += bytes;
+        self.open.time = self.now;
         self.bytes += bytes;
-        let is_full = self.open.bytes >= self.bytes_max / SEGMENT_PART;
+        let is_full = self.open.bytes >= self.size / SEGMENT_PART;
         if is_full || self.open.deleted.is_some() || self.open.entries.len() >= SEGMENT_CHANGES_MAX {
             self.seal();
         }
         self.newest = (revision, if self.newest.0 == revision { self.newest.1 + bytes } else { bytes });
-        if self.holds_large && self.newest.1 > self.bytes_max / LARGE_PART {
+        if self.holds_large && self.newest.1 > self.size / LARGE_PART {
             let is_known = self.large.back().is_some_and(|(large, _)| *large == revision);
             self.large_bytes += if is_known { bytes } else { self.newest.1 };
             self.large.truncate(self.large.len() - usize::from(is_known));
             self.large.push_back(self.newest);
-            while self.large.len() > 1 && self.large_bytes > LARGE_TIMES_MAX * self.bytes_max {
+            while self.large.len() > 1 && self.large_bytes > LARGE_TIMES_MAX * self.size {
                 self.count_large_after(self.large[0].0);
             }
         }
@@ -353,6 +404,7 @@ impl History {
         }
         let segment = self.full.pop_front()?;
         self.bytes -= segment.bytes;
+        self.since = self.since.max(segment.time);
         let before = self.oldest;
         self.oldest = segment.last_revision().unwrap_or(before).max(before);
         if self.oldest > before {
@@ -443,7 +495,7 @@ impl History {
 
     pub(super) fn stats(&self) -> HistoryStats {
         let large = self.large.front().map(|(revision, _)| *revision);
-        HistoryStats { bytes: self.bytes as u64, oldest: self.oldest, large }
+        HistoryStats { bytes: self.bytes as u64, oldest: self.oldest, since: self.since, large }
     }
 
     /// Iterates over the changes after `cursor`, together with their sequence numbers.

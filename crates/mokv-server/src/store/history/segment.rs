@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 
 use super::deletions::Deletions;
 use super::index::{INDEX_BYTES, KeyIndex};
+use crate::store::ClusterTime;
 use crate::store::map::page::SharedPage;
 use crate::store::record::Stored;
 use crate::store::record::memory::vec_entry_bytes;
@@ -59,6 +60,8 @@ pub(in crate::store) struct Segment {
     /// The revision of a large range delete, and one of the pages that it removed.
     pub(in crate::store) deleted: Option<(u64, SharedPage)>,
     pub(in crate::store) bytes: usize,
+    /// The cluster time of the last change.
+    pub(super) time: ClusterTime,
     /// The position among the history's full segments. `None` for the open segment and for a copy.
     pub(super) number: Option<u64>,
     pub(super) index: OnceLock<KeyIndex>,
@@ -71,7 +74,7 @@ impl Segment {
     pub(super) fn copy_after(&self, revision: u64) -> Self {
         let begin = self.entries.partition_point(|entry| entry.revision <= revision);
         let deleted = self.deleted.clone().filter(|(deleted_at, _)| *deleted_at > revision);
-        Self { entries: self.entries[begin..].to_vec(), deleted, ..Self::default() }
+        Self { entries: self.entries[begin..].to_vec(), deleted, time: self.time, ..Self::default() }
     }
     /// Loads the records into the CPU cache. Call this before dropping the segment.
     ///

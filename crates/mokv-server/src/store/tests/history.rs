@@ -1,6 +1,7 @@
 //! Tests the change history and historical reads against a model that keeps a full copy of every revision.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
@@ -369,7 +370,7 @@ fn oversized_change_is_evicted() {
     log.one(command::set("b", "1"));
     assert_eq!(log.store.history().oldest, 0, "live values do not count towards the history limit");
     log.one(command::delete("a"));
-    assert_eq!(log.store.history(), HistoryStats { bytes: 0, oldest: 3, large: None });
+    assert_eq!(log.store.history(), HistoryStats { bytes: 0, oldest: 3, since: log.cluster_time, large: None });
     log.one(command::set("b", "2"));
     let changes = log
         .store
@@ -405,7 +406,7 @@ fn large_revision_is_exempt_from_limit_until_released() {
 
     log.store.release_large(before + 1);
     check_counters(&log.store);
-    let HistoryStats { bytes, oldest, large } = log.store.history();
+    let HistoryStats { bytes, oldest, large, .. } = log.store.history();
     assert!(bytes <= 100_000 && large.is_none());
     assert_eq!(read(&log.store, before, KeyRange::prefix("large/")), Err(Compacted { oldest }));
     assert_eq!(search(&log.store, before, &KeyRange::key("b")), Ok(oldest), "nothing was deleted there");
@@ -441,4 +442,40 @@ fn each_write_in_a_batch_has_its_own_revision() {
     let [change] = &rest.changes[..] else { panic!("{rest:?}") };
     assert_eq!((change.revision, change.new.as_ref(), rest.is_end), (3, None, true));
     assert_eq!(change.old.as_ref().map(|old| old.mod_revision), Some(1));
+}
+
+/// Applies one overwrite of 1,000 bytes each second, for `seconds`.
+fn overwrite_for(log: &mut Log, seconds: u64) {
+    for _ in 0..seconds {
+        log.cluster_time = log.cluster_time + Duration::from_secs(1);
+        log.one(command::set("busy", vec![0; 1000]));
+        while log.store.expire_history(log.cluster_time) {}
+    }
+}
+
+#[test]
+fn recent_changes_exceed_the_size_for_five_minutes() {
+    let mut log = Log { store: Store::with_history(50_000), ..Log::new() };
+    log.store.keep_recent_history(RecentHistory::UpTo(1 << 20));
+    overwrite_for(&mut log, 1000);
+    let HistoryStats { oldest, since, .. } = log.store.history();
+    assert!((695..=700).contains(&oldest), "{oldest}");
+    assert_eq!(since, ClusterTime::from_millis(oldest * 1000));
+
+    while log.store.expire_history(log.cluster_time + RECENT_AGE) {}
+    assert!((45_000..=50_000).contains(&log.store.history().bytes), "the memory should be given back");
+    check_counters(&log.store);
+}
+
+#[test]
+fn data_pushes_recent_changes_out() {
+    let mut log = Log { store: Store::with_history(10_000), ..Log::new() };
+    log.store.keep_recent_history(RecentHistory::SharedWithData(100_000));
+    overwrite_for(&mut log, 200);
+    assert!(log.store.history().bytes > 100_000);
+    for number in 0..120 {
+        log.one(command::set(format!("data/{number}"), vec![0; 1000]));
+        assert!(log.store.history().bytes + log.store.data_bytes().min(100_000) <= 110_000);
+    }
+    assert!(log.store.history().bytes > 5000, "the history should keep its own size");
 }
