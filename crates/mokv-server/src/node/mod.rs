@@ -26,6 +26,7 @@ pub mod proposer;
 mod quota;
 mod readiness;
 mod reads;
+mod saved_history;
 mod staleness;
 mod start;
 pub mod status;
@@ -56,6 +57,7 @@ pub use self::reads::freshness::{Consistency, Freshness};
 use self::reads::lease::ReadLease;
 use self::reads::rounds::ReadIndexRounds;
 use self::reads::sample::ReadSample;
+use self::saved_history::HistoryFile;
 use self::status::NodeStatus;
 use self::watches::Watches;
 use crate::cluster::addresses::Addresses;
@@ -147,6 +149,7 @@ struct Inner {
     watches: Watches,
     log: Log,
     snapshots: Snapshots,
+    history_file: HistoryFile,
     raft: Raft,
     bootstrap: Bootstrap,
     proposer: Proposer,

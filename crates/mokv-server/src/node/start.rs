@@ -19,6 +19,7 @@ use super::readiness::ReadinessCheck;
 use super::reads::lease::ReadLease;
 use super::reads::rounds::ReadIndexRounds;
 use super::reads::sample::ReadSample;
+use super::saved_history::HistoryFile;
 use super::watches::Watches;
 use super::{
     Environment, Inner, LeaderClient, Node, NodeOptions, access, awaited_restore, compaction, history, staleness,
@@ -85,7 +86,7 @@ impl Node {
     pub async fn start(environment: Environment, options: NodeOptions) -> Result<Self, NodeError> {
         let Environment { tasks, disk, peers, surroundings } = environment;
         let peers = Arc::new(Addresses::new(peers));
-        let (parts, snapshots, last) = start_raft(tasks, disk, peers.clone(), &options).await?;
+        let (parts, snapshots, last) = start_raft(tasks, disk.clone(), peers.clone(), &options).await?;
         let bootstrap = Bootstrap::start(local_node(&options), parts.clone(), surroundings);
         let bootstrap = bootstrap.await.map_err(NodeError::Bootstrap)?;
 
@@ -116,6 +117,7 @@ impl Node {
 
         let Parts { tasks, caller, data_dir, log, store, raft, .. } = parts;
         let inner = Inner {
+            history_file: HistoryFile::new(tasks.clone(), disk, data_dir.clone()),
             account: Account::start(&tasks, options.account_bytes),
             read_lease: ReadLease::start(&tasks, &raft, options.raft.lease.length),
             options,
@@ -176,7 +178,8 @@ async fn start_raft(
     let snapshots = Snapshots::open(&tasks, disk.clone(), data_dir.snapshot_dir()).await?;
     let is_large = snapshots.latest().is_some_and(|latest| latest.size >= HUGE_PAGES_SNAPSHOT_BYTES_MIN);
     let _huge_pages = is_large.then(huge_pages::Allowed::new);
-    let log = open_storage(&tasks, disk, &data_dir, options.log.clone(), &snapshots, &store).await?;
+    let log = open_storage(&tasks, disk.clone(), &data_dir, options.log.clone(), &snapshots, &store).await?;
+    HistoryFile::new(tasks.clone(), disk, data_dir.clone()).load(&store).await;
     let last = last_entry(&log, &snapshots);
     // Count this start only after all storage checks have passed, so that a failed start does not create a new
     // incarnation.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mokv_proto::internal::IdentifyRequest;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Node;
 use crate::cluster::bootstrap::BootstrapStatus;
@@ -132,10 +132,28 @@ impl Node {
 
     /// Shuts down Raft, then the log, then all remaining tasks. All acknowledged writes are on disk.
     pub async fn shutdown(&self) {
+        self.close_log().await;
+        self.end();
+    }
+
+    /// Like [`Node::shutdown`], but also saves the change history for the next start, until `deadline`.
+    pub async fn shutdown_for_restart(&self, deadline: Instant) {
+        self.close_log().await;
+        // Without a snapshot, the log has the whole history.
+        if self.inner.snapshots.latest().is_some() {
+            self.inner.history_file.save(self.store(), deadline).await;
+        }
+        self.end();
+    }
+
+    async fn close_log(&self) {
         self.inner.raft.shutdown().await;
         if let Err(error) = self.inner.log.close().await {
             tracing::error!(%error, "the log was not closed cleanly");
         }
+    }
+
+    fn end(&self) {
         self.inner.tasks.abort();
         self.inner.data_dir.close();
     }

@@ -5,7 +5,7 @@
 //! 1. Report that the node is not ready.
 //! 2. Transfer leadership while still serving requests.
 //! 3. Stop accepting connections and finish in-flight requests.
-//! 4. Stop Raft and close the log.
+//! 4. Stop Raft, close the log and save the change history.
 //!
 //! A stopped node remains a cluster member. A node that leaves its cluster shuts down automatically.
 
@@ -52,6 +52,9 @@ use crate::rpc;
 /// Limits the leadership transfer during shutdown to a third of the grace period. A transfer that takes longer has no
 /// advantage over a normal election.
 const HAND_OVER_PART: u32 = 3;
+
+/// The last fifth of the grace period is kept for syncing the saved history.
+const LAST_SYNC_PART: u32 = 5;
 
 /// Exit reason of a server that shut down cleanly.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -237,9 +240,15 @@ impl Running {
         if let (Some(gossip), Ok(ExitReason::Left)) = (&self.gossip, ended) {
             drop(timeout_at(deadline, gossip.leave()).await);
         }
+        let shutdown = async {
+            match ended {
+                Ok(ExitReason::Stopped) => self.node.shutdown_for_restart(deadline - self.grace / LAST_SYNC_PART).await,
+                _ => self.node.shutdown().await,
+            }
+        };
         if matches!(ended, Ok(ExitReason::Dissolved)) {
             self.node.dissolve().await.map_err(NodeError::Identity)?;
-        } else if timeout_at(deadline, self.node.shutdown()).await.is_err() {
+        } else if timeout_at(deadline, shutdown).await.is_err() {
             tracing::warn!("shutdown-grace has expired; dropping requests that are still in progress");
         }
         Ok(())

@@ -61,6 +61,7 @@ pub use cluster_time::ClusterTime;
 pub use cost::{Cost, VISITS_MAX};
 pub use hash::StateHash;
 pub use history::limit::{RECENT_AGE, RecentHistory};
+pub use history::saved::{HistoryCopy, HistoryLoader};
 pub use history::{Change, Changes, Compacted, Cursor, HISTORY_BYTES, HistoryStats};
 pub use leases::{LEASES_MAX, Lease};
 pub(crate) use load::PairBatch;

@@ -2,8 +2,8 @@
 //!
 //! Watches read their events from the history, and reads at older revisions use it to undo newer changes. When the
 //! history exceeds its size, whole revisions are evicted, oldest first. Recent changes may exceed that size (see
-//! [`limit`]). The history is not replicated. A restarted node rebuilds it by replaying the log, and installing a
-//! snapshot resets it.
+//! [`limit`]). The history is not replicated. A restarted node rebuilds it from the log and from what it has
+//! [`saved`]. Installing a snapshot resets it.
 //!
 //! Changes are stored in segments, which become immutable and shared once full. A reader clones the segment pointers
 //! under the store lock and then reads without the lock. Eviction frees one segment at a time.
@@ -15,6 +15,7 @@ pub(super) mod deletions;
 pub(super) mod index;
 pub(super) mod limit;
 pub(super) mod past;
+pub(super) mod saved;
 pub(super) mod segment;
 
 use std::collections::VecDeque;

@@ -1,0 +1,157 @@
+//! Exports the history at a shutdown, and puts it back behind the snapshot at the next start.
+//!
+//! Changes are exported newest first, so that any beginning of the export is useful. Each has only its old record.
+//! Loading walks backwards from the snapshot, and takes a change's new record from the key's next change.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use itertools::Itertools;
+use mokv_proto::internal::saved_change::Before;
+use mokv_proto::internal::{SavedChange, SavedChanges, SavedHistory};
+
+use super::History;
+use super::past::Past;
+use super::segment::Entry;
+use crate::store::record::Stored;
+use crate::store::record::key::Key;
+use crate::store::{ClusterTime, Shared, Store};
+
+/// A chunk of exported changes ends once it has this many bytes.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// The whole history at one moment. It shares its memory with the store.
+pub struct HistoryCopy {
+    past: Past,
+    revision: u64,
+    since: ClusterTime,
+}
+
+impl HistoryCopy {
+    /// Returns the message that describes the export.
+    pub fn head(&self, cluster_id: String) -> SavedHistory {
+        SavedHistory {
+            cluster_id,
+            revision: self.revision,
+            oldest: self.past.after,
+            oldest_time_ms: self.since.as_millis(),
+        }
+    }
+
+    /// Iterates over the changes, newest first. The last chunk is empty.
+    pub fn chunks(&self) -> impl Iterator<Item = SavedChanges> {
+        let chunks = self.past.segments.iter().rev().flat_map(|segment| {
+            segment.iter().rev().batching(|entries| {
+                let (mut changes, mut bytes) = (Vec::new(), 0);
+                while let Some(entry) = (bytes < CHUNK_BYTES).then(|| entries.next()).flatten() {
+                    bytes += entry.content_bytes();
+                    changes.push(export(entry));
+                }
+                (!changes.is_empty()).then(|| SavedChanges { time_ms: segment.time.as_millis(), changes })
+            })
+        });
+        chunks.chain([SavedChanges::default()])
+    }
+}
+
+fn export(entry: Entry<&Stored>) -> SavedChange {
+    let created = || Before::CreatedKey(Bytes::copy_from_slice(entry.key()));
+    let before = entry.old.map_or_else(created, |old| Before::Previous(old.export(true)));
+    SavedChange { revision: entry.revision, before: Some(before) }
+}
+
+/// Error returned when a saved change does not lead to the snapshot's data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("a change at revision {revision} does not match the snapshot")]
+pub struct Mismatch {
+    revision: u64,
+}
+
+/// Puts a saved history behind a snapshot that was just loaded. No entry may be applied until it has finished.
+pub struct HistoryLoader {
+    shared: Arc<Shared>,
+    head: SavedHistory,
+    /// The snapshot's revision. Later changes come from the log.
+    revision: u64,
+    /// The record that each key had before its oldest change so far.
+    before: BTreeMap<Key, Option<Stored>>,
+    /// Newest first.
+    changes: Vec<(Entry, ClusterTime)>,
+    bytes_left: usize,
+    is_complete: bool,
+}
+
+impl HistoryLoader {
+    /// Adds the next chunk. Returns `false` if no more are needed, because the history is complete or full.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the changes are not those that led to the snapshot. The loader must then be dropped.
+    pub fn push(&mut self, chunk: &SavedChanges) -> Result<bool, Mismatch> {
+        self.is_complete = chunk.changes.is_empty();
+        let state = self.shared.read();
+        for SavedChange { revision, before } in chunk.changes.iter().filter(|change| change.revision <= self.revision) {
+            let (revision, mismatch) = (*revision, Mismatch { revision: *revision });
+            let (key, old) = match before.as_ref().ok_or(mismatch)? {
+                Before::Previous(pair) => (&pair.key, Some(Stored::from(pair))),
+                Before::CreatedKey(key) => (key, None),
+            };
+            let new = self.before.insert(Key::new(key), old.clone()).unwrap_or_else(|| state.pairs.get(key).cloned());
+            let is_in_order = self.changes.last().is_none_or(|(later, _)| revision <= later.revision);
+            if !is_in_order || !new.as_ref().map_or(old.is_some(), |new| new.mod_revision() == revision) {
+                return Err(mismatch);
+            }
+            let entry = Entry { revision, new, old };
+            self.bytes_left = self.bytes_left.saturating_sub(entry.bytes());
+            self.changes.push((entry, ClusterTime::from_millis(chunk.time_ms)));
+        }
+        Ok(!self.is_complete && self.bytes_left > 0)
+    }
+
+    /// Makes the changes so far the store's history.
+    pub fn finish(self) {
+        let (oldest, since) = match self.changes.last() {
+            _ if self.is_complete => (self.head.oldest, ClusterTime::from_millis(self.head.oldest_time_ms)),
+            // The oldest revision may be incomplete.
+            Some((entry, time)) => (entry.revision, *time),
+            None => return,
+        };
+        drop(self.before);
+        let history = &mut self.shared.write().pairs.history;
+        let mut longer = History { since, ..history.anew(oldest, history.deletions.clone()) };
+        for (entry, time) in self.changes.into_iter().rev() {
+            longer.set_time(time);
+            longer.record(entry);
+        }
+        if longer.oldest < history.oldest {
+            *history = History { now: history.now, ..longer };
+        }
+    }
+}
+
+impl Store {
+    /// Returns the history, for saving it. Returns `None` if it is empty.
+    pub fn copy_history(&self) -> Option<HistoryCopy> {
+        let pairs = &self.shared.read().pairs;
+        let History { oldest, since, .. } = pairs.history;
+        let past = pairs.history.past(oldest).ok().filter(|past| !past.segments.is_empty())?;
+        Some(HistoryCopy { past, revision: pairs.revision(), since })
+    }
+
+    /// Starts to load a saved history. Returns `None` if it has no changes that lead up to the current revision.
+    pub fn load_history(&self, head: SavedHistory) -> Option<HistoryLoader> {
+        let mut state = self.shared.write();
+        let (revision, data_bytes) = (state.pairs.revision(), state.data_bytes());
+        drop(state.pairs.history.fit(data_bytes));
+        (head.oldest < revision && revision <= head.revision).then(|| HistoryLoader {
+            shared: self.shared.clone(),
+            head,
+            revision,
+            before: BTreeMap::new(),
+            changes: Vec::new(),
+            bytes_left: state.pairs.history.bytes_max,
+            is_complete: false,
+        })
+    }
+}
