@@ -29,3 +29,6 @@ pub const QUOTA: &str = "memory quota";
 
 /// The same, in etcd's words.
 pub const ETCD_QUOTA: &str = "mvcc: database space exceeded";
+
+/// Begins the description of a call that asked for a revision which the node no longer has.
+pub const COMPACTED: &str = "compacted:";

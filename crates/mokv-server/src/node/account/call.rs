@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use mokv_proto::phrases::COMPACTED;
 
 use super::{Account, CALL_BYTES, ConnectionBudget, Culprit, Part, Reservation};
 use crate::environment::lock::Locked;
@@ -322,6 +323,11 @@ impl CallBudget {
     pub(crate) fn report(&self, what: &str) {
         let culprit = self.state().culprit.clone();
         self.connection().report(&culprit, what);
+    }
+
+    /// Records that the call needed a revision before `oldest`.
+    pub(crate) fn report_compacted(&self, oldest: u64) {
+        self.report(&format!("{COMPACTED} it needed a revision before {oldest}"));
     }
 
     /// Records the call if it took very long to compute.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mokv_proto::inspect::finding::Severity;
 use mokv_proto::inspect::{BackupHealth, Event, Finding, NodeReport, Offender};
-use mokv_proto::phrases::{DISK_IS_FULL, NEW_CLUSTER, PROCESS_ENDED};
+use mokv_proto::phrases::{COMPACTED, DISK_IS_FULL, NEW_CLUSTER, PROCESS_ENDED};
 
 use crate::types::majority;
 
@@ -125,6 +125,7 @@ pub fn findings(view: &View<'_>) -> Vec<Finding> {
     found.extend(etcd_backup_job(view));
     found.extend(full_prefixes(view));
     found.extend(offenders(view));
+    found.extend(compacted_clients(view));
     found.extend(versions(view));
     found.extend(elections(view));
     for node in view.nodes {
@@ -254,8 +255,25 @@ fn full_prefixes(view: &View<'_>) -> Vec<Finding> {
 /// Names the clients behind refused and very expensive requests. The limits have protected the cluster, so this is only
 /// information.
 fn offenders(view: &View<'_>) -> Option<Finding> {
-    let mut all: Vec<_> =
-        view.nodes.iter().flat_map(|node| node.offenders.iter().map(move |one| (node, one))).collect();
+    let is_meant = |offender: &Offender| !offender.what.starts_with(COMPACTED);
+    of_calls(view, "expensive_requests", "refused or very expensive in the last hour", is_meant)
+}
+
+/// Names the clients that had to list their keys again, because a revision was gone.
+fn compacted_clients(view: &View<'_>) -> Option<Finding> {
+    let summary = "for a compacted revision in the last hour, so the client had to start over";
+    let advice = "either a client has called Compact, or the history is too short: see the metric \
+                  mokv_history_age_seconds, and raise memory-budget or history-size";
+    Some(
+        of_calls(view, "compacted_clients", summary, |offender| offender.what.starts_with(COMPACTED))?
+            .because([advice.into()]),
+    )
+}
+
+/// Lists the reported calls that `is_meant` selects. `summary` continues the sentence "3 requests were".
+fn of_calls(view: &View<'_>, kind: &str, summary: &str, is_meant: impl Fn(&Offender) -> bool) -> Option<Finding> {
+    let all = view.nodes.iter().flat_map(|node| node.offenders.iter().map(move |one| (node, one)));
+    let mut all: Vec<_> = all.filter(|(_, offender)| is_meant(offender)).collect();
     all.sort_by_key(|(_, offender)| std::cmp::Reverse(offender.count));
     let count = all.iter().map(|(_, offender)| offender.count).reduce(u64::saturating_add)?;
     let requests = if count == 1 { "1 request was".to_owned() } else { format!("{count} requests were") };
@@ -266,9 +284,8 @@ fn offenders(view: &View<'_>) -> Option<Finding> {
             let times = if *count == 1 { format!("at {when}") } else { format!("{count} times, last at {when}") };
             format!("{client} at {address} called {call} on {} ({times}), {what}", node.name)
         });
-    let summary = format!("{requests} refused or very expensive in the last hour");
-    let nodes = view.nodes.iter().filter(|node| !node.offenders.is_empty());
-    Some(finding("expensive_requests", Severity::Info, summary).because(evidence).on(nodes))
+    let nodes = view.nodes.iter().filter(|node| node.offenders.iter().any(&is_meant));
+    Some(finding(kind, Severity::Info, format!("{requests} {summary}")).because(evidence).on(nodes))
 }
 
 fn no_redundancy(view: &View<'_>) -> Option<Finding> {

@@ -12,7 +12,10 @@ use tonic::codegen::Body as HttpBody;
 use tonic::codegen::http::Extensions;
 
 use super::status;
+use crate::node::CallError;
 use crate::node::account::CallBudget;
+use crate::node::watches::WatchError;
+use crate::store::ViewError;
 
 impl CallBudget {
     /// Returns the budget that the middleware stored in a request.
@@ -20,10 +23,17 @@ impl CallBudget {
         extensions.get::<Self>().expect("every call of a client has a budget").clone()
     }
 
-    /// Records the call if `status` says that it exceeded a limit. A full disk or store is not the caller's fault.
+    /// Records the call if `status` says that it exceeded a limit or needed a compacted revision. A full disk or store is
+    /// not the caller's fault.
     pub(in crate::rpc) fn report_refusal(&self, status: &Status) {
         if status::is_of_limit(status) {
             self.report(&format!("refused: {}", status.message()));
+        }
+        if let Some(
+            CallError::View(ViewError::Compacted(compacted)) | CallError::Watch(WatchError::Compacted(compacted)),
+        ) = status::cause(status)
+        {
+            self.report_compacted(compacted.oldest);
         }
     }
 

@@ -276,8 +276,14 @@ impl Watches {
                 }));
             }
 
-            Err(compacted) => self.ready.push_back(self.compacted(id, compacted)),
+            Err(compacted) => self.cancel_compacted(id, compacted),
         }
+    }
+
+    fn cancel_compacted(&mut self, watch_id: i64, compacted: Compacted) {
+        let cancelled = self.compacted(watch_id, compacted);
+        self.gate.budget().report_compacted(cancelled.compact_revision.cast_unsigned());
+        self.ready.push_back(cancelled);
     }
 
     /// Builds the response that cancels a watch whose events have been compacted. The client can restart the watch from
@@ -348,7 +354,7 @@ impl Watches {
             Update::Compacted(compacted) => {
                 self.running.remove(&id);
                 self.forget_progress_of(id);
-                return self.ready.push_back(self.compacted(id, compacted));
+                return self.cancel_compacted(id, compacted);
             }
             // Report it like a compaction. Clients then list the keys again, and watch from a later revision.
             Update::TooLarge(revision) => {
