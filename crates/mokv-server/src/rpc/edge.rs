@@ -29,6 +29,7 @@ use tonic::codegen::{Body as HttpBody, Service};
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
+use super::ConnectionLimit;
 use super::call::arguments::Arguments;
 use super::call::audit::{Audited, Client};
 use super::call::caller::STRANGER_REQUEST_BYTES_MAX;
@@ -94,6 +95,7 @@ pub(super) struct Edge {
     metrics: Arc<GrpcMetrics>,
     cluster: Arc<OwnCluster>,
     services: Arc<Services>,
+    connection_limit: ConnectionLimit,
 }
 
 impl Edge {
@@ -103,8 +105,9 @@ impl Edge {
         services: Arc<Services>,
         metrics: Arc<GrpcMetrics>,
         cluster: OwnCluster,
+        connection_limit: ConnectionLimit,
     ) -> Self {
-        Self { node, routes: routes.prepare(), metrics, cluster: Arc::new(cluster), services }
+        Self { node, routes: routes.prepare(), metrics, cluster: Arc::new(cluster), services, connection_limit }
     }
 
     /// Starts the handler of a call that `principal` is allowed to make.
@@ -175,7 +178,7 @@ impl Service<Request<Body>> for Edge {
             speaks_etcd.then(|| RequiredLeader::of_call(request.uri().path(), request.headers(), &self.node)).flatten();
         let refusal = match (admission.refusal.filter(|_| !admission.needs_fresh_rules), connection) {
             (Some(refusal), _) => Some(super::refused_nodes::logged(&request, refusal.into())),
-            (_, Some(_)) if is_public => Some(status::too_many_connections()),
+            (_, Some(_)) if is_public => Some(status::too_many_connections(self.connection_limit)),
             (_, connection) => {
                 connection.into_iter().for_each(ConnectionInfo::called_by_node);
                 let other_cluster = meant.and_then(|meant| self.cluster.refusal(meant));

@@ -42,12 +42,12 @@ pub use self::health::Health;
 pub use self::kv::{CONSISTENCY, REVISION};
 pub use self::metrics::http;
 use self::port::incoming::{self, Places};
-pub use self::port::incoming::{CONNECTIONS_MAX, Listener};
+pub use self::port::incoming::{ConnectionLimit, Listener, USUAL_CONNECTIONS};
 pub use self::port::joined_writes::JoinedWrites;
 use self::port::open_connections::OpenConnections;
 use self::port::protocol;
 pub use self::port::tls::Tls;
-pub use self::redis::{REDIS_CONNECTIONS_MAX, REDIS_DATABASES, Redis, RedisOptions};
+pub use self::redis::{REDIS_DATABASES, Redis, RedisOptions, USUAL_REDIS_CONNECTIONS};
 #[cfg(all(fuzzing, feature = "lua"))]
 pub use self::redis::{fuzz_lua_json, fuzz_lua_pattern, fuzz_lua_source};
 use self::routes::Services;
@@ -110,7 +110,7 @@ pub struct Server {
     health: Health,
     metrics: Arc<GrpcMetrics>,
     connections: OpenConnections,
-    connections_max: usize,
+    connection_limit: ConnectionLimit,
     cluster: edge::OwnCluster,
     tls: Arc<OnceLock<Tls>>,
     backup: Arc<OnceLock<Backup>>,
@@ -145,7 +145,7 @@ impl Server {
             health,
             metrics: Arc::new(metrics),
             connections,
-            connections_max: CONNECTIONS_MAX,
+            connection_limit: ConnectionLimit::default(),
             cluster: own_cluster,
             tls,
             backup,
@@ -159,10 +159,10 @@ impl Server {
         self
     }
 
-    /// Sets the maximum number of concurrent client connections.
+    /// Sets the limit for concurrent client connections.
     #[must_use]
-    pub fn with_connections_max(mut self, connections_max: usize) -> Self {
-        self.connections_max = connections_max;
+    pub fn with_connection_limit(mut self, limit: ConnectionLimit) -> Self {
+        self.connection_limit = limit;
         self
     }
 
@@ -219,7 +219,7 @@ impl Server {
     + Send
     + Sync
     + 'static {
-        edge::Edge::new(self.node, self.routes, self.services, self.metrics, self.cluster)
+        edge::Edge::new(self.node, self.routes, self.services, self.metrics, self.cluster, self.connection_limit)
     }
 
     /// Serves requests until `shutdown` completes, then shuts down gracefully.
@@ -237,7 +237,7 @@ impl Server {
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), transport::Error> {
         let Self {
-            node, routes, services, watches, health, metrics, connections, connections_max, cluster, tls, ..
+            node, routes, services, watches, health, metrics, connections, connection_limit, cluster, tls, ..
         } = self;
         let is_stopping = health.stopping();
         let stopping = async move {
@@ -246,12 +246,12 @@ impl Server {
             // Close all watches, because they never finish on their own and would block the shutdown.
             watches.close();
         };
-        let places = Places::new(connections_max);
+        let places = Places::new(connection_limit.max);
         metrics.count_connections(places.clone());
         let tls = tls.get().cloned();
         tls.iter().for_each(|tls| metrics.show_tls(tls.clone()));
         let pages = http::Pages::of_node(node.clone(), metrics.clone(), WallClock::System);
-        let edge = edge::Edge::new(node.clone(), routes, services, metrics, cluster);
+        let edge = edge::Edge::new(node.clone(), routes, services, metrics, cluster, connection_limit);
         let (tasks, account) = (node.tasks().clone(), node.account().clone());
         let front = web::Front::new(edge, node, pages);
         let connections = incoming::connections(listener, connections, places, tls);

@@ -127,8 +127,8 @@ pub struct Server {
     pub tls: Option<rpc::Tls>,
     /// TLS configuration of the metrics port, or `None` for plaintext.
     pub tls_of_pages: Option<Arc<ServerTls>>,
-    /// Maximum number of concurrent client connections.
-    pub connections_max: usize,
+    /// The limit for concurrent client connections.
+    pub connection_limit: rpc::ConnectionLimit,
     /// The settings of the Redis port, which apply if it has a listener.
     pub redis: rpc::RedisOptions,
     /// Configuration of the continuous backup, or `None` if backups are disabled.
@@ -176,7 +176,7 @@ impl Server {
             .with(rpc::peer::peer_service(node.clone()))
             .with(rpc::peer::join_service(node.clone()))
             .with_tls(self.tls)
-            .with_connections_max(self.connections_max);
+            .with_connection_limit(self.connection_limit);
         let (metrics, clients_gone) = (grpc.metrics(), grpc.clients_gone());
         announce(&node, &self.listeners, self.gossip.as_ref());
         let gossip = self.gossip.map(|gossip| start_gossip(&tasks, &node, gossip)).transpose()?;

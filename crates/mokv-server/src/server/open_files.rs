@@ -21,13 +21,14 @@ const SHORTAGE_MAX: Duration = Duration::from_secs(10);
 /// Time between two checks for a free descriptor.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Raises the open file limit as far as possible. Returns how many of the `wanted` client connections it allows.
+/// Raises the open file limit as far as possible. Returns how many client connections it allows, and warns if that is
+/// fewer than `wanted`.
 pub(super) fn prepare(wanted: usize) -> io::Result<usize> {
     let limit = getrlimit(Resource::Nofile);
     // Failing to raise the limit is not fatal. A warning is logged below if the limit is too low.
     raise(&limit, wanted, |limit| setrlimit(Resource::Nofile, limit).is_ok());
     let open_files = getrlimit(Resource::Nofile).current;
-    let connections = connections(open_files, wanted)?;
+    let connections = connections(open_files)?;
     if let (Some(open_files), true) = (open_files, connections < wanted) {
         tracing::warn!(
             open_files,
@@ -68,14 +69,14 @@ fn raise(limit: &Rlimit, connections: usize, set: impl Fn(Rlimit) -> bool) {
 }
 
 /// Returns the number of client connections that fit beside the node's own descriptors.
-fn connections(open_files: Option<u64>, most: usize) -> io::Result<usize> {
+fn connections(open_files: Option<u64>) -> io::Result<usize> {
     match open_files {
         Some(files @ ..FILES_MIN) => Err(io::Error::other(format!(
             "the open file limit is {files}, but a node needs at least {FILES_MIN}. Raise the hard limit (ulimit -Hn, or \
              LimitNOFILE= in the systemd unit)"
         ))),
-        Some(files) => Ok(usize::try_from(files - OWN_FILES).unwrap_or(most).min(most)),
-        None => Ok(most),
+        Some(files) => Ok(usize::try_from(files - OWN_FILES).unwrap_or(usize::MAX)),
+        None => Ok(usize::MAX),
     }
 }
 
@@ -99,7 +100,7 @@ mod tests {
             now.get().current
         };
         let macos = Rlimit { current: Some(256), maximum: None };
-        assert_eq!(connections(raised(macos, 10_240), 8192).ok(), Some(8192));
+        assert_eq!(connections(raised(macos, 10_240)).ok(), Some(8192));
         assert_eq!(
             raised(Rlimit { current: Some(20_000), ..macos }, 30_000),
             Some(20_000),
@@ -111,9 +112,10 @@ mod tests {
 
     #[test]
     fn connection_limit_excludes_reserved_descriptors() {
-        let table = [(None, Some(8192)), (Some(1 << 20), Some(8192)), (Some(1024), Some(512)), (Some(256), None)];
+        let table =
+            [(None, Some(usize::MAX)), (Some(20_512), Some(20_000)), (Some(1024), Some(512)), (Some(256), None)];
         for (open_files, clients) in table {
-            assert_eq!(connections(open_files, 8192).ok(), clients, "{open_files:?}");
+            assert_eq!(connections(open_files).ok(), clients, "{open_files:?}");
         }
     }
 }

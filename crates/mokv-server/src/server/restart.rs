@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::config::{Config, EncryptKey, KeySource};
+use super::config::{Config, EncryptKey, KeySource, memory};
 use super::listeners::{GossipPort, open_ports};
 use super::{
     BackupSetup, ExitReason, GossipSetup, RunError, Server, default_name, open_files, own_address, permissions,
@@ -64,7 +64,7 @@ fn run_boxed(config: Config, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, Resul
 async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Result<(), RunError> {
     log_warnings(&config);
     etcd_data::check(&OsDisk, &config.data_dir).await.map_err(NodeError::Identity)?;
-    let (connections_max, redis) = port_limits(&config)?;
+    let (connection_limit, redis) = port_limits(&config)?;
     let host_name = config.has_default_name.then(|| config.node_name.clone());
     let (mut patience, stop_max) = (Duration::ZERO, config.shutdown_delay + config.shutdown_grace);
     loop {
@@ -106,7 +106,7 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
             listeners,
             tls,
             tls_of_pages,
-            connections_max,
+            connection_limit,
             redis,
             backup: backup_setup(&tasks, &config),
             restore_from: restore_source(&tasks, &config),
@@ -142,21 +142,26 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
     }
 }
 
-/// Returns the maximum number of connections to the gRPC port, and the settings of the Redis port.
-fn port_limits(config: &Config) -> Result<(usize, rpc::RedisOptions), RunError> {
+/// Returns the limit for connections to the gRPC port, and the settings of the Redis port.
+fn port_limits(config: &Config) -> Result<(rpc::ConnectionLimit, rpc::RedisOptions), RunError> {
     /// An idle Redis connection takes far less memory than a gRPC connection.
     const REDIS_PER_GRPC: usize = 4;
-    let affordable = super::config::memory::connections_max(config.memory_budget);
-    let of_redis = if config.redis_port.is_some() { rpc::REDIS_CONNECTIONS_MAX } else { 0 };
-    let wanted = rpc::CONNECTIONS_MAX + of_redis;
-    let allowed = open_files::prepare(wanted)?;
-    let of_redis = allowed * of_redis / wanted;
+    let (memory, cause) = match config.memory_budget {
+        Some(budget) => (budget, "memory-budget"),
+        None => (memory::of_machine(), "the machine's memory"),
+    };
+    let affordable = memory::connections_max(memory);
+    let of_redis = if config.redis_port.is_some() { rpc::USUAL_REDIS_CONNECTIONS } else { 0 };
+    let usual = rpc::USUAL_CONNECTIONS + of_redis;
+    let files = open_files::prepare(usual)?;
+    let of_redis = files / usual * of_redis + files % usual * of_redis / usual;
     let redis = rpc::RedisOptions {
         connections_max: of_redis.min(affordable.saturating_mul(REDIS_PER_GRPC)),
         has_scripts: config.redis_scripts,
         allows_flush_all: config.redis_flush_all,
     };
-    Ok(((allowed - of_redis).min(affordable), redis))
+    let of_files = rpc::ConnectionLimit { max: files - of_redis, cause: "the open file limit (ulimit -n)" };
+    Ok((if affordable < of_files.max { rpc::ConnectionLimit { max: affordable, cause } } else { of_files }, redis))
 }
 
 fn log_warnings(config: &Config) {

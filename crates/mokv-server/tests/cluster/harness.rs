@@ -159,7 +159,7 @@ impl Cluster {
                 None => Vec::new(),
             },
         };
-        let connections_max = rpc::CONNECTIONS_MAX;
+
         let (host_name, tls_of_pages, delay) = (None, None, node.shutdown_delay);
         let serving = Server {
             backup: None,
@@ -171,7 +171,7 @@ impl Cluster {
             listeners,
             tls,
             tls_of_pages,
-            connections_max,
+            connection_limit: rpc::ConnectionLimit::default(),
             redis: rpc::RedisOptions { allows_flush_all: true, ..rpc::RedisOptions::default() },
             delay,
             grace: GRACE,

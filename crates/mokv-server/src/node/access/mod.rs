@@ -267,9 +267,9 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Fails if the node has no watches left, or the user has none left in its share.
+    /// Fails if the user has no watches left in its share.
     pub fn watch(&self, principal: &Principal, range: KeyRange, after: u64) -> Result<Watcher, TooManyWatchers> {
-        let mut watcher = self.watches().watch(range, after)?;
+        let mut watcher = self.watches().watch(range, after);
         if let Some(user) = principal.user().filter(|_| self.store().access().rules().mode() == Mode::On) {
             self.watches().assign(&mut watcher, user, self.account().watches_max())?;
         }

@@ -27,9 +27,6 @@ use crate::environment::lock::Locked;
 use crate::environment::runtime::Tasks;
 use crate::store::{Changes, ChunkLimit, Compacted, Cursor, KeyRange, Search, Size, Store, is_within_share};
 
-/// Maximum number of concurrent watchers. Each uses a few kilobytes of memory, mostly for its stream.
-pub const WATCHERS_MAX: usize = 100_000;
-
 /// A watcher is reported as slow after it has been lagging for this long.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
 
@@ -52,18 +49,10 @@ pub enum WatchError {
     Stopping,
 }
 
-/// Error returned when a watch would exceed a limit on concurrent watchers.
+/// Error returned when the remaining watches of a node are kept for other users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TooManyWatchers {
-    /// The node has no watches left.
-    #[error("this node has reached its limit of {WATCHERS_MAX} watches")]
-    OnNode,
-    /// The remaining watches are kept for other users.
-    #[error(
-        "your user's share of the watches on this node is used up: close some, or watch a prefix instead of many keys"
-    )]
-    OfUser,
-}
+#[error("your user's share of the watches on this node is used up: close some, or watch a prefix instead of many keys")]
+pub struct TooManyWatchers;
 
 /// Statistics about the watchers on a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -121,27 +110,18 @@ impl Watches {
     }
 
     /// Starts watching `range` for changes after revision `after`, which may be a future revision.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`TooManyWatchers`] if the node has reached its watcher limit.
-    pub fn watch(&self, range: KeyRange, after: u64) -> Result<Watcher, TooManyWatchers> {
-        let mut hub = self.shared.hub();
-        if hub.watchers() >= WATCHERS_MAX {
-            return Err(TooManyWatchers::OnNode);
-        }
-        let id = hub.join(&range, Instant::now());
-        drop(hub);
+    pub fn watch(&self, range: KeyRange, after: u64) -> Watcher {
+        let id = self.shared.hub().join(&range, Instant::now());
         let (shared, cursor) = (self.shared.clone(), Cursor::after(after));
-        Ok(Watcher { shared, id, user: None, range, cursor, is_within: false, is_waiting: false, search: None })
+        Watcher { shared, id, user: None, range, cursor, is_within: false, is_waiting: false, search: None }
     }
 
     /// Counts a new watcher towards the share of `user`. `max` is the number of watchers that all users share.
     pub(super) fn assign(&self, watcher: &mut Watcher, user: &Arc<str>, max: usize) -> Result<(), TooManyWatchers> {
         let others = self.shared.hub().watchers() - 1;
         let mut by_user = self.shared.by_user();
-        if !is_within_share(by_user.get(user).copied().unwrap_or(0), others, max.min(WATCHERS_MAX)) {
-            return Err(TooManyWatchers::OfUser);
+        if !is_within_share(by_user.get(user).copied().unwrap_or(0), others, max) {
+            return Err(TooManyWatchers);
         }
         *by_user.entry(user.clone()).or_default() += 1;
         watcher.user = Some(user.clone());

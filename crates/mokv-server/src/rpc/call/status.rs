@@ -50,6 +50,7 @@ use tonic_types::{ErrorDetails, ErrorInfo, StatusExt};
 
 use crate::node::watches::WatchError;
 use crate::node::{CallError, Missing};
+use crate::rpc::ConnectionLimit;
 use crate::store::command::Rejection;
 use crate::store::{Compacted, VISITS_MAX, ViewError};
 use crate::types::error::RequestError;
@@ -243,8 +244,10 @@ pub(in crate::rpc) fn no_cluster() -> Status {
 }
 
 /// Returns the error for a client that connected after the connection limit was reached.
-pub(in crate::rpc) fn too_many_connections() -> Status {
-    let reason = "the connection limit has been reached; close unused connections or try another node".into();
+pub(in crate::rpc) fn too_many_connections(ConnectionLimit { max, cause }: ConnectionLimit) -> Status {
+    let reason = format!(
+        "the connection limit has been reached: {cause} allows {max}. Raise it, close unused connections or try another node"
+    );
     RequestError::Unavailable { reason }.into()
 }
 

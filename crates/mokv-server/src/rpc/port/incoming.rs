@@ -28,8 +28,23 @@ use super::open_connections::{Addresses, ConnectionInfo, OpenConnection, OpenCon
 use super::strangers::UnauthenticatedConnections;
 use super::tls::{Tls, Transport};
 
-/// Maximum number of concurrent client connections. The process's open file limit may reduce it.
-pub const CONNECTIONS_MAX: usize = 8192;
+/// The number of client connections that a node should be able to hold. It warns if its open file limit allows fewer.
+pub const USUAL_CONNECTIONS: usize = 8192;
+
+/// How many clients can be connected at a time, and why no more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConnectionLimit {
+    /// Maximum number of concurrent client connections.
+    pub max: usize,
+    /// What the number follows from, in words for the operator.
+    pub cause: &'static str,
+}
+
+impl Default for ConnectionLimit {
+    fn default() -> Self {
+        Self { max: USUAL_CONNECTIONS, cause: "the server's options" }
+    }
+}
 
 /// Number of extra connections reserved for other nodes, so that clients cannot cut a node off from its cluster by
 /// using up all connections. Further connections wait in the listen backlog.

@@ -48,7 +48,7 @@ pub use self::decode::fuzz_redis_requests;
 pub use self::script::{fuzz_lua_json, fuzz_lua_pattern, fuzz_lua_source};
 use self::session::Session;
 use self::shared::Shared;
-pub use self::shared::{REDIS_CONNECTIONS_MAX, RedisOptions};
+pub use self::shared::{RedisOptions, USUAL_REDIS_CONNECTIONS};
 use self::socket::{Io, READ_BYTES, Socket};
 use super::metrics::GrpcMetrics;
 use super::metrics::redis::RedisMetrics;

@@ -14,8 +14,9 @@ use crate::node::Node;
 use crate::rpc::metrics::redis::RedisMetrics;
 use crate::store::access::Principal;
 
-/// Maximum number of connections to the Redis port. The open file limit and the memory budget may reduce it.
-pub const REDIS_CONNECTIONS_MAX: usize = 16_384;
+/// The number of connections that the Redis port should be able to hold. The real limit follows from the open file limit
+/// and the memory.
+pub const USUAL_REDIS_CONNECTIONS: usize = 16_384;
 
 /// The settings of the Redis port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +31,7 @@ pub struct RedisOptions {
 
 impl Default for RedisOptions {
     fn default() -> Self {
-        Self { connections_max: REDIS_CONNECTIONS_MAX, has_scripts: true, allows_flush_all: false }
+        Self { connections_max: USUAL_REDIS_CONNECTIONS, has_scripts: true, allows_flush_all: false }
     }
 }
 

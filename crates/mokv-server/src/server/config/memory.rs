@@ -35,10 +35,22 @@ const BUDGET_PER_CONNECTION: u64 = 128 << 10;
 /// Number of client connections that even the smallest budget allows.
 const CONNECTIONS_MIN: u64 = 1024;
 
-/// Returns how many client connections `budget` allows.
-pub(in crate::server) fn connections_max(budget: Option<u64>) -> usize {
-    let allowed = budget.map(|budget| (budget / BUDGET_PER_CONNECTION).max(CONNECTIONS_MIN));
-    allowed.and_then(|allowed| usize::try_from(allowed).ok()).unwrap_or(usize::MAX)
+/// Returns how many client connections a node with this much `memory` can hold.
+pub(in crate::server) fn connections_max(memory: u64) -> usize {
+    usize::try_from((memory / BUDGET_PER_CONNECTION).max(CONNECTIONS_MIN)).unwrap_or(usize::MAX)
+}
+
+/// Returns the machine's memory in bytes. A node without a budget derives its limits from that.
+pub(in crate::server) fn of_machine() -> u64 {
+    #[cfg(target_os = "linux")]
+    let bytes = {
+        let machine = rustix::system::sysinfo();
+        (machine.totalram as u64).saturating_mul(machine.mem_unit.into())
+    };
+    // Other systems are mostly used for development, so assume a small laptop.
+    #[cfg(not(target_os = "linux"))]
+    let bytes = 8 << 30;
+    bytes
 }
 
 /// Memory limits for the components of a node, in bytes.
