@@ -85,6 +85,8 @@ pub struct NodeOptions {
     pub limits: Limits,
     /// Maximum size of the store in bytes. At this limit, writes that would grow the store are rejected.
     pub memory_quota: Option<u64>,
+    /// Maximum number of leases in the cluster while this node is the leader.
+    pub leases_max: usize,
     /// Memory in bytes that the store and a copy loaded from the backup may use together.
     pub states_bytes_max: u64,
     /// Memory limit of the process in bytes. `None` means no limit.
@@ -147,6 +149,7 @@ impl NodeOptions {
             log: LogOptions::default(),
             limits: Limits::default(),
             memory_quota: None,
+            leases_max: usize::MAX,
             states_bytes_max: u64::MAX,
             memory_budget: None,
             account_bytes: account::DEFAULT_BYTES,

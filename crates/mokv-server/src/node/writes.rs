@@ -208,7 +208,9 @@ impl Node {
         let op = match &command.op {
             Some(Op::GrantLease(grant)) => {
                 let lease_id = if grant.lease_id == 0 { draw() } else { grant.lease_id };
-                Some(Op::GrantLease(GrantLease { lease_id, ttl_ms: grant.ttl_ms, owner: owner() }))
+                let grant = GrantLease { lease_id, ttl_ms: grant.ttl_ms, owner: owner() };
+                self.store().check_lease_room(&grant, self.options().leases_max).map_err(RequestError::Rejected)?;
+                Some(Op::GrantLease(grant))
             }
             Some(Op::OpenSession(open)) => {
                 let client_id = if open.client_id == 0 && has(CHOSEN_SESSION_IDS) { draw() } else { open.client_id };

@@ -255,6 +255,7 @@ fn node_options(config: &Config) -> NodeOptions {
             request_timeout: config.request_timeout,
         },
         memory_quota: config.memory.quota,
+        leases_max: config.memory.leases_max(config.memory_budget.unwrap_or_else(memory::of_machine)),
         memory_budget: config.memory_budget,
         account_bytes: config.memory_budget.map_or(account::DEFAULT_BYTES, |budget| config.memory.account(budget)),
         states_bytes_max: config.memory_budget.map_or(u64::MAX, |budget| config.memory.states(budget)),

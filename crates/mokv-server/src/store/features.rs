@@ -54,3 +54,7 @@ pub const KEPT_VERSIONS: u32 = 11;
 
 /// Minimum feature level at which a transaction sorts a range and applies its limit in the store.
 pub const RANKED_SCANS: u32 = 12;
+
+/// From this feature level on, the leader limits the number of leases before it proposes a grant. Below it, every node
+/// applies a fixed limit.
+pub const MANY_LEASES: u32 = 12;

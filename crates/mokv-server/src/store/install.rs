@@ -54,10 +54,7 @@ impl State {
             return false;
         }
         self.pairs.versions.finish_loading();
-        let ids: Vec<u64> = self.pairs.leases.iter().map(|lease| lease.id).collect();
-        for id in ids {
-            self.pairs.leases.renew(id, self.cluster_time);
-        }
+        self.pairs.leases.renew_all(self.cluster_time);
         true
     }
 

@@ -3,10 +3,11 @@
 //! The state machine tracks the keys and the deadline of each lease. The leader is responsible for revoking expired
 //! leases (see [`lessor`](crate::node::leases::lessor)).
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
-use std::sync::Arc;
+use std::ops::Bound;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use mokv_proto::internal;
@@ -14,16 +15,25 @@ use mokv_proto::internal;
 use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
 use super::hash;
+use super::lease_table::{LeaseTable, Terms};
 use super::record::key::Key;
 use super::record::memory::{ALLOCATION_BYTES, map_entry_bytes};
 use super::scan::KeyRange;
 use super::share::is_within_share;
 use crate::store::command::Rejection;
 
-/// Maximum number of leases. The limit affects the replicated state, so it must be the same on all nodes.
-pub const LEASES_MAX: usize = 100_000;
+/// Maximum number of leases below the feature level [`MANY_LEASES`](super::features::MANY_LEASES). A snapshot's head has
+/// room for this many.
+pub const FEW_LEASES_MAX: usize = 100_000;
 
-const LEASE_BYTES: usize = map_entry_bytes(size_of::<(u64, Granted)>());
+const LEASE_BYTES: usize =
+    map_entry_bytes(size_of::<(u64, Terms)>()) + map_entry_bytes(size_of::<(ClusterTime, u64)>());
+
+/// Memory for the entry of a lease that has keys.
+const KEYS_BYTES: usize = map_entry_bytes(size_of::<(u64, AttachedKeys)>());
+
+/// The keys of a lease that has none.
+static NO_KEYS: LazyLock<AttachedKeys> = LazyLock::new(AttachedKeys::default);
 
 /// A read-only summary of a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,15 +51,6 @@ pub struct Lease {
     pub keys: usize,
 }
 
-struct Granted {
-    ttl_ms: u64,
-    deadline: ClusterTime,
-    is_renewed_in_memory: bool,
-    keys: AttachedKeys,
-    /// The user who owns the lease, or `None` if any user may use it.
-    owner: Option<Arc<str>>,
-}
-
 /// Converts an owner name to its stored form. An empty name means that there is no owner.
 pub(super) fn owner(name: &str) -> Option<Arc<str>> {
     (!name.is_empty()).then(|| name.into())
@@ -62,7 +63,11 @@ pub(super) fn owner_bytes(owner: Option<&Arc<str>>) -> usize {
 
 /// The table of all active leases.
 pub(super) struct Leases {
-    by_id: BTreeMap<u64, Granted>,
+    table: LeaseTable,
+    /// The deadline and ID of each lease. Every node keeps this, so that a new leader does not have to sort the leases.
+    by_deadline: BTreeSet<(ClusterTime, u64)>,
+    /// The keys of the leases that have any.
+    keys: BTreeMap<u64, AttachedKeys>,
     /// Number of leases of each owner.
     owned: BTreeMap<Arc<str>, usize>,
     /// The next ID to try when a client does not request a specific lease ID.
@@ -76,7 +81,9 @@ pub(super) struct Leases {
 impl Default for Leases {
     fn default() -> Self {
         Self {
-            by_id: BTreeMap::new(),
+            table: LeaseTable::default(),
+            by_deadline: BTreeSet::new(),
+            keys: BTreeMap::new(),
             owned: BTreeMap::new(),
             next_id: 1,
             hash: 0,
@@ -97,17 +104,16 @@ impl Leases {
 
     /// Adds a lease from a snapshot or a backup. Fails if its ID is zero or already in use.
     pub(super) fn add(&mut self, lease: &internal::Lease) -> Result<(), &'static str> {
-        if lease.lease_id == 0 || self.by_id.contains_key(&lease.lease_id) {
+        if lease.lease_id == 0 || self.contains(lease.lease_id) {
             return Err("missing or duplicate lease ID");
         }
-        let granted = Granted {
+        let terms = Terms {
             ttl_ms: lease.ttl_ms,
             deadline: ClusterTime::from_millis(lease.deadline_ms),
             is_renewed_in_memory: lease.renewed_in_memory,
-            keys: AttachedKeys::default(),
             owner: owner(&lease.owner),
         };
-        self.insert(lease.lease_id, granted);
+        self.insert(lease.lease_id, terms);
         Ok(())
     }
 
@@ -115,101 +121,124 @@ impl Leases {
     /// is used.
     pub(super) fn grant(&mut self, grant: &internal::GrantLease, now: ClusterTime) -> Result<u64, Rejection> {
         let internal::GrantLease { lease_id: id, ttl_ms, .. } = *grant;
-        if self.by_id.contains_key(&id) {
+        if self.contains(id) {
             return Err(Rejection::LeaseExists);
         }
-        if self.by_id.len() >= LEASES_MAX {
-            return Err(Rejection::TooManyLeases);
-        }
         let id = if id == 0 { self.choose() } else { id };
-        let deadline = now.after(ttl_ms);
-        let owner = owner(&grant.owner);
-        self.insert(
-            id,
-            Granted { ttl_ms, deadline, is_renewed_in_memory: false, keys: AttachedKeys::default(), owner },
-        );
+        let (deadline, owner) = (now.after(ttl_ms), owner(&grant.owner));
+        self.insert(id, Terms { ttl_ms, deadline, is_renewed_in_memory: false, owner });
         Ok(id)
     }
 
-    /// Returns whether `owner` has a lease left in its share.
-    pub(super) fn has_share(&self, owner: &str) -> bool {
-        is_within_share(self.owned.get(owner).copied().unwrap_or(0), self.len(), LEASES_MAX)
+    /// Fails if the cluster may have `max` leases, and has none left for `grant`. With `has_shares`, some are kept for
+    /// other users.
+    pub(super) fn check_room(
+        &self,
+        grant: &internal::GrantLease,
+        max: usize,
+        has_shares: bool,
+    ) -> Result<(), Rejection> {
+        if has_shares && !is_within_share(self.owned.get(&*grant.owner).copied().unwrap_or(0), self.len(), max) {
+            return Err(Rejection::LeaseShareUsed);
+        }
+        if self.len() >= max && !self.contains(grant.lease_id) {
+            return Err(Rejection::TooManyLeases);
+        }
+        Ok(())
     }
 
     /// Renews a lease for its full TTL, starting at `now`. Returns the TTL in milliseconds, or `None` if the lease does
     /// not exist.
     pub(super) fn renew(&mut self, id: u64, now: ClusterTime) -> Option<u64> {
-        let granted = self.by_id.get_mut(&id)?;
-        self.hash = self.hash.wrapping_sub(granted.hash(id));
-        granted.deadline = granted.deadline.max(now.after(granted.ttl_ms));
-        granted.is_renewed_in_memory = false;
-        self.hash = self.hash.wrapping_add(granted.hash(id));
-        Some(granted.ttl_ms)
+        let terms = self.table.get_mut(id)?;
+        self.by_deadline.remove(&(terms.deadline, id));
+        self.hash = self.hash.wrapping_add(terms.renew(id, now));
+        self.by_deadline.insert((terms.deadline, id));
+        Some(terms.ttl_ms)
+    }
+
+    /// Renews every lease. This is several times as fast as renewing each.
+    pub(super) fn renew_all(&mut self, now: ClusterTime) {
+        let deadlines = self.table.iter_mut().map(|(id, terms)| {
+            self.hash = self.hash.wrapping_add(terms.renew(*id, now));
+            (terms.deadline, *id)
+        });
+        self.by_deadline = deadlines.collect();
     }
 
     /// Marks the deadline of every lease as possibly out of date, because the leader may renew leases without logging
     /// the renewals.
     pub(super) fn note_renewals_in_memory(&mut self) {
-        self.by_id.values_mut().for_each(|granted| granted.is_renewed_in_memory = true);
+        self.table.iter_mut().for_each(|(_, terms)| terms.is_renewed_in_memory = true);
     }
 
     fn choose(&mut self) -> u64 {
         loop {
             let id = self.next_id;
             self.next_id = self.next_id.checked_add(1).unwrap_or(1);
-            if !self.by_id.contains_key(&id) {
+            if !self.contains(id) {
                 return id;
             }
         }
     }
 
-    fn insert(&mut self, id: u64, granted: Granted) {
-        self.hash = self.hash.wrapping_add(granted.hash(id));
-        self.memory_bytes += LEASE_BYTES + owner_bytes(granted.owner.as_ref());
-        if let Some(owner) = &granted.owner {
+    fn insert(&mut self, id: u64, terms: Terms) {
+        self.hash = self.hash.wrapping_add(terms.hash(id));
+        self.memory_bytes += LEASE_BYTES + owner_bytes(terms.owner.as_ref());
+        if let Some(owner) = &terms.owner {
             *self.owned.entry(owner.clone()).or_default() += 1;
         }
-        self.by_id.insert(id, granted);
+        self.by_deadline.insert((terms.deadline, id));
+        self.table.insert(id, terms);
     }
 
     /// Removes a lease and returns its keys, or `None` if the lease does not exist.
     pub(super) fn revoke(&mut self, id: u64) -> Option<AttachedKeys> {
-        let granted = self.by_id.remove(&id)?;
-        self.hash = self.hash.wrapping_sub(granted.hash(id));
-        self.memory_bytes -= LEASE_BYTES + owner_bytes(granted.owner.as_ref()) + granted.keys.memory_bytes();
-        if let Some(Entry::Occupied(mut owned)) = granted.owner.map(|owner| self.owned.entry(owner)) {
+        let terms = self.table.remove(id)?;
+        let keys = self.keys.remove(&id).unwrap_or_default();
+        self.by_deadline.remove(&(terms.deadline, id));
+        self.hash = self.hash.wrapping_sub(terms.hash(id));
+        self.memory_bytes -= LEASE_BYTES + owner_bytes(terms.owner.as_ref()) + keys_bytes(&keys);
+        if let Some(Entry::Occupied(mut owned)) = terms.owner.map(|owner| self.owned.entry(owner)) {
             *owned.get_mut() -= 1;
             if *owned.get() == 0 {
                 owned.remove();
             }
         }
-        Some(granted.keys)
+        Some(keys)
     }
 
     /// Attaches `key` to a lease. Returns `false` if the lease does not exist.
     pub(super) fn attach(&mut self, id: u64, key: &Key) -> bool {
-        let Some(granted) = self.by_id.get_mut(&id) else { return false };
-        self.memory_bytes -= granted.keys.memory_bytes();
-        granted.keys.insert(key);
-        self.memory_bytes += granted.keys.memory_bytes();
+        if !self.contains(id) {
+            return false;
+        }
+        let keys = self.keys.entry(id).or_default();
+        self.memory_bytes -= keys_bytes(keys);
+        keys.insert(key);
+        self.memory_bytes += keys_bytes(keys);
         true
     }
 
     /// Detaches `key` from a lease. Does nothing if the lease no longer exists.
     pub(super) fn detach(&mut self, id: u64, key: &Key) {
-        let Some(granted) = self.by_id.get_mut(&id) else { return };
-        self.memory_bytes -= granted.keys.memory_bytes();
-        granted.keys.remove(key);
-        self.memory_bytes += granted.keys.memory_bytes();
+        let Entry::Occupied(mut keys) = self.keys.entry(id) else { return };
+        self.memory_bytes -= keys_bytes(keys.get());
+        keys.get_mut().remove(key);
+        self.memory_bytes += keys_bytes(keys.get());
+        if keys.get().len() == 0 {
+            keys.remove();
+        }
     }
 
-    /// Detaches all keys in `range` from their leases. This visits every lease.
+    /// Detaches all keys in `range` from their leases. This visits every lease that has keys.
     pub(super) fn detach_range(&mut self, range: &KeyRange) {
-        for granted in self.by_id.values_mut() {
-            self.memory_bytes -= granted.keys.memory_bytes();
-            self.discarded.extend(granted.keys.remove_range(range));
-            self.memory_bytes += granted.keys.memory_bytes();
-        }
+        self.keys.retain(|_, keys| {
+            self.memory_bytes -= keys_bytes(keys);
+            self.discarded.extend(keys.remove_range(range));
+            self.memory_bytes += keys_bytes(keys);
+            keys.len() > 0
+        });
     }
 
     /// Keeps the key set of a revoked lease until [`Leases::take_discarded`] is called.
@@ -224,38 +253,42 @@ impl Leases {
     }
 
     pub(super) fn contains(&self, id: u64) -> bool {
-        self.by_id.contains_key(&id)
+        self.table.get(id).is_some()
     }
 
     pub(super) fn get(&self, id: u64) -> Option<Lease> {
-        self.by_id.get(&id).map(|granted| granted.describe(id))
+        let Terms { ttl_ms, deadline, is_renewed_in_memory, .. } = *self.table.get(id)?;
+        let keys = self.keys.get(&id).map_or(0, AttachedKeys::len);
+        Some(Lease { id, ttl: Duration::from_millis(ttl_ms), deadline, is_renewed_in_memory, keys })
     }
 
     /// Returns the owner of a lease, or `None` if the lease has no owner or does not exist.
     pub(super) fn owner(&self, id: u64) -> Option<&Arc<str>> {
-        self.by_id.get(&id)?.owner.as_ref()
+        self.table.get(id)?.owner.as_ref()
     }
 
     /// Returns the keys attached to a lease, or `None` if the lease does not exist.
     pub(super) fn keys(&self, id: u64) -> Option<&AttachedKeys> {
-        self.by_id.get(&id).map(|granted| &granted.keys)
+        self.keys.get(&id).or_else(|| self.contains(id).then(|| &*NO_KEYS))
     }
 
     /// Iterates over all leases in ascending ID order.
     pub(super) fn iter(&self) -> impl Iterator<Item = Lease> {
-        self.by_id.iter().map(|(id, granted)| granted.describe(*id))
+        self.table.ids().filter_map(|id| self.get(id))
     }
 
-    /// Exports all leases for a snapshot.
-    pub(super) fn export(&self) -> Vec<internal::Lease> {
-        let leases = self.by_id.iter().map(|(id, granted)| internal::Lease {
-            lease_id: *id,
-            ttl_ms: granted.ttl_ms,
-            deadline_ms: granted.deadline.as_millis(),
-            renewed_in_memory: granted.is_renewed_in_memory,
-            owner: granted.owner.as_deref().unwrap_or_default().to_owned(),
-        });
-        leases.collect()
+    /// Iterates over the leases that have keys and an ID above `id`, in ascending ID order.
+    pub(super) fn with_keys_after(&self, id: u64) -> impl Iterator<Item = Lease> {
+        self.keys.range((Bound::Excluded(id), Bound::Unbounded)).filter_map(|(id, _)| self.get(*id))
+    }
+
+    /// Iterates over the leases whose deadline and ID come after `position`, in that order.
+    pub(super) fn by_deadline_after(&self, position: (ClusterTime, u64)) -> impl Iterator<Item = Lease> {
+        self.by_deadline.range((Bound::Excluded(position), Bound::Unbounded)).filter_map(|(_, id)| self.get(*id))
+    }
+
+    pub(super) fn table(&self) -> &LeaseTable {
+        &self.table
     }
 
     pub(super) fn next_id(&self) -> u64 {
@@ -263,7 +296,7 @@ impl Leases {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.by_id.len()
+        self.table.count()
     }
 
     pub(super) fn hash(&self) -> u128 {
@@ -274,34 +307,39 @@ impl Leases {
         self.memory_bytes
     }
 
+    /// Returns a copy without the keys.
+    #[cfg(test)]
+    pub(super) fn reload(&self) -> Self {
+        Self::load(self.next_id, &self.table.export().collect::<Vec<_>>()).expect("exported leases should load")
+    }
+
     /// Recomputes [`Leases::hash`] and [`Leases::memory_bytes`] from scratch.
     #[cfg(test)]
     pub(super) fn recount(&self) -> (u128, usize) {
-        let mut anew = Self::load(self.next_id, &self.export()).expect("exported leases should load");
-        for (id, granted) in &self.by_id {
-            for key in granted.keys.iter() {
-                assert!(anew.attach(*id, key));
-            }
+        let mut anew = self.reload();
+        for (id, keys) in &self.keys {
+            assert!(keys.len() > 0 && keys.iter().all(|key| anew.attach(*id, key)));
         }
-        assert_eq!(anew.owned, self.owned);
+        assert_eq!((&anew.owned, &anew.by_deadline, anew.len()), (&self.owned, &self.by_deadline, self.len()));
         (anew.hash, anew.memory_bytes)
     }
 }
 
-impl Granted {
+fn keys_bytes(keys: &AttachedKeys) -> usize {
+    if keys.len() == 0 { 0 } else { KEYS_BYTES + keys.memory_bytes() }
+}
+
+impl Terms {
     fn hash(&self, id: u64) -> u128 {
         let owner = self.owner.as_deref().map_or(0, |owner| hash::owner_of_lease(id, owner));
         hash::lease(id, self.ttl_ms, self.deadline.as_millis()).wrapping_add(owner)
     }
 
-    fn describe(&self, id: u64) -> Lease {
-        let Self { ttl_ms, deadline, is_renewed_in_memory, keys, .. } = self;
-        Lease {
-            id,
-            ttl: Duration::from_millis(*ttl_ms),
-            deadline: *deadline,
-            is_renewed_in_memory: *is_renewed_in_memory,
-            keys: keys.len(),
-        }
+    /// Renews the lease, and returns by how much its hash has changed.
+    fn renew(&mut self, id: u64, now: ClusterTime) -> u128 {
+        let before = self.hash(id);
+        self.deadline = self.deadline.max(now.after(self.ttl_ms));
+        self.is_renewed_in_memory = false;
+        self.hash(id).wrapping_sub(before)
     }
 }

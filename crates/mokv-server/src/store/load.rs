@@ -170,6 +170,15 @@ impl Loader {
         })
     }
 
+    /// Adds a lease that follows the snapshot's head.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LoadError::Head`] if the lease's ID is zero or in use.
+    pub fn push_lease(&mut self, lease: &internal::Lease) -> Result<(), LoadError> {
+        self.leases.add(lease).map_err(LoadError::Head)
+    }
+
     /// Adds a session from the snapshot.
     ///
     /// # Errors

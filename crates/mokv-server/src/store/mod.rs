@@ -29,6 +29,7 @@ mod hash;
 mod history;
 mod install;
 mod known;
+mod lease_table;
 mod leases;
 mod load;
 mod map;
@@ -63,12 +64,13 @@ pub use hash::StateHash;
 pub use history::limit::{RECENT_AGE, RecentHistory};
 pub use history::saved::{HistoryCopy, HistoryLoader};
 pub use history::{Change, Changes, Compacted, Cursor, HISTORY_BYTES, HistoryStats};
-pub use leases::{LEASES_MAX, Lease};
+pub use lease_table::LeaseTable;
+pub use leases::{FEW_LEASES_MAX, Lease};
 pub(crate) use load::PairBatch;
 pub use load::{LoadError, Loaded, Loader};
 pub use map::size::Size;
 use mokv_proto::internal::access_rules::{Mode, Restore};
-use mokv_proto::internal::{Txn, TxnOutcome};
+use mokv_proto::internal::{GrantLease, Txn, TxnOutcome};
 pub use prefixes::Prefix;
 pub use read::forgotten::Search;
 pub use read::pin::{Checkpoint, ReadView};
@@ -535,7 +537,45 @@ impl Store {
         state.memory_bytes() - state.data_bytes()
     }
 
-    /// Returns all leases in ascending ID order.
+    /// Fails if the cluster may have `max` leases, and has none left for `grant`. Below the feature level
+    /// [`features::MANY_LEASES`], the store applies a fixed limit instead.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Rejection::TooManyLeases`] or [`Rejection::LeaseShareUsed`].
+    pub fn check_lease_room(&self, grant: &GrantLease, max: usize) -> Result<(), Rejection> {
+        let state = self.shared.read();
+        match state.feature_level >= features::MANY_LEASES {
+            true => state.pairs.leases.check_room(grant, max, state.has_shares()),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the leases as they are now, without copying them.
+    pub fn lease_table(&self) -> LeaseTable {
+        self.shared.read().pairs.leases.table().clone()
+    }
+
+    /// Returns the next chunk of the leases that have keys and an ID above `id`.
+    pub fn leases_with_keys(&self, id: u64) -> Vec<Lease> {
+        self.shared.read().pairs.leases.with_keys_after(id).take(ChunkLimit::default().entries_max).collect()
+    }
+
+    /// Returns up to `limit` leases whose deadline has passed at `now`, and the deadline of the next lease. Leases are
+    /// ordered by deadline and ID, and those up to `position` are skipped.
+    pub fn due_leases(
+        &self,
+        position: (ClusterTime, u64),
+        now: ClusterTime,
+        limit: usize,
+    ) -> (Vec<Lease>, Option<ClusterTime>) {
+        let state = self.shared.read();
+        let mut leases = state.pairs.leases.by_deadline_after(position).peekable();
+        let due = std::iter::from_fn(|| leases.next_if(|lease| lease.deadline <= now)).take(limit).collect();
+        (due, leases.next().map(|lease| lease.deadline))
+    }
+
+    /// Returns all leases in ascending ID order. This holds the lock throughout, so it suits only tests.
     pub fn leases(&self) -> Vec<Lease> {
         self.shared.read().pairs.leases.iter().collect()
     }
@@ -664,7 +704,7 @@ impl Store {
             starts: state.starts.export(),
             cluster_time: state.settled.cluster_time,
             next_lease_id: state.pairs.leases.next_id(),
-            leases: state.pairs.leases.export(),
+            leases: state.pairs.leases.table().clone(),
             feature_level: state.feature_level,
             deletions: state.pairs.deletions().export(),
             access: state.access.export(),

@@ -544,7 +544,7 @@ impl Pairs {
     /// Recomputes [`Pairs::hash`] and [`Pairs::memory_bytes`] from scratch and checks the invariants.
     #[cfg(test)]
     pub(super) fn recount(&self) -> (u128, usize) {
-        let leases = Leases::load(self.leases.next_id(), &self.leases.export()).expect("leases");
+        let leases = self.leases.reload();
         let mut copy = super::map::record_map::RecordMapBuilder::default();
         self.range(&KeyRange::all()).for_each(|record| copy.push(record.clone()));
         let anew = Self::from_records(copy.finish(), self.revision, leases, self.deletions().clone());

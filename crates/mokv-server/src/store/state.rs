@@ -14,7 +14,8 @@ use super::Position;
 use super::access::AccessState;
 use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
-use super::features::{LOGGED_RENEWALS, OMITTED_VALUES_MARKED, TENANT_LIMITS};
+use super::features::{LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, TENANT_LIMITS};
+use super::leases::FEW_LEASES_MAX;
 use super::load::Loaded;
 use super::pairs::Pairs;
 use super::sessions::{Admission, Sessions};
@@ -105,7 +106,7 @@ impl State {
         if let Some(full) = self.pairs.full_prefix(op) {
             return Outcome { result: Some(OutcomeResult::PrefixFull(full)) };
         }
-        let has_shares = self.feature_level >= TENANT_LIMITS && self.access.is_enforced();
+        let (has_shares, has_few_leases) = (self.has_shares(), self.feature_level < MANY_LEASES);
         let (pairs, now) = (&mut self.pairs, self.cluster_time);
         let result = match op {
             Op::Set(set) => pairs.set(set, now).map(OutcomeResult::Set),
@@ -113,7 +114,9 @@ impl State {
             Op::DeleteRange(range) => Ok(OutcomeResult::DeleteRange(pairs.delete_range(range))),
             Op::Increment(increment) => pairs.increment(increment, now).map(OutcomeResult::Increment),
             Op::Txn(txn) => pairs.txn(txn, now, self.feature_level >= OMITTED_VALUES_MARKED).map(OutcomeResult::Txn),
-            Op::GrantLease(grant) if has_shares && !pairs.leases.has_share(&grant.owner) => {
+            Op::GrantLease(grant)
+                if has_few_leases && pairs.leases.check_room(grant, FEW_LEASES_MAX, has_shares).is_err() =>
+            {
                 Err(Rejection::TooManyLeases)
             }
             Op::GrantLease(grant) => pairs.grant_lease(grant, now).map(OutcomeResult::GrantLease),
@@ -157,6 +160,11 @@ impl State {
             self.load_prefixes();
         }
         Outcome { result: Some(result.unwrap_or_else(|reason| OutcomeResult::Rejected(reason.into()))) }
+    }
+
+    /// Returns whether some leases and sessions are kept for the users who have few.
+    pub(super) fn has_shares(&self) -> bool {
+        self.feature_level >= TENANT_LIMITS && self.access.is_enforced()
     }
 
     fn trim_sessions(&mut self) {

@@ -75,6 +75,7 @@ fn scan_all(mut chunk: impl FnMut(&KeyRange) -> Chunk, mut range: KeyRange) -> V
 /// Loads a checkpoint through the snapshot loader and returns the resulting state.
 fn reload(checkpoint: &Checkpoint) -> Result<Loaded, LoadError> {
     let mut loader = Loader::new(checkpoint.head("cluster"))?;
+    checkpoint.further_leases().try_for_each(|lease| loader.push_lease(&lease))?;
     checkpoint.sessions().try_for_each(|session| loader.push_session(session))?;
     let pairs = scan_all(|range| checkpoint.scan(range, ChunkLimit::default()), KeyRange::all());
     pairs.into_iter().try_for_each(|pair| loader.push_pair(pair))?;

@@ -134,6 +134,12 @@ impl PartWriter {
         while let Some(block) = self.decoder.next_block()? {
             match block {
                 Block::Head(head) => self.encoder = Some(Encoder::new(&without_token_key(*head))?),
+                Block::Leases(leases) => {
+                    for lease in leases {
+                        let more = self.encoder.as_mut().map(|encoder| encoder.lease(&lease?).map_err(CopyError::from));
+                        self.pack(more.transpose()?.flatten())?;
+                    }
+                }
                 Block::Sessions(sessions) => {
                     for session in sessions {
                         let more =

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use itertools::Itertools;
 use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::install::Step;
 use mokv_proto::internal::{
@@ -25,8 +26,10 @@ use crate::backup::{BackupError, Moment, revisions_to_skip};
 use crate::node::Node;
 use crate::peer;
 use crate::raft::Leader;
+use crate::store::FEW_LEASES_MAX;
 use crate::store::access::{Principal, Rules, RulesError};
 use crate::store::command::{self, Command, Group, Op, OutcomeResult};
+use crate::store::features::MANY_LEASES;
 use crate::store::features::{INSTALL, KEPT_VERSIONS};
 use crate::store::{ChunkLimit, ClusterTime, IDS_SKIPPED, KeyRange, Position, REVISIONS_SKIPPED, Store};
 use crate::types::error::RequestError;
@@ -201,13 +204,18 @@ impl Installing<'_> {
         if rules.keeps_versions() && self.node.store().feature_level() < KEPT_VERSIONS {
             return Err(ReviveError::Interrupted("the backup has kept versions: upgrade all members to this release"));
         }
+        if stats.leases > FEW_LEASES_MAX as u64 && self.node.store().feature_level() < MANY_LEASES {
+            return Err(ReviveError::Interrupted(
+                "the backup has over 100,000 leases: upgrade all members to this release",
+            ));
+        }
         self.node.explain_restore(RESTORING.into());
         advance(self.node, Restore::UnderWay).await?;
         let checkpoint = copy.checkpoint().ok_or(ReviveError::Interrupted("the backup is empty"))?;
-        let SnapshotHead { revision, next_client_id, next_lease_id, leases, .. } = checkpoint.head(source);
+        let SnapshotHead { revision, next_client_id, next_lease_id, .. } = checkpoint.head(source);
         self.step(Step::Begin(InstallBegin { revision, next_client_id, next_lease_id })).await?;
-        for leases in leases.chunks(GROUP.entries_max) {
-            self.step(Step::Items(InstallItems { leases: leases.to_vec(), ..InstallItems::default() })).await?;
+        for leases in checkpoint.leases().batching(next_group) {
+            self.step(Step::Items(InstallItems { leases, ..InstallItems::default() })).await?;
         }
         let sessions: Vec<internal::Session> = checkpoint.sessions().collect();
         while let Some(versions) = checkpoint.next_versions(GROUP) {
@@ -281,4 +289,9 @@ impl Installing<'_> {
             _ => Err(ReviveError::Interrupted("the last attempt was interrupted, and the next one starts over")),
         }
     }
+}
+
+/// Takes the items for one log entry, or returns `None` if there are none left.
+fn next_group<I: Iterator>(items: &mut I) -> Option<Vec<I::Item>> {
+    Some(items.take(GROUP.entries_max).collect()).filter(|group: &Vec<_>| !group.is_empty())
 }

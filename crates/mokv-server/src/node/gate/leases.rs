@@ -1,5 +1,6 @@
 //! Reads and renewals of leases.
 
+use std::iter::successors;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,10 +35,14 @@ impl Gate {
     }
 
     /// Returns the IDs of all leases. The client must be allowed to read all of their keys.
-    pub(crate) async fn lease_ids(&self, _: Fresh) -> Result<Vec<u64>, RequestError> {
-        let ids: Vec<u64> = self.checked(Needs::nothing, Store::leases)?.iter().map(|lease| lease.id).collect();
-        for ids in ids.chunks(CHECKED_AT_ONCE) {
-            self.require(|| Needs { read_leases: ids.to_vec(), ..Needs::default() })?;
+    pub(crate) async fn lease_ids(&self, _: Fresh) -> Result<Vec<u64>, CallError> {
+        let table = self.checked(Needs::nothing, Store::lease_table)?;
+        self.reserve_result(table.count() * size_of::<u64>()).await?;
+        let (mut ids, mut rest) = (Vec::with_capacity(table.count()), table.ids());
+        while ids.len() < table.count() {
+            let checked = ids.len();
+            ids.extend(rest.by_ref().take(CHECKED_AT_ONCE));
+            self.require(|| Needs { read_leases: ids[checked..].to_vec(), ..Needs::default() })?;
             yield_now().await;
         }
         Ok(ids)
@@ -74,7 +79,9 @@ impl Gate {
         let view = self.latest_view(fresh, range)?;
         let store = self.node.store();
         let mut checked = 0;
-        for lease in store.leases().iter().filter(|lease| lease.keys > 0) {
+        let chunks =
+            successors(Some(store.leases_with_keys(0)), |chunk| Some(store.leases_with_keys(chunk.last()?.id)));
+        for lease in chunks.flatten() {
             let mut from = Some(range.start().clone());
             while let Some(first) = from {
                 let mut keys = store.lease_keys(lease.id, first).unwrap_or_default();
@@ -83,7 +90,7 @@ impl Gate {
                 from = keys.last().map(successor);
                 keys.into_iter()
                     .filter_map(|key| Some(Pair { record: view.get(&key)?, key }))
-                    .for_each(|pair| take(lease, pair));
+                    .for_each(|pair| take(&lease, pair));
                 if checked >= CHECKED_AT_ONCE {
                     checked = 0;
                     self.pause().await?;

@@ -32,9 +32,9 @@ const TICK: Duration = Duration::from_secs(1);
 /// Delay before retrying a rejected proposal.
 const REFUSED_PAUSE: Duration = Duration::from_millis(200);
 
-/// Maximum number of leases revoked by one command. This bounds the work per command, since all keys of a lease are
-/// deleted at once.
-const LEASES_TOGETHER_MAX: usize = 64;
+/// Maximum number of leases revoked by one command. Fewer are revoked if they have more keys than this. That bounds the
+/// work per command, since all keys of a lease are deleted at once.
+const LEASES_TOGETHER_MAX: usize = 1000;
 
 /// Counter of expired keys. Cheap to clone.
 #[derive(Debug, Clone, Default)]

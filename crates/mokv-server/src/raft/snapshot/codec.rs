@@ -12,7 +12,7 @@
 //!          8   4  format version
 //!         12   4  checksum
 //!
-//! block    0   1  kind: 1 head, 2 sessions, 3 pairs, 4 end, 5 versions
+//! block    0   1  kind: 1 head, 2 sessions, 3 pairs, 4 end, 5 versions, 6 leases
 //!          1   4  length n of the payload, at most 16 MiB
 //!          5   n  payload: items, each a protobuf message preceded by its length as a varint
 //!        5+n   4  checksum
@@ -20,6 +20,7 @@
 //!
 //! - The head block comes first and holds one `SnapshotHead` (see `internal/command.proto`). It is followed by
 //!   `Session` blocks sorted by client ID, `Pair` blocks sorted by key, blocks of kept versions, and an empty end block.
+//! - If the head has no room for all leases, blocks of `Lease` follow it. They need feature level 12.
 //! - A kept version is a `Pair` too (see `store/versions/encoding.rs`). Versions are unsorted and may be repeated. They
 //!   need feature level 11, so an older release refuses the file at its head.
 //! - Writers close a block at about 256 KiB to keep readers' memory usage low. Readers accept any size up to the limit.
@@ -34,7 +35,7 @@ use std::marker::PhantomData;
 use std::ops::Range;
 
 use bytes::{Buf, Bytes, BytesMut};
-use mokv_proto::internal::{LogId, Pair, Session, SnapshotHead};
+use mokv_proto::internal::{Lease, LogId, Pair, Session, SnapshotHead};
 use prost::Message;
 use prost::encoding::encode_varint;
 
@@ -62,6 +63,7 @@ const MAX_VARINT_BYTES: usize = 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Head = 1,
+    Leases = 6,
     Sessions = 2,
     Pairs = 3,
     Versions = 5,
@@ -70,7 +72,7 @@ enum Kind {
 
 impl Kind {
     /// All kinds, in the order in which they appear in a snapshot file.
-    const ORDER: [Self; 5] = [Self::Head, Self::Sessions, Self::Pairs, Self::Versions, Self::End];
+    const ORDER: [Self; 6] = [Self::Head, Self::Leases, Self::Sessions, Self::Pairs, Self::Versions, Self::End];
 
     fn from_byte(byte: u8) -> Option<Self> {
         Self::ORDER.into_iter().find(|kind| *kind as u8 == byte)
@@ -95,7 +97,7 @@ pub struct ItemTooLarge {
     pub len: usize,
 }
 
-/// Incremental snapshot encoder. Writes the head, the sessions, the key-value pairs and the versions, in that order.
+/// Incremental snapshot encoder. Writes the head, further leases, sessions, key-value pairs and versions, in that order.
 #[derive(Debug)]
 pub struct Encoder {
     /// Output buffer, holding completed blocks followed by the block being filled.
@@ -128,6 +130,15 @@ impl Encoder {
         Ok(encoder)
     }
 
+    /// Adds a lease that the head has no room for. Returns the next chunk of the file if a block was completed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the lease exceeds the item size limit.
+    pub fn lease(&mut self, lease: &Lease) -> Result<Option<Vec<u8>>, ItemTooLarge> {
+        self.put_message(Kind::Leases, lease)
+    }
+
     /// Adds a session. Returns the next chunk of the file if a block was completed.
     ///
     /// # Errors
@@ -138,8 +149,12 @@ impl Encoder {
     ///
     /// Sessions must be added before key-value pairs. Panics if a block of pairs is open.
     pub fn session(&mut self, session: &Session) -> Result<Option<Vec<u8>>, ItemTooLarge> {
-        self.begin_item(Kind::Sessions, session.encoded_len())?;
-        session.encode(&mut self.out).expect("a Vec grows as needed");
+        self.put_message(Kind::Sessions, session)
+    }
+
+    fn put_message(&mut self, kind: Kind, message: &impl Message) -> Result<Option<Vec<u8>>, ItemTooLarge> {
+        self.begin_item(kind, message.encoded_len())?;
+        message.encode(&mut self.out).expect("a Vec grows as needed");
         Ok(self.take_full_block())
     }
 
@@ -275,6 +290,8 @@ pub enum Problem {
 pub enum Block {
     /// The snapshot's metadata. Always the first block.
     Head(Box<SnapshotHead>),
+    /// A batch of leases that the head has no room for.
+    Leases(Items<Lease>),
     /// A batch of client sessions.
     Sessions(Items<Session>),
     /// A batch of key-value pairs.
@@ -394,6 +411,7 @@ impl Decoder {
                 Ok(head) => Ok(Some(Block::Head(Box::new(head)))),
                 Err(error) => Err(DecodeError { offset, problem: Problem::MalformedItem(error) }),
             },
+            Kind::Leases => Ok(Some(Block::Leases(Items::new(payload, offset)))),
             Kind::Sessions => Ok(Some(Block::Sessions(Items::new(payload, offset)))),
             Kind::Pairs => Ok(Some(Block::Pairs(Items::new(payload, offset)))),
             Kind::Versions => Ok(Some(Block::Versions(Items::new(payload, offset)))),
@@ -528,7 +546,7 @@ mod tests {
                     Block::Head(head) => state.head = *head,
                     Block::Sessions(sessions) => state.sessions.extend(sessions.collect::<Result<Vec<_>, _>>()?),
                     Block::Pairs(pairs) => state.pairs.extend(pairs.collect::<Result<Vec<_>, _>>()?),
-                    Block::Versions(_) => panic!("these tests write no versions"),
+                    Block::Leases(_) | Block::Versions(_) => panic!("these tests write no leases or versions"),
                 }
             }
         }

@@ -322,6 +322,11 @@ pub(super) async fn encode(
     cancelled: CancellationToken,
 ) -> Result<(), SnapshotError> {
     let mut encoder = Encoder::new(&head)?;
+    for lease in checkpoint.further_leases() {
+        if let Some(bytes) = encoder.lease(&lease)? {
+            sink.write(bytes.into()).await?;
+        }
+    }
     for mut session in checkpoint.sessions() {
         if mutant!(SnapshotLosesAnswers) {
             session.answers.clear();

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use futures_util::FutureExt;
-use mokv_proto::internal::{Pair, Session, SnapshotHead};
+use mokv_proto::internal::{Lease, Pair, Session, SnapshotHead};
 use tokio::sync::mpsc;
 
 use super::codec::{Block, DecodeError};
@@ -24,6 +24,7 @@ const BLOCKS_AHEAD: usize = 8;
 /// The decoded contents of a [`Block`].
 enum Decoded {
     Head(Box<SnapshotHead>),
+    Leases(Vec<Lease>),
     Sessions(Vec<Session>),
     Pairs(PairBatch),
     Versions(Vec<Pair>),
@@ -36,6 +37,7 @@ impl Decoded {
     fn new(block: Block) -> Result<Self, DecodeError> {
         Ok(match block {
             Block::Head(head) => Self::Head(head),
+            Block::Leases(leases) => Self::Leases(leases.collect::<Result<_, _>>()?),
             Block::Sessions(sessions) => Self::Sessions(sessions.collect::<Result<_, _>>()?),
             Block::Pairs(pairs) => Self::Pairs(pairs.borrowed().collect::<Result<_, _>>()?),
             Block::Versions(versions) => Self::Versions(versions.collect::<Result<_, _>>()?),
@@ -45,6 +47,7 @@ impl Decoded {
     fn push_to(self, loader: &mut Loader) -> Result<(), LoadError> {
         match self {
             Self::Head(_) => unreachable!("the decoder rejects a second head block"),
+            Self::Leases(leases) => leases.iter().try_for_each(|lease| loader.push_lease(lease)),
             Self::Sessions(sessions) => sessions.into_iter().try_for_each(|session| loader.push_session(session)),
             Self::Pairs(batch) => loader.push_batch(batch),
             Self::Versions(versions) => versions.iter().try_for_each(|version| loader.push_version(version)),

@@ -115,7 +115,7 @@ mod tests {
             while let Some(block) = decoder.next_block().expect("block") {
                 match block {
                     Block::Head(found) => head = Some(found),
-                    Block::Sessions(_) | Block::Versions(_) => {}
+                    Block::Leases(_) | Block::Sessions(_) | Block::Versions(_) => {}
                     Block::Pairs(found) => found.for_each(|pair| pairs += usize::from(pair.is_ok())),
                 }
             }

@@ -454,3 +454,16 @@ async fn snapshots_found_at_startup_survive_later_crash() {
     }
     assert!(found_before_acknowledged > 0);
 }
+
+#[tokio::test]
+async fn snapshot_holds_more_leases_than_its_head() {
+    let ((_node, snapshots), store) = (new_node().await, store_of(10));
+    apply(&store, vec![command::raise_level(crate::store::features::MANY_LEASES)]);
+    apply(&store, vec![command::grant_lease(0, std::time::Duration::from_secs(60)); 150_000]);
+    let (checkpoint, leases) = (store.checkpoint().expect("a checkpoint"), store.leases());
+    apply(&store, vec![command::revoke_lease(7), command::revoke_lease(149_000)]);
+    let info = snapshots.write(checkpoint, CLUSTER).await.expect("write");
+    let copy = Store::new();
+    copy.replace(snapshots.load(&info).await.expect("load"));
+    assert!(leases.len() == 150_000 && copy.leases() == leases, "later revocations must not reach the snapshot");
+}

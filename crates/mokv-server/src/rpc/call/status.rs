@@ -179,7 +179,13 @@ fn rejected(rejection: Rejection) -> Status {
         Rejection::TooManyLeases => plain(
             Code::ResourceExhausted,
             "TOO_MANY_LEASES",
-            "the cluster's limit of leases, or your user's share of it, is used up: revoke unused leases",
+            "the cluster has reached its limit of leases, which is one for each 256 bytes of memory-quota, or 100,000 \
+             until all members are upgraded: revoke unused leases, or raise memory-budget",
+        ),
+        Rejection::LeaseShareUsed => plain(
+            Code::ResourceExhausted,
+            "TOO_MANY_LEASES",
+            "your user's share of the cluster's leases is used up: revoke unused leases, or raise memory-budget",
         ),
         Rejection::TooManyKeys => plain(
             Code::ResourceExhausted,

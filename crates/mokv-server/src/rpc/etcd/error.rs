@@ -82,7 +82,9 @@ fn status(failure: &RequestError) -> Status {
         RequestError::Rejected(Rejection::AnswerTooLarge) => invalid(
             "request is too large: its results would exceed 16 MiB. Use smaller ranges, or do not ask for prev_kv",
         ),
-        RequestError::Rejected(Rejection::TooManyLeases) => error(Code::ResourceExhausted, "too many requests"),
+        RequestError::Rejected(Rejection::TooManyLeases | Rejection::LeaseShareUsed) => {
+            error(Code::ResourceExhausted, &format!("too many requests: {}", Status::from(failure.clone()).message()))
+        }
         RequestError::Unauthenticated(_) => error(Code::Unauthenticated, "invalid auth token"),
         RequestError::PermissionDenied(_) => error(Code::PermissionDenied, "permission denied"),
         RequestError::Refused(reason) => refused(reason),

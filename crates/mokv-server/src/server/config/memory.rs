@@ -1,6 +1,6 @@
 //! Divides a node's memory budget among the stored data, the change history, the log cache and the clients.
 
-use crate::store::RecentHistory;
+use crate::store::{FEW_LEASES_MAX, RecentHistory};
 
 /// Bytes of memory that a node needs even with an empty store, for its code, connections and in-flight requests.
 const BASE: u64 = 32 << 20;
@@ -34,6 +34,9 @@ const BUDGET_PER_CONNECTION: u64 = 128 << 10;
 
 /// Number of client connections that even the smallest budget allows.
 const CONNECTIONS_MIN: u64 = 1024;
+
+/// The quota allows one lease for this many bytes. A lease without keys takes about half of that.
+const QUOTA_PER_LEASE: u64 = 256;
 
 /// Returns how many client connections a node with this much `memory` can hold.
 pub(in crate::server) fn connections_max(memory: u64) -> usize {
@@ -89,6 +92,12 @@ impl MemoryPlan {
         let left = budget.saturating_sub(BASE + self.history + self.log_cache);
         let room = left.saturating_sub(self.quota.unwrap_or(left / STATES));
         usize::try_from(room.max(ACCOUNT_MIN)).unwrap_or(usize::MAX)
+    }
+
+    /// Returns how many leases a node with this much `memory` grants.
+    pub(in crate::server) fn leases_max(&self, memory: u64) -> usize {
+        let for_data = self.quota.unwrap_or(memory / STATES);
+        usize::try_from(for_data / QUOTA_PER_LEASE).unwrap_or(usize::MAX).max(FEW_LEASES_MAX)
     }
 
     /// Returns the memory for recent changes beyond the history's size. With a budget, they borrow the room for data that

@@ -14,7 +14,7 @@ use crate::store::record::Record;
 use crate::store::scan::{Chunk, ChunkLimit, Found, KeyRange, Order};
 use crate::store::sessions::ByClient;
 use crate::store::state::{State, garbage_bytes};
-use crate::store::{Position, Shared, versions};
+use crate::store::{FEW_LEASES_MAX, LeaseTable, Position, Shared, versions};
 
 /// Maximum number of old records to clean up per lock acquisition when a read view is dropped. One batch takes tens of
 /// microseconds.
@@ -123,7 +123,7 @@ pub struct Checkpoint {
     pub(in crate::store) starts: Vec<internal::MemberStart>,
     pub(in crate::store) cluster_time: ClusterTime,
     pub(in crate::store) next_lease_id: u64,
-    pub(in crate::store) leases: Vec<internal::Lease>,
+    pub(in crate::store) leases: LeaseTable,
     pub(in crate::store) feature_level: u32,
     pub(in crate::store) deletions: internal::Deletions,
     pub(in crate::store) access: Option<internal::Access>,
@@ -174,7 +174,7 @@ impl Checkpoint {
             starts: self.starts.clone(),
             log_time_ms: self.cluster_time.as_millis(),
             next_lease_id: self.next_lease_id,
-            leases: self.leases.clone(),
+            leases: self.leases().take(FEW_LEASES_MAX).collect(),
             feature_level: self.feature_level,
             deletions: Some(self.deletions.clone()),
             access: self.access.clone(),
@@ -190,6 +190,16 @@ impl Checkpoint {
         let mut cursor = self.version_cursor.locked();
         let records = self.pin.shared.read().pairs_of(self.pin.generation).versions.read(&mut cursor, limit)?;
         Some(records.iter().map(|record| record.export(true)).collect())
+    }
+
+    /// Iterates over all leases in ascending ID order.
+    pub fn leases(&self) -> impl Iterator<Item = internal::Lease> {
+        self.leases.export()
+    }
+
+    /// Iterates over the leases that do not fit into the snapshot's head.
+    pub fn further_leases(&self) -> impl Iterator<Item = internal::Lease> {
+        self.leases().skip(FEW_LEASES_MAX)
     }
 
     /// Iterates over the sessions in ascending client ID order.

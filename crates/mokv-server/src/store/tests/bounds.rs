@@ -129,13 +129,13 @@ fn loaded_session_does_not_retain_snapshot_block() {
 }
 
 #[test]
-fn lease_count_is_limited() {
+fn lease_count_is_limited_below_the_feature_level() {
     let mut log = Log::new();
     let grant = |id| command::grant_lease(id, Duration::from_secs(1));
-    for _ in 0..LEASES_MAX / 1000 {
+    for _ in 0..FEW_LEASES_MAX / 1000 {
         log.apply(&vec![grant(0); 1000]);
     }
-    assert_eq!(log.store.stats().leases, LEASES_MAX as u64);
+    assert_eq!(log.store.stats().leases, FEW_LEASES_MAX as u64);
     assert_eq!(log.one(grant(0)), rejected(Rejection::TooManyLeases));
     assert_eq!(log.one(grant(u64::MAX)), rejected(Rejection::TooManyLeases));
     assert_eq!(log.one(grant(7)), rejected(Rejection::LeaseExists));

@@ -213,11 +213,25 @@ fn last_fifth_of_the_leases_is_kept_for_other_users() {
         let grant = internal::GrantLease { lease_id: 0, ttl_ms: 1000, owner: owner.into() };
         Command { access_version: 1, ..command::of(Op::GrantLease(grant)) }
     };
-    log.apply(&vec![grant("noisy"); LEASES_MAX]);
+    log.apply(&vec![grant("noisy"); FEW_LEASES_MAX]);
     assert_eq!(log.store.stats().leases, 80_000);
     log.apply(&vec![grant("quiet"); 2000]);
     assert_eq!(log.store.stats().leases, 81_000);
     assert_eq!(log.one(grant("noisy")), rejected(Rejection::TooManyLeases));
+}
+
+#[test]
+fn leader_limits_leases_once_all_members_are_upgraded() {
+    let mut log = Log::with_limits();
+    log.set_rules(true, |_| {});
+    log.one(command::raise_level(features::MANY_LEASES));
+    let grant = |owner: &str| internal::GrantLease { lease_id: 0, ttl_ms: 1000, owner: owner.into() };
+    let noisy = Command { access_version: 1, ..command::of(Op::GrantLease(grant("noisy"))) };
+    log.apply(&vec![noisy; FEW_LEASES_MAX + 1]);
+    assert_eq!(log.store.stats().leases, 100_001, "applying has no limit");
+    let room = |owner, max| log.store.check_lease_room(&grant(owner), max);
+    assert_eq!((room("noisy", 200_000), room("noisy", 110_000)), (Ok(()), Err(Rejection::LeaseShareUsed)));
+    assert_eq!((room("quiet", 110_000), room("quiet", 100_000)), (Ok(()), Err(Rejection::TooManyLeases)));
 }
 
 #[test]

@@ -1,5 +1,8 @@
 //! Tracks lease deadlines on the leader for one term. All times are cluster time.
 //!
+//! The store orders all leases by their logged deadlines. The leader tracks a lease only once that deadline has passed,
+//! or once it renews the lease in memory. A new leader therefore has nothing to build, however many leases there are.
+//!
 //! While any member runs an older release, renewals are kept only in the leader's memory. A new leader cannot see those
 //! renewals, so it extends every lease that may have had one.
 //!
@@ -12,6 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::environment::mutants::mutant;
 use crate::store::{ClusterTime, Lease};
+
+/// Number of leases that are revoked together even if they have many keys.
+const LARGE_LEASES_TOGETHER: usize = 64;
 
 /// Outcome of a lease renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +32,12 @@ pub enum Renewal {
 #[derive(Debug, Default)]
 pub struct LeaseDeadlines {
     term: u64,
+    /// The time at which this leader took over.
+    began: ClusterTime,
+    /// Whether earlier leaders have logged all renewals, except those of the leases that are marked otherwise.
+    trusts_log: bool,
+    /// The logged deadline and the ID of the last lease that was adopted. All leases up to it are tracked.
+    adopted: (ClusterTime, u64),
     leases: BTreeMap<u64, Kept>,
     /// Deadlines and IDs of the leases that are not being revoked, earliest first.
     deadlines: BTreeSet<(ClusterTime, u64)>,
@@ -49,18 +61,36 @@ impl Kept {
 }
 
 impl LeaseDeadlines {
-    /// Initializes the lease deadlines for a new leader. `leases` must reflect all entries committed by earlier
-    /// leaders.
-    ///
-    /// The previous leader may have renewed some leases without writing to the log. Those leases get a full TTL from
-    /// `now`, so that they cannot expire early.
-    pub fn begin(term: u64, now: ClusterTime, leases: impl IntoIterator<Item = Lease>) -> Self {
-        let mut deadlines = Self { term, ..Self::default() };
-        for lease in leases {
-            let is_renewed = lease.is_renewed_in_memory || mutant!(NewLeaderRenewsAll);
-            deadlines.keep(&lease, if is_renewed { now + lease.ttl } else { lease.deadline });
+    /// Starts a term. The store must have applied all entries of earlier leaders.
+    pub fn begin(term: u64, now: ClusterTime, trusts_log: bool) -> Self {
+        Self { term, began: now, trusts_log, ..Self::default() }
+    }
+
+    /// Returns the position in the store's order of deadlines up to which all leases are tracked.
+    pub fn adopted(&self) -> (ClusterTime, u64) {
+        self.adopted
+    }
+
+    /// Starts tracking the lease that follows [`LeaseDeadlines::adopted`] in the store's order of deadlines.
+    pub fn adopt(&mut self, lease: &Lease) {
+        self.adopted = (lease.deadline, lease.id);
+        self.learn(lease);
+    }
+
+    /// Starts tracking a new lease if adoption has passed it. That happens if its grant took longer than its TTL.
+    pub fn note_grant(&mut self, lease: &Lease) {
+        if (lease.deadline, lease.id) <= self.adopted {
+            self.learn(lease);
         }
-        deadlines
+    }
+
+    /// Returns the deadline of a lease that this leader has not renewed in memory.
+    ///
+    /// An earlier leader may have renewed the lease without writing to the log. It then gets a full TTL from the start
+    /// of this term, so that it cannot expire early.
+    fn first_deadline(&self, lease: &Lease) -> ClusterTime {
+        let is_renewed = lease.is_renewed_in_memory || !self.trusts_log || mutant!(NewLeaderRenewsAll);
+        if is_renewed { lease.deadline.max(self.began + lease.ttl) } else { lease.deadline }
     }
 
     /// Returns the term that these deadlines belong to, or 0 if this node has not been the leader yet.
@@ -81,7 +111,7 @@ impl LeaseDeadlines {
     /// Starts tracking `lease` if it is not already tracked.
     pub fn learn(&mut self, lease: &Lease) {
         if !self.leases.get(&lease.id).is_some_and(|kept| kept.is_of(lease)) {
-            self.keep(lease, lease.deadline);
+            self.keep(lease, self.first_deadline(lease));
         }
     }
 
@@ -103,7 +133,8 @@ impl LeaseDeadlines {
 
     /// Returns the earliest time at which `lease` can expire.
     pub fn deadline(&self, lease: &Lease) -> ClusterTime {
-        self.leases.get(&lease.id).filter(|kept| kept.is_of(lease)).map_or(lease.deadline, |kept| kept.deadline)
+        let kept = self.leases.get(&lease.id).filter(|kept| kept.is_of(lease));
+        kept.map_or_else(|| self.first_deadline(lease), |kept| kept.deadline)
     }
 
     /// Returns the time at which the next lease expires, or zero if a revocation is pending.
@@ -120,22 +151,23 @@ impl LeaseDeadlines {
     /// A marked lease cannot be renewed. Call [`LeaseDeadlines::forget`] once its revocation is applied, or
     /// [`LeaseDeadlines::spare`] if the revocation had no effect.
     pub fn doom_due(&mut self, now: ClusterTime, limit: usize, state: impl Fn(u64) -> Option<Lease>) -> Vec<u64> {
+        let mut keys = 0;
         while let Some((deadline, id)) = self.deadlines.first().copied() {
-            if deadline > now || self.doomed.len() >= limit {
+            let has_many_keys = keys >= limit && self.doomed.len() >= LARGE_LEASES_TOGETHER;
+            if deadline > now || self.doomed.len() >= limit || has_many_keys {
                 break;
             }
             match state(id) {
                 None => self.forget(id),
                 // The deadline in the store has changed, because the lease was renewed or its ID was reused. Track the
                 // new deadline.
-                Some(lease) if !self.leases.get(&id).is_some_and(|kept| kept.is_of(&lease)) => {
-                    self.keep(&lease, lease.deadline);
-                }
+                Some(lease) if !self.leases.get(&id).is_some_and(|kept| kept.is_of(&lease)) => self.learn(&lease),
                 Some(lease) => match self.stalled.map(|stalled| stalled + lease.ttl) {
                     Some(later) if later > now => self.keep(&lease, later),
                     _ => {
                         self.deadlines.pop_first();
                         self.doomed.insert(id);
+                        keys += lease.keys;
                     }
                 },
             }

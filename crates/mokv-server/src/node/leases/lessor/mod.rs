@@ -160,11 +160,11 @@ impl Lessor {
         Ok(Some(LeaseTime { ttl: lease.ttl, remaining }))
     }
 
-    /// Starts tracking a lease that this leader has just granted.
+    /// Takes note of a lease that this leader has just granted.
     pub fn granted(&self, id: u64) {
         let Some((mut kept, _)) = self.begun() else { return };
         if let Some(lease) = self.inner.store.lease(id) {
-            kept.lessor.learn(&lease);
+            kept.lessor.note_grant(&lease);
         }
         if kept.lessor.len() >= kept.sweep_at {
             kept.lessor.retain(|id| self.inner.store.lease(id));
@@ -176,9 +176,11 @@ impl Lessor {
     /// not the leader or has not yet applied an entry from its own term.
     pub fn due(&self, limit: usize) -> Option<Due> {
         let (mut kept, now) = self.begun()?;
+        let (due, next) = self.inner.store.due_leases(kept.lessor.adopted(), now.cluster_time, limit);
+        due.iter().for_each(|lease| kept.lessor.adopt(lease));
         let lease_ids = kept.lessor.doom_due(now.cluster_time, limit, |id| self.inner.store.lease(id));
         let doomed = (!lease_ids.is_empty()).then_some(PendingRevocation { term: now.term, lease_ids });
-        Some(Due { now, doomed, next: kept.lessor.next_due() })
+        Some(Due { now, doomed, next: kept.lessor.next_due().into_iter().chain(next).min() })
     }
 
     /// Updates the tracked leases after a revocation that was or may have been applied. Deleted leases are dropped, and
@@ -218,7 +220,7 @@ impl Lessor {
         self.inner.keep_alives.load(Ordering::Relaxed)
     }
 
-    /// Locks the lease deadlines and returns them with the current cluster time. The deadlines are rebuilt on the first
+    /// Locks the lease deadlines and returns them with the current cluster time. The deadlines are reset on the first
     /// call in each term and after a restore. Returns `None` during a restore, or if [`SharedClusterClock::stamp`] has no timestamp.
     fn begun(&self) -> Option<(MutexGuard<'_, Kept>, Stamp)> {
         let mut kept = self.inner.kept();
@@ -232,11 +234,8 @@ impl Lessor {
         if kept.lessor.term() != now.term || kept.restore != restore {
             kept.restore = restore;
             let is_logged = self.inner.store.feature_level() >= LOGGED_RENEWALS;
-            let leases = self.inner.store.leases().into_iter();
-            let leases =
-                leases.map(|lease| Lease { is_renewed_in_memory: lease.is_renewed_in_memory || !is_logged, ..lease });
-            kept.lessor = LeaseDeadlines::begin(now.term, now.cluster_time, leases);
-            kept.sweep_at = 2 * kept.lessor.len() + SWEEP_MIN;
+            kept.lessor = LeaseDeadlines::begin(now.term, now.cluster_time, is_logged);
+            kept.sweep_at = SWEEP_MIN;
         }
         Some((kept, now))
     }

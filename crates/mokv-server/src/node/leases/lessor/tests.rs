@@ -19,10 +19,48 @@ fn lease(id: u64, granted: u64) -> Lease {
     Lease { id, ttl: Duration::from_millis(TTL), deadline: ms(granted + TTL), is_renewed_in_memory: true, keys: 0 }
 }
 
+/// Starts a term in which `leases` are tracked.
+fn tracking(term: u64, now: ClusterTime, leases: impl IntoIterator<Item = Lease>) -> LeaseDeadlines {
+    let mut deadlines = LeaseDeadlines::begin(term, now, true);
+    leases.into_iter().for_each(|lease| deadlines.learn(&lease));
+    deadlines
+}
+
+#[test]
+fn untracked_lease_is_extended_only_if_a_renewal_may_be_missing_from_the_log() {
+    let logged = Lease { is_renewed_in_memory: false, ..lease(7, 0) };
+    for (trusts_log, lease, deadline) in [(true, logged, 10_000), (true, lease(7, 0), 19_000), (false, logged, 19_000)]
+    {
+        let mut deadlines = LeaseDeadlines::begin(2, ms(9_000), trusts_log);
+        assert_eq!(deadlines.deadline(&lease), ms(deadline));
+        deadlines.adopt(&lease);
+        assert_eq!(deadlines.next_due(), Some(ms(deadline)));
+    }
+}
+
+#[test]
+fn new_lease_is_tracked_only_if_adoption_has_passed_it() {
+    let mut deadlines = tracking(1, ms(0), []);
+    deadlines.adopt(&lease(7, 5_000));
+    deadlines.note_grant(&lease(8, 5_000));
+    assert_eq!(deadlines.len(), 1);
+    deadlines.note_grant(&lease(9, 4_000));
+    assert_eq!(deadlines.next_due(), Some(ms(14_000)));
+}
+
+#[test]
+fn fewer_leases_are_revoked_together_if_they_have_many_keys() {
+    for (keys, together) in [(0, 1000), (1, 1000), (10, 100), (5000, 64)] {
+        let state = |id| Lease { keys, ..lease(id, 0) };
+        let mut deadlines = tracking(1, ms(0), (0..2000).map(state));
+        assert_eq!(deadlines.doom_due(ms(10_000), 1000, |id| Some(state(id))).len(), together);
+    }
+}
+
 #[test]
 fn unrenewed_lease_expires_at_its_deadline() {
     let state = |id| Some(lease(id, 0));
-    let mut deadlines = LeaseDeadlines::begin(1, ms(0), []);
+    let mut deadlines = tracking(1, ms(0), []);
     deadlines.learn(&lease(7, 0));
     assert_eq!(deadlines.next_due(), Some(ms(10_000)));
     assert!(deadlines.doom_due(ms(9_999), 10, state).is_empty());
@@ -36,7 +74,7 @@ fn unrenewed_lease_expires_at_its_deadline() {
 #[test]
 fn a_renewal_counts_from_its_own_time_and_never_shortens() {
     let state = |id| Some(lease(id, 0));
-    let mut deadlines = LeaseDeadlines::begin(1, ms(0), [lease(7, 0)]);
+    let mut deadlines = tracking(1, ms(0), [lease(7, 0)]);
     assert_eq!(deadlines.renew(&lease(7, 0), ms(9_999)), Renewal::Renewed);
     assert!(deadlines.doom_due(ms(19_998), 10, state).is_empty());
     assert_eq!(deadlines.renew(&lease(7, 0), ms(1)), Renewal::Renewed);
@@ -46,7 +84,7 @@ fn a_renewal_counts_from_its_own_time_and_never_shortens() {
 
 #[test]
 fn new_leader_extends_leases_renewed_in_memory() {
-    let deadlines = LeaseDeadlines::begin(2, ms(9_000), [lease(7, 0), lease(8, 5_000)]);
+    let deadlines = tracking(2, ms(9_000), [lease(7, 0), lease(8, 5_000)]);
     assert_eq!(deadlines.deadline(&lease(7, 0)), ms(19_000));
     assert_eq!(deadlines.deadline(&lease(8, 5_000)), ms(19_000));
 }
@@ -54,7 +92,7 @@ fn new_leader_extends_leases_renewed_in_memory() {
 #[test]
 fn new_leader_does_not_extend_logged_leases() {
     let logged = Lease { is_renewed_in_memory: false, ..lease(7, 0) };
-    let deadlines = LeaseDeadlines::begin(2, ms(9_000), [logged]);
+    let deadlines = tracking(2, ms(9_000), [logged]);
     assert_eq!(deadlines.deadline(&logged), ms(10_000));
 }
 
@@ -69,7 +107,7 @@ fn planted_new_leader_renews_all() {
 /// A renewal can be applied while a revocation of the same lease is still in flight.
 #[test]
 fn lease_renewed_before_revocation_survives() {
-    let mut deadlines = LeaseDeadlines::begin(1, ms(0), [lease(7, 0)]);
+    let mut deadlines = tracking(1, ms(0), [lease(7, 0)]);
     assert_eq!(deadlines.doom_due(ms(10_000), 10, |_| Some(lease(7, 0))), [7]);
     let renewed = lease(7, 9_990);
     deadlines.learn(&renewed);
@@ -80,7 +118,7 @@ fn lease_renewed_before_revocation_survives() {
 #[test]
 fn rejected_revocation_allows_renewal() {
     let state = |id| Some(lease(id, 0));
-    let mut deadlines = LeaseDeadlines::begin(1, ms(0), [lease(7, 0)]);
+    let mut deadlines = tracking(1, ms(0), [lease(7, 0)]);
     assert_eq!(deadlines.doom_due(ms(10_000), 10, state), [7]);
     deadlines.spare(&[7]);
     assert_eq!(deadlines.renew(&lease(7, 0), ms(10_010)), Renewal::Renewed);
@@ -89,7 +127,7 @@ fn rejected_revocation_allows_renewal() {
 
 #[test]
 fn an_id_that_is_granted_again_is_another_lease() {
-    let mut deadlines = LeaseDeadlines::begin(1, ms(0), [lease(7, 0)]);
+    let mut deadlines = tracking(1, ms(0), [lease(7, 0)]);
     let again = lease(7, 9_000);
     assert!(deadlines.doom_due(ms(10_000), 10, |_| Some(again)).is_empty());
     assert_eq!(deadlines.next_due(), Some(ms(19_000)));
@@ -101,7 +139,7 @@ fn an_id_that_is_granted_again_is_another_lease() {
 
 #[test]
 fn revoked_leases_are_not_kept_for_ever() {
-    let mut deadlines = LeaseDeadlines::begin(1, ms(0), (0..100).map(|id| lease(id, 0)));
+    let mut deadlines = tracking(1, ms(0), (0..100).map(|id| lease(id, 0)));
     deadlines.retain(|id| (id % 2 == 0).then(|| lease(id, 0)));
     assert_eq!(deadlines.len(), 50);
     assert!(deadlines.doom_due(ms(10_000), 100, |_| None).is_empty());
@@ -111,7 +149,7 @@ fn revoked_leases_are_not_kept_for_ever() {
 #[test]
 fn pending_revocations_are_limited() {
     let state = |id| Some(lease(id, 0));
-    let mut deadlines = LeaseDeadlines::begin(1, ms(0), (0..100).map(|id| lease(id, 0)));
+    let mut deadlines = tracking(1, ms(0), (0..100).map(|id| lease(id, 0)));
     assert_eq!(deadlines.doom_due(ms(10_000), 3, state), [0, 1, 2]);
     assert_eq!(deadlines.doom_due(ms(10_000), 3, state), [0, 1, 2]);
     assert_eq!(deadlines.renew(&lease(3, 0), ms(10_000)), Renewal::Renewed, "lease 3 is not being revoked yet");
@@ -160,7 +198,7 @@ proptest! {
     #[test]
     fn no_lease_expires_early(steps in prop::collection::vec(step(), 1..120)) {
         let mut model = Model::default();
-        let mut deadlines = LeaseDeadlines::begin(1, ms(0), []);
+        let mut deadlines = tracking(1, ms(0), []);
         let mut term = 1;
         for step in steps {
             let now = ms(model.cluster_time);
@@ -184,7 +222,7 @@ proptest! {
                 Step::Elect(outage) => {
                     // Advance only real time, because cluster time pauses while there is no leader.
                     (model.real, term) = (model.real + outage, term + 1);
-                    deadlines = LeaseDeadlines::begin(term, now, model.leases.values().copied());
+                    deadlines = tracking(term, now, model.leases.values().copied());
                 }
                 Step::Look(fate) => {
                     let doomed = deadlines.doom_due(now, 2, |id| model.leases.get(&id).copied());

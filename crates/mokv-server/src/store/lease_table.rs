@@ -1,0 +1,93 @@
+//! The terms of all leases, in a table that a snapshot can share with the store.
+//!
+//! The table is divided into shards. A copy shares them all, and the store copies a shard when it first changes it.
+//! Copying a million leases at once would stop writes for tens of milliseconds.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use itertools::Itertools;
+use mokv_proto::internal;
+
+use super::cluster_time::ClusterTime;
+
+/// Number of shards. It is prime, so that IDs which differ only in their high bits are spread too.
+const SHARDS: u64 = 1021;
+
+/// A lease without its keys.
+#[derive(Clone)]
+pub(super) struct Terms {
+    pub(super) ttl_ms: u64,
+    pub(super) deadline: ClusterTime,
+    pub(super) is_renewed_in_memory: bool,
+    /// The user who owns the lease, or `None` if any user may use it.
+    pub(super) owner: Option<Arc<str>>,
+}
+
+/// The leases at one moment. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct LeaseTable {
+    shards: BTreeMap<u64, Arc<BTreeMap<u64, Terms>>>,
+    count: usize,
+}
+
+impl LeaseTable {
+    /// Returns the number of leases.
+    pub fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Iterates over the IDs in ascending order.
+    pub fn ids(&self) -> impl Iterator<Item = u64> {
+        self.iter().map(|(id, _)| id)
+    }
+
+    /// Exports the leases for a snapshot, in ascending ID order.
+    pub fn export(&self) -> impl Iterator<Item = internal::Lease> {
+        self.iter().map(|(lease_id, terms)| internal::Lease {
+            lease_id,
+            ttl_ms: terms.ttl_ms,
+            deadline_ms: terms.deadline.as_millis(),
+            renewed_in_memory: terms.is_renewed_in_memory,
+            owner: terms.owner.as_deref().unwrap_or_default().to_owned(),
+        })
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &Terms)> {
+        let shards: Vec<_> = self.shards.values().map(|shard| shard.iter()).collect();
+        shards.into_iter().kmerge_by(is_before).map(|(id, terms)| (*id, terms))
+    }
+
+    /// Iterates over the leases in no particular order.
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&u64, &mut Terms)> {
+        self.shards.values_mut().flat_map(|shard| Arc::make_mut(shard).iter_mut())
+    }
+
+    pub(super) fn get(&self, id: u64) -> Option<&Terms> {
+        self.shards.get(&(id % SHARDS))?.get(&id)
+    }
+
+    pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut Terms> {
+        Arc::make_mut(self.shards.get_mut(&(id % SHARDS))?).get_mut(&id)
+    }
+
+    /// Adds a lease whose ID is not in use.
+    pub(super) fn insert(&mut self, id: u64, terms: Terms) {
+        Arc::make_mut(self.shards.entry(id % SHARDS).or_default()).insert(id, terms);
+        self.count += 1;
+    }
+
+    pub(super) fn remove(&mut self, id: u64) -> Option<Terms> {
+        let shard = Arc::make_mut(self.shards.get_mut(&(id % SHARDS))?);
+        let terms = shard.remove(&id)?;
+        if shard.is_empty() {
+            self.shards.remove(&(id % SHARDS));
+        }
+        self.count -= 1;
+        Some(terms)
+    }
+}
+
+fn is_before(a: &(&u64, &Terms), b: &(&u64, &Terms)) -> bool {
+    a.0 < b.0
+}
