@@ -98,6 +98,12 @@ pub trait File: Send + Sync + 'static {
     /// [`io::ErrorKind::StorageFull`] if the disk is full.
     fn set_size(&self, size: u64) -> DiskFuture<'_, ()>;
 
+    /// Extends the file like [`File::set_size`], but may reserve the space without writing it. The first sync of each
+    /// part of the file is then slower.
+    fn reserve(&self, size: u64) -> DiskFuture<'_, ()> {
+        self.set_size(size)
+    }
+
     /// Flushes the file's contents and size to disk (`fdatasync`).
     fn sync(&self) -> DiskFuture<'_, ()>;
 

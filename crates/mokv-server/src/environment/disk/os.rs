@@ -203,12 +203,13 @@ impl OsFile {
     }
 }
 
-/// Preallocates disk space, so that a full disk is detected before writing. Does nothing if the file system lacks
+/// Preallocates disk space, so that a full disk is detected before writing. Returns `false` if the file system lacks
 /// `fallocate`.
 #[cfg(target_os = "linux")]
-fn reserve(file: &fs::File, from: u64, len: u64) -> io::Result<()> {
+fn reserve(file: &fs::File, from: u64, len: u64) -> io::Result<bool> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), from, len) {
-        Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
+        Ok(()) => Ok(true),
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
         Err(errno) => Err(errno.into()),
     }
 }
@@ -216,8 +217,8 @@ fn reserve(file: &fs::File, from: u64, len: u64) -> io::Result<()> {
 /// Skips preallocation on platforms other than Linux. On macOS, it would need free space for the whole file instead of
 /// just the added part. A full disk is still detected when the caller fills the file with zeros.
 #[cfg(not(target_os = "linux"))]
-fn reserve(_: &fs::File, _: u64, _: u64) -> io::Result<()> {
-    Ok(())
+fn reserve(_: &fs::File, _: u64, _: u64) -> io::Result<bool> {
+    Ok(false)
 }
 
 impl File for OsFile {
@@ -249,6 +250,10 @@ impl File for OsFile {
             let now = self.0.metadata()?.len();
             if size <= now { self.0.set_len(size) } else { self.grow(now, size) }
         })
+    }
+
+    fn reserve(&self, size: u64) -> DiskFuture<'_, ()> {
+        Box::pin(async move { if reserve(&self.0, 0, size)? { Ok(()) } else { self.set_size(size).await } })
     }
 
     fn sync(&self) -> DiskFuture<'_, ()> {

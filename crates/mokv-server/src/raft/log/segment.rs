@@ -20,7 +20,16 @@ const READ_BYTES: usize = 256 << 10;
 /// Width of the zero-padded sequence number in a segment file name. Padding makes the names sort in numeric order.
 const DIGITS: usize = 20;
 
-/// An open segment file. The file is zero-filled to its full size before it gets its final name.
+/// How a new segment gets its disk space. Either way, it reads as zeros.
+pub(super) enum Allocation {
+    /// Zeros are written, which makes later syncs faster. The file grows in small steps, up to the size in the channel.
+    /// A concurrent sync then waits for one step instead of the whole file.
+    Zeros(watch::Receiver<u64>),
+    /// The space is only reserved, so that the disk does not write the segment twice.
+    Reserved,
+}
+
+/// An open segment file. The file has its full size before it gets its final name.
 pub(super) struct Segment {
     pub(super) sequence: u64,
     pub(super) path: PathBuf,
@@ -44,36 +53,27 @@ impl Segment {
     /// Creates and syncs an empty segment of `size` bytes. Removes the partial file if the disk is full.
     pub(super) async fn create(disk: &dyn Disk, dir: &Path, sequence: u64, size: u64, salt: u64) -> io::Result<Self> {
         let (_, at_once) = watch::channel(u64::MAX);
-        Self::create_at_pace(disk, dir, sequence, size, salt, at_once).await
+        Self::create_by(disk, dir, sequence, size, salt, Allocation::Zeros(at_once)).await
     }
 
-    /// Creates a segment like [`Segment::create`], but grows the file in small steps. The caller controls the pace by
-    /// raising the target size in `wanted`.
-    ///
-    /// Small steps keep log writes fast, because a concurrent sync waits for one step instead of the whole file.
-    pub(super) async fn create_at_pace(
+    /// Like [`Segment::create`], with a choice of how the space is allocated.
+    pub(super) async fn create_by(
         disk: &dyn Disk,
         dir: &Path,
         sequence: u64,
         size: u64,
         salt: u64,
-        mut wanted: watch::Receiver<u64>,
+        allocation: Allocation,
     ) -> io::Result<Self> {
         let path = Self::path_in(dir, sequence);
         let unfinished = disk::unfinished(&path);
         disk::remove_if_present(disk, &unfinished).await?;
         let file = disk.open(&unfinished, OpenMode::CreateNew).await?;
         let filled = async {
-            let mut filled = 0;
-            while filled + PIECE_BYTES < size {
-                // Wait until the log writer allows the file to grow. A closed channel means that no writer is competing
-                // for the disk, so continue at full speed.
-                drop(wanted.wait_for(|wanted| *wanted >= filled + PIECE_BYTES).await);
-                filled += wanted.borrow().saturating_sub(filled).clamp(PIECE_BYTES, STEP_BYTES_MAX).min(size - filled);
-                file.set_size(filled).await?;
-                file.sync().await?;
+            match allocation {
+                Allocation::Zeros(wanted) => fill(&*file, size, wanted).await?,
+                Allocation::Reserved => file.reserve(size).await?,
             }
-            file.set_size(size).await?;
             file.write_at(0, &record::encode_segment_header(sequence, salt)).await?;
             file.sync().await
         };
@@ -104,6 +104,20 @@ impl Segment {
         let salt = record::decode_segment_header(&bytes, sequence);
         Ok(salt.map(|salt| (Self { sequence, path, size, salt, file }, bytes)))
     }
+}
+
+/// Fills a file with `size` zeros, as fast as `wanted` allows.
+async fn fill(file: &dyn File, size: u64, mut wanted: watch::Receiver<u64>) -> io::Result<()> {
+    let mut filled = 0;
+    while filled + PIECE_BYTES < size {
+        // Wait until the log writer allows the file to grow. A closed channel means that no writer is competing for the
+        // disk, so continue at full speed.
+        drop(wanted.wait_for(|wanted| *wanted >= filled + PIECE_BYTES).await);
+        filled += wanted.borrow().saturating_sub(filled).clamp(PIECE_BYTES, STEP_BYTES_MAX).min(size - filled);
+        file.set_size(filled).await?;
+        file.sync().await?;
+    }
+    file.set_size(size).await
 }
 
 /// Reads a whole file into a zeroed buffer. All-zero chunks are not copied, so the OS does not allocate memory pages

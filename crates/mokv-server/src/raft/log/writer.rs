@@ -31,7 +31,7 @@ use super::mark::{Mark, MarkFile};
 use super::metrics::LogMetrics;
 use super::record::{self, RECORDS_AT, Record, State};
 use super::recovery::{Recovered, Written};
-use super::segment::{PIECE_BYTES, RecordLocation, Segment};
+use super::segment::{Allocation, PIECE_BYTES, RecordLocation, Segment};
 use super::tail::Tail;
 use super::{LogOptions, LogStatus};
 use crate::environment::disk::Disk;
@@ -215,6 +215,10 @@ struct Group {
 /// before the current segment is half full.
 const PACE: u64 = 3;
 
+/// If a segment's syncs write this many bytes on average, the next segment is not filled with zeros. That would double
+/// the bytes written, which costs such large syncs more than it saves them.
+const LARGE_SYNC_BYTES: u64 = 32 << 10;
+
 /// Number of recent segments that stay in the operating system's page cache, including the one being written.
 ///
 /// Older segments are evicted one by one. Otherwise, purging the log would free hundreds of megabytes of memory at
@@ -243,6 +247,8 @@ pub(super) struct Writer {
     segments: VecDeque<Written>,
     /// File offset of the next write in the current segment.
     offset: u64,
+    /// Number of syncs of the current segment.
+    syncs: u64,
     last_record: u64,
     synced_record: u64,
     /// The vote and commit position in the most recent state record.
@@ -279,6 +285,8 @@ impl Writer {
             requests,
             segments: recovered.segments,
             offset: recovered.offset,
+            // The syncs before a restart are unknown, so assume that each wrote one page.
+            syncs: recovered.offset / 4096,
             last_record: recovered.last_record,
             synced_record: recovered.last_record,
             state: recovered.state,
@@ -521,16 +529,18 @@ impl Writer {
         }
         let next = segment.sequence + 1;
         self.segments.push_back(Written { segment: Arc::new(segment), index_max: None });
-        self.offset = RECORDS_AT;
-        self.make_spare(next)?;
+        let has_large_syncs = self.offset >= self.syncs * LARGE_SYNC_BYTES;
+        (self.offset, self.syncs) = (RECORDS_AT, 0);
+        self.make_spare(next, has_large_syncs)?;
         self.encode(&state);
         Ok(())
     }
 
     /// Starts a background task that evicts an old segment from the page cache, and then allocates the next segment.
-    fn make_spare(&mut self, sequence: u64) -> Result<(), LogFailure> {
+    fn make_spare(&mut self, sequence: u64, has_large_syncs: bool) -> Result<(), LogFailure> {
         let (made, spare) = oneshot::channel();
         let (pace, wanted) = watch::channel(PACE * self.offset);
+        let allocation = if has_large_syncs { Allocation::Reserved } else { Allocation::Zeros(wanted) };
         let (shared, disk, dir) = (self.shared.clone(), self.disk.clone(), self.dir.clone());
         let (size, salt) = (self.options.segment_bytes, self.rng.next_u64());
         let old = self.segments.iter().nth_back(CACHED_SEGMENTS).map(|written| written.segment.clone());
@@ -538,7 +548,7 @@ impl Writer {
             if let Some(old) = old {
                 old.file.evict(old.size);
             }
-            let outcome = match Segment::create_at_pace(&*disk, &dir, sequence, size, salt, wanted).await {
+            let outcome = match Segment::create_by(&*disk, &dir, sequence, size, salt, allocation).await {
                 Ok(segment) => {
                     shared.set_room(true);
                     Ok(Some(segment))
@@ -579,7 +589,7 @@ impl Writer {
             self.spare = outcome?.map_or(Spare::Missing, Spare::Ready);
         }
         if let Spare::Missing = self.spare {
-            self.make_spare(self.current().sequence + 1)?;
+            self.make_spare(self.current().sequence + 1, false)?;
         }
         // Allocate the next segment at full speed, because appends are blocked until it exists.
         if let Spare::Making(_, pace) = &self.spare {
@@ -631,6 +641,7 @@ impl Writer {
             segment.file.sync().await.map_err(LogFailure::io("sync", &segment.path))?;
         }
         self.shared.metrics.synced(begin.elapsed());
+        self.syncs += 1;
         self.synced_record = self.last_record;
         Ok(())
     }
