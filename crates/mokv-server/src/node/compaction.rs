@@ -23,6 +23,13 @@ const TICK: Duration = Duration::from_millis(500);
 /// writes, but a restart would have more of the log to replay.
 const GROWTH_PART: u64 = 4;
 
+/// A store of large pairs waits until the log has grown by half its size. Replaying a large pair is about as fast as
+/// loading it from a snapshot, so the longer log costs a restart little.
+const LARGE_GROWTH_PART: u64 = 2;
+
+/// The average size of a pair, in bytes, from which [`LARGE_GROWTH_PART`] applies.
+const LARGE_PAIR_BYTES: u64 = 2 << 10;
+
 /// The leader keeps log entries for a lagging member only if the member has responded within this time.
 const HEARD_WITHIN: Duration = Duration::from_secs(10);
 
@@ -39,17 +46,19 @@ async fn keep_short(parts: Parts, snapshots: Snapshots, snapshot_log_bytes: u64,
         ticks.tick().await;
         let snapshot_bytes = snapshots.latest().map_or(0, |snapshot| snapshot.size);
         let backed_up = hold.borrow().unwrap_or(u64::MAX);
-        let growth = snapshot_log_bytes.max(allowed_growth(snapshot_bytes, parts.store.content_bytes()));
+        let (content_bytes, keys) = (parts.store.content_bytes(), parts.store.stats().keys);
+        let growth = snapshot_log_bytes.max(allowed_growth(snapshot_bytes, content_bytes, keys));
         compact_log(&parts, snapshot_bytes, growth, backed_up).await;
     }
 }
 
 /// Returns the number of bytes that may be added to the log before the next snapshot is due.
 ///
-/// Both arguments estimate the store's size, and the larger one is used. `snapshot_bytes` does not count keys added
+/// The first two arguments estimate the store's size, and the larger one is used. `snapshot_bytes` does not count keys added
 /// since the last snapshot, and `content_bytes` does not count sessions and leases.
-fn allowed_growth(snapshot_bytes: u64, content_bytes: u64) -> u64 {
-    snapshot_bytes.max(content_bytes) / GROWTH_PART
+fn allowed_growth(snapshot_bytes: u64, content_bytes: u64, keys: u64) -> u64 {
+    let has_large_pairs = content_bytes > keys * LARGE_PAIR_BYTES;
+    snapshot_bytes.max(content_bytes) / if has_large_pairs { LARGE_GROWTH_PART } else { GROWTH_PART }
 }
 
 /// Takes a snapshot once the log has grown by `growth` bytes, and purges old log entries.
@@ -101,8 +110,9 @@ mod tests {
 
     #[test]
     fn a_growing_store_waits_longer_for_its_snapshot() {
-        assert_eq!(allowed_growth(1200, 1150), 300, "keys were overwritten");
-        assert_eq!(allowed_growth(1200, 1600), 400, "keys were added");
+        assert_eq!(allowed_growth(1200, 1150, 10), 300, "keys were overwritten");
+        assert_eq!(allowed_growth(1200, 1600, 10), 400, "keys were added");
+        assert_eq!(allowed_growth(100_000, 100_000, 10), 50_000, "the pairs are large");
     }
 
     /// If memory overhead counted, tiny pairs could raise the limit faster than the log grows. A snapshot would then
@@ -113,7 +123,7 @@ mod tests {
         let (store, time) = (Store::new(), ClusterTime::default());
         store.apply(Position { term: 1, index: 1 }, time, &commands).expect("apply");
         let log_bytes = Batch::new(&commands, time).encoded().len() as u64;
-        assert!((1..log_bytes / 2).contains(&allowed_growth(0, store.content_bytes())));
+        assert!((1..log_bytes / 2).contains(&allowed_growth(0, store.content_bytes(), 1000)));
     }
 
     #[test]
