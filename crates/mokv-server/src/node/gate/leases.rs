@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::yield_now;
+use tokio::time::{Instant, sleep_until};
 
 use super::{Fresh, Gate};
 use crate::node::LeaseTime;
 use crate::node::error::CallError;
+use crate::node::leases::pace::{Pace, REMAINING_MIN};
 use crate::store::access::Needs;
 use crate::store::{KeyRange, Lease, Pair, Store};
 use crate::types::error::RequestError;
@@ -21,6 +23,19 @@ impl Gate {
     pub(crate) async fn keep_alive(&self, lease_id: u64) -> Result<Option<Duration>, RequestError> {
         self.node.check_has_data()?;
         self.node.keep_alive(&self.principal, lease_id, self.deadline).await
+    }
+
+    /// Like [`Gate::keep_alive`], for one renewal of a stream. It may wait briefly for those of other streams.
+    pub(crate) async fn keep_alive_at(&self, pace: &Pace, lease_id: u64) -> Result<Option<Duration>, RequestError> {
+        let has_time = |lease: Lease| self.node.remaining(lease.deadline) >= REMAINING_MIN;
+        if let Some(tick) = pace.request(Instant::now(), || self.node.options().wall_clock.now())
+            && self.node.store().lease(lease_id).is_some_and(has_time)
+        {
+            sleep_until(tick).await;
+        }
+        let kept = self.keep_alive(lease_id).await;
+        pace.answered(Instant::now());
+        kept
     }
 
     /// Asks the leader for the TTL and the remaining time of a lease. Returns `None` if the lease does not exist.

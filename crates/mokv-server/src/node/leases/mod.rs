@@ -3,10 +3,12 @@
 //! - [`cluster_clock`] provides the time by which keys and leases expire.
 //! - [`lessor`] tracks lease deadlines on the leader.
 //! - [`expiry`] removes expired keys and leases.
+//! - `pace` lets renewals share a log entry.
 
 pub mod cluster_clock;
 pub mod expiry;
 pub mod lessor;
+pub(crate) mod pace;
 
 use std::time::Duration;
 

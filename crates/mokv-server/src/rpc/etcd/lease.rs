@@ -11,6 +11,7 @@ use mokv_proto::etcd::etcdserverpb::{
 use tonic::{Code, Request, Response, Status};
 
 use super::{Etcd, error, unexpected, write};
+use crate::node::leases::pace::Pace;
 use crate::node::{Fresh, Gate};
 use crate::rpc::call::incoming::Requests;
 use crate::rpc::call::outgoing::Responses;
@@ -44,8 +45,8 @@ async fn each_key(gate: &Gate, fresh: Fresh, id: i64, mut take: impl FnMut(Bytes
 }
 
 impl Etcd {
-    async fn keep_alive(self, gate: Gate, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        let ttl = match gate.keep_alive(id.cast_unsigned()).await {
+    async fn keep_alive(self, gate: Gate, pace: Pace, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+        let ttl = match gate.keep_alive_at(&pace, id.cast_unsigned()).await {
             Err(RequestError::ReadTimeout { .. }) => return Err(error::error(Code::Unavailable, "no leader")),
             // A lease that no longer exists is reported with a TTL of 0 instead of an error.
             kept => kept?.map_or(0, seconds),
@@ -93,7 +94,8 @@ impl Etcd {
         request: Request<Requests<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Responses<LeaseKeepAliveResponse>>, Status> {
         let etcd = self.clone();
-        let keep_alive = move |gate, request: LeaseKeepAliveRequest| etcd.clone().keep_alive(gate, request.id);
+        let keep_alive =
+            move |gate, pace, request: LeaseKeepAliveRequest| etcd.clone().keep_alive(gate, pace, request.id);
         Ok(Response::new(keep_alives(self.gate(&request), request.into_inner(), keep_alive, self.stopping.clone())))
     }
 

@@ -8,6 +8,7 @@ use tonic::Status;
 
 use super::convert;
 use super::operations::Operations;
+use crate::node::leases::pace::Pace;
 use crate::node::{CallError, Gate};
 use crate::rpc::call::incoming::Requests;
 use crate::rpc::call::outgoing::Responses;
@@ -72,11 +73,12 @@ impl Operations {
 /// Answers one request of a `KeepLeaseAlive` stream.
 pub(super) async fn keep_alive(
     gate: Gate,
+    pace: Pace,
     request: api::KeepLeaseAliveRequest,
 ) -> Result<api::KeepLeaseAliveResponse, Status> {
     let lease_id = request.lease_id;
     convert::check_lease_id(lease_id)?;
-    Ok(api::KeepLeaseAliveResponse { lease_id, ttl_ms: gate.keep_alive(lease_id).await?.map_or(0, millis) })
+    Ok(api::KeepLeaseAliveResponse { lease_id, ttl_ms: gate.keep_alive_at(&pace, lease_id).await?.map_or(0, millis) })
 }
 
 /// Handles a stream of keep-alive requests and returns the responses in order. The stream ends on the first error, when
@@ -84,7 +86,7 @@ pub(super) async fn keep_alive(
 pub(in crate::rpc) fn keep_alives<Q, A, F>(
     gate: Gate,
     requests: Requests<Q>,
-    keep_alive: impl Fn(Gate, Q) -> F + Send + 'static,
+    keep_alive: impl Fn(Gate, Pace, Q) -> F + Send + 'static,
     stopping: watch::Receiver<bool>,
 ) -> Responses<A>
 where
@@ -92,9 +94,10 @@ where
     A: Send + 'static,
     F: Future<Output = Result<A, Status>> + Send + 'static,
 {
+    let pace = Pace::default();
     let answers = requests.map(move |request| {
         let kept = gate.budget().keep_briefly(KEEP_ALIVE_BYTES);
-        let answer = request.map(|request| keep_alive(gate.renewed(), request));
+        let answer = request.map(|request| keep_alive(gate.renewed(), pace.clone(), request));
         async move {
             let _kept = kept?;
             answer.map_err(|status| status::of_library(&status).unwrap_or(status))?.await

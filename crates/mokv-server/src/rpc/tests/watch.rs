@@ -468,7 +468,7 @@ async fn a_node_that_stops_ends_its_watches() {
 async fn a_node_that_is_killed_ends_its_watches() {
     let server = Running::start(Setup::default()).await;
     let watches = server.node.watches().clone();
-    let mut watcher = watches.watch(crate::store::KeyRange::all(), 0).expect("watch");
+    let mut watcher = watches.watch(crate::store::KeyRange::all(), 0);
     server.node.tasks().abort();
     let ended = soon(watcher.changes()).await;
     assert_eq!(ended, Err(crate::node::watches::WatchError::Stopping));
