@@ -24,7 +24,7 @@ const SWITCHES: &str = "\
 const IGNORED: [(&str, &str); 8] = [
     (
         "auto-compaction-mode auto-compaction-retention",
-        "mökv compacts its history by size: set MOKV_HISTORY_SIZE to change that",
+        "mökv keeps five minutes of history, or more if it is small: set MOKV_HISTORY_SIZE to change that",
     ),
     ("initial-cluster-token", "every new cluster gets a random ID"),
     ("enable-v2", "etcd's v2 API is not served"),

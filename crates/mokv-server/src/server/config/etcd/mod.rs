@@ -19,9 +19,6 @@ use crate::types::units::HostPort;
 /// etcd's default quota. It applies unless the process has a memory limit, from which a safer quota is derived.
 const QUOTA_BYTES: u64 = 2 << 30;
 
-/// Size of the history if the process has no memory limit. Kubernetes expects about five minutes of changes.
-const HISTORY_SIZE: &str = "512MiB";
-
 /// One of etcd's URLs.
 #[derive(Debug, Clone)]
 struct Url {
@@ -307,9 +304,7 @@ impl Translation {
             _ if has_room => self.set("memory-quota", QUOTA_BYTES, flag),
             _ => {}
         }
-        if has_room {
-            self.set("history-size", HISTORY_SIZE, "");
-        }
+
         for (flag, max) in [("max-request-bytes", MAX_REQUEST_BYTES_MAX), ("max-txn-ops", TXN_OPERATIONS_MAX as u64)] {
             let Some(limit) = self.number(flag)? else { continue };
             if limit > max {
