@@ -8,11 +8,15 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use mokv_proto::api;
 use mokv_proto::cluster::SetPrefixRequest;
 use mokv_proto::cluster::cluster_client::ClusterClient;
+use mokv_proto::etcd::etcdserverpb::compare::CompareResult;
 use mokv_proto::etcd::etcdserverpb::kv_client::KvClient as EtcdClient;
 use mokv_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mokv_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
-use mokv_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
+use mokv_proto::etcd::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+    WatchCreateRequest, WatchRequest, request_op, response_op,
+};
 use mokv_proto::etcd::v3lockpb::LockRequest;
 use mokv_proto::etcd::v3lockpb::lock_client::LockClient;
 use serde_json::Value;
@@ -97,6 +101,78 @@ async fn range_larger_than_the_account_is_sent_in_pieces() {
         assert_eq!(compressed.kvs, range.kvs[..limit as usize]);
     }
     server.owes_nothing().await;
+}
+
+fn read(range: RangeRequest) -> RequestOp {
+    RequestOp { request: Some(request_op::Request::RequestRange(range)) }
+}
+
+/// Returns the ranges of a transaction's response in order, without their headers.
+fn ranges_of(txn: TxnResponse) -> Vec<RangeResponse> {
+    let ranges = txn.responses.into_iter().flat_map(|op| match op.response {
+        Some(response_op::Response::ResponseRange(range)) => vec![RangeResponse { header: None, ..range }],
+        Some(response_op::Response::ResponseTxn(nested)) => ranges_of(nested),
+        other => panic!("{other:?}"),
+    });
+    ranges.collect()
+}
+
+#[tokio::test]
+async fn read_only_txn_larger_than_the_account_is_sent_in_pieces() {
+    for (keys, value_bytes) in [(3000, 8000), (110_000, 1)] {
+        let server = filled(keys, value_bytes).await;
+        let mut etcd = server.etcd().await;
+        let ranges = [
+            RangeRequest { limit: 3, revision: 100, ..all() },
+            all(),
+            RangeRequest { key: "missing".into(), ..RangeRequest::default() },
+            RangeRequest {
+                limit: 2,
+                sort_target: SortTarget::Mod.into(),
+                sort_order: SortOrder::Ascend.into(),
+                ..all()
+            },
+            RangeRequest { count_only: true, ..all() },
+        ];
+        let [past, whole, missing, oldest, count] = ranges.clone().map(read);
+        let never = Compare { key: "missing".into(), result: CompareResult::Greater.into(), ..Compare::default() };
+        let nested = TxnRequest { compare: vec![never], success: vec![past.clone()], failure: vec![missing, oldest] };
+        let nested = RequestOp { request: Some(request_op::Request::RequestTxn(nested)) };
+        let request = TxnRequest { success: vec![past, whole, nested, count], ..TxnRequest::default() };
+
+        let txn = etcd.txn(request).await.expect("a transaction").into_inner();
+        let revision = txn.header.map(|header| header.revision.cast_unsigned());
+        assert_eq!((txn.succeeded, revision), (true, Some(server.node.revision())));
+        let mut expected = Vec::new();
+        for range in ranges {
+            expected.push(RangeResponse { header: None, ..etcd.range(range).await.expect("a range").into_inner() });
+        }
+        assert!(expected[1].kvs.len() == keys && ranges_of(txn) == expected, "{keys} keys");
+        server.owes_nothing().await;
+    }
+}
+
+#[tokio::test]
+async fn doctor_names_a_client_that_was_compacted() {
+    let server = Running::start(Setup { history_bytes: 2000, ..Setup::default() }).await;
+    server.node.propose(Group::new(&vec![command::set("k/1", vec![0; 500]); 20])).await.expect("written");
+    let mut etcd = server.etcd().await;
+    assert_eq!(
+        etcd.range(RangeRequest { revision: 2, ..all() }).await.expect_err("compacted").code(),
+        Code::OutOfRange
+    );
+    let create = WatchCreateRequest { key: "k/1".into(), start_revision: 2, ..WatchCreateRequest::default() };
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let mut watch =
+        WatchClient::new(server.channel().await).watch(stream::iter([create])).await.expect("a watch").into_inner();
+    while !watch.message().await.expect("a response").expect("no end").canceled {}
+
+    let findings = server.node.diagnose(&Principal::Plain).await.findings;
+    let finding = findings.iter().find(|finding| finding.kind == "compacted_clients").expect("a finding");
+    for call in ["KV/Range", "Watch/Watch"] {
+        assert!(finding.evidence.iter().any(|line| line.contains(call) && line.contains("127.0.0.1")), "{finding:?}");
+    }
+    assert!(findings.iter().all(|finding| finding.kind != "expensive_requests"), "{findings:?}");
 }
 
 #[tokio::test]
