@@ -525,7 +525,7 @@ impl Cluster {
         // Stop monitoring the node, so that the shutdown of Raft and the log isn't reported as a failure.
         running.watchers.iter().for_each(AbortHandle::abort);
         // Call `shutdown` from outside the node's own tasks, because it aborts all of them.
-        drop(timeout_at(deadline, running.node.shutdown()).await);
+        drop(timeout_at(deadline, running.node.shutdown_for_restart(deadline)).await);
         let mut hosts = self.hosts();
         let slot = &mut hosts[host];
         if slot.starts != start || !matches!(slot.state, State::On(_)) {

@@ -15,6 +15,7 @@ use mokv_server::node::{Limits, NodeOptions};
 use mokv_server::raft::log::LogOptions;
 use mokv_server::raft::network::NetworkOptions;
 use mokv_server::raft::{LeaseOptions, RaftOptions};
+use mokv_server::store::RecentHistory;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
@@ -428,6 +429,7 @@ impl Plan {
             memory_quota: self.memory_quota,
             snapshot_log_bytes: self.snapshot_log_bytes,
             history_bytes: self.history_bytes,
+            recent_history: RecentHistory::SharedWithData(self.history_bytes),
             begins_with_permissions: self.auth,
             requires_tls: self.auth,
             ..NodeOptions::new(format!("node-{host}"), rpc_addr, "/data")
