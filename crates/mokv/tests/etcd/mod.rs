@@ -15,8 +15,12 @@ mod sides;
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use mokv_proto::etcd::etcdserverpb::request_op::Request;
 use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
-use mokv_proto::etcd::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+use mokv_proto::etcd::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+};
 use mokv_proto::etcd::mvccpb::Event;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -50,13 +54,13 @@ async fn grpc_responses_match_etcd() {
     let mut random = SmallRng::seed_from_u64(seed);
     for _ in 0..REVISIONS_READ {
         let revision = random.random_range(compacted.max(1)..=newest);
-        let everything =
-            RangeRequest { key: vec![0].into(), range_end: vec![0].into(), revision, ..Default::default() };
-        let call = Call::Range(everything);
+        let call = Call::Range(RangeRequest { revision, ..everything() });
         assert_eq!(ours.answer(&call).await, theirs.answer(&call).await, "seed {seed}, revision {revision}");
     }
-    let (our, their) =
-        (events(&mut ours, compacted + 1, newest).await, events(&mut theirs, compacted + 1, newest).await);
+    let (our, their) = (
+        events(&mut ours, &everything(), compacted + 1, newest).await,
+        events(&mut theirs, &everything(), compacted + 1, newest).await,
+    );
     assert!(!our.is_empty());
     for (number, (our, their)) in our.iter().zip(&their).enumerate() {
         assert_eq!(our, their, "seed {seed}, event {number}");
@@ -64,11 +68,60 @@ async fn grpc_responses_match_etcd() {
     assert_eq!(our.len(), their.len());
 }
 
-/// Collects all watch events from revision `from` through revision `to`.
-async fn events(side: &mut Side, from: i64, to: i64) -> Vec<Event> {
+fn everything() -> RangeRequest {
+    RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() }
+}
+
+/// Uses enough keys to split the store's pages, and enough changes to fill several groups of the history's segments.
+#[tokio::test]
+#[ignore = "needs etcd on the PATH"]
+async fn counts_old_reads_and_resumed_watches_of_many_keys_match_etcd() {
+    const KEYS: usize = 5000;
+    let seed = setting("MOKV_ETCD_SEED", 1);
+    let (mut ours, mut theirs, mut random) = (Side::mokv().await, Side::etcd().await, SmallRng::seed_from_u64(seed));
+    let key = |number: usize| Bytes::from(format!("{number:05}"));
+    let puts = |keys: std::ops::Range<usize>, value: usize| {
+        let put =
+            |number| Request::RequestPut(PutRequest { key: key(number), value: key(value), ..Default::default() });
+        let success = keys.map(|number| RequestOp { request: Some(put(number)) }).collect();
+        Call::Txn(TxnRequest { success, ..Default::default() })
+    };
+    let mut newest = 1;
+    for number in 0..setting("MOKV_ETCD_CALLS", 5_000) as usize / 2 {
+        let first = random.random_range(0..KEYS);
+        let end = first + random.random_range(1..100);
+        let revision = if random.random_bool(0.2) { 0 } else { random.random_range(1..=newest) };
+        let rest = RangeRequest { key: key(first), range_end: vec![0].into(), revision, ..Default::default() };
+        let call = match random.random_range(0..10) {
+            0..3 => puts(first..end, number),
+            3 => Call::Delete(DeleteRangeRequest { key: key(first), range_end: key(end), prev_kv: false }),
+            4..6 => Call::Range(RangeRequest { limit: random.random_range(1..600), ..rest }),
+            6 => Call::Range(RangeRequest { count_only: true, ..rest }),
+            7 => Call::Range(RangeRequest { range_end: Bytes::new(), ..rest }),
+            _ => {
+                // The last change is in the watched range, so that both watches know when they are done.
+                let (last, watched) =
+                    (puts(first..first + 1, number), RangeRequest { range_end: key(first + 3), ..rest });
+                assert_eq!(ours.answer(&last).await, theirs.answer(&last).await);
+                newest += 1;
+                let (from, to) = (revision.max(1), newest);
+                let (our, their) =
+                    (events(&mut ours, &watched, from, to).await, events(&mut theirs, &watched, from, to).await);
+                assert_eq!(our, their, "seed {seed}, call {number}: {watched:?}");
+                continue;
+            }
+        };
+        let (our, their) = (ours.answer(&call).await, theirs.answer(&call).await);
+        assert_eq!(our, their, "seed {seed}, call {number}: {call:?}");
+        newest = their.revision().unwrap_or(newest);
+    }
+}
+
+/// Collects the watch events of `keys` from revision `from` through revision `to`.
+async fn events(side: &mut Side, keys: &RangeRequest, from: i64, to: i64) -> Vec<Event> {
     let create = WatchCreateRequest {
-        key: vec![0].into(),
-        range_end: vec![0].into(),
+        key: keys.key.clone(),
+        range_end: keys.range_end.clone(),
         start_revision: from,
         prev_kv: true,
         ..WatchCreateRequest::default()
