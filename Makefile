@@ -3,14 +3,14 @@
 .DEFAULT_GOAL := quickstart
 .PHONY: help check fix reference binary verify test lint lint-variants lint-scripts docs oldest-rust deny sim soak mutants \
 	faults root-faults interop upgrade fuzz compat readme openapi redis-clients etcd-clients etcd-agreement console \
-	example bench compare compare-all failover hostile gray stability histories
+	example bench compare compare-all loads failover hostile gray stability histories
 
 # Number of seeds for `make sim`. Set SEED to replay a single seed instead.
 SEEDS ?= 500
 SEED ?=
 # Duration of `make soak`.
 MINUTES ?= 480
-# More arguments for the scripts of `make gray`, `make stability` and `make histories`, such as --help.
+# More arguments for the scripts of `make gray`, `make stability`, `make histories` and `make loads`, such as --help.
 ARGS ?=
 
 # The oldest supported Rust, as Cargo.toml states it.
@@ -178,6 +178,10 @@ compare-all: compare ## Also measure five nodes, delays of 1 and 5 ms (needs roo
 	$(compare) --seconds 1 --read-lease 20ms --only '^Range/(1|64)$$'
 	$(compare) --seconds 1 --read-lease 20ms --delay 5 --only '^Range/(1|64)$$'
 	tests/compare/growth.py $(built)/production/mokv --write docs/performance.md
+
+loads: ## Run the loads of Kubernetes, registries and locks on mökv and etcd, and update their plot (needs root, go and etcd)
+	cargo build --locked --profile production
+	tests/compare/etcd_loads.py $(built)/production/mokv --plot docs/images/loads.svg $(ARGS)
 
 failover: ## Count the acknowledged writes that Redis with Sentinel and mökv lose in failovers, and update docs/redis.md
 	$(call need,redis-server,apt-get install redis-server)

@@ -1,5 +1,6 @@
-"""Draws the calls per second of several stores as an SVG bar chart."""
+"""Draws benchmark results as SVG charts."""
 
+import math
 from html import escape
 
 # Sizes in pixels.
@@ -7,6 +8,7 @@ WIDTH, LABELS_WIDTH, BAR_WIDTH_MAX, LINE_HEIGHT, MARGIN = 720, 110, 520, 20, 16
 
 # The first store is mökv. The others are grey, because each bar has its store's name beside it.
 FIRST_COLOUR, OTHER_COLOUR = "#2563eb", "#9ca3af"
+LOSS_COLOUR = "#dc2626"
 
 
 def text(x: int, y: int, words: str, style: str = "") -> str:
@@ -29,6 +31,33 @@ def bar_chart(groups: dict[str, dict[str, float]]) -> str:
                 text(LABELS_WIDTH + width + 6, y, f"{speed:,.0f}"),
             ]
         y += LINE_HEIGHT + MARGIN
+    return document(parts, y)
+
+
+def ratio_chart(ratios: dict[str, tuple[float, float]]) -> str:
+    """Draws two bars for each row, which start at a ratio of 1 on a logarithmic axis. Ratios below 1 are red."""
+    one, per_doubling, bar_height = 300, 50, 7
+    top, bottom = MARGIN + 2 * LINE_HEIGHT, MARGIN + (2 + len(ratios)) * LINE_HEIGHT
+    title = "How many times better than etcd: speed (upper bar), and the servers' CPU time (lower bar)"
+    parts = [text(MARGIN, MARGIN, title)]
+    for doublings in range(-1, 8):
+        x = one + doublings * per_doubling
+        parts += [
+            text(x, top - LINE_HEIGHT, f"{2**doublings:g}", ' text-anchor="middle"'),
+            f'<line x1="{x}" x2="{x}" y1="{top}" y2="{bottom}" stroke="{"#e5e7eb" if doublings else "black"}"/>',
+        ]
+    for number, (row, pair) in enumerate(ratios.items()):
+        y = top + number * LINE_HEIGHT
+        ends = [one + round(per_doubling * max(-2, min(6.5, math.log2(ratio)))) for ratio in pair]
+        for place, (end, colour) in enumerate(zip(ends, (FIRST_COLOUR, OTHER_COLOUR), strict=True)):
+            box = f'x="{min(one, end)}" y="{y + 3 + place * bar_height}" width="{abs(end - one)}" height="{bar_height}"'
+            parts.append(f'<rect {box} fill="{colour if end >= one else LOSS_COLOUR}"/>')
+        parts += [text(MARGIN, y, row), text(max(one, *ends) + 6, y, f"{pair[0]:.1f} / {pair[1]:.1f}")]
+    return document(parts, bottom + MARGIN)
+
+
+def document(parts: list[str], y: int) -> str:
+    """Wraps the parts in an SVG document of height `y`."""
     head = (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{y}" viewBox="0 0 {WIDTH} {y}"'
         ' font-family="sans-serif" font-size="13">'
