@@ -380,7 +380,7 @@ pub const SETTINGS: &[Setting] = &[
         "SIZE",
         Some("64MiB"),
         "Take a snapshot once the log has grown by this size or by a quarter of the store's size, whichever is \
-         larger",
+         larger. With large values, it is half of the store's size",
     )
     .formerly("snapshot-log-size"),
     value("log-segment-size", "SIZE", Some("16MiB"), "Size of each Raft log segment file"),
@@ -427,7 +427,8 @@ pub const SETTINGS: &[Setting] = &[
         "SIZE",
         None,
         "Memory for the change history, in addition to memory-quota. The history serves reads at older revisions and \
-         watches that lag or start in the past [default: 64MiB, or less if memory-budget is small]",
+         watches that lag or start in the past [default: 64MiB or less, and beyond that the last five minutes as far \
+         as memory allows]",
     ),
     value(
         "request-timeout",
