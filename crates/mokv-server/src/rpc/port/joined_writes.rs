@@ -19,6 +19,9 @@ use tokio_util::io::poll_write_buf;
 /// Maximum number of buffered bytes. Larger writes bypass the buffer.
 const JOINED_BYTES_MAX: usize = 64 << 10;
 
+/// A write of this size is likely to be followed by more.
+const LARGE_BYTES: usize = 8 << 10;
+
 /// A connection that buffers small writes and sends them together. The writing task is woken when the buffer is ready
 /// to be sent, and must then call `flush` again.
 pub struct JoinedWrites<I> {
@@ -93,6 +96,11 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for JoinedWrites<I> {
         }
         if data.len() > JOINED_BYTES_MAX {
             return Pin::new(&mut self.io).poll_write(cx, data);
+        }
+        // Growing the buffer step by step would copy a large response a second time.
+        if data.len() >= LARGE_BYTES {
+            let room = JOINED_BYTES_MAX - self.waiting.len();
+            self.waiting.reserve(room);
         }
         self.waiting.extend_from_slice(data);
         Poll::Ready(Ok(data.len()))
