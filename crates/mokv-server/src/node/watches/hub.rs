@@ -1,13 +1,14 @@
 //! Tracks the keys that each watcher is waiting on, and determines which watchers to wake for a change. This module
 //! does no I/O.
 
-use std::collections::{BTreeMap, btree_map};
+use std::collections::BTreeMap;
 use std::mem;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
+use slab::Slab;
 use tokio::time::Instant;
 
 use super::ranges::RangeMap;
@@ -25,58 +26,53 @@ pub(super) struct Closed;
 pub(super) struct Hub {
     keys: BTreeMap<Bytes, Group>,
     ranges: RangeMap<Group>,
-    /// The last revision that the hub has processed. A watcher must catch up to this revision before it can wait.
+    /// The state of each watcher, by its ID.
+    states: Slab<State>,
+    /// The last revision that the hub has processed completely.
     position: u64,
-    next_id: u64,
-    watchers: usize,
     waiting: usize,
-    busy: Busy,
     is_closed: bool,
 }
 
-/// Maps the ID of each watcher that is reading or delivering changes to the time at which it was last caught up.
-type Busy = BTreeMap<u64, Instant>;
+enum State {
+    /// The watcher is reading or delivering changes. It was last caught up at `since`.
+    Busy { since: Instant },
+    /// The watcher is at index `place` of its group's list. `seen` may be ahead of the hub's position.
+    Waiting { seen: u64, waker: Waker, place: usize },
+    /// The watcher was woken by `revision`, and has not polled since.
+    Woken { revision: u64, since: Instant },
+}
 
 /// The watchers of one key or one range.
 #[derive(Default)]
 struct Group {
     members: usize,
-    waiting: BTreeMap<u64, Waiting>,
-    /// Maps the ID of each woken watcher to the revision that woke it. The entry is removed when the watcher next
-    /// polls.
-    woken: BTreeMap<u64, u64>,
-}
-
-struct Waiting {
-    /// The last revision that the watcher has seen. It may be ahead of the hub's position.
-    seen: u64,
-    waker: Waker,
+    waiting: Vec<usize>,
 }
 
 impl Group {
-    /// Wakes the waiting watchers that have not seen `revision`.
-    fn wake(&mut self, revision: u64, now: Instant, busy: &mut Busy, wakers: &mut Vec<Waker>) {
-        if self.waiting.is_empty() {
-            return;
-        }
-        for (id, waiting) in mem::take(&mut self.waiting) {
-            if waiting.seen < revision {
-                self.woken.insert(id, revision);
-                busy.insert(id, now);
-                wakers.push(waiting.waker);
-            } else {
-                self.waiting.insert(id, waiting);
+    /// Wakes each waiting watcher for which `woken_by` returns a revision. It is given what the watcher has seen.
+    fn wake(
+        &mut self,
+        states: &mut Slab<State>,
+        now: Instant,
+        wakers: &mut Vec<Waker>,
+        woken_by: impl Fn(u64) -> Option<u64>,
+    ) {
+        let mut kept = 0;
+        self.waiting.retain(|id| {
+            let State::Waiting { seen, place, .. } = &mut states[*id] else { unreachable!("the watcher is listed") };
+            let Some(revision) = woken_by(*seen) else {
+                *place = kept;
+                kept += 1;
+                return true;
+            };
+            if let State::Waiting { waker, .. } = mem::replace(&mut states[*id], State::Woken { revision, since: now })
+            {
+                wakers.push(waker);
             }
-        }
-    }
-
-    /// Wakes all waiting watchers, so that they read the history after `position` themselves.
-    fn wake_all(&mut self, position: u64, now: Instant, busy: &mut Busy, wakers: &mut Vec<Waker>) {
-        for (id, waiting) in mem::take(&mut self.waiting) {
-            self.woken.insert(id, waiting.seen.max(position) + 1);
-            busy.insert(id, now);
-            wakers.push(waiting.waker);
-        }
+            false
+        });
     }
 }
 
@@ -86,17 +82,15 @@ impl Hub {
         Self {
             keys: BTreeMap::new(),
             ranges: RangeMap::new(rng),
+            states: Slab::new(),
             position,
-            next_id: 0,
-            watchers: 0,
             waiting: 0,
-            busy: Busy::new(),
             is_closed: false,
         }
     }
 
     /// Registers a watcher for `range` and returns its ID.
-    pub(super) fn join(&mut self, range: &KeyRange, now: Instant) -> u64 {
+    pub(super) fn join(&mut self, range: &KeyRange, now: Instant) -> usize {
         match self.group(range) {
             Some(group) => group.members += 1,
             None => {
@@ -107,16 +101,13 @@ impl Hub {
                 }
             }
         }
-        self.watchers += 1;
-        self.next_id += 1;
-        self.busy.insert(self.next_id, now);
-        self.next_id
+        self.states.insert(State::Busy { since: now })
     }
 
     /// Unregisters a watcher.
-    pub(super) fn leave(&mut self, id: u64, range: &KeyRange) {
-        self.stop_waiting(id, range);
-        self.busy.remove(&id);
+    pub(super) fn leave(&mut self, id: usize, range: &KeyRange) {
+        self.unlist(id, range);
+        self.states.remove(id);
         let Some(group) = self.group(range) else { unreachable!("the watcher was already unregistered") };
         group.members -= 1;
         let is_empty = group.members == 0;
@@ -125,44 +116,44 @@ impl Hub {
             Some(key) => drop(self.keys.remove(key)),
             None => self.ranges.remove(range),
         }
-        self.watchers -= 1;
     }
 
-    /// Records that a watcher received a batch of changes. `are_last` is `true` if the batch brought the watcher up to
-    /// date.
-    pub(super) fn give(&mut self, id: u64, are_last: bool, now: Instant) {
-        match self.busy.entry(id) {
-            btree_map::Entry::Vacant(place) => drop(place.insert(now)),
-            btree_map::Entry::Occupied(mut since) if are_last => drop(since.insert(now)),
-            btree_map::Entry::Occupied(_) => {}
+    /// Records that a busy watcher has received the newest changes.
+    pub(super) fn caught_up(&mut self, id: usize, now: Instant) {
+        if let State::Busy { since } = &mut self.states[id] {
+            *since = now;
         }
     }
 
     /// Returns the number of watchers that have been lagging or stalled for at least `duration`.
     pub(super) fn behind_for(&self, duration: Duration, now: Instant) -> usize {
-        self.busy.values().filter(|since| now.duration_since(**since) >= duration).count()
+        let is_behind = |state: &State| match state {
+            State::Busy { since } | State::Woken { since, .. } => now.duration_since(*since) >= duration,
+            State::Waiting { .. } => false,
+        };
+        self.states.iter().filter(|(_, state)| is_behind(state)).count()
     }
 
     /// Polls for a change in `range` after revision `seen`. Returns the revision after which the watcher should resume
     /// reading.
-    pub(super) fn wait(&mut self, id: u64, range: &KeyRange, seen: u64, waker: &Waker) -> Poll<Result<u64, Closed>> {
+    pub(super) fn wait(&mut self, id: usize, range: &KeyRange, seen: u64, waker: &Waker) -> Poll<Result<u64, Closed>> {
         if self.is_closed {
             return Poll::Ready(Err(Closed));
         }
-        let position = self.position;
-        let Some(group) = self.group(range) else { unreachable!("an unregistered watcher cannot wait") };
-        if let Some(revision) = group.woken.remove(&id) {
-            return Poll::Ready(Ok(if mutant!(WatchSkipsRevision) { revision } else { revision - 1 }));
-        }
-        match group.waiting.entry(id) {
-            btree_map::Entry::Occupied(mut waiting) => waiting.get_mut().waker.clone_from(waker),
-            // The hub processed newer revisions while this watcher was not waiting, so the watcher must read them
-            // first.
-            btree_map::Entry::Vacant(_) if position > seen => return Poll::Ready(Ok(seen)),
-            btree_map::Entry::Vacant(place) => {
-                place.insert(Waiting { seen, waker: waker.clone() });
+        match &mut self.states[id] {
+            &mut State::Woken { revision, since } => {
+                self.states[id] = State::Busy { since };
+                return Poll::Ready(Ok(if mutant!(WatchSkipsRevision) { revision } else { revision - 1 }));
+            }
+            State::Waiting { waker: known, .. } => known.clone_from(waker),
+            // The hub processed newer changes while this watcher was not waiting, so the watcher must read them first.
+            State::Busy { .. } if self.position > seen => return Poll::Ready(Ok(seen)),
+            State::Busy { .. } => {
+                let Some(group) = self.group(range) else { unreachable!("an unregistered watcher cannot wait") };
+                let place = group.waiting.len();
+                group.waiting.push(id);
+                self.states[id] = State::Waiting { seen, waker: waker.clone(), place };
                 self.waiting += 1;
-                self.busy.remove(&id);
             }
         }
         Poll::Pending
@@ -170,14 +161,28 @@ impl Hub {
 
     /// Cancels a watcher's wait. Returns the revision after which it should resume reading, or `None` if it was not
     /// waiting.
-    pub(super) fn stop_waiting(&mut self, id: u64, range: &KeyRange) -> Option<u64> {
-        let position = self.position;
-        let group = self.group(range)?;
-        if let Some(waiting) = group.waiting.remove(&id) {
-            self.waiting -= 1;
-            return Some(waiting.seen.max(position));
+    pub(super) fn stop_waiting(&mut self, id: usize, range: &KeyRange, now: Instant) -> Option<u64> {
+        let (seen, since) = match self.states[id] {
+            State::Busy { .. } => return None,
+            State::Waiting { seen, .. } => (seen.max(self.position), now),
+            State::Woken { revision, since } => (revision - 1, since),
+        };
+        self.unlist(id, range);
+        self.states[id] = State::Busy { since };
+        Some(seen)
+    }
+
+    /// Takes a watcher off its group's list, if it is waiting.
+    fn unlist(&mut self, id: usize, range: &KeyRange) {
+        let State::Waiting { place, .. } = self.states[id] else { return };
+        let Some(group) = self.group(range) else { unreachable!("a waiting watcher has a group") };
+        group.waiting.swap_remove(place);
+        if let Some(&moved) = group.waiting.get(place)
+            && let State::Waiting { place: moved_place, .. } = &mut self.states[moved]
+        {
+            *moved_place = place;
         }
-        group.woken.remove(&id).map(|revision| revision - 1)
+        self.waiting -= 1;
     }
 
     /// Returns `true` if no watcher is waiting. The caller can then skip individual changes and just call
@@ -188,7 +193,7 @@ impl Hub {
 
     /// Returns the number of registered watchers.
     pub(super) fn watchers(&self) -> usize {
-        self.watchers
+        self.states.len()
     }
 
     /// Returns the last revision that the hub has processed.
@@ -198,11 +203,11 @@ impl Hub {
 
     /// Processes a change to `key`, adding the wakers of all affected watchers to `wakers`.
     pub(super) fn change(&mut self, key: &[u8], revision: u64, now: Instant, wakers: &mut Vec<Waker>) {
-        let before = wakers.len();
+        let (before, woken_by) = (wakers.len(), |seen| (seen < revision).then_some(revision));
         if let Some(group) = self.keys.get_mut(key) {
-            group.wake(revision, now, &mut self.busy, wakers);
+            group.wake(&mut self.states, now, wakers, woken_by);
         }
-        self.ranges.visit(key, |group| group.wake(revision, now, &mut self.busy, wakers));
+        self.ranges.visit(key, |group| group.wake(&mut self.states, now, wakers, woken_by));
         self.waiting -= wakers.len() - before;
     }
 
@@ -214,20 +219,22 @@ impl Hub {
     /// Skips to revision `position` after the hub has missed changes. Wakes all watchers, because any of them could be
     /// affected.
     pub(super) fn miss(&mut self, position: u64, now: Instant, wakers: &mut Vec<Waker>) {
-        self.wake_everybody(now, wakers);
+        self.wake_all(now, wakers);
         self.pass(position);
     }
 
     /// Closes the hub permanently and wakes all waiting watchers.
     pub(super) fn close(&mut self, now: Instant, wakers: &mut Vec<Waker>) {
         self.is_closed = true;
-        self.wake_everybody(now, wakers);
+        self.wake_all(now, wakers);
     }
 
-    fn wake_everybody(&mut self, now: Instant, wakers: &mut Vec<Waker>) {
-        let (position, busy) = (self.position, &mut self.busy);
-        self.keys.values_mut().for_each(|group| group.wake_all(position, now, busy, wakers));
-        self.ranges.visit_all(|group| group.wake_all(position, now, busy, wakers));
+    /// Wakes all waiting watchers, so that they read the history after the hub's position themselves.
+    pub(super) fn wake_all(&mut self, now: Instant, wakers: &mut Vec<Waker>) {
+        let (position, states) = (self.position, &mut self.states);
+        let mut wake = |group: &mut Group| group.wake(states, now, wakers, |seen| Some(seen.max(position) + 1));
+        self.keys.values_mut().for_each(&mut wake);
+        self.ranges.visit_all(wake);
         self.waiting = 0;
     }
 
@@ -249,7 +256,7 @@ mod tests {
         Hub::new(position, SmallRng::seed_from_u64(1))
     }
 
-    fn wait(hub: &mut Hub, id: u64, range: &KeyRange, seen: u64) -> Poll<Result<u64, Closed>> {
+    fn wait(hub: &mut Hub, id: usize, range: &KeyRange, seen: u64) -> Poll<Result<u64, Closed>> {
         hub.wait(id, range, seen, Waker::noop())
     }
 
@@ -297,17 +304,17 @@ mod tests {
         let mut hub = hub(7);
         let range = KeyRange::prefix("a");
         let id = hub.join(&range, Instant::now());
-        assert_eq!(hub.stop_waiting(id, &range), None);
+        assert_eq!(hub.stop_waiting(id, &range, Instant::now()), None);
         assert_eq!(wait(&mut hub, id, &range, 8), Poll::Pending);
-        assert_eq!(hub.stop_waiting(id, &range), Some(8));
+        assert_eq!(hub.stop_waiting(id, &range, Instant::now()), Some(8));
         assert_eq!(wait(&mut hub, id, &range, 8), Poll::Pending);
         change(&mut hub, "b", 9);
-        assert_eq!(hub.stop_waiting(id, &range), Some(9));
+        assert_eq!(hub.stop_waiting(id, &range, Instant::now()), Some(9));
         assert_eq!(wait(&mut hub, id, &range, 9), Poll::Pending);
         change(&mut hub, "b", 10);
         change(&mut hub, "a", 11);
         change(&mut hub, "a", 12);
-        assert_eq!(hub.stop_waiting(id, &range), Some(10));
+        assert_eq!(hub.stop_waiting(id, &range, Instant::now()), Some(10));
         hub.leave(id, &range);
         assert_eq!((hub.watchers(), hub.is_idle()), (0, true));
         assert!(hub.group(&range).is_none());
@@ -322,10 +329,9 @@ mod tests {
         let at = |seconds| began + Duration::from_secs(seconds);
         let behind = |hub: &Hub, now| hub.behind_for(Duration::from_secs(2), at(now));
         assert_eq!(behind(&hub, 9), 1, "the watcher has not polled yet");
-        hub.give(id, true, at(1));
-        hub.give(id, false, at(2));
+        hub.caught_up(id, at(1));
         assert_eq!((behind(&hub, 2), behind(&hub, 3)), (0, 1), "the watcher still has unread changes");
-        hub.give(id, true, at(3));
+        hub.caught_up(id, at(3));
         assert_eq!((behind(&hub, 4), behind(&hub, 5)), (0, 1), "the watcher has not consumed its changes");
         assert_eq!(wait(&mut hub, id, &range, 7), Poll::Pending);
         assert_eq!(behind(&hub, 9), 0);
@@ -351,5 +357,20 @@ mod tests {
         hub.close(Instant::now(), &mut wakers);
         assert_eq!(wakers.len(), 3);
         assert_eq!(wait(&mut hub, ids[1], &ranges[1], 20), Poll::Ready(Err(Closed)));
+    }
+
+    #[test]
+    fn others_are_still_woken_after_some_watchers_of_a_key_leave() {
+        let mut hub = hub(7);
+        let range = KeyRange::key("a");
+        let ids = [(); 5].map(|()| hub.join(&range, Instant::now()));
+        for id in ids {
+            assert_eq!(wait(&mut hub, id, &range, 7), Poll::Pending);
+        }
+        for id in [ids[0], ids[4], ids[2]] {
+            hub.leave(id, &range);
+        }
+        assert_eq!(change(&mut hub, "a", 8), 2);
+        assert_eq!([ids[1], ids[3]].map(|id| wait(&mut hub, id, &range, 7)), [Poll::Ready(Ok(7)); 2]);
     }
 }

@@ -198,7 +198,7 @@ async fn pass(store: &Store, range: &KeyRange, after: u64, search: &mut Option<S
 /// A subscription to the changes in one key range.
 pub struct Watcher {
     shared: Arc<Shared>,
-    id: u64,
+    id: usize,
     /// The user whose share this watcher counts towards.
     user: Option<Arc<str>>,
     range: KeyRange,
@@ -235,7 +235,9 @@ impl Watcher {
             let ends_revision = self.is_within && !self.cursor.is_within();
             if !changes.changes.is_empty() || ends_revision {
                 self.is_within = self.cursor.is_within();
-                self.shared.hub().give(self.id, changes.is_end, Instant::now());
+                if changes.is_end {
+                    self.shared.hub().caught_up(self.id, Instant::now());
+                }
                 return Ok(changes);
             }
             match changes.is_end {
@@ -305,10 +307,8 @@ impl Watcher {
         if !std::mem::take(&mut self.is_waiting) {
             return;
         }
-        let mut hub = self.shared.hub();
-        if let Some(seen) = hub.stop_waiting(self.id, &self.range) {
+        if let Some(seen) = self.shared.hub().stop_waiting(self.id, &self.range, Instant::now()) {
             self.cursor = Cursor::after(seen);
-            hub.give(self.id, false, Instant::now());
         }
     }
 }
