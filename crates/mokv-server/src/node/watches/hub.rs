@@ -30,6 +30,8 @@ pub(super) struct Hub {
     states: Slab<State>,
     /// The last revision that the hub has processed completely.
     position: u64,
+    /// The last revision of which the hub has processed any part. A watcher must have seen it before it can wait.
+    begun: u64,
     waiting: usize,
     is_closed: bool,
 }
@@ -84,6 +86,7 @@ impl Hub {
             ranges: RangeMap::new(rng),
             states: Slab::new(),
             position,
+            begun: position,
             waiting: 0,
             is_closed: false,
         }
@@ -147,7 +150,7 @@ impl Hub {
             }
             State::Waiting { waker: known, .. } => known.clone_from(waker),
             // The hub processed newer changes while this watcher was not waiting, so the watcher must read them first.
-            State::Busy { .. } if self.position > seen => return Poll::Ready(Ok(seen)),
+            State::Busy { .. } if self.begun > seen => return Poll::Ready(Ok(seen)),
             State::Busy { .. } => {
                 let Some(group) = self.group(range) else { unreachable!("an unregistered watcher cannot wait") };
                 let place = group.waiting.len();
@@ -209,11 +212,13 @@ impl Hub {
         }
         self.ranges.visit(key, |group| group.wake(&mut self.states, now, wakers, woken_by));
         self.waiting -= wakers.len() - before;
+        self.begun = self.begun.max(revision);
     }
 
     /// Marks all revisions up to `position` as processed.
     pub(super) fn pass(&mut self, position: u64) {
         self.position = self.position.max(position);
+        self.begun = self.begun.max(position);
     }
 
     /// Skips to revision `position` after the hub has missed changes. Wakes all watchers, because any of them could be
@@ -357,6 +362,16 @@ mod tests {
         hub.close(Instant::now(), &mut wakers);
         assert_eq!(wakers.len(), 3);
         assert_eq!(wait(&mut hub, ids[1], &ranges[1], 20), Poll::Ready(Err(Closed)));
+    }
+
+    #[test]
+    fn watcher_does_not_wait_for_a_revision_that_the_hub_has_begun() {
+        let mut hub = hub(7);
+        let range = KeyRange::key("a");
+        let id = hub.join(&range, Instant::now());
+        hub.change(b"a", 8, Instant::now(), &mut Vec::new());
+        hub.pass(7);
+        assert_eq!(wait(&mut hub, id, &range, 7), Poll::Ready(Ok(7)));
     }
 
     #[test]
