@@ -8,7 +8,7 @@
 #![allow(clippy::disallowed_methods)]
 
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -19,7 +19,7 @@ use openraft_rt::AsyncRuntime;
 use openraft_rt_tokio::TokioRuntime;
 use rand::rngs::{SmallRng, SysRng};
 use rand::{Rng, SeedableRng, TryRng};
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::task::{AbortHandle, JoinHandle, yield_now};
 
 use crate::environment::lock::Locked;
 
@@ -323,6 +323,12 @@ impl AsyncRuntime for NodeRuntime {
     {
         Ok(f())
     }
+}
+
+/// Returns `Pending`, and wakes the caller after the other runnable tasks have run. This is `yield_now` for a poll function.
+pub(crate) fn poll_again_later<T>(cx: &mut Context<'_>) -> Poll<T> {
+    let _: Poll<()> = pin!(yield_now()).poll(cx);
+    Poll::Pending
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! A client's watch, which ends when the client loses its permission.
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use tokio::sync::watch::Receiver;
 
@@ -40,21 +42,20 @@ impl Watch {
         &self.gate
     }
 
-    /// Waits for the next changes. See [`Watcher::changes`]. This method is cancel safe.
+    /// Waits for the next changes. This method is cancel safe.
     pub(crate) async fn changes(&mut self) -> Result<Changes, CallError> {
-        loop {
-            let changes = tokio::select! {
-                biased;
-                Ok(()) = self.access.changed() => None,
-                changes = self.watcher.changes() => Some(changes?),
-            };
-            if changes.is_none() || self.access.has_changed().unwrap_or(false) {
-                self.gate.require_watch(&self.range)?;
-            }
-            if let Some(changes) = changes {
-                return Ok(changes);
-            }
+        poll_fn(|cx| self.poll_changes(cx)).await
+    }
+
+    /// See [`Watcher::poll_changes`].
+    pub(crate) fn poll_changes(&mut self, cx: &mut Context<'_>) -> Poll<Result<Changes, CallError>> {
+        let polled = self.watcher.poll_changes(cx);
+        // Check afterwards. The changes may be newer than the permissions, and only a waiting watcher is woken for these.
+        if self.access.has_changed().unwrap_or(false) {
+            self.access.mark_unchanged();
+            self.gate.require_watch(&self.range)?;
         }
+        polled.map_err(CallError::from)
     }
 
     /// See [`Watcher::progress`].
@@ -63,7 +64,7 @@ impl Watch {
     }
 
     /// See [`Watcher::rest_of_revision`].
-    pub(crate) async fn rest_of_revision(&self) -> Size {
-        self.watcher.rest_of_revision().await
+    pub(crate) fn rest_of_revision(&self) -> impl Future<Output = Size> + use<> {
+        self.watcher.rest_of_revision()
     }
 }

@@ -13,10 +13,10 @@ mod ranges;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::future::poll_fn;
+
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::Waker;
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use tokio::task::yield_now;
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 use self::hub::{Closed, Hub};
 use crate::environment::lock::Locked;
-use crate::environment::runtime::Tasks;
+use crate::environment::runtime::{Tasks, poll_again_later};
 use crate::store::{Changes, ChunkLimit, Compacted, Cursor, KeyRange, Search, Size, Store, is_within_share};
 
 /// A watcher is reported as slow after it has been lagging for this long.
@@ -92,6 +92,7 @@ impl Watches {
         let watches = Self { shared };
         watches.shared.store.hold_large();
         tasks.spawn(release_large(tasks.clone(), watches.shared.clone()));
+        tasks.spawn(wake_when_access_changes(watches.shared.clone()));
         tasks.spawn(look_at_changes(EndOfTask(watches.clone())));
         watches
     }
@@ -105,7 +106,7 @@ impl Watches {
     pub async fn go_on(&self, range: &KeyRange, after: u64) -> Result<u64, Compacted> {
         match after >= self.shared.store.history().oldest {
             true => Ok(after),
-            false => pass(&self.shared.store, range, after, &mut None).await,
+            false => pass(&self.shared.store, range, after).await,
         }
     }
 
@@ -113,7 +114,7 @@ impl Watches {
     pub fn watch(&self, range: KeyRange, after: u64) -> Watcher {
         let id = self.shared.hub().join(&range, Instant::now());
         let (shared, cursor) = (self.shared.clone(), Cursor::after(after));
-        Watcher { shared, id, user: None, range, cursor, is_within: false, is_waiting: false, search: None }
+        Watcher { shared, id, user: None, range, cursor, is_within: false, is_at_end: false, search: None }
     }
 
     /// Counts a new watcher towards the share of `user`. `max` is the number of watchers that all users share.
@@ -168,6 +169,10 @@ impl Shared {
         self.by_user.locked()
     }
 
+    fn count_compacted(&self) {
+        self.compacted.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Runs `act` with the hub locked, then wakes the collected wakers after releasing the lock.
     fn wake(&self, act: impl FnOnce(&mut Hub, &mut Vec<Waker>)) {
         let mut wakers = Vec::new();
@@ -178,16 +183,10 @@ impl Shared {
 
 /// Checks that a watcher at revision `after` has not lost any changes in `range` to compaction. Returns the revision to
 /// resume from.
-///
-/// Progress is saved in `search`, so a cancelled call can be resumed.
-async fn pass(store: &Store, range: &KeyRange, after: u64, search: &mut Option<Search>) -> Result<u64, Compacted> {
+async fn pass(store: &Store, range: &KeyRange, after: u64) -> Result<u64, Compacted> {
+    let mut search = store.search_forgotten(after, range)?;
     loop {
-        let search_now = match search {
-            Some(search) => search,
-            None => search.insert(store.search_forgotten(after, range)?),
-        };
-        if let Some(seen) = search_now.step()? {
-            *search = None;
+        if let Some(seen) = search.step()? {
             return Ok(seen);
         }
         // Yield between steps, so that scanning a large range does not starve other tasks.
@@ -205,111 +204,98 @@ pub struct Watcher {
     cursor: Cursor,
     /// Whether the last batch of changes ended in the middle of a revision.
     is_within: bool,
-    /// Whether the hub lists this watcher as waiting. It still does after a wait has been cancelled.
-    is_waiting: bool,
-    /// Progress of the check for missed changes after a compaction. Stored here so that a cancelled call can resume the
-    /// check.
+    /// Whether the watcher has read all changes, so that it next waits in the hub.
+    is_at_end: bool,
+    /// Progress of the check for missed changes after a compaction.
     search: Option<Search>,
 }
 
 impl Watcher {
-    /// Waits for the next batch of changes. The batch is only empty if it completes a partially delivered revision that
+    /// Polls for the next batch of changes. The batch is only empty if it completes a partially delivered revision that
     /// has no more changes in the watched range.
-    ///
-    /// This method is cancel safe.
     ///
     /// # Errors
     ///
     /// See [`WatchError`].
-    pub async fn changes(&mut self) -> Result<Changes, WatchError> {
-        self.stop_waiting();
+    pub fn poll_changes(&mut self, cx: &mut Context<'_>) -> Poll<Result<Changes, WatchError>> {
         loop {
+            if self.is_at_end {
+                let woken = ready!(self.shared.hub().wait(self.id, &self.range, self.cursor.revision(), cx.waker()));
+                self.resume_after(woken.map_err(|Closed| WatchError::Stopping)?);
+            }
             let changes = match self.shared.store.changes(self.cursor, &self.range, ChunkLimit::default()) {
                 Ok(changes) => changes,
                 Err(compacted) => {
-                    self.pass_forgotten(compacted).await?;
+                    ready!(self.poll_past_forgotten(cx, compacted)).inspect_err(|_| self.shared.count_compacted())?;
                     continue;
                 }
             };
-            self.cursor = changes.next;
+            (self.cursor, self.is_at_end) = (changes.next, changes.is_end);
             let ends_revision = self.is_within && !self.cursor.is_within();
             if !changes.changes.is_empty() || ends_revision {
                 self.is_within = self.cursor.is_within();
                 if changes.is_end {
                     self.shared.hub().caught_up(self.id, Instant::now());
                 }
-                return Ok(changes);
+                return Poll::Ready(Ok(changes));
             }
-            match changes.is_end {
-                true => self.wait().await?,
-                false => {
-                    self.cursor = self.shared.store.skip_unrelated(self.cursor, &self.range);
-                    // Yield so that skipping many unrelated changes does not starve other tasks.
-                    yield_now().await;
-                }
+            if !changes.is_end {
+                self.cursor = self.shared.store.skip_unrelated(self.cursor, &self.range);
+                // Yield so that skipping many unrelated changes does not starve other tasks.
+                return poll_again_later(cx);
             }
         }
     }
 
     /// Measures the changes that are left of a partly delivered revision. Each counts with its old and its new value.
-    pub async fn rest_of_revision(&self) -> Size {
+    pub fn rest_of_revision(&self) -> impl Future<Output = Size> + use<> {
+        let (store, range) = (self.shared.store.clone(), self.range.clone());
         let (mut size, mut cursor, revision) = (Size::default(), self.cursor, self.cursor.revision() + 1);
-        while cursor.is_within()
-            && cursor.revision() < revision
-            && let Ok(changes) = self.shared.store.changes(cursor, &self.range, ChunkLimit::default())
-        {
-            for change in changes.changes.iter().filter(|change| change.revision == revision) {
-                let values = change.new.iter().chain(&change.old).map(|record| record.value.len());
-                size += Size::of_pair(&change.key, values.sum());
+        async move {
+            while cursor.is_within()
+                && cursor.revision() < revision
+                && let Ok(changes) = store.changes(cursor, &range, ChunkLimit::default())
+            {
+                for change in changes.changes.iter().filter(|change| change.revision == revision) {
+                    let values = change.new.iter().chain(&change.old).map(|record| record.value.len());
+                    size += Size::of_pair(&change.key, values.sum());
+                }
+                cursor = changes.next;
+                yield_now().await;
             }
-            cursor = changes.next;
-            yield_now().await;
+            size
         }
-        size
     }
 
     /// Moves the cursor past compacted revisions. Fails if any of them may have affected the watched range.
-    async fn pass_forgotten(&mut self, compacted: Compacted) -> Result<(), Compacted> {
-        let passed = match self.is_within {
-            true => Err(compacted),
-            false => pass(&self.shared.store, &self.range, self.cursor.revision(), &mut self.search).await,
+    fn poll_past_forgotten(&mut self, cx: &mut Context<'_>, compacted: Compacted) -> Poll<Result<(), Compacted>> {
+        if self.is_within {
+            return Poll::Ready(Err(compacted));
+        }
+        let search = match &mut self.search {
+            Some(search) => search,
+            none => none.insert(self.shared.store.search_forgotten(self.cursor.revision(), &self.range)?),
         };
-        let seen = passed.inspect_err(|_| {
-            self.shared.compacted.fetch_add(1, Ordering::Relaxed);
-        })?;
-        self.cursor = Cursor::after(seen);
-        Ok(())
+        let Some(seen) = search.step()? else { return poll_again_later(cx) };
+        self.search = None;
+        self.resume_after(seen);
+        Poll::Ready(Ok(()))
     }
 
-    async fn wait(&mut self) -> Result<(), WatchError> {
-        let Self { shared, id, range, cursor, is_waiting, .. } = self;
-        *is_waiting = true;
-        let seen = cursor.revision();
-        let woken = poll_fn(|cx| shared.hub().wait(*id, range, seen, cx.waker())).await;
-        *is_waiting = false;
-        let seen = woken.map_err(|Closed| WatchError::Stopping)?;
-        *cursor = Cursor::after(seen);
-        Ok(())
+    fn resume_after(&mut self, seen: u64) {
+        (self.cursor, self.is_at_end) = (Cursor::after(seen), false);
     }
 
-    /// Returns the revision up to which all watched changes have been delivered. Call this between calls to
-    /// [`Watcher::changes`].
+    /// Returns the revision up to which all watched changes have been delivered.
     ///
     /// Returns `None` if the watch starts at a future revision, or if a revision has only been partly delivered.
     pub fn progress(&mut self) -> Option<u64> {
-        self.stop_waiting();
+        let waited = self.shared.hub().stop_waiting(self.id, &self.range, Instant::now());
+        if let Some(seen) = waited {
+            self.resume_after(seen);
+        }
         let seen = self.cursor.revision();
         (!self.cursor.is_within() && seen <= self.shared.store.revision()).then_some(seen)
-    }
-
-    /// Ends a wait that was cancelled. Otherwise the hub would later send this watcher back to where that wait began.
-    fn stop_waiting(&mut self) {
-        if !std::mem::take(&mut self.is_waiting) {
-            return;
-        }
-        if let Some(seen) = self.shared.hub().stop_waiting(self.id, &self.range, Instant::now()) {
-            self.cursor = Cursor::after(seen);
-        }
     }
 }
 
@@ -363,6 +349,14 @@ async fn release_large(tasks: Tasks, shared: Arc<Shared>) {
         }
         // Sleep, so that this task is not woken by every write.
         sleep(LARGE_TICK).await;
+    }
+}
+
+/// Wakes all watchers whenever permissions change, so that those that have lost theirs end at once.
+async fn wake_when_access_changes(shared: Arc<Shared>) {
+    let mut access = shared.store.watch_access();
+    while access.changed().await.is_ok() {
+        shared.wake(|hub, wakers| hub.wake_all(Instant::now(), wakers));
     }
 }
 

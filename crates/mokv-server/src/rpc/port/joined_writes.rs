@@ -5,7 +5,7 @@
 //! can be sent in the same write.
 
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker, ready};
@@ -13,8 +13,9 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 use bytes::BytesMut;
 use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::task::yield_now;
 use tokio_util::io::poll_write_buf;
+
+use crate::environment::runtime::poll_again_later;
 
 /// Maximum number of buffered bytes. Larger writes bypass the buffer.
 const JOINED_BYTES_MAX: usize = 64 << 10;
@@ -61,9 +62,7 @@ impl<I: AsyncWrite + Unpin> JoinedWrites<I> {
         }
         if !self.is_turn_awaited {
             self.is_turn_awaited = true;
-            // Poll `yield_now` once to register the waker. The runtime triggers it after the other runnable tasks have
-            // run.
-            let _: Poll<()> = pin!(yield_now()).poll(&mut Context::from_waker(&self.turn_waker));
+            return poll_again_later(&mut Context::from_waker(&self.turn_waker));
         }
         Poll::Pending
     }

@@ -470,7 +470,7 @@ async fn a_node_that_is_killed_ends_its_watches() {
     let watches = server.node.watches().clone();
     let mut watcher = watches.watch(crate::store::KeyRange::all(), 0);
     server.node.tasks().abort();
-    let ended = soon(watcher.changes()).await;
+    let ended = soon(std::future::poll_fn(|cx| watcher.poll_changes(cx))).await;
     assert_eq!(ended, Err(crate::node::watches::WatchError::Stopping));
 }
 

@@ -1,36 +1,33 @@
 //! Implements etcd's `etcdserverpb.Watch` service, which multiplexes many watches over one stream.
-//!
-//! Each watch runs as a future that resolves with the next update and is then restarted. Cancelling a watch drops its
-//! future, so no further events are sent for it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod one;
+mod running;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::future::poll_fn;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{AbortHandle, Abortable, BoxFuture};
-use futures_util::stream::{self, FuturesUnordered};
-use futures_util::{FutureExt, StreamExt};
-use mokv_proto::etcd::etcdserverpb::watch_create_request::FilterType;
+use futures_util::{FutureExt, StreamExt, stream};
 use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use mokv_proto::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
-use mokv_proto::etcd::mvccpb::event::EventType;
-use mokv_proto::etcd::mvccpb::{Event, KeyValue};
-use tokio::sync::watch as tokio_watch;
 use tokio::task::yield_now;
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::range::{PAIR_BYTES, check_not_compacted};
-use super::{Etcd, pair, range};
+use self::one::{One, Update};
+use self::running::{Running, Step};
+use super::range::check_not_compacted;
+use super::{Etcd, range};
+use crate::environment::runtime::poll_again_later;
 use crate::node::account::{CALL_BYTES, Reservation};
 use crate::node::watches::WatchError;
-use crate::node::{CallError, Gate, Watch};
+use crate::node::{CallError, Gate};
 use crate::rpc::call::audit::Client;
 use crate::rpc::call::incoming::Requests;
 use crate::rpc::call::outgoing::Responses;
-use crate::rpc::kv::watch::at;
+use crate::store::Compacted;
 use crate::store::access::Needs;
-use crate::store::{Change, Changes, Compacted};
 
 /// The method name used for watch requests in the audit log.
 const CALL: &str = "etcdserverpb.Watch/Watch";
@@ -41,8 +38,11 @@ const NO_WATCH: i64 = -1;
 /// Up to this many watches of a stream run without taking turns of their own.
 const FEW_WATCHES: usize = 16;
 
-/// Interval between progress notifications for an idle watch. This is the interval that Kubernetes expects.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// One poll of a stream visits at most this many watches that have nothing to send.
+const IDLE_WATCHES_MAX: usize = 128;
+
+/// After this many events, a stream looks for new requests. Looking costs about as much as an event.
+const EVENTS_IN_A_ROW: usize = 16;
 
 /// The handlers of the methods. See `routes.rs`.
 impl Etcd {
@@ -59,11 +59,11 @@ impl Etcd {
             gate,
             sending: None,
             requests: Some(request.into_inner()),
-            running: BTreeMap::new(),
+            running: Running::new(),
             next_id: 0,
-            news: FuturesUnordered::new(),
+            events_in_a_row: 0,
             ready: VecDeque::new(),
-            ask: tokio_watch::Sender::default(),
+
             progress: None,
             is_over: false,
         };
@@ -80,19 +80,15 @@ struct Watches {
     /// Incoming requests. `None` once the client has closed its side of the stream, which leaves existing watches
     /// running.
     requests: Option<Requests<WatchRequest>>,
-    running: BTreeMap<i64, AbortHandle>,
+    running: Running<One>,
     next_id: i64,
-    news: FuturesUnordered<Abortable<News>>,
+    /// Number of events since the stream last looked for requests.
+    events_in_a_row: usize,
     /// Responses waiting to be sent to the client.
     ready: VecDeque<WatchResponse>,
-    /// Signals every watch on the stream to report its progress.
-    ask: tokio_watch::Sender<()>,
     progress: Option<Progress>,
     is_over: bool,
 }
-
-/// A watch that is waiting for its next update.
-type News = BoxFuture<'static, (Box<One>, Update)>;
 
 /// A client's progress request that is waiting for all watches to report their revision.
 struct Progress {
@@ -104,71 +100,31 @@ struct Progress {
 
 /// An event that wakes up the watch stream.
 enum Woken {
-    Update(Box<One>, Update),
+    Update(i64, Update),
     /// The client's next request, or `None` if the request stream has ended.
     Request(Option<Result<WatchRequest, Status>>),
     Stopping,
 }
 
-/// An update produced by a single watch.
-enum Update {
-    Changes {
-        events: Vec<Event>,
-        seen: u64,
-        is_part: bool,
-    },
-    /// The watch has no further events up to this revision.
-    Idle(u64),
-    /// Reply to a progress request: all events up to this revision have been delivered. `None` if the watch is partway
-    /// through the events of one revision.
-    Asked(Option<u64>),
-    Compacted(Compacted),
-    /// The events of this revision could never fit into one response.
-    TooLarge(u64),
-    Refused(Status),
-    Stopping,
-}
-
 impl Watches {
     async fn next(mut self: Box<Self>) -> Option<(Result<WatchResponse, Status>, Box<Self>)> {
-        let mut stopping = self.etcd.stopping.clone();
         while !self.is_over {
             if let Some(answer) = self.ready.pop_front() {
                 return Some((Ok(answer), self));
             }
             self.sending = None;
-            let Self { requests, news, .. } = &mut *self;
-            let request = async {
-                match requests {
-                    Some(requests) => requests.next().await,
-                    None => std::future::pending().await,
+            match self.wait().await {
+                Woken::Update(_, Update::Stopping) | Woken::Stopping => {
+                    self.is_over = true;
+                    return Some((Err(CallError::Stopping.into()), self));
                 }
-            };
-            let woken = tokio::select! {
-                biased;
-                _ = stopping.wait_for(|stopping| *stopping) => Woken::Stopping,
-                // Handle requests before events, so that a large backlog of events cannot delay creating or cancelling
-                // a watch.
-                request = request => Woken::Request(request),
-                Some(news) = news.next(), if !news.is_empty() => match news {
-                    Ok((_, Update::Stopping)) => Woken::Stopping,
-                    Ok((one, news)) => Woken::Update(one, news),
-                    // Skip a watch that has been cancelled.
-                    Err(_) => continue,
-                },
-            };
-            match woken {
-                Woken::Update(one, news) => self.take(one, news),
+                Woken::Update(id, update) => self.take(id, update),
                 Woken::Request(Some(Ok(request))) => Box::pin(self.answer(request)).await,
                 Woken::Request(Some(Err(refusal))) => {
                     self.is_over = true;
                     return Some((Err(refusal), self));
                 }
                 Woken::Request(None) => self.requests = None,
-                Woken::Stopping => {
-                    self.is_over = true;
-                    return Some((Err(CallError::Stopping.into()), self));
-                }
             }
             // Requests without a response and filtered events would not end this poll, and thousands may follow.
             if self.ready.is_empty() {
@@ -178,12 +134,36 @@ impl Watches {
         None
     }
 
+    async fn wait(&mut self) -> Woken {
+        let Self { etcd, gate, requests, running, events_in_a_row, .. } = self;
+        let mut update = poll_fn(|cx| poll_update(running, gate, cx));
+        if (1..EVENTS_IN_A_ROW).contains(events_in_a_row)
+            && let Poll::Ready(woken) = poll_fn(|cx| Poll::Ready(update.poll_unpin(cx))).await
+        {
+            return woken;
+        }
+        *events_in_a_row = 0;
+        let request = async {
+            match requests {
+                Some(requests) => requests.next().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = etcd.stopping.wait_for(|stopping| *stopping) => Woken::Stopping,
+            // Handle requests before events, so that a large backlog of events cannot delay creating or cancelling a
+            // watch.
+            request = request => Woken::Request(request),
+            woken = update => woken,
+        }
+    }
+
     async fn answer(&mut self, request: WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(create).await,
             Some(RequestUnion::CancelRequest(cancel)) => {
-                if let Some(running) = self.running.remove(&cancel.watch_id) {
-                    running.abort();
+                if self.running.remove(cancel.watch_id) {
                     self.forget_progress_of(cancel.watch_id);
                     let header = self.etcd.present_header();
                     let answer =
@@ -191,9 +171,13 @@ impl Watches {
                     self.ready.push_back(answer);
                 }
             }
-            Some(RequestUnion::ProgressRequest(_)) if !self.running.is_empty() => {
-                self.progress = Some(Progress { missing: self.running.keys().copied().collect(), seen: u64::MAX });
-                self.ask.send_replace(());
+            Some(RequestUnion::ProgressRequest(_)) if self.running.count() > 0 => {
+                let mut missing = BTreeSet::new();
+                for (id, one) in self.running.wake_all() {
+                    one.is_asked = true;
+                    missing.insert(id);
+                }
+                self.progress = Some(Progress { missing, seen: u64::MAX });
             }
             Some(RequestUnion::ProgressRequest(_)) | None => {}
         }
@@ -211,7 +195,7 @@ impl Watches {
             cancel_reason: reason.to_owned(),
             ..WatchResponse::default()
         };
-        if create.watch_id != 0 && self.running.contains_key(&create.watch_id) {
+        if create.watch_id != 0 && self.running.contains(create.watch_id) {
             return self.ready.push_back(refuse("mvcc: duplicate watch ID provided on the WatchStream"));
         }
         // Treat an empty key as `\0`, the smallest possible key.
@@ -247,7 +231,7 @@ impl Watches {
         };
         let id = match create.watch_id {
             0 => {
-                while self.running.contains_key(&self.next_id) {
+                while self.running.contains(self.next_id) {
                     self.next_id += 1;
                 }
                 self.next_id += 1;
@@ -260,22 +244,7 @@ impl Watches {
         let header = Some(self.etcd.header(newest));
         self.ready.push_back(WatchResponse { header, watch_id: id, created: true, ..WatchResponse::default() });
         match opened {
-            Ok((watch, kept)) => {
-                let progress_at = create.progress_notify.then(|| Instant::now() + PROGRESS_INTERVAL);
-                let asked = self.ask.subscribe();
-
-                self.run(Box::new(One {
-                    id,
-                    create,
-                    watch,
-                    asked,
-                    progress_at,
-                    parts: Vec::new(),
-                    gathered: None,
-                    _kept: kept,
-                }));
-            }
-
+            Ok((watch, kept)) => self.running.insert(id, One::new(create, watch, kept)),
             Err(compacted) => self.cancel_compacted(id, compacted),
         }
     }
@@ -292,17 +261,6 @@ impl Watches {
         let first = (compacted.oldest + 1).max(self.etcd.node.compacted_revision());
         let header = Some(ResponseHeader { revision: 0, ..self.etcd.header(0) });
         WatchResponse { header, watch_id, canceled: true, compact_revision: first.cast_signed(), ..Default::default() }
-    }
-
-    fn run(&mut self, one: Box<One>) {
-        let (abort, registration) = AbortHandle::new_pair();
-        self.running.insert(one.id, abort);
-        // A few watches cannot make one poll long, and timing them would slow down every event.
-        let news = match self.running.len() > FEW_WATCHES {
-            true => self.gate.budget().clone().in_turns(one.news().boxed()),
-            false => one.news().boxed(),
-        };
-        self.news.push(Abortable::new(news, registration));
     }
 
     fn forget_progress_of(&mut self, id: i64) {
@@ -323,14 +281,15 @@ impl Watches {
         }
     }
 
-    fn take(&mut self, mut one: Box<One>, news: Update) {
-        let id = one.id;
+    fn take(&mut self, id: i64, update: Update) {
         let mut answer = WatchResponse { watch_id: id, ..WatchResponse::default() };
-        match news {
-            Update::Changes { events, seen, is_part } => {
+        self.events_in_a_row += 1;
+        match update {
+            Update::Changes { events, seen, is_part, is_wanted, gathered } => {
                 self.etcd.node.watches().count_events(events.len());
-                self.sending = one.gathered.take();
-                if !events.is_empty() || one.create.fragment {
+                self.events_in_a_row += events.len().saturating_sub(1);
+                self.sending = gathered;
+                if is_wanted {
                     answer.header = Some(self.etcd.header(seen + u64::from(is_part)));
                     (answer.events, answer.fragment) = (events, is_part);
                     self.ready.push_back(answer);
@@ -352,138 +311,47 @@ impl Watches {
                 self.tell_progress();
             }
             Update::Compacted(compacted) => {
-                self.running.remove(&id);
+                self.running.remove(id);
                 self.forget_progress_of(id);
-                return self.cancel_compacted(id, compacted);
+                self.cancel_compacted(id, compacted);
             }
             // Report it like a compaction. Clients then list the keys again, and watch from a later revision.
             Update::TooLarge(revision) => {
                 let reason = "one revision has more events than this node can hold in memory: set fragment";
                 self.gate.budget().report(&format!("cancelled: {reason}"));
-                self.running.remove(&id);
+                self.running.remove(id);
                 self.forget_progress_of(id);
                 let cancelled = self.compacted(id, Compacted { oldest: revision });
-                return self.ready.push_back(WatchResponse { cancel_reason: reason.into(), ..cancelled });
+                self.ready.push_back(WatchResponse { cancel_reason: reason.into(), ..cancelled });
             }
             Update::Refused(refused) => {
                 Client::of(&self.gate).note_refusal(CALL, &refused);
-                self.running.remove(&id);
+                self.running.remove(id);
                 self.forget_progress_of(id);
                 (answer.header, answer.canceled) = (self.etcd.present_header(), true);
                 answer.cancel_reason = "etcdserver: permission denied".into();
-                return self.ready.push_back(answer);
+                self.ready.push_back(answer);
             }
             Update::Stopping => {}
         }
-        self.run(one);
     }
 }
 
-/// The state of a single watch on a stream.
-struct One {
-    id: i64,
-    create: WatchCreateRequest,
-    watch: Watch,
-    /// Notified when the client sends a progress request.
-    asked: tokio_watch::Receiver<()>,
-    /// When the next periodic progress notification is due.
-    progress_at: Option<Instant>,
-    /// Events buffered until the rest of their revision has been read.
-    parts: Vec<Event>,
-    /// Memory for `parts`.
-    gathered: Option<Reservation>,
-    /// Memory for the watch itself.
-    _kept: Reservation,
-}
-
-impl One {
-    async fn news(mut self: Box<Self>) -> (Box<Self>, Update) {
-        let news = loop {
-            enum Woken {
-                Changes(Result<Changes, CallError>),
-                Asked,
-                Idle,
-            }
-            let woken = tokio::select! {
-                biased;
-
-                changes = self.watch.changes() => Woken::Changes(changes),
-                _ = self.asked.changed() => Woken::Asked,
-                () = at(self.progress_at) => Woken::Idle,
-            };
-            match woken {
-                Woken::Changes(Err(CallError::Watch(WatchError::Compacted(compacted)))) => {
-                    break Update::Compacted(compacted);
-                }
-                Woken::Changes(Err(CallError::Watch(WatchError::Stopping))) => break Update::Stopping,
-                Woken::Changes(Err(refused)) => break Update::Refused(refused.into()),
-                Woken::Changes(Ok(changes)) => {
-                    let (is_part, seen) = (changes.next.is_within(), changes.next.revision());
-                    for change in changes.changes {
-                        let event = self.event(change);
-                        self.parts.extend(event);
-                    }
-                    // Send all events of a revision in one response, unless the client has enabled fragmentation.
-                    if !is_part || self.create.fragment {
-                        break Update::Changes { events: std::mem::take(&mut self.parts), seen, is_part };
-                    }
-                    if self.gathered.is_none() && !Box::pin(self.reserve_revision()).await {
-                        break Update::TooLarge(seen + 1);
-                    }
-                    yield_now().await;
-                }
-                Woken::Asked => break Update::Asked(self.watch.progress().filter(|_| self.parts.is_empty())),
-                Woken::Idle => {
-                    self.progress_at = Some(Instant::now() + PROGRESS_INTERVAL);
-                    if let Some(seen) = self.watch.progress().filter(|_| self.parts.is_empty()) {
-                        break Update::Idle(seen);
-                    }
-                }
-            }
+/// Polls the woken watches until one has an update.
+fn poll_update(running: &mut Running<One>, gate: &Gate, cx: &mut Context<'_>) -> Poll<Woken> {
+    // A few watches cannot make one poll long, and timing them would slow down every event.
+    let is_timed = running.count() > FEW_WATCHES;
+    let mut step = |cx: &mut Context<'_>| Poll::Ready(running.step(cx, One::poll_update));
+    for _ in 0..IDLE_WATCHES_MAX {
+        let stepped = match is_timed {
+            true => gate.budget().connection().poll_in_turn(cx, &mut Duration::default(), &mut step),
+            false => step(cx),
         };
-        if matches!(news, Update::Changes { .. }) {
-            self.progress_at = self.create.progress_notify.then(|| Instant::now() + PROGRESS_INTERVAL);
+        match ready!(stepped) {
+            Step::Ready(id, update) => return Poll::Ready(Woken::Update(id, update)),
+            Step::Nothing => {}
+            Step::Asleep => return Poll::Pending,
         }
-        (self, news)
     }
-
-    /// Reserves memory for the rest of a revision that must be sent in one response. Returns `false` if it could never
-    /// fit.
-    async fn reserve_revision(&mut self) -> bool {
-        let size = self.watch.rest_of_revision().await;
-        let values = if self.create.prev_kv { size.value_bytes } else { 0 };
-        let bytes = (size.keys as usize + self.parts.len()) * 2 * PAIR_BYTES + (size.key_bytes + values) as usize;
-        let fits = bytes <= self.watch.gate().budget().connection().account().single_bytes_max();
-        if fits {
-            self.gathered = Some(self.watch.gate().budget().reserve_all_results(bytes).await);
-        }
-        fits
-    }
-
-    /// Returns the value that `key` had before the transaction at `revision`. A transaction can write a key more than
-    /// once, so the value is taken from the first buffered event for that key and revision.
-    fn before(&self, key: &Bytes, revision: u64) -> Option<KeyValue> {
-        let is_meant = |kv: &KeyValue| kv.key == key && kv.mod_revision == revision.cast_signed();
-        self.parts.iter().find(|event| event.kv.as_ref().is_some_and(is_meant))?.prev_kv.clone()
-    }
-
-    /// Converts a change to an etcd event. Returns `None` if the watch's filters exclude it.
-    fn event(&self, change: Change) -> Option<Event> {
-        let Change { key, revision, new, old } = change;
-        let filter = if new.is_some() { FilterType::Noput } else { FilterType::Nodelete };
-        if self.create.filters().any(|filtered| filtered == filter) {
-            return None;
-        }
-        let prev_kv = match old.filter(|_| self.create.prev_kv) {
-            // The key was already written earlier in the same transaction, so report its value from before the
-            // transaction.
-            Some(old) if old.mod_revision == revision => self.before(&key, revision),
-            old => old.map(|old| pair(key.clone(), old)),
-        };
-        let (kind, kv) = match new {
-            Some(new) => (EventType::Put, pair(key, new)),
-            None => (EventType::Delete, KeyValue { key, mod_revision: revision.cast_signed(), ..KeyValue::default() }),
-        };
-        Some(Event { r#type: kind.into(), kv: Some(kv), prev_kv })
-    }
+    poll_again_later(cx)
 }

@@ -1,0 +1,179 @@
+//! The watches of one stream, and the order in which they are polled.
+//!
+//! Each watch is plain state with a waker of its own, so an event costs no allocation here. Only woken watches are
+//! polled, in the order in which they were woken.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker};
+
+use futures_util::task::AtomicWaker;
+
+use crate::environment::lock::Locked;
+
+/// Values by ID, each of which is polled when it has been woken.
+pub(super) struct Running<T> {
+    entries: BTreeMap<i64, Box<Entry<T>>>,
+    queue: Arc<Queue>,
+}
+
+struct Entry<T> {
+    value: T,
+    bell: Arc<Bell>,
+    waker: Waker,
+}
+
+/// The IDs that have been woken. It may list IDs that were removed since.
+#[derive(Default)]
+struct Queue {
+    ids: Mutex<VecDeque<i64>>,
+    stream: AtomicWaker,
+}
+
+/// Puts one ID into the queue when it is woken.
+struct Bell {
+    id: i64,
+    is_queued: AtomicBool,
+    queue: Arc<Queue>,
+}
+
+impl Bell {
+    /// Returns `false` if the ID was in the queue already.
+    fn enqueue(&self) -> bool {
+        let is_new = !self.is_queued.swap(true, Ordering::AcqRel);
+        if is_new {
+            self.queue.ids.locked().push_back(self.id);
+        }
+        is_new
+    }
+}
+
+impl Wake for Bell {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if self.enqueue() {
+            self.queue.stream.wake();
+        }
+    }
+}
+
+/// The result of polling the next woken value.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step<U> {
+    /// This ID's value was ready. It is polled again after the others.
+    Ready(i64, U),
+    /// The value had nothing, but others may.
+    Nothing,
+    /// No value is woken. The caller is woken with the next one.
+    Asleep,
+}
+
+impl<T> Running<T> {
+    pub(super) fn new() -> Self {
+        Self { entries: BTreeMap::new(), queue: Arc::default() }
+    }
+
+    pub(super) fn insert(&mut self, id: i64, value: T) {
+        let bell = Arc::new(Bell { id, is_queued: AtomicBool::new(false), queue: self.queue.clone() });
+        bell.enqueue();
+        self.entries.insert(id, Box::new(Entry { value, waker: bell.clone().into(), bell }));
+    }
+
+    /// Drops a value. Returns `false` if there was none.
+    pub(super) fn remove(&mut self, id: i64) -> bool {
+        let is_removed = self.entries.remove(&id).is_some();
+        // A client could otherwise fill the queue by creating and cancelling watches faster than they are polled.
+        let mut ids = self.queue.ids.locked();
+        if ids.len() > 2 * self.entries.len() {
+            let mut listed = BTreeSet::new();
+            ids.retain(|id| self.entries.contains_key(id) && listed.insert(*id));
+        }
+        is_removed
+    }
+
+    pub(super) fn contains(&self, id: i64) -> bool {
+        self.entries.contains_key(&id)
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Wakes all values, and returns them with their IDs.
+    pub(super) fn wake_all(&mut self) -> impl Iterator<Item = (i64, &mut T)> {
+        self.entries.iter_mut().map(|(id, entry)| {
+            entry.bell.enqueue();
+            (*id, &mut entry.value)
+        })
+    }
+
+    /// Polls the value that was woken first.
+    pub(super) fn step<U>(
+        &mut self,
+        cx: &Context<'_>,
+        poll: impl FnOnce(&mut T, &mut Context<'_>) -> Poll<U>,
+    ) -> Step<U> {
+        let mut ids = self.queue.ids.locked();
+        let Some(id) = ids.pop_front() else {
+            // The lock is still held, so no ID can arrive before the waker is known.
+            self.queue.stream.register(cx.waker());
+            return Step::Asleep;
+        };
+        drop(ids);
+        let Some(entry) = self.entries.get_mut(&id) else { return Step::Nothing };
+        entry.bell.is_queued.swap(false, Ordering::AcqRel);
+        let Poll::Ready(update) = poll(&mut entry.value, &mut Context::from_waker(&entry.waker)) else {
+            return Step::Nothing;
+        };
+        entry.bell.enqueue();
+        Step::Ready(id, update)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A value that is ready as many times as it says. It keeps its waker when it is not.
+    type Counter = (u32, Option<Waker>);
+
+    fn step(running: &mut Running<Counter>) -> Step<u32> {
+        running.step(&Context::from_waker(Waker::noop()), |(left, waker), cx| {
+            *waker = Some(cx.waker().clone());
+            let Some(next) = left.checked_sub(1) else { return Poll::Pending };
+            *left = next;
+            Poll::Ready(next)
+        })
+    }
+
+    #[test]
+    fn ready_values_take_turns_and_sleep_until_woken() {
+        let mut running = Running::new();
+        running.insert(7, (2, None));
+        running.insert(3, (1, None));
+        let steps = [(); 6].map(|()| step(&mut running));
+        let (nothing, ready) = (|| Step::Nothing, Step::Ready);
+        assert_eq!(steps, [ready(7, 1), ready(3, 0), ready(7, 0), nothing(), nothing(), Step::Asleep]);
+
+        let (left, waker) = &mut running.entries.get_mut(&3).expect("a value").value;
+        *left = 1;
+        [(); 3].map(|()| waker.as_ref().expect("a waker")).into_iter().for_each(Waker::wake_by_ref);
+        assert_eq!([(); 3].map(|()| step(&mut running)), [ready(3, 0), nothing(), Step::Asleep]);
+    }
+
+    #[test]
+    fn removed_values_do_not_pile_up_in_the_queue() {
+        let mut running = Running::new();
+        running.insert(0, (1, None));
+        for id in (1..1000).chain([5; 1000]) {
+            running.insert(id, (1, None));
+            assert!(running.remove(id));
+        }
+        assert!(running.queue.ids.locked().len() <= 2);
+        assert_eq!(step(&mut running), Step::Ready(0, 0));
+    }
+}
