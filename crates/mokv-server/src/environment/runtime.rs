@@ -19,6 +19,7 @@ use openraft_rt::AsyncRuntime;
 use openraft_rt_tokio::TokioRuntime;
 use rand::rngs::{SmallRng, SysRng};
 use rand::{Rng, SeedableRng, TryRng};
+use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle, yield_now};
 
 use crate::environment::lock::Locked;
@@ -322,6 +323,15 @@ impl AsyncRuntime for NodeRuntime {
         T: Send + 'static,
     {
         Ok(f())
+    }
+}
+
+/// Yields while the runtime has more runnable tasks than its threads' own queues hold, but only a few times.
+pub(crate) async fn yield_while_crowded() {
+    const YIELDS_MAX: usize = 8;
+    let runtime = Handle::current().metrics();
+    for _ in (0..YIELDS_MAX).take_while(|_| runtime.global_queue_depth() > 0) {
+        yield_now().await;
     }
 }
 

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::{Account, CALL_BYTES, ConnectionBudget, Part};
 use crate::environment::lock::Locked;
+use crate::environment::runtime::yield_while_crowded;
 
 /// Time that a connection may use in one turn.
 pub(super) const QUANTUM: Duration = Duration::from_millis(1);
@@ -42,9 +43,6 @@ const HEAD_START: Duration = Duration::from_millis(5);
 /// Maximum number of calls that are woken in one turn. If a thread's queue overflows, tokio moves half of its tasks to
 /// a queue that it rarely checks.
 const WOKEN_MAX: usize = 96;
-
-/// Maximum number of times that a turn is put off for tasks that other threads have woken.
-const DELAYS_MAX: usize = 8;
 
 pub(super) struct Turns {
     queue: Mutex<Queue>,
@@ -115,13 +113,11 @@ pub(super) fn start(account: &Account) {
 }
 
 async fn give_turns(account: Account) {
-    let (turns, runtime) = (&account.0.turns, Handle::current().metrics());
+    let turns = &account.0.turns;
     loop {
         // The runtime resumes this task only after it has run the other tasks and checked the sockets and timers.
         yield_now().await;
-        for _ in (0..DELAYS_MAX).take_while(|_| runtime.global_queue_depth() > 0) {
-            yield_now().await;
-        }
+        yield_while_crowded().await;
         let Some(budget) = turns.pop() else {
             turns.queued.notified().await;
             continue;

@@ -188,9 +188,16 @@ impl Hub {
         self.waiting -= 1;
     }
 
-    /// Returns `true` if no watcher is waiting. The caller can then skip individual changes and just call
-    /// [`Hub::pass`].
-    pub(super) fn is_idle(&self) -> bool {
+    /// Skips to revision `newest` if no watcher is waiting, and returns the new position. Nothing is missed, because each
+    /// watcher catches up from the history before it waits again.
+    pub(super) fn pass_if_idle(&mut self, newest: u64) -> Option<u64> {
+        self.is_idle().then(|| {
+            self.pass(newest);
+            self.position
+        })
+    }
+
+    fn is_idle(&self) -> bool {
         self.waiting == 0
     }
 

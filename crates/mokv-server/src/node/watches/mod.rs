@@ -12,7 +12,7 @@ mod hub;
 mod ranges;
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::{fmt, vec};
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 use self::hub::{Closed, Hub};
 use crate::environment::lock::Locked;
-use crate::environment::runtime::{Tasks, poll_again_later};
+use crate::environment::runtime::{Tasks, poll_again_later, yield_while_crowded};
 use crate::store::{Changes, ChunkLimit, Compacted, Cursor, KeyRange, Search, Size, Store, is_within_share};
 
 /// A watcher is reported as slow after it has been lagging for this long.
@@ -37,6 +37,9 @@ const LARGE_HELD_MAX: Duration = Duration::from_secs(60);
 /// Interval between checks for whether an oversized revision can be freed. Such a revision is too large for the change
 /// history, and is only kept so that watchers can finish reading it.
 const LARGE_TICK: Duration = Duration::from_millis(200);
+
+/// Number of watchers that are woken before the runtime's queue is checked.
+const WOKEN_AT_ONCE: usize = 32;
 
 /// Error that ends a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -131,7 +134,9 @@ impl Watches {
 
     /// Ends all current and future watches.
     pub fn close(&self) {
-        self.shared.wake(|hub, wakers| hub.close(Instant::now(), wakers));
+        let mut wakers = Vec::new();
+        self.shared.hub().close(Instant::now(), &mut wakers);
+        wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Adds `events` to the count of events sent to watchers.
@@ -174,10 +179,18 @@ impl Shared {
     }
 
     /// Runs `act` with the hub locked, then wakes the collected wakers after releasing the lock.
-    fn wake(&self, act: impl FnOnce(&mut Hub, &mut Vec<Waker>)) {
+    ///
+    /// They are woken no faster than they run. Heartbeats would otherwise queue behind thousands of connections.
+    async fn wake(&self, act: impl FnOnce(&mut Hub, &mut Vec<Waker>)) {
         let mut wakers = Vec::new();
         act(&mut self.hub(), &mut wakers);
-        wakers.into_iter().for_each(Waker::wake);
+        let mut rest = WakeOnDrop(wakers.into_iter());
+        for (woken, waker) in (1..).zip(&mut rest.0) {
+            waker.wake();
+            if woken % WOKEN_AT_ONCE == 0 {
+                yield_while_crowded().await;
+            }
+        }
     }
 }
 
@@ -317,6 +330,15 @@ impl Drop for Watcher {
     }
 }
 
+/// Guard that wakes the remaining watchers if their task is aborted. The hub no longer lists them as waiting.
+struct WakeOnDrop(vec::IntoIter<Waker>);
+
+impl Drop for WakeOnDrop {
+    fn drop(&mut self) {
+        self.0.by_ref().for_each(Waker::wake);
+    }
+}
+
 /// Guard that closes all watches when the notification task exits, so that watchers don't wait forever.
 struct EndOfTask(Watches);
 
@@ -356,7 +378,7 @@ async fn release_large(tasks: Tasks, shared: Arc<Shared>) {
 async fn wake_when_access_changes(shared: Arc<Shared>) {
     let mut access = shared.store.watch_access();
     while access.changed().await.is_ok() {
-        shared.wake(|hub, wakers| hub.wake_all(Instant::now(), wakers));
+        shared.wake(|hub, wakers| hub.wake_all(Instant::now(), wakers)).await;
     }
 }
 
@@ -367,7 +389,7 @@ async fn look_at_changes(watches: EndOfTask) {
     // This loop runs until the task is aborted, because the store keeps the sender alive.
     while progress.changed().await.is_ok() {
         let newest = progress.borrow_and_update().revision;
-        while !look(shared, &mut cursor, newest) {
+        while !look(shared, &mut cursor, newest).await {
             yield_now().await;
         }
     }
@@ -375,26 +397,22 @@ async fn look_at_changes(watches: EndOfTask) {
 
 /// Processes the next chunk of changes and wakes the affected watchers. `newest` is the store's current revision.
 /// Returns `true` if no changes remain.
-fn look(shared: &Shared, cursor: &mut Cursor, newest: u64) -> bool {
-    let mut hub = shared.hub();
-    if hub.is_idle() {
-        // No watcher is waiting, so skip to the newest revision. Nothing is missed, because each watcher catches up
-        // from the history before it waits again.
-        hub.pass(newest);
-        *cursor = Cursor::after(hub.position());
+async fn look(shared: &Shared, cursor: &mut Cursor, newest: u64) -> bool {
+    if let Some(position) = shared.hub().pass_if_idle(newest) {
+        *cursor = Cursor::after(position);
         return true;
     }
-    drop(hub);
     let Ok(changes) = shared.store.changes(*cursor, &KeyRange::all(), ChunkLimit::default()) else {
-        shared.wake(|hub, wakers| hub.miss(newest, Instant::now(), wakers));
+        shared.wake(|hub, wakers| hub.miss(newest, Instant::now(), wakers)).await;
         *cursor = Cursor::after(newest);
         return true;
     };
-    shared.wake(|hub, wakers| {
+    let process = |hub: &mut Hub, wakers: &mut Vec<Waker>| {
         let now = Instant::now();
         changes.changes.iter().for_each(|change| hub.change(&change.key, change.revision, now, wakers));
         hub.pass(changes.next.revision());
-    });
+    };
+    shared.wake(process).await;
     *cursor = changes.next;
     changes.is_end
 }
