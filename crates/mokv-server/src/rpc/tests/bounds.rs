@@ -153,6 +153,23 @@ async fn read_only_txn_larger_than_the_account_is_sent_in_pieces() {
 }
 
 #[tokio::test]
+async fn large_read_only_txn_arrives_whole_as_json() {
+    let server = filled(12_000, 100).await;
+    let all = r#""key":"ay8=","range_end":"azA=""#;
+    let ranges = [format!("{{{all}}}"), format!(r#"{{{all},"limit":1,"sort_target":"MOD","sort_order":"ASCEND"}}"#)];
+    let [whole, oldest] = ranges.each_ref().map(|range| format!(r#"{{"request_range":{range}}}"#));
+    let request = format!(r#"{{"success":[{whole},{{"request_txn":{{"success":[{oldest}]}}}}]}}"#);
+    let json = async |path, body: &str| serde_json::from_str::<Value>(&server.post(path, body).await.1).expect("JSON");
+    let txn = json("/v3/kv/txn", &request).await;
+    let found = [&txn["responses"][0], &txn["responses"][1]["response_txn"]["responses"][0]];
+    for (range, found) in ranges.iter().zip(found) {
+        let (found, expected) = (&found["response_range"], json("/v3/kv/range", range).await);
+        assert!(found["kvs"] == expected["kvs"] && found["more"] == expected["more"], "{range}");
+        assert_eq!(found["count"], "12000");
+    }
+}
+
+#[tokio::test]
 async fn doctor_names_a_client_that_was_compacted() {
     let server = Running::start(Setup { history_bytes: 2000, ..Setup::default() }).await;
     server.node.propose(Group::new(&vec![command::set("k/1", vec![0; 500]); 20])).await.expect("written");

@@ -21,17 +21,24 @@ pub(super) struct Object {
     kind: MessageDescriptor,
     /// The number of the latest field, and whether it is a list.
     latest: Option<(u32, bool)>,
+    /// The nested object whose fields are still arriving, and the number of bytes that it lacks.
+    open: Option<(Box<Object>, usize)>,
 }
 
 impl Object {
     pub(super) fn begin(kind: MessageDescriptor, text: &mut Vec<u8>) -> Self {
         text.push(b'{');
-        Self { kind, latest: None }
+        Self { kind, latest: None, open: None }
     }
 
-    /// Appends whole protobuf fields. The items of a list must follow each other, as prost encodes them.
+    /// Appends protobuf fields. A nested message may end in a later call, but no other field. The items of a list must
+    /// follow each other, as prost encodes them.
     pub(super) fn add(&mut self, mut fields: Bytes, text: &mut Vec<u8>) -> Result<(), Status> {
         while !fields.is_empty() {
+            if let Some((object, missing)) = self.open.take() {
+                self.add_nested(object, missing, fields.split_to(missing.min(fields.len())), text)?;
+                continue;
+            }
             let encoded = fields.split_to(leading_fields(&fields, 1, 0));
             let mut content = encoded.clone();
             let (number, _) = decode_key(&mut content).map_err(failed)?;
@@ -41,17 +48,32 @@ impl Object {
                 self.add_plain(encoded, text)?;
                 continue;
             };
-            decode_varint(&mut content).map_err(failed)?;
-            if content.len() > DECODED_BYTES_MAX {
-                let mut object = Self::begin(nested, text);
-                object.add(content, text)?;
-                object.end(text);
+            let length = decode_varint(&mut content).map_err(failed)? as usize;
+            if length > DECODED_BYTES_MAX.min(content.len()) {
+                self.add_nested(Box::new(Self::begin(nested, text)), length, content, text)?;
             } else {
                 let message = DynamicMessage::decode(nested, content).map_err(failed)?;
                 message
                     .serialize_with_options(&mut serde_json::Serializer::new(&mut *text), &OPTIONS)
                     .map_err(failed)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Appends `fields` to a nested object that lacks `missing` bytes. It stays open until it has them all.
+    fn add_nested(
+        &mut self,
+        mut object: Box<Self>,
+        missing: usize,
+        fields: Bytes,
+        text: &mut Vec<u8>,
+    ) -> Result<(), Status> {
+        let missing = missing - fields.len();
+        object.add(fields, text)?;
+        match missing {
+            0 => object.end(text),
+            _ => self.open = Some((object, missing)),
         }
         Ok(())
     }
