@@ -62,6 +62,7 @@ impl Etcd {
             running: Running::new(),
             next_id: 0,
             events_in_a_row: 0,
+            unfinished: None,
             ready: VecDeque::new(),
 
             progress: None,
@@ -84,6 +85,8 @@ struct Watches {
     next_id: i64,
     /// Number of events since the stream last looked for requests.
     events_in_a_row: usize,
+    /// The watch whose last response was a fragment. etcd's client loses events if any other response comes next.
+    unfinished: Option<i64>,
     /// Responses waiting to be sent to the client.
     ready: VecDeque<WatchResponse>,
     progress: Option<Progress>,
@@ -135,7 +138,12 @@ impl Watches {
     }
 
     async fn wait(&mut self) -> Woken {
-        let Self { etcd, gate, requests, running, events_in_a_row, .. } = self;
+        let Self { etcd, gate, requests, running, events_in_a_row, unfinished, .. } = self;
+        if let Some(id) = *unfinished
+            && let Some(one) = running.get_mut(id)
+        {
+            return Woken::Update(id, poll_fn(|cx| one.poll_update(cx)).await);
+        }
         let mut update = poll_fn(|cx| poll_update(running, gate, cx));
         if (1..EVENTS_IN_A_ROW).contains(events_in_a_row)
             && let Poll::Ready(woken) = poll_fn(|cx| Poll::Ready(update.poll_unpin(cx))).await
@@ -263,6 +271,13 @@ impl Watches {
         WatchResponse { header, watch_id, canceled: true, compact_revision: first.cast_signed(), ..Default::default() }
     }
 
+    /// Drops a watch that has failed.
+    fn end(&mut self, id: i64) {
+        self.running.remove(id);
+        self.unfinished = None;
+        self.forget_progress_of(id);
+    }
+
     fn forget_progress_of(&mut self, id: i64) {
         if let Some(progress) = &mut self.progress {
             progress.missing.remove(&id);
@@ -289,6 +304,7 @@ impl Watches {
                 self.etcd.node.watches().count_events(events.len());
                 self.events_in_a_row += events.len().saturating_sub(1);
                 self.sending = gathered;
+                self.unfinished = is_part.then_some(id);
                 if is_wanted {
                     answer.header = Some(self.etcd.header(seen + u64::from(is_part)));
                     (answer.events, answer.fragment) = (events, is_part);
@@ -311,23 +327,20 @@ impl Watches {
                 self.tell_progress();
             }
             Update::Compacted(compacted) => {
-                self.running.remove(id);
-                self.forget_progress_of(id);
+                self.end(id);
                 self.cancel_compacted(id, compacted);
             }
             // Report it like a compaction. Clients then list the keys again, and watch from a later revision.
             Update::TooLarge(revision) => {
                 let reason = "one revision has more events than this node can hold in memory: set fragment";
                 self.gate.budget().report(&format!("cancelled: {reason}"));
-                self.running.remove(id);
-                self.forget_progress_of(id);
+                self.end(id);
                 let cancelled = self.compacted(id, Compacted { oldest: revision });
                 self.ready.push_back(WatchResponse { cancel_reason: reason.into(), ..cancelled });
             }
             Update::Refused(refused) => {
                 Client::of(&self.gate).note_refusal(CALL, &refused);
-                self.running.remove(id);
-                self.forget_progress_of(id);
+                self.end(id);
                 (answer.header, answer.canceled) = (self.etcd.present_header(), true);
                 answer.cancel_reason = "etcdserver: permission denied".into();
                 self.ready.push_back(answer);

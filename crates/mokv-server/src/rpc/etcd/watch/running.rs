@@ -99,6 +99,10 @@ impl<T> Running<T> {
         self.entries.contains_key(&id)
     }
 
+    pub(super) fn get_mut(&mut self, id: i64) -> Option<&mut T> {
+        Some(&mut self.entries.get_mut(&id)?.value)
+    }
+
     pub(super) fn count(&self) -> usize {
         self.entries.len()
     }
