@@ -4,7 +4,9 @@ use futures_util::stream;
 use mokv_proto::etcd::etcdserverpb::kv_client::KvClient;
 use mokv_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
-use mokv_proto::etcd::etcdserverpb::{DeleteRangeRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use mokv_proto::etcd::etcdserverpb::{
+    DeleteRangeRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
 use tonic::Streaming;
 
 use super::{Running, Setup};
@@ -49,4 +51,20 @@ async fn nothing_comes_between_the_fragments_of_a_revision() {
         fragments += usize::from(answer.fragment);
     }
     assert!(fragments >= 3, "{fragments} fragments");
+}
+
+#[tokio::test]
+async fn progress_does_not_overtake_the_events_of_a_newer_watch() {
+    let server = filled().await;
+    let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
+    let mut answers = open(&server, vec![create(0), progress, create(1)]).await;
+    let (mut created, mut events) = (0, 0);
+    loop {
+        let answer = next(&mut answers).await;
+        if answer.watch_id == -1 {
+            return assert!(created == 1 || events == KEYS, "{created} watches got {events} events");
+        }
+        created += usize::from(answer.created);
+        events += answer.events.len();
+    }
 }

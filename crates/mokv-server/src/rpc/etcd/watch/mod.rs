@@ -252,7 +252,15 @@ impl Watches {
         let header = Some(self.etcd.header(newest));
         self.ready.push_back(WatchResponse { header, watch_id: id, created: true, ..WatchResponse::default() });
         match opened {
-            Ok((watch, kept)) => self.running.insert(id, One::new(create, watch, kept)),
+            Ok((watch, kept)) => {
+                let mut one = One::new(create, watch, kept);
+                // Clients apply a progress notification to all watches that they know, so it must wait for this one too.
+                if let Some(progress) = &mut self.progress {
+                    progress.missing.insert(id);
+                    one.is_asked = true;
+                }
+                self.running.insert(id, one);
+            }
             Err(compacted) => self.cancel_compacted(id, compacted),
         }
     }
