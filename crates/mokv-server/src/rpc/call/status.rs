@@ -180,12 +180,12 @@ fn rejected(rejection: Rejection) -> Status {
             Code::ResourceExhausted,
             "TOO_MANY_LEASES",
             "the cluster has reached its limit of leases, which is one for each 256 bytes of memory-quota, or 100,000 \
-             until all members are upgraded: revoke unused leases, or raise memory-budget",
+             until all members are upgraded: revoke unused leases, or raise the quota",
         ),
         Rejection::LeaseShareUsed => plain(
             Code::ResourceExhausted,
             "TOO_MANY_LEASES",
-            "your user's share of the cluster's leases is used up: revoke unused leases, or raise memory-budget",
+            "your user's share of the cluster's leases is used up: revoke unused leases, or raise the quota",
         ),
         Rejection::TooManyKeys => plain(
             Code::ResourceExhausted,

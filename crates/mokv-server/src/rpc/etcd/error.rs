@@ -83,7 +83,7 @@ fn status(failure: &RequestError) -> Status {
             "request is too large: its results would exceed 16 MiB. Use smaller ranges, or do not ask for prev_kv",
         ),
         RequestError::Rejected(Rejection::TooManyLeases | Rejection::LeaseShareUsed) => {
-            error(Code::ResourceExhausted, &format!("too many requests: {}", Status::from(failure.clone()).message()))
+            error(Code::ResourceExhausted, "too many requests")
         }
         RequestError::Unauthenticated(_) => error(Code::Unauthenticated, "invalid auth token"),
         RequestError::PermissionDenied(_) => error(Code::PermissionDenied, "permission denied"),
@@ -143,6 +143,7 @@ mod tests {
     fn error_messages_match_etcd() {
         let text = |failure| status(&failure).message().to_owned();
         assert_eq!(text(RequestError::Rejected(Rejection::LeaseNotFound)), "etcdserver: requested lease not found");
+        assert_eq!(text(RequestError::Rejected(Rejection::TooManyLeases)), "etcdserver: too many requests");
         assert_eq!(text(RequestError::DiskFull), "etcdserver: mvcc: database space exceeded");
         let unknown = status(&RequestError::OutcomeUnknown { reason: "the leader was lost".into() });
         assert_eq!((unknown.code(), unknown.message()), (Code::Unavailable, "etcdserver: request timed out"));
