@@ -44,6 +44,7 @@ use std::time::Duration;
 use mokv_proto::internal;
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
+use openraft::errors::Fatal;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
 use openraft::raft::AppendEntriesRequest;
@@ -349,14 +350,18 @@ impl Raft {
 
     /// Starts building a snapshot in the background.
     pub async fn start_snapshot(&self) {
-        if let Err(fatal) = self.raft.trigger().snapshot().await {
+        if let Err(fatal) = self.raft.trigger().snapshot().await
+            && fatal != Fatal::Stopped
+        {
             tracing::warn!(%fatal, "could not start a snapshot");
         }
     }
 
     /// Purges log entries up to `index`. Entries that are not yet in a snapshot are kept.
     pub async fn purge(&self, index: u64) {
-        if let Err(fatal) = self.raft.trigger().purge_log(index).await {
+        if let Err(fatal) = self.raft.trigger().purge_log(index).await
+            && fatal != Fatal::Stopped
+        {
             tracing::warn!(%fatal, "could not purge the Raft log");
         }
     }
