@@ -54,14 +54,16 @@ impl HistoryFile {
         self.data_dir.snapshot_dir().join(FILE_NAME)
     }
 
-    fn cluster_id(&self) -> String {
-        self.data_dir.identity().cluster_id.unwrap_or_default()
+    /// Identifies the node's latest start. A release that ignores the file may have run since it was saved, and may have
+    /// purged values that the file still holds.
+    fn start(&self) -> u64 {
+        self.data_dir.identity().incarnations.start().number
     }
 
     /// Saves as much of the history as can be written before `deadline`. A failure is only logged.
     pub(super) async fn save(&self, store: &Store, deadline: Instant) {
         let Some(history) = store.copy_history() else { return };
-        let (disk, path, head) = (self.disk.clone(), self.path(), history.head(self.cluster_id()));
+        let (disk, path, head) = (self.disk.clone(), self.path(), history.head(self.start()));
         let saving = async move {
             let written = write(&*disk, &path, &head, &history, deadline).await;
             if written.is_err() {
@@ -80,12 +82,12 @@ impl HistoryFile {
 
     /// Puts the saved history behind the snapshot in `store`, and deletes the file. A failure is only logged.
     pub(super) async fn load(&self, store: &Store) {
-        let (disk, path, cluster_id, store) = (self.disk.clone(), self.path(), self.cluster_id(), store.clone());
+        let (disk, path, start, store) = (self.disk.clone(), self.path(), self.start(), store.clone());
         let loading = async move {
             let read = match disk.open(&path, OpenMode::Read).await {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
                 Err(error) => Err(error),
-                Ok(file) => read(Frames::new(file), &cluster_id, &store).await,
+                Ok(file) => read(Frames::new(file), start, &store).await,
             };
             read.and(disk.remove_large(&path).await)
         };
@@ -122,9 +124,9 @@ async fn write(
 }
 
 /// Loads the changes into `store`. If the file is damaged, loads the changes before the damage and then fails.
-async fn read(mut frames: Frames, cluster_id: &str, store: &Store) -> io::Result<()> {
+async fn read(mut frames: Frames, start: u64, store: &Store) -> io::Result<()> {
     let head: SavedHistory = frames.read().await?;
-    let Some(mut loader) = (head.cluster_id == cluster_id).then(|| store.load_history(head)).flatten() else {
+    let Some(mut loader) = (head.start == start).then(|| store.load_history(head)).flatten() else {
         return Ok(());
     };
     let ended = loop {
@@ -194,6 +196,7 @@ mod tests {
     use crate::store::command::{self, Command, Op};
     use crate::store::{Change, ChunkLimit, ClusterTime, Cursor, KeyRange, Loader, Position};
 
+    const START: u64 = 7;
     const SNAPSHOT_AT: u64 = 60;
     const PATH: &str = "/snapshots/history";
 
@@ -245,21 +248,21 @@ mod tests {
         let (disk, path) = (new_disk().await, Path::new(PATH));
         let history = store_of((1..=100).map(|at| command_at(at, "x"))).copy_history().expect("a history");
         let deadline = Instant::now() + Duration::from_secs(3600);
-        assert!(write(&disk, path, &history.head("cluster".into()), &history, deadline).await.expect("write"));
+        assert!(write(&disk, path, &history.head(START), &history, deadline).await.expect("write"));
         disk::read(&disk, path).await.expect("read")
     }
 
-    async fn load(bytes: &[u8], cluster_id: &str, store: &Store) -> io::Result<()> {
+    async fn load(bytes: &[u8], start: u64, store: &Store) -> io::Result<()> {
         let file = new_disk().await.open(Path::new(PATH), OpenMode::CreateNew).await?;
         file.write_at(0, bytes).await?;
-        read(Frames::new(file), cluster_id, store).await
+        read(Frames::new(file), start, store).await
     }
 
     #[tokio::test]
     async fn saved_history_leads_up_to_an_older_snapshot() {
         let original = store_of((1..=SNAPSHOT_AT).map(|at| command_at(at, "x")));
         let copy = restarted(&original);
-        load(&saved().await, "cluster", &copy).await.expect("load");
+        load(&saved().await, START, &copy).await.expect("load");
         assert_eq!((changes(&copy, 0), copy.history().since), (changes(&original, 0), original.history().since));
     }
 
@@ -272,7 +275,7 @@ mod tests {
             flipped[offset] ^= 1;
             for damaged in [&flipped[..], &bytes[..offset]] {
                 let copy = restarted(&original);
-                assert!(load(damaged, "cluster", &copy).await.is_err(), "offset {offset}");
+                assert!(load(damaged, START, &copy).await.is_err(), "offset {offset}");
                 let oldest = copy.history().oldest;
                 assert_eq!(changes(&copy, oldest), changes(&original, oldest), "offset {offset}");
                 longest = longest.max(SNAPSHOT_AT - oldest);
@@ -286,10 +289,10 @@ mod tests {
         let same = store_of((1..=SNAPSHOT_AT).map(|at| command_at(at, "x")));
         let later = store_of((1..=101).map(|at| command_at(at, "x")));
         let different = store_of((1..=SNAPSHOT_AT).map(|at| command_at(at + 1, "y")));
-        for (store, cluster_id) in [(same, "another"), (later, "cluster"), (different, "cluster")] {
+        for (store, start) in [(same, START + 1), (later, START), (different, START)] {
             let copy = restarted(&store);
             let before = copy.history();
-            drop(load(&saved().await, cluster_id, &copy).await);
+            drop(load(&saved().await, start, &copy).await);
             assert_eq!(copy.history(), before);
         }
     }

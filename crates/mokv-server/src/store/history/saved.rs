@@ -30,13 +30,8 @@ pub struct HistoryCopy {
 
 impl HistoryCopy {
     /// Returns the message that describes the export.
-    pub fn head(&self, cluster_id: String) -> SavedHistory {
-        SavedHistory {
-            cluster_id,
-            revision: self.revision,
-            oldest: self.past.after,
-            oldest_time_ms: self.since.as_millis(),
-        }
+    pub fn head(&self, start: u64) -> SavedHistory {
+        SavedHistory { start, revision: self.revision, oldest: self.past.after, oldest_time_ms: self.since.as_millis() }
     }
 
     /// Iterates over the changes, newest first. The last chunk is empty.
