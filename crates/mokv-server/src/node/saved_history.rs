@@ -31,7 +31,7 @@ const FILE_NAME: &str = "history";
 
 const PREFIX_BYTES: usize = 8;
 
-/// Maximum size of a frame. It is above the size of a chunk together with the largest pair.
+/// A frame that claims to be larger than this is damaged. Real frames are much smaller, even with the largest pair.
 const FRAME_BYTES_MAX: usize = 64 << 20;
 
 /// The file is synced after this many bytes, so that the last sync is short.

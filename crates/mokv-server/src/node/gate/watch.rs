@@ -50,7 +50,8 @@ impl Watch {
     /// See [`Watcher::poll_changes`].
     pub(crate) fn poll_changes(&mut self, cx: &mut Context<'_>) -> Poll<Result<Changes, CallError>> {
         let polled = self.watcher.poll_changes(cx);
-        // Check afterwards. The changes may be newer than the permissions, and only a waiting watcher is woken for these.
+        // Check the permissions after the poll, so that no change made after a revocation is returned. A later
+        // revocation wakes the watcher, which is waiting by now.
         if self.access.has_changed().unwrap_or(false) {
             self.access.mark_unchanged();
             self.gate.require_watch(&self.range)?;

@@ -17,7 +17,7 @@ const TICK: Duration = Duration::from_millis(40);
 /// A renewal waits only if its lease has at least this long to live.
 pub(in crate::node) const REMAINING_MIN: Duration = Duration::from_secs(2);
 
-/// The rhythm of one stream of keep-alives. Cheap to clone.
+/// Decides whether the renewals of one keep-alive stream wait for the next tick. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Pace(Arc<Mutex<State>>);
 

@@ -30,7 +30,7 @@ pub(super) struct Hub {
     states: Slab<State>,
     /// The last revision that the hub has processed completely.
     position: u64,
-    /// The last revision of which the hub has processed any part. A watcher must have seen it before it can wait.
+    /// The newest revision that the hub has started to process. A watcher that is behind it must read before it waits.
     begun: u64,
     waiting: usize,
     is_closed: bool,

@@ -161,7 +161,7 @@ impl Etcd {
     }
 }
 
-/// Returns the reads of the current revision in the branches that `response` took, in order.
+/// Returns the ranges that the transaction has executed, in order. Ranges at an old revision are left out.
 fn current_ranges<'a>(request: &'a TxnRequest, response: &TxnResponse) -> Vec<&'a RangeRequest> {
     let ops = if response.succeeded { &request.success } else { &request.failure };
     let ranges = ops.iter().zip(&response.responses).flat_map(|(op, done)| match (&op.request, &done.response) {

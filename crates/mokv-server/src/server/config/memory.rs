@@ -100,8 +100,8 @@ impl MemoryPlan {
         usize::try_from(for_data / QUOTA_PER_LEASE).unwrap_or(usize::MAX).max(FEW_LEASES_MAX)
     }
 
-    /// Returns the memory for recent changes beyond the history's size. With a budget, they borrow the room for data that
-    /// is not stored yet.
+    /// Returns how far the history may grow to keep the last five minutes. With a budget, it uses the part of the quota
+    /// that the data leaves free.
     pub(in crate::server) fn recent_history(&self, budget: Option<u64>) -> RecentHistory {
         let Some(budget) = budget else { return RecentHistory::UpTo(RECENT_HISTORY) };
         let for_data = budget.saturating_sub(BASE + self.history + self.log_cache) / STATES;

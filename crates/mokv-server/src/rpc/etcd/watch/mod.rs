@@ -51,7 +51,7 @@ impl Etcd {
         request: Request<Requests<WatchRequest>>,
     ) -> Result<Response<Responses<WatchResponse>>, Status> {
         let gate = self.begin(&request).await?;
-        // Refuse the whole stream before a restore, because clients take a cancelled watch as final.
+        // While the cluster waits for a restore, refuse the whole stream. Clients retry a stream, but not a cancelled watch.
         gate.require(Needs::nothing)?;
         gate.budget().keep_until_end(0)?;
         let watches = Watches {
