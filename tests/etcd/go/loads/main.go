@@ -30,6 +30,7 @@ var (
 	age       = flag.Duration("age", time.Minute, "age of the revision in history/")
 	ageRate   = flag.Int("age-rate", 500, "updates per second in history/")
 	bigMB     = flag.Int("big", 400, "MB of data in big/")
+	rest      = flag.Duration("rest", 15*time.Second, "pause before each cluster: a virtual disk may stall after the last one ends")
 	budget    = flag.Duration("budget", time.Hour, "stop after this time")
 	jsonFile  = flag.String("json", "", "also write the figures to this file")
 	mokvFlags = flag.String("mokv-flags", "", "further flags for mökv")
@@ -142,6 +143,7 @@ func printHead(kinds []string) {
 
 // runGroup runs the rows of a group on a new cluster of one store.
 func runGroup(kind, dir string, g group) (results []*meter) {
+	time.Sleep(*rest)
 	c := startCluster(kind, must(os.MkdirTemp(dir, g.name+"-"+kind+"-")))
 	defer c.stop()
 	for _, r := range g.rows {
