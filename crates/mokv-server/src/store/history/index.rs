@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use itertools::Itertools;
 
-use super::segment::{Entry, Segment};
+use super::segment::{Entry, KeyIndex, Place, Segment};
 use crate::store::record::Stored;
 use crate::store::scan::KeyRange;
 
@@ -18,23 +18,8 @@ pub(super) const GROUP_SEGMENTS: usize = 16;
 /// A reader lets other tasks run after it has sorted this many changes.
 pub(super) const SORTED_AT_ONCE: usize = 4096;
 
-/// Maximum memory for one change in the indexes, in bytes. It can be in two lists of its segment and two of its group.
-pub(super) const INDEX_BYTES: usize = 4 * size_of::<Place>();
-
-/// The position of a change in a span. The high bits select the segment, and the low bits the change.
-#[derive(Clone, Copy)]
-struct Place(u16);
-
 /// Upper bound for the number of changes in a segment, including a deleted page.
 const PLACES_PER_SEGMENT: usize = (1 << u16::BITS) / GROUP_SEGMENTS;
-
-/// The changes of a span, sorted by key.
-pub(super) struct KeyIndex {
-    /// The first change of each key.
-    first: Box<[Place]>,
-    creations: Box<[Place]>,
-    deletions: Box<[Place]>,
-}
 
 /// One segment or one group of segments, together with its index.
 #[derive(Clone, Copy)]

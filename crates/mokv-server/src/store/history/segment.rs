@@ -4,11 +4,25 @@ use std::hint::black_box;
 use std::sync::OnceLock;
 
 use super::deletions::Deletions;
-use super::index::{INDEX_BYTES, KeyIndex};
 use crate::store::ClusterTime;
 use crate::store::map::page::SharedPage;
 use crate::store::record::Stored;
 use crate::store::record::memory::vec_entry_bytes;
+
+/// Maximum memory for one change in the indexes, in bytes. It can be in two lists of its segment and two of its group.
+const INDEX_BYTES: usize = 4 * size_of::<Place>();
+
+/// The position of a change in a segment or a group of segments. The high bits select the segment, and the low bits the change.
+#[derive(Clone, Copy)]
+pub(super) struct Place(pub(super) u16);
+
+/// The changes of a segment or a group of segments, sorted by key. See `index.rs`.
+pub(super) struct KeyIndex {
+    /// The first change of each key.
+    pub(super) first: Box<[Place]>,
+    pub(super) creations: Box<[Place]>,
+    pub(super) deletions: Box<[Place]>,
+}
 
 /// A change to one key. `R` is an owned or a borrowed record. At least one of `new` and `old` is set.
 #[derive(Clone, Copy)]
