@@ -1,4 +1,4 @@
-//! Looks after the store's change history: frees changes that are no longer recent.
+//! Shrinks the history back to its size once its changes are over five minutes old.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use tokio::time::sleep;
 
 use super::Node;
 
-/// Interval between checks for changes that are no longer recent.
+/// Interval between checks for old changes.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Frees old changes until the node stops. Writes cannot do that, because they may have ended.
+/// Frees old changes until the node stops. An idle store has no writes that would free them.
 pub(super) async fn expire(node: Node) {
     loop {
         sleep(TICK).await;
