@@ -15,12 +15,11 @@ use bytes::{Buf, BufMut, BytesMut};
 use loona_hpack::Decoder;
 use tonic::codegen::http::uri::Authority;
 
-use super::{FRAME_BYTES, HEADER_BYTES_MAX};
+use super::{FRAME_BYTES, FRAME_HEAD_BYTES, HEADER_BYTES_MAX};
 
 /// The first bytes of every HTTP/2 connection (RFC 9113, section 3.4).
 pub(in crate::rpc) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-const FRAME_HEAD_BYTES: usize = 9;
 const PRIORITY_BYTES: usize = 5;
 
 // HTTP/2 frame types.

@@ -51,6 +51,7 @@ pub(super) async fn serve<I>(
 ) where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    socket.join_small_frames();
     let (info, service) = (socket.info(), RefCell::new(service));
     let service = service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);

@@ -25,6 +25,7 @@ use tokio_util::io::poll_read_buf;
 use super::authority::{AuthorityFilter, PREFACE};
 use super::joined_writes::JoinedWrites;
 use super::open_connections::{Addresses, ConnectionInfo, OpenConnection, OpenConnections};
+use super::small_frames::SmallFrames;
 use super::strangers::UnauthenticatedConnections;
 use super::tls::{Tls, Transport};
 
@@ -207,6 +208,8 @@ pub(in crate::rpc) struct Connection<I> {
     preface: Option<Preface>,
     /// The `:authority` filter and its buffers. `None` once filtering is no longer needed.
     filtered: Option<Box<Filtered>>,
+    /// `None` unless the connection is served as HTTP/2.
+    small_frames: Option<SmallFrames>,
     /// Closes a connection that uses a slot reserved for cluster members, unless a member sends a request in time.
     /// `None` once such a request has arrived.
     node_timeout: Option<Pin<Box<Sleep>>>,
@@ -287,6 +290,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
             io,
             preface: Some(preface),
             filtered: Some(Filtered::new()),
+            small_frames: None,
             node_timeout,
             closed,
             open,
@@ -369,6 +373,11 @@ impl<I> Connection<I> {
     pub(super) fn info(&self) -> ConnectionInfo {
         self.open.info()
     }
+
+    /// Passes all data through [`SmallFrames`]. Call this before the first read.
+    pub(super) fn join_small_frames(&mut self) {
+        self.small_frames = Some(SmallFrames::new());
+    }
 }
 
 impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Connection<I> {
@@ -378,6 +387,10 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Connection<I> {
         }
         let before = buf.filled().len();
         let read = self.poll_read_filtered(cx, buf);
+        if let Some(small_frames) = &mut self.small_frames {
+            let joined = small_frames.join(&mut buf.filled_mut()[before..]);
+            buf.set_filled(before + joined);
+        }
         if self.node_timeout.is_some() && read.is_pending() && self.poll_is_refused(cx) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }

@@ -7,6 +7,7 @@ pub(super) mod incoming;
 pub(super) mod joined_writes;
 pub(super) mod open_connections;
 pub(super) mod protocol;
+mod small_frames;
 pub(super) mod strangers;
 pub(super) mod tls;
 
@@ -18,6 +19,9 @@ use tonic::codegen::http::{Request, Response};
 
 /// Maximum HTTP/2 frame size. With the default of 16 KiB, large messages would need many more system calls.
 pub(super) const FRAME_BYTES: u32 = 256 << 10;
+
+/// Size of the header of an HTTP/2 frame.
+const FRAME_HEAD_BYTES: usize = 9;
 
 /// Maximum size of a request's headers. Large enough for a query string with two percent-encoded 4 KiB keys.
 pub(super) const HEADER_BYTES_MAX: u32 = 32 << 10;

@@ -1,5 +1,6 @@
-//! Tests the order of responses on a stream of etcd's watches, which etcd's clients rely on.
+//! Tests what etcd's clients rely on in a stream of watches.
 
+use bytes::Bytes;
 use futures_util::stream;
 use mokv_proto::etcd::etcdserverpb::kv_client::KvClient;
 use mokv_proto::etcd::etcdserverpb::watch_client::WatchClient;
@@ -7,7 +8,10 @@ use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use mokv_proto::etcd::etcdserverpb::{
     DeleteRangeRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
+use prost::Message;
+use tokio::net::TcpStream;
 use tonic::Streaming;
+use tonic::codegen::http::Request;
 
 use super::{Running, Setup};
 use crate::store::command::{self, Group};
@@ -67,4 +71,32 @@ async fn progress_does_not_overtake_the_events_of_a_newer_watch() {
         created += usize::from(answer.created);
         events += answer.events.len();
     }
+}
+
+/// Go's client sends each message in a frame of its own, where tonic would join them.
+#[tokio::test]
+async fn a_burst_of_small_frames_does_not_end_the_connection() {
+    const REQUESTS: usize = 20_000;
+    let server = Running::start(Setup::default()).await;
+    let socket = TcpStream::connect(server.address).await.expect("a connection");
+    let handshake = h2::client::Builder::new().data_frame_budget(usize::MAX).handshake::<_, Bytes>(socket);
+    let (mut client, connection) = handshake.await.expect("HTTP/2");
+    server.node.tasks().spawn(connection);
+    let call = Request::post("http://node/etcdserverpb.Watch/Watch").header("content-type", "application/grpc");
+    let (response, mut requests) = client.send_request(call.body(()).expect("a request"), false).expect("a stream");
+    let mut responses = response.await.expect("a response").into_body();
+
+    let request = WatchRequest { request_union: Some(create(-1)) }.encode_to_vec();
+    let frame = Bytes::from([&[0, 0, 0, 0, request.len() as u8], &request[..]].concat());
+    for _ in 0..REQUESTS {
+        requests.send_data(frame.clone(), false).expect("an open stream");
+    }
+    let mut received = Vec::new();
+    // All responses are the same refusal, so the prefix of the first tells their size.
+    while received.get(4).is_none_or(|length| received.len() < REQUESTS * (5 + usize::from(*length))) {
+        let data = responses.data().await.expect("no end").expect("an open connection");
+        responses.flow_control().release_capacity(data.len()).expect("an open stream");
+        received.extend_from_slice(&data);
+    }
+    assert!(WatchResponse::decode(&received[5..][..received[4].into()]).expect("a response").canceled);
 }
