@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use tokio::task::yield_now;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Node;
 
 /// Interval between checks for old changes.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Frees old changes until the node stops. An idle store has no writes that would free them.
+/// Advances the history's clock and frees old changes until the node stops. An idle store has no writes that would.
 pub(super) async fn expire(node: Node) {
     loop {
+        let (before, began) = (node.store().history().now, Instant::now());
         sleep(TICK).await;
-        while node.store().expire_history(node.cluster_clock().now()) {
+        while node.store().expire_history(before + began.elapsed()) {
             yield_now().await;
         }
     }

@@ -333,7 +333,6 @@ impl Node {
         let identity = inner.data_dir.identity();
         let leadership = inner.raft.leadership().borrow().clone();
         let (progress, stats, log) = (inner.raft.progress(), inner.store.stats(), inner.log.metrics());
-        let history = inner.store.history();
         let others = inner.raft.members().into_iter().map(|member| member.node_id).filter(|id| *id != self.node_id());
         NodeStatus {
             name: inner.options.name.clone(),
@@ -371,8 +370,7 @@ impl Node {
             pins: stats.pins,
             prefixes: inner.store.prefixes(),
             account: inner.account.stats().to_vec(),
-            history,
-            history_age: inner.clock.now().saturating_duration_since(history.since),
+            history: inner.store.history(),
             watches: inner.watches.stats(),
             cluster_time: stats.cluster_time,
             leases: stats.leases,

@@ -194,10 +194,12 @@ mod tests {
     use super::*;
     use crate::environment::disk::sim::SimDisk;
     use crate::store::command::{self, Command, Op};
-    use crate::store::{Change, ChunkLimit, ClusterTime, Cursor, KeyRange, Loader, Position};
+    use crate::store::{Change, ChunkLimit, ClusterTime, Cursor, HistoryStats, KeyRange, Loader, Position};
 
     const START: u64 = 7;
     const SNAPSHOT_AT: u64 = 60;
+    /// The age of the saved history. Its store was idle for most of that time.
+    const AGE: Duration = Duration::from_secs(118);
     const PATH: &str = "/snapshots/history";
 
     async fn new_disk() -> SimDisk {
@@ -246,7 +248,9 @@ mod tests {
     /// Returns the file that a store saves after 100 revisions.
     async fn saved() -> Vec<u8> {
         let (disk, path) = (new_disk().await, Path::new(PATH));
-        let history = store_of((1..=100).map(|at| command_at(at, "x"))).copy_history().expect("a history");
+        let store = store_of((1..=100).map(|at| command_at(at, "x")));
+        store.expire_history(ClusterTime::default() + AGE);
+        let history = store.copy_history().expect("a history");
         let deadline = Instant::now() + Duration::from_secs(3600);
         assert!(write(&disk, path, &history.head(START), &history, deadline).await.expect("write"));
         disk::read(&disk, path).await.expect("read")
@@ -263,7 +267,14 @@ mod tests {
         let original = store_of((1..=SNAPSHOT_AT).map(|at| command_at(at, "x")));
         let copy = restarted(&original);
         load(&saved().await, START, &copy).await.expect("load");
-        assert_eq!((changes(&copy, 0), copy.history().since), (changes(&original, 0), original.history().since));
+        assert_eq!((changes(&copy, 0), copy.history().age), (changes(&original, 0), AGE));
+    }
+
+    #[tokio::test]
+    async fn history_keeps_its_age_if_the_log_has_all_changes() {
+        let store = store_of([].into_iter());
+        load(&saved().await, START, &store).await.expect("load");
+        assert_eq!(store.history().age, AGE);
     }
 
     #[tokio::test]
@@ -293,7 +304,7 @@ mod tests {
             let copy = restarted(&store);
             let before = copy.history();
             drop(load(&saved().await, start, &copy).await);
-            assert_eq!(copy.history(), before);
+            assert_eq!(HistoryStats { now: before.now, ..copy.history() }, before);
         }
     }
 }

@@ -79,8 +79,6 @@ pub struct NodeStatus {
     pub account: Vec<super::account::PartStats>,
     /// Statistics about the retained change history.
     pub history: HistoryStats,
-    /// How far back in time the history reaches.
-    pub history_age: Duration,
     /// Statistics about the watches on this node.
     pub watches: WatchStats,
     /// Cluster time of the last applied entry. Keys and leases expire by this clock.

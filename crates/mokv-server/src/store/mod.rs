@@ -254,7 +254,8 @@ impl Store {
         self.shared.write().pairs.history.keep_recent(recent);
     }
 
-    /// Frees some changes that exceed the history's size and are no longer recent. Returns `false` if there are none.
+    /// Advances the history's clock to `now`, and frees some changes that exceed the history's size and are no longer
+    /// recent. Returns `false` if there are none.
     pub fn expire_history(&self, now: ClusterTime) -> bool {
         let expired = self.shared.write().pairs.history.expire(now);
         expired.is_some()
@@ -303,7 +304,7 @@ impl Store {
             let mut state = self.shared.write();
             let time = state.cluster_time.max(cluster_time);
             state.cluster_time = time;
-            state.pairs.history.set_time(time);
+            state.pairs.history.advance_to(time);
             state.pairs.prefetch(now.iter().filter_map(|(_, op)| match op {
                 Op::Set(set) => Some(&set.key[..]),
                 Op::Delete(delete) => Some(&delete.key[..]),

@@ -205,7 +205,7 @@ impl State {
 
     /// Replaces the state with a loaded snapshot. The old data is kept as long as any read view uses it.
     pub(super) fn replace(&mut self, loaded: Loaded) -> Garbage {
-        self.pairs.history.set_time(loaded.cluster_time);
+        self.pairs.history.advance_to(loaded.cluster_time);
         let garbage = self.replace_pairs(loaded.pairs);
         if !mutant!(SnapshotKeepsOldSessions) || self.sessions.len() == 0 {
             self.sessions = loaded.sessions;

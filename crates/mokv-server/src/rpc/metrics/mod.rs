@@ -221,8 +221,9 @@ fn write_watches(page: &mut Page, status: &NodeStatus) {
     page.gauge("mokv_history_bytes", help, status.history.bytes);
     let help = "The oldest revision that can still be read. A watch must start at a later revision.";
     page.gauge("mokv_history_oldest_revision", help, status.history.oldest);
-    let help = "How far back the change history reaches. A client that is further behind must list its keys again.";
-    page.gauge("mokv_history_age_seconds", help, status.history_age.as_secs_f64());
+    let help =
+        "The change history reaches back at least this long. A client that is further behind may have to list again.";
+    page.gauge("mokv_history_age_seconds", help, status.history.age.as_secs_f64());
     page.gauge("mokv_watch_watchers", "Number of active watches.", status.watches.watchers);
     let help = "Number of watches that have been lagging for over a second because the client reads too slowly.";
     page.gauge("mokv_watch_slow_watchers", help, status.watches.slow);

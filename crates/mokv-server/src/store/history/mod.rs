@@ -21,6 +21,7 @@ pub(super) mod segment;
 use std::collections::VecDeque;
 use std::mem;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -124,8 +125,10 @@ pub struct HistoryStats {
     pub bytes: u64,
     /// The oldest revision that can still be read.
     pub oldest: u64,
-    /// All changes after this time are in the history.
-    pub since: ClusterTime,
+    /// The time on the history's clock. See [`Store::expire_history`](super::Store::expire_history).
+    pub now: ClusterTime,
+    /// The history has all changes of at least this much time. Time while the node was down does not count.
+    pub age: Duration,
     /// The oldest revision that is exempt from the history's size limit, if any. Very large revisions are exempt so
     /// that watchers have time to read them. See [`Store::hold_large`](super::Store::hold_large).
     pub large: Option<u64>,
@@ -175,7 +178,8 @@ pub(super) struct History {
     oldest: u64,
     /// The time of the revision `oldest`.
     since: ClusterTime,
-    /// The time that new changes get.
+    /// The history's clock, which gives new changes their time. It is never behind cluster time. Cluster time alone
+    /// would not do, because it goes back to the last write when the leader changes or the node restarts.
     now: ClusterTime,
     /// The newest revision and the number of bytes recorded for it so far.
     newest: (u64, usize),
@@ -226,9 +230,9 @@ impl History {
         Self { holds_large, recent, bytes_max, now, since: now, deletions, forgotten_deletions, ..empty }
     }
 
-    /// Sets the time of the changes that follow.
-    pub(super) fn set_time(&mut self, now: ClusterTime) {
-        self.now = now;
+    /// Advances the history's clock to `now`, unless it is ahead already.
+    pub(super) fn advance_to(&mut self, now: ClusterTime) {
+        self.now = self.now.max(now);
     }
 
     /// Lets recent changes exceed the history's size. This takes effect with the next [`History::fit`].
@@ -244,10 +248,11 @@ impl History {
 
     /// Evicts a few segments that exceed the history's size and are no longer recent. Returns `None` if there are none.
     pub(super) fn expire(&mut self, now: ClusterTime) -> Option<Forgotten> {
+        self.advance_to(now);
         let mut segments = Vec::new();
         while segments.len() < EXPIRED_SEGMENTS_MAX
             && self.bytes - self.large_bytes > self.size
-            && self.full.front().is_some_and(|oldest| oldest.time + RECENT_AGE <= now)
+            && self.full.front().is_some_and(|oldest| oldest.time + RECENT_AGE <= self.now)
         {
             segments.extend(self.forget());
         }
@@ -496,7 +501,8 @@ impl History {
 
     pub(super) fn stats(&self) -> HistoryStats {
         let large = self.large.front().map(|(revision, _)| *revision);
-        HistoryStats { bytes: self.bytes as u64, oldest: self.oldest, since: self.since, large }
+        let age = self.now.saturating_duration_since(self.since);
+        HistoryStats { bytes: self.bytes as u64, oldest: self.oldest, now: self.now, age, large }
     }
 
     /// Iterates over the changes after `cursor`, together with their sequence numbers.

@@ -26,12 +26,14 @@ pub struct HistoryCopy {
     past: Past,
     revision: u64,
     since: ClusterTime,
+    now: ClusterTime,
 }
 
 impl HistoryCopy {
     /// Returns the message that describes the export.
     pub fn head(&self, start: u64) -> SavedHistory {
-        SavedHistory { start, revision: self.revision, oldest: self.past.after, oldest_time_ms: self.since.as_millis() }
+        let (oldest_time_ms, time_ms) = (self.since.as_millis(), self.now.as_millis());
+        SavedHistory { start, revision: self.revision, oldest: self.past.after, oldest_time_ms, time_ms }
     }
 
     /// Iterates over the changes, newest first. The last chunk is empty.
@@ -116,7 +118,7 @@ impl HistoryLoader {
         let history = &mut self.shared.write().pairs.history;
         let mut longer = History { since, ..history.anew(oldest, history.deletions.clone()) };
         for (entry, time) in self.changes.into_iter().rev() {
-            longer.set_time(time);
+            longer.now = time;
             longer.record(entry);
         }
         if longer.oldest < history.oldest {
@@ -129,23 +131,29 @@ impl Store {
     /// Returns the history, for saving it. Returns `None` if it is empty.
     pub fn copy_history(&self) -> Option<HistoryCopy> {
         let pairs = &self.shared.read().pairs;
-        let History { oldest, since, .. } = pairs.history;
+        let History { oldest, since, now, .. } = pairs.history;
         let past = pairs.history.past(oldest).ok().filter(|past| !past.segments.is_empty())?;
-        Some(HistoryCopy { past, revision: pairs.revision(), since })
+        Some(HistoryCopy { past, revision: pairs.revision(), since, now })
     }
 
-    /// Starts to load a saved history. Returns `None` if it has no changes that lead up to the current revision.
+    /// Resumes the clock of a saved history, and starts to load its changes. Returns `None` if none of them lead up to
+    /// the current revision.
     pub fn load_history(&self, head: SavedHistory) -> Option<HistoryLoader> {
         let mut state = self.shared.write();
         let (revision, data_bytes) = (state.pairs.revision(), state.data_bytes());
-        drop(state.pairs.history.fit(data_bytes));
+        let history = &mut state.pairs.history;
+        drop(history.fit(data_bytes));
+        history.advance_to(ClusterTime::from_millis(head.time_ms));
+        // Until the saved changes are loaded, the history begins at the snapshot. This is the latest that it can be.
+        history.since =
+            ClusterTime::from_millis(if revision <= head.oldest { head.oldest_time_ms } else { head.time_ms });
         (head.oldest < revision && revision <= head.revision).then(|| HistoryLoader {
             shared: self.shared.clone(),
             head,
             revision,
             before: BTreeMap::new(),
             changes: Vec::new(),
-            bytes_left: state.pairs.history.bytes_max,
+            bytes_left: history.bytes_max,
             is_complete: false,
         })
     }

@@ -74,7 +74,7 @@ pub(in crate::store) struct Segment {
     /// The revision of a large range delete, and one of the pages that it removed.
     pub(in crate::store) deleted: Option<(u64, SharedPage)>,
     pub(in crate::store) bytes: usize,
-    /// The cluster time of the last change.
+    /// The time of the last change, on the history's clock.
     pub(super) time: ClusterTime,
     /// The position among the history's full segments. `None` for the open segment and for a copy.
     pub(super) number: Option<u64>,
@@ -90,6 +90,7 @@ impl Segment {
         let deleted = self.deleted.clone().filter(|(deleted_at, _)| *deleted_at > revision);
         Self { entries: self.entries[begin..].to_vec(), deleted, time: self.time, ..Self::default() }
     }
+
     /// Loads the records into the CPU cache. Call this before dropping the segment.
     ///
     /// Dropping a record decrements its reference count atomically, so the CPU waits for one cache miss at a time. The

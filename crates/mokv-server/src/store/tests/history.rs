@@ -345,7 +345,7 @@ proptest! {
         prop_assert_eq!(&came[..], &list[begin..]);
         let past = history.past(after).expect("the revision should be in the history");
         prop_assert_eq!(past.added_keys(&KeyRange::all()), -(list[begin..].len() as i64));
-}
+    }
 }
 
 #[test]
@@ -370,7 +370,8 @@ fn oversized_change_is_evicted() {
     log.one(command::set("b", "1"));
     assert_eq!(log.store.history().oldest, 0, "live values do not count towards the history limit");
     log.one(command::delete("a"));
-    assert_eq!(log.store.history(), HistoryStats { bytes: 0, oldest: 3, since: log.cluster_time, large: None });
+    let (now, age) = (log.cluster_time, Duration::ZERO);
+    assert_eq!(log.store.history(), HistoryStats { bytes: 0, oldest: 3, now, age, large: None });
     log.one(command::set("b", "2"));
     let changes = log
         .store
@@ -458,9 +459,9 @@ fn recent_changes_exceed_the_size_for_five_minutes() {
     let mut log = Log { store: Store::with_history(50_000), ..Log::new() };
     log.store.keep_recent_history(RecentHistory::UpTo(1 << 20));
     overwrite_for(&mut log, 1000);
-    let HistoryStats { oldest, since, .. } = log.store.history();
+    let HistoryStats { oldest, age, .. } = log.store.history();
     assert!((695..=700).contains(&oldest), "{oldest}");
-    assert_eq!(since, ClusterTime::from_millis(oldest * 1000));
+    assert_eq!(age, Duration::from_secs(1000 - oldest));
 
     while log.store.expire_history(log.cluster_time + RECENT_AGE) {}
     assert!((45_000..=50_000).contains(&log.store.history().bytes), "the memory should be given back");
