@@ -12,12 +12,12 @@ mod hub;
 mod ranges;
 
 use std::collections::BTreeMap;
-use std::{fmt, vec};
-
+use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
+use std::{fmt, vec};
 
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
@@ -107,10 +107,11 @@ impl Watches {
     ///
     /// Returns [`Compacted`] if a compacted revision may have affected `range`.
     pub async fn go_on(&self, range: &KeyRange, after: u64) -> Result<u64, Compacted> {
-        match after >= self.shared.store.history().oldest {
-            true => Ok(after),
-            false => pass(&self.shared.store, range, after).await,
+        if after >= self.shared.store.history().oldest {
+            return Ok(after);
         }
+        let mut search = self.shared.store.search_forgotten(after, range)?;
+        poll_fn(|cx| poll_search(&mut search, cx)).await
     }
 
     /// Starts watching `range` for changes after revision `after`, which may be a future revision.
@@ -194,16 +195,11 @@ impl Shared {
     }
 }
 
-/// Checks that a watcher at revision `after` has not lost any changes in `range` to compaction. Returns the revision to
-/// resume from.
-async fn pass(store: &Store, range: &KeyRange, after: u64) -> Result<u64, Compacted> {
-    let mut search = store.search_forgotten(after, range)?;
-    loop {
-        if let Some(seen) = search.step()? {
-            return Ok(seen);
-        }
-        // Yield between steps, so that scanning a large range does not starve other tasks.
-        yield_now().await;
+/// Continues the search for compacted changes. Returns the revision to resume from. Other tasks run between its steps.
+fn poll_search(search: &mut Search, cx: &mut Context<'_>) -> Poll<Result<u64, Compacted>> {
+    match search.step()? {
+        Some(seen) => Poll::Ready(Ok(seen)),
+        None => poll_again_later(cx),
     }
 }
 
@@ -289,7 +285,7 @@ impl Watcher {
             Some(search) => search,
             none => none.insert(self.shared.store.search_forgotten(self.cursor.revision(), &self.range)?),
         };
-        let Some(seen) = search.step()? else { return poll_again_later(cx) };
+        let seen = ready!(poll_search(search, cx))?;
         self.search = None;
         self.resume_after(seen);
         Poll::Ready(Ok(()))
