@@ -54,8 +54,8 @@ async fn keep_short(parts: Parts, snapshots: Snapshots, snapshot_log_bytes: u64,
 
 /// Returns the number of bytes that may be added to the log before the next snapshot is due.
 ///
-/// The first two arguments estimate the store's size, and the larger one is used. `snapshot_bytes` does not count keys added
-/// since the last snapshot, and `content_bytes` does not count sessions and leases.
+/// The first two arguments estimate the store's size, and the larger one is used. `snapshot_bytes` does not count keys
+/// added since the last snapshot, and `content_bytes` does not count sessions and leases.
 fn allowed_growth(snapshot_bytes: u64, content_bytes: u64, keys: u64) -> u64 {
     let has_large_pairs = content_bytes > keys * LARGE_PAIR_BYTES;
     snapshot_bytes.max(content_bytes) / if has_large_pairs { LARGE_GROWTH_PART } else { GROWTH_PART }

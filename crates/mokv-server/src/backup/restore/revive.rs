@@ -26,12 +26,12 @@ use crate::backup::{BackupError, Moment, revisions_to_skip};
 use crate::node::Node;
 use crate::peer;
 use crate::raft::Leader;
-use crate::store::FEW_LEASES_MAX;
 use crate::store::access::{Principal, Rules, RulesError};
 use crate::store::command::{self, Command, Group, Op, OutcomeResult};
-use crate::store::features::MANY_LEASES;
-use crate::store::features::{INSTALL, KEPT_VERSIONS};
-use crate::store::{ChunkLimit, ClusterTime, IDS_SKIPPED, KeyRange, Position, REVISIONS_SKIPPED, Store};
+use crate::store::features::{INSTALL, KEPT_VERSIONS, MANY_LEASES};
+use crate::store::{
+    ChunkLimit, ClusterTime, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, Position, REVISIONS_SKIPPED, Store,
+};
 use crate::types::error::RequestError;
 
 /// Delay before retrying a failed restore. It grows with the time that the attempt took.

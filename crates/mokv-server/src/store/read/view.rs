@@ -5,7 +5,6 @@
 //! history's indexes, and undoes those.
 
 use std::collections::BTreeMap;
-
 use std::fmt;
 use std::sync::Arc;
 

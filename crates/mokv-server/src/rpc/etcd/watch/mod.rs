@@ -64,7 +64,6 @@ impl Etcd {
             events_in_a_row: 0,
             unfinished: None,
             ready: VecDeque::new(),
-
             progress: None,
             is_over: false,
         };
