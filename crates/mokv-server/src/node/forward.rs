@@ -412,23 +412,25 @@ pub fn serve<H, F>(
     leader_mark: impl Fn() -> Option<LeaderMark> + Send + 'static,
 ) -> MessageStream<ForwardResponse>
 where
-    H: Fn(Principal, Call, Instant, Placed) -> F + Send + 'static,
+    H: Fn(Principal, Call, Instant, Placed) -> F + Send + Sync + 'static,
     F: Future<Output = Result<LeaderAnswer, ForwardFailure>> + Send + 'static,
 {
     let (follower, mut placements) = mpsc::unbounded_channel();
     let placements = stream::poll_fn(move |context| placements.poll_recv(context))
         .ready_chunks(ITEMS_MAX)
         .map(move |placements| ForwardResponse { placements, leader: leader_mark(), ..ForwardResponse::default() });
+    let handle = Arc::new(handle);
     let results = requests
         .flat_map(|ForwardRequest { items, .. }| stream::iter(items))
         .map(move |item| {
             let deadline = Instant::now() + Duration::from_millis(item.timeout_ms.into());
             let (principal, term) = (item.asker.into(), (item.term > 0).then_some(item.term));
             let placed = Placed { number: item.number, term, follower: Some(follower.clone()) };
-            let answer = item.call.map(|call| handle(principal, call, deadline, placed));
+            let handle = handle.clone();
+            // Start the call inside the block. A block that captures a future has room for it twice.
             async move {
-                let answer = match answer {
-                    Some(answer) => answer.await,
+                let answer = match item.call {
+                    Some(call) => handle(principal, call, deadline, placed).await,
                     None => Err(ForwardFailure::Unknown("the leader did not recognize the forwarded request".into())),
                 };
                 let answer = answer.and_then(|answer| match answer.encoded_len() {

@@ -1,5 +1,7 @@
 //! Lease queries and the lease keep-alive stream.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use mokv_proto::api;
@@ -86,21 +88,23 @@ pub(super) async fn keep_alive(
 pub(in crate::rpc) fn keep_alives<Q, A, F>(
     gate: Gate,
     requests: Requests<Q>,
-    keep_alive: impl Fn(Gate, Pace, Q) -> F + Send + 'static,
+    keep_alive: impl Fn(Gate, Pace, Q) -> F + Send + Sync + 'static,
     stopping: watch::Receiver<bool>,
 ) -> Responses<A>
 where
-    Q: 'static,
+    Q: Send + 'static,
     A: Send + 'static,
     F: Future<Output = Result<A, Status>> + Send + 'static,
 {
-    let pace = Pace::default();
+    let (pace, keep_alive) = (Pace::default(), Arc::new(keep_alive));
     let answers = requests.map(move |request| {
         let kept = gate.budget().keep_briefly(KEEP_ALIVE_BYTES);
-        let answer = request.map(|request| keep_alive(gate.renewed(), pace.clone(), request));
+        let (gate, pace, keep_alive) = (gate.renewed(), pace.clone(), keep_alive.clone());
+        // Start the call inside the block. A block that captures a future has room for it twice.
         async move {
             let _kept = kept?;
-            answer.map_err(|status| status::of_library(&status).unwrap_or(status))?.await
+            let request = request.map_err(|status| status::of_library(&status).unwrap_or(status))?;
+            keep_alive(gate, pace, request).await
         }
     });
     let mut stop = stopping.clone();
