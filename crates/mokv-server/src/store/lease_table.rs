@@ -12,7 +12,10 @@ use mokv_proto::internal;
 use super::cluster_time::ClusterTime;
 
 /// Number of shards. It is prime, so that IDs which differ only in their high bits are spread too.
-const SHARDS: u64 = 1021;
+const SHARDS: usize = 1021;
+
+/// The leases whose IDs have the same remainder, or `None` if there are none.
+type Shard = Option<Arc<BTreeMap<u64, Terms>>>;
 
 /// A lease without its keys.
 #[derive(Clone)]
@@ -25,10 +28,16 @@ pub(super) struct Terms {
 }
 
 /// The leases at one moment. Cheap to clone.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct LeaseTable {
-    shards: BTreeMap<u64, Arc<BTreeMap<u64, Terms>>>,
+    shards: Vec<Shard>,
     count: usize,
+}
+
+impl Default for LeaseTable {
+    fn default() -> Self {
+        Self { shards: vec![None; SHARDS], count: 0 }
+    }
 }
 
 impl LeaseTable {
@@ -54,38 +63,40 @@ impl LeaseTable {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &Terms)> {
-        let shards: Vec<_> = self.shards.values().map(|shard| shard.iter()).collect();
+        let shards: Vec<_> = self.shards.iter().flatten().map(|shard| shard.iter()).collect();
         shards.into_iter().kmerge_by(is_before).map(|(id, terms)| (*id, terms))
     }
 
     /// Iterates over the leases in no particular order.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&u64, &mut Terms)> {
-        self.shards.values_mut().flat_map(|shard| Arc::make_mut(shard).iter_mut())
+        self.shards.iter_mut().flatten().flat_map(|shard| Arc::make_mut(shard).iter_mut())
     }
 
     pub(super) fn get(&self, id: u64) -> Option<&Terms> {
-        self.shards.get(&(id % SHARDS))?.get(&id)
+        self.shards[shard_of(id)].as_ref()?.get(&id)
     }
 
     pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut Terms> {
-        Arc::make_mut(self.shards.get_mut(&(id % SHARDS))?).get_mut(&id)
+        Arc::make_mut(self.shards[shard_of(id)].as_mut()?).get_mut(&id)
     }
 
     /// Adds a lease whose ID is not in use.
     pub(super) fn insert(&mut self, id: u64, terms: Terms) {
-        Arc::make_mut(self.shards.entry(id % SHARDS).or_default()).insert(id, terms);
+        Arc::make_mut(self.shards[shard_of(id)].get_or_insert_default()).insert(id, terms);
         self.count += 1;
     }
 
     pub(super) fn remove(&mut self, id: u64) -> Option<Terms> {
-        let shard = Arc::make_mut(self.shards.get_mut(&(id % SHARDS))?);
-        let terms = shard.remove(&id)?;
-        if shard.is_empty() {
-            self.shards.remove(&(id % SHARDS));
-        }
+        let shard = &mut self.shards[shard_of(id)];
+        let terms = Arc::make_mut(shard.as_mut()?).remove(&id)?;
+        shard.take_if(|shard| shard.is_empty());
         self.count -= 1;
         Some(terms)
     }
+}
+
+fn shard_of(id: u64) -> usize {
+    (id % SHARDS as u64) as usize
 }
 
 fn is_before(a: &(&u64, &Terms), b: &(&u64, &Terms)) -> bool {
