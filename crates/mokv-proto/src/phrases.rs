@@ -30,5 +30,5 @@ pub const QUOTA: &str = "memory quota";
 /// The same, in etcd's words.
 pub const ETCD_QUOTA: &str = "mvcc: database space exceeded";
 
-/// Begins the description of a call that asked for a revision which the node no longer has.
+/// Prefix of the text that `mokv doctor` shows for a call that needed a compacted revision.
 pub const COMPACTED: &str = "compacted:";

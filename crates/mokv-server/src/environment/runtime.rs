@@ -326,7 +326,7 @@ impl AsyncRuntime for NodeRuntime {
     }
 }
 
-/// Yields while the runtime has more runnable tasks than its threads' own queues hold, but only a few times.
+/// Yields up to eight times while the runtime's global task queue is not empty, so that the queued tasks can run.
 pub(crate) async fn yield_while_crowded() {
     const YIELDS_MAX: usize = 8;
     let runtime = Handle::current().metrics();

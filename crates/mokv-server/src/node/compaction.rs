@@ -23,11 +23,11 @@ const TICK: Duration = Duration::from_millis(500);
 /// writes, but a restart would have more of the log to replay.
 const GROWTH_PART: u64 = 4;
 
-/// A store of large pairs waits until the log has grown by half its size. Replaying a large pair is about as fast as
-/// loading it from a snapshot, so the longer log costs a restart little.
+/// If pairs are large, a snapshot is due once the log has grown by half the store's size. The longer log barely slows a
+/// restart, because large pairs replay about as fast as they load from a snapshot.
 const LARGE_GROWTH_PART: u64 = 2;
 
-/// The average size of a pair, in bytes, from which [`LARGE_GROWTH_PART`] applies.
+/// Pairs count as large if their average size exceeds this many bytes.
 const LARGE_PAIR_BYTES: u64 = 2 << 10;
 
 /// The leader keeps log entries for a lagging member only if the member has responded within this time.

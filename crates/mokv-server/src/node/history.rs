@@ -1,4 +1,4 @@
-//! Shrinks the history back to its size once its changes are over five minutes old.
+//! Frees changes that are over five minutes old, until the history is within its size limit again.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::Node;
 /// Interval between checks for old changes.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Advances the history's clock and frees old changes until the node stops. An idle store has no writes that would.
+/// Advances the history's clock and frees expired changes, once per tick. Runs until the node stops.
 pub(super) async fn expire(node: Node) {
     loop {
         let (before, began) = (node.store().history().now, Instant::now());

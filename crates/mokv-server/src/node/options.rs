@@ -93,13 +93,14 @@ pub struct NodeOptions {
     pub memory_budget: Option<u64>,
     /// Memory in bytes for everything that clients cause, apart from the data that they store. See [`account`].
     pub account_bytes: usize,
-    /// A snapshot is taken when the log has grown by this many bytes, or by a quarter to a half of the store's size if
-    /// that is larger. The same amount of log is kept after a snapshot, so that lagging members can catch up.
+    /// A snapshot is taken when the log has grown by this many bytes, or by a quarter of the store's size if that is
+    /// larger (half, if pairs are large). The log keeps as many bytes after a snapshot, so that lagging members can
+    /// catch up.
     pub snapshot_log_bytes: u64,
     /// Size of the change history in bytes. The history serves reads at older revisions, and watches that lag
     /// or start in the past.
     pub history_bytes: u64,
-    /// How far recent changes may exceed `history_bytes`.
+    /// Extra memory that the history may use beyond `history_bytes`, to keep the last five minutes of changes.
     pub recent_history: RecentHistory,
     /// UID of the Kubernetes pod that this node runs in, if any.
     pub pod_uid: Option<String>,

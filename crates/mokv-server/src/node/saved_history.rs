@@ -1,7 +1,7 @@
 //! Keeps the change history across a clean restart, in one file next to the snapshots.
 //!
-//! The file is only a cache. If it is damaged or cut short, the node uses the intact beginning, which holds the newest
-//! changes. The node deletes the file when it starts, so that purged values do not stay on the disk.
+//! The file is only a cache. The newest changes come first, so the node can use a damaged file up to the damage. The
+//! node deletes the file when it starts, so that purged values do not stay on the disk.
 //!
 //! # Format
 //!
@@ -31,10 +31,10 @@ const FILE_NAME: &str = "history";
 
 const PREFIX_BYTES: usize = 8;
 
-/// A frame that claims to be larger than this is damaged. Real frames are much smaller, even with the largest pair.
+/// Maximum size of a frame in bytes. Valid frames are much smaller, so a larger length means that the file is damaged.
 const FRAME_BYTES_MAX: usize = 64 << 20;
 
-/// The file is synced after this many bytes, so that the last sync is short.
+/// The file is synced each time this many bytes have been written. This keeps the final sync short.
 const SYNC_BYTES: u64 = 16 << 20;
 
 /// The saved history of one node.
@@ -54,8 +54,8 @@ impl HistoryFile {
         self.data_dir.snapshot_dir().join(FILE_NAME)
     }
 
-    /// Identifies the node's latest start. A release that ignores the file may have run since it was saved, and may have
-    /// purged values that the file still holds.
+    /// Returns the ID of the node's latest start. The file is used only if it carries this ID. Otherwise, an older
+    /// release has run in between, and may have purged values that the file still contains.
     fn start(&self) -> u64 {
         self.data_dir.identity().incarnations.start().number
     }
@@ -80,7 +80,8 @@ impl HistoryFile {
         }
     }
 
-    /// Puts the saved history behind the snapshot in `store`, and deletes the file. A failure is only logged.
+    /// Loads the saved history into `store`, which must hold the snapshot. Then deletes the file. A failure is only
+    /// logged.
     pub(super) async fn load(&self, store: &Store) {
         let (disk, path, start, store) = (self.disk.clone(), self.path(), self.start(), store.clone());
         let loading = async move {
@@ -98,7 +99,7 @@ impl HistoryFile {
     }
 }
 
-/// Writes the file. Returns `false` if the deadline has cut it short.
+/// Writes the file. Returns `false` if the deadline passed before all changes were written.
 async fn write(
     disk: &dyn Disk,
     path: &Path,
@@ -198,7 +199,7 @@ mod tests {
 
     const START: u64 = 7;
     const SNAPSHOT_AT: u64 = 60;
-    /// The age of the saved history. Its store was idle for most of that time.
+    /// The age of the saved history in these tests.
     const AGE: Duration = Duration::from_secs(118);
     const PATH: &str = "/snapshots/history";
 
@@ -208,7 +209,7 @@ mod tests {
         disk
     }
 
-    /// Returns the write of one revision. Some delete a key, and some write the same key twice.
+    /// Returns the command for `revision`. Every command sets a key, and some also delete a key or set a second one.
     fn command_at(revision: u64, value: &str) -> Command {
         let set = |key: u64| internal::Set {
             key: format!("{}", key % 7).into(),

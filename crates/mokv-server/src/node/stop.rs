@@ -139,7 +139,7 @@ impl Node {
     /// Like [`Node::shutdown`], but also saves the change history for the next start, until `deadline`.
     pub async fn shutdown_for_restart(&self, deadline: Instant) {
         self.close_log().await;
-        // Without a snapshot, the log has the whole history.
+        // Without a snapshot there is nothing to save, because the next start rebuilds the history from the log.
         if self.inner.snapshots.latest().is_some() {
             self.inner.history_file.save(self.store(), deadline).await;
         }

@@ -35,7 +35,7 @@ impl Raft {
         let requests = requests.inspect(move |_| contact.note());
         let answers = Box::pin(self.raft.stream_append(Box::pin(requests)));
         let answers = stream::unfold((answers, self.clone()), |(mut answers, raft)| async move {
-            // During a clean stop, openraft would log an error for each request that it has not answered.
+            // End the stream during a clean stop. Otherwise, openraft logs an error for each unanswered request.
             let unless_stopping = |cx: &mut Context<'_>| match raft.is_stop_requested.load(Ordering::SeqCst) {
                 true => Poll::Ready(None),
                 false => answers.poll_next_unpin(cx),

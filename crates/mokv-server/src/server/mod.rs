@@ -53,7 +53,7 @@ use crate::rpc;
 /// advantage over a normal election.
 const HAND_OVER_PART: u32 = 3;
 
-/// The last fifth of the grace period is kept for syncing the saved history.
+/// Saving the history stops when one fifth of the shutdown grace period is left, to leave time for the final sync.
 const LAST_SYNC_PART: u32 = 5;
 
 /// Exit reason of a server that shut down cleanly.

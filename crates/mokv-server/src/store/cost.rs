@@ -262,7 +262,7 @@ impl Estimate<'_> {
         };
         let limit = if scan.limit == 0 { returned_max } else { scan.limit.min(returned_max) };
         if scan.ranking.is_some() {
-            // Every key is visited, and any of them may be returned.
+            // A sorted scan visits every key and may return any of them, so estimate with the size of the whole range.
             let all = self.measure(&range, VISITS_MAX + 1);
             return Cost { result: Size { keys: all.keys.min(limit), ..all }, ..Cost::of_visits(all.keys.max(1)) };
         }

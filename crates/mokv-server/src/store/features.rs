@@ -52,9 +52,8 @@ pub const CONFIRMATION_ROUNDS: u32 = 10;
 /// Minimum feature level at which a prefix can keep versions, and at which they can be purged.
 pub const KEPT_VERSIONS: u32 = 11;
 
-/// Minimum feature level at which a transaction sorts a range and applies its limit in the store.
+/// Minimum feature level at which the store can sort and limit a range inside a transaction.
 pub const RANKED_SCANS: u32 = 12;
 
-/// From this feature level on, the leader limits the number of leases before it proposes a grant. Below it, every node
-/// applies a fixed limit.
+/// Minimum feature level at which the lease limit depends on the leader's memory. Below it, the limit is 100,000.
 pub const MANY_LEASES: u32 = 12;

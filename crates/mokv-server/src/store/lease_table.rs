@@ -1,7 +1,7 @@
-//! The terms of all leases, in a table that a snapshot can share with the store.
+//! A copy-on-write table of all leases, which a snapshot can share with the store.
 //!
-//! The table is divided into shards. A copy shares them all, and the store copies a shard when it first changes it.
-//! Copying a million leases at once would stop writes for tens of milliseconds.
+//! The table is divided into shards, and a change copies only the affected shard. Copying a million leases at once
+//! would stop writes for tens of milliseconds.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use mokv_proto::internal;
 
 use super::cluster_time::ClusterTime;
 
-/// Number of shards. It is prime, so that IDs which differ only in their high bits are spread too.
+/// Number of shards. A prime number spreads the leases evenly, even if their IDs differ only in the high bits.
 const SHARDS: usize = 1021;
 
-/// The leases whose IDs have the same remainder, or `None` if there are none.
+/// One shard of the table, mapping lease IDs to their terms. `None` if the shard is empty.
 type Shard = Option<Arc<BTreeMap<u64, Terms>>>;
 
 /// A lease without its keys.

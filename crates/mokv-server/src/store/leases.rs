@@ -22,17 +22,17 @@ use super::scan::KeyRange;
 use super::share::is_within_share;
 use crate::store::command::Rejection;
 
-/// Maximum number of leases below the feature level [`MANY_LEASES`](super::features::MANY_LEASES). A snapshot's head has
-/// room for this many.
+/// Maximum number of leases below the feature level [`MANY_LEASES`](super::features::MANY_LEASES). It is also the
+/// number of leases that fit into a snapshot's head.
 pub const FEW_LEASES_MAX: usize = 100_000;
 
 const LEASE_BYTES: usize =
     map_entry_bytes(size_of::<(u64, Terms)>()) + map_entry_bytes(size_of::<(ClusterTime, u64)>());
 
-/// Memory for the entry of a lease that has keys.
+/// Extra memory in bytes for a lease that has at least one key.
 const KEYS_BYTES: usize = map_entry_bytes(size_of::<(u64, AttachedKeys)>());
 
-/// The keys of a lease that has none.
+/// A shared empty key set, returned for leases without keys.
 static NO_KEYS: LazyLock<AttachedKeys> = LazyLock::new(AttachedKeys::default);
 
 /// A read-only summary of a lease.
@@ -66,7 +66,7 @@ pub(super) struct Leases {
     table: LeaseTable,
     /// The deadline and ID of each lease. Every node keeps this, so that a new leader does not have to sort the leases.
     by_deadline: BTreeSet<(ClusterTime, u64)>,
-    /// The keys of the leases that have any.
+    /// The attached keys, by lease ID. Leases without keys have no entry.
     keys: BTreeMap<u64, AttachedKeys>,
     /// Number of leases of each owner.
     owned: BTreeMap<Arc<str>, usize>,
@@ -130,8 +130,8 @@ impl Leases {
         Ok(id)
     }
 
-    /// Fails if the cluster may have `max` leases, and has none left for `grant`. With `has_shares`, some are kept for
-    /// other users.
+    /// Fails if `grant` would exceed the limit of `max` leases. If `has_shares` is set, also fails if the owner has
+    /// used up its share of that limit.
     pub(super) fn check_room(
         &self,
         grant: &internal::GrantLease,
@@ -157,7 +157,7 @@ impl Leases {
         Some(terms.ttl_ms)
     }
 
-    /// Renews every lease. This is several times as fast as renewing each.
+    /// Renews all leases. This is several times faster than renewing them one by one.
     pub(super) fn renew_all(&mut self, now: ClusterTime) {
         let deadlines = self.table.iter_mut().map(|(id, terms)| {
             self.hash = self.hash.wrapping_add(terms.renew(*id, now));
@@ -282,7 +282,7 @@ impl Leases {
         self.keys.range((Bound::Excluded(id), Bound::Unbounded)).filter_map(|(id, _)| self.get(*id))
     }
 
-    /// Iterates over the leases whose deadline and ID come after `position`, in that order.
+    /// Iterates over the leases that sort after `position`, ordered by deadline and then by ID.
     pub(super) fn by_deadline_after(&self, position: (ClusterTime, u64)) -> impl Iterator<Item = Lease> {
         self.by_deadline.range((Bound::Excluded(position), Bound::Unbounded)).filter_map(|(_, id)| self.get(*id))
     }
@@ -335,7 +335,7 @@ impl Terms {
         hash::lease(id, self.ttl_ms, self.deadline.as_millis()).wrapping_add(owner)
     }
 
-    /// Renews the lease, and returns by how much its hash has changed.
+    /// Renews the lease. Returns the value to add to the store's hash, which is a wrapping sum.
     fn renew(&mut self, id: u64, now: ClusterTime) -> u128 {
         let before = self.hash(id);
         self.deadline = self.deadline.max(now.after(self.ttl_ms));

@@ -170,7 +170,7 @@ impl Loader {
         })
     }
 
-    /// Adds a lease that follows the snapshot's head.
+    /// Adds a lease that did not fit into the snapshot's head.
     ///
     /// # Errors
     ///

@@ -249,13 +249,13 @@ impl Store {
         store
     }
 
-    /// Lets recent changes exceed the history's size. Call [`Store::expire_history`] regularly to free them again.
+    /// Sets the extra memory for recent changes. Call [`Store::expire_history`] regularly to free that memory again.
     pub fn keep_recent_history(&self, recent: RecentHistory) {
         self.shared.write().pairs.history.keep_recent(recent);
     }
 
-    /// Advances the history's clock to `now`, and frees some changes that exceed the history's size and are no longer
-    /// recent. Returns `false` if there are none.
+    /// Advances the history's clock to `now` and frees a batch of expired changes. Returns `false` if nothing was
+    /// freed.
     pub fn expire_history(&self, now: ClusterTime) -> bool {
         let expired = self.shared.write().pairs.history.expire(now);
         expired.is_some()
@@ -377,8 +377,8 @@ impl Store {
         Lookup { revision, record: stored.map(Record::from) }
     }
 
-    /// Reads the record that `key` had at `revision`, if the key's own changes show it quickly. If the result is `None`,
-    /// use a [view](Store::view).
+    /// Fast path for reading `key` at an old `revision`. Returns `None` if the caller must use a [view](Store::view)
+    /// instead.
     pub fn trace(&self, key: &Bytes, revision: u64) -> Option<Option<Record>> {
         let stored = self.shared.read().pairs.trace(key, revision)?.cloned();
         Some(stored.map(Record::from))
@@ -538,8 +538,8 @@ impl Store {
         state.memory_bytes() - state.data_bytes()
     }
 
-    /// Fails if the cluster may have `max` leases, and has none left for `grant`. Below the feature level
-    /// [`features::MANY_LEASES`], the store applies a fixed limit instead.
+    /// Fails if `grant` would exceed the limit of `max` leases. Always succeeds below the feature level
+    /// [`features::MANY_LEASES`], where a fixed limit is checked when the grant is applied.
     ///
     /// # Errors
     ///
@@ -552,7 +552,7 @@ impl Store {
         }
     }
 
-    /// Returns the leases as they are now, without copying them.
+    /// Returns a cheap point-in-time copy of the lease table.
     pub fn lease_table(&self) -> LeaseTable {
         self.shared.read().pairs.leases.table().clone()
     }
@@ -562,8 +562,8 @@ impl Store {
         self.shared.read().pairs.leases.with_keys_after(id).take(ChunkLimit::default().entries_max).collect()
     }
 
-    /// Returns up to `limit` leases whose deadline has passed at `now`, and the deadline of the next lease. Leases are
-    /// ordered by deadline and ID, and those up to `position` are skipped.
+    /// Returns up to `limit` expired leases that sort after `position`, ordered by deadline and then by ID. Also
+    /// returns the deadline of the next lease.
     pub fn due_leases(
         &self,
         position: (ClusterTime, u64),
@@ -576,7 +576,7 @@ impl Store {
         (due, leases.next().map(|lease| lease.deadline))
     }
 
-    /// Returns all leases in ascending ID order. This holds the lock throughout, so it suits only tests.
+    /// Returns all leases in ascending ID order. Meant for tests, because it holds the store's lock for a long time.
     pub fn leases(&self) -> Vec<Lease> {
         self.shared.read().pairs.leases.iter().collect()
     }
@@ -623,7 +623,7 @@ impl Store {
         found.map(Changes::from)
     }
 
-    /// Moves a cursor past changes that are all outside `range`. It may stop before the next change in `range`.
+    /// Advances a cursor past changes outside `range`. To limit its work, it may skip only some of them.
     pub fn skip_unrelated(&self, from: Cursor, range: &KeyRange) -> Cursor {
         let segments = self.shared.read().pairs.history.segments_after(from.revision());
         match history::index::unchanged_until(&segments, range) {

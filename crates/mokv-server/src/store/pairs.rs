@@ -42,7 +42,7 @@ const BULK_PAGES_MIN: usize = if cfg!(test) { 3 } else { 32 };
 /// When a lease is revoked, its keys are removed as a range if at least this many of them are adjacent.
 const ADJACENT_KEYS_MIN: usize = if cfg!(test) { 16 } else { 8192 };
 
-/// Maximum number of a key's changes that [`Pairs::trace`] follows.
+/// Maximum number of changes that [`Pairs::trace`] undoes before it gives up.
 const TRACED_CHANGES_MAX: usize = 32;
 
 /// A key and the record that it had at some revision.
@@ -363,8 +363,8 @@ impl Pairs {
         present.or_else(|| Version::at(self.superseded.of(key), revision))
     }
 
-    /// Returns the record that `key` had at `revision`, by following the key's own changes backwards. Returns `None` if
-    /// that does not decide it, or if the revision cannot be read.
+    /// Returns the record that `key` had at `revision`, by undoing the key's changes one by one. Returns `None` if this
+    /// method cannot find the answer, or if the revision is not available.
     pub(super) fn trace(&self, key: &Bytes, revision: u64) -> Option<Option<&Stored>> {
         if revision > self.revision || self.history.check(revision).is_err() {
             return None;

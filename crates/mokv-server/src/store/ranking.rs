@@ -1,4 +1,4 @@
-//! Selects the first few records of a range in an order other than that of the keys, such as a lock's oldest waiter.
+//! Selects the top records of a range by version, revision or value. Locks use this to find their oldest waiter.
 
 use itertools::Itertools;
 use mokv_proto::internal::Ranking;

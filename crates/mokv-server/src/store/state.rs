@@ -162,7 +162,7 @@ impl State {
         Outcome { result: Some(result.unwrap_or_else(|reason| OutcomeResult::Rejected(reason.into()))) }
     }
 
-    /// Returns whether some leases and sessions are kept for the users who have few.
+    /// Returns whether each user is limited to a share of the leases and sessions.
     pub(super) fn has_shares(&self) -> bool {
         self.feature_level >= TENANT_LIMITS && self.access.is_enforced()
     }

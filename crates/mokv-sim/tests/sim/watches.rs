@@ -16,7 +16,7 @@ fn s34_watch_on_unchanged_keys_resumes_after_a_full_restart() {
         let has_dropped = |host| cluster.running(host).is_some_and(|at| at.node.raft().progress().purged > 0);
         until(&world, "every node drops its log behind a snapshot", || (0..3).all(has_dropped)).await?;
         load.stop().await;
-        // A clean stop would save the history.
+        // Kill the nodes, because a clean stop would keep the history.
         for host in 0..3 {
             cluster.kill(host);
         }

@@ -99,7 +99,7 @@ async fn counts_old_reads_and_resumed_watches_of_many_keys_match_etcd() {
             6 => Call::Range(RangeRequest { count_only: true, ..rest }),
             7 => Call::Range(RangeRequest { range_end: Bytes::new(), ..rest }),
             _ => {
-                // The last change is in the watched range, so that both watches know when they are done.
+                // End with a change in the watched range, so that both watches get a final event.
                 let (last, watched) =
                     (puts(first..first + 1, number), RangeRequest { range_end: key(first + 3), ..rest });
                 assert_eq!(ours.answer(&last).await, theirs.answer(&last).await);

@@ -291,7 +291,7 @@ impl Installing<'_> {
     }
 }
 
-/// Takes the items for one log entry, or returns `None` if there are none left.
+/// Takes the next batch of items, sized to fit into one log entry. Returns `None` if no items are left.
 fn next_group<I: Iterator>(items: &mut I) -> Option<Vec<I::Item>> {
     Some(items.take(GROUP.entries_max).collect()).filter(|group: &Vec<_>| !group.is_empty())
 }

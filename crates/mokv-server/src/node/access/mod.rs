@@ -267,7 +267,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Fails if the user has no watches left in its share.
+    /// Fails if the user has reached its share of the watch limit.
     pub fn watch(&self, principal: &Principal, range: KeyRange, after: u64) -> Result<Watcher, TooManyWatchers> {
         let mut watcher = self.watches().watch(range, after);
         if let Some(user) = principal.user().filter(|_| self.store().access().rules().mode() == Mode::On) {

@@ -325,7 +325,7 @@ impl CallBudget {
         self.connection().report(&culprit, what);
     }
 
-    /// Records that the call needed a revision before `oldest`.
+    /// Records that the call failed because it needed a compacted revision. `oldest` is the oldest available one.
     pub(crate) fn report_compacted(&self, oldest: u64) {
         self.report(&format!("{COMPACTED} it needed a revision before {oldest}"));
     }

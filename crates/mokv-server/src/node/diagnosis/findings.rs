@@ -259,7 +259,7 @@ fn offenders(view: &View<'_>) -> Option<Finding> {
     of_calls(view, "expensive_requests", "refused or very expensive in the last hour", is_meant)
 }
 
-/// Names the clients that had to list their keys again, because a revision was gone.
+/// Lists the clients whose requests failed because a revision had been compacted.
 fn compacted_clients(view: &View<'_>) -> Option<Finding> {
     let summary = "for a compacted revision in the last hour, so the client had to start over";
     let advice = "either a client has called Compact, or the history is too short: see the metric \
@@ -270,7 +270,8 @@ fn compacted_clients(view: &View<'_>) -> Option<Finding> {
     )
 }
 
-/// Lists the reported calls that `is_meant` selects. `summary` continues the sentence "3 requests were".
+/// Builds a finding from the reported calls that match `is_meant`. `summary` completes a sentence like "3 requests
+/// were".
 fn of_calls(view: &View<'_>, kind: &str, summary: &str, is_meant: impl Fn(&Offender) -> bool) -> Option<Finding> {
     let all = view.nodes.iter().flat_map(|node| node.offenders.iter().map(move |one| (node, one)));
     let mut all: Vec<_> = all.filter(|(_, offender)| is_meant(offender)).collect();

@@ -18,10 +18,10 @@ use crate::store::{
 };
 use crate::types::error::RequestError;
 
-/// Maximum memory for the results of a read-only transaction that are built in one step.
+/// A read-only transaction is sent in pieces if its results need more than this many bytes.
 const SMALL_TXN_BYTES: usize = 2 << 20;
 
-/// Maximum number of keys that a read-only transaction visits in one step.
+/// A read-only transaction is sent in pieces if it visits more than this many keys.
 const SMALL_TXN_VISITS: u64 = 10_000;
 
 /// Proof that the caller has waited for the store to be recent enough. Every read requires one, so no read can skip the
@@ -125,13 +125,14 @@ impl Gate {
         self.checked(|| Needs::of_txn(txn), |store| store.read_txn(txn))?.map_err(RequestError::Rejected)
     }
 
-    /// Returns whether a transaction that writes nothing is small enough for [`Gate::read_txn`].
+    /// Returns whether a read-only transaction is small enough to run in one step with [`Gate::read_txn`].
     pub(crate) fn is_small(&self, command: &Command) -> bool {
         let is_small = |cost: Cost| cost.result_bytes() <= SMALL_TXN_BYTES && cost.visits <= SMALL_TXN_VISITS;
         self.node.store().cost(command).is_ok_and(is_small)
     }
 
-    /// Runs a transaction that writes nothing, but leaves its ranges empty. Also returns a view to read them from.
+    /// Evaluates the comparisons of a read-only transaction without reading its ranges. Also returns a view of the same
+    /// revision, from which the caller reads the ranges.
     pub(crate) fn read_branches(&self, _: Fresh, txn: &Txn) -> Result<(TxnOutcome, View), RequestError> {
         self.checked(|| Needs::of_txn(txn), |store| store.read_branches(txn))?.map_err(RequestError::Rejected)
     }
@@ -191,7 +192,7 @@ impl Gate {
     }
 }
 
-/// Builds the indexes that a view of the past needs, and lets other tasks run meanwhile.
+/// Builds the history indexes that `view` needs to read an old revision. Yields to other tasks between steps.
 async fn sorted(view: View) -> View {
     while view.sort_some() {
         yield_now().await;

@@ -50,8 +50,8 @@ impl Watch {
     /// See [`Watcher::poll_changes`].
     pub(crate) fn poll_changes(&mut self, cx: &mut Context<'_>) -> Poll<Result<Changes, CallError>> {
         let polled = self.watcher.poll_changes(cx);
-        // Check the permissions after the poll, so that no change made after a revocation is returned. A later
-        // revocation wakes the watcher, which is waiting by now.
+        // Check the permissions after polling, so that the client never sees a change made after it lost access. If it
+        // loses access later, the waiting watcher is woken.
         if self.access.has_changed().unwrap_or(false) {
             self.access.mark_unchanged();
             self.gate.require_watch(&self.range)?;

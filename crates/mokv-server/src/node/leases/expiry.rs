@@ -32,8 +32,8 @@ const TICK: Duration = Duration::from_secs(1);
 /// Delay before retrying a rejected proposal.
 const REFUSED_PAUSE: Duration = Duration::from_millis(200);
 
-/// Maximum number of leases revoked by one command. Fewer are revoked if they have more keys than this. That bounds the
-/// work per command, since all keys of a lease are deleted at once.
+/// Maximum number of leases revoked by one command. Leases with many keys are revoked in smaller batches, because the
+/// command deletes all their keys at once.
 const LEASES_TOGETHER_MAX: usize = 1000;
 
 /// Counter of expired keys. Cheap to clone.

@@ -1,8 +1,8 @@
-//! Lets the renewals of many slow streams share one log entry.
+//! Delays lease renewals slightly, so that renewals from many quiet streams share one log entry.
 //!
-//! A renewal is answered only when the log covers it, and a sync costs the same for one renewal as for hundreds. A
-//! stream that has paused is in no hurry, so its renewals wait for the next tick of the wall clock. All nodes tick at
-//! about the same time. A stream that renews without pause never waits, because that would limit its rate.
+//! Every renewal must be synced to the log, and one sync costs the same for one renewal as for hundreds. Renewals on an
+//! idle stream therefore wait for the next wall-clock tick, which all nodes reach at about the same time. Renewals on a
+//! busy stream never wait, because that would limit the stream's rate.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,13 +11,13 @@ use tokio::time::Instant;
 
 use crate::environment::lock::Locked;
 
-/// Interval between ticks, and so the longest wait. A stream has paused if it was silent for this long.
+/// Maximum delay of a renewal. A stream counts as idle after the same time without traffic.
 const TICK: Duration = Duration::from_millis(40);
 
-/// A renewal waits only if its lease has at least this long to live.
+/// A renewal is never delayed if its lease expires sooner than this.
 pub(in crate::node) const REMAINING_MIN: Duration = Duration::from_secs(2);
 
-/// Decides whether the renewals of one keep-alive stream wait for the next tick. Cheap to clone.
+/// Decides whether to delay the renewals of one keep-alive stream. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Pace(Arc<Mutex<State>>);
 
@@ -25,12 +25,13 @@ pub(crate) struct Pace(Arc<Mutex<State>>);
 struct State {
     /// The time of the latest request or response.
     active: Option<Instant>,
-    /// The tick that the stream's renewals wait for.
+    /// The time until which this stream's renewals are delayed.
     tick: Option<Instant>,
 }
 
 impl Pace {
-    /// Returns the tick that a renewal may wait for, if any. `wall_time` is the time since the Unix epoch.
+    /// Records a renewal request. Returns the time until which to delay it, or `None` to send it at once. `wall_time`
+    /// returns the time since the Unix epoch.
     pub(in crate::node) fn request(&self, now: Instant, wall_time: impl FnOnce() -> Duration) -> Option<Instant> {
         let mut state = self.0.locked();
         if state.active.replace(now).is_some_and(|active| now - active >= TICK) {

@@ -30,7 +30,7 @@ pub(super) struct Hub {
     states: Slab<State>,
     /// The last revision that the hub has processed completely.
     position: u64,
-    /// The newest revision that the hub has started to process. A watcher that is behind it must read before it waits.
+    /// The newest revision that the hub has started to process. A watcher must read up to it before it may wait.
     begun: u64,
     waiting: usize,
     is_closed: bool,
@@ -39,7 +39,8 @@ pub(super) struct Hub {
 enum State {
     /// The watcher is reading or delivering changes. It was last caught up at `since`.
     Busy { since: Instant },
-    /// The watcher is at index `place` of its group's list. `seen` may be ahead of the hub's position.
+    /// The watcher has read up to revision `seen`, and waits for a change. `place` is its index in the group's waiting
+    /// list.
     Waiting { seen: u64, waker: Waker, place: usize },
     /// The watcher was woken by `revision`, and has not polled since.
     Woken { revision: u64, since: Instant },
@@ -53,7 +54,8 @@ struct Group {
 }
 
 impl Group {
-    /// Wakes each waiting watcher for which `woken_by` returns a revision. It is given what the watcher has seen.
+    /// Wakes some of the waiting watchers. `woken_by` gets the last revision that a watcher has read, and returns the
+    /// revision that wakes it, or `None` to let it wait.
     fn wake(
         &mut self,
         states: &mut Slab<State>,
@@ -241,7 +243,7 @@ impl Hub {
         self.wake_all(now, wakers);
     }
 
-    /// Wakes all waiting watchers, so that they read the history after the hub's position themselves.
+    /// Wakes all waiting watchers. Each then checks the history for changes after the hub's position.
     pub(super) fn wake_all(&mut self, now: Instant, wakers: &mut Vec<Waker>) {
         let (position, states) = (self.position, &mut self.states);
         let mut wake = |group: &mut Group| group.wake(states, now, wakers, |seen| Some(seen.max(position) + 1));

@@ -38,7 +38,7 @@ const LARGE_HELD_MAX: Duration = Duration::from_secs(60);
 /// history, and is only kept so that watchers can finish reading it.
 const LARGE_TICK: Duration = Duration::from_millis(200);
 
-/// Number of watchers that are woken before the runtime's queue is checked.
+/// Number of watchers to wake before letting other tasks run.
 const WOKEN_AT_ONCE: usize = 32;
 
 /// Error that ends a watch.
@@ -52,7 +52,7 @@ pub enum WatchError {
     Stopping,
 }
 
-/// Error returned when the remaining watches of a node are kept for other users.
+/// Error returned when a user has reached its share of the node's watch limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("your user's share of the watches on this node is used up: close some, or watch a prefix instead of many keys")]
 pub struct TooManyWatchers;
@@ -181,7 +181,7 @@ impl Shared {
 
     /// Runs `act` with the hub locked, then wakes the collected wakers after releasing the lock.
     ///
-    /// They are woken no faster than they run. Heartbeats would otherwise queue behind thousands of connections.
+    /// Yields between batches of wakers, so that Raft heartbeats do not queue behind thousands of woken connections.
     async fn wake(&self, act: impl FnOnce(&mut Hub, &mut Vec<Waker>)) {
         let mut wakers = Vec::new();
         act(&mut self.hub(), &mut wakers);
@@ -195,7 +195,8 @@ impl Shared {
     }
 }
 
-/// Continues the search for compacted changes. Returns the revision to resume from. Other tasks run between its steps.
+/// Runs one step of the check whether a watcher has lost changes to compaction. Once the check has passed, returns the
+/// revision to resume from.
 fn poll_search(search: &mut Search, cx: &mut Context<'_>) -> Poll<Result<u64, Compacted>> {
     match search.step()? {
         Some(seen) => Poll::Ready(Ok(seen)),
@@ -213,7 +214,7 @@ pub struct Watcher {
     cursor: Cursor,
     /// Whether the last batch of changes ended in the middle of a revision.
     is_within: bool,
-    /// Whether the watcher has read all changes, so that it next waits in the hub.
+    /// Whether the watcher has read all changes so far. If so, its next poll waits in the hub.
     is_at_end: bool,
     /// Progress of the check for missed changes after a compaction.
     search: Option<Search>,
@@ -326,7 +327,8 @@ impl Drop for Watcher {
     }
 }
 
-/// Guard that wakes the remaining watchers if their task is aborted. The hub no longer lists them as waiting.
+/// Wakes the remaining watchers if the waking task is aborted midway. Nothing else would wake them, because the hub has
+/// already removed them from its waiting lists.
 struct WakeOnDrop(vec::IntoIter<Waker>);
 
 impl Drop for WakeOnDrop {
@@ -370,7 +372,7 @@ async fn release_large(tasks: Tasks, shared: Arc<Shared>) {
     }
 }
 
-/// Wakes all watchers whenever permissions change, so that those that have lost theirs end at once.
+/// Wakes all watchers whenever permissions change, so that a watch ends as soon as its client loses access.
 async fn wake_when_access_changes(shared: Arc<Shared>) {
     let mut access = shared.store.watch_access();
     while access.changed().await.is_ok() {

@@ -20,12 +20,12 @@ const READ_BYTES: usize = 256 << 10;
 /// Width of the zero-padded sequence number in a segment file name. Padding makes the names sort in numeric order.
 const DIGITS: usize = 20;
 
-/// How a new segment gets its disk space. Either way, it reads as zeros.
+/// How to allocate disk space for a new segment. Unwritten parts of the file always read as zeros.
 pub(super) enum Allocation {
-    /// Zeros are written, which makes later syncs faster. The file grows in small steps, up to the size in the channel.
-    /// A concurrent sync then waits for one step instead of the whole file.
+    /// Fills the file with zeros, which makes later syncs faster. The file grows in small steps, so that concurrent
+    /// syncs of the log are not held up. The channel says to how many bytes it may grow so far.
     Zeros(watch::Receiver<u64>),
-    /// The space is only reserved, so that the disk does not write the segment twice.
+    /// Reserves the space without writing to it, so that each byte is written only once.
     Reserved,
 }
 
@@ -106,7 +106,7 @@ impl Segment {
     }
 }
 
-/// Fills a file with `size` zeros, as fast as `wanted` allows.
+/// Fills a file with `size` zeros. The file grows only as far as the value in `wanted`, which the log writer raises.
 async fn fill(file: &dyn File, size: u64, mut wanted: watch::Receiver<u64>) -> io::Result<()> {
     let mut filled = 0;
     while filled + PIECE_BYTES < size {

@@ -215,8 +215,8 @@ struct Group {
 /// before the current segment is half full.
 const PACE: u64 = 3;
 
-/// If a segment's syncs write this many bytes on average, the next segment is not filled with zeros. That would double
-/// the bytes written, which costs such large syncs more than it saves them.
+/// If syncs write at least this many bytes on average, new segments are not filled with zeros. For such large syncs,
+/// writing every byte twice costs more time than the faster syncs save.
 const LARGE_SYNC_BYTES: u64 = 32 << 10;
 
 /// Number of recent segments that stay in the operating system's page cache, including the one being written.
@@ -285,7 +285,7 @@ impl Writer {
             requests,
             segments: recovered.segments,
             offset: recovered.offset,
-            // The syncs before a restart are unknown, so assume that each wrote one page.
+            // The number of syncs before a restart is unknown, so assume one for each 4 KiB page.
             syncs: recovered.offset / 4096,
             last_record: recovered.last_record,
             synced_record: recovered.last_record,

@@ -20,7 +20,7 @@
 //!
 //! - The head block comes first and holds one `SnapshotHead` (see `internal/command.proto`). It is followed by
 //!   `Session` blocks sorted by client ID, `Pair` blocks sorted by key, blocks of kept versions, and an empty end block.
-//! - If the head has no room for all leases, blocks of `Lease` follow it. They need feature level 12.
+//! - If there are more than 100,000 leases, the rest follow the head in `Lease` blocks. These need feature level 12.
 //! - A kept version is a `Pair` too (see `store/versions/encoding.rs`). Versions are unsorted and may be repeated. They
 //!   need feature level 11, so an older release refuses the file at its head.
 //! - Writers close a block at about 256 KiB to keep readers' memory usage low. Readers accept any size up to the limit.
@@ -130,7 +130,8 @@ impl Encoder {
         Ok(encoder)
     }
 
-    /// Adds a lease that the head has no room for. Returns the next chunk of the file if a block was completed.
+    /// Adds a lease that does not fit into the snapshot's head. Returns the next chunk of the file if a block was
+    /// completed.
     ///
     /// # Errors
     ///
@@ -290,7 +291,7 @@ pub enum Problem {
 pub enum Block {
     /// The snapshot's metadata. Always the first block.
     Head(Box<SnapshotHead>),
-    /// A batch of leases that the head has no room for.
+    /// A batch of leases that do not fit into the snapshot's head.
     Leases(Items<Lease>),
     /// A batch of client sessions.
     Sessions(Items<Session>),

@@ -92,7 +92,7 @@ impl Etcd {
         };
         let outcome = if is_read {
             let outcome = match gate.read_txn(fresh_keys(&gate, txn::is_local(&request)).await?, txn) {
-                // The ranges have grown while this node caught up.
+                // The results have outgrown the limit since the size check above.
                 Err(RequestError::Rejected(Rejection::AnswerTooLarge | Rejection::TooManyKeys)) => {
                     return Box::pin(self.read_large_txn(&gate, &request, txn)).await.map(Response::new);
                 }

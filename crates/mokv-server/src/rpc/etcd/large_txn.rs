@@ -1,7 +1,7 @@
 //! Serves a read-only transaction whose results are too large to be built in one step.
 //!
-//! The transaction runs without its ranges, and a view is opened at the same revision. That yields a response with an
-//! empty place for each range. The ranges are then measured and sent in pieces, like the response to a `Range`.
+//! First, the transaction's comparisons are evaluated, and a view is opened at the same revision. This yields the
+//! response with all ranges left empty. Each range is then read from the view and sent in pieces, like a large `Range`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,10 +23,10 @@ use super::{Etcd, fresh_keys, range, txn};
 use crate::node::{Gate, HeldView};
 use crate::rpc::call::outgoing::{Large, Responses};
 
-/// The number of the field `TxnResponse.responses`.
+/// Protobuf field number of `TxnResponse.responses`.
 const RESPONSES: u32 = 3;
 
-/// The numbers of the fields `ResponseOp.response_range` and `ResponseOp.response_txn`.
+/// Protobuf field numbers of `ResponseOp.response_range` and `ResponseOp.response_txn`.
 const RESPONSE_RANGE: u32 = 1;
 const RESPONSE_TXN: u32 = 4;
 
@@ -35,7 +35,7 @@ const RESPONSE_TXN: u32 = 4;
 pub(in crate::rpc) enum TxnPiece {
     Txn(TxnResponse),
     Range(RangeResponse),
-    /// The start of a field whose content follows in the next pieces.
+    /// The tag and length of a protobuf field. The field's content follows in the next pieces.
     Field {
         number: u32,
         length: usize,
@@ -62,7 +62,7 @@ impl Message for TxnPiece {
         }
     }
 
-    // Pieces are only encoded, but the trait requires the next two methods.
+    // Pieces are never decoded. The next two methods exist only because the trait requires them.
     fn merge_field(
         &mut self,
         tag: u32,
@@ -78,7 +78,7 @@ impl Message for TxnPiece {
     }
 }
 
-/// A message in pieces, and its total size.
+/// A protobuf message as a list of pieces, with its total encoded length.
 #[derive(Default)]
 struct Assembly {
     length: usize,
@@ -86,7 +86,8 @@ struct Assembly {
 }
 
 impl Assembly {
-    /// Assembles the response to `request`. The ranges of the current revision are taken from `ranges`.
+    /// Assembles the response to `request`. `ranges` supplies the results of the reads at the current revision, in
+    /// order.
     fn of_txn(request: &TxnRequest, mut response: TxnResponse, ranges: &mut VecDeque<Pieces>) -> Self {
         let ops = if response.succeeded { &request.success } else { &request.failure };
         let responses = std::mem::take(&mut response.responses);
@@ -129,7 +130,7 @@ impl Assembly {
 }
 
 impl Etcd {
-    /// Runs a transaction that writes nothing. `txn` is the translation of `request`.
+    /// Runs a read-only transaction and returns its response in pieces. `txn` is `request` in the store's format.
     pub(super) async fn read_large_txn(
         &self,
         gate: &Gate,

@@ -28,14 +28,14 @@ pub(super) const PAIR_BYTES: usize = 256;
 /// Sorting or converting a pair takes about as long as formatting this many bytes. See [`CallBudget::compute`].
 pub(super) const PAIR_WORK: usize = 32;
 
-/// A response in pieces, and its total size.
+/// A `RangeResponse` as a stream of pieces, with its total encoded length.
 pub(super) struct Pieces {
     pub(super) length: usize,
     pub(super) pieces: Responses<RangeResponse>,
 }
 
 impl Pieces {
-    /// Splits a response that is in memory, so that it is never encoded as a whole.
+    /// Splits a complete response into pieces, so that encoding it does not need a second full copy in memory.
     pub(super) fn of(mut response: RangeResponse) -> Self {
         let length = response.encoded_len();
         let head = RangeResponse { header: response.header.take(), ..RangeResponse::default() };
@@ -92,8 +92,8 @@ impl Survey {
         Ok(())
     }
 
-    /// Measures the rest of the range, and returns a response that reads it again. `walks` are the walk at the start of
-    /// the range and the walk that has been surveyed so far.
+    /// Finishes measuring the range, then returns a response that streams it in a second pass. `start` is positioned at
+    /// the start of the range, and `walk` where the measuring has stopped.
     pub(super) async fn respond(
         mut self,
         gate: &Gate,
@@ -154,7 +154,7 @@ impl Etcd {
         let header = Some(self.header(if request.revision > 0 { newest } else { view.revision() }));
         let view = HeldView::new(self.node.clone(), view, None);
         if needs_sorting(&request) {
-            // A lock asks for one pair. That needs no more memory than the read of a single key, so skip the first pass.
+            // Skip measuring if the request asks for only one pair, as locks do. One pair needs no memory reservation.
             if request.limit != 1 {
                 let bytes = Survey::bytes_to_collect(gate, &view, keys.clone(), &request).await?;
                 view.guard();

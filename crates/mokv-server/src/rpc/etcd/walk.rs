@@ -17,7 +17,7 @@ pub(super) struct Walk {
     /// The part of the range that has not been read yet.
     rest: Option<KeyRange>,
     filter: Filter,
-    /// How each chunk is reduced to the pairs that can be in a sorted response. See [`ranking_of`].
+    /// If set, only the top pairs of each chunk are kept. Holds the sort order and their number. See [`ranking_of`].
     ranking: Option<(Ranking, usize)>,
     is_descending: bool,
     drops_values: bool,
@@ -74,8 +74,8 @@ pub(super) fn looked_at(request: &RangeRequest) -> u64 {
     if needs_all { 0 } else { limit_of(request).checked_add(1).unwrap_or(0) }
 }
 
-/// Returns the order and the number of the pairs that decide the response, if a request sorts a whole range for a few
-/// pairs. The number is one more than the limit, which determines the response's `more` flag.
+/// If a request sorts a range and has a small limit, returns the sort order and how many pairs to keep. One pair more
+/// than the limit is kept, to compute the response's `more` flag.
 pub(super) fn ranking_of(request: &RangeRequest) -> Option<(Ranking, usize)> {
     let by = match request.sort_target() {
         SortTarget::Key => return None,

@@ -100,7 +100,7 @@ where
     let answers = requests.map(move |request| {
         let kept = gate.budget().keep_briefly(KEEP_ALIVE_BYTES);
         let (gate, pace, keep_alive) = (gate.renewed(), pace.clone(), keep_alive.clone());
-        // Start the call inside the block. A block that captures a future has room for it twice.
+        // Create the future inside the async block. Capturing it from outside would double the block's size.
         async move {
             let _kept = kept?;
             let request = request.map_err(|status| status::of_library(&status).unwrap_or(status))?;

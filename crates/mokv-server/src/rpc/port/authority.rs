@@ -165,12 +165,13 @@ impl AuthorityFilter {
 
 /// Returns `true` if a connection's first header block has a valid `:authority` in its usual form.
 ///
-/// Only that field is decoded. The decoder builds a table for each string, which cost a third of a new connection's time.
+/// Only that field is decoded, because decoding all fields would take a third of the time to set up a connection.
 fn has_valid_authority(mut block: &[u8]) -> bool {
     const AUTHORITY: u8 = 1;
     const LENGTH_BITS: u8 = 0x7f;
     loop {
-        // The forms of RFC 7541, sections 6.1 and 6.2, with an index and a length of one byte each.
+        // Parse one HPACK field (RFC 7541, sections 6.1 and 6.2). Give up if its index or length needs more than one
+        // byte.
         let (name, bytes) = match *block {
             [0x81..=0xfe, ..] => (None, 1),
             [_, length, ..] if length & LENGTH_BITS == LENGTH_BITS => return false,

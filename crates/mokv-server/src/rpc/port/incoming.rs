@@ -29,15 +29,15 @@ use super::small_frames::SmallFrames;
 use super::strangers::UnauthenticatedConnections;
 use super::tls::{Tls, Transport};
 
-/// The number of client connections that a node should be able to hold. It warns if its open file limit allows fewer.
+/// A node logs a warning at startup if its open file limit allows fewer client connections than this.
 pub const USUAL_CONNECTIONS: usize = 8192;
 
-/// How many clients can be connected at a time, and why no more.
+/// The maximum number of client connections, and the resource that limits it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionLimit {
     /// Maximum number of concurrent client connections.
     pub max: usize,
-    /// What the number follows from, in words for the operator.
+    /// Name of the limiting resource, as shown in error messages.
     pub cause: &'static str,
 }
 
@@ -208,7 +208,7 @@ pub(in crate::rpc) struct Connection<I> {
     preface: Option<Preface>,
     /// The `:authority` filter and its buffers. `None` once filtering is no longer needed.
     filtered: Option<Box<Filtered>>,
-    /// `None` unless the connection is served as HTTP/2.
+    /// Merges small HTTP/2 frames. `None` for an HTTP/1 connection.
     small_frames: Option<SmallFrames>,
     /// Closes a connection that uses a slot reserved for cluster members, unless a member sends a request in time.
     /// `None` once such a request has arrived.
@@ -374,7 +374,7 @@ impl<I> Connection<I> {
         self.open.info()
     }
 
-    /// Passes all data through [`SmallFrames`]. Call this before the first read.
+    /// Starts merging small HTTP/2 frames. Must be called before the first read.
     pub(super) fn join_small_frames(&mut self) {
         self.small_frames = Some(SmallFrames::new());
     }

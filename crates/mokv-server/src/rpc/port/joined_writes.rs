@@ -20,7 +20,7 @@ use crate::environment::runtime::poll_again_later;
 /// Maximum number of buffered bytes. Larger writes bypass the buffer.
 const JOINED_BYTES_MAX: usize = 64 << 10;
 
-/// A write of this size is likely to be followed by more.
+/// A write of at least this many bytes is probably part of a large response.
 const LARGE_BYTES: usize = 8 << 10;
 
 /// A connection that buffers small writes and sends them together. The writing task is woken when the buffer is ready
@@ -96,7 +96,7 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for JoinedWrites<I> {
         if data.len() > JOINED_BYTES_MAX {
             return Pin::new(&mut self.io).poll_write(cx, data);
         }
-        // Growing the buffer step by step would copy a large response a second time.
+        // Allocate the full buffer at once, because growing it in steps would copy the data again.
         if data.len() >= LARGE_BYTES {
             let room = JOINED_BYTES_MAX - self.waiting.len();
             self.waiting.reserve(room);

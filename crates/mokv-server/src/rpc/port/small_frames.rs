@@ -1,8 +1,8 @@
 //! Joins the small HTTP/2 DATA frames that a client sends in a row on one stream.
 //!
-//! Go clients send one frame for each message, and renew thousands of leases at once. `h2` closes a connection that has
-//! a few thousand small frames unread, and hyper cannot raise that limit. Large frames are held back by flow control
-//! instead.
+//! Go clients send one frame per message, and may send thousands of messages at once. `h2` closes a connection once a
+//! few thousand small frames are unread, and hyper has no option to raise that limit. Joined frames do not count
+//! towards it.
 
 use super::FRAME_HEAD_BYTES;
 use super::authority::PREFACE;
@@ -13,7 +13,7 @@ const SMALL_BYTES: usize = 256;
 /// The largest payload that every HTTP/2 server accepts.
 const JOINED_BYTES_MAX: usize = 16 << 10;
 
-/// The frame type DATA, followed by no flags. Such a frame has no padding and does not end its stream.
+/// The type and flags bytes of a DATA frame without flags. Such a frame has no padding and does not end its stream.
 const PLAIN_DATA: [u8; 2] = [0, 0];
 
 /// The header of a frame (RFC 9113, section 4.1).
@@ -25,7 +25,7 @@ impl Head {
         u32::from_be_bytes([0, self.0[0], self.0[1], self.0[2]]) as usize
     }
 
-    /// Returns the header of one frame that has the payloads of this frame and of `next`, if the two can be joined.
+    /// Returns the header for this frame and `next` joined into one, or `None` if they cannot be joined.
     fn joined_with(mut self, next: Self) -> Option<Self> {
         let bytes = self.payload_bytes() + next.payload_bytes();
         let is_same_data = self.0[3..5] == PLAIN_DATA && self.0[3..] == next.0[3..];
@@ -35,12 +35,12 @@ impl Head {
     }
 }
 
-/// Follows the frames of one connection, from its first byte.
+/// Tracks the frame boundaries of one connection. It must see every byte, starting with the preface.
 #[derive(Debug)]
 pub(super) struct SmallFrames {
     /// Number of bytes until the next header begins.
     passing: usize,
-    /// A header that arrives in several reads, and how many of its bytes have arrived.
+    /// Buffer for a frame header that spans several reads, and the number of bytes in it.
     split: (Head, usize),
 }
 
@@ -49,7 +49,8 @@ impl SmallFrames {
         Self { passing: PREFACE.len(), split: Default::default() }
     }
 
-    /// Joins the frames within the bytes of one read, in place. Returns the new length. Nothing is held back.
+    /// Joins adjacent small frames in `data`, in place, and returns the new length. Frames of different reads are not
+    /// joined.
     pub(super) fn join(&mut self, data: &mut [u8]) -> usize {
         let mut read = self.pass_split_head(data);
         let mut written = read;
@@ -82,7 +83,7 @@ impl SmallFrames {
         if self.split.1 == 0 { 0 } else { self.remember_head(data) }
     }
 
-    /// Adds the beginning of `data` to the split header. Returns the number of bytes that it took.
+    /// Copies the start of `data` into the buffer for an incomplete header. Returns the number of bytes copied.
     fn remember_head(&mut self, data: &[u8]) -> usize {
         let (head, arrived) = &mut self.split;
         let taken = data.len().min(FRAME_HEAD_BYTES - *arrived);
@@ -135,7 +136,7 @@ mod tests {
         frames
     }
 
-    /// Returns the frames that come out if `frames` arrive in reads of the given sizes.
+    /// Passes `frames` through the joiner in reads of the given sizes, and returns the resulting frames.
     fn joined(frames: &[Frame], reads: &[usize]) -> Vec<Frame> {
         let (mut input, mut output, mut joiner) = (encode(frames), Vec::new(), SmallFrames::new());
         let (mut rest, mut reads) = (&mut input[..], reads.iter().cycle());
@@ -148,7 +149,7 @@ mod tests {
         decode(&output)
     }
 
-    /// Returns what the frames mean: it does not matter where a run of plain DATA frames is split.
+    /// Merges all adjacent plain DATA frames of a stream, so that equivalent frame lists compare equal.
     fn meaning(frames: Vec<Frame>) -> Vec<Frame> {
         let join = |mut first: Frame, next: Frame| {
             if (first.0, first.1, next.0, next.1, next.2) != (0, 0, 0, 0, first.2) {

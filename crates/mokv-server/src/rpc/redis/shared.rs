@@ -14,8 +14,8 @@ use crate::node::Node;
 use crate::rpc::metrics::redis::RedisMetrics;
 use crate::store::access::Principal;
 
-/// The number of connections that the Redis port should be able to hold. The real limit follows from the open file limit
-/// and the memory.
+/// Number of Redis connections that a node plans for when it checks its open file limit. The actual limit depends on
+/// the open file limit and on memory.
 pub const USUAL_REDIS_CONNECTIONS: usize = 16_384;
 
 /// The settings of the Redis port.

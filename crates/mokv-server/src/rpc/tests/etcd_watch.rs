@@ -73,7 +73,7 @@ async fn progress_does_not_overtake_the_events_of_a_newer_watch() {
     }
 }
 
-/// Go's client sends each message in a frame of its own, where tonic would join them.
+/// Go's client sends one frame per message. This test uses `h2` directly, because tonic would batch the messages.
 #[tokio::test]
 async fn a_burst_of_small_frames_does_not_end_the_connection() {
     const REQUESTS: usize = 20_000;
@@ -92,7 +92,7 @@ async fn a_burst_of_small_frames_does_not_end_the_connection() {
         requests.send_data(frame.clone(), false).expect("an open stream");
     }
     let mut received = Vec::new();
-    // All responses are the same refusal, so the prefix of the first tells their size.
+    // All responses are identical, so the length prefix of the first one gives the size of each.
     while received.get(4).is_none_or(|length| received.len() < REQUESTS * (5 + usize::from(*length))) {
         let data = responses.data().await.expect("no end").expect("an open connection");
         responses.flow_control().release_capacity(data.len()).expect("an open stream");

@@ -35,7 +35,7 @@ const BUDGET_PER_CONNECTION: u64 = 128 << 10;
 /// Number of client connections that even the smallest budget allows.
 const CONNECTIONS_MIN: u64 = 1024;
 
-/// The quota allows one lease for this many bytes. A lease without keys takes about half of that.
+/// Bytes of memory quota required for each allowed lease. A lease without keys uses about half of this.
 const QUOTA_PER_LEASE: u64 = 256;
 
 /// Returns how many client connections a node with this much `memory` can hold.
@@ -43,7 +43,7 @@ pub(in crate::server) fn connections_max(memory: u64) -> usize {
     usize::try_from((memory / BUDGET_PER_CONNECTION).max(CONNECTIONS_MIN)).unwrap_or(usize::MAX)
 }
 
-/// Returns the machine's memory in bytes. A node without a budget derives its limits from that.
+/// Returns the machine's total memory in bytes. It is used to derive limits if `memory-budget` is not set.
 pub(in crate::server) fn of_machine() -> u64 {
     #[cfg(target_os = "linux")]
     let bytes = {
@@ -59,8 +59,7 @@ pub(in crate::server) fn of_machine() -> u64 {
 /// Memory limits for the components of a node, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
-    /// Size of the change history. Unless `history-size` is set, recent changes may also use memory that the data leaves
-    /// free.
+    /// Size limit of the change history. Unless `history-size` is set, recent changes may also use unused memory quota.
     pub history: u64,
     /// Maximum size of the cache of recent log entries.
     pub log_cache: u64,
@@ -94,14 +93,14 @@ impl MemoryPlan {
         usize::try_from(room.max(ACCOUNT_MIN)).unwrap_or(usize::MAX)
     }
 
-    /// Returns how many leases a node with this much `memory` grants.
+    /// Returns the maximum number of leases for a node with `memory` bytes of memory.
     pub(in crate::server) fn leases_max(&self, memory: u64) -> usize {
         let for_data = self.quota.unwrap_or(memory / STATES);
         usize::try_from(for_data / QUOTA_PER_LEASE).unwrap_or(usize::MAX).max(FEW_LEASES_MAX)
     }
 
-    /// Returns how far the history may grow to keep the last five minutes. With a budget, it uses the part of the quota
-    /// that the data leaves free.
+    /// Returns how much extra memory the history may use to keep the last five minutes. With a memory budget, this is
+    /// the unused part of the quota.
     pub(in crate::server) fn recent_history(&self, budget: Option<u64>) -> RecentHistory {
         let Some(budget) = budget else { return RecentHistory::UpTo(RECENT_HISTORY) };
         let for_data = budget.saturating_sub(BASE + self.history + self.log_cache) / STATES;

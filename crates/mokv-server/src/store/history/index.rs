@@ -1,8 +1,8 @@
 //! Finds the changes of a key range in the history, without reading the changes of other keys.
 //!
-//! Each segment can be sorted by key, and so can each aligned group of [`GROUP_SEGMENTS`] segments. The first reader
-//! that needs such an index builds it, and all later readers share it. Writers never pay for it. The index of a group
-//! is stored in the group's first segment, so it is freed as soon as the group is incomplete.
+//! Each segment has an index that sorts its changes by key. So does each group of [`GROUP_SEGMENTS`] segments. Indexes
+//! are built by the first reader that needs them, so writes are not slowed down. A group's index is stored in its first
+//! segment, and is freed when that segment is evicted.
 
 use std::sync::{Arc, OnceLock};
 
@@ -12,13 +12,13 @@ use super::segment::{Entry, KeyIndex, Place, Segment};
 use crate::store::record::Stored;
 use crate::store::scan::KeyRange;
 
-/// Number of segments that are sorted together. Sorting them takes about 2 ms.
+/// Number of segments that share a group index. Building that index takes about 2 ms.
 pub(super) const GROUP_SEGMENTS: usize = 16;
 
-/// A reader lets other tasks run after it has sorted this many changes.
+/// Number of changes that a reader indexes before it lets other tasks run.
 pub(super) const SORTED_AT_ONCE: usize = 4096;
 
-/// Upper bound for the number of changes in a segment, including a deleted page.
+/// Upper bound for the number of changes in one segment, including the keys of a deleted page.
 const PLACES_PER_SEGMENT: usize = (1 << u16::BITS) / GROUP_SEGMENTS;
 
 /// One segment or one group of segments, together with its index.
@@ -28,7 +28,7 @@ pub(in crate::store) struct Span<'a> {
     index: &'a OnceLock<KeyIndex>,
 }
 
-/// Divides consecutive segments into as few spans as possible, oldest first.
+/// Splits consecutive segments into [`Span`]s, in order. Complete groups become one span, and other segments one each.
 pub(super) fn spans(mut segments: &[Arc<Segment>]) -> impl Iterator<Item = Span<'_>> {
     std::iter::from_fn(move || {
         let first = segments.first()?;
@@ -39,7 +39,8 @@ pub(super) fn spans(mut segments: &[Arc<Segment>]) -> impl Iterator<Item = Span<
     })
 }
 
-/// Returns a revision up to which `segments` have no change in `range`, or 0. It may stop early, to limit its work.
+/// Returns a revision up to which no key in `range` has changed, or 0. To limit its work, it may return an earlier
+/// revision than necessary.
 pub(in crate::store) fn unchanged_until(segments: &[Arc<Segment>], range: &KeyRange) -> u64 {
     let (mut revision, mut sorted) = (0, 0);
     for span in spans(segments) {
@@ -50,14 +51,14 @@ pub(in crate::store) fn unchanged_until(segments: &[Arc<Segment>], range: &KeyRa
         if span.first_changes(range).next().is_some() {
             break;
         }
-        // The span's last revision may continue in the next span.
+        // Subtract one, because the last revision may have more changes in the next span.
         revision = span.segments.last().and_then(|last| last.last_revision()).map_or(revision, |last| last - 1);
     }
     revision
 }
 
 impl<'a> Span<'a> {
-    /// Builds the index if it is missing. Returns the number of changes that this has sorted.
+    /// Builds the index if it is missing. Returns the number of changes indexed, or 0 if the index already existed.
     pub(super) fn sort(self) -> usize {
         if self.index.get().is_some() {
             return 0;
@@ -74,7 +75,7 @@ impl<'a> Span<'a> {
         self.within(&self.index().first, range).iter().map(move |place| self.get(*place))
     }
 
-    /// Returns by how much the span has changed the number of keys in `range`.
+    /// Returns the number of keys created in `range` minus the number deleted.
     pub(super) fn added_keys(self, range: &KeyRange) -> i64 {
         let KeyIndex { creations, deletions, .. } = self.index();
         self.within(creations, range).len() as i64 - self.within(deletions, range).len() as i64

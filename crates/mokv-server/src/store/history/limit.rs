@@ -2,23 +2,24 @@
 
 use std::time::Duration;
 
-/// Changes are kept for this long if [`RecentHistory`] leaves room. Kubernetes compacts at the same age.
+/// How long changes are kept if memory allows. This matches Kubernetes' compaction interval.
 pub const RECENT_AGE: Duration = Duration::from_secs(5 * 60);
 
-/// Lets the history exceed its size for changes that are younger than [`RECENT_AGE`]. The default allows nothing.
+/// Extra memory that the history may use to keep changes younger than [`RECENT_AGE`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum RecentHistory {
-    /// The history never exceeds its size.
+    /// No extra memory. The history stays within its configured size.
     #[default]
     Off,
-    /// The whole history may take this many bytes.
+    /// The history may grow to at most this many bytes in total.
     UpTo(u64),
-    /// The history may also use the part of these bytes that the data leaves free.
+    /// The history shares this many extra bytes with the data, and may use whatever the data does not.
     SharedWithData(u64),
 }
 
 impl RecentHistory {
-    /// Returns the most memory that a history of the given `size` may use. All figures are in bytes.
+    /// Returns the history's memory limit, given its configured `size` and the size of the data. All values are in
+    /// bytes.
     pub(super) fn bytes_max(self, size: usize, data_bytes: usize) -> usize {
         let clamped = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         match self {

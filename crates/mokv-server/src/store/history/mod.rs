@@ -55,7 +55,7 @@ const LARGE_TIMES_MAX: usize = 4;
 /// Maximum number of segments that a watcher skips in one step.
 const SKIPPED_SEGMENTS_MAX: usize = 32 * GROUP_SEGMENTS;
 
-/// Maximum number of segments that are evicted for their age in one step.
+/// Maximum number of expired segments to evict while holding the store's lock.
 const EXPIRED_SEGMENTS_MAX: usize = 4;
 
 /// A change to a single key.
@@ -125,9 +125,9 @@ pub struct HistoryStats {
     pub bytes: u64,
     /// The oldest revision that can still be read.
     pub oldest: u64,
-    /// The time on the history's clock. See [`Store::expire_history`](super::Store::expire_history).
+    /// The current time on the history's clock, which is used to timestamp changes.
     pub now: ClusterTime,
-    /// The history has all changes of at least this much time. Time while the node was down does not count.
+    /// How far back in time the history reaches. This is a lower bound, because it excludes the node's downtime.
     pub age: Duration,
     /// The oldest revision that is exempt from the history's size limit, if any. Very large revisions are exempt so
     /// that watchers have time to read them. See [`Store::hold_large`](super::Store::hold_large).
@@ -170,16 +170,16 @@ pub(super) struct History {
     full: VecDeque<Arc<Segment>>,
     open: Segment,
     bytes: usize,
-    /// Changes of any age are kept within this many bytes.
+    /// The configured size in bytes. Changes that fit within it are kept regardless of their age.
     size: usize,
     recent: RecentHistory,
-    /// The limit for `bytes`, which follows from `size`, `recent` and the size of the data.
+    /// The current memory limit in bytes, including the extra memory for recent changes.
     bytes_max: usize,
     oldest: u64,
     /// The time of the revision `oldest`.
     since: ClusterTime,
-    /// The history's clock, which gives new changes their time. It is never behind cluster time. Cluster time alone
-    /// would not do, because it goes back to the last write when the leader changes or the node restarts.
+    /// The clock that timestamps changes. It runs on this node and is never behind cluster time. Cluster time itself is
+    /// unsuitable, because it loses idle time on a restart or leader change.
     now: ClusterTime,
     /// The newest revision and the number of bytes recorded for it so far.
     newest: (u64, usize),
@@ -235,18 +235,18 @@ impl History {
         self.now = self.now.max(now);
     }
 
-    /// Lets recent changes exceed the history's size. This takes effect with the next [`History::fit`].
+    /// Sets the extra memory for recent changes. It takes effect at the next call of [`History::fit`].
     pub(super) fn keep_recent(&mut self, recent: RecentHistory) {
         self.recent = recent;
     }
 
-    /// Adjusts the limit to the size of the data, and evicts what no longer fits.
+    /// Recomputes the memory limit for the given data size, and evicts the changes that no longer fit.
     pub(super) fn fit(&mut self, data_bytes: usize) -> Forgotten {
         self.bytes_max = self.recent.bytes_max(self.size, data_bytes);
         self.forget_surplus()
     }
 
-    /// Evicts a few segments that exceed the history's size and are no longer recent. Returns `None` if there are none.
+    /// Evicts a few expired segments if the history exceeds its configured size. Returns `None` if nothing was evicted.
     pub(super) fn expire(&mut self, now: ClusterTime) -> Option<Forgotten> {
         self.advance_to(now);
         let mut segments = Vec::new();
@@ -476,7 +476,8 @@ impl History {
         Ok(Past { segments, after: revision })
     }
 
-    /// Returns the next full segments that hold changes after `revision`. Returns none if the revision was evicted.
+    /// Returns a batch of the full segments that hold changes after `revision`. The batch is empty if `revision` was
+    /// evicted.
     pub(super) fn segments_after(&self, revision: u64) -> Vec<Arc<Segment>> {
         let count = if revision >= self.oldest { SKIPPED_SEGMENTS_MAX } else { 0 };
         self.full_after(revision).take(count).cloned().collect()
@@ -486,7 +487,8 @@ impl History {
         self.full.range(self.full.partition_point(|segment| segment.last_revision() <= Some(revision))..)
     }
 
-    /// Returns the first change that `revision` made to `key`. Gives up if the revision has very many changes.
+    /// Returns the first change that `revision` made to `key`. May return `None` if the revision has hundreds of
+    /// changes.
     pub(super) fn change_at(&self, revision: u64, key: &[u8]) -> Option<Entry<&Stored>> {
         let changes = self.unseen(Cursor::after(revision - 1)).map(|(_, entry)| entry).take(SEGMENT_CHANGES_MAX);
         changes.take_while(|entry| entry.revision == revision).find(|entry| entry.key() == key)

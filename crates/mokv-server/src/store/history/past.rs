@@ -1,4 +1,4 @@
-//! The changes after one revision, which a view undoes to show that revision.
+//! The changes made since an old revision. A view undoes them to read that revision.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ impl Past {
         spans(&self.segments)
     }
 
-    /// Builds some of the missing indexes. Returns `true` if more may be missing.
+    /// Builds a limited number of the missing indexes. Returns `true` if it should be called again.
     pub(in crate::store) fn sort_some(&self) -> bool {
         let mut sorted = 0;
         self.spans().any(|span| {
@@ -29,12 +29,12 @@ impl Past {
         })
     }
 
-    /// Returns by how much the changes have altered the number of keys in `range`.
+    /// Returns the number of keys created in `range` minus the number deleted.
     pub(in crate::store) fn added_keys(&self, range: &KeyRange) -> i64 {
         self.spans().map(|span| span.added_keys(range)).sum()
     }
 
-    /// Builds an index of the keys that the oldest of the revisions has deleted.
+    /// Builds an index of the keys deleted by the first revision after `self.after`.
     pub(in crate::store) fn first_deletions(&self) -> Deletions {
         let mut deletions = Deletions::default();
         let first = self.after + 1;

@@ -1,7 +1,7 @@
-//! Exports the history at a shutdown, and puts it back behind the snapshot at the next start.
+//! Exports the change history at shutdown, and imports it again at the next start.
 //!
-//! Changes are exported newest first, so that any beginning of the export is useful. Each has only its old record.
-//! Loading walks backwards from the snapshot, and takes a change's new record from the key's next change.
+//! Changes are exported newest first, so that a truncated export is still useful. Only the old record of each change is
+//! stored. The import works backwards from the snapshot, and gets each new record from the key's following change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use crate::store::record::Stored;
 use crate::store::record::key::Key;
 use crate::store::{ClusterTime, Shared, Store};
 
-/// A chunk of exported changes ends once it has this many bytes.
+/// Approximate size in bytes of one chunk of exported changes.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// The whole history at one moment. It shares its memory with the store.
+/// A point-in-time copy of the history. It is cheap, because it shares its segments with the store.
 pub struct HistoryCopy {
     past: Past,
     revision: u64,
@@ -30,7 +30,7 @@ pub struct HistoryCopy {
 }
 
 impl HistoryCopy {
-    /// Returns the message that describes the export.
+    /// Returns the header of the export.
     pub fn head(&self, start: u64) -> SavedHistory {
         let (oldest_time_ms, time_ms) = (self.since.as_millis(), self.now.as_millis());
         SavedHistory { start, revision: self.revision, oldest: self.past.after, oldest_time_ms, time_ms }
@@ -58,20 +58,21 @@ fn export(entry: Entry<&Stored>) -> SavedChange {
     SavedChange { revision: entry.revision, before: Some(before) }
 }
 
-/// Error returned when a saved change does not lead to the snapshot's data.
+/// Error returned when a saved change is inconsistent with the snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a change at revision {revision} does not match the snapshot")]
 pub struct Mismatch {
     revision: u64,
 }
 
-/// Puts a saved history behind a snapshot that was just loaded. No entry may be applied until it has finished.
+/// Imports a saved history into a store that has just loaded its snapshot. No log entry may be applied during the
+/// import.
 pub struct HistoryLoader {
     shared: Arc<Shared>,
     head: SavedHistory,
     /// The snapshot's revision. Later changes come from the log.
     revision: u64,
-    /// The record that each key had before its oldest change so far.
+    /// For each key seen so far, its record before the oldest imported change.
     before: BTreeMap<Key, Option<Stored>>,
     /// Newest first.
     changes: Vec<(Entry, ClusterTime)>,
@@ -84,7 +85,7 @@ impl HistoryLoader {
     ///
     /// # Errors
     ///
-    /// Fails if the changes are not those that led to the snapshot. The loader must then be dropped.
+    /// Fails if a change is inconsistent with the snapshot. The loader must then be dropped.
     pub fn push(&mut self, chunk: &SavedChanges) -> Result<bool, Mismatch> {
         self.is_complete = chunk.changes.is_empty();
         let state = self.shared.read();
@@ -106,7 +107,7 @@ impl HistoryLoader {
         Ok(!self.is_complete && self.bytes_left > 0)
     }
 
-    /// Makes the changes so far the store's history.
+    /// Replaces the store's history with the changes imported so far.
     pub fn finish(self) {
         let (oldest, since) = match self.changes.last() {
             _ if self.is_complete => (self.head.oldest, ClusterTime::from_millis(self.head.oldest_time_ms)),
@@ -128,7 +129,7 @@ impl HistoryLoader {
 }
 
 impl Store {
-    /// Returns the history, for saving it. Returns `None` if it is empty.
+    /// Returns a copy of the history for saving, or `None` if the history is empty.
     pub fn copy_history(&self) -> Option<HistoryCopy> {
         let pairs = &self.shared.read().pairs;
         let History { oldest, since, now, .. } = pairs.history;
@@ -136,15 +137,16 @@ impl Store {
         Some(HistoryCopy { past, revision: pairs.revision(), since, now })
     }
 
-    /// Resumes the clock of a saved history, and starts to load its changes. Returns `None` if none of them lead up to
-    /// the current revision.
+    /// Restores the history's clock and starts importing a saved history. Returns `None` if the saved revisions do not
+    /// include the store's current revision.
     pub fn load_history(&self, head: SavedHistory) -> Option<HistoryLoader> {
         let mut state = self.shared.write();
         let (revision, data_bytes) = (state.pairs.revision(), state.data_bytes());
         let history = &mut state.pairs.history;
         drop(history.fit(data_bytes));
         history.advance_to(ClusterTime::from_millis(head.time_ms));
-        // Until the saved changes are loaded, the history begins at the snapshot. This is the latest that it can be.
+        // The history still starts at the snapshot, whose time is unknown. Use an upper bound, so that the age is never
+        // overstated.
         history.since =
             ClusterTime::from_millis(if revision <= head.oldest { head.oldest_time_ms } else { head.time_ms });
         (head.oldest < revision && revision <= head.revision).then(|| HistoryLoader {

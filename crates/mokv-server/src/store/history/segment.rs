@@ -9,14 +9,14 @@ use crate::store::map::page::SharedPage;
 use crate::store::record::Stored;
 use crate::store::record::memory::vec_entry_bytes;
 
-/// Maximum memory for one change in the indexes, in bytes. It can be in two lists of its segment and two of its group.
+/// Maximum index memory per change, in bytes. A change appears in up to two lists of each of its two indexes.
 const INDEX_BYTES: usize = 4 * size_of::<Place>();
 
 /// The position of a change in a segment or a group of segments. The high bits select the segment, and the low bits the change.
 #[derive(Clone, Copy)]
 pub(super) struct Place(pub(super) u16);
 
-/// The changes of a segment or a group of segments, sorted by key. See `index.rs`.
+/// An index of the changes in a segment or group of segments. Each list is sorted by key.
 pub(super) struct KeyIndex {
     /// The first change of each key.
     pub(super) first: Box<[Place]>,
@@ -74,9 +74,9 @@ pub(in crate::store) struct Segment {
     /// The revision of a large range delete, and one of the pages that it removed.
     pub(in crate::store) deleted: Option<(u64, SharedPage)>,
     pub(in crate::store) bytes: usize,
-    /// The time of the last change, on the history's clock.
+    /// The time of the segment's newest change, read from the history's clock.
     pub(super) time: ClusterTime,
-    /// The position among the history's full segments. `None` for the open segment and for a copy.
+    /// Sequence number among the history's full segments. `None` for the open segment and for partial copies.
     pub(super) number: Option<u64>,
     pub(super) index: OnceLock<KeyIndex>,
     /// The index of the group that begins with this segment.

@@ -76,8 +76,8 @@ impl ReadView {
         (count, next.map(|key| Bytes::copy_from_slice(key.as_slice())))
     }
 
-    /// Counts all keys in `range` at once: the live keys, corrected by the creations and deletions since the pinned
-    /// revision. Returns `None` if those were evicted, or if there are too many to sort in one step.
+    /// Counts the keys in `range` at the pinned revision, by adjusting the current count for later creations and
+    /// deletions. Returns `None` if those changes were evicted or are not indexed yet.
     pub(super) fn count_all(&self, range: &KeyRange) -> Option<u64> {
         let state = self.shared.read();
         let pairs = state.pairs_of(self.generation);

@@ -83,8 +83,8 @@ impl View {
         self.past.is_some()
     }
 
-    /// Builds some of the history's indexes that the view needs. Returns `true` if more may be missing. Otherwise the
-    /// first read builds them all, which can take seconds.
+    /// Builds a limited number of the history indexes that this view needs. Returns `true` if it should be called
+    /// again. Without these calls, the first read builds all indexes, which can take seconds.
     pub fn sort_some(&self) -> bool {
         self.past.as_ref().is_some_and(Past::sort_some)
     }
@@ -106,8 +106,8 @@ impl View {
         self.find(range, limit, Order::Ascending).into()
     }
 
-    /// Like [`View::scan`], but returns only the chunk's `count` pairs that rank first among those that `admits` accepts.
-    /// `admits` gets a pair's create revision and its last modified revision. Also returns the number of all pairs.
+    /// Scans one chunk and returns only its top `count` pairs, plus the number of pairs scanned. Pairs are skipped
+    /// unless `admits` accepts their create revision and mod revision.
     pub fn scan_ranked(
         &self,
         range: &KeyRange,
@@ -136,7 +136,7 @@ impl View {
         self.find(range, limit, Order::Descending).into()
     }
 
-    /// Counts the keys in `range`, normally all at once. If the history no longer reaches back to the view's creation,
+    /// Counts the keys in `range`, usually in one call. If the changes since the view was opened have been evicted,
     /// counts only the next chunk. See [`ReadView::count`].
     pub fn count(&self, range: &KeyRange, limit: ChunkLimit) -> (u64, Option<Bytes>) {
         let range = &range.clone().within(&self.scope);
@@ -189,8 +189,8 @@ struct Part {
 type Undone<'a> = BTreeMap<&'a [u8], Option<&'a Stored>>;
 
 impl Part {
-    /// Finds the keys that have changed since the view's revision. Shortens the part if there are more than `limit`
-    /// allows.
+    /// Returns the old records of the keys that have changed since the view's revision. If there are more such keys
+    /// than `limit` allows, the key range is shortened.
     fn undo<'a>(&mut self, past: &'a Past, limit: ChunkLimit) -> Undone<'a> {
         let mut undone = Undone::new();
         for span in past.spans() {

@@ -1,4 +1,4 @@
-//! Counts the records that reads visit, so that their cost cannot start to grow with the data unnoticed.
+//! Tests the cost of reads by counting the records that they visit, instead of measuring time.
 
 use std::cell::Cell;
 
@@ -21,7 +21,7 @@ fn visits<T>(read: impl FnOnce() -> T) -> u64 {
     VISITS.get() - before
 }
 
-/// Like [`visits`], once an earlier reader has built the history's indexes.
+/// Like [`visits`], but runs `read` once beforehand, so that the history's indexes are already built.
 fn repeated_visits<T>(read: impl Fn() -> T) -> u64 {
     read();
     visits(read)
@@ -38,7 +38,7 @@ fn list_of(keys: u64) -> (Log, u64) {
     (log, keys)
 }
 
-/// Changes keys before and after `list/`, so that no index can be skipped for its first and last key alone.
+/// Changes keys on both sides of `list/`, so that a read cannot rule out an index by its first and last key.
 fn change_others(log: &mut Log, changes: u64) {
     let other = |number: u64| format!("{}/{}", ["a", "z"][number as usize % 2], number % 1000);
     log.apply(&(0..changes).map(|number| command::set(other(number), "")).collect::<Vec<_>>());
@@ -95,7 +95,7 @@ fn resumed_watch_does_not_visit_the_changes_of_other_keys() {
     log.one(command::set(key(1), "new"));
     for range in [KeyRange::key(key(1)), KeyRange::prefix("list/")] {
         let watch = || assert_eq!(resume(&log.store, revision, &range, ChunkLimit::default()).len(), 1);
-        // The first watchers stop to sort, so they reach the segments in other steps than later ones.
+        // Warm up several times, because each run builds only some of the indexes.
         (0..10).for_each(|_| watch());
         let visits = visits(watch);
         assert!(visits < 5000, "{visits} for {range:?}");

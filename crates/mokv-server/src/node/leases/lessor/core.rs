@@ -1,7 +1,8 @@
 //! Tracks lease deadlines on the leader for one term. All times are cluster time.
 //!
-//! The store orders all leases by their logged deadlines. The leader tracks a lease only once that deadline has passed,
-//! or once it renews the lease in memory. A new leader therefore has nothing to build, however many leases there are.
+//! The store keeps all leases sorted by their logged deadline. The leader starts tracking ("adopts") a lease only when
+//! that deadline passes, or when it renews the lease in memory. A failover is therefore fast even with a million
+//! leases.
 //!
 //! While any member runs an older release, renewals are kept only in the leader's memory. A new leader cannot see those
 //! renewals, so it extends every lease that may have had one.
@@ -16,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::environment::mutants::mutant;
 use crate::store::{ClusterTime, Lease};
 
-/// Number of leases that are revoked together even if they have many keys.
+/// Batch size for revoking leases that have many keys.
 const LARGE_LEASES_TOGETHER: usize = 64;
 
 /// Outcome of a lease renewal.
@@ -34,9 +35,10 @@ pub struct LeaseDeadlines {
     term: u64,
     /// The time at which this leader took over.
     began: ClusterTime,
-    /// Whether earlier leaders have logged all renewals, except those of the leases that are marked otherwise.
+    /// Whether the log is known to contain all renewals by earlier leaders. Leases marked `is_renewed_in_memory` are
+    /// always an exception.
     trusts_log: bool,
-    /// The logged deadline and the ID of the last lease that was adopted. All leases up to it are tracked.
+    /// Deadline and ID of the most recently adopted lease. All leases that sort before it are tracked too.
     adopted: (ClusterTime, u64),
     leases: BTreeMap<u64, Kept>,
     /// Deadlines and IDs of the leases that are not being revoked, earliest first.
@@ -66,18 +68,19 @@ impl LeaseDeadlines {
         Self { term, began: now, trusts_log, ..Self::default() }
     }
 
-    /// Returns the position in the store's order of deadlines up to which all leases are tracked.
+    /// Returns the deadline and ID of the most recently adopted lease.
     pub fn adopted(&self) -> (ClusterTime, u64) {
         self.adopted
     }
 
-    /// Starts tracking the lease that follows [`LeaseDeadlines::adopted`] in the store's order of deadlines.
+    /// Starts tracking a lease whose logged deadline has passed. Leases must be adopted in order of deadline and ID.
     pub fn adopt(&mut self, lease: &Lease) {
         self.adopted = (lease.deadline, lease.id);
         self.learn(lease);
     }
 
-    /// Starts tracking a new lease if adoption has passed it. That happens if its grant took longer than its TTL.
+    /// Starts tracking a new lease if it sorts before the last adopted one, because it would otherwise never expire.
+    /// This can happen if granting the lease took longer than its TTL.
     pub fn note_grant(&mut self, lease: &Lease) {
         if (lease.deadline, lease.id) <= self.adopted {
             self.learn(lease);
@@ -86,8 +89,8 @@ impl LeaseDeadlines {
 
     /// Returns the deadline of a lease that this leader has not renewed in memory.
     ///
-    /// An earlier leader may have renewed the lease without writing to the log. It then gets a full TTL from the start
-    /// of this term, so that it cannot expire early.
+    /// If an earlier leader may have renewed the lease without logging it, the lease gets a full TTL from the start of
+    /// this term. This prevents it from expiring early.
     fn first_deadline(&self, lease: &Lease) -> ClusterTime {
         let is_renewed = lease.is_renewed_in_memory || !self.trusts_log || mutant!(NewLeaderRenewsAll);
         if is_renewed { lease.deadline.max(self.began + lease.ttl) } else { lease.deadline }

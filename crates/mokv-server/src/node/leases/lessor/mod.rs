@@ -160,7 +160,7 @@ impl Lessor {
         Ok(Some(LeaseTime { ttl: lease.ttl, remaining }))
     }
 
-    /// Takes note of a lease that this leader has just granted.
+    /// Notifies the lessor that this leader has granted a lease.
     pub fn granted(&self, id: u64) {
         let Some((mut kept, _)) = self.begun() else { return };
         if let Some(lease) = self.inner.store.lease(id) {

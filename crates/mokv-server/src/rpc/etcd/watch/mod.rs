@@ -38,10 +38,10 @@ const NO_WATCH: i64 = -1;
 /// Up to this many watches of a stream run without taking turns of their own.
 const FEW_WATCHES: usize = 16;
 
-/// One poll of a stream visits at most this many watches that have nothing to send.
+/// Maximum number of watches without events that one poll of a stream checks before it yields.
 const IDLE_WATCHES_MAX: usize = 128;
 
-/// After this many events, a stream looks for new requests. Looking costs about as much as an event.
+/// A busy stream checks for new requests only after this many events, because a check costs as much as an event.
 const EVENTS_IN_A_ROW: usize = 16;
 
 /// The handlers of the methods. See `routes.rs`.
@@ -51,7 +51,8 @@ impl Etcd {
         request: Request<Requests<WatchRequest>>,
     ) -> Result<Response<Responses<WatchResponse>>, Status> {
         let gate = self.begin(&request).await?;
-        // While the cluster waits for a restore, refuse the whole stream. Clients retry a stream, but not a cancelled watch.
+        // Refuse the whole stream while the cluster waits for a restore. Clients retry a failed stream, but they would
+        // give up on a cancelled watch.
         gate.require(Needs::nothing)?;
         gate.budget().keep_until_end(0)?;
         let watches = Watches {
@@ -84,7 +85,8 @@ struct Watches {
     next_id: i64,
     /// Number of events since the stream last looked for requests.
     events_in_a_row: usize,
-    /// The watch whose last response was a fragment. etcd's client loses events if any other response comes next.
+    /// ID of the watch that is in the middle of a fragmented response. Its next fragment must be sent next, or etcd's
+    /// client loses events.
     unfinished: Option<i64>,
     /// Responses waiting to be sent to the client.
     ready: VecDeque<WatchResponse>,
@@ -253,7 +255,8 @@ impl Watches {
         match opened {
             Ok((watch, kept)) => {
                 let mut one = One::new(create, watch, kept);
-                // Clients apply a progress notification to all watches that they know, so it must wait for this one too.
+                // A pending progress notification must also wait for the new watch, because clients apply it to all
+                // their watches.
                 if let Some(progress) = &mut self.progress {
                     progress.missing.insert(id);
                     one.is_asked = true;

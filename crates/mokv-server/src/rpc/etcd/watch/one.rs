@@ -1,4 +1,4 @@
-//! One watch of a stream: turns its changes into etcd's events.
+//! Converts the changes of a single watch to etcd's events.
 
 use std::mem;
 use std::pin::Pin;
@@ -32,7 +32,7 @@ pub(super) enum Update {
         events: Vec<Event>,
         seen: u64,
         is_part: bool,
-        /// `false` if the filters have left nothing that the client needs.
+        /// Whether to send a response. This is `false` if the watch's filters have removed all events.
         is_wanted: bool,
         /// Memory for the events of a large revision.
         gathered: Option<Reservation>,
@@ -55,11 +55,11 @@ pub(super) struct One {
     watch: Watch,
     /// Whether the client has sent a progress request that this watch has not answered.
     pub(super) is_asked: bool,
-    /// Ends when the next periodic progress notification is due.
+    /// Timer for the next periodic progress notification.
     idle: Option<Pin<Box<Sleep>>>,
     /// Events buffered until the rest of their revision has been read.
     parts: Vec<Event>,
-    /// Reserves memory for `parts`, or returns their revision if it could never fit.
+    /// Pending memory reservation for `parts`. It fails with the revision's number if the revision is too large to fit.
     reserving: Option<BoxFuture<'static, Result<Reservation, u64>>>,
     /// Memory for `parts`.
     gathered: Option<Reservation>,
@@ -89,7 +89,7 @@ impl One {
         })
     }
 
-    /// Reports the progress of a watch that has no events, if that is asked for or due.
+    /// Reports the watch's progress if the client has asked for it or the periodic timer has fired.
     fn poll_progress(&mut self, cx: &mut Context<'_>) -> Poll<Update> {
         if mem::take(&mut self.is_asked) {
             return Poll::Ready(Update::Asked(self.progress()));

@@ -1,7 +1,7 @@
 //! The watches of one stream, and the order in which they are polled.
 //!
-//! Each watch is plain state with a waker of its own, so an event costs no allocation here. Only woken watches are
-//! polled, in the order in which they were woken.
+//! Each watch has its own waker. Only woken watches are polled, in the order in which they were woken. Delivering an
+//! event allocates no memory here.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ use futures_util::task::AtomicWaker;
 
 use crate::environment::lock::Locked;
 
-/// Values by ID, each of which is polled when it has been woken.
+/// A map from IDs to pollable values. It polls only the values that have been woken.
 pub(super) struct Running<T> {
     entries: BTreeMap<i64, Box<Entry<T>>>,
     queue: Arc<Queue>,
@@ -24,14 +24,14 @@ struct Entry<T> {
     waker: Waker,
 }
 
-/// The IDs that have been woken. It may list IDs that were removed since.
+/// The IDs of the woken values, in order. It may still contain the IDs of removed values.
 #[derive(Default)]
 struct Queue {
     ids: Mutex<VecDeque<i64>>,
     stream: AtomicWaker,
 }
 
-/// Puts one ID into the queue when it is woken.
+/// The waker of one value. Waking it adds the value's ID to the queue.
 struct Bell {
     id: i64,
     is_queued: AtomicBool,
@@ -39,7 +39,7 @@ struct Bell {
 }
 
 impl Bell {
-    /// Returns `false` if the ID was in the queue already.
+    /// Adds the ID to the queue. Returns `false` if it was already queued.
     fn enqueue(&self) -> bool {
         let is_new = !self.is_queued.swap(true, Ordering::AcqRel);
         if is_new {
@@ -64,11 +64,11 @@ impl Wake for Bell {
 /// The result of polling the next woken value.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step<U> {
-    /// This ID's value was ready. It is polled again after the others.
+    /// The value with this ID produced a result. It is queued to be polled again.
     Ready(i64, U),
-    /// The value had nothing, but others may.
+    /// The polled value was not ready. Other values may still be queued.
     Nothing,
-    /// No value is woken. The caller is woken with the next one.
+    /// The queue is empty. The calling task is woken as soon as a value is queued.
     Asleep,
 }
 
@@ -86,7 +86,7 @@ impl<T> Running<T> {
     /// Drops a value. Returns `false` if there was none.
     pub(super) fn remove(&mut self, id: i64) -> bool {
         let is_removed = self.entries.remove(&id).is_some();
-        // A client could otherwise fill the queue by creating and cancelling watches faster than they are polled.
+        // Remove stale IDs, so that a client cannot grow the queue by creating and cancelling watches quickly.
         let mut ids = self.queue.ids.locked();
         if ids.len() > 2 * self.entries.len() {
             let mut listed = BTreeSet::new();
@@ -123,7 +123,7 @@ impl<T> Running<T> {
     ) -> Step<U> {
         let mut ids = self.queue.ids.locked();
         let Some(id) = ids.pop_front() else {
-            // The lock is still held, so no ID can arrive before the waker is known.
+            // Register while holding the lock, so that no wake-up is lost.
             self.queue.stream.register(cx.waker());
             return Step::Asleep;
         };
@@ -142,7 +142,7 @@ impl<T> Running<T> {
 mod tests {
     use super::*;
 
-    /// A value that is ready as many times as it says. It keeps its waker when it is not.
+    /// A test value that is ready the given number of times. It stores the waker of its last poll.
     type Counter = (u32, Option<Waker>);
 
     fn step(running: &mut Running<Counter>) -> Step<u32> {

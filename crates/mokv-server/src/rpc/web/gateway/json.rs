@@ -21,7 +21,7 @@ pub(super) struct Object {
     kind: MessageDescriptor,
     /// The number of the latest field, and whether it is a list.
     latest: Option<(u32, bool)>,
-    /// The nested object whose fields are still arriving, and the number of bytes that it lacks.
+    /// The nested object that is still incomplete, and the number of its bytes that are yet to come.
     open: Option<(Box<Object>, usize)>,
 }
 
@@ -31,8 +31,8 @@ impl Object {
         Self { kind, latest: None, open: None }
     }
 
-    /// Appends protobuf fields. A nested message may end in a later call, but no other field. The items of a list must
-    /// follow each other, as prost encodes them.
+    /// Appends protobuf fields. Only a nested message may be split across calls. The items of a list must be adjacent,
+    /// as prost encodes them.
     pub(super) fn add(&mut self, mut fields: Bytes, text: &mut Vec<u8>) -> Result<(), Status> {
         while !fields.is_empty() {
             if let Some((object, missing)) = self.open.take() {
@@ -61,7 +61,7 @@ impl Object {
         Ok(())
     }
 
-    /// Appends `fields` to a nested object that lacks `missing` bytes. It stays open until it has them all.
+    /// Appends `fields` to an incomplete nested object, and closes the object once all `missing` bytes have arrived.
     fn add_nested(
         &mut self,
         mut object: Box<Self>,
