@@ -79,8 +79,8 @@ impl LeaseDeadlines {
         self.learn(lease);
     }
 
-    /// Starts tracking a new lease if it sorts before the last adopted one, because it would otherwise never expire.
-    /// This can happen if granting the lease took longer than its TTL.
+    /// Starts tracking a new lease if the search for expired leases has already passed its deadline, and so would never
+    /// find it. This can happen if granting the lease took longer than its TTL.
     pub fn note_grant(&mut self, lease: &Lease) {
         if (lease.deadline, lease.id) <= self.adopted {
             self.learn(lease);

@@ -130,7 +130,7 @@ impl Watches {
                 }
                 Woken::Request(None) => self.requests = None,
             }
-            // Requests without a response and filtered events would not end this poll, and thousands may follow.
+            // Yield if there is nothing to send, so that thousands of filtered events cannot starve other tasks.
             if self.ready.is_empty() {
                 yield_now().await;
             }
