@@ -73,6 +73,23 @@ async fn progress_does_not_overtake_the_events_of_a_newer_watch() {
     }
 }
 
+#[tokio::test]
+async fn progress_is_not_older_than_the_events_before_it() {
+    let server = filled().await;
+    let unrelated = WatchCreateRequest { key: "other".into(), start_revision: 1, ..WatchCreateRequest::default() };
+    let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
+    let newest = server.node.revision().cast_signed();
+    let mut answers = open(&server, vec![create(newest), RequestUnion::CreateRequest(unrelated), progress]).await;
+    let mut events = 0;
+    loop {
+        let answer = next(&mut answers).await;
+        if answer.watch_id == -1 {
+            return assert_eq!((events, answer.header.map(|header| header.revision)), (1, Some(newest)));
+        }
+        events += answer.events.len();
+    }
+}
+
 /// Go's client sends one frame per message. This test uses `h2` directly, because tonic would batch the messages.
 #[tokio::test]
 async fn a_burst_of_small_frames_does_not_end_the_connection() {

@@ -44,6 +44,10 @@ const IDLE_WATCHES_MAX: usize = 128;
 /// A busy stream checks for new requests only after this many events, because a check costs as much as an event.
 const EVENTS_IN_A_ROW: usize = 16;
 
+/// Maximum number of times that all watches are asked for one progress request. After that, the request is dropped, as
+/// etcd drops it for a watch that lags.
+const PROGRESS_ROUNDS_MAX: usize = 4;
+
 /// The handlers of the methods. See `routes.rs`.
 impl Etcd {
     pub(in crate::rpc) async fn watch(
@@ -66,6 +70,7 @@ impl Etcd {
             unfinished: None,
             ready: VecDeque::new(),
             progress: None,
+            newest_sent: 0,
             is_over: false,
         };
         Ok(Response::new(stream::unfold(Box::new(watches), Watches::next).boxed()))
@@ -91,6 +96,8 @@ struct Watches {
     /// Responses waiting to be sent to the client.
     ready: VecDeque<WatchResponse>,
     progress: Option<Progress>,
+    /// The highest revision in the header of any response so far.
+    newest_sent: u64,
     is_over: bool,
 }
 
@@ -100,6 +107,8 @@ struct Progress {
     missing: BTreeSet<i64>,
     /// The lowest revision that any watch has reported so far.
     seen: u64,
+    /// How often the watches have been asked for this request.
+    round: usize,
 }
 
 /// An event that wakes up the watch stream.
@@ -114,6 +123,8 @@ impl Watches {
     async fn next(mut self: Box<Self>) -> Option<(Result<WatchResponse, Status>, Box<Self>)> {
         while !self.is_over {
             if let Some(answer) = self.ready.pop_front() {
+                let revision = answer.header.as_ref().map_or(0, |header| header.revision.cast_unsigned());
+                self.newest_sent = self.newest_sent.max(revision);
                 return Some((Ok(answer), self));
             }
             self.sending = None;
@@ -171,24 +182,9 @@ impl Watches {
     async fn answer(&mut self, request: WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(create).await,
-            Some(RequestUnion::CancelRequest(cancel)) => {
-                if self.running.remove(cancel.watch_id) {
-                    self.forget_progress_of(cancel.watch_id);
-                    let header = self.etcd.present_header();
-                    let answer =
-                        WatchResponse { header, watch_id: cancel.watch_id, canceled: true, ..Default::default() };
-                    self.ready.push_back(answer);
-                }
-            }
-            Some(RequestUnion::ProgressRequest(_)) if self.running.count() > 0 => {
-                let mut missing = BTreeSet::new();
-                for (id, one) in self.running.wake_all() {
-                    one.is_asked = true;
-                    missing.insert(id);
-                }
-                self.progress = Some(Progress { missing, seen: u64::MAX });
-            }
-            Some(RequestUnion::ProgressRequest(_)) | None => {}
+            Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id),
+            Some(RequestUnion::ProgressRequest(_)) => self.ask_for_progress(1),
+            None => {}
         }
     }
 
@@ -259,11 +255,19 @@ impl Watches {
                 // their watches.
                 if let Some(progress) = &mut self.progress {
                     progress.missing.insert(id);
-                    one.is_asked = true;
+                    one.asked = Some(newest);
                 }
                 self.running.insert(id, one);
             }
             Err(compacted) => self.cancel_compacted(id, compacted),
+        }
+    }
+
+    fn cancel(&mut self, watch_id: i64) {
+        if self.running.remove(watch_id) {
+            self.forget_progress_of(watch_id);
+            let header = self.etcd.present_header();
+            self.ready.push_back(WatchResponse { header, watch_id, canceled: true, ..Default::default() });
         }
     }
 
@@ -295,13 +299,30 @@ impl Watches {
         self.tell_progress();
     }
 
+    /// Asks each watch to report when it has sent all events up to the current revision.
+    fn ask_for_progress(&mut self, round: usize) {
+        let (wanted, mut missing) = (self.etcd.node.revision(), BTreeSet::new());
+        for (id, one) in self.running.wake_all() {
+            one.asked = Some(wanted);
+            missing.insert(id);
+        }
+        self.progress = (!missing.is_empty()).then_some(Progress { missing, seen: u64::MAX, round });
+    }
+
     /// Queues the progress notification once all watches have reported. All events up to the reported revision are sent
     /// before the notification.
     fn tell_progress(&mut self) {
-        if let Some(progress) = self.progress.take_if(|progress| progress.missing.is_empty())
-            && progress.seen != u64::MAX
-        {
-            let header = Some(self.etcd.header(progress.seen));
+        let Some(Progress { seen, round, .. }) = self.progress.take_if(|progress| progress.missing.is_empty()) else {
+            return;
+        };
+        // Never announce a revision older than an earlier response. After a reconnect, etcd's client resumes all its
+        // watches from the announced revision, and would receive events twice.
+        if seen < self.newest_sent {
+            if round < PROGRESS_ROUNDS_MAX {
+                self.ask_for_progress(round + 1);
+            }
+        } else if seen != u64::MAX {
+            let header = Some(self.etcd.header(seen));
             self.ready.push_back(WatchResponse { header, watch_id: NO_WATCH, ..WatchResponse::default() });
         }
     }
@@ -331,7 +352,7 @@ impl Watches {
                         progress.seen = progress.seen.min(seen);
                         progress.missing.remove(&id);
                     }
-                    // Drop the progress request if a watch cannot report its revision yet. The client will retry.
+                    // Like etcd, drop the progress request if a watch has not started yet. The client will retry.
                     (progress, _) => *progress = None,
                 }
                 self.tell_progress();

@@ -39,8 +39,8 @@ pub(super) enum Update {
     },
     /// The watch has no further events up to this revision.
     Idle(u64),
-    /// Reply to a progress request: all events up to this revision have been delivered. `None` if the watch is partway
-    /// through the events of one revision.
+    /// Reply to a progress request: all events up to this revision have been delivered. `None` if the watch starts
+    /// at a future revision.
     Asked(Option<u64>),
     Compacted(Compacted),
     /// The events of this revision could never fit into one response.
@@ -53,8 +53,8 @@ pub(super) enum Update {
 pub(super) struct One {
     create: WatchCreateRequest,
     watch: Watch,
-    /// Whether the client has sent a progress request that this watch has not answered.
-    pub(super) is_asked: bool,
+    /// Set while a progress request waits for this watch. The watch answers once it has reached this revision.
+    pub(super) asked: Option<u64>,
     /// Timer for the next periodic progress notification.
     idle: Option<Pin<Box<Sleep>>>,
     /// Events buffered until the rest of their revision has been read.
@@ -70,7 +70,7 @@ pub(super) struct One {
 impl One {
     pub(super) fn new(create: WatchCreateRequest, watch: Watch, kept: Reservation) -> Self {
         let idle = create.progress_notify.then(|| Box::pin(sleep(PROGRESS_INTERVAL)));
-        Self { create, watch, is_asked: false, idle, parts: Vec::new(), reserving: None, gathered: None, _kept: kept }
+        Self { create, watch, asked: None, idle, parts: Vec::new(), reserving: None, gathered: None, _kept: kept }
     }
 
     pub(super) fn poll_update(&mut self, cx: &mut Context<'_>) -> Poll<Update> {
@@ -91,8 +91,14 @@ impl One {
 
     /// Reports the watch's progress if the client has asked for it or the periodic timer has fired.
     fn poll_progress(&mut self, cx: &mut Context<'_>) -> Poll<Update> {
-        if mem::take(&mut self.is_asked) {
-            return Poll::Ready(Update::Asked(self.progress()));
+        if let Some(wanted) = self.asked {
+            let has_started = self.create.start_revision.cast_unsigned() <= wanted + 1;
+            let seen = self.progress().filter(|seen| has_started && *seen >= wanted);
+            if has_started && seen.is_none() {
+                return poll_again_later(cx);
+            }
+            self.asked = None;
+            return Poll::Ready(Update::Asked(seen));
         }
         let Some(idle) = &mut self.idle else { return Poll::Pending };
         ready!(idle.poll_unpin(cx));
