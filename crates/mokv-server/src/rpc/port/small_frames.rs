@@ -1,4 +1,4 @@
-//! Joins the small HTTP/2 DATA frames that a client sends in a row on one stream.
+//! Joins the small HTTP/2 DATA frames that arrive in one read, separately for each stream.
 //!
 //! Go clients send one frame per message, and may send thousands of messages at once. `h2` closes a connection once a
 //! few thousand small frames are unread, and hyper has no option to raise that limit. Joined frames do not count
@@ -10,8 +10,8 @@ use super::authority::PREFACE;
 /// `h2` counts a frame as small if its payload has fewer bytes than this.
 const SMALL_BYTES: usize = 256;
 
-/// The largest payload that every HTTP/2 server accepts.
-const JOINED_BYTES_MAX: usize = 16 << 10;
+/// Maximum number of frames that are joined into one. The result fits into 16 KiB, which every HTTP/2 server accepts.
+const JOINED_MAX: usize = (16 << 10) / SMALL_BYTES;
 
 /// The type and flags bytes of a DATA frame without flags. Such a frame has no padding and does not end its stream.
 const PLAIN_DATA: [u8; 2] = [0, 0];
@@ -25,13 +25,17 @@ impl Head {
         u32::from_be_bytes([0, self.0[0], self.0[1], self.0[2]]) as usize
     }
 
-    /// Returns the header for this frame and `next` joined into one, or `None` if they cannot be joined.
-    fn joined_with(mut self, next: Self) -> Option<Self> {
-        let bytes = self.payload_bytes() + next.payload_bytes();
-        let is_same_data = self.0[3..5] == PLAIN_DATA && self.0[3..] == next.0[3..];
-        let fits = (1..SMALL_BYTES).contains(&next.payload_bytes()) && bytes <= JOINED_BYTES_MAX;
+    fn with_payload_bytes(mut self, bytes: usize) -> Self {
         self.0[..3].copy_from_slice(&(bytes as u32).to_be_bytes()[1..]);
-        (is_same_data && fits).then_some(self)
+        self
+    }
+
+    fn is_small_data(self) -> bool {
+        self.0[3..5] == PLAIN_DATA && (1..SMALL_BYTES).contains(&self.payload_bytes())
+    }
+
+    fn stream(self) -> u32 {
+        u32::from_be_bytes([self.0[5] & 0x7f, self.0[6], self.0[7], self.0[8]])
     }
 }
 
@@ -49,29 +53,23 @@ impl SmallFrames {
         Self { passing: PREFACE.len(), split: Default::default() }
     }
 
-    /// Joins adjacent small frames in `data`, in place, and returns the new length. Frames of different reads are not
+    /// Joins the small frames in `data`, in place, and returns the new length. Frames of different reads are not
     /// joined.
     pub(super) fn join(&mut self, data: &mut [u8]) -> usize {
         let mut read = self.pass_split_head(data);
         let mut written = read;
-        let mut previous: Option<(usize, Head)> = None;
         loop {
             let passed = self.passing.min(data.len() - read);
             self.passing -= passed;
             keep(data, &mut read, &mut written, passed);
+            if let Some((replaced, joined)) = join_leading(&data[read..]) {
+                data[written..][..joined.len()].copy_from_slice(&joined);
+                read += replaced;
+                written += joined.len();
+            }
             let Some(head) = data[read..].first_chunk().copied().map(Head) else { break };
             self.passing = head.payload_bytes();
-            match previous.and_then(|(at, previous)| Some((at, previous.joined_with(head)?))) {
-                Some((at, joined)) => {
-                    data[at..at + FRAME_HEAD_BYTES].copy_from_slice(&joined.0);
-                    previous = Some((at, joined));
-                    read += FRAME_HEAD_BYTES;
-                }
-                None => {
-                    previous = Some((written, head));
-                    keep(data, &mut read, &mut written, FRAME_HEAD_BYTES);
-                }
-            }
+            keep(data, &mut read, &mut written, FRAME_HEAD_BYTES);
         }
         let rest = self.remember_head(&data[read..]);
         keep(data, &mut read, &mut written, rest);
@@ -94,6 +92,32 @@ impl SmallFrames {
         }
         taken
     }
+}
+
+/// Iterates over the complete small DATA frames at the start of `data`.
+fn leading_frames(mut data: &[u8]) -> impl Iterator<Item = (Head, &[u8])> {
+    std::iter::from_fn(move || {
+        let head = Some(Head(*data.first_chunk()?)).filter(|head| head.is_small_data())?;
+        let frame = data.split_off(..FRAME_HEAD_BYTES + head.payload_bytes())?;
+        Some((head, &frame[FRAME_HEAD_BYTES..]))
+    })
+}
+
+/// Joins the small DATA frames at the start of `data`. Returns their total size and the frames that replace them, or
+/// `None` if there are fewer than two.
+fn join_leading(data: &[u8]) -> Option<(usize, Vec<u8>)> {
+    leading_frames(data).nth(1)?;
+    let mut frames: Vec<_> = leading_frames(data).collect();
+    let replaced = frames.iter().map(|(_, payload)| FRAME_HEAD_BYTES + payload.len()).sum();
+    // Clients alternate between their streams. The sort is stable, so each stream keeps its order.
+    frames.sort_by_key(|(head, _)| head.stream());
+    let mut joined = Vec::with_capacity(replaced);
+    for group in frames.chunk_by(|a, b| a.0.stream() == b.0.stream()).flat_map(|stream| stream.chunks(JOINED_MAX)) {
+        let bytes = group.iter().map(|(_, payload)| payload.len()).sum();
+        joined.extend(group[0].0.with_payload_bytes(bytes).0);
+        group.iter().for_each(|(_, payload)| joined.extend_from_slice(payload));
+    }
+    Some((replaced, joined))
 }
 
 /// Moves `count` bytes from the position `read` to `written`, and advances both.
@@ -149,10 +173,12 @@ mod tests {
         decode(&output)
     }
 
-    /// Merges all adjacent plain DATA frames of a stream, so that equivalent frame lists compare equal.
-    fn meaning(frames: Vec<Frame>) -> Vec<Frame> {
+    /// Merges each run of plain DATA frames into one frame per stream, so that equivalent frame lists compare equal.
+    fn meaning(mut frames: Vec<Frame>) -> Vec<Frame> {
+        let is_plain = |frame: &Frame| (frame.0, frame.1) == (0, 0);
+        frames.chunk_by_mut(|a, b| is_plain(a) && is_plain(b)).for_each(|run| run.sort_by_key(|frame| frame.2));
         let join = |mut first: Frame, next: Frame| {
-            if (first.0, first.1, next.0, next.1, next.2) != (0, 0, 0, 0, first.2) {
+            if !is_plain(&first) || !is_plain(&next) || first.2 != next.2 {
                 return Err((first, next));
             }
             first.3.extend(next.3);
@@ -162,10 +188,10 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_becomes_a_few_frames_that_every_server_accepts() {
-        let sizes: Vec<_> =
-            joined(&vec![(0, 0, 1, vec![7; 16]); 2500], &[usize::MAX]).iter().map(|frame| frame.3.len()).collect();
-        assert_eq!(sizes, [16384, 16384, 7232]);
+    fn alternating_streams_get_frames_that_every_server_accepts() {
+        let burst: Vec<_> = [1, 3].repeat(100).into_iter().map(|stream| (0, 0, stream, vec![7; 255])).collect();
+        let sizes: Vec<_> = joined(&burst, &[usize::MAX]).iter().map(|frame| (frame.2, frame.3.len())).collect();
+        assert_eq!(sizes, [(1, 16_320), (1, 9180), (3, 16_320), (3, 9180)]);
     }
 
     fn frame() -> impl Strategy<Value = Frame> {
