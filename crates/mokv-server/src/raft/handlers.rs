@@ -1,9 +1,5 @@
 //! Handles the Raft RPCs that other members send.
 
-use std::future::poll_fn;
-use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
-
 use futures_util::{StreamExt, stream};
 use mokv_proto::internal;
 use openraft::async_runtime::WatchReceiver;
@@ -35,12 +31,7 @@ impl Raft {
         let requests = requests.inspect(move |_| contact.note());
         let answers = Box::pin(self.raft.stream_append(Box::pin(requests)));
         let answers = stream::unfold((answers, self.clone()), |(mut answers, raft)| async move {
-            // End the stream during a clean stop. Otherwise, openraft logs an error for each unanswered request.
-            let unless_stopping = |cx: &mut Context<'_>| match raft.is_stop_requested.load(Ordering::SeqCst) {
-                true => Poll::Ready(None),
-                false => answers.poll_next_unpin(cx),
-            };
-            let answer = poll_fn(unless_stopping).await?;
+            let answer = answers.next().await?;
             if let Ok(Ok(Some(matched))) = &answer {
                 raft.term_state.hold_over().await;
                 if let Some(committed) = raft.term_state.acknowledge(log_id_to_proto(matched)) {

@@ -80,6 +80,10 @@ pub(crate) fn check(level: &str) -> Result<(), Failure> {
     parse(level).map(drop).map_err(|reason| Failure::usage(format!("log-level: {reason}")))
 }
 
+/// Hides the error that openraft logs for each call that reaches it after it has stopped, because every clean stop has
+/// such calls. If Raft stops on a failure, that failure is logged separately.
+const CALLS_TO_STOPPED_RAFT: &str = "openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
+
 /// Parses the `log-level` setting into a filter. Audit events are included unless they are explicitly disabled.
 fn parse(level: &str) -> Result<EnvFilter, String> {
     let level = level.to_ascii_lowercase();
@@ -93,7 +97,8 @@ fn parse(level: &str) -> Result<EnvFilter, String> {
         return Err(format!("{part:?} is not a valid log level: use one of {}, or target=level", LEVELS.join(", ")));
     }
     let mut directives = match level.as_str() {
-        "info" | "debug" | "trace" => format!("warn,openraft=error,mokv={level}"),
+        "info" | "debug" | "trace" => format!("warn,openraft=error,{CALLS_TO_STOPPED_RAFT},mokv={level}"),
+        "warn" | "error" => format!("{level},{CALLS_TO_STOPPED_RAFT}"),
         _ => level,
     };
     if needs_audit_events(&directives) {
@@ -130,6 +135,17 @@ mod tests {
         );
         for level in ["", "inof", "info,openraft", "openraft=loud"] {
             parse(level).expect_err(level);
+        }
+    }
+
+    #[test]
+    fn hides_calls_to_a_stopped_raft_but_not_its_failure() {
+        for level in ["error", "warn", "info"] {
+            let subscriber = tracing_subscriber::fmt().with_env_filter(parse(level).expect(level)).finish();
+            tracing::subscriber::with_default(subscriber, || {
+                assert!(tracing::enabled!(target: "openraft::core::raft_core", tracing::Level::ERROR));
+                assert!(!tracing::enabled!(target: "openraft::raft::raft_inner", tracing::Level::ERROR));
+            });
         }
     }
 
