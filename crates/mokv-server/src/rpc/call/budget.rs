@@ -23,8 +23,8 @@ impl CallBudget {
         extensions.get::<Self>().expect("every call of a client has a budget").clone()
     }
 
-    /// Records the call if `status` says that it exceeded a limit or needed a compacted revision. A full disk or store is
-    /// not the caller's fault.
+    /// Reports the call to `mokv doctor` if it exceeded a limit or needed a compacted revision. Calls that failed on a
+    /// full disk or store are not reported, because the caller is not at fault.
     pub(in crate::rpc) fn report_refusal(&self, status: &Status) {
         if status::is_of_limit(status) {
             self.report(&format!("refused: {}", status.message()));
