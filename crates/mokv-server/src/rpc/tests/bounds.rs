@@ -15,7 +15,7 @@ use mokv_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use mokv_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
-    WatchCreateRequest, WatchRequest, request_op, response_op,
+    WatchCreateRequest, WatchProgressRequest, WatchRequest, request_op, response_op,
 };
 use mokv_proto::etcd::v3lockpb::LockRequest;
 use mokv_proto::etcd::v3lockpb::lock_client::LockClient;
@@ -361,6 +361,22 @@ async fn expensive_transaction_and_oversized_lock_name_are_refused() {
     let lock = LockRequest { name: vec![b'n'; 100].into(), lease: 0 };
     let refused = LockClient::new(server.channel().await).lock(lock).await.expect_err("a long name");
     assert_eq!((refused.message(), server.node.store().stats().leases), ("etcdserver: request is too large", 0));
+}
+
+#[tokio::test]
+async fn progress_follows_the_cancellation_of_a_watch_that_has_missed_events() {
+    let server = filled(15_000, 1).await;
+    let delete = DeleteRangeRequest { key: "k/".into(), range_end: "k0".into(), prev_kv: false };
+    let deleted = server.etcd().await.delete_range(delete).await.expect("deleted").into_inner();
+    let quiet = WatchCreateRequest { key: "other".into(), ..WatchCreateRequest::default() };
+    let start_revision = deleted.header.expect("a header").revision;
+    let failing = WatchCreateRequest { key: "k/".into(), range_end: "k0".into(), start_revision, ..quiet.clone() };
+    let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
+    let requests = [RequestUnion::CreateRequest(quiet), RequestUnion::CreateRequest(failing), progress];
+    let requests = stream::iter(requests.map(|request| WatchRequest { request_union: Some(request) }));
+    let answers = WatchClient::new(server.channel().await).watch(requests).await.expect("a stream").into_inner();
+    let answers = answers.map_ok(|answer| (answer.watch_id, answer.canceled)).take(4).try_collect::<Vec<_>>().await;
+    assert_eq!(answers.expect("four responses"), [(0, false), (1, false), (1, true), (-1, false)]);
 }
 
 #[tokio::test]

@@ -122,6 +122,10 @@ enum Woken {
 impl Watches {
     async fn next(mut self: Box<Self>) -> Option<(Result<WatchResponse, Status>, Box<Self>)> {
         while !self.is_over {
+            // Progress comes last, so that it cannot overtake the cancellation of a watch that has missed events.
+            if self.ready.is_empty() {
+                self.tell_progress();
+            }
             if let Some(answer) = self.ready.pop_front() {
                 let revision = answer.header.as_ref().map_or(0, |header| header.revision.cast_unsigned());
                 self.newest_sent = self.newest_sent.max(revision);
@@ -296,7 +300,6 @@ impl Watches {
         if let Some(progress) = &mut self.progress {
             progress.missing.remove(&id);
         }
-        self.tell_progress();
     }
 
     /// Asks each watch to report when it has sent all events up to the current revision.
@@ -355,7 +358,6 @@ impl Watches {
                     // Like etcd, drop the progress request if a watch has not started yet. The client will retry.
                     (progress, _) => *progress = None,
                 }
-                self.tell_progress();
             }
             Update::Compacted(compacted) => {
                 self.end(id);
