@@ -81,7 +81,8 @@ pub(crate) fn check(level: &str) -> Result<(), Failure> {
 }
 
 /// Hides the error that openraft logs for each call that reaches it after it has stopped, because every clean stop has
-/// such calls. If Raft stops on a failure, that failure is logged separately.
+/// such calls. If Raft stops on a failure, that failure is logged separately. A filter that names
+/// `openraft::raft` shows these errors again.
 const CALLS_TO_STOPPED_RAFT: &str = "openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
 
 /// Parses the `log-level` setting into a filter. Audit events are included unless they are explicitly disabled.
@@ -97,10 +98,12 @@ fn parse(level: &str) -> Result<EnvFilter, String> {
         return Err(format!("{part:?} is not a valid log level: use one of {}, or target=level", LEVELS.join(", ")));
     }
     let mut directives = match level.as_str() {
-        "info" | "debug" | "trace" => format!("warn,openraft=error,{CALLS_TO_STOPPED_RAFT},mokv={level}"),
-        "warn" | "error" => format!("{level},{CALLS_TO_STOPPED_RAFT}"),
+        "info" | "debug" | "trace" => format!("warn,openraft=error,mokv={level}"),
         _ => level,
     };
+    if !directives.contains("openraft::raft") {
+        directives = format!("{directives},{CALLS_TO_STOPPED_RAFT}");
+    }
     if needs_audit_events(&directives) {
         directives = format!("{directives},{TARGET}=info");
     }
@@ -131,7 +134,7 @@ mod tests {
         }
         assert_eq!(
             parse("warning,openraft=info").expect("a filter").to_string(),
-            "mokv::audit=info,openraft=info,warn"
+            "openraft::raft::stream_append=off,openraft::raft::raft_inner=off,mokv::audit=info,openraft=info,warn"
         );
         for level in ["", "inof", "info,openraft", "openraft=loud"] {
             parse(level).expect_err(level);
@@ -140,7 +143,7 @@ mod tests {
 
     #[test]
     fn hides_calls_to_a_stopped_raft_but_not_its_failure() {
-        for level in ["error", "warn", "info"] {
+        for level in ["error", "warn", "info", "info,openraft=warn"] {
             let subscriber = tracing_subscriber::fmt().with_env_filter(parse(level).expect(level)).finish();
             tracing::subscriber::with_default(subscriber, || {
                 assert!(tracing::enabled!(target: "openraft::core::raft_core", tracing::Level::ERROR));
