@@ -15,7 +15,8 @@ use bytes::{Buf, BufMut, BytesMut};
 use loona_hpack::Decoder;
 use tonic::codegen::http::uri::Authority;
 
-use super::{FRAME_BYTES, FRAME_HEAD_BYTES, HEADER_BYTES_MAX};
+use super::frame_head::{FRAME_HEAD_BYTES, FrameHead};
+use super::{FRAME_BYTES, HEADER_BYTES_MAX};
 
 /// The first bytes of every HTTP/2 connection (RFC 9113, section 3.4).
 pub(in crate::rpc) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -187,24 +188,6 @@ fn has_valid_authority(mut block: &[u8]) -> bool {
     }
 }
 
-/// The 9-byte header of an HTTP/2 frame.
-struct FrameHead {
-    payload: usize,
-    kind: u8,
-    flags: u8,
-    stream: u32,
-}
-
-impl FrameHead {
-    fn read(mut from: &[u8]) -> Option<Self> {
-        if from.len() < FRAME_HEAD_BYTES {
-            return None;
-        }
-        let payload = (usize::from(from.get_u8()) << 16) + usize::from(from.get_u16());
-        Some(Self { payload, kind: from.get_u8(), flags: from.get_u8(), stream: from.get_u32() })
-    }
-}
-
 /// A header block reassembled from its frames, with padding removed.
 struct HeaderBlock {
     stream: u32,
@@ -240,10 +223,7 @@ impl HeaderBlock {
     fn write(&self, fields: &[u8], to: &mut BytesMut) {
         let payload = self.priority.len() + fields.len();
         debug_assert!(payload <= FRAME_BYTES as usize, "header block exceeds the maximum frame size");
-        to.put_uint(payload as u64, 3);
-        to.put_u8(HEADERS);
-        to.put_u8(self.flags | END_HEADERS);
-        to.put_u32(self.stream);
+        FrameHead { payload, kind: HEADERS, flags: self.flags | END_HEADERS, stream: self.stream }.write(to);
         to.put_slice(&self.priority);
         to.put_slice(fields);
     }

@@ -1,6 +1,7 @@
 //! Connection handling for the gRPC port: connection limits, TLS, protocol detection and write buffering.
 
 pub(super) mod authority;
+mod frame_head;
 mod http1;
 mod http2;
 pub(super) mod incoming;
@@ -19,9 +20,6 @@ use tonic::codegen::http::{Request, Response};
 
 /// Maximum HTTP/2 frame size. With the default of 16 KiB, large messages would need many more system calls.
 pub(super) const FRAME_BYTES: u32 = 256 << 10;
-
-/// Size of the header of an HTTP/2 frame.
-const FRAME_HEAD_BYTES: usize = 9;
 
 /// Maximum size of a request's headers. Large enough for a query string with two percent-encoded 4 KiB keys.
 pub(super) const HEADER_BYTES_MAX: u32 = 32 << 10;

@@ -4,8 +4,8 @@
 //! few thousand small frames are unread, and hyper has no option to raise that limit. Joined frames do not count
 //! towards it.
 
-use super::FRAME_HEAD_BYTES;
 use super::authority::PREFACE;
+use super::frame_head::{FRAME_HEAD_BYTES, FrameHead};
 
 /// `h2` counts a frame as small if its payload has fewer bytes than this.
 const SMALL_BYTES: usize = 256;
@@ -13,31 +13,11 @@ const SMALL_BYTES: usize = 256;
 /// Maximum number of frames that are joined into one. The result fits into 16 KiB, which every HTTP/2 server accepts.
 const JOINED_MAX: usize = (16 << 10) / SMALL_BYTES;
 
-/// The type and flags bytes of a DATA frame without flags. Such a frame has no padding and does not end its stream.
-const PLAIN_DATA: [u8; 2] = [0, 0];
+/// The HTTP/2 frame type DATA.
+const DATA: u8 = 0x0;
 
-/// The header of a frame (RFC 9113, section 4.1).
-#[derive(Debug, Clone, Copy, Default)]
-struct Head([u8; FRAME_HEAD_BYTES]);
-
-impl Head {
-    fn payload_bytes(self) -> usize {
-        u32::from_be_bytes([0, self.0[0], self.0[1], self.0[2]]) as usize
-    }
-
-    fn with_payload_bytes(mut self, bytes: usize) -> Self {
-        self.0[..3].copy_from_slice(&(bytes as u32).to_be_bytes()[1..]);
-        self
-    }
-
-    fn is_small_data(self) -> bool {
-        self.0[3..5] == PLAIN_DATA && (1..SMALL_BYTES).contains(&self.payload_bytes())
-    }
-
-    fn stream(self) -> u32 {
-        u32::from_be_bytes([self.0[5] & 0x7f, self.0[6], self.0[7], self.0[8]])
-    }
-}
+/// The bits of a frame's stream field that hold the stream's ID. The remaining bit has no meaning.
+const STREAM_ID_BITS: u32 = u32::MAX >> 1;
 
 /// Tracks the frame boundaries of one connection. It must see every byte, starting with the preface.
 #[derive(Debug)]
@@ -45,7 +25,7 @@ pub(super) struct SmallFrames {
     /// Number of bytes until the next header begins.
     passing: usize,
     /// Buffer for a frame header that spans several reads, and the number of bytes in it.
-    split: (Head, usize),
+    split: ([u8; FRAME_HEAD_BYTES], usize),
 }
 
 impl SmallFrames {
@@ -67,8 +47,8 @@ impl SmallFrames {
                 read += replaced;
                 written += joined.len();
             }
-            let Some(head) = data[read..].first_chunk().copied().map(Head) else { break };
-            self.passing = head.payload_bytes();
+            let Some(head) = FrameHead::read(&data[read..]) else { break };
+            self.passing = head.payload;
             keep(data, &mut read, &mut written, FRAME_HEAD_BYTES);
         }
         let rest = self.remember_head(&data[read..]);
@@ -85,21 +65,24 @@ impl SmallFrames {
     fn remember_head(&mut self, data: &[u8]) -> usize {
         let (head, arrived) = &mut self.split;
         let taken = data.len().min(FRAME_HEAD_BYTES - *arrived);
-        head.0[*arrived..][..taken].copy_from_slice(&data[..taken]);
+        head[*arrived..][..taken].copy_from_slice(&data[..taken]);
         *arrived += taken;
-        if *arrived == FRAME_HEAD_BYTES {
-            (self.passing, *arrived) = (head.payload_bytes(), 0);
+        if let Some(head) = FrameHead::read(&head[..*arrived]) {
+            (self.passing, *arrived) = (head.payload, 0);
         }
         taken
     }
 }
 
-/// Iterates over the complete small DATA frames at the start of `data`.
-fn leading_frames(mut data: &[u8]) -> impl Iterator<Item = (Head, &[u8])> {
+/// Iterates over the complete small DATA frames at the start of `data`. Stops at a frame with flags, because it has
+/// padding or ends its stream.
+fn leading_frames(mut data: &[u8]) -> impl Iterator<Item = (FrameHead, &[u8])> {
+    let is_small_data =
+        |head: &FrameHead| head.kind == DATA && head.flags == 0 && (1..SMALL_BYTES).contains(&head.payload);
     std::iter::from_fn(move || {
-        let head = Some(Head(*data.first_chunk()?)).filter(|head| head.is_small_data())?;
-        let frame = data.split_off(..FRAME_HEAD_BYTES + head.payload_bytes())?;
-        Some((head, &frame[FRAME_HEAD_BYTES..]))
+        let head = FrameHead::read(data).filter(is_small_data)?;
+        let frame = data.split_off(..FRAME_HEAD_BYTES + head.payload)?;
+        Some((FrameHead { stream: head.stream & STREAM_ID_BITS, ..head }, &frame[FRAME_HEAD_BYTES..]))
     })
 }
 
@@ -110,11 +93,11 @@ fn join_leading(data: &[u8]) -> Option<(usize, Vec<u8>)> {
     let mut frames: Vec<_> = leading_frames(data).collect();
     let replaced = frames.iter().map(|(_, payload)| FRAME_HEAD_BYTES + payload.len()).sum();
     // Clients alternate between their streams. The sort is stable, so each stream keeps its order.
-    frames.sort_by_key(|(head, _)| head.stream());
+    frames.sort_by_key(|(head, _)| head.stream);
     let mut joined = Vec::with_capacity(replaced);
-    for group in frames.chunk_by(|a, b| a.0.stream() == b.0.stream()).flat_map(|stream| stream.chunks(JOINED_MAX)) {
-        let bytes = group.iter().map(|(_, payload)| payload.len()).sum();
-        joined.extend(group[0].0.with_payload_bytes(bytes).0);
+    for group in frames.chunk_by(|a, b| a.0.stream == b.0.stream).flat_map(|stream| stream.chunks(JOINED_MAX)) {
+        let payload = group.iter().map(|(head, _)| head.payload).sum();
+        FrameHead { payload, ..group[0].0 }.write(&mut joined);
         group.iter().for_each(|(_, payload)| joined.extend_from_slice(payload));
     }
     Some((replaced, joined))
@@ -152,9 +135,9 @@ mod tests {
     fn decode(bytes: &[u8]) -> Vec<Frame> {
         let (mut rest, mut frames) = (bytes.strip_prefix(PREFACE).expect("the preface"), Vec::new());
         while !rest.is_empty() {
-            let (head, after) = rest.split_first_chunk().expect("a whole header");
-            let (payload, after) = after.split_at(Head(*head).payload_bytes());
-            frames.push((head[3], head[4], head[8], payload.to_vec()));
+            let head = FrameHead::read(rest).expect("a whole header");
+            let (payload, after) = rest[FRAME_HEAD_BYTES..].split_at(head.payload);
+            frames.push((head.kind, head.flags, head.stream as u8, payload.to_vec()));
             rest = after;
         }
         frames
