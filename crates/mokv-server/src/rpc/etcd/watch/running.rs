@@ -83,7 +83,7 @@ impl<T> Running<T> {
         self.entries.insert(id, Box::new(Entry { value, waker: bell.clone().into(), bell }));
     }
 
-    /// Drops a value. Returns `false` if there was none.
+    /// Removes the value with this ID. Returns `false` if the ID is unknown.
     pub(super) fn remove(&mut self, id: i64) -> bool {
         let is_removed = self.entries.remove(&id).is_some();
         // Remove stale IDs, so that a client cannot grow the queue by creating and cancelling watches quickly.
