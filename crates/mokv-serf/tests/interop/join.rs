@@ -1,8 +1,7 @@
 //! Tests joins between mokv-serf agents and HashiCorp agents.
 
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 
-use mokv_serf::agent::{Transport, UdpTcp};
 use mokv_serf::serf::Status;
 use mokv_serf::wire::Text;
 
@@ -95,14 +94,14 @@ fn ipv6_is_supported() {
     assert!(said.contains("Successfully contacted all live nodes"), "{said}");
 }
 
-/// Returns two IPv6 loopback socket addresses that are free for both TCP and UDP, or `None` if IPv6 is unavailable.
+/// Returns two IPv6 loopback socket addresses, or `None` if IPv6 is unavailable.
+///
+/// The ports depend on the process ID, so collisions with other test processes are unlikely. They are below the
+/// ephemeral range, so that outgoing connections cannot take them.
 fn ipv6_addrs() -> Option<[SocketAddr; 2]> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().expect("runtime");
-    runtime.block_on(async {
-        let any = SocketAddr::new(Ipv6Addr::LOCALHOST.into(), 0);
-        let (one, other) = (UdpTcp::bind(any).await.ok()?, UdpTcp::bind(any).await.ok()?);
-        Some([one.local_addr(), other.local_addr()])
-    })
+    UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).ok()?;
+    let first = 30_000 + 2 * u16::try_from(std::process::id() % 1000).expect("a small number");
+    Some([first, first + 1].map(|port| SocketAddr::new(Ipv6Addr::LOCALHOST.into(), port)))
 }
 
 #[test]

@@ -1,10 +1,11 @@
 //! Runs a mokv-serf agent on a dedicated thread, so that tests can pause or kill it like a process.
 
 use std::future::Future;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mokv_serf::agent::{Agent, Stopped, Transport, UdpTcp};
 use mokv_serf::gossip;
@@ -14,8 +15,8 @@ use mokv_serf::wire::{Codec, Text};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-use crate::interop::eventually;
 use crate::interop::theirs::fresh_addr;
+use crate::interop::{PATIENCE, POLL_INTERVAL, eventually};
 
 /// Options for starting a mokv-serf agent in a test.
 pub(crate) struct Recipe {
@@ -85,7 +86,7 @@ impl Ours {
         let (addr, wrap, seen) = (recipe.addr, recipe.wrap, Arc::clone(&events));
         let thread = thread::spawn(move || {
             runtime.block_on(async {
-                let transport = wrap(UdpTcp::bind(addr).await.expect("bind"));
+                let transport = wrap(bind(addr).await);
                 let agent = Agent::spawn(config, transport, rand::random(), |task| {
                     tokio::spawn(task);
                 });
@@ -176,6 +177,20 @@ impl Ours {
             Event::Failed(member) => Some(member.name.clone()),
             _ => None,
         })
+    }
+}
+
+/// Binds `addr`, and retries while it is in use. A killed agent's port can stay in use for a moment, because a child
+/// process that another test starts holds copies of all our sockets until it has executed its program.
+async fn bind(addr: SocketAddr) -> UdpTcp {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match UdpTcp::bind(addr).await {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            bound => return bound.expect("the address should become free"),
+        }
     }
 }
 
