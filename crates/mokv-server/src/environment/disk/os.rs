@@ -103,12 +103,7 @@ impl Disk for OsDisk {
     }
 
     fn lock<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, Box<dyn Lock>> {
-        Box::pin(async move {
-            let mut options = fs::OpenOptions::new();
-            let file = options.write(true).create(true).truncate(false).mode(FILE_MODE).open(path)?;
-            rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-            Ok(Box::new(OsLock { _file: file }) as Box<dyn Lock>)
-        })
+        Box::pin(async move { Ok(Box::new(OsLock::take(path)?) as Box<dyn Lock>) })
     }
 }
 
@@ -176,9 +171,23 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     fs::File::open(dir)?.sync_all()
 }
 
-struct OsLock {
-    /// The locked file. Closing it releases the lock.
-    _file: fs::File,
+/// A file that is locked exclusively.
+struct OsLock(fs::File);
+
+impl OsLock {
+    fn take(path: &Path) -> io::Result<Self> {
+        let file = fs::OpenOptions::new().write(true).create(true).truncate(false).mode(FILE_MODE).open(path)?;
+        rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+        Ok(Self(file))
+    }
+}
+
+impl Drop for OsLock {
+    fn drop(&mut self) {
+        // Closing the file is not enough, because a child process that is just starting holds a copy of the
+        // descriptor. If unlocking fails, the lock is still released when the last copy is closed.
+        rustix::fs::flock(&self.0, FlockOperation::Unlock).ok();
+    }
 }
 
 impl Lock for OsLock {}
@@ -338,6 +347,17 @@ mod tests {
         assert_eq!(second.kind(), io::ErrorKind::WouldBlock);
         drop(lock);
         OsDisk.lock(&path).await.expect("given back");
+    }
+
+    /// A child process holds such a copy until it has executed its program.
+    #[test]
+    fn lock_is_released_while_a_copy_of_its_descriptor_is_open() {
+        let dir = tempfile::tempdir().expect("directory");
+        let path = dir.path().join("LOCK");
+        let lock = OsLock::take(&path).expect("lock");
+        let _copy = lock.0.try_clone().expect("a copy");
+        drop(lock);
+        assert_eq!(OsLock::take(&path).err().map(|error| error.kind()), None);
     }
 
     #[tokio::test]
