@@ -64,7 +64,7 @@ async fn live(disk: &SimDisk, promises: &mut Vec<Promise>) -> Result<(), Identit
             dir.amend(|identity| step.carry_out(&before, identity)).await?;
             promises.push(Promise { calls: disk.calls(), identity: dir.identity() });
         }
-        dir.close();
+        dir.close().await;
     }
     Ok(())
 }
@@ -232,7 +232,7 @@ async fn identity_replacement_is_atomic() {
     let new = dir.identity();
     assert!(new.node_id != old.node_id && new.cluster_id.is_none() && new.name == old.name);
     assert_ne!(dir.log_dir(), Path::new(DIR).join(LOG), "a log of its own");
-    dir.close();
+    dir.close().await;
     let images = disk.recorded();
     let last = images.len() - 1;
     for (calls, image) in images.iter().enumerate() {

@@ -22,7 +22,7 @@ pub mod rejoin;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use file::{DecodeError, encode};
@@ -33,8 +33,8 @@ use rand::Rng;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::environment::disk::guarded::LockedDir;
 use crate::environment::disk::{self, Disk, Lock, OpenMode};
-use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::types::{IncarnationHistory, NodeId};
@@ -168,7 +168,6 @@ pub struct DataDir {
 
 struct Inner {
     tasks: Tasks,
-    disk: Arc<dyn Disk>,
     path: PathBuf,
     identity: watch::Sender<Identity>,
     cluster_id: watch::Sender<Option<String>>,
@@ -178,7 +177,7 @@ struct Inner {
     /// update is interrupted in between, all further updates fail until the node restarts.
     changing: tokio::sync::Mutex<bool>,
     /// The directory's file lock. Released by [`DataDir::close`].
-    lock: Mutex<Option<Box<dyn Lock>>>,
+    lock: LockedDir,
 }
 
 impl DataDir {
@@ -249,10 +248,10 @@ impl DataDir {
 
     /// Removes the marker of [`DataDir::open_empty`] and releases the directory's lock.
     pub(crate) async fn close_restored(&self) {
-        let (disk, marker) = (self.inner.disk.clone(), self.inner.path.join(RESTORING));
+        let (disk, marker) = (self.disk(), self.inner.path.join(RESTORING));
         // Ignore errors, because the marker has no effect once the identity is written.
         drop(self.inner.tasks.run_disk("identity", async move { disk.remove(&marker).await }).await);
-        self.close();
+        self.close().await;
     }
 
     /// Opens and locks the data directory of an existing node without changing the node's name.
@@ -294,7 +293,7 @@ impl DataDir {
         let identity = watch::Sender::new(identity);
         let (tasks, changing) = (tasks.clone(), tokio::sync::Mutex::default());
         Self {
-            inner: Arc::new(Inner { tasks, disk, path, identity, cluster_id, changing, lock: Mutex::new(Some(lock)) }),
+            inner: Arc::new(Inner { tasks, path, identity, cluster_id, changing, lock: LockedDir::new(disk, lock) }),
         }
     }
 
@@ -345,8 +344,8 @@ impl DataDir {
         let this = self.clone();
         let looking = async move {
             let mut generation = this.identity().generation + 1;
-            while !is_empty(&*this.inner.disk, &this.log_dir_of(generation)).await?
-                || !is_empty(&*this.inner.disk, &this.snapshot_dir_of(generation)).await?
+            while !is_empty(&*this.disk(), &this.log_dir_of(generation)).await?
+                || !is_empty(&*this.disk(), &this.snapshot_dir_of(generation)).await?
             {
                 generation += 1;
             }
@@ -356,9 +355,14 @@ impl DataDir {
         found.map_err(|source| IdentityError::Io { path: self.inner.path.clone(), source })
     }
 
-    /// Releases the directory's lock. The caller must first close all files in the directory.
-    pub fn close(&self) {
-        drop(self.inner.lock.locked().take());
+    /// Returns the disk for the files in this directory. It refuses all changes after [`DataDir::close`].
+    pub(crate) fn disk(&self) -> Arc<dyn Disk> {
+        self.inner.lock.disk()
+    }
+
+    /// Waits for the changes in progress in the directory, and releases the directory's lock.
+    pub async fn close(&self) {
+        self.inner.lock.release().await;
     }
 
     /// Persists the ID of the existing cluster that this node is joining. Does nothing if the node already has this
@@ -519,7 +523,7 @@ impl DataDir {
     }
 
     async fn write(&self, name: &str, text: String) -> Result<(), IdentityError> {
-        let (disk, path) = (self.inner.disk.clone(), self.inner.path.join(name));
+        let (disk, path) = (self.disk(), self.inner.path.join(name));
         let writing = {
             let path = path.clone();
             async move { disk::write_atomically(&*disk, &path, text.as_bytes()).await }
@@ -697,14 +701,14 @@ mod tests {
         let first = open_dir(dir.path(), "a").await.expect("new");
         assert_eq!(first.identity().incarnations, IncarnationHistory::default());
         let one = first.begin_start().await.expect("start");
-        first.close();
+        first.close().await;
         let second = open_dir(dir.path(), "a").await.expect("again");
         assert_eq!(second.identity().incarnations, one);
         let two = second.begin_start().await.expect("start");
         assert_eq!((two.start().incarnation, two.numbers().len()), (2, 2));
         two.check_after(one.start()).expect("the next one");
         second.refuse("an old copy:\nmove it away").await.expect("note");
-        second.close();
+        second.close().await;
         match open_dir(dir.path(), "a").await {
             Err(IdentityError::Refused { reason, .. }) => assert_eq!(reason, "an old copy: move it away"),
             other => panic!("{:?}", other.map(|dir| dir.identity())),
@@ -721,7 +725,7 @@ mod tests {
         let disk = SimDisk::default();
         let data_dir = open_on(&disk).await.expect("new");
         data_dir.note_left(None).await.expect("note");
-        data_dir.close();
+        data_dir.close().await;
         let refused = open_on(&disk.crash(|_| false)).await.err().expect("it has left");
         assert!(matches!(refused, IdentityError::Left(_)), "{refused}");
     }
@@ -732,7 +736,7 @@ mod tests {
         let begin = async |disk: &SimDisk| {
             DataDir::open_empty(&tasks, Arc::new(disk.clone()), "/data".into(), "a").await.expect("an empty directory")
         };
-        begin(&disk).await.close();
+        begin(&disk).await.close().await;
         let disk = disk.crash(|_| false);
         assert!(matches!(open_on(&disk).await, Err(IdentityError::Unrestored(_))));
         let again = begin(&disk).await;
@@ -746,7 +750,7 @@ mod tests {
         let dir = tempfile::TempDir::new().expect("directory");
         let first = open_dir(dir.path(), "a").await.expect("first");
         assert!(matches!(open_dir(dir.path(), "a").await, Err(IdentityError::InUse(_))));
-        first.close();
+        first.close().await;
         open_dir(dir.path(), "a").await.expect("the lock is given back");
     }
 

@@ -66,9 +66,9 @@ async fn replace(
         move |source| IdentityError::Io { path, source }
     };
     let marker = path.join(LEFT);
-    let data_dir = DataDir::open_for(Use::BeginAgain, tasks, disk.clone(), path, name).await?;
+    let data_dir = DataDir::open_for(Use::BeginAgain, tasks, disk, path, name).await?;
     for emptied in [data_dir.log_dir(), data_dir.snapshot_dir()] {
-        let (disk, dir) = (disk.clone(), emptied.clone());
+        let (disk, dir) = (data_dir.disk(), emptied.clone());
         let emptying = tasks.run_disk("identity", async move { remove_files(&*disk, &dir).await });
         emptying.await.map_err(failed(&emptied))?;
     }
@@ -77,14 +77,14 @@ async fn replace(
     // the deletion.
     data_dir.start_anew_after(left_pod).await?;
     let removing = {
-        let marker = marker.clone();
+        let (disk, marker) = (data_dir.disk(), marker.clone());
         async move {
             disk::remove_if_present(&*disk, &marker).await?;
             disk.sync_dir(disk::parent(&marker)).await
         }
     };
     tasks.run_disk("identity", removing).await.map_err(failed(&marker))?;
-    data_dir.close();
+    data_dir.close().await;
     tracing::info!(left, dir = %data_dir.path().display(), "the node has left its cluster; deleted its data to start as a new node");
     Ok(())
 }
@@ -126,13 +126,13 @@ mod tests {
         let entries = data_dir.log_dir();
         disk.create_dir(&entries).await.expect("directory");
         disk::write_atomically(&disk, &entries.join("entries"), b"what it had").await.expect("write");
-        data_dir.close();
+        data_dir.close().await;
         assert!(!begin_again(&disk, None).await);
         let data_dir = open(&disk).await;
         assert_eq!(data_dir.identity().node_id, old.node_id, "it has not left");
 
         data_dir.note_left(None).await.expect("note");
-        data_dir.close();
+        data_dir.close().await;
         assert!(!begin_again(&disk, None).await);
         let disk = disk.crash(|_| false);
         let data_dir = open(&disk).await;
@@ -146,7 +146,7 @@ mod tests {
         let disk = SimDisk::default();
         let data_dir = open(&disk).await;
         data_dir.note_left(Some("pod-1")).await.expect("note");
-        data_dir.close();
+        data_dir.close().await;
         for _ in 0..2 {
             assert!(begin_again(&disk, Some("pod-1")).await, "the container was restarted");
         }
@@ -154,7 +154,7 @@ mod tests {
         assert!(!begin_again(&disk, None).await, "a chart of an earlier release names no pod");
         let data_dir = open(&disk).await;
         data_dir.set_cluster_id("c").await.expect("added");
-        data_dir.close();
+        data_dir.close().await;
         assert!(!begin_again(&disk, Some("pod-1")).await);
     }
 }

@@ -52,10 +52,10 @@ impl Storage {
     async fn start(disk: &SimDisk, process: u64) -> Result<Self, NodeError> {
         let tasks = Tasks::new(process, DiskTasks::Inline);
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-        let data_dir = DataDir::open(&tasks, disk.clone(), DIR.into(), "node").await?;
+        let data_dir = DataDir::open(&tasks, disk, DIR.into(), "node").await?;
         let store = Store::new();
-        let snapshots = Snapshots::open(&tasks, disk.clone(), data_dir.snapshot_dir()).await?;
-        let mut log = open_storage(&tasks, disk, &data_dir, LOG, &snapshots, &store).await?;
+        let snapshots = Snapshots::open(&tasks, data_dir.disk(), data_dir.snapshot_dir()).await?;
+        let mut log = open_storage(&tasks, &data_dir, LOG, &snapshots, &store).await?;
         let mut state_machine =
             StateMachine::new(store.clone(), snapshots.clone(), data_dir.watch_cluster_id(), Arc::default());
         let storage = |error: String| NodeError::Raft(StartError::Storage(error));
@@ -82,7 +82,7 @@ impl Storage {
     /// Simulates killing the process, with no clean shutdown.
     async fn kill(&self) {
         self.tasks.abort();
-        self.data_dir.close();
+        self.data_dir.close().await;
         tokio::task::yield_now().await;
     }
 }

@@ -41,13 +41,12 @@ const SYNC_BYTES: u64 = 16 << 20;
 #[derive(Clone)]
 pub(super) struct HistoryFile {
     tasks: Tasks,
-    disk: Arc<dyn Disk>,
     data_dir: DataDir,
 }
 
 impl HistoryFile {
-    pub(super) fn new(tasks: Tasks, disk: Arc<dyn Disk>, data_dir: DataDir) -> Self {
-        Self { tasks, disk, data_dir }
+    pub(super) fn new(tasks: Tasks, data_dir: DataDir) -> Self {
+        Self { tasks, data_dir }
     }
 
     fn path(&self) -> PathBuf {
@@ -63,7 +62,7 @@ impl HistoryFile {
     /// Saves as much of the history as can be written before `deadline`. A failure is only logged.
     pub(super) async fn save(&self, store: &Store, deadline: Instant) {
         let Some(history) = store.copy_history() else { return };
-        let (disk, path, head) = (self.disk.clone(), self.path(), history.head(self.start()));
+        let (disk, path, head) = (self.data_dir.disk(), self.path(), history.head(self.start()));
         let saving = async move {
             let written = write(&*disk, &path, &head, &history, deadline).await;
             if written.is_err() {
@@ -83,7 +82,7 @@ impl HistoryFile {
     /// Loads the saved history into `store`, which must hold the snapshot. Then deletes the file. A failure is only
     /// logged.
     pub(super) async fn load(&self, store: &Store) {
-        let (disk, path, start, store) = (self.disk.clone(), self.path(), self.start(), store.clone());
+        let (disk, path, start, store) = (self.data_dir.disk(), self.path(), self.start(), store.clone());
         let loading = async move {
             let read = match disk.open(&path, OpenMode::Read).await {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -86,7 +86,7 @@ impl Node {
     pub async fn start(environment: Environment, options: NodeOptions) -> Result<Self, NodeError> {
         let Environment { tasks, disk, peers, surroundings } = environment;
         let peers = Arc::new(Addresses::new(peers));
-        let (parts, snapshots, last) = start_raft(tasks, disk.clone(), peers.clone(), &options).await?;
+        let (parts, snapshots, last) = start_raft(tasks, disk, peers.clone(), &options).await?;
         let bootstrap = Bootstrap::start(local_node(&options), parts.clone(), surroundings);
         let bootstrap = bootstrap.await.map_err(NodeError::Bootstrap)?;
 
@@ -117,7 +117,7 @@ impl Node {
 
         let Parts { tasks, caller, data_dir, log, store, raft, .. } = parts;
         let inner = Inner {
-            history_file: HistoryFile::new(tasks.clone(), disk, data_dir.clone()),
+            history_file: HistoryFile::new(tasks.clone(), data_dir.clone()),
             account: Account::start(&tasks, options.account_bytes),
             read_lease: ReadLease::start(&tasks, &raft, options.raft.lease.length),
             options,
@@ -170,16 +170,16 @@ async fn start_raft(
     peers: Arc<Addresses>,
     options: &NodeOptions,
 ) -> Result<(Parts, Snapshots, Option<types::LogId>), NodeError> {
-    let data_dir = DataDir::open(&tasks, disk.clone(), options.data_dir.clone(), &options.name).await?;
+    let data_dir = DataDir::open(&tasks, disk, options.data_dir.clone(), &options.name).await?;
     let node_id = data_dir.identity().node_id;
     let store = Store::with_history(options.history_bytes);
     store.keep_recent_history(options.recent_history);
     store.free_on(tasks.clone());
-    let snapshots = Snapshots::open(&tasks, disk.clone(), data_dir.snapshot_dir()).await?;
+    let snapshots = Snapshots::open(&tasks, data_dir.disk(), data_dir.snapshot_dir()).await?;
     let is_large = snapshots.latest().is_some_and(|latest| latest.size >= HUGE_PAGES_SNAPSHOT_BYTES_MIN);
     let _huge_pages = is_large.then(huge_pages::Allowed::new);
-    let log = open_storage(&tasks, disk.clone(), &data_dir, options.log.clone(), &snapshots, &store).await?;
-    HistoryFile::new(tasks.clone(), disk, data_dir.clone()).load(&store).await;
+    let log = open_storage(&tasks, &data_dir, options.log.clone(), &snapshots, &store).await?;
+    HistoryFile::new(tasks.clone(), data_dir.clone()).load(&store).await;
     let last = last_entry(&log, &snapshots);
     // Count this start only after all storage checks have passed, so that a failed start does not create a new
     // incarnation.
@@ -275,13 +275,12 @@ const HUGE_PAGES_SNAPSHOT_BYTES_MIN: u64 = 256 << 20;
 /// Opens the log and loads the latest snapshot. Checks that no entries are missing between them.
 pub(super) async fn open_storage(
     tasks: &Tasks,
-    disk: Arc<dyn Disk>,
     data_dir: &DataDir,
     options: LogOptions,
     snapshots: &Snapshots,
     store: &Store,
 ) -> Result<Log, NodeError> {
-    let opening_log = Log::open(tasks, disk, data_dir.log_dir(), options);
+    let opening_log = Log::open(tasks, data_dir.disk(), data_dir.log_dir(), options);
     let (log, ()) = futures_util::future::join(opening_log, preload_snapshot(snapshots, store)).await;
     let log = log?;
     check_no_gap(&log, snapshots)?;

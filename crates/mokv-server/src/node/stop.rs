@@ -133,7 +133,7 @@ impl Node {
     /// Shuts down Raft, then the log, then all remaining tasks. All acknowledged writes are on disk.
     pub async fn shutdown(&self) {
         self.close_log().await;
-        self.end();
+        self.end().await;
     }
 
     /// Like [`Node::shutdown`], but also saves the change history for the next start, until `deadline`.
@@ -143,7 +143,7 @@ impl Node {
         if self.inner.snapshots.latest().is_some() {
             self.inner.history_file.save(self.store(), deadline).await;
         }
-        self.end();
+        self.end().await;
     }
 
     async fn close_log(&self) {
@@ -153,8 +153,9 @@ impl Node {
         }
     }
 
-    fn end(&self) {
+    async fn end(&self) {
+        self.journal().saved().await;
         self.inner.tasks.abort();
-        self.inner.data_dir.close();
+        self.inner.data_dir.close().await;
     }
 }

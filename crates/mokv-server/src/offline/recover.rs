@@ -73,7 +73,6 @@ pub struct Survey {
 /// discarded, as in a normal start.
 pub struct Survivor {
     tasks: Tasks,
-    disk: Arc<dyn Disk>,
     data_dir: DataDir,
     store: Store,
     /// Highest Raft term found in the member's log or vote.
@@ -88,12 +87,12 @@ impl Survivor {
     ///
     /// Returns an [`OfflineError`] if the directory is in use or unreadable, or if the node has nothing to recover.
     pub async fn open(tasks: &Tasks, disk: Arc<dyn Disk>, dir: PathBuf) -> Result<Self, OfflineError> {
-        let data_dir = DataDir::open_existing(tasks, disk.clone(), dir.clone()).await?;
+        let data_dir = DataDir::open_existing(tasks, disk, dir.clone()).await?;
         let Identity { node_id, name, cluster_id, .. } = data_dir.identity();
         let cluster_id = cluster_id.ok_or_else(|| OfflineError::InNoCluster(dir.clone()))?;
 
-        let mut log = Log::open(tasks, disk.clone(), data_dir.log_dir(), LogOptions::default()).await?;
-        let snapshots = Snapshots::open(tasks, disk.clone(), data_dir.snapshot_dir()).await?;
+        let mut log = Log::open(tasks, data_dir.disk(), data_dir.log_dir(), LogOptions::default()).await?;
+        let snapshots = Snapshots::open(tasks, data_dir.disk(), data_dir.snapshot_dir()).await?;
         check_no_gap(&log, &snapshots).map_err(|error| OfflineError::Node(Box::new(error)))?;
         let failed = |source| OfflineError::Io { path: data_dir.log_dir(), source };
         drop_overruled(&mut log, &snapshots).await.map_err(failed)?;
@@ -122,7 +121,7 @@ impl Survivor {
             members,
         };
         let term = last.leader_id.term.max(vote.map_or(0, |vote| vote.leader_id.term));
-        Ok(Self { tasks: tasks.clone(), disk, data_dir, store, term, survey })
+        Ok(Self { tasks: tasks.clone(), data_dir, store, term, survey })
     }
 
     /// Returns a summary of the data that a recovery would keep.
@@ -137,13 +136,13 @@ impl Survivor {
     ///
     /// Returns an [`OfflineError`] if the new files cannot be written. The directory then keeps its old identity.
     pub async fn recover(self, initial_member: &InitialMember) -> Result<Founded, OfflineError> {
-        let Self { tasks, disk, data_dir, store, term, survey } = self;
+        let Self { tasks, data_dir, store, term, survey } = self;
         let generation = data_dir.next_generation().await?;
         let heir = Identity::new(new_node_id(&tasks, survey.node_id), initial_member.name.clone());
         let own = survey.members.iter().find(|member| member.node_id == survey.node_id);
         let founding = Founding {
             tasks: &tasks,
-            disk,
+            disk: data_dir.disk(),
             log_dir: data_dir.log_dir_of(generation),
             snapshot_dir: data_dir.snapshot_dir_of(generation),
             cluster_id: fresh_cluster_id(&tasks),
@@ -157,7 +156,7 @@ impl Survivor {
         let cluster_id = Some(founded.cluster_id.clone());
         let origin = Some(Origin { source_cluster_id: survey.cluster_id, has_grown: false });
         data_dir.succeed(Identity { cluster_id, generation, origin, ..heir }).await?;
-        data_dir.close();
+        data_dir.close().await;
         Ok(founded)
     }
 }

@@ -29,18 +29,14 @@ pub async fn restore(
     initial_member: &InitialMember,
 ) -> Result<Founded, OfflineError> {
     let data_dir = DataDir::open_empty(tasks, disk.clone(), data_dir, &initial_member.name).await?;
-    let (state, source_cluster_id, notes) = match load(tasks, disk.clone(), file).await? {
+    let (state, source_cluster_id, notes) = match load(tasks, disk, file).await? {
         File::Own(backup) => (backup.state, backup.head.cluster_id, Vec::new()),
         File::Etcd(converted, _) => (converted.state, ETCD_CLUSTER.into(), converted.notes),
     };
     let store = Store::new();
     store.replace(state);
     let is_from_etcd = source_cluster_id == ETCD_CLUSTER;
-    Ok(Founded {
-        notes,
-        is_from_etcd,
-        ..found_in(tasks, disk, data_dir, &store, source_cluster_id, initial_member).await?
-    })
+    Ok(Founded { notes, is_from_etcd, ..found_in(tasks, data_dir, &store, source_cluster_id, initial_member).await? })
 }
 
 /// Restores a continuous backup, as of `moment`, into `data_dir` as the first member of a new cluster. Also returns the
@@ -60,18 +56,17 @@ pub async fn restore_moment(
     data_dir: PathBuf,
     initial_member: &InitialMember,
 ) -> Result<(Founded, u64), OfflineError> {
-    let data_dir = DataDir::open_empty(tasks, disk.clone(), data_dir, &initial_member.name).await?;
+    let data_dir = DataDir::open_empty(tasks, disk, data_dir, &initial_member.name).await?;
     let (Restored { store, cluster_id, time_ms }, highest) = load_from_location(target, moment).await?;
     let revisions_skipped = revisions_to_skip(store.revision(), highest, initial_member.revisions_skipped);
     let initial_member = InitialMember { revisions_skipped, ..initial_member.clone() };
-    let founded = found_in(tasks, disk, data_dir, &store, cluster_id, &initial_member).await?;
+    let founded = found_in(tasks, data_dir, &store, cluster_id, &initial_member).await?;
     Ok((founded, time_ms))
 }
 
 /// Initializes an empty data directory as the first member of a new cluster, with the contents of `store`.
 async fn found_in(
     tasks: &Tasks,
-    disk: Arc<dyn Disk>,
     data_dir: DataDir,
     store: &Store,
     source_cluster_id: String,
@@ -79,7 +74,7 @@ async fn found_in(
 ) -> Result<Founded, OfflineError> {
     let founding = Founding {
         tasks,
-        disk,
+        disk: data_dir.disk(),
         log_dir: data_dir.log_dir(),
         snapshot_dir: data_dir.snapshot_dir(),
         cluster_id: fresh_cluster_id(tasks),

@@ -153,13 +153,13 @@ impl Server {
         environment: Environment,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<ExitReason, RunError> {
-        let (tasks, disk) = (environment.tasks.clone(), environment.disk.clone());
+        let tasks = environment.tasks.clone();
         let node = tokio::select! {
             biased;
             node = Node::start(environment, self.options) => node?,
             () = systemd::ask_for_time() => unreachable!("ask_for_time never returns"),
         };
-        node.journal().keep_in(&tasks, disk, node.options().data_dir.clone());
+        node.journal().keep_in(&tasks, node.data_dir().disk(), node.options().data_dir.clone());
         tasks.spawn(observer::observe(node.clone(), WallClock::System));
         check_data_fits(&node).await?;
         if let Some(tls) = &self.tls {

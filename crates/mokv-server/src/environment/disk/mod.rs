@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 #[cfg(test)]
 pub(crate) mod crash_points;
+pub(crate) mod guarded;
 pub mod os;
 pub mod sim;
 

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use mokv_proto::inspect::Event;
 use serde_json::{Value, json};
@@ -32,6 +32,8 @@ struct Shared {
     /// Number of events recorded so far. The file writer task watches this channel and exits when the sender is
     /// dropped.
     noted: watch::Sender<u64>,
+    /// Value of `noted` that the file writer task has last tried to save. Unset if there is no such task.
+    saved: OnceLock<watch::Receiver<u64>>,
 }
 
 impl Journal {
@@ -50,6 +52,15 @@ impl Journal {
         self.lock().iter().cloned().collect()
     }
 
+    /// Waits until the file writer task has tried to save all events that have been recorded so far.
+    pub async fn saved(&self) {
+        let noted = *self.0.noted.borrow();
+        if let Some(mut saved) = self.0.saved.get().cloned() {
+            // An error means that the task has ended, so there is nothing to wait for.
+            drop(saved.wait_for(|saved| *saved >= noted).await);
+        }
+    }
+
     fn add_earlier(&self, earlier: Vec<Event>) {
         let mut events = self.lock();
         earlier.into_iter().rev().for_each(|event| events.push_front(event));
@@ -66,16 +77,20 @@ impl Journal {
         let (journal, path) = (Arc::downgrade(&self.0), data_dir.join(FILE));
         let mut noted = self.0.noted.subscribe();
         noted.mark_changed();
+        let saved = watch::Sender::new(0);
+        self.0.saved.get_or_init(|| saved.subscribe());
         let keeping = async move {
             let earlier = disk::read(&*disk, &path).await.map(|text| decode(&text)).unwrap_or_default();
             if let Some(journal) = journal.upgrade().map(Self) {
                 journal.add_earlier(earlier);
             }
             while noted.changed().await.is_ok() {
+                let count = *noted.borrow();
                 let Some(text) = journal.upgrade().map(|journal| encode(&Self(journal).events())) else { return };
                 if let Err(error) = write(&*disk, &path, &text).await {
                     tracing::debug!(%error, "the journal could not be written");
                 }
+                saved.send_replace(count);
             }
         };
         if let Err(error) = tasks.spawn_disk("journal", Box::pin(keeping)) {
@@ -121,10 +136,22 @@ fn decode(text: &[u8]) -> Vec<Event> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::environment::disk::sim::SimDisk;
+    use crate::environment::runtime::DiskTasks;
 
     fn event(number: u64) -> Event {
         let kind = "leader".to_owned();
         Event { time_ms: number, node: "a".into(), kind, text: "b \"leads\"\n".into(), term: 3, duration_ms: 250 }
+    }
+
+    #[tokio::test]
+    async fn the_file_has_all_events_once_they_are_saved() {
+        let (journal, disk, dir) = (Journal::default(), SimDisk::default(), Path::new("/data"));
+        disk.create_dir(dir).await.expect("a directory");
+        journal.keep_in(&Tasks::new(1, DiskTasks::Inline), Arc::new(disk.clone()), dir.into());
+        journal.note(event(1));
+        journal.saved().await;
+        assert_eq!(decode(&disk.content(&dir.join(FILE))), [event(1)]);
     }
 
     #[test]

@@ -35,6 +35,7 @@ use super::segment::{Allocation, PIECE_BYTES, RecordLocation, Segment};
 use super::tail::Tail;
 use super::{LogOptions, LogStatus};
 use crate::environment::disk::Disk;
+use crate::environment::disk::guarded::is_released;
 use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
@@ -559,6 +560,8 @@ impl Writer {
                     }
                     Ok(None)
                 }
+                // The node failed to start, so nobody needs the segment.
+                Err(error) if is_released(&error) => Ok(None),
                 Err(error) => {
                     let failure = LogFailure::io("create", &Segment::path_in(&dir, sequence))(error);
                     shared.fail(failure.clone());

@@ -24,6 +24,7 @@ use super::codec::Encoder;
 use super::load::load_file;
 use super::reader::CheckedFile;
 use super::{SnapshotError, SnapshotReader, SnapshotReceiver, run};
+use crate::environment::disk::guarded::is_released;
 use crate::environment::disk::{Disk, OpenMode};
 use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
@@ -264,7 +265,9 @@ impl Snapshots {
         };
         for info in retired {
             let path = self.inner.dir.join(info.name());
-            if let Err(error) = self.inner.disk.remove_large(&path).await {
+            if let Err(error) = self.inner.disk.remove_large(&path).await
+                && !is_released(&error)
+            {
                 // A leftover snapshot only wastes disk space, so just log the error. The next startup retries the
                 // deletion.
                 tracing::warn!(path = %path.display(), %error, "an old snapshot could not be removed");

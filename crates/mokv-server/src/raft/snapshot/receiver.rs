@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::codec::{self, Block, Decoder};
 use super::files::Sink;
 use super::{SnapshotError, SnapshotInfo, Snapshots};
+use crate::environment::disk::guarded::is_released;
 use crate::environment::disk::{Disk, File, OpenMode};
 use crate::environment::runtime::Tasks;
 
@@ -173,9 +174,10 @@ impl TemporaryFile {
     async fn remove(self) {
         drop(self.file);
         // A missing temporary file is not an error. The snapshot may already be complete and have its final name, in
-        // which case the next startup finds it.
+        // which case the next startup finds it. If the node has stopped, the next startup removes the file.
         if let Err(error) = self.disk.remove_large(&self.path).await
             && error.kind() != io::ErrorKind::NotFound
+            && !is_released(&error)
         {
             tracing::warn!(path = %self.path.display(), %error, "could not remove a temporary snapshot file");
         }
