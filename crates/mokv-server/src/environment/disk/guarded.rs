@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::RwLock;
 
-use super::{Disk, DiskFuture, File, Lock, OpenMode};
+use super::{Disk, DiskFuture, File, FreeSpace, Lock, OpenMode};
 
 /// Holds a directory's lock until it is released. Each change in progress holds a read guard.
 type Slot = RwLock<Option<Box<dyn Lock>>>;
@@ -91,8 +91,9 @@ impl Disk for Guarded<dyn Disk> {
         self.change(|| self.inner.remove(path))
     }
 
-    fn remove_large<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()> {
-        self.change(|| self.inner.remove_large(path))
+    /// Freeing the space needs no lock, because the file is no longer in the directory.
+    fn unlink_large<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, FreeSpace> {
+        self.change(|| self.inner.unlink_large(path))
     }
 
     fn sync_dir<'a>(&'a self, dir: &'a Path) -> DiskFuture<'a, ()> {
@@ -141,6 +142,7 @@ mod tests {
     use futures_util::poll;
 
     use super::*;
+    use crate::environment::disk::OsDisk;
     use crate::environment::disk::sim::SimDisk;
 
     const LOCK: &str = "/data/LOCK";
@@ -173,6 +175,21 @@ mod tests {
         ];
         assert_eq!(changes.map(|change| change.is_err_and(|error| is_released(&error))), [true; 8]);
         assert_eq!(crate::environment::disk::read(&*disk, path).await.expect("a read"), b"kept");
+    }
+
+    #[tokio::test]
+    async fn the_release_does_not_wait_until_a_removed_file_is_freed() {
+        const SIZE: u64 = 4 << 20;
+        let root = tempfile::tempdir().expect("a directory");
+        let dir = LockedDir::new(Arc::new(OsDisk), OsDisk.lock(&root.path().join("LOCK")).await.expect("the lock"));
+        let (disk, path) = (dir.disk(), root.path().join("file"));
+        let file = disk.open(&path, OpenMode::CreateNew).await.expect("a file");
+        file.set_size(SIZE).await.expect("room");
+        let free_space = disk.unlink_large(&path).await.expect("a removal");
+        dir.release().await;
+        assert_eq!(file.size().await.expect("a size"), SIZE);
+        free_space();
+        assert_eq!(file.size().await.expect("a size"), 0);
     }
 
     #[tokio::test(start_paused = true)]

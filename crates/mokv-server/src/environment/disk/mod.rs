@@ -30,6 +30,9 @@ pub use os::OsDisk;
 /// The boxed future returned by disk operations.
 pub type DiskFuture<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
 
+/// A job that frees the space of a file whose name has been removed. It may block for a long time.
+pub type FreeSpace = Box<dyn FnOnce() + Send>;
+
 /// The access mode for opening a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenMode {
@@ -69,7 +72,16 @@ pub trait Disk: Send + Sync + 'static {
     /// Like [`Disk::remove`], but frees the space gradually, so that other writes to the disk are not blocked. The file
     /// must not be open for writing.
     fn remove_large<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()> {
-        self.remove(path)
+        Box::pin(async move {
+            let free_space = self.unlink_large(path).await?;
+            free_space();
+            Ok(())
+        })
+    }
+
+    /// Does the first half of [`Disk::remove_large`]: removes the file's name, and returns the job that frees its space.
+    fn unlink_large<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, FreeSpace> {
+        Box::pin(async move { self.remove(path).await.map(|()| Box::new(|| ()) as FreeSpace) })
     }
 
     /// Syncs a directory, making file creations, renames and removals in it durable.

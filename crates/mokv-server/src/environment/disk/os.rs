@@ -19,7 +19,7 @@ use rustix::io::{pread, retry_on_intr};
 #[cfg(target_os = "linux")]
 use rustix::{fs::FallocateFlags, io::Errno};
 
-use super::{Disk, DiskFuture, File, Lock, OpenMode};
+use super::{Disk, DiskFuture, File, FreeSpace, Lock, OpenMode};
 
 /// Buffer size for zero-filling a file. Large enough to need few system calls without using much memory.
 const ZEROS_BYTES: usize = 256 * 1024;
@@ -88,13 +88,13 @@ impl Disk for OsDisk {
         Box::pin(async move { fs::remove_file(path) })
     }
 
-    fn remove_large<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()> {
+    fn unlink_large<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, FreeSpace> {
         Box::pin(async move {
             let file = fs::OpenOptions::new().write(true).open(path);
             fs::remove_file(path)?;
+            let dir = super::parent(path).to_owned();
             // If this fails, the kernel frees the remaining space when the file is closed.
-            file.and_then(|file| free_in_steps(&file, super::parent(path))).ok();
-            Ok(())
+            Ok(Box::new(move || drop(file.and_then(|file| free_in_steps(&file, &dir)))) as FreeSpace)
         })
     }
 
