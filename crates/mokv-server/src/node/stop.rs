@@ -112,8 +112,8 @@ impl Node {
         }
     }
 
-    /// Shuts the node down and resets its data directory, so that it can join another cluster as a new node. If a write
-    /// was applied in the meantime, the directory is left unchanged.
+    /// Stops Raft and resets the data directory, so that the node can join another cluster as a new node. If a write was
+    /// applied in the meantime, the directory is left unchanged. The caller must then call [`Node::shutdown`].
     ///
     /// # Errors
     ///
@@ -122,12 +122,10 @@ impl Node {
         self.inner.raft.shutdown().await;
         // Reset the data directory only if no client has written to the store. Raft has stopped, so all acknowledged
         // writes are visible here and no more can arrive.
-        let renewed = match self.inner.store.stats().is_taken() {
+        match self.inner.store.stats().is_taken() {
             true => Ok(()),
             false => self.inner.data_dir.start_anew().await,
-        };
-        self.shutdown().await;
-        renewed
+        }
     }
 
     /// Shuts down Raft, then the log, then all remaining tasks. All acknowledged writes are on disk.

@@ -246,12 +246,12 @@ impl Running {
                 _ => self.node.shutdown().await,
             }
         };
-        if matches!(ended, Ok(ExitReason::Dissolved)) {
-            self.node.dissolve().await.map_err(NodeError::Identity)?;
-        } else if timeout_at(deadline, shutdown).await.is_err() {
-            tracing::warn!("shutdown-grace has expired; dropping requests that are still in progress");
+        let dissolved = if matches!(ended, Ok(ExitReason::Dissolved)) { self.node.dissolve().await } else { Ok(()) };
+        if timeout_at(deadline, shutdown).await.is_err() {
+            tracing::warn!("shutdown-grace has expired; no longer waiting for requests and disk writes in progress");
+            self.node.tasks().abort();
         }
-        Ok(())
+        Ok(dissolved.map_err(NodeError::Identity)?)
     }
 
     /// Tells the journal, the log and systemd why the server stops.

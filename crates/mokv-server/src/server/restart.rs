@@ -66,18 +66,21 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
     etcd_data::check(&OsDisk, &config.data_dir).await.map_err(NodeError::Identity)?;
     let (connection_limit, redis) = port_limits(&config)?;
     let host_name = config.has_default_name.then(|| config.node_name.clone());
-    let (mut patience, stop_max) = (Duration::ZERO, config.shutdown_delay + config.shutdown_grace);
+    let (mut is_restart, stop_max) = (false, config.shutdown_delay + config.shutdown_grace);
     loop {
+        let patience = if is_restart { CLOSE_TIMEOUT } else { Duration::ZERO };
         let (gossip_listener, listeners) = open_ports(&config, Instant::now() + patience).await?;
-        patience = CLOSE_TIMEOUT;
+
         let tasks = Tasks::from_os()?;
-        if config.pod_uid.is_some() {
+        // The previous pod, or a slow disk write of the previous run, may still hold the directory's lock.
+        if config.pod_uid.is_some() || is_restart {
             tokio::select! {
                 biased;
                 () = shutdown.as_mut() => return Ok(()),
                 () = tasks.scope(DataDir::released(&tasks, Arc::new(OsDisk), &config.data_dir, PREDECESSOR_MAX)) => {}
             }
         }
+        is_restart = true;
         if let Some(name) = earlier_name(&tasks, &config, host_name.as_deref()).await {
             config.node_name = name;
         }

@@ -224,6 +224,7 @@ impl Host {
                 () = node.must_dissolve() => {
                     self.running.replace(None);
                     node.dissolve().await?;
+                    node.shutdown().await;
                     Ok(ExitReason::Dissolved)
                 }
                 served = server.serve(port, std::future::pending()) => {
