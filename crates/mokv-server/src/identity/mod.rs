@@ -107,6 +107,14 @@ pub enum IdentityError {
         .0.display()
     )]
     Missing(PathBuf),
+    /// The node has had a log, but its log directory is missing or empty.
+    #[error(
+        "the log in {} is missing, so this node would lose acknowledged writes. Put it back, or move the data directory \
+         away and let this node join as a new member. If no other member has the data, `mokv snapshot restore` can \
+         restore a backup, or this node's newest snapshot without the writes after it",
+        .0.display()
+    )]
+    NoLog(PathBuf),
     /// A restore into the directory failed or was interrupted.
     #[error(
         "a restore into {} did not finish, so this node would start without its keys. Run `mokv snapshot restore` \
@@ -353,6 +361,25 @@ impl DataDir {
         };
         let found = self.inner.tasks.run_disk("identity", looking).await;
         found.map_err(|source| IdentityError::Io { path: self.inner.path.clone(), source })
+    }
+
+    /// Checks that the log is still there if the node has had one. Opening a missing log would create an empty one.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`IdentityError::NoLog`] or [`IdentityError::Io`].
+    pub(crate) async fn check_log_is_kept(&self) -> Result<(), IdentityError> {
+        let identity = self.identity();
+        // A start is counted only after the log is open. A restore and a recovery write the log before the identity.
+        if identity.incarnations == IncarnationHistory::default() && identity.origin.is_none() {
+            return Ok(());
+        }
+        let (disk, dir) = (self.disk(), self.log_dir());
+        match self.inner.tasks.run_disk("identity", async move { is_empty(&*disk, &dir).await }).await {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(IdentityError::NoLog(self.log_dir())),
+            Err(source) => Err(IdentityError::Io { path: self.log_dir(), source }),
+        }
     }
 
     /// Returns the disk for the files in this directory. It refuses all changes after [`DataDir::close`].

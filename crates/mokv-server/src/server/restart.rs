@@ -39,8 +39,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Name of the file in `tls-dir` that holds the gossip encryption key.
 const GOSSIP_KEY: &str = "gossip.key";
 
-/// Maximum time to wait for a previous pod to release the data directory. Kubernetes replaces a force-deleted pod
-/// immediately, even if its container is still shutting down.
+/// Maximum time to wait for a previous pod or run to release the data directory. Kubernetes replaces a force-deleted
+/// pod immediately, even if its container is still shutting down.
 const PREDECESSOR_MAX: Duration = Duration::from_secs(60);
 
 /// Runs a node until `shutdown` completes or the node leaves its cluster. Needs a tokio runtime with I/O and timers.

@@ -4,6 +4,7 @@ mod agreement;
 mod bounds;
 mod cluster;
 mod connection;
+mod data_dir;
 mod etcd_watch;
 mod http;
 mod kv;

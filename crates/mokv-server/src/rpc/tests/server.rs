@@ -238,13 +238,3 @@ async fn session_and_lease_ids_are_not_sequential() {
     ids.dedup();
     assert_eq!(ids.len(), 4);
 }
-
-/// The thread that writes a snapshot cannot be aborted, and the next process may already own the directory.
-#[tokio::test]
-async fn a_stopped_node_writes_no_snapshot() {
-    let (node, _dir) = Setup::default().node().await;
-    let checkpoint = node.store().checkpoint().expect("an applied entry");
-    node.shutdown().await;
-    let refused = node.snapshots().write(checkpoint, "cluster").await.expect_err("the directory is released");
-    assert!(refused.to_string().contains("released its data directory"), "{refused}");
-}

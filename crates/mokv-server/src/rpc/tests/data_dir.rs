@@ -1,0 +1,37 @@
+//! Tests how a whole node treats its data directory when it stops and starts.
+
+use std::sync::Arc;
+
+use super::Setup;
+use crate::environment::disk::OsDisk;
+use crate::environment::runtime::Tasks;
+use crate::node::{Environment, Node};
+use crate::offline::Survivor;
+use crate::rpc::peer::GrpcNetwork;
+
+/// The thread that writes a snapshot cannot be aborted, and the next process may already own the directory.
+#[tokio::test]
+async fn a_stopped_node_writes_no_snapshot() {
+    let (node, _dir) = Setup::default().node().await;
+    let checkpoint = node.store().checkpoint().expect("an applied entry");
+    node.shutdown().await;
+    let refused = node.snapshots().write(checkpoint, "cluster").await.expect_err("the directory is released");
+    assert!(refused.to_string().contains("released its data directory"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_node_that_has_lost_its_log_neither_starts_nor_recovers() {
+    let (node, _dir) = Setup::default().node().await;
+    node.shutdown().await;
+    let (options, log) = (node.options().clone(), node.data_dir().log_dir());
+    std::fs::remove_dir_all(&log).expect("a log");
+    let (tasks, disk) = (Tasks::from_os().expect("seed"), Arc::new(OsDisk));
+    let missing = format!("the log in {} is missing", log.display());
+
+    let recovered = Survivor::open(&tasks, disk.clone(), options.data_dir.clone()).await;
+    assert!(recovered.is_err_and(|error| error.to_string().contains(&missing)));
+    let peers = Arc::new(GrpcNetwork::default());
+    let environment = Environment { tasks: tasks.clone(), disk, peers, surroundings: None };
+    let started = tasks.scope(Node::start(environment, options)).await;
+    assert!(started.is_err_and(|error| error.to_string().contains(&missing)));
+}
