@@ -241,16 +241,19 @@ impl Running {
             drop(timeout_at(deadline, gossip.leave()).await);
         }
         let shutdown = async {
+            let dissolved =
+                if matches!(ended, Ok(ExitReason::Dissolved)) { self.node.dissolve().await } else { Ok(()) };
             match ended {
                 Ok(ExitReason::Stopped) => self.node.shutdown_for_restart(deadline - self.grace / LAST_SYNC_PART).await,
                 _ => self.node.shutdown().await,
             }
+            dissolved
         };
-        let dissolved = if matches!(ended, Ok(ExitReason::Dissolved)) { self.node.dissolve().await } else { Ok(()) };
-        if timeout_at(deadline, shutdown).await.is_err() {
+        let Ok(dissolved) = timeout_at(deadline, shutdown).await else {
             tracing::warn!("shutdown-grace has expired; no longer waiting for requests and disk writes in progress");
             self.node.tasks().abort();
-        }
+            return Ok(());
+        };
         Ok(dissolved.map_err(NodeError::Identity)?)
     }
 
