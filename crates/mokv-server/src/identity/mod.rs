@@ -107,7 +107,7 @@ pub enum IdentityError {
         .0.display()
     )]
     Missing(PathBuf),
-    /// The node has had a log, but its log directory is missing or empty.
+    /// The node has had a log, but none of its files are left.
     #[error(
         "the log in {} is missing, so this node would lose acknowledged writes. Put it back, or move the data directory \
          away and let this node join as a new member. If no other member has the data, `mokv snapshot restore` can \
@@ -368,17 +368,19 @@ impl DataDir {
     /// # Errors
     ///
     /// Returns [`IdentityError::NoLog`] or [`IdentityError::Io`].
-    pub(crate) async fn check_log_is_kept(&self) -> Result<(), IdentityError> {
+    pub(crate) async fn check_log_is_kept(&self, is_log_file: fn(&str) -> bool) -> Result<(), IdentityError> {
         let identity = self.identity();
         // A start is counted only after the log is open. A restore and a recovery write the log before the identity.
         if identity.incarnations == IncarnationHistory::default() && identity.origin.is_none() {
             return Ok(());
         }
         let (disk, dir) = (self.disk(), self.log_dir());
-        match self.inner.tasks.run_disk("identity", async move { is_empty(&*disk, &dir).await }).await {
-            Ok(false) => Ok(()),
-            Ok(true) => Err(IdentityError::NoLog(self.log_dir())),
-            Err(source) => Err(IdentityError::Io { path: self.log_dir(), source }),
+        match self.inner.tasks.run_disk("identity", async move { disk.list(&dir).await }).await {
+            Ok(names) if names.iter().any(|name| is_log_file(name)) => Ok(()),
+            Err(source) if source.kind() != io::ErrorKind::NotFound => {
+                Err(IdentityError::Io { path: self.log_dir(), source })
+            }
+            _ => Err(IdentityError::NoLog(self.log_dir())),
         }
     }
 

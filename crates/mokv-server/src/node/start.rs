@@ -280,7 +280,7 @@ pub(super) async fn open_storage(
     snapshots: &Snapshots,
     store: &Store,
 ) -> Result<Log, NodeError> {
-    data_dir.check_log_is_kept().await?;
+    data_dir.check_log_is_kept(Log::owns_file).await?;
     let opening_log = Log::open(tasks, data_dir.disk(), data_dir.log_dir(), options);
     let (log, ()) = futures_util::future::join(opening_log, preload_snapshot(snapshots, store)).await;
     let log = log?;

@@ -91,7 +91,7 @@ impl Survivor {
         let Identity { node_id, name, cluster_id, .. } = data_dir.identity();
         let cluster_id = cluster_id.ok_or_else(|| OfflineError::InNoCluster(dir.clone()))?;
 
-        data_dir.check_log_is_kept().await?;
+        data_dir.check_log_is_kept(Log::owns_file).await?;
         let mut log = Log::open(tasks, data_dir.disk(), data_dir.log_dir(), LogOptions::default()).await?;
         let snapshots = Snapshots::open(tasks, data_dir.disk(), data_dir.snapshot_dir()).await?;
         check_no_gap(&log, &snapshots).map_err(|error| OfflineError::Node(Box::new(error)))?;

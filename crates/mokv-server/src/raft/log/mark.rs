@@ -29,6 +29,8 @@ use super::record::Damage;
 use crate::environment::disk::{self, Disk, File, OpenMode};
 use crate::raft::types::{self, LogId};
 
+pub(super) const FILE_NAME: &str = "mark";
+
 const MAGIC: [u8; 8] = *b"mokvmark";
 const FORMAT_VERSION: u32 = 1;
 const SLOT_BYTES: usize = 64;
@@ -61,7 +63,7 @@ pub(super) struct MarkFile {
 
 impl MarkFile {
     pub(super) fn path_in(dir: &Path) -> PathBuf {
-        dir.join("mark")
+        dir.join(FILE_NAME)
     }
 
     pub(super) fn path(&self) -> &Path {

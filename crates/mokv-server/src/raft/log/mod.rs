@@ -135,6 +135,11 @@ impl fmt::Debug for Log {
 }
 
 impl Log {
+    /// Returns whether a file with this name is part of a log.
+    pub(crate) fn owns_file(name: &str) -> bool {
+        name == mark::FILE_NAME || segment::Segment::sequence_of(name).is_some()
+    }
+
     /// Opens the log in `dir`, creating an empty log if none exists.
     ///
     /// The caller must hold the data directory lock, because a log must not be opened twice.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Setup;
-use crate::environment::disk::OsDisk;
+use crate::environment::disk::{Disk, OsDisk};
 use crate::environment::runtime::Tasks;
 use crate::node::{Environment, Node};
 use crate::offline::Survivor;
@@ -25,6 +25,8 @@ async fn a_node_that_has_lost_its_log_neither_starts_nor_recovers() {
     node.shutdown().await;
     let (options, log) = (node.options().clone(), node.data_dir().log_dir());
     std::fs::remove_dir_all(&log).expect("a log");
+    // A replaced volume is not empty, but it holds no log.
+    OsDisk.create_dir(&log.join("lost+found")).await.expect("a directory");
     let (tasks, disk) = (Tasks::from_os().expect("seed"), Arc::new(OsDisk));
     let missing = format!("the log in {} is missing", log.display());
 
