@@ -91,7 +91,8 @@ impl Disk for Guarded<dyn Disk> {
         self.change(|| self.inner.remove(path))
     }
 
-    /// Freeing the space needs no lock, because the file is no longer in the directory.
+    /// Only the removal of the name is guarded. The returned job may run after the lock is released, because the next
+    /// process can no longer see the file.
     fn unlink_large<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, FreeSpace> {
         self.change(|| self.inner.unlink_large(path))
     }

@@ -32,7 +32,8 @@ struct Shared {
     /// Number of events recorded so far. The file writer task watches this channel and exits when the sender is
     /// dropped.
     noted: watch::Sender<u64>,
-    /// Value of `noted` that the file writer task has last tried to save. Unset if there is no such task.
+    /// Number of events that the file writer task has handled, whether or not its write succeeded. Unset until
+    /// [`Journal::keep_in`] starts that task.
     saved: OnceLock<watch::Receiver<u64>>,
 }
 

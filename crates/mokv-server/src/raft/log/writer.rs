@@ -560,7 +560,8 @@ impl Writer {
                     }
                     Ok(None)
                 }
-                // The node failed to start, so nobody needs the segment.
+                // The node has released its data directory, for example after a failed start. This is not a failure of
+                // the log, because nothing more will be appended.
                 Err(error) if is_released(&error) => Ok(None),
                 Err(error) => {
                     let failure = LogFailure::io("create", &Segment::path_in(&dir, sequence))(error);
