@@ -5,6 +5,7 @@
 
 mod access;
 mod bolt;
+mod members;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +18,7 @@ use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
 use self::bolt::Bolt;
 pub(super) use self::bolt::has_magic as is_snapshot;
+pub use self::members::SnapshotMember;
 use crate::store::Loaded;
 use crate::store::access::Rules;
 
@@ -37,6 +39,7 @@ struct Lease {
 /// The contents of etcd's snapshot.
 pub(super) struct Converted {
     pub(super) state: Loaded,
+    pub(super) members: Vec<SnapshotMember>,
     /// What differs from etcd, and what the operator has to do about it.
     pub(super) notes: Vec<String>,
 }
@@ -56,13 +59,13 @@ pub(super) fn convert(file: &[u8]) -> Result<Converted, String> {
         return Err(damaged("its checksum is wrong"));
     }
     let mut notes = Vec::new();
-    let Contents { revision, pairs, leases, rules } =
+    let Contents { revision, pairs, leases, rules, members } =
         Contents::read(database, &mut notes).ok_or_else(|| damaged("its pages cannot be read"))?;
     let encoded = rules.encode().map_err(|error| format!("cannot be restored, because {error}"))?;
     let access =
         internal::Access { version: 1, enforced: rules.mode() == Mode::On, rules: encoded, token_key: Bytes::new() };
     let state = Loaded::of_other_store(revision, pairs.into_values(), &leases, access);
-    Ok(Converted { state: state.ok_or_else(|| damaged("its leases are invalid"))?, notes })
+    Ok(Converted { state: state.ok_or_else(|| damaged("its leases are invalid"))?, members, notes })
 }
 
 /// Fuzzes the conversion of etcd's database. Appends the right checksum, because a fuzzer cannot guess it.
@@ -79,6 +82,7 @@ struct Contents {
     pairs: BTreeMap<Bytes, internal::Pair>,
     leases: Vec<internal::Lease>,
     rules: Rules,
+    members: Vec<SnapshotMember>,
 }
 
 impl Contents {
@@ -108,7 +112,7 @@ impl Contents {
         if orphans > 0 {
             notes.push(format!("{orphans} keys name a lease that does not exist. As in etcd, they never expire"));
         }
-        Some(Self { revision, pairs, leases, rules: access::read(&bolt, notes)? })
+        Some(Self { revision, pairs, leases, rules: access::read(&bolt, notes)?, members: members::read(&bolt)? })
     }
 }
 

@@ -1,0 +1,35 @@
+//! Converts etcd's members. The bucket `members` has one JSON object for each.
+
+use serde_json::Value;
+
+use super::bolt::Bolt;
+
+/// A member of the cluster in which a snapshot was taken.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotMember {
+    /// The ID that `etcdctl member list` shows.
+    pub id: u64,
+    /// Empty if the member was added, but had not started yet.
+    pub name: String,
+    /// The URLs at which the other members reach this one.
+    pub peer_urls: Vec<String>,
+    /// Whether the member has no vote.
+    pub is_learner: bool,
+}
+
+/// Returns the members, or `None` if the file is damaged.
+pub(super) fn read(bolt: &Bolt<'_>) -> Option<Vec<SnapshotMember>> {
+    bolt.bucket("members")?.into_iter().map(|(_, json)| decode(json)).collect()
+}
+
+fn decode(json: &[u8]) -> Option<SnapshotMember> {
+    let member: Value = serde_json::from_slice(json).ok()?;
+    // etcd omits fields that are empty or false.
+    let urls = member["peerURLs"].as_array().into_iter().flatten();
+    Some(SnapshotMember {
+        id: member["id"].as_u64()?,
+        name: member["name"].as_str().unwrap_or_default().into(),
+        peer_urls: urls.map(|url| url.as_str().map(String::from)).collect::<Option<_>>()?,
+        is_learner: member["isLearner"] == true,
+    })
+}
