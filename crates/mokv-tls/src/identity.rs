@@ -121,6 +121,12 @@ impl Trust {
         })
     }
 
+    /// Returns whether `chain` would be a node's if it named one of the peer hosts.
+    pub(crate) fn could_be_node(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> bool {
+        chain.first().is_some_and(|end| unsupported(end).is_none() && may_serve(end))
+            && self.verify_node(chain, now).is_ok()
+    }
+
     /// Returns whether the first certificate of `chain` is on a revocation list.
     pub(crate) fn has_revoked(&self, chain: &[CertificateDer<'_>]) -> bool {
         chain.split_first().is_some_and(|(end, rest)| self.revocations.is_revoked(end, rest))

@@ -293,6 +293,11 @@ impl ServerTls {
         self.side().trust.has_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default())
     }
 
+    /// Returns whether the client's certificate would be a node's if it named one of the peer hosts.
+    pub fn could_be_node<I>(&self, stream: &server::TlsStream<I>, now: UnixTime) -> bool {
+        self.side().trust.could_be_node(stream.get_ref().1.peer_certificates().unwrap_or_default(), now)
+    }
+
     /// Returns the client's identity, verified against the current CAs and revocation lists.
     pub fn identify<I>(&self, stream: &server::TlsStream<I>, now: UnixTime) -> Identity {
         self.side().trust.identify(stream.get_ref().1.peer_certificates().unwrap_or_default(), now)
