@@ -1,37 +1,43 @@
 //! Recognizes etcd's data directory, so that a node that replaces etcd on the same volume does not start empty.
+//! Also keeps etcd from starting empty on mökv's directory.
 //!
-//! Only file names are read. etcd's database file cannot be imported from here, because it can lag behind etcd's log.
+//! Of etcd's files, only the names are read. etcd's database file cannot be imported from here, because it can lag behind etcd's log.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{FILE, IdentityError};
-use crate::environment::disk::{self, Disk};
+use super::{DataDir, FILE, IdentityError, RESTORING, file};
+use crate::environment::disk::{self, Disk, OpenMode};
 
 /// Name of the subdirectory in which etcd keeps all of its files.
-const MEMBER: &str = "member";
+pub(super) const MEMBER: &str = "member";
 
 /// Explains how to move etcd's keys to mökv.
 pub(super) const HOW_TO_MOVE: &str = "To move the data, start etcd on it again and run `etcdctl snapshot save etcd.db`. \
-                                      Then stop etcd, move its data directory away on every member, and on one member \
-                                      run `mokv snapshot restore etcd.db --data-dir DIR --name NAME`. To copy the keys \
+                                      Then, on every member, stop etcd, move its data directory away, and run `mokv snapshot \
+                                      restore etcd.db --data-dir DIR --name NAME --initial-cluster LIST`. To copy the keys \
                                       while etcd runs, use `mokv import --from-etcd`. See docs/replace-etcd.md";
 
-/// Checks that a new node would not start on etcd's data. Writes nothing.
+/// Checks that a new node would not start on etcd's data, or beside restored data. Writes nothing.
 ///
-/// Only logs a warning if `data_dir` already belongs to a node, or if etcd's data directory is merely beside it.
+/// Only logs a warning if etcd's data directory is near a node that exists already, or is merely beside `data_dir`.
 ///
 /// # Errors
 ///
-/// Returns [`IdentityError::EtcdData`] if `data_dir`, its parent or one of its subdirectories is etcd's data directory.
+/// Fails for a new node if `data_dir`, its parent or one of its subdirectories holds etcd's data or restored data. Fails
+/// for any node if `data_dir` holds both etcd's data and its own.
 pub(crate) async fn check(disk: &dyn Disk, data_dir: &Path) -> Result<(), IdentityError> {
     // Check the parent, because the chart, compose.yaml and the systemd unit use a subdirectory of their volume.
     let parent = disk::parent(data_dir);
     let mut nested = vec![data_dir.to_owned(), parent.to_owned()];
     nested.extend(entries(disk, data_dir).await);
     let is_new = !nested.contains(&data_dir.join(FILE));
+    if is_new && let Some(restored) = first_restored(disk, &nested[1..]).await.filter(|dir| *dir != data_dir) {
+        return Err(IdentityError::RestoredNearby { restored: restored.clone(), empty: data_dir.to_owned() });
+    }
     let found = match first_of_etcd(disk, nested).await {
         Some(found) if is_new => return Err(IdentityError::EtcdData(found)),
+        Some(found) if found == data_dir => return Err(IdentityError::BothKinds(found)),
         Some(found) => Some(found),
         None => {
             let mut beside = entries(disk, parent).await;
@@ -43,6 +49,39 @@ pub(crate) async fn check(disk: &dyn Disk, data_dir: &Path) -> Result<(), Identi
         tracing::warn!("{} holds etcd's data, which this node does not serve. {HOW_TO_MOVE}", found.display());
     }
     Ok(())
+}
+
+impl DataDir {
+    /// Creates an empty file where etcd expects its directory, which makes etcd refuse to start here.
+    pub(crate) async fn keep_etcd_out(&self) {
+        let (disk, dir) = (self.disk(), self.path().to_owned());
+        let creating = self.inner.tasks.run_disk("identity", async move {
+            disk.open(&dir.join(MEMBER), OpenMode::CreateNew).await?;
+            disk.sync_dir(&dir).await
+        });
+        if let Some(error) = creating.await.err().filter(|error| error.kind() != io::ErrorKind::AlreadyExists) {
+            tracing::warn!(%error, "cannot create the file `{MEMBER}`, so etcd would start empty on this data directory");
+        }
+    }
+}
+
+/// Returns the first of `dirs` into which a snapshot was restored, or is being restored.
+async fn first_restored<'a>(disk: &dyn Disk, dirs: &'a [PathBuf]) -> Option<&'a PathBuf> {
+    for dir in dirs {
+        let is_restored = match disk::read(disk, &dir.join(FILE)).await {
+            Ok(bytes) => file::decode(&bytes).is_ok_and(|identity| identity.origin.is_some()),
+            // A restore that ran as root leaves files that the node's user cannot read.
+            Err(_) => {
+                let paths = entries(disk, dir).await;
+                let has = |name| paths.contains(&dir.join(name));
+                has(MEMBER) && (has(RESTORING) || has(FILE))
+            }
+        };
+        if is_restored {
+            return Some(dir);
+        }
+    }
+    None
 }
 
 /// Returns the paths in `dir`. Ignores read errors, which are reported when the data directory is opened.

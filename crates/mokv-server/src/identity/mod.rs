@@ -129,6 +129,27 @@ pub enum IdentityError {
         etcd_data::HOW_TO_MOVE
     )]
     EtcdData(PathBuf),
+    /// A restore's list of members lacks the name of the member that is restored.
+    #[error("--initial-cluster has no member named {0}: set --name to this member's name")]
+    NotListed(String),
+    /// The directory holds a node's data and etcd's.
+    #[error(
+        "{0} holds both mökv's data and etcd's, and either may have the latest writes. To keep mökv's, move {0}/member \
+         away. To keep etcd's, move everything else away. {how}",
+        how = etcd_data::HOW_TO_MOVE
+    )]
+    BothKinds(PathBuf),
+    /// A new node's directory is just above or below a restored one.
+    #[error(
+        "a snapshot was restored into {restored}, but this node's data directory is {empty}, so it would start without \
+         the keys. Start it with --data-dir {restored}, or move that directory away and restore into {empty}"
+    )]
+    RestoredNearby {
+        /// The directory with the restored data.
+        restored: PathBuf,
+        /// The node's own directory.
+        empty: PathBuf,
+    },
     /// An earlier identity update was written to disk, but was interrupted before it took effect in the running node.
     #[error("an earlier update of this node's identity was interrupted: restart the node to complete it")]
     HalfChanged,
@@ -251,7 +272,9 @@ impl DataDir {
         };
         let opened = tasks.run_disk("identity", opening).await;
         let lock = opened.map_err(|source| IdentityError::Io { path: path.clone(), source })??;
-        Ok(Self::of(tasks, disk, path, identity, lock))
+        let data_dir = Self::of(tasks, disk, path, identity, lock);
+        data_dir.keep_etcd_out().await;
+        Ok(data_dir)
     }
 
     /// Removes the marker of [`DataDir::open_empty`] and releases the directory's lock.
@@ -585,6 +608,7 @@ async fn lock_empty(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Lock>, Ident
     for name in disk.list(path).await.map_err(failed)? {
         let is_harmless = match name.as_str() {
             LOCK | LOST_AND_FOUND | RESTORING => true,
+            etcd_data::MEMBER => disk::read(disk, &path.join(&name)).await.is_ok_and(|bytes| bytes.is_empty()),
             // Allow empty log and snapshot directories, which a failed restore may have left behind.
             LOG | SNAPSHOTS => is_empty(disk, &path.join(&name)).await.map_err(failed)?,
             _ => false,
