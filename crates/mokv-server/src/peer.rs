@@ -58,6 +58,10 @@ macro_rules! questions {
                 adopt: Adopt(AdoptRequest) -> AdoptResponse,
                 /// Exchanges bootstrap state with a node while a new cluster is being formed.
                 form: Form(FormRequest) -> FormResponse,
+                /// Asks the leader to let the caller join, or to record the caller's client URLs.
+                announce: Announce(AnnounceRequest) -> AnnounceResponse,
+                /// Tells a node that the caller's cluster expects a member at the node's peer URL.
+                claim: Claim(ClaimRequest) -> ClaimResponse,
             }
         }
     };
@@ -174,7 +178,7 @@ pub struct Target {
     /// ID of the destination node, or `None` if only its address is known. Use [`Question::Identify`] to look up the
     /// ID.
     pub node_id: Option<NodeId>,
-    /// The node's RPC address as `host:port`. Host names are resolved on every connection attempt.
+    /// The node's RPC address as `host:port`, or its peer URL. Host names are resolved on every connection attempt.
     pub rpc_addr: String,
 }
 
@@ -313,9 +317,17 @@ pub trait PeerNetwork: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns the current peer URLs of a member under etcd's flags.
+    fn peer_urls_of(&self, _node_id: NodeId) -> Option<Vec<String>> {
+        None
+    }
+
     /// Returns all addresses to try for a node: first the address in the membership, then any different fallback
-    /// addresses.
+    /// addresses. Peer URLs replace both, because the caller's copy of the membership may be outdated.
     fn all_addresses_of(&self, node_id: NodeId, of_membership: &str) -> Vec<String> {
+        if let Some(urls) = self.peer_urls_of(node_id) {
+            return urls;
+        }
         let others = self.addresses_of(node_id).into_iter().filter(|other| other != of_membership);
         [of_membership.to_owned()].into_iter().chain(others).collect()
     }

@@ -3,6 +3,8 @@
 //! All addresses in the Raft membership can become stale at once, for example when pods are replaced or DNS returns old
 //! IPs. Without a fallback, no leader could be elected to store the new addresses. Trying another address is safe,
 //! because every request names its intended recipient.
+//!
+//! Under etcd's flags, a member's peer URLs take the place of its addresses from gossip.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,6 +20,7 @@ use crate::cluster::discovery::{self, PeerState, Peers};
 use crate::environment::lock::Locked;
 use crate::peer::{Answer, AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Question, Target};
 use crate::raft::types::NodeId;
+use crate::raft::{Member, Members};
 
 /// A `PeerNetwork` wrapper that falls back to the addresses advertised in gossip.
 pub struct Addresses {
@@ -29,6 +32,8 @@ pub struct Addresses {
 struct Known {
     /// The addresses that each node advertises in gossip.
     addresses: BTreeMap<NodeId, Vec<String>>,
+    /// The URLs of each member under etcd's flags, beginning with the one at which it last ran.
+    peer_urls: BTreeMap<NodeId, Vec<String>>,
     /// Index of the address currently used for each node. Nodes without an entry use their first address.
     detours: BTreeMap<NodeId, usize>,
 }
@@ -51,6 +56,16 @@ impl Addresses {
             }
         }
         self.known.locked().addresses = addresses;
+    }
+
+    /// Makes the members' peer URLs their only addresses.
+    pub(crate) fn use_peer_urls(&self, members: &Members) {
+        let urls_of = |Member { node_id, info, .. }: &Member| {
+            let others = info.peer_urls().iter().filter(|url| **url != info.rpc_addr);
+            (*node_id, [&info.rpc_addr].into_iter().chain(others).cloned().collect())
+        };
+        let labelled = members.members.iter().filter(|member| member.has_started() && member.info.etcd.is_some());
+        self.known.locked().peer_urls = labelled.map(urls_of).collect();
     }
 }
 
@@ -84,7 +99,12 @@ impl PeerNetwork for Addresses {
     }
 
     fn addresses_of(&self, node_id: NodeId) -> Vec<String> {
-        self.known.locked().addresses.get(&node_id).cloned().unwrap_or_default()
+        let known = self.known.locked();
+        known.peer_urls.get(&node_id).or(known.addresses.get(&node_id)).cloned().unwrap_or_default()
+    }
+
+    fn peer_urls_of(&self, node_id: NodeId) -> Option<Vec<String>> {
+        self.known.locked().peer_urls.get(&node_id).cloned()
     }
 }
 

@@ -16,6 +16,7 @@ use mokv_serf::wire::serf::{Tags, decode_tags};
 use mokv_serf::wire::{Codec, Text};
 use rand::RngExt;
 use tokio::sync::watch;
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::bootstrap::GossipView;
@@ -85,6 +86,8 @@ impl GossipPublisher {
 #[derive(Debug, Clone)]
 pub struct Gossip {
     agent: Agent,
+    /// The tasks that join the pool and publish its state.
+    tasks: [AbortHandle; 3],
 }
 
 impl Gossip {
@@ -118,10 +121,12 @@ impl Gossip {
         let agent = Agent::spawn(config, transport, seed, move |task| drop(spawner.spawn(task)))?;
         let GossipPublisher { peers, has_joined, namesake } = feed;
         let seen = Arc::new(Seen { agent: agent.clone(), peers, namesake });
-        tasks.spawn(publish(seen.clone()));
-        tasks.spawn(introduce(agent.clone(), data_dir.clone(), options.clone()));
-        tasks.spawn(join(agent.clone(), lookup, options, has_joined, seen));
-        Ok(Self { agent })
+        let tasks = [
+            tasks.spawn(publish(seen.clone())),
+            tasks.spawn(introduce(agent.clone(), data_dir.clone(), options.clone())),
+            tasks.spawn(join(agent.clone(), lookup, options, has_joined, seen)),
+        ];
+        Ok(Self { agent, tasks: tasks.map(|task| task.abort_handle()) })
     }
 
     /// Announces that this node is leaving permanently, and waits for the announcement to propagate.
@@ -131,6 +136,7 @@ impl Gossip {
 
     /// Stops gossip without announcing a leave, which is appropriate for a restart.
     pub fn shutdown(&self) {
+        self.tasks.iter().for_each(AbortHandle::abort);
         self.agent.shutdown();
     }
 

@@ -4,6 +4,7 @@ pub mod addresses;
 pub mod autopilot;
 pub mod bootstrap;
 pub mod discovery;
+pub mod etcd_mode;
 pub mod failover;
 pub mod feature_level;
 pub mod gossip;

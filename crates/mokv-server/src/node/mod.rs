@@ -389,7 +389,7 @@ impl Node {
         let warnings: Vec<_> = of_bootstrap
             .into_iter()
             .chain(self.access_warning().map(str::to_owned))
-            .chain(self.firewall_warnings())
+            .chain(self.membership().etcd_warnings())
             .collect();
         (!warnings.is_empty()).then(|| warnings.join("; "))
     }

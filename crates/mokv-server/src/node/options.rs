@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::{Limits, account};
 use crate::cluster::bootstrap::GossipView;
 use crate::cluster::bootstrap::core::Mode;
+use crate::cluster::etcd_mode::EtcdOptions;
 use crate::environment::disk::Disk;
 use crate::environment::runtime::{Tasks, WallClock};
 use crate::peer::PeerNetwork;
@@ -35,6 +36,8 @@ pub enum PlainClients {
     None,
     /// Those that connect from a loopback address.
     Loopback,
+    /// Those that connect to one of [`NodeOptions::plain_listen`], from any address.
+    Listed,
     /// All of them.
     All,
 }
@@ -106,7 +109,8 @@ pub struct NodeOptions {
     pub pod_uid: Option<String>,
     /// Whether this node deletes its data at the next start after it has left. It then never leaves as the last member.
     pub rejoins_after_leave: bool,
-    /// Whether no client can act as a node, because calls between nodes need a node certificate or are all refused.
+    /// Whether no client can act as a node, because calls between nodes need a node certificate, have their own port, or are
+    /// all refused.
     pub requires_tls: bool,
     /// Whether this node refuses to have peers.
     pub is_standalone: bool,
@@ -114,12 +118,16 @@ pub struct NodeOptions {
     pub needs_root_user: bool,
     /// What this node asks of its clients' connections.
     pub clients: ClientPolicy,
-    /// The only listen addresses to which [`PlainClients::Loopback`] applies. If it is empty, it applies to all.
+    /// The only listen addresses that serve clients without TLS. If it is empty, [`PlainClients::Loopback`] applies to all.
     pub plain_listen: Vec<SocketAddr>,
     /// Whether to export metrics under etcd's names, too.
     pub has_etcd_metrics: bool,
     /// This node's gossip port, if the etcd API uses gossip addresses as peer URLs.
     pub etcd_peer_port: Option<u16>,
+    /// Set if the node runs under etcd's flags: Raft then uses the peer URLs, and the membership follows etcd's rules.
+    pub etcd: Option<EtcdOptions>,
+    /// Whether to serve etcd's JSON gateway at `/v3/`.
+    pub has_gateway: bool,
     /// Whether a new cluster enables permissions before serving clients.
     pub begins_with_permissions: bool,
     /// Whether a new cluster is restored from a backup before serving clients. See
@@ -166,6 +174,8 @@ impl NodeOptions {
             plain_listen: Vec::new(),
             has_etcd_metrics: false,
             etcd_peer_port: None,
+            etcd: None,
+            has_gateway: true,
             begins_with_permissions: false,
             begins_with_backup: false,
             audits_writes: false,

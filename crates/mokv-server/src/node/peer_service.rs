@@ -9,14 +9,15 @@ use futures_util::{StreamExt, stream};
 use mokv_proto::internal::admin_request::Change;
 use mokv_proto::internal::snapshot_chunk::Part;
 use mokv_proto::internal::{
-    AdminRequest, AdminResponse, AdoptRequest, AdoptResponse, AppendRequest, AppendResponse, ConfirmRequest,
-    ConfirmResponse, ForwardRequest, ForwardResponse, GreetRequest, IdentifyRequest, IdentifyResponse,
+    AdminRequest, AdminResponse, AdoptRequest, AdoptResponse, AppendRequest, AppendResponse, ClaimResponse,
+    ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse, GreetRequest, IdentifyRequest, IdentifyResponse,
     LeaderTransferRequest, LeaderTransferResponse, LogId, ReportRequest, SnapshotChunk, SnapshotHeader,
     SnapshotResponse, VoteRequest, VoteResponse,
 };
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
+use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::members::leave::LastMember;
 use crate::node::{Node, forward};
 use crate::peer::{Answer, AnswerStream, MessageStream, Peer, Question, admin_status};
@@ -152,6 +153,13 @@ impl Peer for PeerService {
             Question::Identify(IdentifyRequest {}) => Ok(Answer::Identify(self.identify())),
             Question::Adopt(request) => self.adopt(request).await.map(Answer::Adopt),
             Question::Form(request) => self.node.bootstrap().answer(request).await.map(Answer::Form),
+            Question::Announce(request) => {
+                Ok(Answer::Announce(self.node.membership().answer_announcement(&request, self.node.log()).await))
+            }
+            Question::Claim(request) => {
+                self.node.membership().note_claim(request);
+                Ok(Answer::Claim(ClaimResponse {}))
+            }
         }
     }
 }
@@ -218,11 +226,12 @@ impl PeerService {
             feature_level: FEATURE_LEVEL,
             memory_used,
             memory_quota,
-            requires_tls: self.node.options().requires_tls,
+            requires_tls: self.node.tells_clients_from_nodes(),
             leaving: self.node.membership().leave_state.has_begun(),
             stopping: self.node.is_stopping(),
             never_votes: self.node.options().never_votes,
             restores: Some(self.node.options().begins_with_backup),
+            etcd: self.node.membership().etcd_mode().map(EtcdMode::describe),
         }
     }
 
@@ -233,6 +242,11 @@ impl PeerService {
                 "this is node {}, not node {}",
                 identity.node_id, request.node_id
             )));
+        }
+        if identity.cluster_id.is_none() && self.node.raft().membership().awaits_founders() {
+            return Err(Status::failed_precondition(
+                "this node holds restored data: it needs an empty data directory to join",
+            ));
         }
         let adopted = self.node.data_dir().set_cluster_id(&request.cluster_id).await;
         adopted.map_err(|error| Status::failed_precondition(error.to_string()))?;

@@ -6,6 +6,7 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::cluster::bootstrap::BootstrapStatus;
+use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::failover::CutOff;
 use crate::node::Readiness;
 use crate::node::backup_link::BackupLink;
@@ -33,6 +34,7 @@ pub(super) struct ReadinessCheck {
     pub(super) shortage: watch::Receiver<Shortage>,
     pub(super) begins_with_backup: bool,
     pub(super) backup: BackupLink,
+    pub(super) etcd: Option<EtcdMode>,
 }
 
 impl ReadinessCheck {
@@ -74,6 +76,7 @@ impl ReadinessCheck {
             return Err(Readiness::NotReady(self.backup.restore_reason()));
         }
         self.check_progress(was_ready).await?;
+        self.check_listed().map_err(Readiness::NotReady)?;
         self.stalled_disk().map_or(Ok(()), |stall| Err(Readiness::NotReady(stall)))
     }
 
@@ -87,6 +90,20 @@ impl ReadinessCheck {
             format!("the node has not joined a cluster: {waits_for}")
         });
         halted.or(stopping).or(leadership.failure).or(stopped).or(outside).map_or(Ok(()), Err)
+    }
+
+    /// Under etcd's flags, checks that `member list` is right about this node: it has client URLs, and it votes unless it
+    /// is a learner. Runbooks go on to the next member once this one is ready.
+    fn check_listed(&self) -> Result<(), String> {
+        if self.etcd.as_ref().is_none_or(EtcdMode::is_upgrading) || self.shortage.borrow().of_disk {
+            return Ok(());
+        }
+        let members = self.parts.raft.membership();
+        let own = members.get(self.parts.caller.node_id).filter(|own| own.is_voter || own.is_etcd_learner());
+        match own.and_then(|own| own.info.etcd.as_ref()?.clients.as_ref()) {
+            Some(_) => Ok(()),
+            None => Err("the node has not finished joining its cluster".into()),
+        }
     }
 
     fn check_leader(&self) -> Result<(), Readiness> {

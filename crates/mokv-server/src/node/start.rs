@@ -26,12 +26,13 @@ use super::{
 };
 use crate::cluster::addresses::Addresses;
 use crate::cluster::bootstrap::Bootstrap;
-use crate::cluster::bootstrap::core::LocalNode;
+use crate::cluster::bootstrap::core::{LocalNode, Mode};
+use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::failover::Failover;
 use crate::cluster::members::leave_state::LeaveState;
 use crate::cluster::members::membership::Membership;
 use crate::cluster::rejoin_check::RejoinCheck;
-use crate::cluster::{autopilot, feature_level, record_starts};
+use crate::cluster::{autopilot, feature_level, members, record_starts};
 use crate::environment::disk::Disk;
 use crate::environment::huge_pages;
 use crate::environment::runtime::Tasks;
@@ -87,8 +88,12 @@ impl Node {
         let Environment { tasks, disk, peers, surroundings } = environment;
         let peers = Arc::new(Addresses::new(peers));
         let (parts, snapshots, last) = start_raft(tasks, disk, peers.clone(), &options).await?;
-        let bootstrap = Bootstrap::start(local_node(&options), parts.clone(), surroundings);
-        let bootstrap = bootstrap.await.map_err(NodeError::Bootstrap)?;
+        let etcd = etcd_mode(&options, &parts.raft);
+        let bootstrap = match etcd.clone() {
+            Some(etcd) => Bootstrap::start_listed(local_node(&options), parts.clone(), etcd).await,
+            None => Bootstrap::start(local_node(&options), parts.clone(), surroundings).await,
+        };
+        let bootstrap = bootstrap.map_err(NodeError::Bootstrap)?;
 
         let rejoin_check = RejoinCheck::start(&parts, last, &options.raft);
         let (draining, drained) = watch::channel(false);
@@ -108,12 +113,13 @@ impl Node {
             shortage: shortage.clone(),
             begins_with_backup: options.begins_with_backup,
             backup: backup.clone(),
+            etcd: etcd.clone(),
         };
         let readiness = check.watch();
         let staleness = staleness::watch(&parts.tasks, readiness.clone(), options.raft.election_timeout_max);
         let log_hold = watch::Sender::new(None);
         compaction::start(&parts, snapshots.clone(), options.snapshot_log_bytes, log_hold.subscribe());
-        let membership = start_membership(&parts, &options, peers.clone(), &bootstrap);
+        let membership = start_membership(&parts, &options, peers.clone(), &bootstrap, etcd);
 
         let Parts { tasks, caller, data_dir, log, store, raft, .. } = parts;
         let inner = Inner {
@@ -200,6 +206,11 @@ async fn start_raft(
     Ok((Parts { tasks, caller, data_dir, log, store, raft, peers }, snapshots, last))
 }
 
+fn etcd_mode(options: &NodeOptions, raft: &Raft) -> Option<EtcdMode> {
+    let (only_joins, is_upgrading) = (options.mode == Mode::Join, raft.has_members_without_peer_urls());
+    Some(EtcdMode::new(options.etcd.clone()?, options.name.clone(), only_joins, is_upgrading))
+}
+
 fn local_node(options: &NodeOptions) -> LocalNode {
     let (name, rpc_addr) = (options.name.clone(), options.rpc_addr.clone());
     LocalNode { name, rpc_addr, mode: options.mode, restores: options.begins_with_backup }
@@ -250,6 +261,7 @@ fn start_membership(
     options: &NodeOptions,
     addresses: Arc<Addresses>,
     bootstrap: &Bootstrap,
+    etcd: Option<EtcdMode>,
 ) -> Membership {
     let membership = Membership {
         tasks: parts.tasks.clone(),
@@ -261,11 +273,13 @@ fn start_membership(
         rejoins_after_leave: options.rejoins_after_leave,
         restores: options.begins_with_backup,
         addresses,
+        etcd,
         bootstrap: bootstrap.outlook(),
         following: watch::Sender::default(),
         blocked_changes: watch::Sender::default(),
     };
     autopilot::start(&parts.tasks, &membership, parts.log.clone());
+    members::etcd::start(&membership, &parts.log);
     membership
 }
 

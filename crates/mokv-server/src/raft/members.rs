@@ -1,13 +1,16 @@
 //! Reads and changes the list of voters and learners.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
+use mokv_proto::internal::EtcdLabel;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use openraft::{ChangeMembers, Instant, Precondition, RaftMetrics};
+use openraft::raft::{AppendEntriesRequest, AppendError};
+use openraft::{ChangeMembers, EntryPayload, Instant, Precondition, RaftMetrics};
 
 use super::Raft;
 use super::types::{self, MemberInfo, NodeId, TypeConfig};
@@ -41,6 +44,22 @@ impl Member {
     /// until its node starts.
     pub fn has_started(&self) -> bool {
         !self.info.name.is_empty()
+    }
+
+    /// Returns the member's ID in the etcd API.
+    pub fn member_id(&self) -> u64 {
+        self.info.etcd.as_ref().map_or(self.node_id, |label| label.member_id)
+    }
+
+    /// Returns whether the etcd API shows the member as a learner. A member that was added as a voter is never shown
+    /// as one, although it votes only once it has the data.
+    pub fn is_etcd_learner(&self) -> bool {
+        !self.is_voter && self.info.etcd.as_ref().is_none_or(|label| label.added_as_learner)
+    }
+
+    /// Returns the name under which a restore expects this member, until the member starts.
+    pub(crate) fn expected_name(&self) -> Option<&str> {
+        Some(self.info.etcd.as_ref()?.expected_name.as_str()).filter(|name| !name.is_empty())
     }
 
     /// Returns `true` if the member has replicated enough of the log to become a voter. Only meaningful on the leader.
@@ -97,6 +116,31 @@ impl Members {
         self.members.iter().filter(|member| member.is_voter)
     }
 
+    /// Returns whether Raft runs on etcd's peer URLs.
+    pub fn uses_peer_urls(&self) -> bool {
+        self.voters().any(|voter| voter.info.etcd.is_some())
+    }
+
+    /// Returns whether this is the membership of a restore on every member, whose nodes have not met yet.
+    pub(crate) fn awaits_founders(&self) -> bool {
+        self.uses_peer_urls() && !self.members.iter().any(Member::has_started)
+    }
+
+    /// Returns the peer URLs of the members that have started.
+    pub(crate) fn peer_urls(&self) -> Vec<String> {
+        let started = self.members.iter().filter(|member| member.has_started());
+        started.flat_map(|member| member.info.peer_urls()).cloned().collect()
+    }
+
+    /// Returns the address at which mökv's own clients reach `member`. It is empty if it is not known yet.
+    pub(crate) fn client_addr_of(&self, member: &Member) -> String {
+        let Some(label) = &member.info.etcd else { return member.info.rpc_addr.clone() };
+        let Some(own) = &label.clients else { return String::new() };
+        let all = self.members.iter().filter_map(|member| member.info.etcd.as_ref()?.clients.as_ref());
+        let is_shared = all.filter(|clients| clients.advertised == own.advertised).count() > 1;
+        if is_shared { own.direct.clone() } else { own.advertised.clone() }
+    }
+
     /// Returns the log index of this membership, or 0 if the cluster is not initialized.
     pub fn index(&self) -> u64 {
         self.log_id.map_or(0, |log_id| log_id.index)
@@ -110,6 +154,13 @@ pub enum MembersChange {
     AddLearner(NodeId, MemberInfo),
     /// Updates a member's name or address.
     SetInfo(NodeId, MemberInfo),
+    /// Removes learners, and adds or updates members, in one log entry. New members are learners.
+    Replace {
+        /// Learners to remove.
+        remove: BTreeSet<NodeId>,
+        /// Members to add or update.
+        set: BTreeMap<NodeId, MemberInfo>,
+    },
     /// Adds and removes voters atomically. Uses joint consensus if the old and the new voters could form separate
     /// majorities.
     Voters {
@@ -161,6 +212,46 @@ impl Raft {
     /// Fails if this node is already in a cluster or its log has failed.
     pub async fn initialize(&self, members: BTreeMap<NodeId, MemberInfo>) -> Result<(), ChangeError> {
         self.raft.initialize(members).await.map_err(|error| ChangeError::Refused(error.to_string()))
+    }
+
+    /// Like [`Raft::initialize`], for nodes that were all restored to the same state with the membership `restored`.
+    ///
+    /// openraft initializes only an empty log. Each node therefore appends the same entry, as if a leader had sent it.
+    /// That leader has the ID 0, which no node can have.
+    pub(crate) async fn initialize_restored(
+        &self,
+        restored: &Members,
+        members: BTreeMap<NodeId, MemberInfo>,
+    ) -> Result<(), ChangeError> {
+        let refused = |error: &dyn std::fmt::Display| ChangeError::Refused(error.to_string());
+        let term = restored.log_id.map_or(0, |last| last.leader_id.term) + 1;
+        let membership = types::Membership::new(vec![members.keys().copied().collect()], members);
+        let entry = types::Entry {
+            log_id: types::log_id(term, restored.index() + 1),
+            payload: EntryPayload::Membership(membership.map_err(|error| refused(&error))?),
+        };
+        let vote = types::Vote::new_committed(term, 0);
+        let request =
+            AppendEntriesRequest { vote, prev_log_id: restored.log_id, entries: vec![entry], leader_commit: None };
+        match self.raft.append_entries(request).await.map_err(|error| refused(&error))? {
+            // A later vote means that the entry was appended before, and that an election has followed.
+            Ok(_) | Err(AppendError::HigherVote(_)) => Ok(()),
+            Err(conflict) => Err(refused(&conflict)),
+        }
+    }
+
+    /// Returns whether the latest or the committed membership has several members without a peer URL.
+    pub(crate) fn has_members_without_peer_urls(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        [&metrics.membership_config, &metrics.committed_membership_config].into_iter().any(|stored| {
+            stored.membership().nodes().filter(|(_, info)| info.etcd.is_none() && !info.name.is_empty()).count() > 1
+        })
+    }
+
+    /// Returns the label of the member `node_id`, if the cluster runs under etcd's flags.
+    pub(crate) fn label_of(&self, node_id: NodeId) -> Option<Arc<EtcdLabel>> {
+        self.raft.metrics().borrow_watched().membership_config.membership().get_node(&node_id)?.etcd.clone()
     }
 
     /// Returns the current members, excluding any whose node has never started.
@@ -238,6 +329,9 @@ impl Raft {
         let (change, keep_removed) = match change {
             MembersChange::AddLearner(id, info) => (ChangeMembers::AddNodes(BTreeMap::from([(id, info)])), true),
             MembersChange::SetInfo(id, info) => (ChangeMembers::SetNodes(BTreeMap::from([(id, info)])), true),
+            MembersChange::Replace { remove, set } => {
+                (ChangeMembers::Batch(vec![ChangeMembers::RemoveNodes(remove), ChangeMembers::SetNodes(set)]), true)
+            }
             MembersChange::RemoveLearner(id) => (ChangeMembers::RemoveNodes(ids(&[id])), true),
             MembersChange::Voters { add, remove, keep_removed } => {
                 let voters = on.voters().map(|member| member.node_id).chain(add);

@@ -197,6 +197,8 @@ impl Raft {
         let raft = openraft::Raft::new(node_id, config, network.clone(), reporting_log, state_machine)
             .await
             .map_err(|error| StartError::Storage(error.to_string()))?;
+        // Wait until openraft's task runs. Before that, its metrics have no membership.
+        raft.is_initialized().await.map_err(|error| StartError::Storage(error.to_string()))?;
         let is_stop_requested = Arc::<AtomicBool>::default();
         let (publish, leadership) = watch::channel(leadership(&raft.metrics().borrow_watched(), false));
         tasks.spawn(publish_leadership(

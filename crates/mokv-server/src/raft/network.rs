@@ -276,7 +276,7 @@ impl MemberClient {
         let detour = self.detours.lock().get(&self.target).copied().unwrap_or(0);
         self.detour.store(detour, Ordering::Relaxed);
         let addresses = self.peers.all_addresses_of(self.target, &self.address);
-        let rpc_addr = addresses.into_iter().nth(detour).unwrap_or_else(|| self.address.clone());
+        let rpc_addr = addresses.get(detour).unwrap_or(&addresses[0]).clone();
         Target { node_id: Some(self.target), rpc_addr }
     }
 
@@ -305,7 +305,8 @@ impl MemberClient {
 
     /// Logs when the replication connection to the member fails or recovers. Repeated failures are only logged once.
     fn note_reachable(&mut self, error: Option<&Status>) {
-        if self.class != ConnectionClass::Log || self.reachable == Some(error.is_none()) {
+        // A member that has not started yet has no address.
+        if self.class != ConnectionClass::Log || self.address.is_empty() || self.reachable == Some(error.is_none()) {
             return;
         }
         match error {

@@ -1,8 +1,9 @@
 //! Type configuration for openraft, and conversions between openraft's types and our protobuf messages.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use mokv_proto::internal;
+use mokv_proto::internal::{self, EtcdLabel};
 use openraft::impls::leader_id_std;
 use openraft::vote::RaftLeaderId;
 
@@ -16,16 +17,36 @@ pub use crate::types::NodeId;
 pub struct MemberInfo {
     /// Human-readable name of the node.
     pub name: String,
-    /// The node's RPC address as `host:port`. Host names are resolved on every connection attempt.
+    /// The node's RPC address as `host:port`, or its peer URL. Host names are resolved on every connection attempt.
     pub rpc_addr: String,
     /// The RPC address that the node is about to move to, as set by an operator. Empty if no move is planned.
     pub next_rpc_addr: String,
+    /// The member's ID and URLs, if the cluster runs under etcd's flags. Shared, because each forwarded request clones
+    /// the leader's information.
+    pub etcd: Option<Arc<EtcdLabel>>,
 }
 
 impl MemberInfo {
     /// Creates a `MemberInfo` with the given name and RPC address.
     pub fn new(name: String, rpc_addr: String) -> Self {
-        Self { name, rpc_addr, next_rpc_addr: String::new() }
+        Self { name, rpc_addr, ..Self::default() }
+    }
+
+    /// Describes a member under etcd's flags, whose node runs at `peer_url`.
+    pub(crate) fn labelled(name: String, peer_url: String, label: EtcdLabel) -> Self {
+        let label = EtcdLabel { expected_name: String::new(), ..label };
+        Self { etcd: Some(Arc::new(label)), ..Self::new(name, peer_url) }
+    }
+
+    /// Describes a member under etcd's flags whose node has not started. It has no address, so Raft never dials it.
+    /// Its member ID stands in for its node ID.
+    pub(crate) fn unstarted(label: EtcdLabel) -> (NodeId, Self) {
+        (label.member_id, Self { etcd: Some(Arc::new(label)), ..Self::default() })
+    }
+
+    /// Returns the member's peer URLs, which it has only under etcd's flags.
+    pub fn peer_urls(&self) -> &[String] {
+        self.etcd.as_ref().map_or(&[], |label| &label.peer_urls)
     }
 }
 
@@ -93,11 +114,12 @@ pub fn membership_to_proto(membership: &Membership) -> internal::Membership {
         configs: configs.map(|voters| internal::Voters { node_ids: voters.iter().copied().collect() }).collect(),
         nodes: membership
             .nodes()
-            .map(|(id, MemberInfo { name, rpc_addr, next_rpc_addr })| internal::Node {
+            .map(|(id, MemberInfo { name, rpc_addr, next_rpc_addr, etcd })| internal::Node {
                 node_id: *id,
                 name: name.clone(),
                 rpc_addr: rpc_addr.clone(),
                 next_rpc_addr: next_rpc_addr.clone(),
+                etcd: etcd.as_deref().cloned(),
             })
             .collect(),
     }
@@ -116,8 +138,8 @@ pub fn membership_from_proto(membership: internal::Membership) -> Result<Members
     let nodes: BTreeMap<NodeId, MemberInfo> = membership
         .nodes
         .into_iter()
-        .map(|internal::Node { node_id, name, rpc_addr, next_rpc_addr }| {
-            (node_id, MemberInfo { name, rpc_addr, next_rpc_addr })
+        .map(|internal::Node { node_id, name, rpc_addr, next_rpc_addr, etcd }| {
+            (node_id, MemberInfo { name, rpc_addr, next_rpc_addr, etcd: etcd.map(Arc::new) })
         })
         .collect();
     let configs: Vec<BTreeSet<NodeId>> =

@@ -14,6 +14,7 @@ mod inspect;
 mod kv;
 pub mod metrics;
 pub mod peer;
+mod peer_port;
 mod port;
 mod redis;
 mod refused_nodes;
@@ -41,11 +42,13 @@ pub use self::etcd::ETCD_VERSION;
 pub use self::health::Health;
 pub use self::kv::{CONSISTENCY, REVISION};
 pub use self::metrics::http;
+pub(crate) use self::peer_port::PeerPort;
 use self::port::incoming::{self, Places};
 pub use self::port::incoming::{ConnectionLimit, Listener, USUAL_CONNECTIONS};
 pub use self::port::joined_writes::JoinedWrites;
 use self::port::open_connections::OpenConnections;
 use self::port::protocol;
+pub(crate) use self::port::tls::HANDSHAKE;
 pub use self::port::tls::Tls;
 pub use self::redis::{REDIS_DATABASES, Redis, RedisOptions, USUAL_REDIS_CONNECTIONS};
 #[cfg(all(fuzzing, feature = "lua"))]
@@ -188,6 +191,11 @@ impl Server {
     /// Creates the server of the Redis port. It shares this server's TLS settings, metrics and list of connections.
     pub fn redis(&self, options: RedisOptions) -> Redis {
         Redis::new(self.node.clone(), options, self.tls.get().cloned(), self.connections.clone(), &self.metrics)
+    }
+
+    /// Creates the server of etcd's peer URLs. A graceful shutdown waits for its forwarded requests too.
+    pub(crate) fn peer_port(&self) -> PeerPort {
+        PeerPort::new(self.node.clone(), self.connections.clone())
     }
 
     /// Returns the server's gRPC call metrics.

@@ -82,6 +82,8 @@ const WINDOW_BYTES: u32 = 8 << 20;
 /// are opened on first use and reopened after a failure. The host name is resolved again on every connection attempt.
 pub struct GrpcNetwork {
     connect: Box<Connect>,
+    /// Whether `connect` uses TLS, if the scheme of a peer URL decides about TLS. `None` ignores the scheme.
+    has_tls: Option<bool>,
     channels: Mutex<BTreeMap<(String, ConnectionClass), Channel>>,
 }
 
@@ -99,7 +101,12 @@ impl Default for GrpcNetwork {
 impl GrpcNetwork {
     /// Creates a network that uses `connect` to open its connections.
     pub fn new(connect: impl Fn(&Endpoint) -> Channel + Send + Sync + 'static) -> Self {
-        Self { connect: Box::new(connect), channels: Mutex::default() }
+        Self { connect: Box::new(connect), has_tls: None, channels: Mutex::default() }
+    }
+
+    /// Dials `http` peer URLs without TLS. Refuses `https` peer URLs unless this network `has_tls`.
+    pub(crate) fn by_scheme(self, has_tls: bool) -> Self {
+        Self { has_tls: Some(has_tls), ..self }
     }
 
     fn channel(&self, rpc_addr: &str, class: ConnectionClass) -> Result<Channel, Status> {
@@ -108,7 +115,16 @@ impl GrpcNetwork {
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
-        let endpoint = Endpoint::from_shared(format!("http://{rpc_addr}"))
+        let (scheme, address) = rpc_addr.split_once("://").unwrap_or(("", rpc_addr));
+        if address.is_empty() {
+            return Err(Status::unavailable("the member has no address yet"));
+        }
+        if scheme == "https" && self.has_tls == Some(false) {
+            return Err(Status::unauthenticated(
+                "an https peer URL needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file on every member",
+            ));
+        }
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| Status::invalid_argument(format!("{rpc_addr} is not a valid address: {error}")))?;
         let endpoint = endpoint
             .connect_timeout(CONNECT_TIMEOUT)
@@ -119,7 +135,8 @@ impl GrpcNetwork {
             .max_frame_size(FRAME_BYTES)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES);
-        let channel = (self.connect)(&endpoint);
+        let is_plain = scheme == "http" && self.has_tls.is_some();
+        let channel = if is_plain { endpoint.connect_lazy() } else { (self.connect)(&endpoint) };
         channels.insert(key, channel.clone());
         Ok(channel)
     }
@@ -280,7 +297,7 @@ macro_rules! over_grpc {
                 request: Request<Streaming<AppendRequest>>,
             ) -> Result<Response<Self::AppendStream>, Status> {
                 do_not_wait_for(&request);
-                self.0.append(messages(request.into_inner())).await.map(Response::new)
+                self.0.append(self.until_upgraded(request)).await.map(Response::new)
             }
 
             async fn snapshot(
@@ -303,7 +320,7 @@ macro_rules! over_grpc {
                 request: Request<Streaming<ConfirmRequest>>,
             ) -> Result<Response<Self::ConfirmStream>, Status> {
                 do_not_wait_for(&request);
-                self.0.confirm(messages(request.into_inner())).await.map(Response::new)
+                self.0.confirm(self.until_upgraded(request)).await.map(Response::new)
             }
 
             $(async fn $ask(
@@ -332,6 +349,21 @@ questions!(over_grpc);
 
 /// The gRPC handler for calls from other nodes.
 pub struct Answering(PeerService);
+
+/// Marks a request that has arrived at one of etcd's peer URLs.
+#[derive(Clone, Copy)]
+pub(super) struct OnPeerPort;
+
+impl Answering {
+    /// Returns the messages of a long-lived stream. Under etcd's flags, a stream on the client port ends with the
+    /// upgrade, so that its sender moves to the peer URL.
+    fn until_upgraded<T: Send + 'static>(&self, request: Request<Streaming<T>>) -> MessageStream<T> {
+        match self.0.node().membership().etcd_mode().filter(|_| request.extensions().get::<OnPeerPort>().is_none()) {
+            Some(etcd) => messages(request.into_inner()).take_until(etcd.clone().upgraded()).boxed(),
+            None => messages(request.into_inner()),
+        }
+    }
+}
 
 /// Creates the service that cluster members use to call each other. Calls addressed to a different node are rejected
 /// before their messages are decoded.

@@ -7,9 +7,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
 use futures_util::future::select_all;
+use futures_util::{FutureExt, TryFutureExt};
 use mokv_serf::agent::{BoxFuture, BoxStream, Transport, UdpTcp};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, sleep};
 
 use super::RunError;
@@ -69,7 +71,7 @@ pub(super) async fn open_ports(config: &Config, until: Instant) -> Result<(Gossi
     }
 }
 
-async fn listen(what: &'static str, addresses: &[String]) -> Result<Vec<TcpListener>, RunError> {
+pub(super) async fn listen(what: &'static str, addresses: &[String]) -> Result<Vec<TcpListener>, RunError> {
     let mut listeners = Vec::new();
     for address in addresses {
         listeners.extend(open(what, address, TcpListener::bind).await?);
@@ -87,10 +89,10 @@ async fn bind_with_keepalive(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 async fn listen_to_gossip(config: &Config) -> Result<GossipPort, RunError> {
-    if config.standalone {
-        return Ok(GossipPort(Vec::new()));
+    if config.standalone || config.etcd.is_some() {
+        return Ok(GossipPort::new(Vec::new()));
     }
-    open("gossip", &config.gossip_listen_addr(), UdpTcp::bind).await.map(GossipPort)
+    open("gossip", &config.gossip_listen_addr(), UdpTcp::bind).await.map(GossipPort::new)
 }
 
 async fn open<L, F: Future<Output = io::Result<L>>>(
@@ -131,19 +133,44 @@ async fn bind_to<L, F: Future<Output = io::Result<L>>>(
 /// A gossip transport that listens on one or more addresses. The first address is reported as the local address.
 ///
 /// A standalone node has no address here, so it neither hears nor reaches anyone.
-pub struct GossipPort(Vec<UdpTcp>);
+pub struct GossipPort {
+    sockets: Vec<UdpTcp>,
+    /// The connections that etcd's peer URLs have accepted for gossip.
+    passed_on: Option<Mutex<mpsc::Receiver<TcpStream>>>,
+}
 
 impl GossipPort {
+    fn new(sockets: Vec<UdpTcp>) -> Self {
+        Self { sockets, passed_on: None }
+    }
+
+    /// Binds the gossip address, whose TCP port may belong to a peer URL that passes `connections` on.
+    pub(super) async fn beside_peer_urls(
+        config: &Config,
+        connections: mpsc::Receiver<TcpStream>,
+    ) -> Result<Self, RunError> {
+        let bind = |address| UdpTcp::bind(address).or_else(move |_| UdpTcp::bind_udp(address));
+        let sockets = open("gossip", &config.gossip_listen_addr(), bind).await?;
+        Ok(Self { sockets, passed_on: Some(Mutex::new(connections)) })
+    }
+
+    async fn accept_passed_on(&self) -> io::Result<(BoxStream, SocketAddr)> {
+        let Some(connections) = &self.passed_on else { return pending().await };
+        let Some(connection) = connections.lock().await.recv().await else { return pending().await };
+        let from = connection.peer_addr()?;
+        Ok((Box::new(connection), from))
+    }
+
     /// Returns the socket with the same IP version as `to`, falling back to the first socket.
     fn towards(&self, to: SocketAddr) -> Option<&UdpTcp> {
         let reaches = |one: &&UdpTcp| one.local_addr().is_ipv4() == to.is_ipv4();
-        self.0.iter().find(reaches).or(self.0.first())
+        self.sockets.iter().find(reaches).or(self.sockets.first())
     }
 }
 
 impl Transport for GossipPort {
     fn local_addr(&self) -> SocketAddr {
-        self.0.first().map_or((Ipv4Addr::LOCALHOST, 0).into(), Transport::local_addr)
+        self.sockets.first().map_or((Ipv4Addr::LOCALHOST, 0).into(), Transport::local_addr)
     }
 
     fn send_to(&self, to: SocketAddr, datagram: Bytes) {
@@ -153,7 +180,7 @@ impl Transport for GossipPort {
     }
 
     fn recv_from(&self) -> BoxFuture<'_, io::Result<(SocketAddr, Bytes)>> {
-        first(self.0.iter().map(Transport::recv_from).collect())
+        first(self.sockets.iter().map(Transport::recv_from).collect())
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'_, io::Result<BoxStream>> {
@@ -164,7 +191,7 @@ impl Transport for GossipPort {
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {
-        first(self.0.iter().map(Transport::accept).collect())
+        first(self.sockets.iter().map(Transport::accept).chain([self.accept_passed_on().boxed()]).collect())
     }
 }
 
@@ -208,7 +235,7 @@ mod tests {
     async fn gossip_arrives_at_each_address() {
         let bound = bind_to(&[address(96, 0), address(97, 0)], UdpTcp::bind).await.expect("two ports");
         let addresses: Vec<_> = bound.iter().map(Transport::local_addr).collect();
-        let (port, sender) = (GossipPort(bound), UdpTcp::bind(address(98, 0)).await.expect("a port"));
+        let (port, sender) = (GossipPort::new(bound), UdpTcp::bind(address(98, 0)).await.expect("a port"));
         for to in addresses {
             sender.send_to(to, Bytes::from_static(b"hello"));
             assert_eq!(

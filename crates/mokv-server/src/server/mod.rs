@@ -12,10 +12,11 @@
 pub mod config;
 mod default_name;
 mod error;
-mod firewall;
+mod gossip;
 mod listeners;
 mod open_files;
 mod own_address;
+mod peer_urls;
 mod permissions;
 mod restart;
 #[doc(hidden)]
@@ -33,10 +34,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 pub use self::error::RunError;
+pub use self::gossip::gossip_key;
 use self::listeners::GossipPort;
 #[doc(hidden)]
 pub use self::listeners::Listeners;
-pub use self::restart::{gossip_key, run};
+use self::peer_urls::PeerUrls;
+pub use self::restart::run;
 pub use self::tls::{check as check_tls, check_all as check_all_tls};
 use crate::backup::target::Target;
 use crate::backup::{Backup, BackupOptions, revive};
@@ -153,6 +156,15 @@ impl Server {
         environment: Environment,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<ExitReason, RunError> {
+        self.run_with(environment, None, shutdown).await
+    }
+
+    async fn run_with(
+        self,
+        environment: Environment,
+        peer_urls: Option<PeerUrls>,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<ExitReason, RunError> {
         let tasks = environment.tasks.clone();
         let node = tokio::select! {
             biased;
@@ -176,11 +188,14 @@ impl Server {
             .with_backup(backup.clone())
             .with(rpc::peer::peer_service(node.clone()))
             .with(rpc::peer::join_service(node.clone()))
-            .with_tls(self.tls)
+            .with_tls(self.tls.clone())
             .with_connection_limit(self.connection_limit);
         let (metrics, clients_gone) = (grpc.metrics(), grpc.clients_gone());
         announce(&node, &self.listeners, self.gossip.as_ref());
         let gossip = self.gossip.map(|gossip| start_gossip(&tasks, &node, gossip)).transpose()?;
+        if let Some(peer_urls) = peer_urls {
+            peer_urls.serve(&node, &grpc.peer_port(), self.tls.as_ref(), &stopping);
+        }
         if !self.listeners.redis.is_empty() {
             tasks.spawn(grpc.redis(self.redis).serve(self.listeners.redis, reached(stopping.clone(), Stop::Drain)));
         }
@@ -310,11 +325,7 @@ fn start_gossip(tasks: &Tasks, node: &Node, setup: GossipSetup) -> Result<Gossip
     node.membership().follow_peers(feed.peers(), policy);
     let lookup: Arc<Lookup> = Arc::new(join_addrs::system_lookup);
     let started = Gossip::start(tasks, node.data_dir(), Arc::new(listener), lookup, options, feed);
-    let gossip = started.map_err(|error| RunError::Gossip(error.to_string()))?;
-    if node.options().etcd_peer_port.is_some() {
-        tasks.spawn(firewall::watch(node.clone(), gossip.agent().clone()));
-    }
-    Ok(gossip)
+    started.map_err(|error| RunError::Gossip(error.to_string()))
 }
 
 /// Stops the node if its stored members or permissions require TLS settings that it does not have.
@@ -326,7 +337,7 @@ async fn check_data_fits(node: &Node) -> Result<(), RunError> {
             "this node accepts no peers, but its cluster has {members} members. A cluster needs TLS between its nodes: \
              set tls-dir or the tls-peer- settings"
         )
-    } else if options.etcd_peer_port.is_some() && !options.requires_tls && has_permissions {
+    } else if options.etcd_peer_port.is_some() && !node.tells_clients_from_nodes() && has_permissions {
         "permissions are on, so the members must verify each other: set --peer-cert-file, --peer-key-file and \
          --peer-trusted-ca-file. A single member may set MOKV_PLAIN_CLIENTS=all instead"
             .to_owned()
@@ -372,7 +383,8 @@ fn announce(node: &Node, listeners: &Listeners, gossip: Option<&GossipSetup>) {
         node_id = node.node_id(),
         data_dir = %node.options().data_dir.display(),
         rpc,
-        gossip = gossip.unwrap_or_default(),
+        gossip,
+        peer_urls = node.options().etcd.as_ref().map(|etcd| etcd.peer_urls.join(",")),
         metrics = listeners::shown(&listeners.metrics),
         redis = (!listeners.redis.is_empty()).then(|| listeners::shown(&listeners.redis)),
         "serving"

@@ -1,25 +1,23 @@
 //! Turns a [`Config`] into a [`Server`], runs it, and starts it again if its name, address or cluster changes.
 
-use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::config::{Config, EncryptKey, KeySource, memory};
+use super::config::{Config, memory};
+use super::gossip::{gossip_options, policy};
 use super::listeners::{GossipPort, open_ports};
+use super::peer_urls::PeerUrls;
 use super::{
     BackupSetup, ExitReason, GossipSetup, RunError, Server, default_name, open_files, own_address, permissions,
     systemd, tls,
 };
 use crate::backup::place::{self, Place, PlaceOptions};
 use crate::backup::target::Target;
-use crate::cluster::discovery::NodeRole;
 use crate::cluster::gossip::{self, GossipOptions};
-use crate::cluster::policy::Policy;
-use crate::environment::disk::{self, OsDisk};
+use crate::environment::disk::OsDisk;
 use crate::environment::runtime::Tasks;
 use crate::identity::{DataDir, etcd_data};
 use crate::node::{Environment, Limits, NodeError, NodeOptions, account};
@@ -35,9 +33,6 @@ const APPEND_TIMEOUT_PART: u32 = 2;
 
 /// Maximum time to wait for the old ports to be released after an in-process restart.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Name of the file in `tls-dir` that holds the gossip encryption key.
-const GOSSIP_KEY: &str = "gossip.key";
 
 /// Maximum time to wait for a previous pod or run to release the data directory. Kubernetes replaces a force-deleted
 /// pod immediately, even if its container is still shutting down.
@@ -71,6 +66,7 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
         let patience = if is_restart { CLOSE_TIMEOUT } else { Duration::ZERO };
         let (gossip_listener, listeners) = open_ports(&config, Instant::now() + patience).await?;
 
+        let peer_urls = PeerUrls::bind(&config).await?;
         let tasks = Tasks::from_os()?;
         // The previous pod, or a slow disk write of the previous run, may still hold the directory's lock.
         if config.pod_uid.is_some() || is_restart {
@@ -92,15 +88,16 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
         let gossip = tokio::select! {
             biased;
             () = shutdown.as_mut() => return Ok(()),
-            options = gossip_options(&config) => options?,
+            () = std::future::ready(()), if peer_urls.is_some() => None,
+            options = gossip_options(&config) => Some(options?),
             () = rpc::http::serve(&listeners.metrics, &tasks, waiting, tls_of_pages.clone(), std::future::pending()) => {
                 return Ok(());
             }
         };
-        let (name, advertised) = (&config.advertise_gossip_addr, gossip.advertise.ip());
+        let (name, advertised) = (&config.advertise_gossip_addr, gossip.as_ref().map(|gossip| gossip.advertise.ip()));
         let waits_to_be_added = rejoin_if_left(&tasks, &config).await?;
         let (environment, gossip) =
-            connect(&tasks, &config, tls.as_ref(), (!waits_to_be_added).then_some((gossip_listener, gossip)));
+            connect(&tasks, &config, tls.as_ref(), (!waits_to_be_added).then_some(gossip_listener).zip(gossip));
         let server = Server {
             options: node_options(&config),
             gossip,
@@ -117,14 +114,15 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
             grace: config.shutdown_grace,
         };
         let mut moved_to = None;
+        let moved = async { Some(own_address::changed(name, advertised?, &config.retry_join).await) };
         let stop = async {
             tokio::select! {
                 biased;
                 () = shutdown.as_mut() => systemd::stopping(stop_max),
-                now = own_address::changed(name, advertised, &config.retry_join) => moved_to = Some(now),
+                Some(now) = moved => moved_to = Some(now),
             }
         };
-        let ended = tasks.scope(server.run(environment, stop)).await;
+        let ended = tasks.scope(server.run_with(environment, peer_urls, stop)).await;
         match ended.map_err(|error| permissions::explained(error, &config.data_dir))? {
             ExitReason::Stopped if moved_to.is_some() => {
                 tracing::info!(now = ?moved_to, "the address of {name} has changed; restarting with the new address");
@@ -188,7 +186,7 @@ async fn earlier_name(tasks: &Tasks, config: &Config, host_name: Option<&str>) -
 ///
 /// Such a node must not gossip. If it did, the leader would discover the node and add it back automatically.
 async fn rejoin_if_left(tasks: &Tasks, config: &Config) -> Result<bool, RunError> {
-    if !config.rejoin_after_leave {
+    if !config.rejoin_after_leave || config.etcd.is_some() {
         return Ok(false);
     }
     let (dir, name, pod_uid) = (config.data_dir.clone(), &config.node_name, config.pod_uid.as_deref());
@@ -215,7 +213,7 @@ fn connect(
     let environment = Environment {
         tasks: tasks.clone(),
         disk: Arc::new(OsDisk),
-        peers: Arc::new(tls::network(tls)),
+        peers: Arc::new(tls::network(tls, config)),
         surroundings: gossip.is_some().then_some(surroundings),
     };
     (environment, gossip.map(|(listener, options)| GossipSetup { listener, options, feed, policy: policy(config) }))
@@ -232,7 +230,7 @@ fn restore_source(tasks: &Tasks, config: &Config) -> Option<Arc<dyn Target>> {
 }
 
 fn node_options(config: &Config) -> NodeOptions {
-    let needs_root_user = config.standalone || config.peer_tls.is_some();
+    let needs_root_user = tls::is_only_for_clients(config);
     let advertised_gossip = config.advertise_gossip_addr.parse::<HostPort>().ok();
     NodeOptions {
         mode: config.mode,
@@ -282,6 +280,8 @@ fn node_options(config: &Config) -> NodeOptions {
         plain_listen: config.plain_listen.clone(),
         has_etcd_metrics: config.etcd_metrics,
         etcd_peer_port: advertised_gossip.filter(|_| config.etcd_peer_urls).map(|address| address.port),
+        etcd: config.etcd.as_ref().map(|etcd| etcd.options(config)),
+        has_gateway: config.etcd.as_ref().is_none_or(|etcd| etcd.has_gateway),
         ..NodeOptions::new(&config.node_name, &config.advertise_addr, &config.data_dir)
     }
 }
@@ -290,68 +290,4 @@ fn backup_place(tasks: &Tasks, config: &Config, to: &str) -> Place {
     let secrets = config.backup_secrets.clone();
     let place = PlaceOptions { to: to.to_owned(), secrets, variables: place::variables() };
     Place::new(tasks.clone(), Arc::new(OsDisk), place)
-}
-
-fn policy(config: &Config) -> Policy {
-    Policy {
-        max_voters: config.max_voters,
-        failed_grace: config.failed_grace,
-        leader_zone: config.leader_zone.clone(),
-        ..Policy::default()
-    }
-}
-
-async fn gossip_options(config: &Config) -> Result<GossipOptions, RunError> {
-    let name = &config.advertise_gossip_addr;
-    let advertise = own_address::look_up_patiently(name).await;
-    own_address::warn_of_loopback(name, advertise, &config.retry_join).await;
-    let key = gossip_key(config).await?;
-    if key.is_none() && !config.standalone && (config.tls.is_some() || config.peer_tls.is_some()) {
-        tracing::warn!(
-            "gossip is not encrypted, so an attacker could forge messages to get members removed: put the same \
-             {GOSSIP_KEY} in every node's tls-dir, or set encrypt-key-file"
-        );
-    }
-    Ok(GossipOptions {
-        name: config.node_name.clone(),
-        advertise,
-        rpc_addr: config.advertise_addr.clone(),
-        join_addrs: config.retry_join.clone(),
-        role: NodeRole {
-            zone: config.zone.clone(),
-            never_votes: !config.voter,
-            declines_to_lead: config.leader_zone.is_some() && config.leader_zone != config.zone,
-        },
-        keyring: key.map(EncryptKey::into_keyring),
-        takes_plain: config.tls.as_ref().is_some_and(|tls| tls.takes_plain),
-    })
-}
-
-/// Loads the gossip encryption key. Returns `None` if gossip is not encrypted.
-///
-/// # Errors
-///
-/// Fails if the configured key file is missing or does not contain a valid key.
-pub async fn gossip_key(config: &Config) -> Result<Option<EncryptKey>, RunError> {
-    match &config.encrypt_key {
-        None => match config.tls.as_ref().and_then(|tls| tls.files.dir.as_ref()) {
-            Some(dir) => read_key(&dir.join(GOSSIP_KEY)).await,
-            None => Ok(None),
-        },
-        Some(KeySource::Given(key)) => Ok(Some(key.clone())),
-        Some(KeySource::File(path)) => {
-            let missing = || RunError::Gossip(format!("{}: no such file", path.display()));
-            read_key(path).await?.ok_or_else(missing).map(Some)
-        }
-    }
-}
-
-/// Reads the gossip encryption key from `path`. Returns `None` if the file does not exist.
-async fn read_key(path: &Path) -> Result<Option<EncryptKey>, RunError> {
-    let failed = |reason: String| RunError::Gossip(format!("{}: {reason}", path.display()));
-    match disk::read(&OsDisk, path).await {
-        Ok(text) => mokv_tls::decode_text(&text).parse().map(Some).map_err(failed),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed(error.to_string())),
-    }
 }

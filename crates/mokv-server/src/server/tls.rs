@@ -16,7 +16,7 @@ use crate::environment::runtime::{Tasks, WallClock};
 use crate::node::Node;
 use crate::rpc::Tls;
 use crate::rpc::peer::GrpcNetwork;
-use crate::types::units::HostPort;
+use crate::types::url::host_of;
 
 /// Interval for checking the certificate files for changes.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
@@ -42,8 +42,7 @@ struct Source {
 impl Source {
     /// Returns the files for clients, if any, followed by the separate files for nodes, if any.
     fn all(config: &Config) -> Vec<Self> {
-        let audience =
-            if config.standalone || config.peer_tls.is_some() { Audience::Clients } else { Audience::Everyone };
+        let audience = if is_only_for_clients(config) { Audience::Clients } else { Audience::Everyone };
         let main = config.tls.clone().map(|TlsConfig { files, options, .. }| Self { files, options, audience });
         let of_nodes = config.peer_tls.clone().map(|PeerTlsConfig { files, hosts, options }| Self {
             files,
@@ -61,6 +60,16 @@ impl Source {
     }
 }
 
+/// Returns whether the clients' TLS settings give no caller the rights of a node.
+pub(super) fn is_only_for_clients(config: &Config) -> bool {
+    config.standalone || config.peer_tls.is_some() || follows_schemes(config)
+}
+
+/// Returns whether the scheme of each of etcd's URLs decides about TLS.
+fn follows_schemes(config: &Config) -> bool {
+    config.etcd.as_ref().is_some_and(|etcd| !etcd.is_tls_overridden(config))
+}
+
 /// Loads the certificates and spawns tasks that reload them periodically. Returns `None` if TLS is off.
 pub(super) async fn start(tasks: &Tasks, config: &Config) -> Result<Option<Tls>, RunError> {
     let mut servers = Vec::new();
@@ -76,7 +85,14 @@ pub(super) async fn start(tasks: &Tasks, config: &Config) -> Result<Option<Tls>,
 }
 
 /// Creates the gRPC transport for calls to other nodes, using TLS if it is configured.
-pub(super) fn network(tls: Option<&Tls>) -> GrpcNetwork {
+pub(super) fn network(tls: Option<&Tls>, config: &Config) -> GrpcNetwork {
+    match follows_schemes(config) {
+        true => network_with(tls.filter(|_| config.peer_tls.is_some())).by_scheme(config.peer_tls.is_some()),
+        false => network_with(tls),
+    }
+}
+
+fn network_with(tls: Option<&Tls>) -> GrpcNetwork {
     let Some(tls) = tls else { return GrpcNetwork::default() };
     let fallback = if tls.takes_plain() { Fallback::Plain } else { Fallback::None };
     let connector = Connector::new(Arc::new(ClientTls::of_node(tls.of_nodes())), fallback);
@@ -90,8 +106,7 @@ pub(super) async fn follow_members(node: Node, server: Arc<ServerTls>) {
     let mut last_seen = BTreeMap::new();
     let mut changes = node.raft().membership_changes();
     while !listed.is_empty() {
-        let members = node.membership().members_and_expected();
-        let hosts = members.iter().filter_map(|member| member.rpc_addr.parse().ok()).map(|at: HostPort| at.host);
+        let hosts = node.membership().peer_addresses().into_iter().filter_map(|address| host_of(&address));
         last_seen.extend(hosts.map(|host| (host, Instant::now())));
         last_seen.retain(|_, seen| seen.elapsed() < HOST_GRACE);
         let hosts: BTreeSet<String> = last_seen.keys().chain(&listed).cloned().collect();

@@ -8,7 +8,7 @@
 
 /// The highest feature level that this release supports. When adding a command or a field, increment this value and add
 /// a named constant for the feature.
-pub const FEATURE_LEVEL: u32 = 12;
+pub const FEATURE_LEVEL: u32 = 13;
 
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
@@ -57,3 +57,6 @@ pub const RANKED_SCANS: u32 = 12;
 
 /// Minimum feature level at which the lease limit depends on the leader's memory. Below it, the limit is 100,000.
 pub const MANY_LEASES: u32 = 12;
+
+/// Minimum feature level at which a running cluster can move Raft to etcd's peer URLs.
+pub const PEER_URLS: u32 = 13;

@@ -2,8 +2,10 @@
 
 pub mod backoff;
 pub mod error;
+pub mod initial_cluster;
 mod start;
 pub mod units;
+pub mod url;
 
 pub use self::start::{HISTORY_MAX, IncarnationHistory, StaleIncarnation, Start};
 

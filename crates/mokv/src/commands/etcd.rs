@@ -17,8 +17,7 @@ This command takes etcd's flags, its ETCD_* variables and its --config-file. The
 MOKV_* variables override the result. A flag that has no meaning here is logged, and one that is not safe to ignore is \
 refused.
 
-The client URL's port carries clients and Raft. The peer URL's port carries gossip, over TCP and UDP. Allow all three \
-between the members.
+As in etcd, the members reach each other only at their peer URLs, and the membership changes only through `etcdctl member`.
 
 Examples:
   mokv etcd --data-dir /var/lib/etcd

@@ -76,6 +76,8 @@ pub struct BootstrapState {
     pub expects: usize,
     /// Whether the node has the setting `restore-from`.
     pub restores: bool,
+    /// Under etcd's flags, a hash of the node's token, initial members and restored data. Otherwise 0.
+    pub fingerprint: u64,
     /// Number of members in the node's cluster.
     pub members: usize,
     /// Whether a client has ever written to the node's cluster.

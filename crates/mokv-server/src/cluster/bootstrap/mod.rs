@@ -9,6 +9,8 @@
 
 pub mod core;
 pub mod encounter;
+mod founders;
+mod listed;
 #[cfg(test)]
 mod simulation;
 
@@ -28,6 +30,7 @@ use tonic::Status;
 
 use self::core::{BootstrapRequest, BootstrapState, DiscoveredNode, LocalNode, Mode, Step, View, take};
 use self::encounter::Fate;
+use self::founders::Founders;
 use crate::cluster::discovery::{Namesake, PeerState, Peers};
 use crate::identity::promise::{InitialMember, Proposal};
 use crate::identity::{Identity, IdentityError, Origin, fresh_cluster_id};
@@ -96,6 +99,8 @@ struct Inner {
     me: LocalNode,
     parts: Parts,
     gossip: Option<GossipView>,
+    /// Set under etcd's flags.
+    founders: Option<Arc<Founders>>,
     outlook: watch::Sender<BootstrapStatus>,
 }
 
@@ -109,7 +114,11 @@ impl Bootstrap {
     ///
     /// Returns an error if a disk write or Raft initialization fails.
     pub async fn start(me: LocalNode, parts: Parts, gossip: Option<GossipView>) -> Result<Self, String> {
-        let bootstrap = Self { inner: Arc::new(Inner { me, parts, gossip, outlook: watch::Sender::default() }) };
+        if parts.raft.membership().awaits_founders() {
+            return Err("it was restored with --initial-cluster, so it must be started with `mokv etcd`".into());
+        }
+        let bootstrap =
+            Self { inner: Arc::new(Inner { me, parts, gossip, founders: None, outlook: watch::Sender::default() }) };
         bootstrap.finish_founding().await?;
         match bootstrap.inner.gossip.clone() {
             Some(gossip) => {
@@ -145,19 +154,25 @@ impl Bootstrap {
     pub async fn answer(&self, request: FormRequest) -> Result<FormResponse, Status> {
         let question =
             question_from_proto(request).ok_or_else(|| Status::invalid_argument("the bootstrap request is empty"))?;
-        let Inner { me, parts, .. } = &*self.inner;
-        let discovered = self.discovered();
-        let sees_cluster = discovered.iter().any(|peer| peer.cluster_id.is_some());
-        let who = me.clone();
-        let changed = self.change(move |identity| take(&who, identity, question, sees_cluster)).await;
+        let refuses = match (&self.inner.founders, &question) {
+            (Some(founders), BootstrapRequest::Promise(proposal)) => !founders.accepts(&proposal.cluster_id),
+            _ => self.discovered().iter().any(|peer| peer.cluster_id.is_some()),
+        };
+        let who = self.inner.me.clone();
+        let changed = self.change(move |identity| take(&who, identity, question, refuses)).await;
         changed.map_err(Status::unavailable)?;
-        let standing = BootstrapState {
+        Ok(standing_to_proto(self.standing()))
+    }
+
+    fn standing(&self) -> BootstrapState {
+        let Inner { me, parts, founders, .. } = &*self.inner;
+        BootstrapState {
+            fingerprint: founders.as_ref().map_or(0, |founders| founders.fingerprint),
             members: parts.raft.members().len(),
             is_taken: parts.store.stats().is_taken(),
             addresses: self.member_addresses().collect(),
             ..me.standing(&parts.data_dir.identity())
-        };
-        Ok(standing_to_proto(standing))
+        }
     }
 
     fn member_addresses(&self) -> impl Iterator<Item = NodeAddress> {
@@ -191,7 +206,7 @@ impl Bootstrap {
     async fn change_now(&self, rule: impl FnOnce(&mut Identity)) -> Result<(), String> {
         let Parts { data_dir, raft, .. } = &self.inner.parts;
         let initialize = |identity: &Identity| {
-            let (raft, founding) = (raft.clone(), founding(identity));
+            let (raft, founding) = (raft.clone(), founding(identity, self.inner.founders.as_deref()));
             async move {
                 match founding {
                     Some(members) => initialize(&raft, members).await,
@@ -208,7 +223,7 @@ impl Bootstrap {
     /// node has just joined as an initial member.
     async fn finish_founding(&self) -> Result<(), String> {
         let Parts { data_dir, raft, .. } = &self.inner.parts;
-        let Some(members) = founding(&data_dir.identity()) else { return Ok(()) };
+        let Some(members) = founding(&data_dir.identity(), self.inner.founders.as_deref()) else { return Ok(()) };
         initialize(raft, members).await.map_err(|error| error.to_string())?;
         let forget = |identity: &mut Identity| {
             if identity.cluster_id.is_some() {
@@ -231,7 +246,8 @@ impl Bootstrap {
     }
 
     fn fresh_cluster_id(&self) -> String {
-        fresh_cluster_id(&self.inner.parts.tasks)
+        let random = fresh_cluster_id(&self.inner.parts.tasks);
+        self.inner.founders.as_ref().map(|founders| founders.cluster_id(&random)).unwrap_or(random)
     }
 
     /// Returns the other mökv nodes in gossip, except those that have left.
@@ -273,7 +289,7 @@ impl Bootstrap {
                 self.check_other_clusters().await;
                 CONFLICT_CHECK_INTERVAL
             } else {
-                let has_news = self.round(has_joined, began.elapsed() >= PATIENCE).await;
+                let has_news = self.round(&self.discovered(), has_joined, began.elapsed() >= PATIENCE).await;
                 if has_news {
                     backoff = first;
                 }
@@ -292,7 +308,7 @@ impl Bootstrap {
     }
 
     /// Runs one bootstrap round: queries the peers, chooses a step, and applies it. Returns `true` if it made progress.
-    async fn round(&self, has_looked: bool, is_impatient: bool) -> bool {
+    async fn round(&self, discovered: &[DiscoveredNode], has_looked: bool, is_impatient: bool) -> bool {
         let Inner { me, parts, .. } = &*self.inner;
         // Wait while another node is using this node's name, because the conflict hides this node from its peers.
         if let Some(namesake) = self.namesake() {
@@ -301,8 +317,8 @@ impl Bootstrap {
             return false;
         }
         self.tell(|outlook| outlook.needs_name = false);
-        let (identity, discovered) = (parts.data_dir.identity(), self.discovered());
-        let view = View { me, identity: &identity, discovered: &discovered, has_looked, is_impatient };
+        let identity = parts.data_dir.identity();
+        let view = View { me, identity: &identity, discovered, has_looked, is_impatient };
         let answers = join_all(view.questions().into_iter().map(|(address, question)| self.ask(address, question)));
         let answers: Vec<BootstrapState> = answers.await.into_iter().flatten().collect();
         let step = view.decide(&answers, self.fresh_cluster_id());
@@ -344,9 +360,22 @@ impl Bootstrap {
         raft.stand_for_election().await;
     }
 
+    /// Asks the node at `address`. If that is a peer URL, the member's other peer URLs are tried too.
     async fn ask(&self, address: String, question: BootstrapRequest) -> Option<BootstrapState> {
+        let labels = self.inner.founders.as_ref().map_or(&[][..], |founders| &founders.labels);
+        let label = labels.iter().find(|label| label.peer_urls.contains(&address));
+        for address in label.map_or(std::slice::from_ref(&address), |label| &label.peer_urls) {
+            if let Some(answer) = self.ask_at(address, question.clone()).await {
+                return Some(answer);
+            }
+        }
+        None
+    }
+
+    async fn ask_at(&self, address: &str, question: BootstrapRequest) -> Option<BootstrapState> {
         let Parts { peers, caller, .. } = &self.inner.parts;
-        let peer = peers.peer(caller, &Target { node_id: None, rpc_addr: address.clone() }, ConnectionClass::Forward);
+        let peer =
+            peers.peer(caller, &Target { node_id: None, rpc_addr: address.to_owned() }, ConnectionClass::Forward);
         match timeout(ASK_TIMEOUT, peer.form(question_to_proto(question))).await {
             Ok(Ok(response)) => Some(standing_from_proto(response)),
             Ok(Err(status)) => {
@@ -399,7 +428,7 @@ impl Bootstrap {
         }
         let halted = fates.iter().find_map(|(fate, there)| match fate {
             Fate::StopsServing(lost) => Some(why_halted(lost, there.cluster_id.as_deref().unwrap_or_default())),
-            Fate::StopsAsCopy => Some(why_copy(&me.name, parts.data_dir.path(), there)),
+            Fate::StopsAsCopy => Some(why_copy(&me.name, parts.data_dir.path(), there, "--retry-join")),
             Fate::Stays | Fate::Dissolves => None,
         });
         // Resume serving only if every node responded, because an unresponsive node may be the one that caused the
@@ -487,12 +516,12 @@ fn why_halted(lost: &str, theirs: &str) -> String {
 
 /// Builds the error message for a node that was restored from the same source as another cluster. It explains how to
 /// choose which data to keep.
-fn why_copy(name: &str, data_dir: &Path, other: &BootstrapState) -> String {
+fn why_copy(name: &str, data_dir: &Path, other: &BootstrapState, join_flag: &str) -> String {
     let (dir, NodeAddress { name: other, rpc_addr, .. }) = (data_dir.display(), &other.node);
     format!(
         "{name} and {other} at {rpc_addr} were restored from the same cluster, each as a cluster of its own, so {name} refuses clients. \
          Choose the node whose data you keep. On each other one, stop mokv, move its data directory away (on {name}: \
-         `mv {dir} {dir}.old`), and start it again with --retry-join: it joins the node that you keep. `mokv snapshot save` still saves \
+         `mv {dir} {dir}.old`), and start it again with {join_flag}: it joins the node that you keep. `mokv snapshot save` still saves \
          the data of {name}"
     )
 }
@@ -502,21 +531,24 @@ fn named_like(name: &str, namesake: &Namesake) -> String {
 }
 
 /// Returns the initial membership if this node has joined a new cluster but may not have initialized Raft yet.
-fn founding(identity: &Identity) -> Option<BTreeMap<NodeId, MemberInfo>> {
+fn founding(identity: &Identity, founders: Option<&Founders>) -> Option<BTreeMap<NodeId, MemberInfo>> {
     identity.cluster_id.as_ref()?;
     let initial_members = &identity.pledge.promise.as_ref()?.initial_members;
     let member = |InitialMember { node: NodeAddress { id, name, rpc_addr }, .. }: &InitialMember| {
-        (*id, MemberInfo::new(name.clone(), rpc_addr.clone()))
+        let labelled = founders.and_then(|founders| founders.member_info(name, rpc_addr));
+        (*id, labelled.unwrap_or_else(|| MemberInfo::new(name.clone(), rpc_addr.clone())))
     };
     Some(initial_members.iter().map(member).collect())
 }
 
 /// Initializes Raft with `members`, unless it is already initialized.
 async fn initialize(raft: &Raft, members: BTreeMap<NodeId, MemberInfo>) -> Result<(), IdentityError> {
-    if raft.is_initialized().await {
-        return Ok(());
-    }
-    raft.initialize(members).await.map_err(|error| IdentityError::NotFounded(error.to_string()))
+    let initialized = match (raft.is_initialized().await, raft.membership()) {
+        (false, _) => raft.initialize(members).await,
+        (true, restored) if restored.awaits_founders() => raft.initialize_restored(&restored, members).await,
+        (true, _) => Ok(()),
+    };
+    initialized.map_err(|error| IdentityError::NotFounded(error.to_string()))
 }
 
 fn log_step(step: &Step, identity: &Identity) {
@@ -589,6 +621,7 @@ fn standing_to_proto(standing: BootstrapState) -> FormResponse {
         promised: standing.promised.unwrap_or_default(),
         expects: count(standing.expects),
         restores: standing.restores,
+        fingerprint: standing.fingerprint,
         members: count(standing.members),
         taken: standing.is_taken,
         member_addresses: standing.addresses.into_iter().map(address_to_proto).collect(),
@@ -607,6 +640,7 @@ fn standing_from_proto(response: FormResponse) -> BootstrapState {
         promised: text(response.promised),
         expects: response.expects as usize,
         restores: response.restores,
+        fingerprint: response.fingerprint,
         members: response.members as usize,
         is_taken: response.taken,
         addresses: response.member_addresses.into_iter().map(address_from_proto).collect(),

@@ -9,13 +9,14 @@ use tokio::sync::watch;
 use crate::cluster::addresses::Addresses;
 use crate::cluster::bootstrap::BootstrapStatus;
 use crate::cluster::discovery::{NodeRole, PeerState, Peers, role_in};
+use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::members::leave_state::LeaveState;
 use crate::cluster::policy::{AutopilotConfig, Policy};
 use crate::environment::runtime::Tasks;
 use crate::identity::DataDir;
 use crate::peer::{Caller, ConnectionClass, Peer, PeerNetwork, Target};
-use crate::raft::Raft;
 use crate::raft::types::NodeId;
+use crate::raft::{Members, Raft};
 use crate::store::Store;
 
 /// Handle for inspecting and changing the cluster membership. Cheap to clone.
@@ -32,6 +33,8 @@ pub struct Membership {
     /// Whether this node has the setting `restore-from`.
     pub(crate) restores: bool,
     pub(crate) addresses: Arc<Addresses>,
+    /// Set if this node runs under etcd's flags.
+    pub(crate) etcd: Option<EtcdMode>,
     /// The node's bootstrap status, used to check whether the cluster has halted.
     pub(crate) bootstrap: watch::Receiver<BootstrapStatus>,
     /// The gossip peers and policy that autopilot uses, or `None` if gossip is not running.
@@ -45,6 +48,29 @@ impl Membership {
     /// include this node.
     pub fn follow_peers(&self, peers: watch::Receiver<Arc<Peers>>, policy: Policy) {
         self.following.send_replace(Some(AutopilotConfig { peers, policy }));
+    }
+
+    /// Returns the addresses and peer URLs of all members, including those that this node has only heard of.
+    pub(crate) fn peer_addresses(&self) -> Vec<String> {
+        let members = self.raft.membership().members;
+        let of_members =
+            members.iter().flat_map(|member| member.info.peer_urls().iter().chain([&member.info.rpc_addr]));
+        of_members.cloned().chain(self.etcd.iter().flat_map(|etcd| etcd.contacts(members.is_empty()))).collect()
+    }
+
+    /// Disables autopilot, after gossip has stopped.
+    pub(crate) fn forget_peers(&self) {
+        self.following.send_replace(None);
+    }
+
+    /// Returns the state of a node under etcd's flags, or `None` for any other node.
+    pub fn etcd_mode(&self) -> Option<&EtcdMode> {
+        self.etcd.as_ref()
+    }
+
+    /// Returns whether `members` changes only by etcd's rules.
+    pub(crate) fn has_etcd_rules(&self, members: &Members) -> bool {
+        self.etcd.is_some() && members.uses_peer_urls()
     }
 
     /// Returns the reason why this cluster rejects clients and new nodes, or `None` if it is serving normally. A

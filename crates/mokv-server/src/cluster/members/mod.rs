@@ -3,6 +3,7 @@
 //! A new node joins as a learner and is promoted only after catching up, so quorum never depends on an empty node.
 //! Every step is idempotent, so an interrupted request can simply be retried.
 
+pub(crate) mod etcd;
 mod expected;
 pub mod leave;
 pub mod leave_state;
@@ -150,6 +151,7 @@ impl Membership {
                 Change::Remove(request) => self.remove(request).await,
                 Change::Transfer(request) => self.transfer(&request.member, deadline).await,
                 Change::Expect(request) => self.expect(request).await,
+                Change::Etcd(change) => self.change_by_etcd_rules(change).await.map(|()| cluster::Member::default()),
                 Change::Leave(_) | Change::Removed(_) => Err(RequestError::Invalid(
                     "this request must be sent to the affected member, not the leader".into(),
                 )),
@@ -220,6 +222,7 @@ impl Membership {
     }
 
     async fn add(&self, request: cluster::AddMemberRequest) -> Result<cluster::Member, RequestError> {
+        self.check_takes_addresses(&self.raft.membership())?;
         let rpc_addr = request.rpc_addr;
         let newcomer = self.identify(&rpc_addr).await?;
         let node_id = newcomer.node_id;
@@ -230,6 +233,7 @@ impl Membership {
         }
         let info = MemberInfo::new(newcomer.name.clone(), rpc_addr.clone());
         let add = |members: &Members| {
+            self.check_takes_addresses(members)?;
             self.check_newcomer(&newcomer, &rpc_addr, members)?;
             match members.get(node_id) {
                 Some(_) => Ok(Step::Done),
@@ -247,6 +251,13 @@ impl Membership {
             },
             error => error,
         })
+    }
+
+    /// Refuses to add or move a member by its `host:port` address if the members have peer URLs.
+    fn check_takes_addresses(&self, members: &Members) -> Result<(), RequestError> {
+        let reason = "this cluster runs under etcd's flags: run `etcdctl member add NAME --peer-urls URL`, and start the \
+                      node with the flags that it prints";
+        if self.has_etcd_rules(members) { Err(RequestError::Refused(reason.into())) } else { Ok(()) }
     }
 
     /// Fetches the identity of the node at `rpc_addr`.
@@ -442,6 +453,9 @@ impl Membership {
         if member.node_id == self.node_id() {
             return self.note_left().await;
         }
+        if !member.has_started() {
+            return;
+        }
         let peer = self.peer(&Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() });
         let notice =
             AdminRequest { change: Some(Change::Removed(RemovedNotice { index })), timeout_ms: millis(TELL_TIMEOUT) };
@@ -511,7 +525,7 @@ impl Membership {
             never_votes,
             node_id: member.node_id,
             name: member.info.name.clone(),
-            rpc_addr: member.info.rpc_addr.clone(),
+            rpc_addr: self.raft.membership().client_addr_of(member),
             role: role.into(),
             is_leader: leader == Some(member.node_id),
             lag: member.lag,

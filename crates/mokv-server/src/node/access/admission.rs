@@ -18,6 +18,8 @@ use crate::types::error::RequestError;
 const PLAIN_REFUSED: &str =
     "this node accepts only TLS connections: set --tls-dir, or run the node with tls-mode prefer while clients migrate";
 const ONLY_FOR_NODES: &str = "this TLS server name is only for calls between nodes: connect with the node's host name";
+const ONLY_FOR_CLIENTS: &str = "this is a client URL: calls between nodes go to the peer URL";
+
 const PASSWORD_NEEDS_TLS: &str = "logging in with a password requires a TLS connection, or the setting plain-clients";
 
 /// How a client is connected, in the terms of this node's settings.
@@ -108,7 +110,21 @@ impl Node {
     /// Like [`Node::admit_client`], with this node's copy of the access rules.
     pub(crate) fn try_admit_client(&self, link: Link<'_>, proof: Proof<'_>, audience: Audience) -> Admission {
         let is_open = !self.has_permissions() && !self.options().begins_with_permissions;
-        if matches!(link, Link::Unprotected) && is_open {
+        let is_unchecked = match (self.membership().etcd_mode(), audience) {
+            (Some(etcd), Audience::Nodes) if !etcd.is_upgrading() => {
+                let refusal = Some(RequestError::PermissionDenied(ONLY_FOR_CLIENTS.into()).into());
+                return Admission {
+                    principal: Principal::Unknown(ONLY_FOR_CLIENTS.into()),
+                    refusal,
+                    needs_fresh_rules: false,
+                };
+            }
+            (Some(etcd), Audience::Nodes) => etcd.has_unprotected_client_port() && matches!(link, Link::PlainClient),
+            // Like etcd, ignore a token while permissions are off.
+            (Some(_), _) => matches!(link, Link::PlainClient),
+            (None, _) => false,
+        };
+        if (is_unchecked || matches!(link, Link::Unprotected)) && is_open {
             return Admission { principal: Principal::Plain, refusal: None, needs_fresh_rules: false };
         }
         let is_for_anybody = audience == Audience::Everybody

@@ -27,8 +27,6 @@ pub(super) struct Notes {
     recent: Recent,
     started: Instant,
     tls: watch::Sender<Vec<Arc<ServerTls>>>,
-    /// What a firewall between the members seems to block.
-    firewall: watch::Sender<Vec<String>>,
 }
 
 impl Default for Notes {
@@ -38,7 +36,6 @@ impl Default for Notes {
             recent: Recent::default(),
             started: Instant::now(),
             tls: watch::Sender::default(),
-            firewall: watch::Sender::default(),
         }
     }
 }
@@ -62,14 +59,5 @@ impl Node {
     /// Returns when the first of this node's certificates expires, in seconds since the Unix epoch.
     fn certificate_expires(&self) -> Option<u64> {
         self.inner.notes.tls.borrow().iter().map(|tls| tls.certificate().not_after).min()
-    }
-
-    /// Sets the warnings about traffic that a firewall blocks.
-    pub(crate) fn set_firewall_warnings(&self, warnings: Vec<String>) {
-        self.inner.notes.firewall.send_replace(warnings);
-    }
-
-    pub(crate) fn firewall_warnings(&self) -> Vec<String> {
-        self.inner.notes.firewall.borrow().clone()
     }
 }

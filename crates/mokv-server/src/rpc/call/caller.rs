@@ -1,5 +1,7 @@
 //! Finds a client's link and credential in a request, for the node to decide on.
 
+use std::net::SocketAddr;
+
 use tonic::Request;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{Extensions, HeaderMap};
@@ -25,18 +27,22 @@ impl<'a> Link<'a> {
         let is_listed = || {
             let listed = &node.options().plain_listen;
             let local = connection.and_then(ConnectionInfo::local_address);
-            listed.is_empty() || local.is_some_and(|to| listed.contains(&(to.ip().to_canonical(), to.port()).into()))
+            let accepts = |at: &SocketAddr, to: SocketAddr| {
+                at.port() == to.port() && (at.ip().is_unspecified() || at.ip() == to.ip().to_canonical())
+            };
+            listed.is_empty() || local.is_some_and(|to| listed.iter().any(|at| accepts(at, to)))
         };
         let may_be_plain = || match node.options().clients.plain {
             PlainClients::None => false,
             PlainClients::Loopback => address.is_some_and(|from| from.ip().to_canonical().is_loopback()) && is_listed(),
+            PlainClients::Listed => is_listed(),
             PlainClients::All => true,
         };
         match connection.and_then(ConnectionInfo::speaker) {
             Some(Speaker::Secure { identity, has_certificate }) => {
                 Self::Secure { identity, has_certificate: *has_certificate }
             }
-            Some(Speaker::Peer(identity)) => Self::Peer(identity),
+            Some(Speaker::Peer { identity, .. }) => Self::Peer(identity),
             _ if may_be_plain() => Self::PlainClient,
             Some(Speaker::Plain) => Self::PlainRefused,
             None => Self::Unprotected,

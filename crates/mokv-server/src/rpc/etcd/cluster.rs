@@ -1,7 +1,10 @@
 //! Implements etcd's membership service, `etcdserverpb.Cluster`.
+//!
+//! Under etcd's flags, the leader applies etcd's rules. Otherwise each call becomes one of mökv's own changes.
 
 use std::fmt::Display;
 
+use itertools::Itertools;
 use mokv_proto::cluster::{Member as OurMember, Role};
 use mokv_proto::etcd::etcdserverpb::cluster_server::Cluster;
 use mokv_proto::etcd::etcdserverpb::{
@@ -9,15 +12,26 @@ use mokv_proto::etcd::etcdserverpb::{
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
     ResponseHeader,
 };
+use mokv_proto::internal::etcd_change::Kind;
+use rand::RngExt;
 use tonic::{Code, Request, Response, Status};
 
 use super::{Etcd, error};
 use crate::node::PlainClients;
+use crate::raft;
 use crate::rpc::cluster::check_address;
 use crate::types::error::RequestError;
+use crate::types::url::Url;
+
+/// Maximum number of peer URLs of one member.
+const URLS_MAX: usize = 64;
 
 impl Etcd {
     fn members(&self) -> Vec<Member> {
+        let members = self.node.raft().membership();
+        if self.node.membership().has_etcd_rules(&members) {
+            return members.members.iter().map(labelled).sorted_by_key(|member| member.id).collect();
+        }
         self.node.membership().members_and_expected().into_iter().map(|member| self.member(member)).collect()
     }
 
@@ -31,7 +45,8 @@ impl Etcd {
         let peer_url = match options.etcd_peer_port {
             None => url(peer_addr),
             Some(own_port) => {
-                let scheme = if options.requires_tls && !options.is_standalone { "https" } else { "http" };
+                let has_peer_tls = options.etcd.as_ref().map_or(options.requires_tls, |etcd| etcd.has_peer_certificate);
+                let scheme = if has_peer_tls && !options.is_standalone { "https" } else { "http" };
                 let port = self.gossip_port_of(member.node_id).unwrap_or(own_port);
                 format!("{scheme}://{}", with_port(peer_addr, port))
             }
@@ -72,6 +87,25 @@ impl Etcd {
     }
 }
 
+/// Converts a member of a cluster under etcd's flags.
+fn labelled(member: &raft::Member) -> Member {
+    let clients = member.info.etcd.as_ref().and_then(|label| label.clients.as_ref());
+    Member {
+        id: member.member_id(),
+        name: member.info.name.clone(),
+        peer_ur_ls: member.info.peer_urls().to_vec(),
+        client_ur_ls: clients.map(|clients| clients.urls.clone()).unwrap_or_default(),
+        is_learner: member.is_etcd_learner(),
+    }
+}
+
+/// Checks the peer URLs of a request, and returns them sorted.
+fn peer_urls(given: &[String]) -> Result<Vec<String>, Status> {
+    let parse = |url: &String| address_of(url.trim()).and_then(|_| url.trim().parse().ok());
+    let urls: Option<Vec<Url>> = given.iter().map(parse).collect();
+    urls.filter(|urls| (1..=URLS_MAX).contains(&urls.len())).map(|urls| Url::sorted(&urls)).ok_or_else(invalid_urls)
+}
+
 /// Replaces the port of a `host:port` address.
 fn with_port(address: &str, port: impl Display) -> String {
     format!("{}:{port}", address.rsplit_once(':').map_or(address, |(host, _)| host))
@@ -102,16 +136,27 @@ impl Cluster for Etcd {
         if request.get_ref().linearizable {
             self.gate(&request).latest_members().await?;
         }
+        self.await_labels().await;
         Ok(Response::new(MemberListResponse { header: self.member_header(), members: self.members() }))
     }
 
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
         let deadline = self.gate(&request).deadline();
         let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
+        self.node.check_takes_peers().map_err(failed)?;
+        if self.await_labels().await {
+            let (id, peer_ur_ls) = (self.node.tasks().rng().random_range(1..=u64::MAX), peer_urls(&peer_ur_ls)?);
+            let kind = if is_learner { Kind::AddLearner } else { Kind::Add };
+            self.change_member(kind, id, peer_ur_ls.clone(), deadline).await?;
+            let member = Some(Member { id, peer_ur_ls, is_learner, ..Member::default() });
+            // etcdctl builds the new member's flags from this list, so it must be complete even if this node is behind.
+            let members = self.members().into_iter().chain(member.clone()).sorted_by_key(|member| member.id);
+            let members = members.dedup_by(|one, other| one.id == other.id).collect();
+            return Ok(Response::new(MemberAddResponse { header: self.member_header(), member, members }));
+        }
         let url = peer_ur_ls.first().ok_or_else(invalid_urls)?;
         // Also accept an address without a scheme, for compatibility with release `52e01bc`.
         let address = self.rpc_addr_of(address_of(url).unwrap_or(url));
-        self.node.check_takes_peers().map_err(failed)?;
         let membership = self.node.membership();
         let is_taken = |members: Vec<OurMember>| members.iter().any(|member| member.rpc_addr == address);
         let taken = || error::refused("Peer URLs already exists");
@@ -139,8 +184,14 @@ impl Cluster for Etcd {
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
         let deadline = self.gate(&request).deadline();
-        let member = request.into_inner().id.to_string();
-        let removed = self.node.membership().remove_member(&member, false, deadline).await;
+        let MemberRemoveRequest { id } = request.into_inner();
+        if self.await_labels().await {
+            let header = self.member_header();
+            self.change_member(Kind::Remove, id, Vec::new(), deadline).await?;
+            let members = self.members().into_iter().filter(|member| member.id != id).collect();
+            return Ok(Response::new(MemberRemoveResponse { header, members }));
+        }
+        let removed = self.node.membership().remove_member(&id.to_string(), false, deadline).await;
         removed.map_err(|failure| match failure {
             RequestError::Refused(_) if self.members().len() == 1 => {
                 error::refused("re-configuration failed due to not enough started members")
@@ -157,6 +208,10 @@ impl Cluster for Etcd {
     ) -> Result<Response<MemberPromoteResponse>, Status> {
         let deadline = self.gate(&request).deadline();
         let MemberPromoteRequest { id } = request.into_inner();
+        if self.await_labels().await {
+            self.change_member(Kind::Promote, id, Vec::new(), deadline).await?;
+            return Ok(Response::new(MemberPromoteResponse { header: self.member_header(), members: self.members() }));
+        }
         match self.members().into_iter().find(|member| member.id == id) {
             Some(member) if !member.is_learner => return Err(error::refused("can only promote a learner member")),
             Some(member) if member.name.is_empty() => {
@@ -175,8 +230,12 @@ impl Cluster for Etcd {
     ) -> Result<Response<MemberUpdateResponse>, Status> {
         let deadline = self.gate(&request).deadline();
         let MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let address = peer_ur_ls.first().and_then(|url| address_of(url)).ok_or_else(invalid_urls)?;
-        self.node.membership().move_member(id, self.rpc_addr_of(address), deadline).await.map_err(failed)?;
+        if self.await_labels().await {
+            self.change_member(Kind::Update, id, peer_urls(&peer_ur_ls)?, deadline).await?;
+        } else {
+            let address = peer_ur_ls.first().and_then(|url| address_of(url)).ok_or_else(invalid_urls)?;
+            self.node.membership().move_member(id, self.rpc_addr_of(address), deadline).await.map_err(failed)?;
+        }
         Ok(Response::new(MemberUpdateResponse { header: self.member_header(), members: self.members() }))
     }
 }

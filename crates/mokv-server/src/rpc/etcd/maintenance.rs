@@ -1,7 +1,6 @@
 //! Implements etcd's maintenance service, `etcdserverpb.Maintenance`.
 
 use futures_util::stream::BoxStream;
-use mokv_proto::cluster::Role;
 use mokv_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use mokv_proto::etcd::etcdserverpb::downgrade_request::DowngradeAction;
 use mokv_proto::etcd::etcdserverpb::maintenance_server::Maintenance;
@@ -26,14 +25,14 @@ impl Maintenance for Etcd {
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let status = self.node.status();
-        let own = self.node.membership().members().into_iter().find(|member| member.node_id == status.node_id);
+        let own = self.node.raft().members().into_iter().find(|member| member.node_id == status.node_id);
         // Report at least 1 byte, because some tools divide by the database size.
         let bytes = status.memory_bytes.max(1).cast_signed();
         let release = Release::of(&self.node);
         // Report no leader when there is no quorum, even if this node still believes that it is the leader.
         let leader = match status.readiness {
             Readiness::NoLeader(_) => 0,
-            _ => status.leader_id.unwrap_or(0),
+            _ => status.leader_id.map_or(0, |leader| self.member_id(leader)),
         };
         let mut errors = match status.readiness {
             Readiness::Ready => Vec::new(),
@@ -41,7 +40,9 @@ impl Maintenance for Etcd {
             Readiness::NotReady(reason) | Readiness::Behind(reason) => vec![reason],
         };
         // Use etcd's exact format for the NOSPACE alarm.
-        errors.extend(self.node.no_space().map(|_| format!("memberID:{} alarm:NOSPACE ", status.node_id)));
+        errors.extend(
+            self.node.no_space().map(|_| format!("memberID:{} alarm:NOSPACE ", self.member_id(status.node_id))),
+        );
         Ok(Response::new(StatusResponse {
             header: Some(self.header(status.revision)),
             version: release.server.into(),
@@ -54,7 +55,7 @@ impl Maintenance for Etcd {
             raft_term: status.term,
             raft_applied_index: status.applied_index,
             errors,
-            is_learner: own.is_some_and(|own| own.role() != Role::Voter),
+            is_learner: own.is_some_and(|own| own.is_etcd_learner()),
             storage_version: release.cluster.into(),
         }))
     }
@@ -65,7 +66,7 @@ impl Maintenance for Etcd {
         if request.get_ref().action() != AlarmAction::Get {
             self.gate(&request).require(|| Needs::role(ROOT))?;
         }
-        let full = self.node.full_members().await.into_iter();
+        let full = self.node.full_members().await.into_iter().map(|node_id| self.member_id(node_id));
         let alarms = full.map(|member_id| AlarmMember { member_id, alarm: AlarmType::Nospace.into() });
         Ok(Response::new(AlarmResponse { header: self.present_header(), alarms: alarms.collect() }))
     }
@@ -106,11 +107,11 @@ impl Maintenance for Etcd {
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {
         let gate = self.gate(&request);
         gate.latest_members().await?;
-        let (id, members) = (request.into_inner().target_id, self.node.membership().members());
-        if !members.iter().any(|member| member.node_id == id && member.role() == Role::Voter) {
+        let (id, members) = (request.into_inner().target_id, self.node.raft().members());
+        let Some(voter) = members.iter().find(|member| member.member_id() == id && member.is_voter) else {
             return Err(error::refused("bad leader transferee"));
-        }
-        self.node.membership().transfer_leader(&id.to_string(), gate.deadline()).await?;
+        };
+        self.node.membership().transfer_leader(&voter.node_id.to_string(), gate.deadline()).await?;
         Ok(Response::new(MoveLeaderResponse { header: self.present_header() }))
     }
 

@@ -11,6 +11,7 @@ mod large_txn;
 mod lease;
 mod lock;
 mod maintenance;
+mod member_change;
 mod past;
 mod queue;
 mod range;
@@ -70,7 +71,8 @@ pub(super) struct Etcd {
 #[derive(Default)]
 struct Known {
     is_ready: AtomicBool,
-    cluster_id: OnceLock<u64>,
+    /// The cluster's ID and this member's ID.
+    ids: OnceLock<(u64, u64)>,
 }
 
 impl Etcd {
@@ -97,19 +99,30 @@ impl Etcd {
 
     /// Builds an etcd response header with the cluster ID, member ID, Raft term and the given revision.
     fn header(&self, revision: u64) -> ResponseHeader {
-        let cluster_id = match self.known.cluster_id.get() {
-            Some(id) => *id,
-            None => match &self.node.data_dir().identity().cluster_id {
-                Some(id) => *self.known.cluster_id.get_or_init(|| xxh3_64(id.as_bytes()).max(1)),
-                None => 0,
-            },
-        };
-        ResponseHeader {
-            cluster_id,
-            member_id: self.node.node_id(),
-            revision: revision.cast_signed(),
-            raft_term: self.node.raft().term(),
+        let (cluster_id, member_id) = self.ids();
+        ResponseHeader { cluster_id, member_id, revision: revision.cast_signed(), raft_term: self.node.raft().term() }
+    }
+
+    /// Returns the cluster's ID, or 0 before the node has a cluster, and this member's ID.
+    fn ids(&self) -> (u64, u64) {
+        if let Some(ids) = self.known.ids.get() {
+            return *ids;
         }
+        let node_id = self.node.node_id();
+        let Some(cluster_id) = self.node.data_dir().identity().cluster_id else { return (0, node_id) };
+        let hashed = xxh3_64(cluster_id.as_bytes()).max(1);
+        let ids = match self.node.membership().etcd_mode().map(|_| self.node.raft().label_of(node_id)) {
+            Some(Some(label)) => (if label.cluster_id == 0 { hashed } else { label.cluster_id }, label.member_id),
+            // The label is still to come.
+            Some(None) => return (hashed, node_id),
+            None => (hashed, node_id),
+        };
+        *self.known.ids.get_or_init(|| ids)
+    }
+
+    /// Returns the ID that etcd's tools see for the node `node_id`.
+    fn member_id(&self, node_id: u64) -> u64 {
+        self.node.raft().label_of(node_id).map_or(node_id, |label| label.member_id)
     }
 
     /// Builds a response header with this node's current revision.

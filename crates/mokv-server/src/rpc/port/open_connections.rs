@@ -72,8 +72,12 @@ impl Drop for OpenConnection {
 pub(in crate::rpc) enum Speaker {
     /// A TLS client, identified by its certificate.
     Secure { identity: Identity, has_certificate: bool },
-    /// A caller that asked for the TLS name that only nodes use.
-    Peer(Identity),
+    /// A caller on the peer port, or one that asked for the TLS name that only nodes use.
+    Peer {
+        identity: Identity,
+        /// Whether the certificate is a node's, except that it names none of the peer hosts.
+        is_unlisted: bool,
+    },
     /// A plaintext client on a server that requires TLS. Its requests are untrusted, because they could be intercepted
     /// or forged.
     Plain,

@@ -17,7 +17,7 @@ use super::open_connections::{ConnectionInfo, Speaker};
 use crate::environment::runtime::WallClock;
 
 /// The first byte that a TLS client sends: the record type of a handshake message.
-const HANDSHAKE: u8 = 0x16;
+pub(crate) const HANDSHAKE: u8 = 0x16;
 
 /// TLS configuration for a node's gRPC port. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -28,13 +28,20 @@ pub struct Tls {
     /// Whether plaintext connections are accepted in addition to TLS connections.
     takes_plain: bool,
     plain: Arc<AtomicUsize>,
+    /// Whether every caller gets the certificate for nodes, whatever name it asks for.
+    is_for_peer_port: bool,
 }
 
 impl Tls {
     /// Creates a configuration from the server's certificates. If `takes_plain` is true, plaintext connections are also
     /// accepted.
     pub fn new(server: Arc<ServerTls>, takes_plain: bool) -> Self {
-        Self { server, of_nodes: None, takes_plain, plain: Arc::default() }
+        Self { server, of_nodes: None, takes_plain, plain: Arc::default(), is_for_peer_port: false }
+    }
+
+    /// Returns the configuration of a port that serves only nodes.
+    pub(in crate::rpc) fn for_peer_port(self) -> Self {
+        Self { is_for_peer_port: true, ..self }
     }
 
     /// Uses separate certificates for calls between nodes, if `of_nodes` is set.
@@ -151,6 +158,11 @@ impl<I> Secure<I> {
         }
     }
 
+    fn could_be_node(&self) -> bool {
+        let now = UnixTime::since_unix_epoch(WallClock::System.now());
+        self.tls.of_nodes().could_be_node(&self.stream, now) && !self.tls.server.has_revoked(&self.stream)
+    }
+
     fn has_certificate(&self) -> bool {
         self.tls.server.has_certificate(&self.stream)
     }
@@ -194,6 +206,12 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
                     };
                     let begun = Begun { first, io };
                     self.state = match first {
+                        Some(HANDSHAKE) if tls.is_for_peer_port => State::Handshake {
+                            accepting: Box::new(tls.of_nodes().accept(begun)),
+                            tls,
+                            is_for_nodes: true,
+                            info,
+                        },
                         Some(HANDSHAKE) if tls.of_nodes.is_some() => {
                             State::Hello(Box::new(Hello::new(begun)), tls, info)
                         }
@@ -229,7 +247,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
                     let identity = secure.identify();
                     secure.is_anonymous = matches!(identity, Identity::Anonymous(_));
                     info.identify(match secure.is_for_nodes {
-                        true => Speaker::Peer(identity),
+                        true => Speaker::Peer { identity, is_unlisted: secure.is_anonymous && secure.could_be_node() },
                         false => Speaker::Secure { identity, has_certificate: secure.has_certificate() },
                     });
                     self.state = State::Secure(Box::new(secure));

@@ -17,6 +17,7 @@ use tonic::codegen::http::{Response, StatusCode, Uri};
 
 use super::problem::Problem;
 use crate::node::Node;
+use crate::types::url::host_of;
 
 /// Domain suffixes used on private networks. An outside attacker cannot register names under them.
 const PRIVATE: [&str; 8] = [".localhost", ".svc", ".local", ".internal", ".lan", ".home.arpa", ".test", ".intranet"];
@@ -85,7 +86,9 @@ impl Origins {
             let members = node.membership().members();
             members.iter().any(|member| member.rpc_addr.rsplit_once(':').is_some_and(|(name, _)| name == host))
         };
-        is_private(host) || is_listed() || is_member()
+        let advertised = node.options().etcd.iter().flat_map(|etcd| &etcd.clients.urls);
+        let is_advertised = || advertised.filter_map(|url| host_of(url)).any(|own| own == host);
+        is_private(host) || is_listed() || is_member() || is_advertised()
     }
 }
 

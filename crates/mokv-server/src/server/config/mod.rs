@@ -16,7 +16,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use etcd::EtcdFlags;
+pub use etcd::{EtcdFlags, EtcdMember};
 pub use layer::Layer;
 pub use memory::MemoryPlan;
 pub use security::{PeerTlsConfig, TlsConfig};
@@ -126,7 +126,7 @@ pub struct Config {
     pub peer_tls: Option<PeerTlsConfig>,
     /// What the node asks of its clients' connections.
     pub clients: ClientPolicy,
-    /// The only listen addresses that serve loopback clients without TLS. If it is empty, all do.
+    /// The only listen addresses that serve clients without TLS. If it is empty, `clients` applies to all.
     pub plain_listen: Vec<SocketAddr>,
     /// Whether the node refuses to have peers.
     pub standalone: bool,
@@ -134,6 +134,8 @@ pub struct Config {
     pub etcd_metrics: bool,
     /// Whether the etcd API uses gossip addresses as peer URLs.
     pub etcd_peer_urls: bool,
+    /// Set if the node runs under etcd's flags.
+    pub etcd: Option<EtcdMember>,
     /// Whether the metrics port uses TLS.
     pub metrics_tls: bool,
     /// Whether a new cluster starts with permissions enabled.
@@ -316,7 +318,7 @@ impl Config {
         let security = Security::read(&settings)?;
         let warnings = layers.iter().flat_map(Layer::warnings).cloned();
         let warnings = warnings.chain(memory_warning(&memory, memory_budget)).chain(security.warning()).collect();
-        let config = Self {
+        let mut config = Self {
             data_dir: data_dir(&settings, host, &node_name)?,
             node_name,
             has_default_name,
@@ -353,6 +355,7 @@ impl Config {
             standalone: security.standalone,
             etcd_metrics: settings.required("etcd-metrics", parse_bool)?,
             etcd_peer_urls: settings.required("etcd-peer-urls", parse_bool)?,
+            etcd: settings.optional("etcd-flags", str::parse)?,
             log_level: settings.required("log-level", |text| Ok(text.to_owned()))?,
             memory,
             has_default_history: settings.optional("history-size", units::parse_size)?.is_none(),
@@ -385,6 +388,7 @@ impl Config {
             warnings,
         };
         config.check(&settings)?;
+        config.warnings.extend(etcd::warnings(&config, layers));
         Ok(config)
     }
 
@@ -452,6 +456,12 @@ impl Config {
                           cluster needs TLS between its nodes: set tls-dir or the tls-peer- settings";
             let setting = if self.retry_join.is_empty() { "bootstrap-expect" } else { "retry-join" };
             return Err(settings.invalid(setting, reason.into()));
+        }
+        let lacks_peer_tls = |etcd: &EtcdMember| {
+            !etcd.options(self).has_peer_certificate && etcd.peer_listeners(self).iter().any(|url| url.is_tls)
+        };
+        if self.etcd.as_ref().is_some_and(lacks_peer_tls) {
+            return Err(settings.invalid("etcd-flags", "an https peer URL needs the tls-peer- settings".into()));
         }
         if settings.get("rpc-listen").is_none() && self.rpc_port == self.gossip_port {
             return Err(settings.invalid("rpc-port", format!("port {} is already used by bind-addr", self.rpc_port)));

@@ -45,13 +45,18 @@ pub(super) struct Security {
     pub(super) standalone: bool,
     pub(super) auth: bool,
     pub(super) metrics_tls: bool,
+    /// Whether all clients are served without TLS only because etcd's client URLs use `http`.
+    is_plain_by_scheme: bool,
 }
 
 impl Security {
     pub(super) fn read(settings: &Layers<'_>) -> Result<Self, ConfigError> {
-        let (plain, plain_listen) = settings.required("plain-clients", plain_clients)?;
-        let clients = clients(settings, plain)?;
+        let has_peer_port = settings.get("etcd-flags").is_some();
+        let (plain, plain_listen) = settings.required("plain-clients", |text| plain_clients(text, has_peer_port))?;
         let tls = tls(settings)?;
+        // With a port of their own for the nodes, clients without TLS cannot act as nodes, and may therefore log in.
+        let is_plain_by_scheme = has_peer_port && tls.files.is_empty() && plain == PlainClients::None;
+        let clients = clients(settings, if is_plain_by_scheme { PlainClients::All } else { plain })?;
         let peer_tls = peer_tls(settings, &tls)?;
         let has_no_ca = tls.files.dir.is_none() && tls.files.ca.is_none();
         // Without a CA, no other node could be verified.
@@ -59,7 +64,8 @@ impl Security {
         let is_open = clients.plain == PlainClients::All || clients.certificate == ClientCert::Optional;
         let security = Self {
             tls: Some(tls).filter(|tls| !tls.files.is_empty()),
-            standalone: settings.required("standalone", parse_bool)? || (has_no_node_ca && is_open),
+            standalone: settings.required("standalone", parse_bool)? || (has_no_node_ca && is_open && !has_peer_port),
+            is_plain_by_scheme,
             auth: settings.required("auth", parse_bool)?,
             metrics_tls: settings.required("metrics-tls", parse_bool)?,
             peer_tls,
@@ -87,7 +93,11 @@ impl Security {
                  tls-client-cert to optional",
             ),
             (!has_tls && clients.certificate != ClientCert::OrPassword, "tls-client-cert", no_tls),
-            (!has_tls && clients.plain == PlainClients::Loopback, "plain-clients", no_tls),
+            (
+                !has_tls && matches!(clients.plain, PlainClients::Loopback | PlainClients::Listed),
+                "plain-clients",
+                no_tls,
+            ),
             (!has_tls && self.metrics_tls, "metrics-tls", no_tls),
             (
                 is_plain && clients.certificate == ClientCert::Require,
@@ -127,19 +137,22 @@ impl Security {
 
     pub(super) fn warning(&self) -> Option<String> {
         let warning = "plain-clients is all, so anyone who can read the network traffic can read passwords and data";
-        (self.clients.plain == PlainClients::All).then(|| warning.to_owned())
+        (self.clients.plain == PlainClients::All && !self.is_plain_by_scheme).then(|| warning.to_owned())
     }
 }
 
-/// Parses `plain-clients`. Also returns the listen addresses that it names.
-fn plain_clients(text: &str) -> Result<(PlainClients, Vec<SocketAddr>), String> {
-    let invalid =
-        || format!("{text:?} is not valid: expected none, loopback, all, or loopback addresses with their ports");
-    let loopback = |item: &str| {
+/// Parses `plain-clients`. Also returns the listen addresses that it names. They must be loopback addresses, except
+/// under etcd's flags.
+fn plain_clients(text: &str, has_etcd_flags: bool) -> Result<(PlainClients, Vec<SocketAddr>), String> {
+    let invalid = || match has_etcd_flags {
+        true => format!("{text:?} is not valid: beside https, a listener without TLS needs an IP address and a port"),
+        false => format!("{text:?} is not valid: expected none, loopback, all, or loopback addresses with their ports"),
+    };
+    let addresses_of = |item: &str| {
         let HostPort { host, port } = item.parse().ok()?;
         let hosts = match &*host {
             "localhost" => vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
-            _ => vec![host.parse().ok().filter(IpAddr::is_loopback)?],
+            _ => vec![host.parse().ok().filter(|host: &IpAddr| host.is_loopback() || has_etcd_flags)?],
         };
         Some(hosts.into_iter().map(move |host| SocketAddr::new(host, port)))
     };
@@ -148,9 +161,11 @@ fn plain_clients(text: &str) -> Result<(PlainClients, Vec<SocketAddr>), String> 
         "loopback" => Ok((PlainClients::Loopback, Vec::new())),
         "all" => Ok((PlainClients::All, Vec::new())),
         _ => {
-            let listed: Option<Vec<_>> = split_list(text).map(loopback).collect();
+            let listed: Option<Vec<_>> = split_list(text).map(addresses_of).collect();
             let listed = listed.filter(|listed| !listed.is_empty()).ok_or_else(invalid)?;
-            Ok((PlainClients::Loopback, listed.into_iter().flatten().collect()))
+            let listed: Vec<SocketAddr> = listed.into_iter().flatten().collect();
+            let is_loopback = listed.iter().all(|address| address.ip().is_loopback());
+            Ok((if is_loopback { PlainClients::Loopback } else { PlainClients::Listed }, listed))
         }
     }
 }

@@ -490,10 +490,16 @@ pub const SETTINGS: &[Setting] = &[
         "etcd-peer-urls",
         "BOOL",
         Some("false"),
-        "Use gossip addresses as the peer URLs in etcd's member calls, and warn if a firewall lets only etcd's \
-         traffic through",
+        "Use gossip addresses as the peer URLs in etcd's member calls",
     )
     .switch(),
+    value(
+        "etcd-flags",
+        "FLAGS",
+        None,
+        "etcd's flags for URLs and membership, as `mokv etcd --print` shows them. With them, Raft runs on the peer URLs, \
+         and the node does not gossip",
+    ),
     value("ui", "BOOL", Some("true"), "Serve the web console at /ui/ on rpc-port").switch(),
     value(
         "http-origins",

@@ -142,7 +142,7 @@ where
         _ => {}
     }
     let method = ["/v3/", "/v3beta/"].iter().find_map(|version| METHODS.get(path.strip_prefix(version)?));
-    let Some(method) = method else {
+    let Some(method) = method.filter(|_| node.options().has_gateway) else {
         return page(StatusCode::NOT_FOUND, &json!({ "error": "Not Found", "message": "Not Found", "code": 5 }));
     };
     if request.method() != Method::POST {

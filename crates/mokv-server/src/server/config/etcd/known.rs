@@ -11,7 +11,8 @@ const TRANSLATED: &str = "\
     initial-advertise-peer-urls initial-cluster initial-cluster-state listen-metrics-urls cert-file key-file \
     trusted-ca-file client-cert-auth client-crl-file peer-cert-file peer-key-file peer-trusted-ca-file \
     peer-client-cert-auth peer-crl-file quota-backend-bytes heartbeat-interval election-timeout max-txn-ops \
-    max-request-bytes log-level debug cors config-file version print allow-none-authentication";
+    max-request-bytes log-level debug cors config-file version print allow-none-authentication initial-cluster-token \
+    max-learners strict-reconfig-check enable-grpc-gateway";
 
 /// The flags that take no separate value.
 const SWITCHES: &str = "\
@@ -21,12 +22,11 @@ const SWITCHES: &str = "\
     peer-skip-client-san-verification discovery-insecure-transport discovery-insecure-skip-tls-verify";
 
 /// Groups of flags that can be ignored, each with the reason.
-const IGNORED: [(&str, &str); 8] = [
+const IGNORED: [(&str, &str); 7] = [
     (
         "auto-compaction-mode auto-compaction-retention",
         "mökv keeps five minutes of history, or more if it is small: set MOKV_HISTORY_SIZE to change that",
     ),
-    ("initial-cluster-token", "every new cluster gets a random ID"),
     ("enable-v2", "etcd's v2 API is not served"),
     ("wal-dir", "the log is kept in the data directory"),
     ("log-outputs log-output log-format logger log-package-levels", "mökv logs to standard error, in its own format"),
@@ -36,9 +36,9 @@ const IGNORED: [(&str, &str); 8] = [
         "snapshot-count snapshot-catchup-entries max-snapshots max-wals backend-batch-interval backend-batch-limit \
          backend-bbolt-freelist-type bootstrap-defrag-threshold-megabytes compaction-batch-limit \
          compaction-sleep-interval compact-hash-check-time corrupt-check-time downgrade-check-time memory-mlock \
-         unsafe-no-fsync initial-election-tick-advance pre-vote strict-reconfig-check max-learners \
+         unsafe-no-fsync initial-election-tick-advance pre-vote \
          max-concurrent-streams grpc-keepalive-min-time grpc-keepalive-interval grpc-keepalive-timeout \
-         raft-read-timeout raft-write-timeout socket-reuse-port socket-reuse-address enable-pprof enable-grpc-gateway \
+         raft-read-timeout raft-write-timeout socket-reuse-port socket-reuse-address enable-pprof \
          metrics enable-log-rotation log-rotation-config-json enable-distributed-tracing distributed-tracing-address \
          distributed-tracing-service-name distributed-tracing-instance-id distributed-tracing-sampling-rate \
          feature-gates v2-deprecation watch-progress-notify-interval warning-apply-duration \

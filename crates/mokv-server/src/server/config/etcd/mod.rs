@@ -1,68 +1,69 @@
 //! Translates etcd's flags into mökv's settings, for `mokv etcd`.
 //!
-//! The client URL's port carries clients and Raft. The peer URL's port carries gossip, over TCP and UDP.
+//! As in etcd, the client URLs carry clients, and the peer URLs carry Raft.
 
 mod flags;
 mod known;
+mod member;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::net::IpAddr;
 
 pub use self::flags::EtcdFlags;
-use super::layer::{Value, split_list};
-use super::{ConfigError, Host, Layer, MAX_REQUEST_BYTES_MAX, Setting, TXN_OPERATIONS_MAX, is_wildcard};
+pub use self::member::EtcdMember;
+use super::layer::Value;
+use super::{Config, ConfigError, Host, Layer, MAX_REQUEST_BYTES_MAX, Setting, TXN_OPERATIONS_MAX, is_wildcard};
+use crate::types::initial_cluster::InitialCluster;
 use crate::types::units::HostPort;
+use crate::types::url::Url;
 
 /// etcd's default quota. It applies unless the process has a memory limit, from which a safer quota is derived.
 const QUOTA_BYTES: u64 = 2 << 30;
 
-/// One of etcd's URLs.
-#[derive(Debug, Clone)]
-struct Url {
-    is_tls: bool,
-    address: HostPort,
+/// The settings that need gossip.
+const GOSSIP_SETTINGS: [&str; 10] = [
+    "bind-addr",
+    "advertise-gossip-addr",
+    "retry-join",
+    "encrypt-key",
+    "encrypt-key-file",
+    "remove-failed-after",
+    "rejoin-after-leave",
+    "max-voters",
+    "zone",
+    "leader-zone",
+];
+
+/// Returns the warnings for a node under etcd's flags.
+pub(super) fn warnings(config: &Config, layers: &[Layer]) -> Vec<String> {
+    let Some(member) = &config.etcd else { return Vec::new() };
+    // The layer of etcd's flags has gossip settings too, for an upgrade.
+    let of_operator = layers.iter().filter(|layer| layer.get("etcd-flags").is_none());
+    let given = of_operator.flat_map(|layer| GOSSIP_SETTINGS.iter().filter_map(|name| layer.get(name)));
+    let unused = given.map(|Value { place, .. }| {
+        format!("{place} needs gossip, which etcd's flags use only during an upgrade: remove it once all members run this release")
+    });
+    let open = member.peer_listeners(config).into_iter().filter(|url| !url.is_tls && url.address.host != "localhost");
+    let open = open.map(|url| {
+        format!("the peer URL {url} has no TLS, so it must be private: any program that reaches it can act as a member, without a password")
+    });
+    unused.chain(open).collect()
 }
 
-impl Url {
-    fn parse(text: &str) -> Result<Self, String> {
-        match text.split_once("://") {
-            Some((scheme @ ("http" | "https"), address)) => {
-                Ok(Self { is_tls: scheme == "https", address: address.trim_end_matches('/').parse()? })
-            }
-            _ => Err(format!("{text:?} is not supported: expected http://HOST:PORT or https://HOST:PORT")),
-        }
-    }
-
-    fn local(port: u16) -> Self {
-        Self { is_tls: false, address: HostPort { host: "localhost".into(), port } }
-    }
-
-    fn is_loopback(&self) -> bool {
-        self.address.host == "localhost" || self.address.host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
-    }
-
-    fn is_wildcard(&self) -> bool {
-        is_wildcard(&self.address.host)
-    }
+fn local_url(port: u16) -> Url {
+    Url { is_tls: false, address: HostPort { host: "localhost".into(), port } }
 }
 
 fn addresses(urls: &[Url]) -> String {
     urls.iter().map(|url| url.address.to_string()).collect::<Vec<_>>().join(",")
 }
 
-/// What the flags say about this member and the others.
-struct Network {
-    /// The URLs to listen on for clients.
-    clients: Vec<Url>,
-    /// This member's advertised peer URL.
-    own: Url,
-    /// The peer URLs of the other members.
-    others: Vec<Url>,
-    /// Whether any peer URL uses https.
-    has_peer_tls: bool,
+/// Returns the peer URLs of all members but `name`.
+fn urls_of_others(cluster: &InitialCluster, name: &str) -> Vec<Url> {
+    let others = cluster.members().iter().filter(|(other, _)| *other != name);
+    others.flat_map(|(_, urls)| urls).filter_map(|url| url.parse().ok()).collect()
 }
 
 /// A translation in progress. Each step takes the flags that it uses, so the rest have no equal setting.
@@ -85,8 +86,9 @@ impl EtcdFlags {
         to.flags
             .retain(|name, value| !value.text.is_empty() && !["print", "version", "config-file"].contains(&&**name));
         let name = to.identity()?;
-        let network = to.network(&name)?;
-        to.security(&network)?;
+        let member = to.member(&name)?;
+        to.security(&member, &name)?;
+        to.set("etcd-flags", member, "");
         to.limits(host)?;
         for setting in ["etcd-metrics", "etcd-peer-urls"] {
             to.set(setting, true, "");
@@ -118,7 +120,11 @@ impl Translation {
     }
 
     fn urls(&mut self, flag: &str) -> Result<Vec<Url>, ConfigError> {
-        Ok(self.parse(flag, |text| split_list(text).map(Url::parse).collect())?.unwrap_or_default())
+        Ok(self.parse(flag, Url::parse_list)?.unwrap_or_default())
+    }
+
+    fn urls_or(&mut self, flag: &str, default: Vec<Url>) -> Result<Vec<Url>, ConfigError> {
+        Ok(Some(self.urls(flag)?).filter(|urls| !urls.is_empty()).unwrap_or(default))
     }
 
     fn place(&self, flag: &str) -> String {
@@ -158,77 +164,80 @@ impl Translation {
         Ok(name)
     }
 
-    fn network(&mut self, name: &str) -> Result<Network, ConfigError> {
-        let listen = self.urls("listen-peer-urls")?;
-        let bound =
-            listen.iter().find(|url| !url.is_loopback()).or(listen.first()).cloned().unwrap_or(Url::local(2380));
+    /// Reads the URLs and the rules of the membership.
+    fn member(&mut self, name: &str) -> Result<EtcdMember, ConfigError> {
+        let listen_peer_urls = self.urls_or("listen-peer-urls", vec![local_url(2380)])?;
+        // Gossip runs here during an upgrade, and a Redis port uses the same host.
+        let bound = listen_peer_urls.iter().find(|url| !url.is_loopback()).unwrap_or(&listen_peer_urls[0]);
         self.set("bind-addr", &bound.address, "listen-peer-urls");
-        if listen.len() > 1 {
-            self.layer.warn(format!("{}: gossip listens only on {}", self.place("listen-peer-urls"), bound.address));
-        }
-        let (listed, others) = self.members(name)?;
-        let mut own = self.urls("initial-advertise-peer-urls")?.into_iter().next().or(listed).unwrap_or(bound);
-        if own.is_wildcard() && others.is_empty() {
-            own.address.host = "localhost".into();
-        }
-        self.set("advertise-gossip-addr", &own.address, "initial-advertise-peer-urls");
-
-        let mut clients = self.urls("listen-client-urls")?;
-        clients.extend(clients.is_empty().then(|| Url::local(2379)));
-        clients.extend(self.urls("listen-client-http-urls")?);
-        self.set("rpc-listen", addresses(&clients), "listen-client-urls");
+        let (initial_cluster, peer_urls) = self.cluster(name, bound)?;
+        let others = urls_of_others(&initial_cluster, name);
+        self.set("advertise-gossip-addr", &peer_urls[0].address, "initial-advertise-peer-urls");
+        self.set("retry-join", addresses(&others), "initial-cluster");
         let has_remote_peers = others.iter().any(|other| !other.is_loopback());
-        if has_remote_peers && clients.iter().all(Url::is_loopback) {
-            let reason =
-                "the client URL also carries Raft, so it must have an address that the other members can reach";
-            return Err(self.invalid("listen-client-urls", reason));
-        }
-        let advertised = self.urls("advertise-client-urls")?;
-        let is_reachable = |url: &&Url| !(url.is_wildcard() || has_remote_peers && url.is_loopback());
-        let address = advertised.iter().chain(&clients).find(is_reachable).map_or_else(
-            || HostPort { host: own.address.host.clone(), port: clients[0].address.port },
-            |url| url.address.clone(),
-        );
-        self.set("advertise-addr", &address, "advertise-client-urls");
-        if !others.is_empty() {
-            let peer = &own.address;
-            self.layer.warn(format!(
-                "unlike with etcd, the other members must reach {address} over TCP for Raft, and {peer} over TCP and UDP \
-                 for gossip"
-            ));
-        }
-        let has_peer_tls = listen.iter().chain(&others).chain([&own]).any(|url| url.is_tls);
-        Ok(Network { clients, own, others, has_peer_tls })
+        let (listen_client_urls, client_urls) = self.clients(&peer_urls[0], has_remote_peers)?;
+        let max_learners = self.number("max-learners")?.or(self.number("experimental-max-learners")?);
+        Ok(EtcdMember {
+            initial_cluster,
+            listen_peer_urls,
+            peer_urls,
+            listen_client_urls,
+            client_urls,
+            max_learners: max_learners.map_or(1, |max| usize::try_from(max).unwrap_or(usize::MAX)),
+            is_strict: self.take("strict-reconfig-check").is_none_or(|text| !known::is_off(&text)),
+            has_gateway: self.take("enable-grpc-gateway").is_none_or(|text| !known::is_off(&text)),
+        })
     }
 
-    /// Sets how the cluster forms. Returns this member's URL in `--initial-cluster`, and those of the others.
-    fn members(&mut self, name: &str) -> Result<(Option<Url>, Vec<Url>), ConfigError> {
-        let member = |entry: &str| match entry.split_once('=') {
-            Some((name, url)) => Ok((name.to_owned(), Url::parse(url)?)),
-            None => Err(format!("{entry:?} is not valid: expected NAME=URL")),
-        };
+    /// Sets how the cluster forms. Returns its initial members, and this member's advertised peer URLs.
+    fn cluster(&mut self, name: &str, bound: &Url) -> Result<(InitialCluster, Vec<Url>), ConfigError> {
         // etcd treats its own default as unset, whatever the member's name is.
         self.flags.retain(|flag, value| flag != "initial-cluster" || value.text != "default=http://localhost:2380");
-        let members: Vec<_> =
-            self.parse("initial-cluster", |text| split_list(text).map(member).collect())?.unwrap_or_default();
-        let names: BTreeSet<&String> = members.iter().map(|(name, _)| name).collect();
-        let (own, others): (Vec<_>, Vec<_>) = members.iter().partition(|(member, _)| member == name);
-        if own.is_empty() && !others.is_empty() {
-            return Err(self.invalid("initial-cluster", &format!("no member is named {name:?}: check --name")));
+        let token = self.take("initial-cluster-token").unwrap_or_else(|| InitialCluster::DEFAULT_TOKEN.into());
+        let listed = self.parse("initial-cluster", |list| InitialCluster::parse(list, &token))?;
+        let listed = listed.filter(|cluster| !cluster.members().is_empty());
+        let default = match listed.as_ref().map(|cluster| cluster.members().get(name)) {
+            Some(Some(urls)) => urls.iter().filter_map(|url| url.parse().ok()).collect(),
+            Some(None) => {
+                return Err(self.invalid("initial-cluster", &format!("no member is named {name:?}: check --name")));
+            }
+            None => vec![bound.clone()],
+        };
+        let mut own = self.urls_or("initial-advertise-peer-urls", default)?;
+        if listed.as_ref().is_none_or(|cluster| cluster.members().len() == 1) {
+            own.iter_mut()
+                .filter(|url| is_wildcard(&url.address.host))
+                .for_each(|url| url.address.host = "localhost".into());
         }
-        let others: Vec<Url> = others.into_iter().map(|(_, url)| url.clone()).collect();
-        self.set("retry-join", addresses(&others), "initial-cluster");
+        let cluster = listed.unwrap_or_else(|| InitialCluster::of_one(name, &own, &token));
         match self.take("initial-cluster-state").as_deref() {
-            None | Some("new") => self.set("bootstrap-expect", names.len().max(1), "initial-cluster"),
+            None | Some("new") => self.set("bootstrap-expect", cluster.members().len(), "initial-cluster"),
             Some("existing") => {}
             Some(_) => return Err(self.invalid("initial-cluster-state", "expected new or existing")),
         }
-        Ok((own.first().map(|(_, url)| url.clone()), others))
+        Ok((cluster, own))
     }
 
-    fn security(&mut self, Network { clients, own, others, has_peer_tls }: &Network) -> Result<(), ConfigError> {
-        let has_tls = clients.iter().any(|url| url.is_tls);
-        let needs_certificate = has_tls && self.client_tls(clients)?;
+    /// Sets where clients connect. Returns the URLs to listen on, and those to advertise.
+    fn clients(&mut self, peer_url: &Url, has_remote_peers: bool) -> Result<(Vec<Url>, Vec<Url>), ConfigError> {
+        let mut listen = self.urls_or("listen-client-urls", vec![local_url(2379)])?;
+        listen.extend(self.urls("listen-client-http-urls")?);
+        self.set("rpc-listen", addresses(&listen), "listen-client-urls");
+        let advertised = self.urls("advertise-client-urls")?;
+        let is_reachable = |url: &&Url| !(is_wildcard(&url.address.host) || has_remote_peers && url.is_loopback());
+        let reachable = advertised.iter().chain(&listen).find(is_reachable).cloned().unwrap_or_else(|| Url {
+            address: HostPort { host: peer_url.address.host.clone(), port: listen[0].address.port },
+            is_tls: listen[0].is_tls,
+        });
+        self.set("advertise-addr", &reachable.address, "advertise-client-urls");
+        Ok((listen, if advertised.is_empty() { vec![reachable] } else { advertised }))
+    }
+
+    fn security(&mut self, member: &EtcdMember, name: &str) -> Result<(), ConfigError> {
+        let has_tls = member.listen_client_urls.iter().any(|url| url.is_tls);
+        let needs_certificate = has_tls && self.client_tls(&member.listen_client_urls)?;
+        let others = urls_of_others(&member.initial_cluster, name);
+        let has_peer_tls = member.listen_peer_urls.iter().chain(&member.peer_urls).chain(&others).any(|url| url.is_tls);
         let peer_files = ["peer-cert-file", "peer-key-file", "peer-trusted-ca-file"];
         if peer_files.iter().all(|flag| self.flags.contains_key(*flag)) {
             self.copy("peer-cert-file", "tls-peer-cert-file");
@@ -237,19 +246,22 @@ impl Translation {
             self.copy("peer-crl-file", "tls-peer-crl-file");
             // Nodes always check each other's certificates.
             self.take("peer-client-cert-auth");
-            let hosts: BTreeSet<&str> = others.iter().chain([own]).map(|url| url.address.host.as_str()).collect();
+            let hosts: BTreeSet<&str> =
+                others.iter().chain(&member.peer_urls).map(|url| url.address.host.as_str()).collect();
             self.set("tls-peer-hosts", Vec::from_iter(hosts).join(","), "initial-cluster");
-        } else if !has_tls && !has_peer_tls {
-            return self.metrics(false);
-        } else if others.is_empty() {
-            self.set("standalone", true, "initial-cluster");
-        } else {
-            let reason = "the members must verify each other, because clients and Raft share a port: set \
-                          --peer-cert-file, --peer-key-file and --peer-trusted-ca-file";
+        } else if has_peer_tls && !others.is_empty() {
+            let reason = "over https, the members must verify each other: set --peer-cert-file, --peer-key-file and \
+                          --peer-trusted-ca-file";
             return Err(self.invalid("initial-cluster", reason));
-        }
-        if !has_tls {
-            self.set("plain-clients", "all", "listen-client-urls");
+        } else if has_peer_tls || (has_tls && others.is_empty() && !self.places.contains_key("listen-peer-urls")) {
+            // Open no unprotected port beside protected ones, unless the flags ask for it.
+            self.set("standalone", true, "initial-cluster");
+        } else if !has_tls {
+            for flag in ["cipher-suites", "tls-min-version"] {
+                if self.take(flag).is_some() {
+                    self.layer.warn(format!("{} is ignored: no URL uses https", self.place(flag)));
+                }
+            }
         }
         self.metrics(needs_certificate)
     }
@@ -260,10 +272,6 @@ impl Translation {
             return Err(self.invalid("listen-client-urls", "https needs --cert-file and --key-file"));
         }
         let plain: Vec<Url> = clients.iter().filter(|url| !url.is_tls).cloned().collect();
-        if !plain.iter().all(Url::is_loopback) {
-            let reason = "beside an https URL, http is served only on loopback: use https for the other addresses";
-            return Err(self.invalid("listen-client-urls", reason));
-        }
         if !plain.is_empty() {
             self.set("plain-clients", addresses(&plain), "listen-client-urls");
         }

@@ -80,17 +80,18 @@ fn what_would_weaken_security_or_split_the_cluster_is_refused() {
     for (words, advice) in [
         (format!("{CLUSTER} {HTTPS} --peer-auto-tls"), "--peer-trusted-ca-file"),
         (format!("{HTTPS} --client-cert-auth"), "--trusted-ca-file"),
-        (format!("{HTTPS} --listen-client-http-urls http://10.0.0.1:2381"), "only on loopback"),
+        (format!("{HTTPS} --listen-client-http-urls http://a:2381"), "needs an IP address"),
         (format!("{HTTPS} --trusted-ca-file a --listen-metrics-urls https://0.0.0.0:2381"), "scrape the client URL"),
         (
             "--name a --initial-cluster a=http://localhost:1,b=http://localhost:2 --listen-peer-urls https://localhost:1".into(),
             "must verify each other",
         ),
         ("--auth-token jwt,ttl=10m".into(), "12 hours"),
-        (CLUSTER.into(), "also carries Raft"),
+        ("--name a --initial-cluster a=http://a:1,b=http://a:1".into(), "give each member its own"),
         ("--name d --initial-cluster a=http://a:2380".into(), "check --name"),
         ("--peer-cert-allowed-cn x".into(), "remove this flag"),
-        ("--tls-min-version=TLS1.3".into(), "TLS 1.2"),
+        (format!("{HTTPS} --tls-min-version=TLS1.3"), "TLS 1.2"),
+(format!("{HTTPS} --cipher-suites TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"), "always offers"),
         ("--discovery-srv example.com".into(), "its own cluster"),
         ("ETCD_ROOT_PASSWORD=x".into(), "auth enable"),
         ("--client-cert-aut".into(), "did you mean `client-cert-auth`"),
@@ -99,4 +100,23 @@ fn what_would_weaken_security_or_split_the_cluster_is_refused() {
         let refusal = config(&words).expect_err(&words);
         assert!(refusal.contains(advice), "{words}: {refusal}");
     }
+}
+
+#[test]
+fn limits_on_tls_are_ignored_without_tls_as_in_the_sample_file_of_etcd() {
+    let yaml = "strict-reconfig-check: false\ntls-min-version: 'TLS1.2'\ncipher-suites: [\n  TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256\n]\n";
+    let config = of_flags(EtcdFlags::from_yaml(yaml, "f").expect("valid")).expect("valid");
+    assert!(!config.etcd.expect("etcd's flags").is_strict);
+}
+
+#[test]
+fn urls_and_the_token_pass_through_the_setting_whole() {
+    let yaml = "name: a\ninitial-cluster-token: 'a b%20'\ninitial-cluster: a=http://[::1]:1,a=http://a:2,b=http://b:3\n\
+                advertise-client-urls: https://shared:443,http://a:4\nlisten-peer-urls: http://0.0.0.0:2\n";
+    let config = of_flags(EtcdFlags::from_yaml(yaml, "f").expect("valid")).expect("valid");
+    let options = config.etcd.as_ref().expect("etcd's flags").options(&config);
+    assert_eq!(options.peer_urls, ["http://[::1]:1", "http://a:2"]);
+    assert_eq!(options.clients.urls, ["http://a:4", "https://shared:443"]);
+    assert_eq!(options.initial_cluster.token(), "a b%20");
+    assert!(config.warnings.iter().any(|warning| warning.contains("must be private")), "{:?}", config.warnings);
 }

@@ -1,0 +1,85 @@
+//! The members that form a new cluster under etcd's flags, and the checks that they all mean the same cluster.
+
+use mokv_proto::internal::EtcdLabel;
+
+use super::core::{BootstrapState, LocalNode, Mode};
+use crate::raft::Members;
+use crate::raft::types::MemberInfo;
+use crate::types::initial_cluster::InitialCluster;
+
+/// The initial members of a cluster.
+#[derive(Debug)]
+pub(super) struct Founders {
+    pub(super) labels: Vec<EtcdLabel>,
+    /// A hash of the token, the members and the restored data. The new cluster's ID begins with it.
+    pub(super) fingerprint: u64,
+    pub(super) is_restored: bool,
+}
+
+impl Founders {
+    /// Returns the members that a restore has stored, or else those of the flags.
+    pub(super) fn of(stored: &Members, flags: &InitialCluster) -> Self {
+        if !stored.awaits_founders() {
+            return Self { labels: flags.labels(), fingerprint: flags.fingerprint(""), is_restored: false };
+        }
+        let labels: Vec<_> = stored.members.iter().filter_map(|member| member.info.etcd.as_deref().cloned()).collect();
+        Self { fingerprint: labels[0].cluster_id, labels, is_restored: true }
+    }
+
+    /// Returns `me` with the name, the address and the mode that the list gives it. `None` if it is not on the list.
+    pub(super) fn place_of(&self, me: &LocalNode) -> Option<LocalNode> {
+        let (own, mode) = match &self.labels[..] {
+            [only] => (only, Mode::Alone),
+            all => (self.named(&me.name)?, Mode::Expect(all.len())),
+        };
+        Some(LocalNode {
+            name: own.expected_name.clone(),
+            rpc_addr: own.peer_urls.first()?.clone(),
+            mode: if me.mode == Mode::Join && !self.is_restored { Mode::Join } else { mode },
+            restores: me.restores,
+        })
+    }
+
+    /// Replaces the first half of a random cluster ID by the fingerprint. The random half keeps the continuous backups
+    /// apart if the same snapshot is restored twice.
+    pub(super) fn cluster_id(&self, random: &str) -> String {
+        format!("{:016x}{}", self.fingerprint, &random[16..])
+    }
+
+    /// Returns whether a node with the same fingerprint has proposed `cluster_id`.
+    pub(super) fn accepts(&self, cluster_id: &str) -> bool {
+        cluster_id.starts_with(&format!("{:016x}", self.fingerprint))
+    }
+
+    /// Returns the entry of the member `name` in the first membership.
+    pub(super) fn member_info(&self, name: &str, peer_url: &str) -> Option<MemberInfo> {
+        Some(MemberInfo::labelled(name.to_owned(), peer_url.to_owned(), self.named(name)?.clone()))
+    }
+
+    /// Returns why this node cannot form a cluster with the member `label`, which has given `answer`.
+    pub(super) fn obstacle(&self, label: &EtcdLabel, answer: Option<&BootstrapState>) -> Option<String> {
+        let member = format!("{} at {}", label.expected_name, label.peer_urls.join(","));
+        let Some(answer) = answer else {
+            return Some(format!("{member} does not answer, and a new cluster needs all of its members: start it"));
+        };
+        let problem = match (answer.cluster_id.is_some(), self.is_restored) {
+            (true, true) => {
+                "already runs a cluster: restore the snapshot on every member. To join that cluster instead, empty this \
+                 node's data directory"
+            }
+            (true, false) => "already runs a cluster, whose leader has not accepted this node yet",
+            (false, _) if answer.fingerprint != self.fingerprint => {
+                "has another --initial-cluster, another --initial-cluster-token, or other restored data: use the same \
+                 flags and the same snapshot on every member"
+            }
+            (false, _) if answer.node.name != label.expected_name => "has another name: check its --name",
+            (false, _) if answer.expects == 0 => "only joins a running cluster: set its --initial-cluster-state to new",
+            (false, _) => return None,
+        };
+        Some(format!("{member} {problem}"))
+    }
+
+    fn named(&self, name: &str) -> Option<&EtcdLabel> {
+        self.labels.iter().find(|label| label.expected_name == name)
+    }
+}

@@ -1,0 +1,117 @@
+//! The options and the shared state of a node that runs under etcd's flags.
+//!
+//! Such a node does not gossip. `bootstrap/listed.rs` forms its cluster, and `members/etcd` changes the membership.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use mokv_proto::internal::{ClaimRequest, ClientAddresses, EtcdNode};
+use tokio::sync::watch;
+
+use crate::environment::lock::Locked;
+use crate::types::initial_cluster::InitialCluster;
+
+/// What etcd's flags say about a member and its cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EtcdOptions {
+    /// The members with which a new cluster begins. A node that joins asks them for the leader.
+    pub initial_cluster: InitialCluster,
+    /// This member's advertised peer URLs, sorted.
+    pub peer_urls: Vec<String>,
+    /// Where clients reach this member.
+    pub clients: ClientAddresses,
+    /// Maximum number of learners.
+    pub max_learners: usize,
+    /// Whether to refuse the changes that etcd's `--strict-reconfig-check` refuses.
+    pub is_strict: bool,
+    /// Whether the node has a certificate for calls between nodes.
+    pub has_peer_certificate: bool,
+    /// Whether the node serves any peer URL without TLS.
+    pub has_plain_peer_port: bool,
+}
+
+/// What the tasks of a node have found out about its place in the cluster.
+#[derive(Debug, Default)]
+pub(crate) struct Observations {
+    /// Peer URLs that other nodes have named, and that this node's own log may lack.
+    pub(crate) contacts: BTreeSet<String>,
+    /// Why the leader does not accept this node.
+    pub(crate) refusal: Option<String>,
+    /// A notice that another cluster expects one of its members at this node's peer URL.
+    pub(crate) claim: Option<ClaimRequest>,
+    /// During an upgrade, whether this node has reached every member at its peer URL.
+    pub(crate) reaches_peer_urls: bool,
+    /// During an upgrade, why the cluster has not moved to its peer URLs yet.
+    pub(crate) switch_blocker: Option<String>,
+}
+
+/// Handle to the options and the shared state. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct EtcdMode {
+    pub(crate) options: Arc<EtcdOptions>,
+    /// This node's name.
+    pub(crate) name: String,
+    /// Whether the node has `--initial-cluster-state existing`, or is a read replica.
+    pub(crate) only_joins: bool,
+    observations: Arc<Mutex<Observations>>,
+    is_upgrading: watch::Sender<bool>,
+}
+
+impl EtcdMode {
+    pub(crate) fn new(options: EtcdOptions, name: String, only_joins: bool, is_upgrading: bool) -> Self {
+        let is_upgrading = watch::Sender::new(is_upgrading);
+        Self { options: Arc::new(options), name, only_joins, observations: Arc::default(), is_upgrading }
+    }
+
+    pub(crate) fn observations(&self) -> MutexGuard<'_, Observations> {
+        self.observations.locked()
+    }
+
+    /// Returns whether the node still gossips and serves Raft on its client port, as release `17572ca` did.
+    pub fn is_upgrading(&self) -> bool {
+        *self.is_upgrading.borrow()
+    }
+
+    /// Returns whether any client could act as a node, because the client port serves Raft without TLS.
+    pub(crate) fn has_unprotected_client_port(&self) -> bool {
+        !self.options.has_peer_certificate && self.is_upgrading()
+    }
+
+    /// Returns whether finishing the upgrade would move Raft from a port with TLS to one without.
+    pub(crate) fn would_lose_tls(&self) -> bool {
+        self.options.has_peer_certificate && self.options.has_plain_peer_port && self.is_upgrading()
+    }
+
+    /// Waits until Raft runs only on the peer URLs.
+    pub(crate) async fn upgraded(self) {
+        // Waiting cannot fail, because `self` owns the sender.
+        drop(self.is_upgrading.subscribe().wait_for(|is_upgrading| !is_upgrading).await);
+    }
+
+    pub(crate) fn finish_upgrade(&self) {
+        self.is_upgrading.send_replace(false);
+    }
+
+    /// Returns the peer URLs of the other members in `--initial-cluster`.
+    pub(crate) fn listed_urls(&self) -> impl Iterator<Item = &String> {
+        let others = self.options.initial_cluster.members().iter().filter(|(name, _)| **name != self.name);
+        others.flat_map(|(_, urls)| urls)
+    }
+
+    /// Returns the peer URLs that other nodes have named. A claim counts only while this node `is_empty`, because its
+    /// sender need not be a member.
+    pub(crate) fn contacts(&self, is_empty: bool) -> BTreeSet<String> {
+        let observations = self.observations();
+        let claimed = observations.claim.iter().filter(|_| is_empty).flat_map(|claim| &claim.peer_urls);
+        observations.contacts.iter().chain(claimed).cloned().collect()
+    }
+
+    /// Describes this node to other nodes.
+    pub(crate) fn describe(&self) -> EtcdNode {
+        EtcdNode {
+            peer_urls: self.options.peer_urls.clone(),
+            clients: Some(self.options.clients.clone()),
+            reaches_peer_urls: self.observations().reaches_peer_urls,
+        }
+    }
+}

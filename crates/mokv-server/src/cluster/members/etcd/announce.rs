@@ -1,0 +1,152 @@
+//! Both sides of the `Announce` call.
+//!
+//! A node announces itself while it is not a member, while its label is outdated, and while it has no leader. The leader
+//! records only what the node says when it is called back at the member's peer URL.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::join_all;
+use mokv_proto::internal::{AnnounceRequest, AnnounceResponse, EtcdLabel};
+use tokio::time::timeout;
+
+use super::rules::{Verdict, judge, label_of};
+use super::{CHANGE_TIMEOUT, next_round};
+use crate::cluster::etcd_mode::EtcdMode;
+use crate::cluster::members::membership::Membership;
+use crate::peer::{PeerNetwork, Target};
+use crate::raft::log::Log;
+use crate::raft::types::MemberInfo;
+use crate::raft::{Leader, Member, Members, MembersChange};
+use crate::types::NodeId;
+use crate::types::error::RequestError;
+
+/// Announces this node whenever that is needed. Returns once the node learns that it was removed.
+pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
+    loop {
+        let members = membership.raft.membership();
+        let request = request(&membership, &mode, &members);
+        let own = members.get(request.node_id);
+        let is_outdated = |own: &Member| {
+            let has_other_clients = |label: &EtcdLabel| label.clients.as_ref() != Some(&mode.options.clients);
+            own.info.etcd.as_deref().is_some_and(|label| own.info.name != mode.name || has_other_clients(label))
+        };
+        let recipients = match (own, membership.raft.leader()) {
+            // Restored data may only go into the cluster that it was restored for.
+            _ if members.awaits_founders() && request.cluster_id.is_empty() => BTreeSet::new(),
+            (Some(own), Leader::ThisNode) if is_outdated(own) && log.has_room() => {
+                let label = EtcdLabel { clients: Some(mode.options.clients.clone()), ..label_of(own) };
+                let info = MemberInfo::labelled(mode.name.clone(), own.info.rpc_addr.clone(), label);
+                drop(
+                    timeout(CHANGE_TIMEOUT, membership.change_member(own, MembersChange::SetInfo(own.node_id, info)))
+                        .await,
+                );
+                BTreeSet::new()
+            }
+            (Some(own), _) if !is_outdated(own) && membership.has_leader(&members) => BTreeSet::new(),
+            _ => known_urls(&mode, &members, &request),
+        };
+        if announce(&membership, &mode, &recipients, &request).await {
+            return membership.note_left().await;
+        }
+        next_round(&membership.raft).await;
+    }
+}
+
+fn request(membership: &Membership, mode: &EtcdMode, members: &Members) -> AnnounceRequest {
+    let (node_id, initial_cluster) = (membership.node_id(), &mode.options.initial_cluster);
+    let listed = initial_cluster.members().get(&mode.name).into_iter().flatten();
+    let peer_urls: BTreeSet<&String> = mode.options.peer_urls.iter().chain(listed).collect();
+    AnnounceRequest {
+        node_id,
+        cluster_id: membership.data_dir.identity().cluster_id.unwrap_or_default(),
+        member_id: members.get(node_id).map_or(0, Member::member_id),
+        peer_urls: peer_urls.into_iter().cloned().collect(),
+        token: (!mode.only_joins).then(|| initial_cluster.token().to_owned()),
+    }
+}
+
+/// Returns the URLs at which this node looks for the leader.
+fn known_urls(mode: &EtcdMode, members: &Members, own: &AnnounceRequest) -> BTreeSet<String> {
+    let mut urls = mode.contacts(members.members.is_empty());
+    urls.extend(members.peer_urls());
+    // As in etcd, a member ignores `--initial-cluster` once its log has the URLs.
+    urls.extend(mode.listed_urls().filter(|_| own.member_id == 0 || mode.is_upgrading()).cloned());
+    urls.retain(|url| !own.peer_urls.contains(url));
+    urls
+}
+
+/// Sends `request` to `recipients`, and notes their answers. Returns whether this node was removed.
+async fn announce(
+    membership: &Membership,
+    mode: &EtcdMode,
+    recipients: &BTreeSet<String>,
+    request: &AnnounceRequest,
+) -> bool {
+    let calls = recipients.iter().map(async |url| {
+        let peer = membership.peer(&Target { node_id: None, rpc_addr: url.clone() });
+        Some((url, timeout(CHANGE_TIMEOUT, peer.announce(request.clone())).await.ok()?.ok()?))
+    });
+    let answers: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
+    let refused = answers.iter().find(|(_, answer)| !answer.refusal.is_empty());
+    let refusal =
+        refused.map(|(url, answer)| format!("the leader at {url} does not accept this node: {}", answer.refusal));
+    let mut observations = mode.observations();
+    // A node without a cluster logs the refusal as the reason why it waits.
+    if let Some(news) = refusal.as_ref().filter(|_| refusal != observations.refusal && !request.cluster_id.is_empty()) {
+        tracing::warn!("{news}");
+    }
+    observations.refusal = refusal;
+    observations.contacts = answers.iter().flat_map(|(_, answer)| answer.peer_urls.clone()).collect();
+    answers.iter().any(|(_, answer)| answer.removed)
+}
+
+impl Membership {
+    /// Answers a node that has announced itself. Only a leader with room in its `log` decides about the node.
+    pub(crate) async fn answer_announcement(&self, node: &AnnounceRequest, log: &Log) -> AnnounceResponse {
+        let cluster_id = self.data_dir.identity().cluster_id.unwrap_or_default();
+        let mut answer = AnnounceResponse::default();
+        if node.cluster_id.is_empty() || node.cluster_id == cluster_id {
+            answer.peer_urls = self.raft.membership().peer_urls();
+        }
+        if !self.raft.is_leader() || !log.has_room() {
+            return answer;
+        }
+        let Ok(members) = self.confirmed_members().await else { return answer };
+        if !self.has_etcd_rules(&members) {
+            return answer;
+        }
+        match judge(&members, &cluster_id, node) {
+            Verdict::Removed => answer.removed = true,
+            Verdict::Refused(reason) => answer.refusal = reason,
+            Verdict::Accepted(member) => {
+                if let Err(RequestError::Refused(reason)) = self.accept(&members, member, node.node_id).await {
+                    answer.refusal = reason;
+                }
+            }
+        }
+        answer
+    }
+
+    /// Makes the node `node_id` the member `member`, with the node's current name and client URLs.
+    async fn accept(&self, members: &Members, member: &Member, node_id: NodeId) -> Result<(), RequestError> {
+        let urls = self.addresses.peer_urls_of(member.node_id).unwrap_or_else(|| member.info.peer_urls().to_vec());
+        let (url, node) = self.find_node(node_id, &urls).await.map_err(RequestError::Refused)?;
+        if members.members.iter().any(|other| other.info.name == node.name && other.node_id != node_id) {
+            return Err(RequestError::Refused(format!("another member is named {}: change --name", node.name)));
+        }
+        let mut label = EtcdLabel { clients: node.etcd.clone().and_then(|node| node.clients), ..label_of(member) };
+        label.added_as_learner |= node.never_votes;
+        let info = MemberInfo::labelled(node.name.clone(), url.clone(), label);
+        if info == member.info {
+            return Ok(());
+        }
+        if member.has_started() {
+            return self.change_member(member, MembersChange::SetInfo(node_id, info)).await;
+        }
+        self.check_welcome(&node)?;
+        self.adopt(&node, &url).await?;
+        tracing::info!(name = node.name, url, "an added member has started");
+        let (remove, set) = (BTreeSet::from([member.node_id]), BTreeMap::from([(node_id, info)]));
+        self.change_member(member, MembersChange::Replace { remove, set }).await
+    }
+}

@@ -1,0 +1,177 @@
+//! Moves a cluster whose members have no labels to their peer URLs. Release `17572ca` has formed such a cluster, or it
+//! was restored on one member.
+//!
+//! Every member first checks that it reaches all peer URLs. The leader then labels all members in one log entry. A member
+//! stops gossiping, and stops serving Raft on its client port, shortly after that entry is committed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use mokv_proto::internal::{EtcdLabel, EtcdNode, IdentifyRequest};
+use tokio::time::{sleep, timeout};
+
+use super::rules::label_of;
+use super::{CHANGE_TIMEOUT, next_round};
+use crate::cluster::etcd_mode::EtcdMode;
+use crate::cluster::members::IDENTIFY_TIMEOUT;
+use crate::cluster::members::membership::Membership;
+use crate::peer::Target;
+use crate::raft::log::Log;
+use crate::raft::types::MemberInfo;
+use crate::raft::{Member, Members, MembersChange, MembersState};
+use crate::store::features::PEER_URLS;
+use crate::types::NodeId;
+use crate::types::units::HostPort;
+use crate::types::url::{Url, host_of};
+
+/// Time for which the client port still serves Raft after the switch, for members that get the entry late.
+const GRACE: Duration = Duration::from_secs(3);
+
+/// A member that has answered at its peer URL.
+pub(super) struct Reached {
+    pub(super) node_id: NodeId,
+    pub(super) name: String,
+    pub(super) url: String,
+    pub(super) node: EtcdNode,
+}
+
+/// Runs until the cluster uses its peer URLs.
+pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
+    let raft = &membership.raft;
+    while !raft.membership().uses_peer_urls() || raft.has_members_without_peer_urls() {
+        let members = raft.membership();
+        if !members.uses_peer_urls() && members.get(membership.node_id()).is_some() {
+            try_switch(&membership, &mode, &members, &log).await;
+        }
+        next_round(raft).await;
+    }
+    mode.observations().switch_blocker = None;
+    if mode.is_upgrading() {
+        sleep(GRACE).await;
+        mode.finish_upgrade();
+        tracing::info!("members now talk over their peer URLs, and gossip has stopped");
+    }
+}
+
+async fn try_switch(membership: &Membership, mode: &EtcdMode, members: &Members, log: &Log) {
+    let started = members.members.iter().filter(|member| member.has_started());
+    let reached = join_all(started.map(|member| reach(membership, mode, member))).await;
+    let reached: Result<Vec<Reached>, String> = reached.into_iter().collect();
+    note_blocker(mode, reached.as_ref().err());
+    let Ok(reached) = reached else { return };
+    let are_all_ready =
+        reached.iter().all(|member| member.node.reaches_peer_urls || member.node_id == membership.node_id());
+    let may_change = membership.raft.is_leader() && members.state == MembersState::Settled && log.has_room();
+    if are_all_ready && may_change && membership.store.feature_level() >= PEER_URLS {
+        let is_restored =
+            reached.len() == 1 && membership.data_dir.identity().origin.is_some_and(|origin| !origin.has_grown);
+        let change = plan(members, reached, mode, is_restored);
+        drop(timeout(CHANGE_TIMEOUT, membership.raft.change_members(members, change)).await);
+    }
+}
+
+fn note_blocker(mode: &EtcdMode, why: Option<&String>) {
+    let blocker = why.map(|why| format!("the members still gossip and run Raft on their client ports, because {why}"));
+    let mut observations = mode.observations();
+    if let Some(news) = blocker.as_ref().filter(|_| blocker != observations.switch_blocker) {
+        tracing::warn!("{news}");
+    }
+    (observations.reaches_peer_urls, observations.switch_blocker) = (blocker.is_none(), blocker);
+}
+
+/// Asks a member for its peer URLs, and tries them. The error says why the cluster cannot switch.
+async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Result<Reached, String> {
+    let (node_id, name) = (member.node_id, &member.info.name);
+    if mode.would_lose_tls() {
+        return Err("an http peer URL would carry Raft without TLS: change each member's peer URLs to https".into());
+    }
+    if node_id == membership.node_id() {
+        let url = mode.options.peer_urls.first().cloned().unwrap_or_default();
+        return Ok(Reached { node_id, name: mode.name.clone(), url, node: mode.describe() });
+    }
+    let peer = membership.peer(&Target { node_id: Some(node_id), rpc_addr: member.info.rpc_addr.clone() });
+    let answer = timeout(IDENTIFY_TIMEOUT, peer.identify(IdentifyRequest {})).await.ok().and_then(Result::ok);
+    let answer = answer.filter(|answer| answer.node_id == node_id);
+    let answer = answer.ok_or_else(|| format!("{name} does not answer: start it, or remove it"))?;
+    let node =
+        answer.etcd.ok_or_else(|| format!("{name} runs an older release, or without etcd's flags: upgrade it"))?;
+    let found = membership.find_node(node_id, &node.peer_urls).await;
+    let (url, _) = found.map_err(|why| format!("the peer URL of {name} does not work: {why}"))?;
+    Ok(Reached { node_id, name: answer.name, url, node })
+}
+
+/// Returns the change that labels all members. A running member keeps the ID that etcd's tools have seen so far.
+///
+/// A restored member expects the members of its snapshot, and those in its `--initial-cluster`.
+pub(super) fn plan(members: &Members, reached: Vec<Reached>, mode: &EtcdMode, is_restored: bool) -> MembersChange {
+    let (initial_cluster, unstarted) =
+        (&mode.options.initial_cluster, || members.members.iter().filter(|member| !member.has_started()));
+    let mut expected: Vec<EtcdLabel> = unstarted().filter_map(|member| label_of_unstarted(member, mode)).collect();
+    for listed in initial_cluster.labels().into_iter().filter(|listed| is_restored && !listed.expected_name.is_empty())
+    {
+        let known = take(&mut expected, &listed.expected_name, &listed.peer_urls).unwrap_or_else(|| listed.clone());
+        expected.push(EtcdLabel { member_id: known.member_id, added_as_learner: known.added_as_learner, ..listed });
+    }
+    let token = initial_cluster.token();
+    let mut set = BTreeMap::new();
+    for Reached { node_id, name, url, node } in reached {
+        let known = take(&mut expected, &name, &node.peer_urls)
+            .filter(|known| is_restored && members.get(known.member_id).is_some());
+        let label = EtcdLabel {
+            member_id: known.map_or(node_id, |known| known.member_id),
+            peer_urls: node.peer_urls,
+            clients: node.clients,
+            added_as_learner: members.get(node_id).is_some_and(|member| !member.is_voter),
+            token: token.to_owned(),
+            ..EtcdLabel::default()
+        };
+        set.insert(node_id, MemberInfo::labelled(name, url, label));
+    }
+    set.extend(expected.into_iter().map(|label| MemberInfo::unstarted(EtcdLabel { token: token.to_owned(), ..label })));
+    MembersChange::Replace { remove: unstarted().map(|member| member.node_id).collect(), set }
+}
+
+/// Removes the labels that have this name or one of these URLs, and returns one of them.
+fn take(labels: &mut Vec<EtcdLabel>, name: &str, urls: &[String]) -> Option<EtcdLabel> {
+    let is_same =
+        |label: &mut EtcdLabel| label.expected_name == name || label.peer_urls.iter().any(|url| urls.contains(url));
+    labels.extract_if(.., is_same).last()
+}
+
+/// Returns the label of an unstarted member. Release `17572ca` kept only the host of its peer URL, and listed it with
+/// the scheme and port of the answering member.
+fn label_of_unstarted(member: &Member, mode: &EtcdMode) -> Option<EtcdLabel> {
+    if member.info.etcd.is_some() {
+        return Some(label_of(member));
+    }
+    let own: Url = mode.options.peer_urls.first()?.parse().ok()?;
+    let url = Url { address: HostPort { host: host_of(&member.info.rpc_addr)?, port: own.address.port }, ..own };
+    Some(EtcdLabel {
+        member_id: member.node_id,
+        peer_urls: vec![url.to_string()],
+        added_as_learner: true,
+        ..EtcdLabel::default()
+    })
+}
+
+pub(super) fn is_unstarted_with_label(member: &Member) -> bool {
+    !member.has_started() && member.info.etcd.is_some()
+}
+
+/// Removes the members that a restore expects, on a node without etcd's flags. Gossip finds the members there.
+pub(super) async fn drop_unstarted(membership: Membership, log: Log) {
+    loop {
+        let members = membership.raft.membership();
+        let unstarted = members.members.iter().filter(|member| is_unstarted_with_label(member));
+        let remove: BTreeSet<NodeId> = unstarted.map(|member| member.node_id).collect();
+        if remove.is_empty() {
+            return;
+        }
+        if membership.raft.is_leader() && log.has_room() {
+            let change = MembersChange::Replace { remove, set: BTreeMap::new() };
+            drop(timeout(CHANGE_TIMEOUT, membership.raft.change_members(&members, change)).await);
+        }
+        next_round(&membership.raft).await;
+    }
+}

@@ -1,0 +1,61 @@
+//! Passes a membership change to the leader of a cluster that runs under etcd's flags.
+
+use std::time::Duration;
+
+use mokv_proto::internal::EtcdChange;
+use mokv_proto::internal::admin_request::Change;
+use mokv_proto::internal::etcd_change::Kind;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::Etcd;
+use crate::raft::{Member, Members};
+
+/// Timeout for this node's membership to show a change that is committed or about to be.
+const LEARN_TIMEOUT: Duration = Duration::from_millis(500);
+
+const POLL: Duration = Duration::from_millis(5);
+
+impl Etcd {
+    /// Returns whether the membership changes by etcd's rules. Gives a cluster that has just begun a moment to record
+    /// its members' URLs, because clients replace their endpoints by them.
+    pub(super) async fn await_labels(&self) -> bool {
+        let Some(etcd) = self.node.membership().etcd_mode() else { return false };
+        if etcd.is_upgrading() {
+            return self.node.raft().membership().uses_peer_urls();
+        }
+        let has_urls = |member: &Member| member.info.etcd.as_ref().is_some_and(|label| label.clients.is_some());
+        self.await_members(|members| members.uses_peer_urls() && members.voters().all(has_urls)).await;
+        true
+    }
+
+    /// Makes a change, and waits until this node's membership shows it.
+    pub(super) async fn change_member(
+        &self,
+        kind: Kind,
+        member_id: u64,
+        peer_urls: Vec<String>,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let change = EtcdChange { kind: kind.into(), member_id, peer_urls: peer_urls.clone() };
+        self.node.membership().change(Change::Etcd(change), deadline).await?;
+        let is_shown = |members: &Members| {
+            let member = members.members.iter().find(|member| member.member_id() == member_id);
+            match kind {
+                // A removed node may never get the entry that removes it.
+                Kind::Remove => member.is_none_or(|member| member.node_id == self.node.node_id()),
+                Kind::Promote => member.is_some_and(|member| member.is_voter),
+                _ => member.is_some_and(|member| member.info.peer_urls() == peer_urls),
+            }
+        };
+        self.await_members(is_shown).await;
+        Ok(())
+    }
+
+    async fn await_members(&self, holds: impl Fn(&Members) -> bool) {
+        let began = Instant::now();
+        while !holds(&self.node.raft().membership()) && began.elapsed() < LEARN_TIMEOUT {
+            sleep(POLL).await;
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! The setting `etcd-flags`, which holds those of etcd's flags that mökv follows as they are.
+//!
+//! Its value is a list of words such as `--max-learners=2`. Spaces and `%` in a flag's value are percent-encoded.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use itertools::Itertools;
+use mokv_proto::internal::ClientAddresses;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+
+use crate::cluster::etcd_mode::EtcdOptions;
+use crate::server::config::{Config, is_wildcard};
+use crate::types::initial_cluster::InitialCluster;
+use crate::types::units::{HostPort, parse_bool};
+use crate::types::url::Url;
+
+const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+
+/// What etcd's flags say about a member's URLs and its cluster. Each list of URLs has at least one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EtcdMember {
+    pub(in crate::server) initial_cluster: InitialCluster,
+    pub(in crate::server) listen_peer_urls: Vec<Url>,
+    pub(in crate::server) peer_urls: Vec<Url>,
+    pub(in crate::server) listen_client_urls: Vec<Url>,
+    pub(in crate::server) client_urls: Vec<Url>,
+    pub(in crate::server) max_learners: usize,
+    pub(in crate::server) is_strict: bool,
+    pub(in crate::server) has_gateway: bool,
+}
+
+impl EtcdMember {
+    /// Returns whether mökv's own settings, such as `tls-dir`, have turned on TLS for clients and nodes. They override
+    /// the scheme of every URL.
+    pub(in crate::server) fn is_tls_overridden(&self, config: &Config) -> bool {
+        let has_ca = config.tls.as_ref().is_some_and(|tls| tls.files.dir.is_some() || tls.files.ca.is_some());
+        has_ca
+            && config.peer_tls.is_none()
+            && !config.standalone
+            && !self.listen_client_urls.iter().any(|url| url.is_tls)
+    }
+
+    /// Returns the peer URLs to listen on, with the scheme that applies.
+    pub(in crate::server) fn peer_listeners(&self, config: &Config) -> Vec<Url> {
+        let applied = |url: &Url| Url { is_tls: url.is_tls || self.is_tls_overridden(config), ..url.clone() };
+        self.listen_peer_urls.iter().filter(|_| !config.standalone).map(applied).collect()
+    }
+
+    pub(in crate::server) fn options(&self, config: &Config) -> EtcdOptions {
+        let applied = |url: &Url| Url { is_tls: url.is_tls || self.is_tls_overridden(config), ..url.clone() };
+        let urls = Url::sorted(&self.client_urls.iter().map(applied).collect_vec());
+        EtcdOptions {
+            initial_cluster: self.initial_cluster.clone(),
+            peer_urls: Url::sorted(&self.peer_urls),
+            clients: ClientAddresses { urls, advertised: config.advertise_addr.clone(), direct: self.direct_addr() },
+            max_learners: self.max_learners,
+            is_strict: self.is_strict,
+            has_peer_certificate: config.peer_tls.is_some() || self.is_tls_overridden(config),
+            has_plain_peer_port: self.peer_listeners(config).iter().any(|url| !url.is_tls),
+        }
+    }
+
+    /// Returns an address at which a client reaches this member and no other.
+    fn direct_addr(&self) -> String {
+        let (peer_host, urls) = (&self.peer_urls[0].address.host, &self.listen_client_urls);
+        let on_peer_host = urls.iter().find(|url| is_wildcard(&url.address.host) || url.address.host == *peer_host);
+        match on_peer_host {
+            Some(url) => HostPort { host: peer_host.clone(), port: url.address.port }.to_string(),
+            None => urls.iter().find(|url| !url.is_loopback()).unwrap_or(&urls[0]).address.to_string(),
+        }
+    }
+}
+
+impl fmt::Display for EtcdMember {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let flags = [
+            ("initial-cluster", self.initial_cluster.to_string()),
+            ("initial-cluster-token", self.initial_cluster.token().to_owned()),
+            ("listen-peer-urls", self.listen_peer_urls.iter().join(",")),
+            ("initial-advertise-peer-urls", self.peer_urls.iter().join(",")),
+            ("listen-client-urls", self.listen_client_urls.iter().join(",")),
+            ("advertise-client-urls", self.client_urls.iter().join(",")),
+            ("max-learners", self.max_learners.to_string()),
+            ("strict-reconfig-check", self.is_strict.to_string()),
+            ("enable-grpc-gateway", self.has_gateway.to_string()),
+        ];
+        f.write_str(
+            &flags.iter().map(|(name, text)| format!("--{name}={}", utf8_percent_encode(text, ENCODED))).join(" "),
+        )
+    }
+}
+
+impl FromStr for EtcdMember {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let wrong = |flag: &str, problem: &str| format!("{flag} is {problem}: take the value from `mokv etcd --print`");
+        let mut flags: BTreeMap<_, _> =
+            text.split_whitespace().map(|word| word.split_once('=').unwrap_or((word, ""))).collect();
+        let mut take = |flag: &str| {
+            let text = flags.remove(flag).filter(|text| !text.trim_matches(',').is_empty());
+            text.map(|text| percent_decode_str(text).decode_utf8_lossy()).ok_or_else(|| wrong(flag, "missing"))
+        };
+        let member = Self {
+            initial_cluster: InitialCluster::parse(&take("--initial-cluster")?, &take("--initial-cluster-token")?)?,
+            listen_peer_urls: Url::parse_list(&take("--listen-peer-urls")?)?,
+            peer_urls: Url::parse_list(&take("--initial-advertise-peer-urls")?)?,
+            listen_client_urls: Url::parse_list(&take("--listen-client-urls")?)?,
+            client_urls: Url::parse_list(&take("--advertise-client-urls")?)?,
+            max_learners: take("--max-learners")?.parse().map_err(|_| wrong("--max-learners", "not a number"))?,
+            is_strict: parse_bool(&take("--strict-reconfig-check")?)?,
+            has_gateway: parse_bool(&take("--enable-grpc-gateway")?)?,
+        };
+        flags.keys().next().map_or(Ok(member), |flag| Err(wrong(flag, "unknown")))
+    }
+}
