@@ -1,9 +1,10 @@
-//! Writes the initial log and snapshot for the first member of a restored or recovered cluster.
+//! Writes the initial log and snapshot for a first member of a restored or recovered cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mokv_proto::internal::EtcdLabel;
 use openraft::storage::RaftLogStorage;
 use prost::Message;
 
@@ -12,10 +13,57 @@ use crate::environment::disk::Disk;
 use crate::environment::runtime::Tasks;
 use crate::raft::log::{Log, LogOptions};
 use crate::raft::snapshot::{SnapshotError, Snapshots};
+use crate::raft::state_machine::decode_membership;
 use crate::raft::types::{self, MemberInfo, Membership, NodeId, StoredMembership, Vote};
 use crate::store::{Position, Store};
+use crate::types::initial_cluster::InitialCluster;
 
-/// Parameters for creating a single-member cluster from an existing store.
+/// The members with which a restored or recovered cluster begins.
+pub(super) enum FirstMembers<'a> {
+    /// This node is the only voter. Under etcd's flags, the `expected` members may join it.
+    Alone { info: MemberInfo, expected: &'a [EtcdLabel] },
+    /// The same data is restored on all of these members. They learn each other's node IDs when they first meet.
+    Listed(&'a InitialCluster),
+}
+
+impl FirstMembers<'_> {
+    /// Returns the first membership. For listed members, also returns the cluster's ID, which derives from `data`.
+    fn membership(self, node_id: NodeId, data: &str) -> (Membership, Option<u64>) {
+        let (voters, nodes, cluster_id): (_, BTreeMap<_, _>, _) = match self {
+            Self::Alone { info, expected } => {
+                let expected = expected.iter().cloned().map(MemberInfo::unstarted);
+                (BTreeSet::from([node_id]), expected.chain([(node_id, info)]).collect(), None)
+            }
+            Self::Listed(cluster) => {
+                let (cluster_id, labels) = (cluster.fingerprint(data), cluster.labels());
+                let voters = labels.iter().map(|label| label.member_id).collect();
+                let nodes = labels.into_iter().map(|label| MemberInfo::unstarted(EtcdLabel { cluster_id, ..label }));
+                (voters, nodes.collect(), Some(cluster_id))
+            }
+        };
+        (Membership::new(vec![voters], nodes).expect("the voters are in the node list"), cluster_id)
+    }
+}
+
+/// Returns a label for each named member in the store's membership. Empty unless the cluster ran under etcd's flags.
+pub(super) fn labels_in(store: &Store) -> Vec<EtcdLabel> {
+    let Some(Ok(stored)) = store.checkpoint().map(|state| decode_membership(state.membership())) else {
+        return Vec::new();
+    };
+    let label = |(node_id, info): (&NodeId, &MemberInfo)| {
+        let label = info.etcd.as_ref().filter(|_| !info.name.is_empty())?;
+        Some(EtcdLabel {
+            member_id: label.member_id,
+            peer_urls: label.peer_urls.clone(),
+            added_as_learner: label.added_as_learner && stored.membership().voter_ids().all(|voter| voter != *node_id),
+            expected_name: info.name.clone(),
+            ..EtcdLabel::default()
+        })
+    };
+    stored.membership().nodes().filter_map(label).collect()
+}
+
+/// Parameters for creating a cluster from an existing store.
 pub(super) struct Founding<'a> {
     pub(super) tasks: &'a Tasks,
     pub(super) disk: Arc<dyn Disk>,
@@ -25,7 +73,7 @@ pub(super) struct Founding<'a> {
     pub(super) snapshot_dir: PathBuf,
     pub(super) cluster_id: String,
     pub(super) node_id: NodeId,
-    pub(super) info: MemberInfo,
+    pub(super) members: FirstMembers<'a>,
     /// The initial state of the new cluster.
     pub(super) store: &'a Store,
     /// Highest Raft term known to have been used by the old cluster.
@@ -53,7 +101,7 @@ impl Founding<'_> {
     }
 
     async fn write(self) -> Result<Founded, OfflineError> {
-        let Self { tasks, disk, log_dir, snapshot_dir, cluster_id, node_id, info, store, term, revisions_skipped } =
+        let Self { tasks, disk, log_dir, snapshot_dir, cluster_id, node_id, members, store, term, revisions_skipped } =
             self;
         if !store.skip(revisions_skipped, IDS_SKIPPED) {
             return Err(OfflineError::NoNumbers(revisions_skipped));
@@ -61,8 +109,17 @@ impl Founding<'_> {
         let applied = store.stats().applied;
         let at = Position { term, index: applied.map_or(0, |applied| applied.index + 1) };
         let log_id = types::log_id(at.term, at.index);
-        let membership = Membership::new(vec![BTreeSet::from([node_id])], BTreeMap::from([(node_id, info)]));
-        let membership = StoredMembership::new(Some(log_id), membership.expect("the only voter is in the node list"));
+        let data = format!(
+            "{} {} {} {} {}",
+            store.stats().state_hash,
+            store.revision(),
+            store.feature_level(),
+            at.term,
+            at.index
+        );
+        let (membership, derived_id) = members.membership(node_id, &data);
+        let cluster_id = derived_id.map_or(cluster_id, |id| format!("{id:016x}"));
+        let membership = StoredMembership::new(Some(log_id), membership);
         let encoded = types::stored_membership_to_proto(&membership).encode_to_vec();
         store.apply_membership(at, encoded.into(), &[node_id]);
 

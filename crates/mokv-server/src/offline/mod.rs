@@ -11,6 +11,8 @@
 //! log, so it becomes leader on startup and other nodes join as usual. Nodes of the old cluster cannot interfere,
 //! because every peer call carries the cluster ID.
 //!
+//! [`restore_from`] can instead write the same state and the same list of members on every member, as etcd does.
+//!
 //! All data is durable before success is reported. The commit point is the final, atomic write of the identity file.
 //! Until then, a restore destination has no identity, and a directory being recovered keeps its old one.
 //!
@@ -34,7 +36,7 @@ use std::sync::Arc;
 pub use etcd::fuzz_etcd_snapshot;
 pub use inspect::{Inspection, inspect};
 pub use recover::{Survey, Survivor, SurvivorMember};
-pub use restore::{restore, restore_moment};
+pub use restore::{Restoration, Source, restore, restore_from, restore_moment};
 
 use crate::backup::BackupError;
 #[doc(inline)]
@@ -50,6 +52,8 @@ use crate::raft::types::NodeId;
 #[doc(inline)]
 pub use crate::store::{IDS_SKIPPED, REVISIONS_SKIPPED};
 use crate::store::{LoadError, StateHash};
+#[doc(inline)]
+pub use crate::types::{initial_cluster::InitialCluster, url::Url};
 
 /// Options for the first member of a restored or recovered cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

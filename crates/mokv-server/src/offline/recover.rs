@@ -16,7 +16,7 @@ use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use rand::Rng;
 
-use super::founding::Founding;
+use super::founding::{FirstMembers, Founding, labels_in};
 use super::{Founded, InitialMember, OfflineError};
 use crate::environment::disk::Disk;
 use crate::environment::runtime::Tasks;
@@ -28,6 +28,7 @@ use crate::raft::snapshot::Snapshots;
 use crate::raft::state_machine::{StateMachine, decode_membership};
 use crate::raft::types::{LogId, MemberInfo, NodeId, log_id};
 use crate::store::{StateHash, Store};
+use crate::types::initial_cluster::InitialCluster;
 
 /// A member of the cluster that lost its quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,6 +131,11 @@ impl Survivor {
         &self.survey
     }
 
+    /// Returns the members and their peer URLs, if the cluster ran under etcd's flags.
+    pub fn etcd_members(&self) -> Option<InitialCluster> {
+        InitialCluster::of_labels(&labels_in(&self.store))
+    }
+
     /// Turns this node into the only member of a new cluster, keeping all of its data. The change is durable once this
     /// returns. The old log, snapshots and identity stay on disk.
     ///
@@ -141,6 +147,8 @@ impl Survivor {
         let generation = data_dir.next_generation().await?;
         let heir = Identity::new(new_node_id(&tasks, survey.node_id), initial_member.name.clone());
         let own = survey.members.iter().find(|member| member.node_id == survey.node_id);
+        let info =
+            MemberInfo::new(initial_member.name.clone(), own.map(|own| own.rpc_addr.clone()).unwrap_or_default());
         let founding = Founding {
             tasks: &tasks,
             disk: data_dir.disk(),
@@ -148,7 +156,7 @@ impl Survivor {
             snapshot_dir: data_dir.snapshot_dir_of(generation),
             cluster_id: fresh_cluster_id(&tasks),
             node_id: heir.node_id,
-            info: MemberInfo::new(initial_member.name.clone(), own.map(|own| own.rpc_addr.clone()).unwrap_or_default()),
+            members: FirstMembers::Alone { info, expected: &labels_in(&store) },
             store: &store,
             term,
             revisions_skipped: initial_member.revisions_skipped,

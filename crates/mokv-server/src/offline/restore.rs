@@ -3,16 +3,20 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::founding::Founding;
+use mokv_proto::internal::EtcdLabel;
+
+use super::etcd::SnapshotMember;
+use super::founding::{FirstMembers, Founding, labels_in};
 use super::{ETCD_CLUSTER, File, Founded, InitialMember, OfflineError, load};
 use crate::backup::load::Restored;
 use crate::backup::target::Target;
 use crate::backup::{Moment, load_from_location, revisions_to_skip};
 use crate::environment::disk::Disk;
 use crate::environment::runtime::Tasks;
-use crate::identity::{DataDir, Identity, Origin, fresh_cluster_id};
+use crate::identity::{DataDir, Identity, IdentityError, Origin, fresh_cluster_id};
 use crate::raft::types::MemberInfo;
 use crate::store::Store;
+use crate::types::initial_cluster::InitialCluster;
 
 /// Restores the snapshot `file` into `data_dir` as the first member of a new cluster. The directory must be empty or
 /// missing. All keys, sessions and leases are durable once this returns. The file may be from `etcdctl snapshot save`.
@@ -28,15 +32,7 @@ pub async fn restore(
     data_dir: PathBuf,
     initial_member: &InitialMember,
 ) -> Result<Founded, OfflineError> {
-    let data_dir = DataDir::open_empty(tasks, disk.clone(), data_dir, &initial_member.name).await?;
-    let (state, source_cluster_id, notes) = match load(tasks, disk, file).await? {
-        File::Own(backup) => (backup.state, backup.head.cluster_id, Vec::new()),
-        File::Etcd(converted, _) => (converted.state, ETCD_CLUSTER.into(), converted.notes),
-    };
-    let store = Store::new();
-    store.replace(state);
-    let is_from_etcd = source_cluster_id == ETCD_CLUSTER;
-    Ok(Founded { notes, is_from_etcd, ..found_in(tasks, data_dir, &store, source_cluster_id, initial_member).await? })
+    Ok(restore_from(tasks, disk, Source::File(file), data_dir, initial_member, None).await?.founded)
 }
 
 /// Restores a continuous backup, as of `moment`, into `data_dir` as the first member of a new cluster. Also returns the
@@ -56,22 +52,59 @@ pub async fn restore_moment(
     data_dir: PathBuf,
     initial_member: &InitialMember,
 ) -> Result<(Founded, u64), OfflineError> {
-    let data_dir = DataDir::open_empty(tasks, disk, data_dir, &initial_member.name).await?;
-    let (Restored { store, cluster_id, time_ms }, highest) = load_from_location(target, moment).await?;
-    let revisions_skipped = revisions_to_skip(store.revision(), highest, initial_member.revisions_skipped);
-    let initial_member = InitialMember { revisions_skipped, ..initial_member.clone() };
-    let founded = found_in(tasks, data_dir, &store, cluster_id, &initial_member).await?;
-    Ok((founded, time_ms))
+    let done = restore_from(tasks, disk, Source::Backup(target, moment), data_dir, initial_member, None).await?;
+    Ok((done.founded, done.time_ms))
 }
 
-/// Initializes an empty data directory as the first member of a new cluster, with the contents of `store`.
-async fn found_in(
+/// What to restore.
+#[derive(Clone, Copy)]
+pub enum Source<'a> {
+    /// A snapshot file of mökv or etcd.
+    File(&'a Path),
+    /// A continuous backup, as of a moment.
+    Backup(&'a dyn Target, Moment),
+}
+
+/// The result of [`restore_from`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Restoration {
+    /// The new cluster.
+    pub founded: Founded,
+    /// Unix time in milliseconds of the last restored write, or 0 if it is unknown.
+    pub time_ms: u64,
+    /// The members of the old cluster, if it was etcd or ran under etcd's flags.
+    pub etcd_members: Option<InitialCluster>,
+}
+
+/// Like [`restore`] and [`restore_moment`]. With an `initial_cluster`, it restores in etcd's way: the same source must
+/// be restored on each of those members, and they form the cluster once all of them run under etcd's flags.
+///
+/// # Errors
+///
+/// See [`restore`]. Also fails if `initial_cluster` lacks the member's name.
+pub async fn restore_from(
     tasks: &Tasks,
-    data_dir: DataDir,
-    store: &Store,
-    source_cluster_id: String,
+    disk: Arc<dyn Disk>,
+    source: Source<'_>,
+    data_dir: PathBuf,
     initial_member: &InitialMember,
-) -> Result<Founded, OfflineError> {
+    initial_cluster: Option<&InitialCluster>,
+) -> Result<Restoration, OfflineError> {
+    let data_dir = DataDir::open_empty(tasks, disk.clone(), data_dir, &initial_member.name).await?;
+    if initial_cluster.is_some_and(|cluster| !cluster.members().contains_key(&initial_member.name)) {
+        return Err(IdentityError::NotListed(initial_member.name.clone()).into());
+    }
+    let Contents {
+        restored: Restored { store, cluster_id: source_cluster_id, time_ms },
+        highest_revision,
+        labels,
+        notes,
+    } = read(tasks, disk, source).await?;
+    // The address is unknown until the node starts. A cluster of one member expects no other, whatever its name is now.
+    let info = MemberInfo::new(initial_member.name.clone(), String::new());
+    let expected = if labels.len() > 1 { &labels[..] } else { &[] };
+    let skipped = initial_member.revisions_skipped;
     let founding = Founding {
         tasks,
         disk: data_dir.disk(),
@@ -79,19 +112,61 @@ async fn found_in(
         snapshot_dir: data_dir.snapshot_dir(),
         cluster_id: fresh_cluster_id(tasks),
         node_id: data_dir.identity().node_id,
-        // Leave the RPC address empty, because it is unknown until the node starts. The membership is then updated from
-        // gossip.
-        info: MemberInfo::new(initial_member.name.clone(), String::new()),
-        store,
+        members: initial_cluster.map_or(FirstMembers::Alone { info, expected }, FirstMembers::Listed),
+        store: &store,
         term: store.stats().applied.map_or(0, |last| last.term),
-        revisions_skipped: initial_member.revisions_skipped,
+        revisions_skipped: highest_revision
+            .map_or(skipped, |highest| revisions_to_skip(store.revision(), highest, skipped)),
     };
-    let founded = founding.found().await?;
+    let founded = Founded { notes, is_from_etcd: source_cluster_id == ETCD_CLUSTER, ..founding.found().await? };
     let begin = |identity: &mut Identity| {
-        identity.cluster_id = Some(founded.cluster_id.clone());
+        identity.cluster_id = initial_cluster.is_none().then(|| founded.cluster_id.clone());
         identity.origin = Some(Origin { source_cluster_id, has_grown: false });
     };
     data_dir.amend(begin).await?;
     data_dir.close_restored().await;
-    Ok(founded)
+    Ok(Restoration { founded, time_ms, etcd_members: InitialCluster::of_labels(&labels) })
+}
+
+/// A source that has been loaded into memory.
+struct Contents {
+    restored: Restored,
+    /// The highest revision in a continuous backup's location.
+    highest_revision: Option<u64>,
+    /// The old cluster's members, if they had peer URLs.
+    labels: Vec<EtcdLabel>,
+    notes: Vec<String>,
+}
+
+async fn read(tasks: &Tasks, disk: Arc<dyn Disk>, source: Source<'_>) -> Result<Contents, OfflineError> {
+    let own = |restored: Restored, highest_revision| Contents {
+        labels: labels_in(&restored.store),
+        restored,
+        highest_revision,
+        notes: Vec::new(),
+    };
+    let restored = |state, cluster_id| {
+        let store = Store::new();
+        store.replace(state);
+        Restored { store, cluster_id, time_ms: 0 }
+    };
+    Ok(match source {
+        Source::Backup(target, moment) => {
+            let (restored, highest) = load_from_location(target, moment).await?;
+            own(restored, Some(highest))
+        }
+        Source::File(file) => match load(tasks, disk, file).await? {
+            File::Own(backup) => own(restored(backup.state, backup.head.cluster_id), None),
+            File::Etcd(converted, _) => Contents {
+                restored: restored(converted.state, ETCD_CLUSTER.into()),
+                highest_revision: None,
+                labels: converted.members.into_iter().filter(|member| !member.name.is_empty()).map(label_of).collect(),
+                notes: converted.notes,
+            },
+        },
+    })
+}
+
+fn label_of(SnapshotMember { id, name, peer_urls, is_learner }: SnapshotMember) -> EtcdLabel {
+    EtcdLabel { member_id: id, peer_urls, added_as_learner: is_learner, expected_name: name, ..EtcdLabel::default() }
 }

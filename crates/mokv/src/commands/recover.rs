@@ -10,7 +10,7 @@ use mokv_server::environment::runtime::Tasks;
 use mokv_server::offline::{InitialMember, REVISIONS_SKIPPED, Survey, Survivor};
 use mokv_server::server::config::parse_node_name;
 
-use crate::commands::snapshot::next_commands;
+use crate::commands::snapshot::{etcd_way, next_commands};
 use crate::exit::Failure;
 use crate::input::confirm::confirm;
 use crate::output::facts::{Facts, founded};
@@ -71,11 +71,14 @@ impl RecoverArgs {
             name: self.name.unwrap_or_else(|| survey.name.clone()),
             revisions_skipped: self.bump_revision,
         };
+        let next = match survivor.etcd_members() {
+            Some(members) => etcd_way::after_recovery(&members, &self.data_dir, &initial_member.name),
+            None => next_commands(&self.data_dir, &initial_member.name),
+        };
         let made = survivor.recover(&initial_member).await.map_err(Failure::error)?;
         founded(Facts::default().fact("data_dir", self.data_dir.display()), &made).print(self.output.format)?;
         output::note(format_args!(
-            "{}\nThe other members of the old cluster must also start with empty data directories.",
-            next_commands(&self.data_dir, &initial_member.name)
+            "{next}\nThe other members of the old cluster must also start with empty data directories."
         ));
         Ok(())
     }

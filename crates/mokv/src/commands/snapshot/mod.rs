@@ -1,5 +1,6 @@
 //! The `mokv snapshot` command, which saves, verifies and restores full backups.
 
+pub(crate) mod etcd_way;
 mod restore;
 mod save;
 mod status;

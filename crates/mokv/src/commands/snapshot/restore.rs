@@ -10,10 +10,11 @@ use mokv_server::backup::place::{self, Place, PlaceOptions};
 use mokv_server::backup::{Moment, known_until};
 use mokv_server::environment::disk::OsDisk;
 use mokv_server::environment::runtime::Tasks;
-use mokv_server::offline::{Founded, InitialMember, REVISIONS_SKIPPED, restore, restore_moment};
+use mokv_server::offline::{InitialCluster, InitialMember, REVISIONS_SKIPPED, Restoration, Source, restore_from};
 use mokv_server::server::config::parse_node_name;
 use rustix::process::geteuid;
 
+use super::etcd_way::{self, EtcdWayArgs};
 use crate::args::moment::{moment, parse_moment};
 use crate::commands::import;
 use crate::exit::Failure;
@@ -25,8 +26,8 @@ const EXAMPLES: &str = "\
 The restored cluster has a new ID and a single member, which becomes the leader on startup. Other nodes must join with empty \
 data directories, not with data from the old cluster. Keys, sessions and leases are all restored.
 
-Unlike with etcd, restore on only one machine. If separately restored nodes discover each other, they reject client requests \
-until only one remains.
+Restore on only one machine. If separately restored nodes discover each other, they reject client requests until only one \
+remains. For `mokv etcd`, pass --initial-cluster and restore on every member instead, as with etcd.
 
 Examples:
   mokv snapshot restore backup.snap --data-dir /var/lib/mokv --node-name node-0
@@ -35,7 +36,9 @@ Examples:
   mokv --data-dir /var/lib/mokv --node-name node-0 --bind-addr 10.0.0.1:8401
                                                              start the restored node
   mokv --data-dir /var/lib/mokv --node-name node-1 --bind-addr 10.0.0.2:8401 --retry-join 10.0.0.1:8401
-                                                             join from another machine with an empty data directory";
+                                                             join from another machine with an empty data directory
+  mokv snapshot restore etcd.db --data-dir /var/lib/etcd --name a --initial-cluster a=https://a:2380,b=https://b:2380,c=https://c:2380
+                                                             restore one of three members for `mokv etcd`";
 
 /// Create the data directory of a new cluster from a backup
 #[derive(Debug, Args)]
@@ -76,6 +79,8 @@ pub(crate) struct RestoreArgs {
     /// revision in the location. Use 0 if you only want to inspect old data
     #[arg(long, value_name = "COUNT", default_value_t = REVISIONS_SKIPPED)]
     bump_revision: u64,
+    #[command(flatten)]
+    etcd: EtcdWayArgs,
 
     #[command(flatten)]
     output: TableOutput,
@@ -95,9 +100,13 @@ impl RestoreArgs {
         Ok(Some(Place::new(tasks.clone(), Arc::new(OsDisk), options).allow_unencrypted(self.allow_unencrypted)))
     }
 
-    /// Restores the backup into a new data directory. Returns the new cluster's details and the time of the last
-    /// restored write in Unix milliseconds (0 if unknown).
-    async fn restore(&self, tasks: &Tasks, initial_member: &InitialMember) -> Result<(Founded, u64), Failure> {
+    /// Restores the backup into a new data directory.
+    async fn restore(
+        &self,
+        tasks: &Tasks,
+        initial_member: &InitialMember,
+        cluster: Option<&InitialCluster>,
+    ) -> Result<Restoration, Failure> {
         let data_dir = self.data_dir.clone();
         if let Some(target) = self.continuous(tasks)? {
             let moment = match (self.at, self.revision) {
@@ -105,7 +114,14 @@ impl RestoreArgs {
                 (None, Some(revision)) => Moment::Revision(revision),
                 (None, None) => Moment::Newest,
             };
-            let made = restore_moment(tasks, Arc::new(OsDisk), &target, moment, data_dir, initial_member);
+            let made = restore_from(
+                tasks,
+                Arc::new(OsDisk),
+                Source::Backup(&target, moment),
+                data_dir,
+                initial_member,
+                cluster,
+            );
             let made = tasks.scope(made).await.map_err(Failure::error)?;
             if let Some(time_ms) = self.at
                 && let Ok(until_ms) = tasks.scope(known_until(&target, time_ms)).await
@@ -125,25 +141,39 @@ impl RestoreArgs {
                 "--at and --revision require a continuous backup: pass the directory or URL that the nodes use for --backup-to",
             ));
         }
-        let made = restore(tasks, Arc::new(OsDisk), &self.file, data_dir, initial_member).await;
-        let made = made.map_err(|error| {
+        let made =
+            restore_from(tasks, Arc::new(OsDisk), Source::File(&self.file), data_dir, initial_member, cluster).await;
+        made.map_err(|error| {
             let failure = Failure::error(error);
             match import::format_of(&self.file) {
                 Some(format) => failure.and(format_args!("the file contains {format}: use `mokv import` to load it")),
                 None => failure,
             }
-        })?;
-        Ok((made, 0))
+        })
+    }
+
+    /// Returns the arguments that select the same data again.
+    fn source(&self) -> String {
+        let words = [
+            Some(self.file.display().to_string()),
+            self.at.map(|time_ms| format!("--at '{}'", moment(time_ms))),
+            self.revision.map(|revision| format!("--revision {revision}")),
+            self.secrets.as_ref().map(|dir| format!("--secrets {}", dir.display())),
+            (self.bump_revision != REVISIONS_SKIPPED).then(|| format!("--bump-revision {}", self.bump_revision)),
+        ];
+        words.into_iter().flatten().collect::<Vec<_>>().join(" ")
     }
 
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let tasks = Tasks::from_os().map_err(Failure::error)?;
         let name = self.name.clone().unwrap_or_else(|| host().hostname);
+        let cluster = self.etcd.initial_cluster(&name)?;
         let initial_member = InitialMember { name, revisions_skipped: self.bump_revision };
         // Remember the directory's owner. When running as root, the restored files are chowned to this owner so that
         // the server can access them.
         let owner = fs::metadata(&self.data_dir).ok().map(|dir| (dir.uid(), dir.gid()));
-        let (made, time_ms) = self.restore(&tasks, &initial_member).await?;
+        let Restoration { founded: made, time_ms, etcd_members, .. } =
+            self.restore(&tasks, &initial_member, cluster.as_ref()).await?;
         if let Some((user, group)) = owner.filter(|(user, _)| geteuid().is_root() && *user != 0) {
             chown_recursive(&self.data_dir, user, group).map_err(|error| {
                 Failure::error(format!(
@@ -157,7 +187,11 @@ impl RestoreArgs {
         }
         founded(facts, &made).print(self.output.format)?;
         made.notes.iter().for_each(|note| output::note(format_args!("warning: {note}")));
-        let next = match made.is_from_etcd {
+        if let Some(cluster) = cluster {
+            output::note(etcd_way::after_listed_restore(&cluster, &initial_member.name));
+            return Ok(());
+        }
+        let next = match made.is_from_etcd || etcd_members.is_some() {
             true => {
                 "Start this member with `mokv etcd` and etcd's flags, then the others with empty directories.".into()
             }
@@ -166,6 +200,9 @@ impl RestoreArgs {
         output::note(format_args!(
             "{next}\nThe other nodes copy the data from this one: do not restore the backup on them."
         ));
+        if let Some(members) = etcd_members.filter(|members| members.members().len() > 1) {
+            output::note(etcd_way::warning_of_single_restore(&members, &self.source(), &self.data_dir));
+        }
         Ok(())
     }
 }
