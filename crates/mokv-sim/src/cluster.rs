@@ -40,6 +40,7 @@ use tower::util::BoxCloneSyncService;
 
 use crate::backup::{self, BackupDisk};
 use crate::disk::{Behaviour, Control};
+use crate::etcd_members::EtcdFlags;
 use crate::net::{Net, harness};
 use crate::observer::Observer;
 use crate::plan::{Discovery, Plan};
@@ -100,6 +101,8 @@ struct Host {
     bootstrap: bool,
     /// ID of the node whose data is on this host's disk. `None` until a node has started.
     node_id: Option<NodeId>,
+    /// Set if the node runs under etcd's flags.
+    etcd_flags: Option<EtcdFlags>,
 }
 
 /// An injected fault that allows a node to exit or fail to start. Any other failure is reported as a violation.
@@ -203,6 +206,11 @@ impl Cluster {
             is_gone: false,
             bootstrap: number == 0,
             node_id: None,
+            etcd_flags: match self.inner.plan.discovery {
+                Discovery::Listed => Some(EtcdFlags::new(0..self.inner.plan.nodes.max(number + 1))),
+                Discovery::Kubeadm => Some(EtcdFlags::of_kubeadm(number)),
+                Discovery::Operator | Discovery::Alone | Discovery::Expect => None,
+            },
         });
         number
     }
@@ -359,6 +367,7 @@ impl Cluster {
         if options.mode == Mode::Alone && !slot.bootstrap {
             options.mode = Mode::Join;
         }
+        slot.etcd_flags.iter().for_each(|flags| flags.apply(host, &mut options));
         options.wall_clock =
             WallClock::Since(self.inner.epoch - backup::clock_offset(self.inner.plan.seed, host, start));
         options.begins_with_backup = self.begins_with().is_some();
@@ -422,7 +431,9 @@ impl Cluster {
                 peers,
                 Policy { failed_grace: self.inner.plan.failed_grace, ..self.inner.plan.policy.clone() },
             );
-            watchers.push(harness(watch_departure(self.clone(), host, node.clone(), gossip)));
+            watchers.push(harness(watch_departure(self.clone(), host, node.clone(), Some(gossip))));
+        } else if slot.etcd_flags.is_some() {
+            watchers.push(harness(watch_departure(self.clone(), host, node.clone(), None)));
         }
         slot.state = State::On(Running { node, service, redis, watchers });
         drop(hosts);
@@ -574,6 +585,7 @@ impl Cluster {
     /// Gives a stopped host an empty disk. The next node to start on the host gets a new identity.
     pub fn replace_disk(&self, host: usize) {
         let mut hosts = self.hosts();
+        let count = hosts.len();
         let slot = &mut hosts[host];
         assert!(matches!(slot.state, State::Off | State::Ended(_)), "cannot replace the disk of a running node");
         slot.disk = SimDisk::default();
@@ -582,8 +594,15 @@ impl Cluster {
         slot.excuse = None;
         slot.bootstrap = false;
         slot.node_id = None;
+        // These are the flags that `etcdctl member add` prints.
+        slot.etcd_flags = slot.etcd_flags.take().map(|_| EtcdFlags { is_existing: true, ..EtcdFlags::new(0..count) });
         drop(hosts);
         self.inner.trace.note(format_args!("host {host} gets an empty disk"));
+    }
+
+    /// Makes the node on `host` run under these flags of etcd from its next start.
+    pub fn set_etcd_flags(&self, host: usize, flags: EtcdFlags) {
+        self.hosts()[host].etcd_flags = Some(flags);
     }
 
     /// Replaces the disk of a stopped host with `disk`.
@@ -595,7 +614,16 @@ impl Cluster {
     /// Adds the node on `host` to the cluster, starting it if necessary. Retries until the deadline and returns whether
     /// the node joined.
     pub async fn join(&self, host: usize, deadline: Instant) -> bool {
-        if self.inner.plan.discovery != Discovery::Operator {
+        if self.hosts()[host].etcd_flags.is_some() {
+            let step = || async {
+                self.start(host);
+                self.add_by_etcd(host).await?;
+                let is_voter = self.follows(host, Instant::now() + CHANGE_TIMEOUT).await;
+                if is_voter { Ok(()) } else { Err(Status::unavailable("the node does not vote yet")) }
+            };
+            return self.until(deadline, step).await;
+        }
+        if self.inner.plan.discovery.has_gossip() {
             return self.follows(host, deadline).await;
         }
         let has_joined = self
@@ -615,7 +643,7 @@ impl Cluster {
         has_joined
     }
 
-    /// Waits for the node on `host` to join through gossip and become a voter. Returns `false` on timeout.
+    /// Waits for the node on `host` to join and become a voter. Returns `false` on timeout.
     async fn follows(&self, host: usize, deadline: Instant) -> bool {
         let is_voter = || {
             let voters = self.inner.observer.voters();
@@ -636,17 +664,20 @@ impl Cluster {
     /// Does nothing if the nodes discover each other through gossip. Such a cluster removes the old member
     /// automatically when its replacement joins.
     pub async fn remove(&self, node_id: NodeId, deadline: Instant) -> bool {
-        if self.inner.plan.discovery != Discovery::Operator {
+        if self.inner.plan.discovery.has_gossip() {
             return true;
         }
         let is_removed = self
             .until(deadline, || async {
-                let removed = self
-                    .change(|mut operator| {
+                let removed = if self.inner.plan.discovery != Discovery::Operator {
+                    self.remove_by_etcd(node_id).await
+                } else {
+                    self.change(|mut operator| {
                         let request = RemoveMemberRequest { member: node_id.to_string(), force: false };
                         async move { operator.remove_member(with_timeout(request)).await.map(drop) }
                     })
-                    .await;
+                    .await
+                };
                 match removed {
                     // Treat `NotFound` as success, because an earlier attempt may have removed the member and lost its
                     // response.
@@ -693,16 +724,25 @@ impl Cluster {
         F: Fn(ClusterClient<Service>) -> R,
         R: Future<Output = Result<(), Status>> + Send + 'static,
     {
+        self.call_member(|service| call(ClusterClient::new(service))).await
+    }
+
+    /// Runs `call` on the services of a randomly chosen running member.
+    pub(crate) async fn call_member<T, R>(&self, call: impl FnOnce(Service) -> R) -> Result<T, Status>
+    where
+        T: Send + 'static,
+        R: Future<Output = Result<T, Status>> + Send + 'static,
+    {
         let running: Vec<_> =
             self.all_running().into_iter().filter(|(_, running)| !running.node.raft().members().is_empty()).collect();
         if running.is_empty() {
             return Err(Status::unavailable("no cluster member is running"));
         }
         let (_, running) = &running[self.rng().random_range(0..running.len())];
-        let calling = running.node.tasks().spawn(call(running.operator()));
+        let calling = running.node.tasks().spawn(call(running.service.clone()));
         match timeout(2 * CHANGE_TIMEOUT, calling).await {
             Ok(Ok(answer)) => {
-                let outcome = answer.as_ref().map_or_else(|status| format!("{:?}", status.code()), |()| "Ok".into());
+                let outcome = answer.as_ref().map_or_else(|status| format!("{:?}", status.code()), |_| "Ok".into());
                 self.inner.trace.count(format!("admin.{outcome}"));
                 answer
             }
@@ -787,7 +827,7 @@ pub(crate) fn left_behind(disk: SimDisk) -> SimDisk {
     disk
 }
 
-fn with_timeout<T>(message: T) -> Request<T> {
+pub(crate) fn with_timeout<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(CHANGE_TIMEOUT);
     request
@@ -828,10 +868,12 @@ async fn watch_failure(cluster: Cluster, host: usize, start: u64, node: Node) {
 }
 
 /// Waits for a node to leave the cluster, then simulates its process exiting.
-async fn watch_departure(cluster: Cluster, host: usize, node: Node, gossip: Gossip) {
+async fn watch_departure(cluster: Cluster, host: usize, node: Node, gossip: Option<Gossip>) {
     node.membership().left().await;
     cluster.trace().note(format_args!("node {host} has left"));
-    drop(timeout(SHUTDOWN_GRACE, gossip.leave()).await);
+    if let Some(gossip) = gossip {
+        drop(timeout(SHUTDOWN_GRACE, gossip.leave()).await);
+    }
     cluster.abandon(host);
 }
 

@@ -23,6 +23,7 @@ pub mod client;
 pub mod cluster;
 mod describe;
 pub mod disk;
+pub mod etcd_members;
 mod etcd_watch;
 pub mod gray;
 pub mod liveness;

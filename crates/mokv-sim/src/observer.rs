@@ -335,6 +335,11 @@ impl Observer {
         ));
     }
 
+    /// Returns the ID that the etcd API has for the node `node_id`, according to the committed membership.
+    pub fn member_id(&self, node_id: NodeId) -> Option<u64> {
+        Some(self.state().reference.membership.membership().get_node(&node_id)?.etcd.as_ref()?.member_id)
+    }
+
     /// Checks the entries that a node has applied since index `seen`, then advances `seen`.
     pub(crate) async fn applied(&self, node: &Node, seen: &mut u64) {
         let leadership = node.raft().leadership().borrow().clone();

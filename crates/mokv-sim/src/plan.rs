@@ -123,6 +123,17 @@ pub enum Discovery {
     Alone,
     /// The nodes discover each other through gossip and bootstrap the cluster together.
     Expect,
+    /// The nodes run under etcd's flags, and all of them are in `--initial-cluster`.
+    Listed,
+    /// The nodes run under kubeadm's flags for etcd. The first forms the cluster, and `member add` brings the others.
+    Kubeadm,
+}
+
+impl Discovery {
+    /// Returns whether the nodes gossip, so that the membership needs no operator.
+    pub fn has_gossip(self) -> bool {
+        matches!(self, Self::Alone | Self::Expect)
+    }
 }
 
 /// The complete configuration of a simulation run.
@@ -316,6 +327,9 @@ impl Plan {
         if plan.lasting_fault == Some(Gray::KilledAmidSlowDisks) {
             (plan.segment_bytes, plan.request_timeout) = (1 << 20, OUTAGE_MAX);
         }
+        if rng.random_bool(0.25) {
+            plan.discovery = one_of(rng, &[Discovery::Listed, Discovery::Kubeadm]);
+        }
         plan
     }
 
@@ -385,7 +399,7 @@ impl Plan {
     /// of hosts.
     pub fn gossip_options(&self, host: usize, hosts: usize, rpc_addr: String) -> Option<GossipOptions> {
         let all = 0..hosts;
-        (self.discovery != Discovery::Operator).then(|| GossipOptions {
+        self.discovery.has_gossip().then(|| GossipOptions {
             name: format!("node-{host}"),
             advertise: gossip_addr(host),
             rpc_addr,

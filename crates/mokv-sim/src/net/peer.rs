@@ -29,6 +29,7 @@ use tonic::{Code, Status};
 
 use super::{CONNECT_TIMEOUT, Connection, DUPLICATE_LAG_MAX, Net, Way, broken, gossip, harness};
 use crate::describe;
+use crate::etcd_members::peer_url;
 
 /// One node's `PeerNetwork` implementation, backed by the simulated network.
 pub(super) struct NodeNetwork {
@@ -108,6 +109,9 @@ impl SimPeer {
             net.trace.count("net.not connected");
             Status::new(Code::Unavailable, format!("can't connect to {addr}: {why}"))
         };
+        if addr.is_empty() {
+            return Err(Status::unavailable("the member has no address yet"));
+        }
         let to = self.host().ok_or_else(|| refused("no such host"))?;
         let key = (self.from, to, self.class);
         if let Some(connection) = net.state().connections.get(&key).filter(|now| !now.broken.load(Ordering::Relaxed)) {
@@ -158,7 +162,9 @@ impl SimPeer {
         if let Ok(addr) = addr.parse::<SocketAddr>() {
             return (0..state.hosts.len()).find(|host| gossip::gossip_addr(*host).ip() == addr.ip());
         }
-        state.hosts.iter().position(|host| host.addr == *addr).filter(|_| state.has_names)
+        (0..state.hosts.len())
+            .find(|host| state.hosts[*host].addr == *addr || peer_url(*host) == *addr)
+            .filter(|_| state.has_names)
     }
 
     fn to(&self) -> Result<NodeId, Status> {

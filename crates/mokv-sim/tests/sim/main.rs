@@ -8,6 +8,7 @@ mod backups;
 mod calls;
 mod discovery;
 mod disks;
+mod etcd_members;
 mod failover;
 mod files;
 mod full_disk;

@@ -1,0 +1,117 @@
+//! etcd's flags for a simulated node, and an operator who manages the members through etcd's API.
+
+use mokv_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
+use mokv_proto::etcd::etcdserverpb::{
+    Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
+};
+use mokv_proto::internal::ClientAddresses;
+use mokv_server::cluster::bootstrap::core::Mode;
+use mokv_server::cluster::etcd_mode::EtcdOptions;
+use mokv_server::node::NodeOptions;
+use mokv_server::offline::InitialCluster;
+use mokv_server::raft::types::NodeId;
+use tonic::Status;
+
+use crate::cluster::{Cluster, with_timeout};
+
+/// etcd's flags for one node.
+#[derive(Debug, Clone)]
+pub struct EtcdFlags {
+    /// The hosts in `--initial-cluster`.
+    pub listed: Vec<usize>,
+    /// The value of `--initial-cluster-token`.
+    pub token: &'static str,
+    /// Whether `--initial-cluster-state` is `existing`.
+    pub is_existing: bool,
+}
+
+impl EtcdFlags {
+    /// Returns the flags of a new cluster on the hosts `listed`.
+    pub fn new(listed: impl IntoIterator<Item = usize>) -> Self {
+        Self { listed: listed.into_iter().collect(), token: InitialCluster::DEFAULT_TOKEN, is_existing: false }
+    }
+
+    /// Returns the flags that kubeadm gives to `host`, which list only the hosts up to it.
+    pub fn of_kubeadm(host: usize) -> Self {
+        Self { is_existing: host > 0, ..Self::new(0..=host) }
+    }
+
+    /// Returns the listed members and the token.
+    pub fn initial_cluster(&self) -> InitialCluster {
+        let entries: Vec<_> = self.listed.iter().map(|host| format!("node-{host}={}", peer_url(*host))).collect();
+        InitialCluster::parse(&entries.join(","), self.token).expect("the URLs are valid")
+    }
+
+    pub(crate) fn apply(&self, host: usize, options: &mut NodeOptions) {
+        let address = options.rpc_addr.clone();
+        options.mode = if self.is_existing { Mode::Join } else { Mode::Expect(self.listed.len()) };
+        options.etcd = Some(EtcdOptions {
+            initial_cluster: self.initial_cluster(),
+            peer_urls: vec![peer_url(host)],
+            clients: ClientAddresses {
+                urls: vec![format!("http://{address}")],
+                advertised: address.clone(),
+                direct: address,
+            },
+            max_learners: 1,
+            is_strict: true,
+            has_peer_certificate: false,
+            has_plain_peer_port: true,
+        });
+    }
+}
+
+/// Returns the peer URL of `host`.
+pub fn peer_url(host: usize) -> String {
+    format!("http://host-{host}:2380")
+}
+
+impl Cluster {
+    /// Runs `etcdctl member list`.
+    pub async fn member_list(&self) -> Result<Vec<Member>, Status> {
+        let request = with_timeout(MemberListRequest { linearizable: true });
+        let listed = self.call_member(async |service| ClusterClient::new(service).member_list(request).await).await;
+        Ok(listed?.into_inner().members)
+    }
+
+    /// Runs `etcdctl member add` for `host`, and returns the member's ID.
+    pub async fn member_add(&self, host: usize, is_learner: bool) -> Result<u64, Status> {
+        let request = with_timeout(MemberAddRequest { peer_ur_ls: vec![peer_url(host)], is_learner });
+        let added = self.call_member(async |service| ClusterClient::new(service).member_add(request).await).await;
+        Ok(added?.into_inner().member.unwrap_or_default().id)
+    }
+
+    /// Runs `etcdctl member promote`.
+    pub async fn member_promote(&self, id: u64) -> Result<(), Status> {
+        let request = with_timeout(MemberPromoteRequest { id });
+        self.call_member(async |service| ClusterClient::new(service).member_promote(request).await).await.map(drop)
+    }
+
+    /// Runs `etcdctl member update` with the peer URL of `host`.
+    pub async fn member_update(&self, id: u64, host: usize) -> Result<(), Status> {
+        let request = with_timeout(MemberUpdateRequest { id, peer_ur_ls: vec![peer_url(host)] });
+        self.call_member(async |service| ClusterClient::new(service).member_update(request).await).await.map(drop)
+    }
+
+    /// Runs `etcdctl member remove`.
+    pub async fn member_remove(&self, id: u64) -> Result<(), Status> {
+        let request = with_timeout(MemberRemoveRequest { id });
+        self.call_member(async |service| ClusterClient::new(service).member_remove(request).await).await.map(drop)
+    }
+
+    /// Takes the next step that makes `host` a voter. Odd hosts begin as learners. Succeeds once no step is left.
+    pub(crate) async fn add_by_etcd(&self, host: usize) -> Result<(), Status> {
+        let members = self.member_list().await?;
+        match members.iter().find(|member| member.peer_ur_ls == [peer_url(host)]) {
+            None if host.is_multiple_of(2) => self.member_add(host, false).await.map(drop),
+            None => self.member_promote(self.member_add(host, true).await?).await,
+            Some(member) if member.is_learner => self.member_promote(member.id).await,
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// Removes the member whose node is `node_id`. Fails with `NOT_FOUND` if the leader has no such member.
+    pub(crate) async fn remove_by_etcd(&self, node_id: NodeId) -> Result<(), Status> {
+        self.member_remove(self.observer().member_id(node_id).unwrap_or(node_id)).await
+    }
+}
