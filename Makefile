@@ -152,6 +152,7 @@ redis-clients: binary ## Test Redis clients in three languages, and compare repl
 etcd-clients: binary ## Test etcdctl and etcd's clients, and replacing etcd (apt-get install etcd-client; some need go, npm or mvn)
 	tests/etcd/run $(built)/debug/mokv $(ETCD_CLIENTS)
 	tests/etcd/swap $(built)/debug/mokv
+	tests/etcd/runbooks $(built)/debug/mokv
 
 etcd-agreement: ## Send random requests to mökv and a real etcd, and compare the responses (apt-get install etcd-server)
 	cargo test --workspace --test processes --locked -- --ignored etcd::

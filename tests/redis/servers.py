@@ -6,7 +6,7 @@ import subprocess
 import unittest
 
 import resp
-from harness import Workspace, reserve_ports, wait_for
+from harness import Workspace, print_logs, reserve_ports, wait_for
 
 # Take these out of the environment, because nodes reject unknown MOKV_* variables.
 MOKV = os.environ.pop("MOKV_BINARY")
@@ -33,7 +33,7 @@ class ClusterTest(unittest.TestCase):
         problems = len(result.failures + result.errors)
         super().run(result)
         if len(result.failures + result.errors) > problems:
-            self.workspace.print_logs()
+            print_logs(self.workspace.path)
 
     def start_redis(self):
         """Starts a Redis server for this test, and returns its address."""

@@ -130,19 +130,20 @@ class Node:
             return False
 
 
+def print_logs(directory: Path) -> None:
+    """Prints the last lines of each process's log."""
+    for log in sorted([*directory.glob("*.log"), *directory.glob("*/node-*.log")]):
+        lines = log.read_text(errors="replace").splitlines()[-20:]
+        print(f"--- {log.relative_to(directory)}", *lines, sep="\n", file=sys.stderr)
+
+
 class Workspace(contextlib.ExitStack):
     """A temporary directory and the processes that use it. Removes both on exit, and prints the logs after an error."""
 
     def __init__(self) -> None:
         super().__init__()
         self.path = Path(self.enter_context(tempfile.TemporaryDirectory()))
-        self.push(lambda error, *_: self.print_logs() if error else None)
-
-    def print_logs(self) -> None:
-        """Prints the last lines of each process's log."""
-        for log in sorted([*self.path.glob("*.log"), *self.path.glob("*/node-*.log")]):
-            lines = log.read_text(errors="replace").splitlines()[-20:]
-            print(f"--- {log.relative_to(self.path)}", *lines, sep="\n", file=sys.stderr)
+        self.push(lambda error, *_: print_logs(self.path) if error else None)
 
     def start(self, name: str, command: Command, env: dict[str, str] | None = None) -> Process:
         """Starts a process that logs to NAME.log and is killed on exit."""
