@@ -131,6 +131,7 @@ interop: ## Test gossip against HashiCorp Serf (apt-get install serf)
 
 upgrade: binary ## Test a rolling upgrade under load from an earlier release (OLD=path/to/mokv)
 	tests/upgrade/play.py $(OLD) $(built)/debug/mokv
+	tests/upgrade/etcd_flags.py $(OLD) $(built)/debug/mokv
 
 fuzz: ## Fuzz each parser for SECONDS_EACH=600 (needs cargo-fuzz and a C++ compiler)
 	fuzz/run $(or $(SECONDS_EACH),600)

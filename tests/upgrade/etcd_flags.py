@@ -1,0 +1,197 @@
+#!/usr/bin/env python3
+"""Tests a rolling upgrade of clusters that an earlier release started under etcd's flags.
+
+No call may fail while a majority is up. If the earlier release gossips, the members must switch to their peer URLs once
+all of them are upgraded, and no sooner.
+
+usage: tests/upgrade/etcd_flags.py OLD NEW [plain|kubeadm|learner|encrypted]...
+"""
+
+import base64
+import secrets
+import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
+from etcd_cluster import Authority, Member, until
+from etcd_load import Load
+from harness import Command, Workspace
+from namespaces import namespace_workspace, run_in_namespaces
+
+CLUSTERS = ("plain", "kubeadm", "learner", "encrypted")
+SWITCHED = "members now talk over their peer URLs"
+
+
+def has_udp_sockets() -> bool:
+    """Returns whether any process in this network namespace has a UDP socket."""
+    return any(table.read_text().splitlines()[1:] for table in Path("/proc/net").glob("udp*"))
+
+
+def has_switched(member: Member) -> bool:
+    member.process.assert_running()
+    return SWITCHED in member.process.log.read_text()
+
+
+def stop(member: Member) -> None:
+    code = member.process.stop()
+    assert code == 0, f"{member.name} ended with code {code}"
+
+
+class Upgrade:
+    """The steps of one cluster's upgrade."""
+
+    def __init__(self, work: Workspace, kind: str, old: str, new: str) -> None:
+        self.kind, self.old, self.new = kind, [old, "etcd"], [new, "etcd"]
+        authority = Authority(work.path) if kind == "kubeadm" else None
+        flags = [] if kind == "kubeadm" else [f"--initial-cluster-token={kind}"]
+        env = {}
+        if kind == "encrypted":
+            key = work.path / "gossip.key"
+            key.touch(0o600)
+            key.write_bytes(base64.b64encode(secrets.token_bytes(32)))
+            env["MOKV_ENCRYPT_KEY_FILE"] = str(key)
+        size, self.voter_count = (2, 1) if kind == "learner" else (3, 3)
+        self.members = [Member(work, number + 1, authority, flags, env) for number in range(size)]
+        self.late = Member(work, size + 1, authority, flags, env)
+        self.voters = self.members[:1]
+        self.load = Load(work)
+
+    def roles(self, asked: Member) -> dict[str, tuple[int, bool]]:
+        """Returns the ID of each started member and whether it is a learner, by name."""
+        started = (member for member in asked.list_members() if "name" in member)
+        return {member["name"]: (member["ID"], member.get("isLearner", False)) for member in started}
+
+    def check(self, when: str) -> None:
+        """Checks that no call has failed, no write is lost, and the members have their expected IDs and roles."""
+        self.load.check()
+        failures = self.load.failures
+        assert not failures, f"{self.kind}: {len(failures)} calls failed {when}: {failures[:5]}"
+        for voter in self.load.clients:
+            roles = self.roles(voter)
+            assert roles == self.expected, f"{self.kind}: {voter.name} lists {roles} {when}, not {self.expected}"
+
+    def wait_until_listed(self, member: Member) -> None:
+        """Waits until the old cluster lists the member as started."""
+        first = self.members[0]
+
+        def is_listed() -> bool:
+            member.process.assert_running()
+            names = {listed["peerURLs"][0]: listed.get("name") for listed in first.list_members()}
+            # Release `17572ca` can drop an added member while it joins, and then distrusts its certificate.
+            if member.authority and member.peer_url not in names:
+                first.ctl("member", "add", member.name, f"--peer-urls={member.peer_url}", "--learner")
+            return names.get(member.peer_url) == member.name
+
+        until(f"{member.name} to join the old cluster", is_listed)
+
+    def start_old_cluster(self) -> None:
+        first = self.members[0]
+        for index, member in enumerate(self.members):
+            if self.kind in ("plain", "encrypted"):
+                member.initial_members = self.members
+                member.start(self.old)
+                continue
+            if member is not first:
+                first.add(member, self.members[:index], "--learner")
+            member.start(self.old)
+            self.wait_until_listed(member)
+            # Releases that gossip promote learners by themselves, two at a time.
+            if 0 < index < self.voter_count and not has_udp_sockets():
+                first.promote(member)
+
+        def is_formed() -> bool:
+            self.expected = self.roles(first)
+            names = [name for name, (_, is_learner) in self.expected.items() if not is_learner]
+            self.voters = [member for member in self.members if member.name in names]
+            return (len(self.expected), len(self.voters)) == (len(self.members), self.voter_count)
+
+        until(f"the old cluster to have {self.voter_count} voters", is_formed)
+        self.load.use(*self.voters)
+        self.check("before the upgrade")
+
+    def restart(self, member: Member, server: Command) -> None:
+        """Restarts a member with another binary. Meanwhile, the clients use only the other voters."""
+        is_voter = member in self.voters
+        if is_voter:
+            self.load.avoid(member)
+        stop(member)
+        self.check(f"while {member.name} was down")
+        member.start(server)
+        member.wait_until_serving(is_learner=not is_voter)
+        if is_voter:
+            self.load.use(member)
+        self.check(f"after {member.name} restarted as {server[0]}")
+
+    def upgrade_one_at_a_time(self) -> None:
+        used_gossip = has_udp_sockets()
+        *others, last = self.members
+        for member in others:
+            self.restart(member, self.new)
+        self.restart(others[0], self.old)
+        self.restart(others[0], self.new)
+        if used_gossip:
+            assert not any(map(has_switched, self.members)), f"a member switched while {last.name} was old"
+        self.restart(last, self.new)
+        if used_gossip:
+            until(f"every member to log '{SWITCHED}'", lambda: all(map(has_switched, self.members)))
+        until("every member to close its UDP socket", lambda: not has_udp_sockets())
+        self.check("after the switch")
+
+    def restart_all(self) -> None:
+        self.load.pause()
+        for member in self.members:
+            stop(member)
+        for member in self.members:
+            member.start(self.new)
+        for member in self.members:
+            member.wait_until_serving(is_learner=member not in self.voters)
+        self.load.use(*self.voters)
+        self.check("after a full restart")
+        assert not has_udp_sockets(), "a member has a UDP socket after a full restart"
+
+    def promote(self, learner: Member, member_id: int) -> None:
+        first = self.voters[0]
+        first.promote(learner)
+        self.voters.append(learner)
+        self.expected[learner.name] = member_id, False
+        self.load.use(learner)
+        until(f"{learner.name} to be listed", lambda: learner.name in self.roles(first))
+        self.check(f"after {learner.name} was promoted")
+
+    def promote_and_add(self) -> None:
+        for member in self.members:
+            member_id, is_learner = self.expected[member.name]
+            if is_learner:
+                self.promote(member, member_id)
+        added = self.voters[0].add(self.late, self.members, "--learner")
+        self.late.start(self.new)
+        self.promote(self.late, added["ID"])
+        assert not has_udp_sockets(), "the added member has a UDP socket"
+
+
+def play(output: Path, old: str, new: str) -> None:
+    with namespace_workspace(output) as work:
+        upgrade = Upgrade(work, output.name, old, new)
+        for step in (
+            upgrade.start_old_cluster,
+            upgrade.upgrade_one_at_a_time,
+            upgrade.restart_all,
+            upgrade.promote_and_add,
+        ):
+            step()
+            print(f"ok: {output.name}: {step.__name__} ({len(upgrade.load.acknowledged)} writes)", flush=True)
+
+
+def main() -> None:
+    match sys.argv[1:]:
+        case ["--inside", output, old, new]:
+            play(Path(output), old, new)
+        case [old, new, *kinds] if set(kinds) <= set(CLUSTERS):
+            with run_in_namespaces({kind: [Path(old).absolute(), Path(new).absolute()] for kind in kinds or CLUSTERS}):
+                print("ok: no call failed")
+        case _:
+            sys.exit(__doc__)
+
+
+if __name__ == "__main__":
+    main()
