@@ -29,6 +29,8 @@ pub enum Identity {
     Anonymous(Arc<str>),
     /// A user, identified by the name in the client certificate.
     User(Arc<str>),
+    /// The client has a trusted certificate that names no user.
+    Unnamed,
     /// A node of this cluster.
     Node {
         /// True if the certificate is outside its validity period but within the grace period. It is then accepted only
@@ -109,9 +111,7 @@ impl Trust {
             true => self.verify_node(chain, now).map(|is_out_of_date| Identity::Node { is_out_of_date }),
             false => self.verify(&self.of_users, chain, now).map(|()| match certificate.user() {
                 Some(user) => Identity::User(user.into()),
-                None => anonymous(format!(
-                    "your certificate {certificate} does not identify a user: it needs a common name"
-                )),
+                None => Identity::Unnamed,
             }),
         };
         identified.unwrap_or_else(|error| {

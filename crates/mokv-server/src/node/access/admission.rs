@@ -199,6 +199,10 @@ impl Node {
             (Link::Secure { identity: Identity::Anonymous(reason), has_certificate }, _) => {
                 Err((if has_certificate { Missing::Certificate } else { Missing::Login }, reason.clone()))
             }
+            (Link::Secure { identity: Identity::Unnamed, .. }, _) if is_of_client => {
+                let reason = "your certificate has no common name, so it identifies no user: log in with a password";
+                Err((Missing::Login, reason.into()))
+            }
             _ if is_of_client => Err((Missing::Login, "authentication is required: log in with a password".into())),
             _ => Err((Missing::Certificate, "calls between nodes require a node certificate".into())),
         }
