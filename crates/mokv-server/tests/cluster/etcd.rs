@@ -247,6 +247,29 @@ async fn txn_ignores_future_revision_in_untaken_branch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn txn_reports_the_first_operation_that_fails() {
+    let cluster = Cluster::start(1).await;
+    let mut kv = KvClient::new(channel(&cluster.nodes[0]));
+    let write = |put| RequestOp { request: Some(Asked::RequestPut(put)) };
+    let nested = |success, failure| RequestOp {
+        request: Some(Asked::RequestTxn(TxnRequest { compare: vec![], success, failure })),
+    };
+    let future = || read(RangeRequest { revision: 1 << 40, ..get("k", false) });
+    let no_lease = || write(PutRequest { lease: 7, ..put("k", "") });
+    let no_key = write(PutRequest { ignore_value: true, ..put("k", "") });
+    for (success, expected) in [
+        (vec![nested(vec![no_lease()], vec![]), nested(vec![future()], vec![])], "lease not found"),
+        (vec![nested(vec![no_key, future()], vec![])], "key not found"),
+        (vec![nested(vec![future()], vec![]), no_lease()], "future revision"),
+        (vec![nested(vec![write(put("k", ""))], vec![no_lease()]), future()], "future revision"),
+    ] {
+        let refused = kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.expect_err(expected);
+        assert!(refused.message().ends_with(expected), "{refused}");
+    }
+    assert_eq!(kv.range(get("k", false)).await.expect("an answer").into_inner().count, 0, "they have no effect");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn root_role_is_implicit() {
     let cluster = Cluster::start(1).await;
     let mut auth = AuthClient::new(channel(&cluster.nodes[0]));

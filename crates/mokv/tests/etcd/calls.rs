@@ -1,4 +1,7 @@
 //! Generates random etcd requests. The key space is small, so that requests often touch the same keys.
+//!
+//! etcd's releases answer a few requests differently. Those are generated only for the releases that mökv follows. See
+//! `docs/etcd.md`.
 
 use bytes::Bytes;
 use mokv_proto::etcd::etcdserverpb::compare::TargetUnion;
@@ -12,7 +15,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
-use crate::etcd::sides::Answer;
+use crate::etcd::sides::{Answer, etcd_minor};
 
 const KEYS: [&[u8]; 7] = [b"a", b"ab", b"b", b"c", b"\0", b"\xff", b""];
 const ENDS: [&[u8]; 7] = [b"", b"", b"\0", b"b", b"c", b"a", b"\xff"];
@@ -34,9 +37,17 @@ pub(crate) enum Call {
     Leases(LeaseLeasesRequest),
 }
 
+/// The kinds of operations that a transaction and its nested transactions may contain.
+#[derive(Clone, Copy)]
+struct Mix {
+    deletes: bool,
+    reads_past: bool,
+}
+
 /// Generates random requests and tracks the servers' current and compacted revisions.
 pub(crate) struct Generator {
     random: SmallRng,
+    etcd_minor: u32,
     pub(crate) revision: i64,
     pub(crate) compacted: i64,
     /// Target revision of the last request if it was a compaction, otherwise 0.
@@ -45,7 +56,13 @@ pub(crate) struct Generator {
 
 impl Generator {
     pub(crate) fn new(seed: u64) -> Self {
-        Self { random: SmallRng::seed_from_u64(seed), revision: 1, compacted: 0, compacting: 0 }
+        Self {
+            random: SmallRng::seed_from_u64(seed),
+            etcd_minor: etcd_minor(),
+            revision: 1,
+            compacted: 0,
+            compacting: 0,
+        }
     }
 
     /// Updates the tracked revisions from a response.
@@ -113,6 +130,8 @@ impl Generator {
         };
         let mut range = RangeRequest { key: self.key(), range_end: self.one_of(&ENDS), revision, ..Default::default() };
         (range.keys_only, range.count_only, range.serializable) = (self.seldom(), self.seldom(), self.seldom());
+        // Since 3.7, etcd omits the leases along with the values.
+        range.keys_only &= self.etcd_minor < 7;
         if self.seldom() {
             range.limit = self.random.random_range(-1..4);
         }
@@ -154,21 +173,38 @@ impl Generator {
     fn txn(&mut self, depth: u32) -> TxnRequest {
         // Never mix deletes with `ignore_value` or `ignore_lease` puts in one transaction. etcd crashes if such a put
         // follows a delete of the same key.
-        let deletes = self.random.random();
-        self.txn_of(depth, deletes)
+        let mix = Mix { deletes: self.random.random(), reads_past: self.random.random() };
+        self.txn_of(depth, mix)
     }
 
-    fn txn_of(&mut self, depth: u32, deletes: bool) -> TxnRequest {
+    fn range_in_txn(&mut self, mix: Mix) -> RangeRequest {
+        let range = self.range(mix.reads_past);
+        // In a transaction, etcd treats a negative revision as compacted.
+        let revision = if mix.reads_past && self.seldom() { self.revision + 1 } else { range.revision.max(0) };
+        RangeRequest { revision, ..range }
+    }
+
+    fn put_in_txn(&mut self, mix: Mix) -> PutRequest {
+        // Before 3.6, etcd reports a failing put even if a read before it fails too.
+        if mix.reads_past && self.etcd_minor < 6 {
+            return PutRequest { lease: 0, ..self.put(false) };
+        }
+        let put = self.put(!mix.deletes);
+        // If both the key and the lease are missing, etcd 3.7 reports the lease, and earlier releases the key.
+        if put.ignore_value && self.etcd_minor >= 7 { PutRequest { lease: 0, ..put } } else { put }
+    }
+
+    fn txn_of(&mut self, depth: u32, mix: Mix) -> TxnRequest {
         let compare = (0..self.random.random_range(0..3)).map(|_| self.compare()).collect();
         let [success, failure] = [(); 2].map(|()| {
             (0..self.random.random_range(0..4))
                 .map(|_| {
                     let request = match self.random.random_range(0..10) {
-                        0..3 => Request::RequestRange(self.range(false)),
-                        3..7 => Request::RequestPut(self.put(!deletes)),
-                        7 if depth > 0 => Request::RequestTxn(self.txn_of(depth - 1, deletes)),
-                        _ if deletes => Request::RequestDeleteRange(self.delete()),
-                        _ => Request::RequestPut(self.put(true)),
+                        0..3 => Request::RequestRange(self.range_in_txn(mix)),
+                        3..6 => Request::RequestPut(self.put_in_txn(mix)),
+                        6..8 if depth > 0 => Request::RequestTxn(self.txn_of(depth - 1, mix)),
+                        _ if mix.deletes => Request::RequestDeleteRange(self.delete()),
+                        _ => Request::RequestPut(self.put_in_txn(mix)),
                     };
                     RequestOp { request: Some(request) }
                 })

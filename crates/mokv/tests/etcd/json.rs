@@ -12,11 +12,13 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 
 use crate::etcd::calls::Call;
+use crate::etcd::sides::etcd_minor;
 
 /// An HTTP connection to a server's etcd JSON API.
 pub(crate) struct Pages {
     connection: SendRequest<Full<Bytes>>,
     host: String,
+    etcd_minor: u32,
     pool: DescriptorPool,
 }
 
@@ -28,6 +30,7 @@ impl Pages {
         Self {
             connection,
             host: address.to_owned(),
+            etcd_minor: etcd_minor(),
             pool: DescriptorPool::decode(ETCD_DESCRIPTORS).expect("descriptors"),
         }
     }
@@ -58,6 +61,10 @@ impl Pages {
             for name in ["cluster_id", "member_id", "raft_term"] {
                 header.remove(name);
             }
+        }
+        // Like etcd before 3.6, mökv repeats an error's message in the field `error`.
+        if self.etcd_minor >= 6 && answer["error"] == answer["message"] {
+            answer.as_object_mut().expect("an object").remove("error");
         }
         if matches!(call, Call::TimeToLive(_)) {
             // Normalize the response, because the remaining TTL depends on timing and etcd returns the keys unordered.

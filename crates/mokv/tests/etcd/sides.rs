@@ -75,6 +75,13 @@ pub(crate) struct Side {
     _dir: TempDir,
 }
 
+/// Returns the minor version of the etcd on the PATH, such as 4 for 3.4.23.
+pub(crate) fn etcd_minor() -> u32 {
+    let output = Command::new("etcd").arg("--version").output().expect("etcd runs");
+    let text = String::from_utf8_lossy(&output.stdout);
+    text.split('.').nth(1).and_then(|minor| minor.parse().ok()).expect("a version")
+}
+
 fn folder() -> TempDir {
     // Use an in-memory file system if available, because these tests do not depend on durability.
     let shared = Path::new("/dev/shm");

@@ -140,8 +140,16 @@ async fn write_txn(gate: &Gate, txn: command::Command) -> Result<TxnOutcome, Sta
 async fn write_around(gate: &Gate, past: &Past, request: &TxnRequest, txn: &Txn) -> Result<TxnOutcome, Status> {
     gate.require(|| Needs::of_txn(txn))?;
     loop {
-        let taken = gate.read_txn(fresh_keys(gate, false).await?, &past::comparisons(txn))?;
-        let guards = past.check(request, txn, &taken)?;
+        let fresh = fresh_keys(gate, false).await?;
+        let taken = gate.read_txn(fresh, &past::comparisons(txn))?;
+        let guards = match past.check(request, txn, &taken) {
+            Ok(guards) => guards,
+            Err(read) => {
+                // etcd reports the first operation that fails. `read_txn` validates the puts without applying them.
+                gate.read_txn(fresh, &read.earlier_puts())?;
+                return Err(read.error);
+            }
+        };
         let guarded = guards.wrap(txn.clone()).ok_or_else(|| past.first_error())?;
         if let Some(outcome) = guards.unwrap(write_txn(gate, command::of(Op::Txn(guarded))).await?) {
             return Ok(outcome);

@@ -25,6 +25,26 @@ pub(super) struct Past(Vec<Result<RangeResponse, Status>>);
 /// Each has only its comparisons, and comes with their result.
 pub(super) struct Guards(Vec<(Txn, bool)>);
 
+/// A read of an unavailable revision in a branch that was taken.
+pub(super) struct FailedRead {
+    pub(super) error: Status,
+    /// The part of the transaction that comes before the read.
+    before: Box<Txn>,
+}
+
+impl FailedRead {
+    /// Returns a transaction with only the puts that come before the read, and the comparisons that lead to them.
+    pub(super) fn earlier_puts(&self) -> Txn {
+        filtered(&self.before, |op| matches!(op, txn_op::Op::Set(_)))
+    }
+}
+
+impl From<FailedRead> for Status {
+    fn from(read: FailedRead) -> Self {
+        read.error
+    }
+}
+
 impl Past {
     pub(super) fn is_read_by(request: &TxnRequest) -> bool {
         !reads_of_past(&request.success).is_empty() || !reads_of_past(&request.failure).is_empty()
@@ -76,7 +96,7 @@ impl Past {
 
     /// Fails if the branches that `outcome` took read an unavailable revision. Otherwise returns what has to stay the
     /// same for that to hold. `outcome` is that of `txn`, or of its [`comparisons`].
-    pub(super) fn check(&self, request: &TxnRequest, txn: &Txn, outcome: &TxnOutcome) -> Result<Guards, Status> {
+    pub(super) fn check(&self, request: &TxnRequest, txn: &Txn, outcome: &TxnOutcome) -> Result<Guards, FailedRead> {
         let mut guards = Guards(Vec::new());
         follow(&self.0, request, txn, outcome, &mut guards)?;
         Ok(guards)
@@ -100,7 +120,7 @@ fn follow(
     txn: &Txn,
     outcome: &TxnOutcome,
     guards: &mut Guards,
-) -> Result<(), Status> {
+) -> Result<(), FailedRead> {
     if reads.iter().all(Result::is_ok) {
         return Ok(());
     }
@@ -114,14 +134,20 @@ fn follow(
         Some(txn_result::Result::Txn(nested)) => Some(nested),
         _ => None,
     });
-    for (op, meant) in ops.iter().zip(meant) {
+    let failed = |index: usize, error: Status, nested: Option<Txn>| {
+        let ops = meant[..index].iter().cloned().chain(nested.map(as_op)).collect();
+        FailedRead { error, before: Box::new(one_branch(txn, outcome.succeeded, ops)) }
+    };
+    for (index, (op, meant)) in ops.iter().zip(meant).enumerate() {
         let own;
         (own, reads) = reads.split_at(reads_of_past(std::slice::from_ref(op)).len());
         match (&op.request, &meant.op, own) {
             (Some(Asked::RequestTxn(request)), Some(txn_op::Op::Txn(txn)), _) => {
-                follow(own, request, txn, nested.next().ok_or_else(super::unexpected)?, guards)?;
+                let outcome = nested.next().ok_or_else(|| failed(index, super::unexpected(), None))?;
+                follow(own, request, txn, outcome, guards)
+                    .map_err(|read| failed(index, read.error, Some(*read.before)))?;
             }
-            (_, _, [Err(unavailable)]) => return Err(unavailable.clone()),
+            (_, _, [Err(unavailable)]) => return Err(failed(index, unavailable.clone(), None)),
             _ => {}
         }
     }
@@ -130,19 +156,30 @@ fn follow(
 
 /// Returns `txn` without its reads and writes. Running it shows which branches `txn` would take.
 pub(super) fn comparisons(txn: &Txn) -> Txn {
-    let only_nested = |ops: &[TxnOp]| {
-        let nested = ops.iter().filter_map(|op| match &op.op {
-            Some(txn_op::Op::Txn(nested)) => Some(as_op(comparisons(nested))),
-            _ => None,
+    filtered(txn, |_| false)
+}
+
+/// Returns `txn` with all its nested transactions, but only the reads and writes that pass `keep`.
+fn filtered(txn: &Txn, keep: fn(&txn_op::Op) -> bool) -> Txn {
+    let branch = |ops: &[TxnOp]| {
+        let kept = ops.iter().filter_map(|op| match op.op.as_ref()? {
+            txn_op::Op::Txn(nested) => Some(as_op(filtered(nested, keep))),
+            other => keep(other).then(|| op.clone()),
         });
-        nested.collect()
+        kept.collect()
     };
     Txn {
         compare: txn.compare.clone(),
-        then: only_nested(&txn.then),
-        otherwise: only_nested(&txn.otherwise),
+        then: branch(&txn.then),
+        otherwise: branch(&txn.otherwise),
         planned: txn.planned,
     }
+}
+
+/// Returns a transaction that runs `ops` if the comparisons of `txn` have the result `holds`, and nothing otherwise.
+fn one_branch(txn: &Txn, holds: bool, ops: Vec<TxnOp>) -> Txn {
+    let (then, otherwise) = if holds { (ops, Vec::new()) } else { (Vec::new(), ops) };
+    Txn { compare: txn.compare.clone(), then, otherwise, planned: true }
 }
 
 fn as_op(txn: Txn) -> TxnOp {
@@ -153,11 +190,10 @@ impl Guards {
     /// Nests `txn` in one transaction for each guard, so that it runs only if all comparisons have the same results
     /// again. Returns `None` if that would be nested too deeply to decode.
     pub(super) fn wrap(&self, txn: Txn) -> Option<Txn> {
-        let wrapped = self.0.iter().rev().fold(txn, |inner, (guard, holds)| {
-            let inner = vec![as_op(Txn { planned: false, ..inner })];
-            let (then, otherwise) = if *holds { (inner, Vec::new()) } else { (Vec::new(), inner) };
-            Txn { compare: guard.compare.clone(), then, otherwise, planned: true }
-        });
+        let wrapped =
+            self.0.iter().rev().fold(txn, |inner, (guard, holds)| {
+                one_branch(guard, *holds, vec![as_op(Txn { planned: false, ..inner })])
+            });
         (self.0.len() <= GUARDS_MAX).then_some(wrapped)
     }
 
