@@ -53,7 +53,8 @@ impl LeaveState {
             }
             is_first
         });
-        begun.then_some(Leaving(self))
+        // Create the guard only on success, because dropping it would cancel the leave that is in progress.
+        begun.then(|| Leaving(self))
     }
 
     /// Returns whether the node is leaving or has already left.
@@ -115,6 +116,7 @@ mod tests {
 
         let leaving = leave_state.begin().expect("again");
         assert!(leave_state.begin().is_none(), "one at a time");
+        assert!(leave_state.has_begun(), "a second request does not cancel the first");
         leave_state.finish().await;
         drop(leaving);
         leave_state.left().await;
