@@ -1,7 +1,7 @@
 //! Permanently removes a member from the cluster and shuts it down.
 //!
 //! A leave request is forwarded to the departing member, which then:
-//! 1. Transfers leadership, if it is the leader.
+//! 1. Transfers leadership, if it is the leader, to a voter that is not leaving too.
 //! 2. Requests its removal from the leader. This fails if the remaining voters would have no quorum.
 //! 3. Records on disk that it has left, and exits ([`Membership::left`]).
 //!
@@ -12,14 +12,17 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use mokv_proto::cluster::RemoveMemberRequest;
 use mokv_proto::internal::admin_request::Change;
 use mokv_proto::internal::{AdminRequest, LeaveNotice};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::cluster::members::find;
 use crate::cluster::members::membership::Membership;
 use crate::peer::{Target, admin_error, millis};
+use crate::raft::Member;
+use crate::raft::types::NodeId;
 use crate::types::error::RequestError;
 
 /// Delay before retrying a failed request to remove this node.
@@ -144,6 +147,18 @@ impl Membership {
         }
     }
 
+    /// Returns the other reachable voters, except those that report that they are leaving. Two leaving voters would pass
+    /// the leadership back and forth, and neither would lead long enough to remove the other.
+    async fn staying_voters(&self, members: &[Member]) -> Vec<NodeId> {
+        let others = members.iter().filter(|member| member.is_voter && member.node_id != self.node_id());
+        let asked = others.filter(|member| self.is_reachable(member)).map(|member| async move {
+            let answer = timeout(self.raft.answer_timeout(), self.identify(&member.info.rpc_addr)).await;
+            let is_leaving = matches!(answer, Ok(Ok(node)) if node.leaving);
+            (!is_leaving).then_some(member.node_id)
+        });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
     async fn leave_membership(&self, last: LastMember, deadline: Instant) -> Result<(), RequestError> {
         // A new leader has not heard from the other voters yet.
         let answers_due = Instant::now() + self.reachable_within();
@@ -169,8 +184,9 @@ impl Membership {
             let are_answers_pending = voters.clone().next().is_some() && Instant::now() < answers_due;
             if are_answers_pending || voters.any(|member| self.is_reachable(member)) {
                 let grace = self.raft.answer_timeout();
-                self.raft.hand_over(|to| self.is_reachable(to), grace).await;
-                // `hand_over` returns at once if no voter is fit to lead yet.
+                let staying = self.staying_voters(&members).await;
+                self.raft.hand_over(|to| staying.contains(&to.node_id), grace).await;
+                // `hand_over` returns at once if no voter is fit to lead yet. If all are leaving, they go first.
                 sleep(POLL).await;
             } else if let Some(heir) = self.heir().await {
                 match self.promote(heir).await {
