@@ -17,7 +17,7 @@ use crate::scenario::{
 /// Time after which a failed member is removed from the cluster.
 const GRACE: Duration = Duration::from_secs(8);
 
-fn gossiping(nodes: usize) -> impl Fn(u64) -> Plan {
+pub(crate) fn gossiping(nodes: usize) -> impl Fn(u64) -> Plan {
     move |seed| Plan { discovery: Discovery::Alone, ..Plan::quiet(seed, nodes) }
 }
 
@@ -27,14 +27,14 @@ fn clusters(world: &World) -> BTreeSet<String> {
     running.filter_map(|(_, running)| running.node.data_dir().identity().cluster_id).collect()
 }
 
-fn voters(world: &World) -> usize {
+pub(crate) fn voters(world: &World) -> usize {
     match &world.cluster.observer().voters()[..] {
         [voters] => voters.len(),
         _ => 0,
     }
 }
 
-async fn until_voters(world: &World, count: usize) -> Expected {
+pub(crate) async fn until_voters(world: &World, count: usize) -> Expected {
     until(world, format_args!("{count} voters"), || voters(world) == count).await
 }
 

@@ -31,6 +31,7 @@ mod sessions;
 mod snapshots;
 mod states;
 mod swarm;
+mod two_voters;
 mod voters;
 mod watches;
 mod zones;

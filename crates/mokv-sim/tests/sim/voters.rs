@@ -14,7 +14,7 @@ use crate::scenario::{Expected, SEEDS, each_seed, ensure, leader, node_id, progr
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
 
 /// Sends the leader a single request to remove the node on `host`.
-async fn remove(world: &World, leading: usize, host: usize) -> Expected<Result<(), Status>> {
+pub(crate) async fn remove(world: &World, leading: usize, host: usize) -> Expected<Result<(), Status>> {
     let request = RemoveMemberRequest { member: node_id(world, host)?.to_string(), force: false };
     let running = world.cluster.running(leading).ok_or("the leader runs")?;
     let mut operator = running.operator();

@@ -183,21 +183,29 @@ fn consequence(member: &Member, members: &[Member]) -> String {
     if remaining == 0 {
         return format!("{} is the only voter, so it can be removed only if a learner can replace it.", member.name);
     }
-    // Autopilot keeps the number of voters odd, but only changes the role of members that it knows from gossip.
-    let can_promote = others.iter().any(|other| other.role() == Role::Learner && other.gossip() == PeerState::Alive);
+    // Autopilot keeps the number of voters odd, unless two remain. It changes only members that it knows from gossip.
+    let can_promote = others
+        .iter()
+        .any(|other| other.role() == Role::Learner && !other.never_votes && other.gossip() == PeerState::Alive);
     let can_demote = others
         .iter()
         .any(|other| other.role() == Role::Voter && !other.is_leader && other.gossip() != PeerState::Unknown);
     let (voters, change) = match (remaining % 2, can_promote, can_demote) {
         (0, true, _) => (remaining + 1, " A learner will be promoted in its place once it has caught up."),
-        (0, false, true) => (remaining - 1, " Another voter will become a learner, to keep the number of voters odd."),
+        (0, false, true) if remaining > 2 => {
+            (remaining - 1, " Another voter will become a learner, to keep the number of voters odd.")
+        }
         _ => (remaining, ""),
     };
     let tolerated = match (voters - 1) / 2 {
         0 => "no failures".to_owned(),
         failures => output::counted(failures, "failure"),
     };
-    let risk = if voters == 1 { " A write will be acknowledged when it is on one disk only." } else { "" };
+    let risk = match voters {
+        1 => " A write will be acknowledged when it is on one disk only.",
+        2 => " It will stop serving while either voter is down.",
+        _ => "",
+    };
     format!(
         "{} is one of {} voters.{change}\nAfter the removal, the cluster will have {} and tolerate {tolerated}.{risk}",
         member.name,
@@ -232,8 +240,10 @@ mod tests {
     #[test]
     fn removal_reports_the_voters_that_autopilot_will_keep() {
         let table = [
+            (3, 0, PeerState::Alive, "2 voters and tolerate no failures. It will stop serving while either"),
+            (3, 1, PeerState::Alive, "will have 3 voters"),
             (
-                3,
+                2,
                 0,
                 PeerState::Alive,
                 "1 voter and tolerate no failures. A write will be acknowledged when it is on one disk",

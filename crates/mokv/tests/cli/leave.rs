@@ -40,6 +40,32 @@ fn a_node_that_has_left_joins_again_when_it_is_added_or_its_pod_is_replaced() {
     [first, second, third].into_iter().for_each(Server::stop);
 }
 
+/// Follows the chart's pods, which leave before they stop and find their old volumes when they return.
+#[test]
+fn three_nodes_shrink_to_two_voters_and_to_one_and_grow_again() {
+    let dir = tempfile::tempdir().expect("directory");
+    let port = free_ports(9);
+    let join = format!("127.0.0.1:{port}");
+    let more = ["--bootstrap-expect", "3", "--retry-join", &join, "--rejoin-after-leave"];
+    let start = |node: u16, pod: &str| {
+        let name = format!("n{node}");
+        Server::start_named(Some(&name), port + 3 * node, &dir.path().join(&name), &more, &[("MOKV_POD_UID", pod)])
+    };
+    let (first, second, third) = (start(0, "a"), start(1, "b"), start(2, "c"));
+    let voters = || members(&first).iter().filter(|(_, is_voter)| *is_voter).count();
+    wait_until("three voters", || voters() == 3);
+    for (leaving, remaining) in [(third, 2), (second, 1)] {
+        leaving.say(&["leave", "--yes"]);
+        leaving.stop();
+        first.say(&["set", "voters", &remaining.to_string()]);
+        assert_eq!(voters(), remaining);
+    }
+    let (second, third) = (start(1, "d"), start(2, "e"));
+    wait_until("three voters again", || voters() == 3);
+    assert_eq!(third.say(&["get", "voters"]), "1");
+    [first, second, third].into_iter().for_each(Server::stop);
+}
+
 #[test]
 fn the_last_member_stays_if_its_next_start_would_delete_the_data() {
     let dir = tempfile::tempdir().expect("directory");

@@ -11,7 +11,8 @@
 //!    new node once that node has caught up. Failures alone never reduce the voters below [`Policy::voters_min`],
 //!    because only the operator may lower durability that far.
 //! 4. The voter count is the largest possible odd number up to [`Policy::max_voters`]. All other members are learners.
-//!    The leader is never demoted, and healthy voters are the last to be demoted.
+//!    The leader is never demoted, and healthy voters are the last to be demoted. A cluster that shrinks to two voters
+//!    keeps both, because a single voter would acknowledge writes that are on only one disk.
 //! 5. A member that has never appeared in gossip, such as one added manually, is never promoted, demoted or removed. It
 //!    counts as healthy while it responds to the leader.
 //! 6. A read replica is never promoted. A voter that restarts as a read replica is demoted, unless fewer than
@@ -542,7 +543,9 @@ impl<'a> Cluster<'a> {
         let possible = self.policy.max_voters.min(stay.len() + ready.len());
         let odd = if possible.is_multiple_of(2) { possible.saturating_sub(1) } else { possible };
         let mut ranked: Vec<&Standing<'_>> = stay.into_iter().chain(ready).collect();
-        let seats = odd.max(fixed).max(1).min(ranked.len());
+        // Two voters stay two, but a single voter waits until two learners are ready.
+        let kept = self.voters().count().min(possible).min(2);
+        let seats = odd.max(kept).max(fixed).max(1).min(ranked.len());
         spread(&mut ranked, fixed..seats, |of| of.zone, |of| of.is_healthy && !of.never_votes);
         ranked[..seats].iter().map(|of| of.id()).collect()
     }

@@ -296,6 +296,10 @@ fn no_redundancy(view: &View<'_>) -> Option<Finding> {
         let summary = "Only one node votes, so a write is acknowledged when it is on one disk. Three voters are needed to survive a failure".into();
         return Some(finding("one_voter", Severity::Warning, summary).on(view.voters()));
     }
+    if voters == 2 && view.leader().is_some() {
+        let summary = "Only two nodes vote, so the cluster stops if either fails. Add a third voter".into();
+        return Some(finding("two_voters", Severity::Warning, summary).on(view.voters()));
+    }
     if voters < 3 || view.tolerates() > 0 || view.leader().is_none_or(|leader| leader.behind_ms > 0) {
         return None;
     }
@@ -880,6 +884,11 @@ mod tests {
     #[test]
     fn one_voter_beside_a_learner_is_reported() {
         assert_eq!(kinds(&[node(1), NodeReport { votes: false, ..node(2) }], &[]), ["one_voter"]);
+    }
+
+    #[test]
+    fn two_voters_are_reported() {
+        assert_eq!(kinds(&[node(1), node(2)], &[]), ["two_voters"]);
     }
 
     #[test]

@@ -295,9 +295,9 @@ async fn look(plan: &[NodePlan], clients: &[Client]) -> Result<Vec<Member>, Erro
         return Err(Error::Unavailable(format!("{} has not joined the cluster yet", node.name)));
     }
     // Wait until the number of voting members is odd. The cluster aims for an odd number, so an even number means that
-    // another node is about to become a voter.
+    // another node is about to become a voter. The exception is a cluster that has shrunk to two members.
     let voters = members.iter().filter(|member| member.role() == Role::Voter).count();
-    if voters % 2 == 0 {
+    if voters % 2 == 0 && members.len() > 2 {
         return Err(Error::Unavailable(format!("only {voters} of {} members are voters so far", members.len())));
     }
     for client in clients {

@@ -171,6 +171,8 @@ impl History {
                 }
                 remove.iter().for_each(|id| self.check_removal(*id));
                 assert!(!demote.contains(&world.leader) && !remove.contains(&world.leader));
+                let remaining = world.voters().len() + promote.len() - demote.len() - remove.len();
+                assert!(remaining >= 2, "{change:?} leaves writes on one disk");
             }
             Change::RemoveLearner(id) => self.check_removal(*id),
             Change::AddLearner(id, _) => assert!(self.is_up(*id)),

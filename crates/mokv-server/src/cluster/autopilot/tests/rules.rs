@@ -109,8 +109,25 @@ fn deferred_node_does_not_block_other_joins() {
 }
 
 #[test]
-fn two_nodes_are_one_voter_and_one_learner() {
+fn two_voters_remain_when_one_of_three_leaves() {
+    let mut world = World::new(&[1, 2, 3]);
+    world.set_state(3, PeerState::Left);
+    assert_eq!(world.change(), voters(&[], &[], &[3]));
+    world.settle();
+    assert_eq!(world.voters(), [1, 2]);
+    world.tags(2).role.never_votes = true;
+    assert_eq!(world.change(), None, "even a read replica keeps the second vote");
+    world.up(4);
+    world.pass(SECOND);
+    world.settle();
+    assert_eq!(world.voters(), [1, 2, 4]);
+}
+
+#[test]
+fn two_voters_become_one_only_if_max_voters_is_one() {
     let mut world = World::new(&[1, 2]);
+    assert_eq!(world.change(), None);
+    world.policy.max_voters = 1;
     assert_eq!(world.change(), voters(&[], &[2], &[]));
     world.leader = 2;
     assert_eq!(world.change(), voters(&[], &[1], &[]), "never the leader");
@@ -312,7 +329,7 @@ fn a_leader_that_has_left_hands_over_first() {
     world.silent.clear();
     assert_eq!(world.change(), Some(Change::HandOver));
     world.leader = 2;
-    assert_eq!(world.change(), voters(&[], &[3], &[1]));
+    assert_eq!(world.change(), voters(&[], &[], &[1]));
 }
 
 #[test]
