@@ -1,18 +1,25 @@
 //! etcd's flags for a simulated node, and an operator who manages the members through etcd's API.
 
+use std::sync::Arc;
+
 use mokv_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use mokv_proto::etcd::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
 };
 use mokv_proto::internal::ClientAddresses;
+use mokv_server::backup::Moment;
 use mokv_server::cluster::bootstrap::core::Mode;
 use mokv_server::cluster::etcd_mode::EtcdOptions;
+use mokv_server::environment::disk::sim::SimDisk;
+use mokv_server::environment::runtime::{DiskTasks, Tasks};
 use mokv_server::node::NodeOptions;
-use mokv_server::offline::InitialCluster;
+use mokv_server::offline::{InitialCluster, InitialMember, OfflineError, REVISIONS_SKIPPED, Source, restore_from};
+use mokv_server::raft::snapshot::Snapshots;
 use mokv_server::raft::types::NodeId;
 use tonic::Status;
 
 use crate::cluster::{Cluster, with_timeout};
+use crate::{backup, seed};
 
 /// etcd's flags for one node.
 #[derive(Debug, Clone)]
@@ -67,6 +74,24 @@ pub fn peer_url(host: usize) -> String {
 }
 
 impl Cluster {
+    /// Runs `mokv snapshot restore --initial-cluster` on every host, before any node has started.
+    pub async fn restore_everywhere(&self, backup: &SimDisk) -> Result<(), OfflineError> {
+        let tasks = Tasks::new(seed::derived(self.plan().seed, "restore"), DiskTasks::Inline);
+        let (target, listed) =
+            (backup::target(&tasks, Arc::new(backup.clone())), EtcdFlags::new(0..self.len()).initial_cluster());
+        for host in 0..self.len() {
+            let NodeOptions { name, data_dir, .. } = self.plan().node_options(host, String::new());
+            let (disk, member) =
+                (Arc::new(self.disk(host)), InitialMember { name, revisions_skipped: REVISIONS_SKIPPED });
+            let source = Source::Backup(&target, Moment::Newest);
+            tasks.scope(restore_from(&tasks, disk.clone(), source, data_dir.clone(), &member, Some(&listed))).await?;
+            let snapshots = Snapshots::open(&tasks, disk, data_dir.join("snapshots")).await?;
+            self.observer()
+                .begin_with(snapshots.load(&snapshots.latest().expect("the restore has written one")).await?);
+        }
+        Ok(())
+    }
+
     /// Runs `etcdctl member list`.
     pub async fn member_list(&self) -> Result<Vec<Member>, Status> {
         let request = with_timeout(MemberListRequest { linearizable: true });

@@ -30,7 +30,7 @@ use mokv_server::raft::types::{
     log_id_from_proto, membership_from_proto, stored_membership_to_proto, vote_from_proto,
 };
 use mokv_server::store::command::{Op, Outcome, OutcomeResult};
-use mokv_server::store::{ChunkLimit, Cursor, KeyRange, Pair, Position, StateHash, Store};
+use mokv_server::store::{ChunkLimit, Cursor, KeyRange, Loaded, Pair, Position, StateHash, Store};
 use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, RaftLogReader};
 use prost::Message;
@@ -335,6 +335,11 @@ impl Observer {
         ));
     }
 
+    /// Makes the reference store begin with restored data. Must be called before any node starts.
+    pub(crate) fn begin_with(&self, restored: Loaded) {
+        self.state().reference.store.replace(restored);
+    }
+
     /// Returns the ID that the etcd API has for the node `node_id`, according to the committed membership.
     pub fn member_id(&self, node_id: NodeId) -> Option<u64> {
         Some(self.state().reference.membership.membership().get_node(&node_id)?.etcd.as_ref()?.member_id)
@@ -544,7 +549,7 @@ impl Reference {
     }
 
     fn next(&self) -> u64 {
-        self.applied.last_key_value().map_or(0, |(index, _)| index + 1)
+        self.store.progress().borrow().applied.map_or(0, |at| at.index + 1)
     }
 
     fn apply(&mut self, entry: &Entry, hash: u64) -> Vec<Write> {

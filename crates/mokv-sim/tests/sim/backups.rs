@@ -8,12 +8,14 @@ use mokv_proto::cluster::SetPrefixRequest;
 use mokv_server::environment::disk::sim::SimDisk;
 use mokv_server::environment::disk::{self, Disk};
 use mokv_server::store::{ChunkLimit, KeyRange};
-use mokv_sim::plan::Plan;
+use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
 use rand::RngExt;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use crate::scenario::{all_ready, client_at, each_seed, ensure, from_nothing, generator, planted, set, three};
+use crate::scenario::{
+    PATIENCE, all_ready, client_at, each_seed, ensure, from_nothing, generator, planted, set, three,
+};
 
 const KEYS: usize = 60;
 
@@ -54,6 +56,27 @@ fn lost_cluster(seed: u64, idle: Duration) -> (SimDisk, Vec<String>) {
     let (disk, values) = backup.lock().expect("alive").take().expect("the first cluster has ended");
     assert_eq!((values.len(), values[0].matches("Version").count()), (KEYS, 2));
     (disk, values)
+}
+
+#[test]
+fn a_restore_on_every_member_forms_one_cluster_despite_power_failures() {
+    let (disk, values) = &lost_cluster(0, STORED_WITHIN);
+    let plan = |seed| Plan { discovery: Discovery::Kubeadm, sync_max: Duration::from_millis(20), ..three(1000 + seed) };
+    from_nothing(0..40, plan, |world| async move {
+        let (cluster, mut rng) = (&world.cluster, generator(&world));
+        world.recorder.keep_nothing();
+        cluster.restore_everywhere(disk).await.map_err(|error| error.to_string())?;
+        for _ in 0..8 {
+            (0..3).for_each(|host| cluster.start(host));
+            sleep(Duration::from_millis(rng.random_range(0..400))).await;
+            cluster.cut_power(rng.random_range(0..3));
+        }
+        all_ready(&world).await?;
+        // A later member gets the restored snapshot, whose membership has no nodes yet.
+        ensure(cluster.join(cluster.add_host(), Instant::now() + PATIENCE).await, "a fourth member joins")?;
+        all_ready(&world).await?;
+        ensure((0..4).all(|host| kept(&world, host) == *values), "every member has the restored keys")
+    });
 }
 
 #[test]
