@@ -174,11 +174,11 @@ impl Server {
         node.journal().keep_in(&tasks, node.data_dir().disk(), node.options().data_dir.clone());
         tasks.spawn(observer::observe(node.clone(), WallClock::System));
         check_data_fits(&node).await?;
-        node.data_dir().keep_etcd_out().await;
         if let Some(tls) = &self.tls {
             [tls.server(), tls.of_nodes()].into_iter().for_each(|server| node.show_certificate(server));
             tasks.spawn(tls::follow_members(node.clone(), tls.of_nodes()));
         }
+        node.data_dir().keep_etcd_out().await;
         let (stop, stopping) = watch::channel(Stop::No);
         let backup = self.backup.map(|setup| Backup::start(node.clone(), setup.target, setup.options));
         if let Some(target) = self.restore_from {
