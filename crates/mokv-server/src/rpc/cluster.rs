@@ -117,7 +117,8 @@ impl Cluster for ClusterService {
     async fn add_member(&self, request: Request<AddMemberRequest>) -> Result<Response<AddMemberResponse>, Status> {
         let deadline = self.deadline(request.metadata());
         let AddMemberRequest { rpc_addr, learner } = request.into_inner();
-        check_address(&rpc_addr)?;
+        let takes_urls = self.node.membership().has_etcd_rules(&self.node.raft().membership());
+        check_address(address_of(&rpc_addr).filter(|_| takes_urls).unwrap_or(&rpc_addr))?;
         self.node.check_takes_peers()?;
         let member = self.node.membership().add_member(rpc_addr, learner, deadline).await?;
         Ok(Response::new(AddMemberResponse { member: Some(member) }))
@@ -251,8 +252,16 @@ fn check_member(member: &str) -> Result<(), Status> {
     }
 }
 
+/// Extracts `host:port` from an HTTP or HTTPS URL. Returns `None` if the URL lacks a port or has other components, such
+/// as a path.
+pub(super) fn address_of(url: &str) -> Option<&str> {
+    let address = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"))?;
+    let address = address.strip_suffix('/').unwrap_or(address);
+    check_address(address).is_ok().then_some(address)
+}
+
 /// Checks that the address has the form `host:port`. IPv6 addresses must be in brackets.
-pub(super) fn check_address(rpc_addr: &str) -> Result<(), Status> {
+fn check_address(rpc_addr: &str) -> Result<(), Status> {
     let bad = |why: &str| {
         let description = format!("{} {why}; expected host:port, for example node-1:8400", status::shown(rpc_addr));
         Err(status::invalid("rpc_addr", description))

@@ -42,7 +42,7 @@ enum MemberCommand {
     },
     /// Add a node as a learner, then promote it to voter once it has caught up. Safe to retry
     Add {
-        /// gRPC address of the new node
+        /// gRPC address of the new node, or its peer URL if the cluster runs under etcd's flags
         #[arg(value_name = "HOST:PORT")]
         rpc_addr: String,
         /// Keep the node as a non-voting learner
@@ -87,6 +87,11 @@ impl MemberArgs {
             MemberCommand::List { output, cluster } => list(&cluster.client()?, output.format).await,
             MemberCommand::Add { rpc_addr, learner, cluster } => {
                 let member = cluster.client()?.add_member(&rpc_addr, learner).await?;
+                if member.name.is_empty() {
+                    return Ok(output::line(format_args!(
+                        "{rpc_addr} was added: start its node with an empty data directory and --initial-cluster-state existing"
+                    ))?);
+                }
                 Ok(output::line(format_args!("{} is a {}", member.name, role(&member)))?)
             }
             MemberCommand::Promote { member, cluster } => {

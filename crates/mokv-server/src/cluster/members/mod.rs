@@ -142,6 +142,7 @@ impl Membership {
     ) -> Result<cluster::Member, RequestError> {
         let doing = async {
             match change {
+                Change::Add(request) if self.has_etcd_rules(&self.raft.membership()) => self.add_by_url(request).await,
                 Change::Add(request) => self.add(request).await,
                 Change::Promote(request) => {
                     let member = find(&self.settled().await?.members, &request.member)?;
@@ -222,7 +223,6 @@ impl Membership {
     }
 
     async fn add(&self, request: cluster::AddMemberRequest) -> Result<cluster::Member, RequestError> {
-        self.check_takes_addresses(&self.raft.membership())?;
         let rpc_addr = request.rpc_addr;
         let newcomer = self.identify(&rpc_addr).await?;
         let node_id = newcomer.node_id;
@@ -255,9 +255,7 @@ impl Membership {
 
     /// Refuses to add or move a member by its `host:port` address if the members have peer URLs.
     fn check_takes_addresses(&self, members: &Members) -> Result<(), RequestError> {
-        let reason = "this cluster runs under etcd's flags: run `etcdctl member add NAME --peer-urls URL`, and start the \
-                      node with the flags that it prints";
-        if self.has_etcd_rules(members) { Err(RequestError::Refused(reason.into())) } else { Ok(()) }
+        if self.has_etcd_rules(members) { Err(needs_peer_url()) } else { Ok(()) }
     }
 
     /// Fetches the identity of the node at `rpc_addr`.
@@ -562,6 +560,12 @@ fn refusal(members: &Members, leaving: &BTreeSet<NodeId>, no_quorum: &NoQuorum) 
         quorum.voters,
         silent.join(", ")
     ))
+}
+
+fn needs_peer_url() -> RequestError {
+    RequestError::Refused(
+        "this cluster runs under etcd's flags: give the member's peer URL, such as https://10.0.0.4:2380".into(),
+    )
 }
 
 fn leadership_changed() -> RequestError {

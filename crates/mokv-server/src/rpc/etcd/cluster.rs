@@ -13,13 +13,12 @@ use mokv_proto::etcd::etcdserverpb::{
     ResponseHeader,
 };
 use mokv_proto::internal::etcd_change::Kind;
-use rand::RngExt;
 use tonic::{Code, Request, Response, Status};
 
 use super::{Etcd, error};
 use crate::node::PlainClients;
 use crate::raft;
-use crate::rpc::cluster::check_address;
+use crate::rpc::cluster::address_of;
 use crate::types::error::RequestError;
 use crate::types::url::Url;
 
@@ -115,14 +114,6 @@ fn invalid_urls() -> Status {
     error::invalid("given member URLs are invalid")
 }
 
-/// Extracts `host:port` from an HTTP or HTTPS URL. Returns `None` if the URL lacks a port or has other components, such
-/// as a path.
-fn address_of(url: &str) -> Option<&str> {
-    let address = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"))?;
-    let address = address.strip_suffix('/').unwrap_or(address);
-    check_address(address).is_ok().then_some(address)
-}
-
 fn failed(failure: RequestError) -> Status {
     match failure {
         RequestError::NotFound(_) => error::error(Code::NotFound, "member not found"),
@@ -145,7 +136,7 @@ impl Cluster for Etcd {
         let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         self.node.check_takes_peers().map_err(failed)?;
         if self.await_labels().await {
-            let (id, peer_ur_ls) = (self.node.tasks().rng().random_range(1..=u64::MAX), peer_urls(&peer_ur_ls)?);
+            let (id, peer_ur_ls) = (self.node.membership().new_member_id(), peer_urls(&peer_ur_ls)?);
             let kind = if is_learner { Kind::AddLearner } else { Kind::Add };
             self.change_member(kind, id, peer_ur_ls.clone(), deadline).await?;
             let member = Some(Member { id, peer_ur_ls, is_learner, ..Member::default() });

@@ -23,19 +23,21 @@ mod upkeep;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use mokv_proto::cluster::RemoveMemberRequest;
+use mokv_proto::cluster::{self, AddMemberRequest, RemoveMemberRequest};
 use mokv_proto::internal::etcd_change::Kind;
 use mokv_proto::internal::{EtcdChange, IdentifyResponse};
+use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
 use self::rules::Rules;
 use super::membership::Membership;
 use super::quorum::Quorum;
-use super::{POLL, Step, leadership_changed};
+use super::{POLL, Step, leadership_changed, needs_peer_url};
 use crate::raft::log::Log;
 use crate::raft::{Member, Members, MembersChange, Raft};
 use crate::types::NodeId;
 use crate::types::error::RequestError;
+use crate::types::url::Url;
 
 /// Interval between the rounds of each background task.
 const TICK: Duration = Duration::from_millis(250);
@@ -109,6 +111,34 @@ impl Membership {
             Kind::Remove => self.remove_by_member_id(&rules, members, change.member_id).await,
             Kind::Unspecified => Err(RequestError::Invalid("the leader does not know this membership change".into())),
         }
+    }
+
+    /// Performs `mokv member add`. Unlike etcd's call, it succeeds if the member exists, so that it can be repeated.
+    pub(super) async fn add_by_url(&self, request: AddMemberRequest) -> Result<cluster::Member, RequestError> {
+        let url = request.rpc_addr.parse().ok().map(|url: Url| url.to_string());
+        loop {
+            let members = self.settled().await?;
+            let has_url = |member: &Member| url.as_ref().is_some_and(|url| member.info.peer_urls().contains(url));
+            let found = members
+                .members
+                .iter()
+                .find(|member| has_url(member) || members.client_addr_of(member) == request.rpc_addr);
+            match found {
+                Some(member) if member.has_started() && !request.learner => {
+                    self.check_may_vote(member).await?;
+                    return self.promote(member.node_id).await;
+                }
+                Some(member) => return Ok(self.view_of(member)),
+                None => {}
+            }
+            let kind = if request.learner { Kind::AddLearner } else { Kind::Add }.into();
+            let (member_id, peer_urls) = (self.new_member_id(), vec![url.clone().ok_or_else(needs_peer_url)?]);
+            self.change_by_etcd_rules(EtcdChange { kind, member_id, peer_urls }).await?;
+        }
+    }
+
+    pub(crate) fn new_member_id(&self) -> u64 {
+        self.tasks.rng().random_range(1..=u64::MAX)
     }
 
     async fn remove_by_member_id(&self, rules: &Rules<'_>, mut members: Members, id: u64) -> Result<(), RequestError> {
