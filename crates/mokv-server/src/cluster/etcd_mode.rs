@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use mokv_proto::internal::{ClaimRequest, ClientAddresses, EtcdNode};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::environment::lock::Locked;
 use crate::types::initial_cluster::InitialCluster;
@@ -39,6 +40,10 @@ pub(crate) struct Observations {
     pub(crate) refusal: Option<String>,
     /// A notice that another cluster expects one of its members at this node's peer URL.
     pub(crate) claim: Option<ClaimRequest>,
+    /// The time of the last such notice that did not stop this node, and the peer URLs of the other cluster.
+    pub(crate) rival: Option<(Instant, String)>,
+    /// Whether another node has called the client port while this node had no cluster.
+    pub(crate) is_called_on_client_port: bool,
     /// During an upgrade, whether this node has reached every member at its peer URL.
     pub(crate) reaches_peer_urls: bool,
     /// During an upgrade, why the cluster has not moved to its peer URLs yet.

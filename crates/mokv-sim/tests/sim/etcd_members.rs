@@ -152,3 +152,27 @@ fn a_cluster_that_gossips_switches_once_all_members_have_peer_urls() {
         Ok(())
     });
 }
+
+#[test]
+fn the_wiped_first_member_serves_nothing_although_its_cluster_has_no_majority() {
+    for discovery in [Discovery::Kubeadm, Discovery::Expect] {
+        each_seed(
+            0..3,
+            |seed| Plan { discovery, ..Plan::quiet(seed, 3) },
+            |world| async move {
+                let cluster = &world.cluster;
+                all_ready(&world).await?;
+                (0..3).for_each(|host| cluster.kill(host));
+                let disk = cluster.disk(0);
+                cluster.replace_disk(0);
+                // A cluster that has gossiped is now in the middle of its upgrade.
+                (0..3).for_each(|host| cluster.set_etcd_flags(host, EtcdFlags::of_kubeadm(host)));
+                (0..2).for_each(|host| cluster.start(host));
+                stays_out(&world, 0, "expects node-0 as a member").await?;
+                cluster.kill(0);
+                cluster.set_disk(0, disk);
+                Ok(())
+            },
+        );
+    }
+}

@@ -64,8 +64,8 @@ impl Founders {
         };
         let problem = match (answer.cluster_id.is_some(), self.is_restored) {
             (true, true) => {
-                "already runs a cluster: restore the snapshot on every member. To join that cluster instead, empty this \
-                 node's data directory"
+                "already runs a cluster: restore the snapshot there too. If that cluster has the right data, start this \
+                 node with an empty data directory instead"
             }
             (true, false) => "already runs a cluster, whose leader has not accepted this node yet",
             (false, _) if answer.fingerprint != self.fingerprint => {

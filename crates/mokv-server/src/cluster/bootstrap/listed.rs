@@ -98,6 +98,13 @@ impl Bootstrap {
         if let Some(claim) = mode.observations().claim.as_ref().filter(|_| me.mode == Mode::Alone) {
             return Err(why_claimed(claim));
         }
+        if me.mode == Mode::Alone && mode.observations().is_called_on_client_port {
+            return Err(
+                "a cluster of an older release calls this node as its member. Remove this member there, upgrade \
+                        the others, and add it again. If that cluster is gone for good, restart this node"
+                    .into(),
+            );
+        }
         if me.mode == Mode::Join {
             return Err(
                 "no leader answers at the peer URLs in --initial-cluster. Check that a majority of the members \
@@ -148,17 +155,14 @@ impl Bootstrap {
 }
 
 fn why_claimed(claim: &ClaimRequest) -> String {
-    let advice = match (claim.has_started, claim.cluster_id.is_empty()) {
-        (true, _) => {
-            "Put this member's data directory back, or run `etcdctl member remove` and `etcdctl member add` there and \
-             start this node with an empty one"
-        }
-        (false, true) => "Move this node's data directory away, and restore the same snapshot here",
-        (false, false) => "It joins that cluster if it starts with an empty data directory",
+    let way_in = match (claim.has_started, claim.cluster_id.is_empty()) {
+        (true, _) => "run `etcdctl member remove` and `etcdctl member add` there",
+        (false, true) => "restore the same snapshot here",
+        (false, false) => "start this node again",
     };
     format!(
-        "the cluster at {} expects {} as a member, so this node serves no cluster of its own. {advice}. If that cluster \
-         is gone for good, restart this node",
+        "the cluster at {} expects {} as a member, so this node serves no cluster of its own. If that cluster is \
+         outdated, stop it and restart this node. To join it instead, move this node's data directory away, and {way_in}",
         claim.peer_urls.join(","),
         claim.name
     )

@@ -112,6 +112,7 @@ impl Node {
         let is_open = !self.has_permissions() && !self.options().begins_with_permissions;
         let is_unchecked = match (self.membership().etcd_mode(), audience) {
             (Some(etcd), Audience::Nodes) if !etcd.is_upgrading() => {
+                self.membership().note_call_on_client_port();
                 let refusal = Some(RequestError::PermissionDenied(ONLY_FOR_CLIENTS.into()).into());
                 return Admission {
                     principal: Principal::Unknown(ONLY_FOR_CLIENTS.into()),

@@ -4,9 +4,10 @@
 //! cluster and serve an empty store. A cluster therefore keeps calling the peer URLs of its missing members, and
 //! `bootstrap/listed.rs` stops a node that gets such a call.
 
-use futures_util::future::join_all;
+use std::collections::BTreeSet;
+
 use mokv_proto::internal::ClaimRequest;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{CHANGE_TIMEOUT, TICK};
 use crate::cluster::etcd_mode::EtcdMode;
@@ -17,52 +18,66 @@ use crate::raft::Member;
 /// A member counts as missing if it has not answered for this many heartbeat intervals.
 const MISSED_HEARTBEATS: u32 = 3;
 
-/// Claims the peer URLs of the missing members, while this node leads or waits for the other restored members.
+/// Claims the peer URLs of the members that this node has not heard from.
 pub(super) async fn run(membership: Membership, mode: EtcdMode) {
     loop {
         sleep(TICK).await;
         let members = membership.raft.membership();
-        let cluster_id = membership.data_dir.identity().cluster_id.unwrap_or_default();
-        let is_founder = members.awaits_founders() && cluster_id.is_empty();
-        let leads = members.uses_peer_urls() && membership.leads_majority(&members);
-        if !is_founder && !leads {
+        // A follower leaves this to its leader, unless that may run an older release.
+        if !membership.raft.is_leader() && membership.has_leader(&members) && !mode.is_upgrading() {
             continue;
         }
         let heard_within = MISSED_HEARTBEATS * membership.raft.heartbeat_interval();
-        // A snapshot's members may still run somewhere else. Dial them only if the operator has listed them.
-        let may_dial = |member: &Member, url: &String| {
-            member.has_started() || is_founder || mode.listed_urls().any(|listed| listed == url)
-        };
-        let mut calls = Vec::new();
+        let cluster_id = membership.data_dir.identity().cluster_id.unwrap_or_default();
+        let peer_urls: BTreeSet<String> =
+            members.peer_urls().into_iter().chain(mode.options.peer_urls.clone()).collect();
         for member in members.members.iter().filter(|member| !member.was_heard_within(heard_within)) {
             let request = ClaimRequest {
                 name: member.expected_name().unwrap_or(&member.info.name).to_owned(),
                 has_started: member.has_started(),
                 cluster_id: cluster_id.clone(),
-                peer_urls: if is_founder { mode.options.peer_urls.clone() } else { members.peer_urls() },
+                peer_urls: peer_urls.iter().cloned().collect(),
             };
-            for url in member.info.peer_urls().iter().filter(|url| !request.name.is_empty() && may_dial(member, url)) {
-                let (peer, request) =
-                    (membership.peer(&Target { node_id: None, rpc_addr: url.clone() }), request.clone());
-                calls.push(async move { peer.claim(request).await });
+            for rpc_addr in urls_to_claim(&mode, member) {
+                let (peer, request) = (membership.peer(&Target { node_id: None, rpc_addr }), request.clone());
+                // A member that hangs must not delay the calls to the others.
+                membership.tasks.spawn(timeout(CHANGE_TIMEOUT, async move { peer.claim(request).await }));
             }
-        }
-        // A member that hangs must not delay the next call to the others.
-        if !calls.is_empty() {
-            membership.tasks.spawn(timeout(CHANGE_TIMEOUT, join_all(calls)));
         }
     }
 }
 
+fn urls_to_claim(mode: &EtcdMode, member: &Member) -> Vec<String> {
+    let Some(label) = &member.info.etcd else {
+        // Before the switch to the peer URLs, only the flags have them.
+        return mode.options.initial_cluster.members().get(&member.info.name).cloned().unwrap_or_default();
+    };
+    // An unstarted voter comes from the restore's --initial-cluster. The other members of a snapshot may still run in
+    // their old cluster, so they are dialled only if the flags list them.
+    let is_listed = |url: &String| member.expected_name().is_some() && mode.listed_urls().any(|listed| listed == url);
+    label.peer_urls.iter().filter(|url| member.has_started() || member.is_voter || is_listed(url)).cloned().collect()
+}
+
 impl Membership {
-    /// Notes that another cluster expects this node as a member. A cluster of several members ignores that.
+    /// Notes that another cluster expects this node as a member. That stops only a single member that began empty.
     pub(crate) fn note_claim(&self, claim: ClaimRequest) {
         let Some(mode) = self.etcd.as_ref().filter(|mode| mode.name == claim.name) else { return };
-        let is_foreign = self.data_dir.identity().cluster_id.is_none_or(|ours| ours != claim.cluster_id);
-        let is_alone = self.raft.members().len() <= 1 && !self.raft.membership().awaits_founders();
-        // A restore somewhere else must not stop a node that has data.
-        if is_foreign && is_alone && (claim.has_started || !self.store.stats().is_taken()) {
+        let identity = self.data_dir.identity();
+        if identity.cluster_id.as_ref() == Some(&claim.cluster_id) {
+            return;
+        }
+        if identity.origin.is_none() && self.raft.members().len() <= 1 {
             mode.observations().claim = Some(claim);
+        } else if identity.cluster_id.is_some() && !claim.cluster_id.is_empty() {
+            mode.observations().rival = Some((Instant::now(), claim.peer_urls.join(",")));
+        }
+    }
+
+    /// Notes that a node has called the client port, as release `17572ca` calls its members. The caller is not
+    /// verified, so this only keeps an empty node from forming a cluster.
+    pub(crate) fn note_call_on_client_port(&self) {
+        if let Some(mode) = self.etcd.as_ref().filter(|_| self.caller.cluster_id.borrow().is_none()) {
+            mode.observations().is_called_on_client_port = true;
         }
     }
 }

@@ -212,6 +212,10 @@ impl Membership {
         let Some(mode) = &self.etcd else { return Vec::new() };
         let members = self.raft.membership();
         let mut warnings = Vec::from_iter(mode.observations().switch_blocker.clone());
+        let rival = mode.observations().rival.clone().filter(|(heard, _)| heard.elapsed() < CHANGE_TIMEOUT);
+        warnings.extend(rival.map(|(_, urls)| {
+            format!("another cluster at {urls} also lists this member, so clients may see two stores: stop the nodes with the outdated data")
+        }));
         let Some(own) = members.get(self.node_id()).filter(|_| members.uses_peer_urls()) else { return warnings };
         let unstarted = members.members.iter().filter(|member| !member.has_started());
         warnings.extend(unstarted.map(|member| {
