@@ -49,6 +49,12 @@ impl Node {
         self.read_barrier(freshness, deadline).await
     }
 
+    /// Returns whether this node runs under etcd's flags and has not joined its cluster. It may wait for an operator, and
+    /// must not answer from its empty store meanwhile.
+    pub(crate) fn is_outside_cluster(&self) -> bool {
+        self.inner.options.etcd.is_some() && !self.inner.raft.has_joined()
+    }
+
     /// Like [`Node::read_barrier`], but also works after the node has stopped serving clients. Used to export the whole
     /// state.
     ///
@@ -59,6 +65,7 @@ impl Node {
         let began = Instant::now();
         let Freshness { consistency, min_revision, max_staleness } = freshness;
         let wanted = match (consistency, max_staleness) {
+            (Consistency::Local, _) if self.is_outside_cluster() => Consistency::Linearizable,
             (Consistency::Local, Some(max)) if !self.inner.rounds.is_fresh(max, self.applied()) => {
                 Consistency::Linearizable
             }

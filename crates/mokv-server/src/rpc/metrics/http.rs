@@ -242,12 +242,12 @@ impl Pages {
 }
 
 impl Started {
-    /// Returns why `/health` fails, if it does. As in etcd, `serializable=true` asks only whether this node is up, and
+    /// Returns why `/health` fails, if it does. As in etcd, `serializable=true` asks only whether this node serves local reads, and
     /// `exclude=NOSPACE` overlooks that it is out of space.
     fn sickness(&self, query: &str) -> Option<String> {
         let has = |parameter| query.split('&').any(|part| part.eq_ignore_ascii_case(parameter));
         match self.node.readiness().borrow().reason() {
-            Some(reason) if !has("serializable=true") => Some(reason.to_owned()),
+            Some(reason) if !has("serializable=true") || self.node.is_outside_cluster() => Some(reason.to_owned()),
             _ => self.node.no_space().filter(|_| !has("exclude=NOSPACE")).map(|_| "ALARM NOSPACE".into()),
         }
     }
