@@ -32,8 +32,8 @@ pub(crate) async fn check(disk: &dyn Disk, data_dir: &Path) -> Result<(), Identi
     let mut nested = vec![data_dir.to_owned(), parent.to_owned()];
     nested.extend(entries(disk, data_dir).await);
     let is_new = !nested.contains(&data_dir.join(FILE));
-    if is_new && let Some(restored) = first_restored(disk, &nested[1..]).await.filter(|dir| *dir != data_dir) {
-        return Err(IdentityError::RestoredNearby { restored: restored.clone(), empty: data_dir.to_owned() });
+    if is_new {
+        check_none_restored_nearby(disk, data_dir).await?;
     }
     let found = match first_of_etcd(disk, nested).await {
         Some(found) if is_new => return Err(IdentityError::EtcdData(found)),
@@ -65,23 +65,30 @@ impl DataDir {
     }
 }
 
-/// Returns the first of `dirs` into which a snapshot was restored, or is being restored.
-async fn first_restored<'a>(disk: &dyn Disk, dirs: &'a [PathBuf]) -> Option<&'a PathBuf> {
-    for dir in dirs {
-        let is_restored = match disk::read(disk, &dir.join(FILE)).await {
-            Ok(bytes) => file::decode(&bytes).is_ok_and(|identity| identity.origin.is_some()),
-            // A restore that ran as root leaves files that the node's user cannot read.
-            Err(_) => {
-                let paths = entries(disk, dir).await;
-                let has = |name| paths.contains(&dir.join(name));
-                has(MEMBER) && (has(RESTORING) || has(FILE))
-            }
-        };
-        if is_restored {
-            return Some(dir);
+/// Checks that no snapshot was restored just above or below `data_dir`, the directory of a node without data.
+///
+/// # Errors
+///
+/// Returns [`IdentityError::RestoredNearby`].
+pub(crate) async fn check_none_restored_nearby(disk: &dyn Disk, data_dir: &Path) -> Result<(), IdentityError> {
+    let parent = Some(disk::parent(data_dir).to_owned()).filter(|parent| parent != data_dir);
+    for dir in parent.into_iter().chain(entries(disk, data_dir).await) {
+        if is_restored(disk, &dir).await {
+            return Err(IdentityError::RestoredNearby { restored: dir, empty: data_dir.to_owned() });
         }
     }
-    None
+    Ok(())
+}
+
+/// Returns whether a snapshot was restored into `dir`, or is being restored.
+async fn is_restored(disk: &dyn Disk, dir: &Path) -> bool {
+    if let Ok(bytes) = disk::read(disk, &dir.join(FILE)).await {
+        return file::decode(&bytes).is_ok_and(|identity| identity.origin.is_some());
+    }
+    // The restore has not finished, or it ran as root and this node cannot read its files.
+    let paths = entries(disk, dir).await;
+    let has = |name| paths.contains(&dir.join(name));
+    has(MEMBER) && (has(RESTORING) || has(FILE))
 }
 
 /// Returns the paths in `dir`. Ignores read errors, which are reported when the data directory is opened.

@@ -48,6 +48,7 @@ use crate::cluster::gossip::{Gossip, GossipOptions, GossipPublisher};
 use crate::cluster::join_addrs::{self, Lookup};
 use crate::cluster::policy::Policy;
 use crate::environment::runtime::{Tasks, WallClock};
+use crate::identity::etcd_data;
 use crate::node::diagnosis::observer;
 use crate::node::{Environment, Node, NodeError, NodeOptions, Readiness};
 use crate::rpc;
@@ -174,6 +175,7 @@ impl Server {
         node.journal().keep_in(&tasks, node.data_dir().disk(), node.options().data_dir.clone());
         tasks.spawn(observer::observe(node.clone(), WallClock::System));
         check_data_fits(&node).await?;
+        check_empty_on_purpose(&node).await?;
         if let Some(tls) = &self.tls {
             [tls.server(), tls.of_nodes()].into_iter().for_each(|server| node.show_certificate(server));
             tasks.spawn(tls::follow_members(node.clone(), tls.of_nodes()));
@@ -346,6 +348,18 @@ async fn check_data_fits(node: &Node) -> Result<(), RunError> {
     };
     node.shutdown().await;
     Err(RunError::Tls(problem))
+}
+
+/// Stops a node that has run before but holds no data, if a snapshot has since been restored near its directory.
+async fn check_empty_on_purpose(node: &Node) -> Result<(), NodeError> {
+    if node.store().stats().is_taken() {
+        return Ok(());
+    }
+    let checked = etcd_data::check_none_restored_nearby(&*node.data_dir().disk(), node.data_dir().path()).await;
+    if checked.is_err() {
+        node.shutdown().await;
+    }
+    Ok(checked?)
 }
 
 /// Logs when the node first becomes ready. Programs that launch etcd wait for these words.
