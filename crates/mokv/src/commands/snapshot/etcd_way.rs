@@ -7,6 +7,7 @@ use mokv_server::offline::{InitialCluster, Url};
 use mokv_server::server::config::parse_node_name;
 
 use crate::exit::Failure;
+use crate::host::host;
 use crate::output::note;
 
 /// The flags that `etcdutl snapshot restore` has too.
@@ -16,35 +17,53 @@ pub(super) struct EtcdWayArgs {
     #[arg(long, value_name = "NAME=URL,...")]
     initial_cluster: Option<String>,
     /// Token of the new cluster, the same on every member [default: etcd-cluster]
-    #[arg(long, value_name = "TOKEN", requires = "initial_cluster")]
+    #[arg(long, value_name = "TOKEN")]
     initial_cluster_token: Option<String>,
-    /// This member's peer URLs. A warning says if they differ from those in --initial-cluster
-    #[arg(long, value_name = "URL,...", requires = "initial_cluster")]
+    /// This member's peer URLs. Without --initial-cluster, it is the only member [default: http://localhost:2380]
+    #[arg(long, value_name = "URL,...")]
     initial_advertise_peer_urls: Option<String>,
     /// Accepted for etcdutl's scripts. A restore always compacts the earlier revisions
     #[arg(long)]
     mark_compacted: bool,
+    /// Accepted for etcdutl's scripts. A restore always verifies the checksum
+    #[arg(long)]
+    skip_hash_check: bool,
 }
 
 impl EtcdWayArgs {
-    /// Returns the members of the new cluster, if they are listed. `name` is the member that is being restored.
+    /// Returns the member's name if `--name` is missing. With etcdutl's flags, the default is etcdutl's too.
+    pub(super) fn default_name(&self) -> String {
+        if self.is_used() { "default".into() } else { host().hostname }
+    }
+
+    fn is_used(&self) -> bool {
+        self.initial_cluster.is_some()
+            || self.initial_cluster_token.is_some()
+            || self.initial_advertise_peer_urls.is_some()
+    }
+
+    /// Returns the members of the new cluster, if etcdutl's flags are used. `name` is the member that is being restored.
     pub(super) fn initial_cluster(&self, name: &str) -> Result<Option<InitialCluster>, Failure> {
-        let Some(list) = &self.initial_cluster else { return Ok(None) };
         let invalid = |flag: &str, reason: String| Failure::usage(format!("--{flag}: {reason}"));
         let token = self.initial_cluster_token.as_deref().unwrap_or(InitialCluster::DEFAULT_TOKEN);
+        let given = self.initial_advertise_peer_urls.as_deref().filter(|urls| !urls.trim().is_empty());
+        let own = Url::parse_list(given.unwrap_or("http://localhost:2380"));
+        let own = own.map_err(|reason| invalid("initial-advertise-peer-urls", reason))?;
+        let Some(list) = &self.initial_cluster else {
+            return Ok(self.is_used().then(|| InitialCluster::of_one(name, &own, token)));
+        };
         let cluster = InitialCluster::parse(list, token).map_err(|reason| invalid("initial-cluster", reason))?;
         for name in cluster.members().keys() {
             parse_node_name(name).map_err(|reason| invalid("initial-cluster", reason))?;
         }
-        if let Some((given, listed)) = self.initial_advertise_peer_urls.as_ref().zip(cluster.members().get(name)) {
-            let urls = Url::parse_list(given).map_err(|reason| invalid("initial-advertise-peer-urls", reason))?;
-            // etcd accepts another spelling of the same address, such as a host's name for its IP address.
-            if Url::sorted(&urls) != *listed {
-                note(format_args!(
-                    "warning: {name} gets the peer URL {} from --initial-cluster, not {given}",
-                    listed.join(",")
-                ));
-            }
+        // Only warn, because etcd accepts another spelling of the same address, such as a host's name.
+        if let Some((given, listed)) = given.zip(cluster.members().get(name))
+            && Url::sorted(&own) != *listed
+        {
+            note(format_args!(
+                "warning: {name} gets the peer URL {} from --initial-cluster, not {given}",
+                listed.join(",")
+            ));
         }
         Ok(Some(cluster))
     }
@@ -54,7 +73,7 @@ impl EtcdWayArgs {
 pub(super) fn after_listed_restore(cluster: &InitialCluster, name: &str) -> String {
     let others: Vec<&str> = cluster.members().keys().map(String::as_str).filter(|other| *other != name).collect();
     if others.is_empty() {
-        return "Start this member with `mokv etcd` and its usual flags.".into();
+        return "This is the new cluster's only member. Start it with `mokv etcd`, and add others with `etcdctl member add`.".into();
     }
     format!(
         "Restore the same backup on {}, with the same --initial-cluster and token.\n\

@@ -18,7 +18,6 @@ use super::etcd_way::{self, EtcdWayArgs};
 use crate::args::moment::{moment, parse_moment};
 use crate::commands::import;
 use crate::exit::Failure;
-use crate::host::host;
 use crate::output::facts::{Facts, founded};
 use crate::output::{self, TableOutput};
 
@@ -70,7 +69,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Name of the new cluster's first node [default: the host name]
+    /// Name of the new cluster's first node [default: the host name, or "default" with the --initial- flags]
     #[arg(long, visible_alias = "node-name", value_name = "NAME", value_parser = parse_node_name)]
     name: Option<String>,
 
@@ -166,7 +165,7 @@ impl RestoreArgs {
 
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let tasks = Tasks::from_os().map_err(Failure::error)?;
-        let name = self.name.clone().unwrap_or_else(|| host().hostname);
+        let name = self.name.clone().unwrap_or_else(|| self.etcd.default_name());
         let cluster = self.etcd.initial_cluster(&name)?;
         let initial_member = InitialMember { name, revisions_skipped: self.bump_revision };
         // Remember the directory's owner. When running as root, the restored files are chowned to this owner so that
