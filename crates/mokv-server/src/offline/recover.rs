@@ -131,9 +131,13 @@ impl Survivor {
         &self.survey
     }
 
-    /// Returns the members and their peer URLs, if the cluster ran under etcd's flags.
-    pub fn etcd_members(&self) -> Option<InitialCluster> {
-        InitialCluster::of_labels(&labels_in(&self.store))
+    /// Returns the members and their peer URLs, if the cluster ran under etcd's flags. This member is listed as `name`.
+    pub fn etcd_members(&self, name: &str) -> Option<InitialCluster> {
+        let mut labels = labels_in(&self.store);
+        if let Some(own) = labels.iter_mut().find(|label| label.expected_name == self.survey.name) {
+            name.clone_into(&mut own.expected_name);
+        }
+        InitialCluster::of_labels(&labels)
     }
 
     /// Turns this node into the only member of a new cluster, keeping all of its data. The change is durable once this

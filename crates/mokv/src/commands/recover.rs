@@ -16,6 +16,10 @@ use crate::input::confirm::confirm;
 use crate::output::facts::{Facts, founded};
 use crate::output::{self, TableOutput};
 
+/// The data of release `17572ca` does not show whether it ran under etcd's flags.
+const UNDER_ETCD_FLAGS: &str =
+    "\nUnder `mokv etcd`, list all members in --initial-cluster instead, and set --initial-cluster-state existing.";
+
 const EXAMPLES: &str = "\
 Use this command only if quorum is permanently lost. If a majority of the voters can be restarted, do that instead to avoid \
 losing data. First stop all nodes. Then run this command on each surviving data directory, without confirming, to find the \
@@ -71,9 +75,9 @@ impl RecoverArgs {
             name: self.name.unwrap_or_else(|| survey.name.clone()),
             revisions_skipped: self.bump_revision,
         };
-        let next = match survivor.etcd_members() {
+        let next = match survivor.etcd_members(&initial_member.name) {
             Some(members) => etcd_way::after_recovery(&members, &self.data_dir, &initial_member.name),
-            None => next_commands(&self.data_dir, &initial_member.name),
+            None => next_commands(&self.data_dir, &initial_member.name) + UNDER_ETCD_FLAGS,
         };
         let made = survivor.recover(&initial_member).await.map_err(Failure::error)?;
         founded(Facts::default().fact("data_dir", self.data_dir.display()), &made).print(self.output.format)?;

@@ -99,10 +99,10 @@ pub(super) fn warning_of_single_restore(members: &InitialCluster, source: &str, 
 /// Returns the next steps after `mokv recover` on one of `members`.
 pub(crate) fn after_recovery(members: &InitialCluster, data_dir: &Path, name: &str) -> String {
     format!(
-        "start this member:        mokv etcd --name {name} --data-dir {}, and its other flags as before\n\
+        "start this member:        mokv etcd --name {name} --data-dir {} --initial-cluster {members}\n\
          start each other member:  mokv etcd --name OTHER_NAME --data-dir EMPTY_DIR --initial-cluster {members} \
-         --initial-cluster-state existing, and its other flags as before\n\
-         If a member will not return, run `etcdctl member remove` for it.",
+         --initial-cluster-state existing\n\
+         Keep the other flags as they were. If a member will not return, run `etcdctl member remove` for it.",
         data_dir.display()
     )
 }
