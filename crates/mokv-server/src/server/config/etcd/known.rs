@@ -94,6 +94,15 @@ pub(super) fn is_off(text: &str) -> bool {
     ["", "0", "f", "false", "no"].contains(&text.to_ascii_lowercase().as_str())
 }
 
+/// Parses a switch that is on by default, where a typo would silently leave it on.
+pub(super) fn parse_switch(text: &str) -> Result<bool, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "1" | "t" | "true" | "yes" => Ok(true),
+        _ if is_off(text) => Ok(false),
+        _ => Err(format!("{text:?} is not valid: expected true or false")),
+    }
+}
+
 /// Returns whether an option of `--auth-token` sets a lifetime that is not known to be as long as that of mökv's tokens.
 fn is_short_lifetime(option: &str) -> bool {
     option.strip_prefix("ttl=").is_some_and(|ttl| !parse_duration(ttl).is_ok_and(|ttl| ttl.as_secs() >= TOKEN_SECONDS))

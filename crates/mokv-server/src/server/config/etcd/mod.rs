@@ -184,8 +184,8 @@ impl Translation {
             listen_client_urls,
             client_urls,
             max_learners: max_learners.map_or(1, |max| usize::try_from(max).unwrap_or(usize::MAX)),
-            is_strict: self.take("strict-reconfig-check").is_none_or(|text| !known::is_off(&text)),
-            has_gateway: self.take("enable-grpc-gateway").is_none_or(|text| !known::is_off(&text)),
+            is_strict: self.parse("strict-reconfig-check", known::parse_switch)?.unwrap_or(true),
+            has_gateway: self.parse("enable-grpc-gateway", known::parse_switch)?.unwrap_or(true),
         })
     }
 
