@@ -539,10 +539,11 @@ impl Membership {
     }
 }
 
-/// Finds a member by node ID or name.
+/// Finds a member by node ID, by name, or by the hexadecimal ID that etcdctl shows.
 pub(crate) fn find(members: &[Member], id_or_name: &str) -> Result<Member, RequestError> {
     let id = id_or_name.parse::<NodeId>().ok();
     let found = members.iter().find(|member| Some(member.node_id) == id || member.info.name == id_or_name);
+    let found = found.or_else(|| members.iter().find(|member| format!("{:x}", member.member_id()) == id_or_name));
     found.cloned().ok_or_else(|| {
         let names: Vec<&str> = members.iter().map(|member| member.info.name.as_str()).collect();
         RequestError::NotFound(format!("no member is called {id_or_name}; the members are {}", names.join(", ")))
