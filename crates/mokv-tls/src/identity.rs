@@ -8,6 +8,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, CertificateRevocationListD
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::{CertificateError, Error, RootCertStore};
+use x509_parser::extensions::ExtendedKeyUsage;
 use x509_parser::parse_x509_certificate;
 use x509_parser::x509::X509Version;
 
@@ -166,8 +167,13 @@ impl Trust {
 
 /// Returns whether a server may present the certificate, as every node does with its own.
 fn may_serve(certificate: &CertificateDer<'_>) -> bool {
+    has_usage(certificate, |usage| usage.server_auth)
+}
+
+/// Returns whether the certificate has the wanted usage. One that lists no usages has all of them.
+pub(crate) fn has_usage(certificate: &CertificateDer<'_>, is_wanted: fn(&ExtendedKeyUsage<'_>) -> bool) -> bool {
     let Ok((_, parsed)) = parse_x509_certificate(certificate) else { return false };
-    parsed.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
+    parsed.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| is_wanted(usage.value)))
 }
 
 /// Says why rustls cannot check signatures by this certificate's key, if it cannot. The text follows the certificate's

@@ -22,7 +22,7 @@ use crate::audience::{Audience, NodeNames, PEER_SERVER_NAME};
 use crate::certificate::Certificate;
 use crate::client::{self, Expected, ServerVerifier};
 use crate::files::{Contents, TlsError};
-use crate::identity::{Identity, Trust, unsupported};
+use crate::identity::{Identity, Trust, has_usage, unsupported};
 use crate::rotation::Rotation;
 
 /// A future for a server-side TLS handshake in progress.
@@ -211,6 +211,17 @@ impl ServerTls {
             ),
         };
         Some(format!("other nodes refuse this node's certificate {certificate}, which {why}{hint}"))
+    }
+
+    /// Returns whether this node's certificate has the usage that a connection to another node needs.
+    pub fn may_dial(&self) -> bool {
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        state
+            .rotation
+            .presented()
+            .own
+            .as_ref()
+            .is_some_and(|(chain, _)| has_usage(&chain[0], |usage| usage.client_auth))
     }
 
     /// Sets the problems that [`ServerTls::warning`] returns.

@@ -31,6 +31,9 @@ const HOSTS_INTERVAL: Duration = Duration::from_millis(500);
 /// when its placeholder is replaced by the running node.
 const HOST_GRACE: Duration = Duration::from_secs(30);
 
+const ONE_PEER_CERTIFICATE: &str = "--peer-cert-file lacks the usage clientAuth, so the other members would refuse this one. \
+                                    mökv has no --peer-client-cert-file: issue one certificate for serverAuth and clientAuth";
+
 /// One set of TLS files, and whom it is for.
 #[derive(Clone)]
 struct Source {
@@ -73,10 +76,17 @@ fn follows_schemes(config: &Config) -> bool {
 /// Loads the certificates and spawns tasks that reload them periodically. Returns `None` if TLS is off.
 pub(super) async fn start(tasks: &Tasks, config: &Config) -> Result<Option<Tls>, RunError> {
     let mut servers = Vec::new();
+    let has_other_members = config
+        .etcd
+        .as_ref()
+        .is_some_and(|etcd| etcd.initial_cluster.members().len() > 1 && etcd.peer_urls.iter().any(|url| url.is_tls));
     for source in Source::all(config) {
         let files = source.files.clone();
         let server = tasks.run_disk("certificates", async move { source.load().map_err(io::Error::other) }).await;
         let server = Arc::new(server.map_err(|error| RunError::Tls(error.to_string()))?);
+        if has_other_members && server.audience() != Audience::Clients && !server.may_dial() {
+            return Err(RunError::Tls(ONE_PEER_CERTIFICATE.into()));
+        }
         tasks.spawn(keep_current(tasks.clone(), server.clone(), files));
         servers.push(server);
     }

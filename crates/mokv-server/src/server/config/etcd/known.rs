@@ -31,7 +31,10 @@ const IGNORED: [(&str, &str); 7] = [
     ("wal-dir", "the log is kept in the data directory"),
     ("log-outputs log-output log-format logger log-package-levels", "mökv logs to standard error, in its own format"),
     ("auto-tls peer-auto-tls self-signed-cert-validity", "mökv generates no certificates at startup"),
-    ("client-cert-file client-key-file peer-client-cert-file peer-client-key-file", "a node has one peer certificate"),
+    (
+        "client-cert-file client-key-file peer-client-cert-file peer-client-key-file",
+        "a node also dials with --peer-cert-file, which therefore needs the usages serverAuth and clientAuth",
+    ),
     (
         "snapshot-count snapshot-catchup-entries max-snapshots max-wals backend-batch-interval backend-batch-limit \
          backend-bbolt-freelist-type bootstrap-defrag-threshold-megabytes compaction-batch-limit \
