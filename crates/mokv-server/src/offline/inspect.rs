@@ -30,6 +30,10 @@ pub struct Inspection {
     pub size: u64,
     /// Hash of the loaded state, verified against the hash recorded in the file.
     pub state_hash: StateHash,
+    /// What a restore would change in data from etcd.
+    pub notes: Vec<String>,
+    /// True if the file has etcd's format.
+    pub is_from_etcd: bool,
 }
 
 /// Verifies a snapshot file's checksums and state hash. This loads the whole snapshot, so it needs as much memory as a
@@ -39,18 +43,20 @@ pub struct Inspection {
 ///
 /// Fails if the file is missing, unreadable or corrupt, or if its state hash does not match.
 pub async fn inspect(tasks: &Tasks, disk: Arc<dyn Disk>, path: &Path) -> Result<Inspection, OfflineError> {
-    let (state, cluster_id, last_log_id, size) = match load(tasks, disk, path).await? {
+    let (state, cluster_id, last_log_id, size, notes) = match load(tasks, disk, path).await? {
         File::Own(backup) => {
             let damaged = |problem| OfflineError::Damaged { path: path.to_owned(), problem };
             let last_log_id = codec::last_log_id(&backup.head).map_err(damaged)?;
-            (backup.state, backup.head.cluster_id, last_log_id, backup.size)
+            (backup.state, backup.head.cluster_id, last_log_id, backup.size, Vec::new())
         }
-        File::Etcd(converted, size) => (converted.state, ETCD_CLUSTER.into(), LogId::default(), size),
+        File::Etcd(converted, size) => (converted.state, ETCD_CLUSTER.into(), LogId::default(), size, converted.notes),
     };
     let store = Store::new();
     store.replace(state);
     let stats = store.stats();
     Ok(Inspection {
+        notes,
+        is_from_etcd: cluster_id == ETCD_CLUSTER,
         cluster_id,
         last_log_id,
         revision: stats.revision,

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use clap::Args;
 use mokv_server::environment::disk::OsDisk;
 use mokv_server::environment::runtime::Tasks;
-use mokv_server::offline::inspect;
+use mokv_server::offline::{REVISIONS_SKIPPED, inspect};
 
 use crate::exit::Failure;
-use crate::output::TableOutput;
 use crate::output::facts::Facts;
+use crate::output::{self, TableOutput};
 
 const EXAMPLES: &str = "\
 This command works offline and needs as much memory as a node holding the data. If the file is corrupt, it reports the \
@@ -45,6 +45,16 @@ impl StatusArgs {
             .number("log_index", found.last_log_id.index)
             .bytes("size", found.size)
             .fact("state_hash", found.state_hash);
-        Ok(facts.print(self.output.format)?)
+        facts.print(self.output.format)?;
+        if found.is_from_etcd {
+            output::note(format_args!(
+                "This snapshot has etcd's format. A restore drops the history before revision {}, adds \
+                 {REVISIONS_SKIPPED} to the revision (--bump-revision), and gives each lease its full TTL. The cluster \
+                 gets a new ID, and clients must log in again.",
+                found.revision
+            ));
+        }
+        found.notes.iter().for_each(|note| output::note(format_args!("warning: {note}")));
+        Ok(())
     }
 }
