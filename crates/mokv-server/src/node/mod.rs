@@ -80,7 +80,7 @@ use crate::store::Store;
 mod crash_tests;
 
 pub(crate) use access::admission::{Admission, Audience, Link, Proof};
-pub(crate) use access::login::is_bcrypt;
+pub(crate) use access::login::{is_argon2, is_bcrypt};
 pub use error::{CallError, Missing};
 #[cfg(test)]
 pub(crate) use gate::STALL_MAX;

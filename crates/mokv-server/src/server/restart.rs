@@ -278,6 +278,7 @@ fn node_options(config: &Config) -> NodeOptions {
         needs_root_user,
         clients: config.clients,
         plain_listen: config.plain_listen.clone(),
+        uses_bcrypt: config.etcd_peer_urls,
         has_etcd_metrics: config.etcd_metrics,
         etcd_peer_port: advertised_gossip.filter(|_| config.etcd_peer_urls).map(|address| address.port),
         etcd: config.etcd.as_ref().map(|etcd| etcd.options(config)),

@@ -37,6 +37,12 @@ const KEY_BYTES: usize = 32;
 /// Size in bytes of the random salt in a password hash.
 const SALT_BYTES: usize = 16;
 
+/// The cost of a new bcrypt hash, which is etcd's default.
+const BCRYPT_COST: u32 = 10;
+
+/// bcrypt ignores the rest of a password after this many bytes.
+const BCRYPT_PASSWORD_BYTES_MAX: usize = 72;
+
 /// Maximum number of passwords hashed or verified concurrently. Each takes about 40 ms of CPU time and 19 MiB of
 /// memory.
 const CHECKS_MAX: usize = 1;
@@ -157,7 +163,8 @@ impl Node {
         let (_turn_of_user, turn_of_address) = timeout_at(deadline, pending.turns()).await.map_err(|_| busy())?;
         let hash = self.store().access().rules().user(name).and_then(|user| user.password.clone());
         // Check unknown users against a dummy hash, so that the response time does not reveal which users exist.
-        let against = hash.clone().unwrap_or_else(|| DUMMY_HASH.to_owned());
+        let dummy = if self.options().uses_bcrypt { DUMMY_BCRYPT_HASH } else { DUMMY_HASH };
+        let against = hash.clone().unwrap_or_else(|| dummy.to_owned());
         let digest = remembered.and_then(|remembered| remembered.digest(&against, &password));
         let is_right = remembered.is_some_and(|remembered| remembered.contains(name, digest.as_ref()))
             || self.with_password(deadline, move || Ok(is_password(&password, &against))).await?;
@@ -196,6 +203,7 @@ impl Node {
     /// Returns [`RequestError::Unavailable`] if hashing cannot start before `deadline`, or the OS cannot provide a
     /// thread or random bytes.
     pub async fn hash_password(&self, password: String, deadline: Instant) -> Result<String, RequestError> {
+        let hash = if self.options().uses_bcrypt { hash_for_etcd } else { hash };
         self.with_password(deadline, move || hash(&password)).await
     }
 
@@ -221,6 +229,9 @@ impl Node {
 const DUMMY_HASH: &str =
     "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGhhcyB0aGlz$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
+/// Like [`DUMMY_HASH`], for a node that uses bcrypt.
+const DUMMY_BCRYPT_HASH: &str = "$2a$10$.....................................................";
+
 fn unavailable(error: io::Error) -> RequestError {
     RequestError::Unavailable { reason: error.to_string() }
 }
@@ -231,6 +242,20 @@ fn hash(password: &str) -> io::Result<String> {
     hash.map(|hash| hash.to_string()).map_err(|error| io::Error::other(error.to_string()))
 }
 
+/// Hashes a password with bcrypt, unless bcrypt would ignore a part of it. This needs no feature level, because every
+/// release that takes etcd's flags can check bcrypt hashes.
+fn hash_for_etcd(password: &str) -> io::Result<String> {
+    if password.len() > BCRYPT_PASSWORD_BYTES_MAX {
+        tracing::warn!(
+            "a new password exceeds bcrypt's limit of {BCRYPT_PASSWORD_BYTES_MAX} bytes, so it is hashed with Argon2. \
+             It works here, but would not work after a move to etcd"
+        );
+        return hash(password);
+    }
+    let hash = bcrypt::hash_with_salt(password, BCRYPT_COST, random::<SALT_BYTES>()?);
+    hash.map(|hash| hash.format_for_version(bcrypt::Version::TwoA)).map_err(|error| io::Error::other(error.to_string()))
+}
+
 /// Returns `N` cryptographically secure random bytes.
 fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
@@ -238,9 +263,14 @@ fn random<const N: usize>() -> io::Result<[u8; N]> {
     filled.map(|()| bytes).map_err(|_| io::Error::other("failed to get random bytes from the operating system"))
 }
 
-/// Returns whether `hash` is a well-formed bcrypt hash. Users from etcd's snapshots have these.
+/// Returns whether `hash` is a well-formed bcrypt hash, the only kind that etcd can check.
 pub(crate) fn is_bcrypt(hash: &str) -> bool {
     hash.parse::<bcrypt::HashParts>().is_ok()
+}
+
+/// Returns whether `hash` is a well-formed Argon2 hash.
+pub(crate) fn is_argon2(hash: &str) -> bool {
+    PasswordHash::new(hash).is_ok_and(|hash| argon2::Algorithm::try_from(hash.algorithm).is_ok())
 }
 
 fn is_password(password: &str, hash: &str) -> bool {
@@ -282,6 +312,16 @@ mod tests {
             PasswordHash::new(DUMMY_HASH).is_ok(),
             "the dummy hash must parse, so that checking it takes the usual time"
         );
+    }
+
+    #[test]
+    fn bcrypt_is_used_only_if_it_covers_the_whole_password() {
+        for (bytes, fits) in [(72, true), (73, false)] {
+            let [right, wrong] = ["a", "b"].map(|last| "p".repeat(bytes - 1) + last);
+            let hash = hash_for_etcd(&right).expect("random");
+            assert_eq!((is_bcrypt(&hash), is_password(&right, &hash), is_password(&wrong, &hash)), (fits, true, false));
+        }
+        assert_eq!(bcrypt::verify("", DUMMY_BCRYPT_HASH).ok(), Some(false), "the dummy hash must parse");
     }
 
     #[test]
