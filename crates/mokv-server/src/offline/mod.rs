@@ -22,7 +22,7 @@
 //! them, IDs advance by [`IDS_SKIPPED`] and the revision advances by [`REVISIONS_SKIPPED`]. The operator can override
 //! the latter with [`InitialMember::revisions_skipped`].
 
-mod etcd;
+pub(crate) mod etcd;
 mod founding;
 mod inspect;
 mod recover;

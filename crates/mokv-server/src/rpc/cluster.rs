@@ -16,11 +16,11 @@ use mokv_proto::cluster::{
     SaveSnapshotResponse, SetPrefixRequest, SetPrefixResponse, StatusRequest, StatusResponse, TransferLeaderRequest,
     TransferLeaderResponse,
 };
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
+use super::call::saves::{Saves, save_failed};
 use super::call::{deadline, status};
 use super::port::tls::Tls;
 use crate::cluster::discovery::Peer;
@@ -29,20 +29,15 @@ use crate::cluster::members::peer_state_to_proto;
 use crate::environment::runtime::WallClock;
 use crate::node::status::NodeStatus;
 use crate::node::{Node, Readiness};
-use crate::raft::snapshot::{SnapshotError, SnapshotStream};
+use crate::raft::snapshot::SnapshotStream;
 use crate::rpc::call::caller::gate_of;
 use crate::store::access::{Rules, RulesError};
 use crate::store::command::{self, OutcomeResult};
 use crate::store::features::{KEPT_VERSIONS, TENANT_LIMITS};
-use crate::types::error::RequestError;
 
 /// Maximum timeout that a client can set for a membership change. The limit is high because a new member must first
 /// copy all data.
 const CHANGE_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-
-/// Maximum number of concurrent snapshot downloads. Each download uses extra memory, because the store keeps the old
-/// value of every key that changes during the download.
-const SAVES_MAX: usize = 2;
 
 /// Maximum length in bytes of a member's name or address. Large enough for any host name plus a port.
 const NAME_BYTES_MAX: usize = 260;
@@ -59,13 +54,12 @@ pub(super) struct ClusterService {
     node: Node,
     /// The node's TLS configuration. Unset if TLS is disabled.
     tls: Arc<OnceLock<Tls>>,
-    /// Limits the number of concurrent snapshot downloads.
-    saves: Arc<Semaphore>,
+    saves: Saves,
 }
 
 impl ClusterService {
-    pub(super) fn new(node: Node, tls: Arc<OnceLock<Tls>>) -> Self {
-        Self { node, tls, saves: Arc::new(Semaphore::new(SAVES_MAX)) }
+    pub(super) fn new(node: Node, tls: Arc<OnceLock<Tls>>, saves: Saves) -> Self {
+        Self { node, tls, saves }
     }
 
     /// Returns a warning about the node's TLS certificate, for example if it expires soon.
@@ -211,9 +205,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-        let reason = "two snapshots are already being saved; try another node";
-        let permit = self.saves.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| RequestError::Unavailable { reason: reason.into() })?;
+        let permit = self.saves.begin()?;
         let checkpoint = gate_of(&self.node, &request).checkpoint().await?;
         let cluster_id = self.node.data_dir().identity().cluster_id.unwrap_or_default();
         let snapshot = SnapshotStream::start(self.node.tasks(), checkpoint, &cluster_id);
@@ -233,14 +225,6 @@ fn say_what_is_known(member: &mut proto::Member, has_majority: bool) {
     member.is_leader &= has_majority;
     if member.last_heard_ms.is_none_or(|since| since > HEARD_WITHIN_MS) {
         member.lag = None;
-    }
-}
-
-fn save_failed(error: &SnapshotError) -> Status {
-    match error {
-        SnapshotError::TooSlow(stalled) => status::save_too_slow(*stalled),
-        SnapshotError::Cancelled => Status::from(RequestError::Unavailable { reason: "it is stopping".into() }),
-        error => Status::from(RequestError::Refused(error.to_string())),
     }
 }
 

@@ -129,11 +129,12 @@ impl Server {
         let (health, watches) = (Health::new(node.readiness()), node.watches().clone());
         let own_cluster = edge::OwnCluster::new(node.data_dir().watch_cluster_id());
         let (tls, backup) = (Arc::<OnceLock<Tls>>::default(), Arc::<OnceLock<Backup>>::default());
+        let saves = call::saves::Saves::default();
         let services = Arc::new(Services {
             kv: kv::KvService::new(node.clone(), health.stopping()),
-            etcd: etcd::Etcd::new(node.clone(), health.stopping()),
+            etcd: etcd::Etcd::new(node.clone(), health.stopping(), saves.clone()),
             auth: auth::AuthService::new(node.clone()),
-            cluster: cluster::ClusterService::new(node.clone(), tls.clone()),
+            cluster: cluster::ClusterService::new(node.clone(), tls.clone(), saves),
             inspect: inspect::InspectService::new(node.clone(), backup.clone()),
             limits: *node.limits(),
         });

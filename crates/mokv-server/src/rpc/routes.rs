@@ -200,7 +200,7 @@ routes! {
     "/etcdserverpb.Maintenance/Defragment": Role(ROOT), Small, only => Maintenance::defragment(etcd) => one;
     "/etcdserverpb.Maintenance/Hash": Role(ROOT), Report(1), only => Maintenance::hash(etcd) => one;
     "/etcdserverpb.Maintenance/HashKV": Known, Report(1), only => Maintenance::hash_kv(etcd) => one;
-    "/etcdserverpb.Maintenance/Snapshot": Role(ROOT), Small, only => Maintenance::snapshot(etcd) => stream;
+    "/etcdserverpb.Maintenance/Snapshot": Role(BACKUP), Backup, only => Maintenance::snapshot(etcd) => stream;
     "/etcdserverpb.Maintenance/MoveLeader": Role(ROOT), Small, only => Maintenance::move_leader(etcd) => one;
     "/etcdserverpb.Maintenance/Downgrade": Role(ROOT), Small, only => Maintenance::downgrade(etcd) => one;
     "/etcdserverpb.Auth/AuthEnable": Role(ROOT), Rules, only => EtcdAuth::auth_enable(etcd) => one;

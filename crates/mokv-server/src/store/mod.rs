@@ -72,6 +72,7 @@ pub use map::size::Size;
 use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::{GrantLease, Txn, TxnOutcome};
 pub use prefixes::Prefix;
+pub(crate) use read::by_revision::PairsByRevision;
 pub use read::forgotten::Search;
 pub use read::pin::{Checkpoint, ReadView};
 pub use read::view::{View, ViewError};

@@ -27,9 +27,6 @@ const SLOW_SYNC_US: u64 = 100_000;
 /// Maximum number of clients and calls that the finding about expensive requests lists.
 const OFFENDERS_MAX: usize = 10;
 
-/// The kind of event that records a refused request for a snapshot in etcd's format.
-pub(super) const ETCD_SNAPSHOT: &str = "etcd_snapshot";
-
 /// The kind of event that records why a running leader was replaced. The event carries the old leader's term.
 pub(super) const UNFIT: &str = "unfit_leader";
 
@@ -122,7 +119,6 @@ pub fn findings(view: &View<'_>) -> Vec<Finding> {
     found.extend(different_leases(view));
     found.extend(different_states(view));
     found.extend(backup(view));
-    found.extend(etcd_backup_job(view));
     found.extend(full_prefixes(view));
     found.extend(offenders(view));
     found.extend(compacted_clients(view));
@@ -224,16 +220,6 @@ fn backup(view: &View<'_>) -> Option<Finding> {
         BackupHealth::Failing => (Severity::Critical, "The backup is failing"),
     };
     Some(finding("backup", severity, format!("{verdict}: {}", node.backup_problem)).helped_by("mokv backup status"))
-}
-
-/// Reports a refused `etcdctl snapshot save` for two days, so that a daily job stays visible.
-fn etcd_backup_job(view: &View<'_>) -> Option<Finding> {
-    let is_recent = |event: &&Event| event.kind == ETCD_SNAPSHOT && event.time_ms + 2 * DAY_MS > view.now_ms;
-    let last = view.events.iter().find(is_recent)?;
-    let summary = "A backup job asks for a snapshot in etcd's format, and gets no backup".to_owned();
-    let evidence = format!("{} {}, last at {}", last.node, last.text, time_of_day(last.time_ms));
-    let found = finding(ETCD_SNAPSHOT, Severity::Warning, summary).because([evidence]);
-    Some(found.helped_by("mokv snapshot save FILE    # use this in the job"))
 }
 
 /// Reports the prefixes that are nearly full. All nodes hold the same data, so one node's report is enough.

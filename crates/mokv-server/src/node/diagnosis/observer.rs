@@ -7,7 +7,7 @@ use mokv_proto::inspect::Event;
 use mokv_proto::phrases::PROCESS_ENDED;
 use tokio::time::{Instant, sleep_until};
 
-use super::findings::{ETCD_SNAPSHOT, UNFIT};
+use super::findings::UNFIT;
 use super::recent::Sample;
 use crate::environment::runtime::WallClock;
 use crate::node::{Node, Readiness};
@@ -52,18 +52,6 @@ pub async fn observe(node: Node, clock: WallClock) {
 /// Records the reason for the node's shutdown in its journal.
 pub fn note_end(node: &Node, clock: WallClock, why: &str) {
     note(node, clock, "stopping", why.to_owned(), Duration::ZERO);
-}
-
-/// Logs and records that `client` asked for a snapshot in etcd's format. Repeated requests are recorded once a minute,
-/// so that they do not push other events out of the journal.
-pub(crate) fn note_etcd_snapshot(node: &Node, client: &str) {
-    let clock = node.options().wall_clock;
-    let is_recent = |event: &Event| event.kind == ETCD_SNAPSHOT && event.time_ms + 60_000 > millis(clock.now());
-    if !node.journal().events().iter().any(is_recent) {
-        let text = format!("refused `etcdctl snapshot save` from {client}");
-        tracing::warn!("{text}, so that backup job fails: change it to `mokv snapshot save FILE`");
-        note(node, clock, ETCD_SNAPSHOT, text, Duration::ZERO);
-    }
 }
 
 fn note(node: &Node, clock: WallClock, kind: &str, text: String, duration: Duration) {

@@ -1,26 +1,31 @@
-//! Converts etcd's users and roles.
+//! Converts users and roles from and to etcd's. A conversion may take rights away, but never adds any.
 
 use std::collections::BTreeMap;
 
-use mokv_proto::etcd::authpb::Permission;
+use bytes::Bytes;
+use itertools::Itertools;
 use mokv_proto::etcd::authpb::permission::Type;
+use mokv_proto::etcd::authpb::{Permission, UserAddOptions};
 use mokv_proto::internal::access_rules::Mode;
 use prost::Message;
 
 use super::bolt::Bolt;
-use crate::node::is_bcrypt;
+use super::bolt_writer::Entry;
+use crate::node::{is_argon2, is_bcrypt};
 use crate::store::KeyRange;
-use crate::store::access::{BACKUP, ROOT, Rules};
+use crate::store::access::{Access, BACKUP, ROOT, Rules};
 
 #[derive(Message)]
 struct User {
     #[prost(bytes, tag = "1")]
     name: Vec<u8>,
-    /// A bcrypt hash, or nothing if the user has no password.
+    /// A hash, or nothing if the user has no password.
     #[prost(bytes, tag = "2")]
     password: Vec<u8>,
     #[prost(string, repeated, tag = "3")]
     roles: Vec<String>,
+    #[prost(message, optional, tag = "4")]
+    options: Option<UserAddOptions>,
 }
 
 #[derive(Message)]
@@ -60,9 +65,9 @@ pub(super) fn read(bolt: &Bolt<'_>, notes: &mut Vec<String>) -> Option<Rules> {
         }
         new_names.insert(old, name);
     }
-    for User { name, password, roles } in super::decode_all(bolt, "authUsers")? {
+    for User { name, password, roles, .. } in super::decode_all(bolt, "authUsers")? {
         let name = String::from_utf8_lossy(&name);
-        let hash = String::from_utf8(password.clone()).ok().filter(|hash| is_bcrypt(hash));
+        let hash = String::from_utf8(password.clone()).ok().filter(|hash| is_bcrypt(hash) || is_argon2(hash));
         if hash.is_none() && !password.is_empty() {
             notes.push(format!("the user {name:?} needs a new password, because the old one cannot be checked"));
         }
@@ -74,8 +79,8 @@ pub(super) fn read(bolt: &Bolt<'_>, notes: &mut Vec<String>) -> Option<Rules> {
     if bolt.bucket("auth")?.contains(&(b"authEnabled", &[1])) {
         rules.set_mode(Mode::On);
         notes.push(
-            "permissions are on, as in etcd. Clients can log in only over TLS, or if a single node has \
-             MOKV_PLAIN_CLIENTS=all"
+            "permissions are on, as in etcd. Without etcd's flags, clients can log in only over TLS, or if a single \
+             node has MOKV_PLAIN_CLIENTS=all"
                 .into(),
         );
     }
@@ -90,4 +95,95 @@ fn role_name(old: &str, all: &[Role], rules: &Rules) -> String {
         name.push_str("-etcd");
     }
     name
+}
+
+/// Returns the bucket `auth`.
+pub(super) fn write_status(access: &Access) -> Vec<Entry> {
+    vec![
+        ("authEnabled".into(), vec![u8::from(access.rules().mode() == Mode::On)]),
+        // etcd rejects every user while this revision is 0.
+        ("authRevision".into(), (access.version() + 1).to_be_bytes().into()),
+    ]
+}
+
+/// Returns the bucket `authUsers`. An Argon2 hash is kept for a restore into mökv. In etcd, no password matches it.
+pub(super) fn write_users(rules: &Rules) -> Vec<Entry> {
+    let users = rules.users().iter().map(|(name, user)| User {
+        name: name.clone().into(),
+        password: user.password.clone().unwrap_or_default().into(),
+        // Leave out `backup`, or the user would get the permissions of any later role with that name.
+        roles: user.roles.iter().filter(|role| *role != BACKUP).cloned().collect(),
+        options: Some(UserAddOptions { no_password: user.password.is_none() }),
+    });
+    users.map(|user| (user.name.clone(), user.encode_to_vec())).collect()
+}
+
+/// Returns the bucket `authRoles`.
+pub(super) fn write_roles(rules: &Rules) -> Vec<Entry> {
+    let roles = rules.roles().iter().map(|(name, role)| {
+        let permissions = role.permissions().into_iter().filter_map(|(keys, read, write)| {
+            // In etcd's permissions, an empty key sorts last. The first valid key is a zero byte.
+            let keys = keys.starting_at(vec![0]);
+            (!keys.is_empty()).then(|| etcd_permission((keys, read, write)))
+        });
+        Role { name: name.clone().into(), permissions: permissions.collect() }
+    });
+    let root = shows_root(rules).then(|| Role { name: ROOT.into(), permissions: Vec::new() });
+    roles.chain(root).map(|role| (role.name.clone(), role.encode_to_vec())).sorted().collect()
+}
+
+/// Converts a key range, with whether it may be read and written, to etcd's form.
+pub(crate) fn etcd_permission((keys, read, write): (KeyRange, bool, bool)) -> Permission {
+    let range_end = match (keys.only_key(), keys.end()) {
+        (Some(_), _) => Bytes::new(),
+        (None, Some(end)) => end.clone(),
+        (None, None) => Bytes::from_static(&[0]),
+    };
+    let kind = match (read, write) {
+        (true, true) => Type::Readwrite,
+        (true, false) => Type::Read,
+        _ => Type::Write,
+    };
+    Permission { perm_type: kind.into(), key: keys.start().clone(), range_end }
+}
+
+/// Returns whether the `root` role is visible to etcd clients.
+///
+/// The role is built into mökv, but etcd clients expect to create it themselves. It is therefore hidden until it is
+/// granted to a user or authentication is enabled.
+pub(crate) fn shows_root(rules: &Rules) -> bool {
+    rules.mode() != Mode::Off || rules.users().values().any(|user| user.roles.contains(ROOT))
+}
+
+/// Describes the parts of the rules that etcd cannot hold.
+pub(super) fn note_losses(rules: &Rules, notes: &mut Vec<String>) {
+    let users = || rules.users().iter();
+    let with_argon2 = users().filter(|(_, user)| user.password.as_deref().is_some_and(|hash| !is_bcrypt(hash)));
+    let with_argon2 = with_argon2.map(|(name, _)| name).join(", ");
+    if !with_argon2.is_empty() {
+        notes.push(format!(
+            "etcd cannot check the Argon2 password hashes of these users: {with_argon2}. Before you move to etcd, set \
+             their passwords again on a node that runs with etcd's flags"
+        ));
+    }
+    let with_backup = users().filter(|(_, user)| user.rights.may_back_up).map(|(name, _)| name).join(", ");
+    if !with_backup.is_empty() {
+        notes.push(format!("etcd has no built-in role {BACKUP:?}, so these users lose it: {with_backup}"));
+    }
+    let root_can_log_in =
+        users().any(|(_, user)| user.rights.is_root && user.password.as_deref().is_some_and(is_bcrypt));
+    match rules.mode() {
+        Mode::On if !root_can_log_in => notes.push(
+            "permissions stay on, but no user with the root role has a password that etcd can check. To manage etcd, \
+             you need such a user, with a new password or a client certificate"
+                .into(),
+        ),
+        Mode::ReportOnly => notes.push("etcd has no report-only mode, so permissions are off in the file".into()),
+        Mode::On | Mode::Off => {}
+    }
+    if rules.has_prefixes() {
+        notes.push(
+            "the limits of prefixes and their kept versions are left out: `mokv snapshot save` keeps them".into(),
+        );
+    }
 }

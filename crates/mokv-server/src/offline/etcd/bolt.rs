@@ -5,16 +5,16 @@
 
 use std::collections::BTreeSet;
 
-const MAGIC: u32 = 0xED0C_DAED;
-const PAGE_HEADER_BYTES: usize = 16;
-const ELEMENT_BYTES: usize = 16;
+pub(super) const MAGIC: u32 = 0xED0C_DAED;
+pub(super) const PAGE_HEADER_BYTES: usize = 16;
+pub(super) const ELEMENT_BYTES: usize = 16;
 const BUCKET_HEADER_BYTES: usize = 16;
 
 /// Number of bytes of a meta page's content that its checksum covers.
 const META_BYTES: usize = 56;
 
-const BRANCH: u16 = 1;
-const LEAF: u16 = 2;
+pub(super) const BRANCH: u16 = 1;
+pub(super) const LEAF: u16 = 2;
 
 /// A key and its value.
 pub(super) type Entry<'a> = (&'a [u8], &'a [u8]);
@@ -41,11 +41,15 @@ pub(in crate::offline) fn has_magic(file: &[u8]) -> bool {
     bytes_at(file, PAGE_HEADER_BYTES).map(u32::from_le_bytes) == Some(MAGIC)
 }
 
-/// Returns the transaction ID and the root page of a meta page, if its checksum (FNV-1a) is right.
+/// Computes the checksum of a meta page's content, which is FNV-1a.
+pub(super) fn checksum(meta: &[u8]) -> u64 {
+    meta.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
+}
+
+/// Returns the transaction ID and the root page of a meta page, if its checksum is right.
 fn meta(page: &[u8]) -> Option<(u64, u64)> {
     let meta = page.get(PAGE_HEADER_BYTES..)?;
-    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
-    let is_intact = meta.get(..META_BYTES)?.iter().fold(0xcbf2_9ce4_8422_2325, step) == number_at(meta, META_BYTES)?;
+    let is_intact = checksum(meta.get(..META_BYTES)?) == number_at(meta, META_BYTES)?;
     // A fuzzer cannot guess checksums.
     (is_intact || cfg!(fuzzing)).then_some((number_at(meta, 48)?, number_at(meta, 16)?))
 }

@@ -1,8 +1,11 @@
 //! Converts etcd's members. The bucket `members` has one JSON object for each.
 
-use serde_json::Value;
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
 
 use super::bolt::Bolt;
+use super::bolt_writer::Entry;
 
 /// A member of the cluster in which a snapshot was taken.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,4 +35,13 @@ fn decode(json: &[u8]) -> Option<SnapshotMember> {
         peer_urls: urls.map(|url| url.as_str().map(String::from)).collect::<Option<_>>()?,
         is_learner: member["isLearner"] == true,
     })
+}
+
+/// Returns the bucket `members`.
+pub(super) fn write(members: &[SnapshotMember]) -> Vec<Entry> {
+    let entries = members.iter().map(|SnapshotMember { id, name, peer_urls, is_learner }| {
+        let member = json!({ "id": id, "name": name, "peerURLs": peer_urls, "isLearner": is_learner });
+        (format!("{id:x}").into_bytes(), member.to_string().into_bytes())
+    });
+    entries.collect::<BTreeMap<_, _>>().into_iter().collect()
 }

@@ -1,40 +1,42 @@
-//! Reads a file from `etcdctl snapshot save`, of etcd 3.4 to 3.7. The file is only read, and is held in memory whole.
+//! Reads and writes the files of `etcdctl snapshot save`, for etcd 3.4 to 3.7. Reading holds the whole file in memory.
+//! Writing does not: see [`EtcdExport`].
 //!
 //! The file is etcd's database followed by its SHA-256 hash. The bucket `key` has every change since the last
 //! compaction, ordered by revision.
 
 mod access;
 mod bolt;
+mod bolt_writer;
+mod export;
+mod leases;
 mod members;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use mokv_proto::etcd::etcdserverpb::{AlarmMember, AlarmType};
 use mokv_proto::etcd::mvccpb::KeyValue;
 use mokv_proto::internal;
 use mokv_proto::internal::access_rules::Mode;
 use prost::Message;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 
+pub(crate) use self::access::{etcd_permission, shows_root};
 use self::bolt::Bolt;
 pub(super) use self::bolt::has_magic as is_snapshot;
+pub(crate) use self::export::EtcdExport;
 pub use self::members::SnapshotMember;
-use crate::store::Loaded;
+use crate::node::Limits;
 use crate::store::access::Rules;
+use crate::store::{KeyRange, Loaded};
 
 /// A database is a multiple of this size, which tells whether a hash follows it.
 const SECTOR_BYTES: usize = 512;
 
 /// Length of a change's key in the bucket `key`: its revision, `_`, and its number within the revision.
 const CHANGE_KEY_BYTES: usize = 17;
-
-#[derive(Message)]
-struct Lease {
-    #[prost(int64, tag = "1")]
-    id: i64,
-    #[prost(int64, tag = "2")]
-    ttl_seconds: i64,
-}
 
 /// The contents of etcd's snapshot.
 pub(super) struct Converted {
@@ -93,8 +95,8 @@ impl Contents {
         for (change, value) in bolt.bucket("key")? {
             revision = revision.max(revision_of(change)?);
             let pair = pair(KeyValue::decode(value).ok()?);
-            // The key of a deletion has one more byte.
-            match change.len() > CHANGE_KEY_BYTES {
+            // The key of a deletion has one more byte. `etcdutl` records a bumped revision as a change without a key.
+            match change.len() > CHANGE_KEY_BYTES || pair.key.is_empty() {
                 true => pairs.remove(&pair.key),
                 false => pairs.insert(pair.key.clone(), pair),
             };
@@ -105,7 +107,9 @@ impl Contents {
                 revision = revision.max(revision_of(value)?);
             }
         }
-        let leases: Vec<_> = decode_all(&bolt, "lease")?.iter().map(lease).collect();
+        note_alarms(&bolt, notes)?;
+        note_oversized(&pairs, notes);
+        let leases = leases::read(&bolt)?;
         let ids: BTreeSet<u64> = leases.iter().map(|lease| lease.lease_id).chain([0]).collect();
         let orphans =
             pairs.values_mut().filter(|pair| !ids.contains(&pair.lease_id)).map(|pair| pair.lease_id = 0).count();
@@ -126,8 +130,27 @@ fn pair(KeyValue { key, create_revision, mod_revision, version, value, lease }: 
     internal::Pair { key, value, create_revision, mod_revision, version, lease_id, ..internal::Pair::default() }
 }
 
-/// Converts a lease. It gets its full TTL, as after a restart of etcd.
-fn lease(lease: &Lease) -> internal::Lease {
-    let ttl_ms = lease.ttl_seconds.unsigned_abs().saturating_mul(1000);
-    internal::Lease { lease_id: lease.id.cast_unsigned(), ttl_ms, deadline_ms: ttl_ms, ..internal::Lease::default() }
+/// Adds a note for each of etcd's alarms. Returns `None` if the file is damaged.
+fn note_alarms(bolt: &Bolt<'_>, notes: &mut Vec<String>) -> Option<()> {
+    for (key, _) in bolt.bucket("alarm")? {
+        let alarm = AlarmMember::decode(key).ok()?;
+        let (kind, member) = (alarm.alarm(), alarm.member_id);
+        let advice =
+            if kind == AlarmType::Corrupt { ". Make sure that the snapshot is from a healthy member" } else { "" };
+        notes.push(format!("the alarm {} of member {member:x} is not restored{advice}", kind.as_str_name()));
+    }
+    Some(())
+}
+
+fn note_oversized(pairs: &BTreeMap<Bytes, internal::Pair>, notes: &mut Vec<String>) {
+    let limits = Limits::default();
+    let mut oversized = pairs.values().filter(|pair| limits.check_pair(pair.key.len(), pair.value.len()).is_err());
+    if let Some(first) = oversized.next() {
+        notes.push(format!(
+            "some pairs exceed the default size limits, such as {} ({} in total). They are restored, but writing them \
+             again fails. For large values, raise max-request-bytes",
+            KeyRange::key(first.key.clone()).in_words(),
+            1 + oversized.count()
+        ));
+    }
 }

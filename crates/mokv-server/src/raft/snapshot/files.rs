@@ -312,7 +312,7 @@ async fn find_complete(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<SnapshotIn
 }
 
 /// A destination for encoded snapshot data.
-pub(super) trait Sink: Send {
+pub(crate) trait Sink: Send {
     /// Writes the next chunk, waiting if the sink's buffer is full.
     fn write(&mut self, bytes: Bytes) -> impl Future<Output = Result<(), SnapshotError>> + Send;
 }

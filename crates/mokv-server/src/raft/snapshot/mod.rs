@@ -24,12 +24,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use codec::{DecodeError, ItemTooLarge};
+pub(crate) use files::Sink;
 pub use files::{Backup, SnapshotInfo, Snapshots};
 #[cfg(fuzzing)]
 pub use load::fuzz_snapshot;
 pub(crate) use load::push_block;
 pub use reader::SnapshotReader;
 pub use receiver::SnapshotReceiver;
+pub(crate) use stream::Pieces;
 pub use stream::SnapshotStream;
 
 use crate::environment::runtime::Tasks;

@@ -32,15 +32,23 @@ pub struct SnapshotStream {
 impl SnapshotStream {
     /// Starts encoding `checkpoint` in the background. Writes to the store are not blocked.
     pub fn start(tasks: &Tasks, checkpoint: Checkpoint, cluster_id: &str) -> Self {
-        // Buffer one chunk while the next one is being encoded.
-        let (sender, pieces) = mpsc::channel(1);
         let mut head = checkpoint.head(cluster_id);
         // Strip the token signing key, so that the snapshot cannot be used to forge auth tokens.
         head.access.iter_mut().for_each(|access| access.token_key.clear());
+        Self::of_encoder(tasks, |mut sink| async move {
+            encode(checkpoint, head, &mut sink, CancellationToken::new()).await
+        })
+    }
+
+    /// Runs `encoder` in the background, and streams what it writes.
+    pub(crate) fn of_encoder<F>(tasks: &Tasks, encoder: impl FnOnce(Pieces) -> F) -> Self
+    where
+        F: Future<Output = Result<(), SnapshotError>> + Send + 'static,
+    {
+        // Buffer one chunk while the next one is being encoded.
+        let (sender, pieces) = mpsc::channel(1);
         // The encoder needs no explicit cancellation. If the stream is dropped, its next send fails and the task exits.
-        let encoder =
-            tasks.spawn(async move { encode(checkpoint, head, &mut Pieces(sender), CancellationToken::new()).await });
-        Self { pieces, encoder: Some(encoder) }
+        Self { pieces, encoder: Some(tasks.spawn(encoder(Pieces(sender)))) }
     }
 
     /// Returns the next chunk of at most 256 KiB, or `None` at the end of the snapshot.
@@ -66,7 +74,8 @@ impl fmt::Debug for SnapshotStream {
     }
 }
 
-struct Pieces(mpsc::Sender<Bytes>);
+/// The writing end of a [`SnapshotStream`]. A write fails if the reader stalls or is gone.
+pub(crate) struct Pieces(mpsc::Sender<Bytes>);
 
 impl Sink for Pieces {
     async fn write(&mut self, mut bytes: Bytes) -> Result<(), SnapshotError> {

@@ -9,5 +9,6 @@ pub(super) mod deadline;
 pub(super) mod http;
 pub(super) mod incoming;
 pub(super) mod outgoing;
+pub(super) mod saves;
 pub(super) mod shape;
 pub(super) mod status;

@@ -2,12 +2,11 @@
 
 use std::sync::Mutex;
 
-use bytes::Bytes;
 use mokv_proto::auth as auth_proto;
 use mokv_proto::auth::change_request::Change;
 use mokv_proto::auth::{AddUser, RolePermission, SetPassword, UserRole};
+use mokv_proto::etcd::authpb::UserAddOptions;
 use mokv_proto::etcd::authpb::permission::Type;
-use mokv_proto::etcd::authpb::{Permission, UserAddOptions};
 use mokv_proto::etcd::etcdserverpb::auth_server::Auth;
 use mokv_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
@@ -25,6 +24,7 @@ use tonic::{Request, Response, Status};
 use super::{Etcd, error, range};
 use crate::environment::lock::Locked;
 use crate::node::{CallError, Gate, Link};
+use crate::offline::etcd::{etcd_permission, shows_root};
 use crate::rpc::auth::{self as native_auth};
 use crate::rpc::call::audit::Client;
 use crate::store::KeyRange;
@@ -79,26 +79,9 @@ fn refuse(text: &str) -> RulesError {
     RulesError::Invalid(text.to_owned())
 }
 
-/// Converts a key range to etcd's `(key, range_end)` form.
-fn to_bounds(range: &KeyRange) -> (Bytes, Bytes) {
-    match (range.only_key(), range.end()) {
-        (Some(key), _) => (key.clone(), Bytes::new()),
-        (None, Some(end)) => (range.start().clone(), end.clone()),
-        (None, None) => (range.start().clone(), Bytes::from_static(&[0])),
-    }
-}
-
 /// Returns whether the role has a read or write permission for exactly this range.
 fn has(rules: &Rules, role: &str, range: &KeyRange) -> bool {
     rules.roles().get(role).is_some_and(|role| role.permissions().iter().any(|(held, ..)| held == range))
-}
-
-/// Returns whether the `root` role is visible to etcd clients.
-///
-/// The role is built into mökv, but etcd clients expect to create it themselves. It is therefore hidden until it is
-/// granted to a user or authentication is enabled.
-fn shows_root(rules: &Rules) -> bool {
-    rules.mode() != Mode::Off || rules.users().values().any(|user| user.roles.contains(ROOT))
 }
 
 #[tonic::async_trait]
@@ -256,18 +239,9 @@ impl Auth for Etcd {
         if user.is_none_or(|user| !user.roles.contains(&role)) {
             gate.require(|| Needs::role(ROOT))?;
         }
-        let permission = |(range, read, write): (KeyRange, bool, bool)| {
-            let (key, range_end) = to_bounds(&range);
-            let kind = match (read, write) {
-                (true, true) => Type::Readwrite,
-                (true, false) => Type::Read,
-                _ => Type::Write,
-            };
-            Permission { perm_type: kind.into(), key, range_end }
-        };
         let perm = match access.rules().roles().get(&role) {
-            Some(role) => role.permissions().into_iter().map(permission).collect(),
-            None if role == ROOT => vec![permission((KeyRange::all(), true, true))],
+            Some(role) => role.permissions().into_iter().map(etcd_permission).collect(),
+            None if role == ROOT => vec![etcd_permission((KeyRange::all(), true, true))],
             None => return Err(error::refused("role name not found")),
         };
         Ok(Response::new(AuthRoleGetResponse { header: self.present_header(), perm }))

@@ -26,7 +26,7 @@ use crate::types::url::Url;
 const URLS_MAX: usize = 64;
 
 impl Etcd {
-    fn members(&self) -> Vec<Member> {
+    pub(super) fn members(&self) -> Vec<Member> {
         let members = self.node.raft().membership();
         if self.node.membership().has_etcd_rules(&members) {
             return members.members.iter().map(labelled).sorted_by_key(|member| member.id).collect();

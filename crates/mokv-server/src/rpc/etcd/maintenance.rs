@@ -10,11 +10,10 @@ use mokv_proto::etcd::etcdserverpb::{
     SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
 };
 use tokio::task::yield_now;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Etcd, Release, error};
-use crate::node::diagnosis::observer;
+use super::{Etcd, Release, error, snapshot};
 use crate::node::{Fresh, Readiness};
 use crate::store::access::{Needs, ROOT};
 use crate::store::{KeyRange, Pair, View};
@@ -93,15 +92,7 @@ impl Maintenance for Etcd {
     }
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        let client = self
-            .gate(&request)
-            .budget()
-            .connection()
-            .address()
-            .map_or_else(|| "a client".into(), |from| from.ip().to_string());
-        observer::note_etcd_snapshot(&self.node, &client);
-        let reason = "etcd's snapshot format is not supported: use mokv snapshot save FILE";
-        Err(error::error(Code::Unimplemented, reason))
+        snapshot::begin(self, self.gate(&request)).await.map(Response::new)
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {

@@ -17,6 +17,7 @@ mod queue;
 mod range;
 mod range_stream;
 mod require_leader;
+mod snapshot;
 mod txn;
 mod walk;
 mod watch;
@@ -34,6 +35,7 @@ pub(super) use self::require_leader::RequiredLeader;
 use crate::node::{Fresh, Freshness, Gate, Node};
 use crate::rpc::call::caller::gate_of;
 use crate::rpc::call::deadline;
+use crate::rpc::call::saves::Saves;
 use crate::store::command::{Command, OutcomeResult};
 use crate::store::features::ETCD_3_7;
 use crate::store::{KeyRange, Record};
@@ -65,6 +67,7 @@ pub(super) struct Etcd {
     /// Becomes `true` when the server starts to shut down.
     stopping: tokio::sync::watch::Receiver<bool>,
     known: Arc<Known>,
+    saves: Saves,
 }
 
 /// Cached values that never change once they are set.
@@ -76,8 +79,8 @@ struct Known {
 }
 
 impl Etcd {
-    pub(super) fn new(node: Node, stopping: tokio::sync::watch::Receiver<bool>) -> Self {
-        Self { node, stopping, known: Arc::default() }
+    pub(super) fn new(node: Node, stopping: tokio::sync::watch::Receiver<bool>, saves: Saves) -> Self {
+        Self { node, stopping, known: Arc::default(), saves }
     }
 
     fn gate<T>(&self, request: &Request<T>) -> Gate {

@@ -285,6 +285,11 @@ impl Rules {
         Err(RulesError::Invalid(problem))
     }
 
+    /// Returns whether any prefix has a rule.
+    pub(crate) fn has_prefixes(&self) -> bool {
+        !self.prefixes.is_empty()
+    }
+
     /// Returns whether any prefix keeps versions.
     pub fn keeps_versions(&self) -> bool {
         self.prefixes.values().any(|rule| rule.keep_versions > 0)

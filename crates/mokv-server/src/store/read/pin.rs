@@ -8,6 +8,7 @@ use mokv_proto::internal;
 use prost::Message;
 
 use crate::environment::lock::Locked;
+use crate::store::access::{Access, AccessState};
 use crate::store::cluster_time::ClusterTime;
 use crate::store::hash::StateHash;
 use crate::store::record::Record;
@@ -158,6 +159,11 @@ impl Checkpoint {
     /// Returns the state hash at the time of the checkpoint.
     pub fn state_hash(&self) -> StateHash {
         self.state_hash
+    }
+
+    /// Decodes the users, roles and permissions at the time of the checkpoint.
+    pub(crate) fn access(&self) -> Access {
+        Access::new(&AccessState::load(self.access.clone()))
     }
 
     /// Builds the snapshot header for this checkpoint.

@@ -61,7 +61,7 @@ pub(super) const GRPC: &[Row] = &[
     (Operator, OnlyRoot, "etcdserverpb.Maintenance/Defragment", "{}"),
     (Operator, OnlyRoot, "etcdserverpb.Maintenance/Hash", "{}"),
     (LocalRead, OnlyRoot, "etcdserverpb.Maintenance/HashKV", "{}"),
-    (Operator, OnlyRoot, "etcdserverpb.Maintenance/Snapshot", "{}"),
+    (Read, OnlyRoot, "etcdserverpb.Maintenance/Snapshot", "{}"),
     (Operator, OnlyRoot, "etcdserverpb.Maintenance/MoveLeader", r#"{"targetID":1}"#),
     (Operator, OnlyRoot, "etcdserverpb.Maintenance/Downgrade", r#"{"action":"CANCEL"}"#),
     (Operator, OnlyRoot, "etcdserverpb.Auth/AuthEnable", "{}"),

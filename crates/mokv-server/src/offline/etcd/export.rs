@@ -1,0 +1,116 @@
+//! Turns a checkpoint into the file that `etcdctl snapshot save` expects, piece by piece.
+//!
+//! The file looks like an etcd that was compacted at the checkpoint's revision. It names no version of etcd, so that
+//! every version starts on it.
+
+use std::collections::BTreeMap;
+use std::iter;
+
+use bytes::Bytes;
+use mokv_proto::etcd::mvccpb::KeyValue;
+use prost::Message;
+use ring::digest::{Context, SHA256};
+
+use super::access;
+use super::bolt_writer::{Entries, Entry, Layout, Nodes, head};
+use super::leases::{self, TtlLeases};
+use super::members::{self, SnapshotMember};
+use crate::store::access::Access;
+use crate::store::{Checkpoint, ClusterTime, Pair, PairsByRevision};
+
+/// etcd's default for `--quota-backend-bytes`.
+const ETCD_QUOTA_BYTES: u64 = 2 << 30;
+
+/// A snapshot in etcd's format that is ready to be sent. It holds no copy of the keys and values.
+pub(crate) struct EtcdExport {
+    checkpoint: Checkpoint,
+    pairs: PairsByRevision,
+    ttls: TtlLeases,
+    access: Access,
+    members: Vec<SnapshotMember>,
+    layout: Layout,
+}
+
+impl EtcdExport {
+    /// Sorts the keys and measures the file, which can take seconds. The TTLs of keys count from `now`.
+    pub(crate) fn prepare(checkpoint: Checkpoint, members: Vec<SnapshotMember>, now: ClusterTime) -> Self {
+        let (pairs, access) = (PairsByRevision::of(&checkpoint), checkpoint.access());
+        let ttls = TtlLeases::new(&checkpoint, &pairs, now);
+        let mut export = Self { checkpoint, pairs, ttls, access, members, layout: Layout::default() };
+        export.layout = export.nodes().measure();
+        export
+    }
+
+    /// Returns the size of the file without its checksum.
+    pub(crate) fn database_bytes(&self) -> u64 {
+        self.layout.bytes()
+    }
+
+    /// Describes what etcd cannot hold, and what the operator can do about it.
+    pub(crate) fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        access::note_losses(self.access.rules(), &mut notes);
+        leases::note_losses(&self.checkpoint, &self.ttls, &mut notes);
+        let bytes = self.database_bytes();
+        if bytes > ETCD_QUOTA_BYTES {
+            notes.push(format!("the file exceeds etcd's default quota: set --quota-backend-bytes above {bytes} there"));
+        }
+        notes
+    }
+
+    /// Encodes the file on demand. The last piece is the checksum.
+    pub(crate) fn pieces(&self) -> impl Iterator<Item = Bytes> + Send {
+        let (mut pages, mut hash) = (iter::once(head(self.layout)).chain(self.nodes()), Some(Context::new(&SHA256)));
+        iter::from_fn(move || match pages.next() {
+            Some(piece) => {
+                hash.as_mut()?.update(&piece);
+                Some(piece.into())
+            }
+            None => Some(Bytes::copy_from_slice(hash.take()?.finish().as_ref())),
+        })
+    }
+
+    /// Returns the store's revision. An empty etcd has revision 1.
+    fn revision(&self) -> u64 {
+        self.checkpoint.revision().max(1)
+    }
+
+    fn nodes(&self) -> Nodes<'_> {
+        let listed = |entries: Vec<Entry>| -> Entries<'_> { Box::new(entries.into_iter()) };
+        let compaction = ["finishedCompactRev", "scheduledCompactRev"];
+        Nodes::new(BTreeMap::from([
+            ("alarm", listed(Vec::new())),
+            ("auth", listed(access::write_status(&self.access))),
+            ("authRoles", listed(access::write_roles(self.access.rules()))),
+            ("authUsers", listed(access::write_users(self.access.rules()))),
+            ("cluster", listed(Vec::new())),
+            ("key", self.changes()),
+            ("lease", leases::write(&self.checkpoint, &self.ttls)),
+            ("members", listed(members::write(&self.members))),
+            ("members_removed", listed(Vec::new())),
+            ("meta", listed(compaction.map(|name| (name.into(), change_key(self.revision(), 0))).into())),
+        ]))
+    }
+
+    /// Returns the bucket `key`, with the last change of each key.
+    fn changes(&self) -> Entries<'_> {
+        let (mut revision, mut number) = (0, 0);
+        let puts = self.pairs.iter().map(move |Pair { key, record }| {
+            number = if record.mod_revision == revision { number + 1 } else { 0 };
+            revision = record.mod_revision;
+            let [create_revision, mod_revision, version, lease] =
+                [record.create_revision, revision, record.version, self.ttls.lease_of(&record)].map(u64::cast_signed);
+            let pair = KeyValue { key, create_revision, mod_revision, version, value: record.value, lease };
+            (change_key(revision, number), pair.encode_to_vec())
+        });
+        // `etcdutl` takes the store's revision from the last change, both to show it and to bump it. If no key has that
+        // revision, add a deletion of the empty key, which no client can read or watch.
+        let deletion = ([change_key(self.revision(), 0), b"t".into()].concat(), Vec::new());
+        Box::new(puts.chain((self.pairs.last_revision() < self.revision()).then_some(deletion)))
+    }
+}
+
+/// Encodes a revision and the number of a change within it.
+fn change_key(revision: u64, number: u64) -> Vec<u8> {
+    [revision, number].map(u64::to_be_bytes).join(&b'_')
+}

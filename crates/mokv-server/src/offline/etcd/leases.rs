@@ -1,0 +1,95 @@
+//! Converts leases from and to etcd's. etcd's keys have no TTL of their own, so such keys get a lease.
+
+use std::collections::BTreeSet;
+
+use itertools::Itertools;
+use mokv_proto::internal;
+use prost::Message;
+
+use super::bolt::Bolt;
+use super::bolt_writer::Entries;
+use crate::store::{Checkpoint, ClusterTime, PairsByRevision, Record};
+
+/// The longest TTL that etcd allows, in seconds. A longer one overflows there, and expires at once.
+const TTL_SECONDS_MAX: u64 = 9_000_000_000;
+
+/// The leases that replace TTLs get IDs above this one, far from the IDs that mökv assigns.
+pub(super) const TTL_IDS_START: u64 = 1 << 62;
+
+#[derive(Message)]
+struct Lease {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    #[prost(int64, tag = "2")]
+    ttl_seconds: i64,
+    /// Only mökv writes and reads this field.
+    #[prost(string, tag = "1000")]
+    owner: String,
+}
+
+/// Returns the leases, or `None` if the file is damaged. Each gets its full TTL, as after a restart of etcd.
+pub(super) fn read(bolt: &Bolt<'_>) -> Option<Vec<internal::Lease>> {
+    let convert = |Lease { id, ttl_seconds, owner }| {
+        let ttl_ms = ttl_seconds.unsigned_abs().saturating_mul(1000);
+        internal::Lease { lease_id: id.cast_unsigned(), ttl_ms, deadline_ms: ttl_ms, owner, renewed_in_memory: false }
+    };
+    Some(super::decode_all(bolt, "lease")?.into_iter().map(convert).collect())
+}
+
+/// The leases that replace the TTLs of keys. Keys that expire in the same second share a lease.
+pub(super) struct TtlLeases {
+    now: ClusterTime,
+    /// A lease's ID is this number plus its TTL in seconds.
+    base_id: u64,
+    seconds: BTreeSet<u64>,
+}
+
+impl TtlLeases {
+    pub(super) fn new(checkpoint: &Checkpoint, pairs: &PairsByRevision, now: ClusterTime) -> Self {
+        // Clients can choose lease IDs, so search for a gap that has room for every TTL.
+        let ids = checkpoint.leases().map(|lease| lease.lease_id);
+        let base_id =
+            ids.fold(TTL_IDS_START, |base, id| if id <= base + TTL_SECONDS_MAX { base.max(id) } else { base });
+        let mut seconds = BTreeSet::new();
+        // Unlike `collect`, `extend` does not buffer the duplicates.
+        seconds.extend(pairs.iter().filter_map(|pair| seconds_left(&pair.record, now)));
+        Self { now, base_id, seconds }
+    }
+
+    /// Returns the ID of the lease that a key has in etcd, or 0 if the key never expires.
+    pub(super) fn lease_of(&self, record: &Record) -> u64 {
+        seconds_left(record, self.now).map_or(record.lease_id, |seconds| self.base_id + seconds)
+    }
+}
+
+fn seconds_left(record: &Record, now: ClusterTime) -> Option<u64> {
+    record.deadline.map(|deadline| to_seconds(deadline.as_millis().saturating_sub(now.as_millis())))
+}
+
+fn to_seconds(ttl_ms: u64) -> u64 {
+    ttl_ms.div_ceil(1000).clamp(1, TTL_SECONDS_MAX)
+}
+
+/// Returns the bucket `lease`.
+pub(super) fn write<'a>(checkpoint: &'a Checkpoint, ttls: &'a TtlLeases) -> Entries<'a> {
+    let granted = checkpoint.leases().map(|lease| (lease.lease_id, to_seconds(lease.ttl_ms), lease.owner));
+    let added = ttls.seconds.iter().map(|seconds| (ttls.base_id + seconds, *seconds, String::new()));
+    Box::new(granted.merge(added).map(|(id, seconds, owner)| {
+        let lease = Lease { id: id.cast_signed(), ttl_seconds: seconds.cast_signed(), owner };
+        (id.to_be_bytes().into(), lease.encode_to_vec())
+    }))
+}
+
+/// Describes how the leases and TTLs differ in etcd.
+pub(super) fn note_losses(checkpoint: &Checkpoint, ttls: &TtlLeases, notes: &mut Vec<String>) {
+    if !ttls.seconds.is_empty() {
+        notes.push("keys with a TTL of their own get a lease instead, which starts at the restore".into());
+    }
+    if checkpoint.leases().any(|lease| !lease.owner.is_empty()) {
+        notes.push("etcd ignores the owners of leases, and checks only the permissions on their keys".into());
+    }
+    if let Some(lease) = checkpoint.leases().find(|lease| lease.lease_id >= i64::MAX.cast_unsigned()) {
+        let id = lease.lease_id;
+        notes.push(format!("etcd 3.4 does not load lease {id:x} or any with a higher ID, so their keys never expire"));
+    }
+}

@@ -1,0 +1,40 @@
+//! What snapshot downloads share, in mökv's format and in etcd's: their limit and their errors.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::Status;
+
+use super::status;
+use crate::raft::snapshot::SnapshotError;
+use crate::types::error::RequestError;
+
+/// Maximum number of concurrent snapshot downloads. Each download uses extra memory, because the store keeps the old
+/// value of every key that changes during the download.
+const SAVES_MAX: usize = 2;
+
+/// Limits the number of concurrent snapshot downloads. Cheap to clone.
+#[derive(Clone)]
+pub(in crate::rpc) struct Saves(Arc<Semaphore>);
+
+impl Default for Saves {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(SAVES_MAX)))
+    }
+}
+
+impl Saves {
+    /// Counts one download until the permit is dropped.
+    pub(in crate::rpc) fn begin(&self) -> Result<OwnedSemaphorePermit, RequestError> {
+        let reason = "two snapshots are already being saved; try another node";
+        self.0.clone().try_acquire_owned().map_err(|_| RequestError::Unavailable { reason: reason.into() })
+    }
+}
+
+pub(in crate::rpc) fn save_failed(error: &SnapshotError) -> Status {
+    match error {
+        SnapshotError::TooSlow(stalled) => status::save_too_slow(*stalled),
+        SnapshotError::Cancelled => Status::from(RequestError::Unavailable { reason: "it is stopping".into() }),
+        error => Status::from(RequestError::Refused(error.to_string())),
+    }
+}

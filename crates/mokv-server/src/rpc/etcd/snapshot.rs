@@ -1,0 +1,63 @@
+//! Implements etcd's `Snapshot` call, which streams the store as etcd's database file.
+
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use mokv_proto::etcd::etcdserverpb::{Member, SnapshotResponse};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::yield_now;
+use tonic::Status;
+
+use super::{Etcd, Release};
+use crate::node::{CallError, Gate, Node};
+use crate::offline::etcd::{EtcdExport, SnapshotMember};
+use crate::raft::snapshot::{Pieces, Sink, SnapshotError, SnapshotStream};
+use crate::rpc::call::outgoing::Responses;
+use crate::rpc::call::saves::save_failed;
+
+pub(super) async fn begin(etcd: &Etcd, gate: Gate) -> Result<Responses<SnapshotResponse>, Status> {
+    let permit = etcd.saves.begin()?;
+    let checkpoint = gate.checkpoint().await?;
+    let (node, members) = (etcd.node.clone(), etcd.members().into_iter().map(member).collect());
+    let now = node.cluster_clock().now();
+    // The thread holds the permit, because it keeps running if the client goes away.
+    let prepare = move || {
+        let export = EtcdExport::prepare(checkpoint, members, now);
+        export.notes().iter().for_each(|note| tracing::warn!("saving a snapshot in etcd's format: {note}"));
+        (export, permit)
+    };
+    // Prepare inside the stream, because a large store can take longer than the request timeout.
+    let prepared = async move {
+        let (export, permit) = node.tasks().compute("etcd snapshot", prepare).await.or(Err(CallError::ThreadFailed))?;
+        Ok::<_, Status>(responses(&node, export, permit))
+    };
+    Ok(stream::once(prepared).try_flatten().boxed())
+}
+
+fn member(Member { id, name, peer_ur_ls, is_learner, .. }: Member) -> SnapshotMember {
+    SnapshotMember { id, name, peer_urls: peer_ur_ls, is_learner }
+}
+
+fn responses(node: &Node, export: EtcdExport, permit: OwnedSemaphorePermit) -> Responses<SnapshotResponse> {
+    let (bytes, version, tasks) = (export.database_bytes(), Release::of(node).cluster, node.tasks().clone());
+    let file = SnapshotStream::of_encoder(node.tasks(), |sink| async move {
+        let sent = send(&export, sink).await;
+        tasks.free(export);
+        drop(permit);
+        sent
+    });
+    let responses = stream::try_unfold((file, bytes), move |(mut file, bytes)| async move {
+        let Some(blob) = file.next().await.map_err(|error| save_failed(&error))? else { return Ok(None) };
+        // As in etcd, the count leaves out the checksum.
+        let remaining_bytes = bytes.saturating_sub(blob.len() as u64);
+        let response = SnapshotResponse { header: None, remaining_bytes, blob, version: version.into() };
+        Ok(Some((response, (file, remaining_bytes))))
+    });
+    responses.boxed()
+}
+
+async fn send(export: &EtcdExport, mut sink: Pieces) -> Result<(), SnapshotError> {
+    for piece in export.pieces() {
+        sink.write(piece).await?;
+        yield_now().await;
+    }
+    Ok(())
+}
