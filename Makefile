@@ -155,7 +155,7 @@ etcd-clients: binary ## Test etcdctl and etcd's clients, and replacing etcd (apt
 	tests/etcd/swap $(built)/debug/mokv
 	tests/etcd/runbooks $(built)/debug/mokv
 
-etcd-agreement: ## Send random requests to mökv and a real etcd, and compare the responses (apt-get install etcd-server)
+etcd-agreement: ## Send random requests to mökv and a real etcd, and compare the responses (apt-get install etcd-server etcd-client)
 	cargo test --workspace --test processes --locked -- --ignored etcd::
 
 console: binary ## Test the web console in a browser against real clusters (apt-get install nodejs npm chromium)

@@ -35,6 +35,14 @@ impl Pages {
         }
     }
 
+    /// Posts `text` to a path below `/v3/`, and returns the body of the response.
+    pub(crate) async fn post(&mut self, path: &str, text: String) -> Bytes {
+        let request = Request::post(format!("/v3/{path}")).header(header::HOST, &self.host);
+        let request = request.body(Full::new(Bytes::from(text))).expect("a request");
+        let answer = self.connection.send_request(request).await.expect("an answer");
+        answer.into_body().collect().await.expect("a body").to_bytes()
+    }
+
     /// Sends a request and returns the JSON response, with server-specific fields removed.
     pub(crate) async fn answer(&mut self, call: &Call) -> Value {
         let (path, kind, message) = match call {
@@ -52,10 +60,7 @@ impl Pages {
         let message = DynamicMessage::decode(kind, &message[..]).expect("the same message");
         let options = SerializeOptions::new().use_proto_field_name(true);
         let text = message.serialize_with_options(serde_json::value::Serializer, &options).expect("JSON").to_string();
-        let request = Request::post(format!("/v3/{path}")).header(header::HOST, &self.host);
-        let request = request.body(Full::new(Bytes::from(text))).expect("a request");
-        let answer = self.connection.send_request(request).await.expect("an answer");
-        let body = answer.into_body().collect().await.expect("a body").to_bytes();
+        let body = self.post(path, text).await;
         let mut answer: Value = serde_json::from_slice(&body).unwrap_or_else(|_| panic!("{body:?}"));
         if let Some(header) = answer["header"].as_object_mut() {
             for name in ["cluster_id", "member_id", "raft_term"] {

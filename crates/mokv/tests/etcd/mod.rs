@@ -1,6 +1,7 @@
 //! Differential tests that send the same requests to mökv and a real etcd, and compare the responses.
 //!
-//! The tests require `etcd` (`apt-get install etcd-server`) and are ignored by default. Run them with:
+//! The tests require `etcd` and `etcdctl` (`apt-get install etcd-server etcd-client`) and are ignored by default. Run
+//! them with:
 //!
 //!     MOKV_ETCD_CALLS=100000 cargo test --workspace --test processes -- --ignored etcd::
 //!
@@ -12,6 +13,7 @@
 mod calls;
 mod json;
 mod sides;
+mod snapshot;
 
 use std::time::Duration;
 

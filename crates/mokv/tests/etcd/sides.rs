@@ -67,12 +67,12 @@ fn anonymous(header: &mut Option<ResponseHeader>) {
 
 /// A server under test (mökv or etcd) and its gRPC clients.
 pub(crate) struct Side {
-    address: String,
+    pub(crate) address: String,
     kv: KvClient<Channel>,
     lease: LeaseClient<Channel>,
     pub(crate) watch: WatchClient<Channel>,
     _process: Killed,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 /// Returns the minor version of the etcd on the PATH, such as 4 for 3.4.23.
@@ -82,7 +82,7 @@ pub(crate) fn etcd_minor() -> u32 {
     text.split('.').nth(1).and_then(|minor| minor.parse().ok()).expect("a version")
 }
 
-fn folder() -> TempDir {
+pub(crate) fn folder() -> TempDir {
     // Use an in-memory file system if available, because these tests do not depend on durability.
     let shared = Path::new("/dev/shm");
     if shared.is_dir() { TempDir::new_in(shared) } else { TempDir::new() }.expect("a folder")
@@ -101,9 +101,13 @@ impl Side {
     }
 
     pub(crate) async fn etcd() -> Self {
-        let (dir, client, peer) = (folder(), free_port(), free_port());
+        Self::with_etcd_flags(Command::new("etcd"), folder()).await
+    }
+
+    /// Starts a single member, with its data in the subdirectory `data` of `dir`.
+    pub(crate) async fn with_etcd_flags(mut command: Command, dir: TempDir) -> Self {
+        let (client, peer) = (free_port(), free_port());
         let (client_url, peer_url) = (format!("http://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
-        let mut command = Command::new("etcd");
         command.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
         command.args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url]);
         command.args(["--initial-cluster", &format!("default={peer_url}"), "--data-dir"]).arg(dir.path().join("data"));
@@ -111,22 +115,26 @@ impl Side {
     }
 
     async fn start(mut command: Command, dir: TempDir, port: u16) -> Self {
-        let log = dir.path().join("log");
-        let output = fs::File::create(&log).expect("a file");
+        let output = fs::File::create(dir.path().join("log")).expect("a file");
         let process = Killed::spawn(command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(output));
         let address = format!("127.0.0.1:{port}");
         let channel = Endpoint::from_shared(format!("http://{address}")).expect("an address").connect_lazy();
         let kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         let watch = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
-        let mut side = Self { address, kv, lease: LeaseClient::new(channel), watch, _process: process, _dir: dir };
+        let mut side = Self { address, kv, lease: LeaseClient::new(channel), watch, _process: process, dir };
         for _ in 0..200 {
             let request = RangeRequest { key: "a".into(), ..Default::default() };
-            if side.kv.range(request).await.is_ok() {
+            // With permissions on, a server that is ready asks for a user.
+            if side.kv.range(request).await.err().is_none_or(|status| status.message().contains("user name is empty")) {
                 return side;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        panic!("{command:?} does not answer: {}", fs::read_to_string(log).unwrap_or_default());
+        panic!("{command:?} does not answer: {}", side.log());
+    }
+
+    pub(crate) fn log(&self) -> String {
+        fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
     pub(crate) async fn pages(&self) -> Pages {
