@@ -9,15 +9,15 @@ use super::bolt_writer::Entry;
 
 /// A member of the cluster in which a snapshot was taken.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SnapshotMember {
+pub(crate) struct SnapshotMember {
     /// The ID that `etcdctl member list` shows.
-    pub id: u64,
+    pub(crate) id: u64,
     /// Empty if the member was added, but had not started yet.
-    pub name: String,
+    pub(crate) name: String,
     /// The URLs at which the other members reach this one.
-    pub peer_urls: Vec<String>,
+    pub(crate) peer_urls: Vec<String>,
     /// Whether the member has no vote.
-    pub is_learner: bool,
+    pub(crate) is_learner: bool,
 }
 
 /// Returns the members, or `None` if the file is damaged.

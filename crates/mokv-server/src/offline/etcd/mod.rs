@@ -27,7 +27,7 @@ pub(crate) use self::access::{etcd_permission, shows_root};
 use self::bolt::Bolt;
 pub(super) use self::bolt::has_magic as is_snapshot;
 pub(crate) use self::export::EtcdExport;
-pub use self::members::SnapshotMember;
+pub(crate) use self::members::SnapshotMember;
 use crate::node::Limits;
 use crate::store::access::Rules;
 use crate::store::{KeyRange, Loaded};
