@@ -91,7 +91,7 @@ fn what_would_weaken_security_or_split_the_cluster_is_refused() {
         ("--name d --initial-cluster a=http://a:2380".into(), "check --name"),
         ("--peer-cert-allowed-cn x".into(), "remove this flag"),
         (format!("{HTTPS} --tls-min-version=TLS1.3"), "TLS 1.2"),
-(format!("{HTTPS} --cipher-suites TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"), "always offers"),
+        (format!("{HTTPS} --cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"), "always offers"),
         ("--discovery-srv example.com".into(), "its own cluster"),
         ("ETCD_ROOT_PASSWORD=x".into(), "auth enable"),
         ("--client-cert-aut".into(), "did you mean `client-cert-auth`"),
