@@ -164,7 +164,7 @@ fn a_node_that_already_lives_beside_etcd_data_starts_with_a_warning() {
     let server = Server::start_with(volume.path(), &["--bootstrap"], &[]);
     assert_eq!(server.ask(&["set", "k", "v"]).code, 0);
     server.stop();
-    put_etcd_data(volume.path());
+    put_etcd_data(&volume.path().join("old"));
     let server = Server::start_on(volume.path());
     assert_eq!(server.ask(&["get", "k"]).out, "v");
     assert!(server.stop_and_say().contains("mokv import --from-etcd"));
