@@ -52,8 +52,8 @@ impl Auth for AuthService {
         };
         if let Some(user) = user {
             answer.roles = user.roles.iter().cloned().collect();
-            let role = Role { read: user.rights.read.clone(), write: user.rights.write.clone() };
-            answer.permissions = permissions_to_proto(&role);
+            let roles = user.roles.iter().filter_map(|role| access.rules().roles().get(role));
+            answer.permissions = permissions_to_proto(&roles.flat_map(Role::grants).collect());
         }
         Ok(Response::new(answer))
     }

@@ -121,7 +121,7 @@ pub(super) fn write_users(rules: &Rules) -> Vec<Entry> {
 /// Returns the bucket `authRoles`.
 pub(super) fn write_roles(rules: &Rules) -> Vec<Entry> {
     let roles = rules.roles().iter().map(|(name, role)| {
-        let permissions = role.permissions().into_iter().filter_map(|(keys, read, write)| {
+        let permissions = role.grants().filter_map(|(keys, read, write)| {
             // In etcd's permissions, an empty key sorts last. The first valid key is a zero byte.
             let keys = keys.starting_at(vec![0]);
             (!keys.is_empty()).then(|| etcd_permission((keys, read, write)))

@@ -79,11 +79,6 @@ fn refuse(text: &str) -> RulesError {
     RulesError::Invalid(text.to_owned())
 }
 
-/// Returns whether the role has a read or write permission for exactly this range.
-fn has(rules: &Rules, role: &str, range: &KeyRange) -> bool {
-    rules.roles().get(role).is_some_and(|role| role.permissions().iter().any(|(held, ..)| held == range))
-}
-
 #[tonic::async_trait]
 impl Auth for Etcd {
     async fn auth_enable(&self, request: Request<AuthEnableRequest>) -> Result<Response<AuthEnableResponse>, Status> {
@@ -240,7 +235,7 @@ impl Auth for Etcd {
             gate.require(|| Needs::role(ROOT))?;
         }
         let perm = match access.rules().roles().get(&role) {
-            Some(role) => role.permissions().into_iter().map(etcd_permission).collect(),
+            Some(role) => role.grants().map(etcd_permission).collect(),
             None if role == ROOT => vec![etcd_permission((KeyRange::all(), true, true))],
             None => return Err(error::refused("role name not found")),
         };
@@ -286,9 +281,7 @@ impl Auth for Etcd {
                 return Ok(());
             }
             // A new grant replaces any existing permission for the same range, so revoke the old one first.
-            if has(rules, name, &keys) {
-                rules.set_permission(name, &keys, (true, true), false)?;
-            }
+            rules.remove_grant(name, &keys)?;
             rules.set_permission(name, &keys, (read, write), true)
         };
         let change = Change::GrantPermission(role_permission(name, &keys, read, write));
@@ -301,10 +294,9 @@ impl Auth for Etcd {
     ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
         let AuthRoleRevokePermissionRequest { role, key, range_end } = request.get_ref();
         let keys = range(key, range_end);
-        let is_role = |rules: &Rules| role == ROOT || rules.roles().contains_key(role);
-        let revoke = |rules: &mut Rules| match is_role(rules) && !has(rules, role, &keys) {
-            true => Err(refuse("permission is not granted to the role")),
-            false => rules.set_permission(role, &keys, (true, true), false),
+        let revoke = |rules: &mut Rules| match role != ROOT && rules.remove_grant(role, &keys)? {
+            true => Ok(()),
+            false => Err(refuse("permission is not granted to the role")),
         };
         let change = Change::RevokePermission(role_permission(role, &keys, true, true));
         Ok(Response::new(AuthRoleRevokePermissionResponse { header: self.edit(&request, change, revoke).await? }))

@@ -9,6 +9,7 @@
 
 mod key_set;
 mod needs;
+mod role;
 mod rules;
 
 use std::fmt;
@@ -22,7 +23,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::key_set::KeySet;
 pub use self::needs::{Needs, ROOT, is_of_client};
-pub use self::rules::{BACKUP, Rights, Role, Rules, RulesError, User};
+pub use self::role::Role;
+pub use self::rules::{BACKUP, Rights, Rules, RulesError, User};
 use super::hash;
 use crate::store::command::Op;
 

@@ -9,6 +9,7 @@ use prost::Message;
 
 use super::key_set::KeySet;
 use super::needs::{Needs, ROOT};
+use super::role::Role;
 use crate::store::KeyRange;
 
 /// Name of the built-in role that may save snapshots. A snapshot exposes all data in the store.
@@ -79,15 +80,6 @@ pub struct User {
     pub rights: Rights,
 }
 
-/// A set of read and write permissions that can be granted to users.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Role {
-    /// The keys that users with this role may read.
-    pub read: KeySet,
-    /// The keys that users with this role may write.
-    pub write: KeySet,
-}
-
 /// The cluster's access control configuration: all users and roles, and the enforcement mode.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rules {
@@ -129,26 +121,6 @@ impl Rights {
         };
         let named = missing(&self.write, &needs.write, "write").or_else(|| missing(&self.read, &needs.read, "read"));
         named.or_else(|| needs.any_role.filter(|_| !self.has_role).map(|action| format!("{action}: it has no role")))
-    }
-}
-
-impl Role {
-    /// Returns the role's permissions as non-overlapping `(range, can_read, can_write)` tuples, sorted by start key.
-    pub fn permissions(&self) -> Vec<(KeyRange, bool, bool)> {
-        let without = |set: &KeySet, other: &KeySet| {
-            let mut left = set.clone();
-            other.ranges().iter().for_each(|range| left.remove(range));
-            left
-        };
-        let (read_only, write_only) = (without(&self.read, &self.write), without(&self.write, &self.read));
-        let both = without(&self.read, &read_only);
-        let parts = [(both, true, true), (read_only, true, false), (write_only, false, true)];
-        let mut permissions: Vec<_> = parts
-            .iter()
-            .flat_map(|(set, read, write)| set.ranges().iter().map(|range| (range.clone(), *read, *write)))
-            .collect();
-        permissions.sort_by(|a, b| a.0.start().cmp(b.0.start()));
-        permissions
     }
 }
 
@@ -195,7 +167,7 @@ impl Rules {
     pub fn encode(&self) -> Result<Bytes, RulesError> {
         let roles = self.roles.iter().map(|(name, role)| AccessRole {
             name: name.clone(),
-            permissions: role.permissions().into_iter().map(permission_to_proto).collect(),
+            permissions: role.grants().map(permission_to_proto).collect(),
         });
         let users = self.users.iter().map(|(name, user)| AccessUser {
             name: name.clone(),
@@ -429,6 +401,20 @@ impl Rules {
         Ok(())
     }
 
+    /// Removes a role's grant for exactly `range`, as etcd does. Overlapping grants stay. Returns whether the grant
+    /// existed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the role does not exist.
+    pub fn remove_grant(&mut self, role: &str, range: &KeyRange) -> Result<bool, RulesError> {
+        let held = self.roles.get_mut(role).ok_or_else(|| missing("role", role))?;
+        let (removed, kept): (Vec<_>, Vec<_>) = held.grants().partition(|(keys, ..)| keys == range);
+        *held = kept.into_iter().collect();
+        self.recompute_rights();
+        Ok(!removed.is_empty())
+    }
+
     fn check_role(&self, name: &str) -> Result<(), RulesError> {
         match [ROOT, BACKUP].contains(&name) || self.roles.contains_key(name) {
             true => Ok(()),
@@ -450,24 +436,6 @@ impl Rules {
                 role.write.ranges().iter().for_each(|range| rights.write.add(range.clone()));
             }
             user.rights = rights;
-        }
-    }
-}
-
-impl Role {
-    fn grant(&mut self, range: &KeyRange, read: bool, write: bool) {
-        for (set, is_meant) in [(&mut self.read, read), (&mut self.write, write)] {
-            if is_meant {
-                set.add(range.clone());
-            }
-        }
-    }
-
-    fn revoke(&mut self, range: &KeyRange, read: bool, write: bool) {
-        for (set, is_meant) in [(&mut self.read, read), (&mut self.write, write)] {
-            if is_meant {
-                set.remove(range);
-            }
         }
     }
 }
@@ -565,6 +533,17 @@ mod tests {
             rules.user("app").expect("the user or role should exist").roles.is_empty()
                 && missing(&rules, &write).is_some()
         );
+    }
+
+    #[test]
+    fn overlapping_grants_are_stored_and_removed_separately() {
+        let mut rules = rules();
+        rules.set_permission("a", &KeyRange::key("a/1"), (true, true), true).expect("a role");
+        let mut rules = Rules::decode(&rules.encode().expect("small")).expect("valid rules");
+        assert_eq!(rules.remove_grant("a", &KeyRange::key("a/2")), Ok(false));
+        assert_eq!(rules.remove_grant("a", &KeyRange::prefix("a/")), Ok(true));
+        let may_write = ["a/1", "a/2"].map(|key| missing(&rules, &command::set(key, "v")).is_none());
+        assert_eq!(may_write, [true, false]);
     }
 
     #[test]
