@@ -52,6 +52,12 @@ pub(super) fn read(bolt: &Bolt<'_>, notes: &mut Vec<String>) -> Option<Rules> {
             notes.push(format!("the role {old:?} is now named {name:?}, because its name is reserved or invalid here"));
         }
         for permission in permissions {
+            if permission.key.is_empty() {
+                notes.push(format!(
+                    "a permission of the role {old:?} was left out: its empty key grants nothing in etcd"
+                ));
+                continue;
+            }
             let keys = match &permission.range_end[..] {
                 [] => KeyRange::key(permission.key.clone()),
                 [0] => KeyRange::all().starting_at(permission.key.clone()),
@@ -65,7 +71,11 @@ pub(super) fn read(bolt: &Bolt<'_>, notes: &mut Vec<String>) -> Option<Rules> {
         }
         new_names.insert(old, name);
     }
-    for User { name, password, roles, .. } in super::decode_all(bolt, "authUsers")? {
+    for User { name, mut password, roles, options } in super::decode_all(bolt, "authUsers")? {
+        // etcd 3.4 can store a password for a user with `--no-password`, but never accepts it.
+        if options.is_some_and(|options| options.no_password) {
+            password.clear();
+        }
         let name = String::from_utf8_lossy(&name);
         let hash = String::from_utf8(password.clone()).ok().filter(|hash| is_bcrypt(hash) || is_argon2(hash));
         if hash.is_none() && !password.is_empty() {
@@ -185,5 +195,25 @@ pub(super) fn note_losses(rules: &Rules, notes: &mut Vec<String>) {
         notes.push(
             "the limits of prefixes and their kept versions are left out: `mokv snapshot save` keeps them".into(),
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{BCRYPT, rules_in};
+    use super::*;
+
+    #[test]
+    fn a_permission_with_an_empty_key_grants_nothing() {
+        let permission = Permission { range_end: vec![0].into(), ..Permission::default() };
+        let role = Role { name: "r".into(), permissions: vec![permission] };
+        assert_eq!(rules_in("authRoles", &role).roles()["r"].permissions(), []);
+    }
+
+    #[test]
+    fn a_password_that_etcd_never_accepts_is_dropped() {
+        let options = Some(UserAddOptions { no_password: true });
+        let user = User { name: "u".into(), password: BCRYPT.into(), options, ..User::default() };
+        assert_eq!(rules_in("authUsers", &user).users()["u"].password, None);
     }
 }

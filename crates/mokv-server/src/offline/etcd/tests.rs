@@ -10,7 +10,7 @@ use super::*;
 use crate::store::access::{BACKUP, ROOT};
 use crate::store::{ClusterTime, KeyRange, Store};
 
-const BCRYPT: &str = "$2a$10$......................ABCDEFGHIJKLMNOPQRSTUVWXYZabcd.";
+pub(super) const BCRYPT: &str = "$2a$10$......................ABCDEFGHIJKLMNOPQRSTUVWXYZabcd.";
 const ARGON2: &str = "$argon2id$v=19$m=19456,t=2,p=1$c29tZSBzYWx0$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 const NOW_MS: u64 = 1500;
 
@@ -40,6 +40,12 @@ fn database(bucket: &'static str, entries: &[Entry]) -> Vec<u8> {
 
 fn with_checksum(database: &[u8]) -> Vec<u8> {
     [database, digest(&SHA256, database).as_ref()].concat()
+}
+
+/// Returns the access rules of a file that has only `entry`.
+pub(super) fn rules_in(bucket: &'static str, entry: &impl Message) -> Rules {
+    let file = with_checksum(&database(bucket, &[("name".into(), entry.encode_to_vec())]));
+    store_of(convert(&file).expect("a valid file").state).access().rules().clone()
 }
 
 fn plain_pair(key: impl Into<Bytes>, value_bytes: usize, mod_revision: u64) -> internal::Pair {
