@@ -26,6 +26,9 @@ struct User {
     roles: Vec<String>,
     #[prost(message, optional, tag = "4")]
     options: Option<UserAddOptions>,
+    /// Whether the user has mökv's built-in role `backup`. etcd ignores this field.
+    #[prost(bool, tag = "1000")]
+    may_back_up: bool,
 }
 
 #[derive(Message)]
@@ -71,7 +74,7 @@ pub(super) fn read(bolt: &Bolt<'_>, notes: &mut Vec<String>) -> Option<Rules> {
         }
         new_names.insert(old, name);
     }
-    for User { name, mut password, roles, options } in super::decode_all(bolt, "authUsers")? {
+    for User { name, mut password, roles, options, may_back_up } in super::decode_all(bolt, "authUsers")? {
         // etcd 3.4 can store a password for a user with `--no-password`, but never accepts it.
         if options.is_some_and(|options| options.no_password) {
             password.clear();
@@ -81,7 +84,8 @@ pub(super) fn read(bolt: &Bolt<'_>, notes: &mut Vec<String>) -> Option<Rules> {
         if hash.is_none() && !password.is_empty() {
             notes.push(format!("the user {name:?} needs a new password, because the old one cannot be checked"));
         }
-        let roles: Vec<String> = roles.iter().filter_map(|role| new_names.get(role).cloned()).collect();
+        let mut roles: Vec<String> = roles.iter().filter_map(|role| new_names.get(role).cloned()).collect();
+        roles.extend(may_back_up.then(|| BACKUP.to_owned()));
         if let Err(error) = rules.add_user(&name, hash, &roles) {
             notes.push(format!("the user {name:?} was left out: {error}"));
         }
@@ -124,6 +128,7 @@ pub(super) fn write_users(rules: &Rules) -> Vec<Entry> {
         // Leave out `backup`, or the user would get the permissions of any later role with that name.
         roles: user.roles.iter().filter(|role| *role != BACKUP).cloned().collect(),
         options: Some(UserAddOptions { no_password: user.password.is_none() }),
+        may_back_up: user.rights.may_back_up,
     });
     users.map(|user| (user.name.clone(), user.encode_to_vec())).collect()
 }
@@ -178,7 +183,7 @@ pub(super) fn note_losses(rules: &Rules, notes: &mut Vec<String>) {
     }
     let with_backup = users().filter(|(_, user)| user.rights.may_back_up).map(|(name, _)| name).join(", ");
     if !with_backup.is_empty() {
-        notes.push(format!("etcd has no built-in role {BACKUP:?}, so these users lose it: {with_backup}"));
+        notes.push(format!("etcd has no built-in role {BACKUP:?}, so in etcd these users lose it: {with_backup}"));
     }
     let root_can_log_in =
         users().any(|(_, user)| user.rights.is_root && user.password.as_deref().is_some_and(is_bcrypt));

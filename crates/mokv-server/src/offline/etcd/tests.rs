@@ -186,6 +186,7 @@ fn what_etcd_cannot_hold_is_named_and_grants_nothing() {
     let access = store_of(convert(&file(&export)).expect("a valid file").state).access();
     let rights = &access.rules().user("job").expect("the user").rights;
     assert!(access.rules().mode() == Mode::On && !rights.is_root && rights.read.ranges().is_empty(), "{rights:?}");
+    assert!(rights.may_back_up, "a restore into mökv should keep the role");
 }
 
 #[test]
