@@ -133,8 +133,8 @@ pub struct NodeOptions {
     /// Whether a new cluster is restored from a backup before serving clients. See
     /// [`backup::revive`](crate::backup::revive).
     pub begins_with_backup: bool,
-    /// Whether new passwords are hashed with bcrypt, which etcd can check, instead of Argon2.
-    pub uses_bcrypt: bool,
+    /// If set, new passwords are hashed with bcrypt at this cost, so that etcd can check them. The default is Argon2.
+    pub bcrypt_cost: Option<u32>,
     /// Whether every write is recorded in the audit log.
     pub audits_writes: bool,
     /// Web origins allowed to use the HTTP API, such as `https://mokv.example.com`. The node also accepts requests
@@ -180,7 +180,7 @@ impl NodeOptions {
             has_gateway: true,
             begins_with_permissions: false,
             begins_with_backup: false,
-            uses_bcrypt: false,
+            bcrypt_cost: None,
             audits_writes: false,
             http_origins: Vec::new(),
             has_console: true,

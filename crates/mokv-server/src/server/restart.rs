@@ -278,7 +278,9 @@ fn node_options(config: &Config) -> NodeOptions {
         needs_root_user,
         clients: config.clients,
         plain_listen: config.plain_listen.clone(),
-        uses_bcrypt: config.etcd_peer_urls,
+        bcrypt_cost: config
+            .etcd_peer_urls
+            .then(|| config.etcd.as_ref().map_or(super::config::EtcdMember::BCRYPT_COST, |etcd| etcd.bcrypt_cost)),
         has_etcd_metrics: config.etcd_metrics,
         etcd_peer_port: advertised_gossip.filter(|_| config.etcd_peer_urls).map(|address| address.port),
         etcd: config.etcd.as_ref().map(|etcd| etcd.options(config)),

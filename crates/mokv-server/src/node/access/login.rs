@@ -37,9 +37,6 @@ const KEY_BYTES: usize = 32;
 /// Size in bytes of the random salt in a password hash.
 const SALT_BYTES: usize = 16;
 
-/// The cost of a new bcrypt hash, which is etcd's default.
-const BCRYPT_COST: u32 = 10;
-
 /// bcrypt ignores the rest of a password after this many bytes.
 const BCRYPT_PASSWORD_BYTES_MAX: usize = 72;
 
@@ -163,8 +160,8 @@ impl Node {
         let (_turn_of_user, turn_of_address) = timeout_at(deadline, pending.turns()).await.map_err(|_| busy())?;
         let hash = self.store().access().rules().user(name).and_then(|user| user.password.clone());
         // Check unknown users against a dummy hash, so that the response time does not reveal which users exist.
-        let dummy = if self.options().uses_bcrypt { DUMMY_BCRYPT_HASH } else { DUMMY_HASH };
-        let against = hash.clone().unwrap_or_else(|| dummy.to_owned());
+        let dummy = || self.options().bcrypt_cost.map_or_else(|| DUMMY_HASH.to_owned(), dummy_bcrypt_hash);
+        let against = hash.clone().unwrap_or_else(dummy);
         let digest = remembered.and_then(|remembered| remembered.digest(&against, &password));
         let is_right = remembered.is_some_and(|remembered| remembered.contains(name, digest.as_ref()))
             || self.with_password(deadline, move || Ok(is_password(&password, &against))).await?;
@@ -203,8 +200,10 @@ impl Node {
     /// Returns [`RequestError::Unavailable`] if hashing cannot start before `deadline`, or the OS cannot provide a
     /// thread or random bytes.
     pub async fn hash_password(&self, password: String, deadline: Instant) -> Result<String, RequestError> {
-        let hash = if self.options().uses_bcrypt { hash_for_etcd } else { hash };
-        self.with_password(deadline, move || hash(&password)).await
+        match self.options().bcrypt_cost {
+            Some(cost) => self.with_password(deadline, move || hash_for_etcd(&password, cost)).await,
+            None => self.with_password(deadline, move || hash(&password)).await,
+        }
     }
 
     /// Runs CPU-heavy password hashing on a separate thread, with limited concurrency.
@@ -230,7 +229,9 @@ const DUMMY_HASH: &str =
     "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGhhcyB0aGlz$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
 /// Like [`DUMMY_HASH`], for a node that uses bcrypt.
-const DUMMY_BCRYPT_HASH: &str = "$2a$10$.....................................................";
+fn dummy_bcrypt_hash(cost: u32) -> String {
+    format!("$2a${cost:02}$.....................................................")
+}
 
 fn unavailable(error: io::Error) -> RequestError {
     RequestError::Unavailable { reason: error.to_string() }
@@ -244,7 +245,7 @@ fn hash(password: &str) -> io::Result<String> {
 
 /// Hashes a password with bcrypt, unless bcrypt would ignore a part of it. This needs no feature level, because every
 /// release that takes etcd's flags can check bcrypt hashes.
-fn hash_for_etcd(password: &str) -> io::Result<String> {
+fn hash_for_etcd(password: &str, cost: u32) -> io::Result<String> {
     if password.len() > BCRYPT_PASSWORD_BYTES_MAX {
         tracing::warn!(
             "a new password exceeds bcrypt's limit of {BCRYPT_PASSWORD_BYTES_MAX} bytes, so it is hashed with Argon2. \
@@ -252,7 +253,7 @@ fn hash_for_etcd(password: &str) -> io::Result<String> {
         );
         return hash(password);
     }
-    let hash = bcrypt::hash_with_salt(password, BCRYPT_COST, random::<SALT_BYTES>()?);
+    let hash = bcrypt::hash_with_salt(password, cost, random::<SALT_BYTES>()?);
     hash.map(|hash| hash.format_for_version(bcrypt::Version::TwoA)).map_err(|error| io::Error::other(error.to_string()))
 }
 
@@ -318,10 +319,11 @@ mod tests {
     fn bcrypt_is_used_only_if_it_covers_the_whole_password() {
         for (bytes, fits) in [(72, true), (73, false)] {
             let [right, wrong] = ["a", "b"].map(|last| "p".repeat(bytes - 1) + last);
-            let hash = hash_for_etcd(&right).expect("random");
+            let hash = hash_for_etcd(&right, 5).expect("random");
+            assert_eq!(hash.starts_with("$2a$05$"), fits);
             assert_eq!((is_bcrypt(&hash), is_password(&right, &hash), is_password(&wrong, &hash)), (fits, true, false));
         }
-        assert_eq!(bcrypt::verify("", DUMMY_BCRYPT_HASH).ok(), Some(false), "the dummy hash must parse");
+        assert_eq!(bcrypt::verify("", &dummy_bcrypt_hash(5)).ok(), Some(false), "the dummy hash must parse");
     }
 
     #[test]

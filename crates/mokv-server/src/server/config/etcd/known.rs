@@ -12,7 +12,7 @@ const TRANSLATED: &str = "\
     trusted-ca-file client-cert-auth client-crl-file peer-cert-file peer-key-file peer-trusted-ca-file \
     peer-client-cert-auth peer-crl-file quota-backend-bytes heartbeat-interval election-timeout max-txn-ops \
     max-request-bytes log-level debug cors config-file version print allow-none-authentication initial-cluster-token \
-    max-learners strict-reconfig-check enable-grpc-gateway";
+    max-learners strict-reconfig-check enable-grpc-gateway bcrypt-cost";
 
 /// The flags that take no separate value.
 const SWITCHES: &str = "\
@@ -45,7 +45,7 @@ const IGNORED: [(&str, &str); 7] = [
          metrics enable-log-rotation log-rotation-config-json enable-distributed-tracing distributed-tracing-address \
          distributed-tracing-service-name distributed-tracing-instance-id distributed-tracing-sampling-rate \
          feature-gates v2-deprecation watch-progress-notify-interval warning-apply-duration \
-         warning-unary-request-duration bcrypt-cost auth-token auth-token-ttl cipher-suites tls-min-version \
+         warning-unary-request-duration auth-token auth-token-ttl cipher-suites tls-min-version \
          tls-max-version host-whitelist peer-skip-client-san-verification force-new-cluster proxy proxy-failure-wait \
          proxy-refresh-interval proxy-dial-timeout proxy-write-timeout proxy-read-timeout client-cert-allowed-cn \
          client-cert-allowed-hostname peer-cert-allowed-cn peer-cert-allowed-hostname root-password root-password-file \

@@ -29,9 +29,13 @@ pub struct EtcdMember {
     pub(in crate::server) max_learners: usize,
     pub(in crate::server) is_strict: bool,
     pub(in crate::server) has_gateway: bool,
+    pub(in crate::server) bcrypt_cost: u32,
 }
 
 impl EtcdMember {
+    /// etcd's default for `--bcrypt-cost`.
+    pub(in crate::server) const BCRYPT_COST: u32 = 10;
+
     /// Returns whether mökv's own settings, such as `tls-dir`, have turned on TLS for clients and nodes. They override
     /// the scheme of every URL.
     pub(in crate::server) fn is_tls_overridden(&self, config: &Config) -> bool {
@@ -73,6 +77,15 @@ impl EtcdMember {
     }
 }
 
+pub(super) fn parse_bcrypt_cost(text: &str) -> Result<u32, String> {
+    // In etcd's configuration file, 0 selects the default.
+    if text == "0" {
+        return Ok(EtcdMember::BCRYPT_COST);
+    }
+    let cost = text.parse().ok().filter(|cost| (4..=31).contains(cost));
+    cost.ok_or_else(|| format!("{text:?} is not a valid bcrypt cost: expected a number from 4 to 31"))
+}
+
 impl fmt::Display for EtcdMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let flags = [
@@ -85,6 +98,7 @@ impl fmt::Display for EtcdMember {
             ("max-learners", self.max_learners.to_string()),
             ("strict-reconfig-check", self.is_strict.to_string()),
             ("enable-grpc-gateway", self.has_gateway.to_string()),
+            ("bcrypt-cost", self.bcrypt_cost.to_string()),
         ];
         f.write_str(
             &flags.iter().map(|(name, text)| format!("--{name}={}", utf8_percent_encode(text, ENCODED))).join(" "),
@@ -112,6 +126,7 @@ impl FromStr for EtcdMember {
             max_learners: take("--max-learners")?.parse().map_err(|_| wrong("--max-learners", "not a number"))?,
             is_strict: parse_bool(&take("--strict-reconfig-check")?)?,
             has_gateway: parse_bool(&take("--enable-grpc-gateway")?)?,
+            bcrypt_cost: parse_bcrypt_cost(&take("--bcrypt-cost")?)?,
         };
         flags.keys().next().map_or(Ok(member), |flag| Err(wrong(flag, "unknown")))
     }

@@ -186,6 +186,7 @@ impl Translation {
             max_learners: max_learners.map_or(1, |max| usize::try_from(max).unwrap_or(usize::MAX)),
             is_strict: self.parse("strict-reconfig-check", known::parse_switch)?.unwrap_or(true),
             has_gateway: self.parse("enable-grpc-gateway", known::parse_switch)?.unwrap_or(true),
+            bcrypt_cost: self.parse("bcrypt-cost", member::parse_bcrypt_cost)?.unwrap_or(EtcdMember::BCRYPT_COST),
         })
     }
 

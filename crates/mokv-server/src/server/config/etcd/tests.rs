@@ -95,6 +95,7 @@ fn what_would_weaken_security_or_split_the_cluster_is_refused() {
         ("--discovery-srv example.com".into(), "its own cluster"),
         ("ETCD_ROOT_PASSWORD=x".into(), "auth enable"),
         ("--client-cert-aut".into(), "did you mean `client-cert-auth`"),
+        ("--bcrypt-cost=32".into(), "from 4 to 31"),
         ("--enable-grpc-gateway=flase".into(), "expected true or false"),
         ("--name".into(), "needs a value"),
     ] {
