@@ -289,6 +289,12 @@ impl ServerTls {
         stream.get_ref().1.peer_certificates().is_some_and(|chain| !chain.is_empty())
     }
 
+    /// Returns true if the client presented a certificate with a common name.
+    pub fn has_common_name<I>(&self, stream: &server::TlsStream<I>) -> bool {
+        let first = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        first.is_some_and(|first| Certificate::read(first).is_ok_and(|read| read.common_name.is_some()))
+    }
+
     /// Starts the TLS handshake on an incoming connection.
     pub fn accept<I: AsyncRead + AsyncWrite + Unpin>(&self, io: I) -> Accepting<I> {
         self.side().acceptor.accept(BufReader::with_capacity(READ_BYTES, io))

@@ -91,7 +91,8 @@ pub(super) async fn start(tasks: &Tasks, config: &Config) -> Result<Option<Tls>,
         servers.push(server);
     }
     let (mut servers, takes_plain) = (servers.into_iter(), config.tls.as_ref().is_some_and(|tls| tls.takes_plain));
-    Ok(servers.next().map(|server| Tls::new(server, takes_plain).with_nodes(servers.next())))
+    let tls = servers.next().map(|server| Tls::new(server, takes_plain).with_nodes(servers.next()));
+    Ok(tls.map(|tls| tls.needing_common_name(follows_schemes(config))))
 }
 
 /// Creates the gRPC transport for calls to other nodes, using TLS if it is configured.

@@ -30,18 +30,32 @@ pub struct Tls {
     plain: Arc<AtomicUsize>,
     /// Whether every caller gets the certificate for nodes, whatever name it asks for.
     is_for_peer_port: bool,
+    /// Whether only a certificate's common name identifies a user, as in etcd.
+    needs_common_name: bool,
 }
 
 impl Tls {
     /// Creates a configuration from the server's certificates. If `takes_plain` is true, plaintext connections are also
     /// accepted.
     pub fn new(server: Arc<ServerTls>, takes_plain: bool) -> Self {
-        Self { server, of_nodes: None, takes_plain, plain: Arc::default(), is_for_peer_port: false }
+        Self {
+            server,
+            of_nodes: None,
+            takes_plain,
+            plain: Arc::default(),
+            is_for_peer_port: false,
+            needs_common_name: false,
+        }
     }
 
     /// Returns the configuration of a port that serves only nodes.
     pub(in crate::rpc) fn for_peer_port(self) -> Self {
         Self { is_for_peer_port: true, ..self }
+    }
+
+    /// Sets whether a certificate needs a common name to identify a user. By default, an alternative name is enough.
+    pub(crate) fn needing_common_name(self, needs_common_name: bool) -> Self {
+        Self { needs_common_name, ..self }
     }
 
     /// Uses separate certificates for calls between nodes, if `of_nodes` is set.
@@ -147,7 +161,12 @@ impl<I> Secure<I> {
     fn identify(&self) -> Identity {
         let now = UnixTime::since_unix_epoch(WallClock::System.now());
         if !self.is_for_nodes {
-            return self.tls.server.identify(&self.stream, now);
+            return match self.tls.server.identify(&self.stream, now) {
+                Identity::User(_) if self.tls.needs_common_name && !self.tls.server.has_common_name(&self.stream) => {
+                    Identity::Unnamed
+                }
+                identity => identity,
+            };
         }
         match self.tls.of_nodes().identify(&self.stream, now) {
             // Also check the clients' revocation list, because many clusters use one CA and configure only that list.
