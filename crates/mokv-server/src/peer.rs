@@ -60,7 +60,7 @@ macro_rules! questions {
                 form: Form(FormRequest) -> FormResponse,
                 /// Asks the leader to let the caller join, or to record the caller's client URLs.
                 announce: Announce(AnnounceRequest) -> AnnounceResponse,
-                /// Tells a node that the caller's cluster expects a member at the node's peer URL.
+                /// Tells a node that its peer URL belongs to a member of the caller's cluster.
                 claim: Claim(ClaimRequest) -> ClaimResponse,
             }
         }

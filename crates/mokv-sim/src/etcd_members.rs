@@ -124,7 +124,8 @@ impl Cluster {
         self.call_member(async |service| ClusterClient::new(service).member_remove(request).await).await.map(drop)
     }
 
-    /// Takes the next step that makes `host` a voter. Odd hosts begin as learners. Succeeds once no step is left.
+    /// Performs the next step to make `host` a voter, and returns `Ok` once it is one. Odd-numbered hosts are added as
+    /// learners first.
     pub(crate) async fn add_by_etcd(&self, host: usize) -> Result<(), Status> {
         let members = self.member_list().await?;
         match members.iter().find(|member| member.peer_ur_ls == [peer_url(host)]) {

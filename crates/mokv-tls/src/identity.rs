@@ -122,7 +122,7 @@ impl Trust {
         })
     }
 
-    /// Returns whether `chain` would be a node's if it named one of the peer hosts.
+    /// Returns whether `chain` is a valid node certificate, without checking its host name.
     pub(crate) fn could_be_node(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> bool {
         chain.first().is_some_and(|end| unsupported(end).is_none() && may_serve(end))
             && self.verify_node(chain, now).is_ok()

@@ -213,7 +213,7 @@ impl ServerTls {
         Some(format!("other nodes refuse this node's certificate {certificate}, which {why}{hint}"))
     }
 
-    /// Returns whether this node's certificate has the usage that a connection to another node needs.
+    /// Returns whether this node's certificate has the usage `clientAuth`, which it needs to connect to other nodes.
     pub fn may_dial(&self) -> bool {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         state
@@ -310,7 +310,7 @@ impl ServerTls {
         self.side().trust.has_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default())
     }
 
-    /// Returns whether the client's certificate would be a node's if it named one of the peer hosts.
+    /// Returns whether the client has a valid node certificate, without checking its host name.
     pub fn could_be_node<I>(&self, stream: &server::TlsStream<I>, now: UnixTime) -> bool {
         self.side().trust.could_be_node(stream.get_ref().1.peer_certificates().unwrap_or_default(), now)
     }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::environment::lock::Locked;
 use crate::types::initial_cluster::InitialCluster;
 
-/// What etcd's flags say about a member and its cluster.
+/// The membership options that come from etcd's flags.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdOptions {
     /// The members with which a new cluster begins. A node that joins asks them for the leader.
@@ -31,16 +31,16 @@ pub struct EtcdOptions {
     pub has_plain_peer_port: bool,
 }
 
-/// What the tasks of a node have found out about its place in the cluster.
+/// Membership state that the node's background tasks share.
 #[derive(Debug, Default)]
 pub(crate) struct Observations {
-    /// Peer URLs that other nodes have named, and that this node's own log may lack.
+    /// Peer URLs learned from other nodes. This node's log may not have them yet.
     pub(crate) contacts: BTreeSet<String>,
     /// Why the leader does not accept this node.
     pub(crate) refusal: Option<String>,
-    /// A notice that another cluster expects one of its members at this node's peer URL.
+    /// Set if another cluster has reported that this node's peer URL belongs to one of its members.
     pub(crate) claim: Option<ClaimRequest>,
-    /// The time of the last such notice that did not stop this node, and the peer URLs of the other cluster.
+    /// The last claim that this node ignored: when it arrived, and the peer URLs of the cluster that sent it.
     pub(crate) rival: Option<(Instant, String)>,
     /// Whether another node has called the client port while this node had no cluster.
     pub(crate) is_called_on_client_port: bool,
@@ -103,8 +103,8 @@ impl EtcdMode {
         others.flat_map(|(_, urls)| urls)
     }
 
-    /// Returns the peer URLs that other nodes have named. A claim counts only while this node `is_empty`, because its
-    /// sender need not be a member.
+    /// Returns the peer URLs learned from other nodes. URLs from a claim are unverified, so they are included only if
+    /// this node has no data.
     pub(crate) fn contacts(&self, is_empty: bool) -> BTreeSet<String> {
         let observations = self.observations();
         let claimed = observations.claim.iter().filter(|_| is_empty).flat_map(|claim| &claim.peer_urls);

@@ -109,8 +109,8 @@ pub struct NodeOptions {
     pub pod_uid: Option<String>,
     /// Whether this node deletes its data at the next start after it has left. It then never leaves as the last member.
     pub rejoins_after_leave: bool,
-    /// Whether no client can act as a node, because calls between nodes need a node certificate, have their own port, or are
-    /// all refused.
+    /// Whether clients are prevented from impersonating a node. This holds if calls between nodes require a node
+    /// certificate, use a separate port, or are disabled.
     pub requires_tls: bool,
     /// Whether this node refuses to have peers.
     pub is_standalone: bool,

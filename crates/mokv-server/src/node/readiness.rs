@@ -92,8 +92,8 @@ impl ReadinessCheck {
         halted.or(stopping).or(leadership.failure).or(stopped).or(outside).map_or(Ok(()), Err)
     }
 
-    /// Under etcd's flags, checks that `member list` is right about this node: it has client URLs, and it votes unless it
-    /// is a learner. Runbooks go on to the next member once this one is ready.
+    /// Checks that this node has published its client URLs and, if it was added as a voter, has been promoted.
+    /// Operators rely on this when they replace members one at a time.
     fn check_listed(&self) -> Result<(), String> {
         if self.etcd.as_ref().is_none_or(EtcdMode::is_upgrading) || self.shortage.borrow().of_disk {
             return Ok(());

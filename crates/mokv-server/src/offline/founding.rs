@@ -1,4 +1,4 @@
-//! Writes the initial log and snapshot for a first member of a restored or recovered cluster.
+//! Writes the initial log and snapshot of a restored or recovered node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ pub(super) enum FirstMembers<'a> {
 }
 
 impl FirstMembers<'_> {
-    /// Returns the first membership. For listed members, also returns the cluster's ID, which derives from `data`.
+    /// Returns the initial membership. For `Listed`, also returns a cluster ID derived from `data`.
     fn membership(self, node_id: NodeId, data: &str) -> (Membership, Option<u64>) {
         let (voters, nodes, cluster_id): (_, BTreeMap<_, _>, _) = match self {
             Self::Alone { info, expected } => {

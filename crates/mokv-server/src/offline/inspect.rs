@@ -30,7 +30,7 @@ pub struct Inspection {
     pub size: u64,
     /// Hash of the loaded state, verified against the hash recorded in the file.
     pub state_hash: StateHash,
-    /// What a restore would change in data from etcd.
+    /// Warnings about data in an etcd snapshot that a restore would change or omit.
     pub notes: Vec<String>,
     /// True if the file has etcd's format.
     pub is_from_etcd: bool,

@@ -101,7 +101,7 @@ pub async fn restore_from(
         labels,
         notes,
     } = read(tasks, disk, source).await?;
-    // The address is unknown until the node starts. A cluster of one member expects no other, whatever its name is now.
+    // The address is unknown until the node starts. If the old cluster had only one member, this node replaces it.
     let info = MemberInfo::new(initial_member.name.clone(), String::new());
     let expected = if labels.len() > 1 { &labels[..] } else { &[] };
     let skipped = initial_member.revisions_skipped;

@@ -51,13 +51,13 @@ impl Member {
         self.info.etcd.as_ref().map_or(self.node_id, |label| label.member_id)
     }
 
-    /// Returns whether the etcd API shows the member as a learner. A member that was added as a voter is never shown
-    /// as one, although it votes only once it has the data.
+    /// Returns whether the etcd API reports the member as a learner. A member added without `--learner` is reported as
+    /// a voter even while it is catching up.
     pub fn is_etcd_learner(&self) -> bool {
         !self.is_voter && self.info.etcd.as_ref().is_none_or(|label| label.added_as_learner)
     }
 
-    /// Returns the name under which a restore expects this member, until the member starts.
+    /// Returns the name of a placeholder member that a restore has created, or `None` for any other member.
     pub(crate) fn expected_name(&self) -> Option<&str> {
         Some(self.info.etcd.as_ref()?.expected_name.as_str()).filter(|name| !name.is_empty())
     }
@@ -121,7 +121,7 @@ impl Members {
         self.voters().any(|voter| voter.info.etcd.is_some())
     }
 
-    /// Returns whether this is the membership of a restore on every member, whose nodes have not met yet.
+    /// Returns whether this node was restored with `--initial-cluster` and is still waiting for the other members.
     pub(crate) fn awaits_founders(&self) -> bool {
         self.uses_peer_urls() && !self.members.iter().any(Member::has_started)
     }
@@ -234,7 +234,7 @@ impl Raft {
         let request =
             AppendEntriesRequest { vote, prev_log_id: restored.log_id, entries: vec![entry], leader_commit: None };
         match self.raft.append_entries(request).await.map_err(|error| refused(&error))? {
-            // A later vote means that the entry was appended before, and that an election has followed.
+            // A higher vote means that the cluster is already initialized and has held an election.
             Ok(_) | Err(AppendError::HigherVote(_)) => Ok(()),
             Err(conflict) => Err(refused(&conflict)),
         }
@@ -249,7 +249,7 @@ impl Raft {
         })
     }
 
-    /// Returns whether the committed membership in this node's log has this node.
+    /// Returns whether this node is in the committed membership.
     pub(crate) fn has_joined(&self) -> bool {
         self.raft.metrics().borrow_watched().committed_membership_config.membership().get_node(&self.node_id).is_some()
     }

@@ -82,7 +82,7 @@ const WINDOW_BYTES: u32 = 8 << 20;
 /// are opened on first use and reopened after a failure. The host name is resolved again on every connection attempt.
 pub struct GrpcNetwork {
     connect: Box<Connect>,
-    /// Whether `connect` uses TLS, if the scheme of a peer URL decides about TLS. `None` ignores the scheme.
+    /// Whether this node can dial `https` peer URLs. `None` if the scheme of a URL is ignored.
     has_tls: Option<bool>,
     channels: Mutex<BTreeMap<(String, ConnectionClass), Channel>>,
 }
@@ -355,8 +355,8 @@ pub struct Answering(PeerService);
 pub(super) struct OnPeerPort;
 
 impl Answering {
-    /// Returns the messages of a long-lived stream. Under etcd's flags, a stream on the client port ends with the
-    /// upgrade, so that its sender moves to the peer URL.
+    /// Wraps a long-lived stream on the client port so that it ends when the cluster switches to peer URLs. The sender
+    /// then reconnects to the peer URL.
     fn until_upgraded<T: Send + 'static>(&self, request: Request<Streaming<T>>) -> MessageStream<T> {
         match self.0.node().membership().etcd_mode().filter(|_| request.extensions().get::<OnPeerPort>().is_none()) {
             Some(etcd) => messages(request.into_inner()).take_until(etcd.clone().upgraded()).boxed(),

@@ -29,8 +29,7 @@ const CONNECTIONS_MAX: usize = 256;
 
 const ONLY_FOR_MEMBERS: &str = "this is a peer URL, which serves only the members: connect to a client URL";
 
-/// The calls that a node may make although its host is not a member's. It may be a removed member, or belong to the
-/// cluster that this node has forgotten.
+/// The calls that accept a valid node certificate from an unknown host. Removed members and wiped nodes depend on them.
 const OPEN_TO_UNLISTED: [&str; 2] = ["/mokv.internal.v1.Join/Announce", "/mokv.internal.v1.Join/Claim"];
 
 /// The server of a node's peer URLs. Cheap to clone.
@@ -76,7 +75,7 @@ impl PeerPort {
             None if self.node.membership().etcd_mode().is_some_and(EtcdMode::would_lose_tls) => {
                 Err(Status::unauthenticated("this member uses TLS between nodes: change its peer URL to https"))
             }
-            // The calls of members bypass permissions, so an open port must not offer them without need.
+            // Calls between nodes bypass permissions, so reject them unless this node needs them.
             None if path.starts_with("/mokv.internal.v1.Peer/") && is_alone() => {
                 Err(Status::failed_precondition("this node is the only member of its cluster"))
             }

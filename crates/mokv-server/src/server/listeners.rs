@@ -135,7 +135,7 @@ async fn bind_to<L, F: Future<Output = io::Result<L>>>(
 /// A standalone node has no address here, so it neither hears nor reaches anyone.
 pub struct GossipPort {
     sockets: Vec<UdpTcp>,
-    /// The connections that etcd's peer URLs have accepted for gossip.
+    /// Receives the gossip connections that arrive on a peer URL.
     passed_on: Option<Mutex<mpsc::Receiver<TcpStream>>>,
 }
 
@@ -144,7 +144,8 @@ impl GossipPort {
         Self { sockets, passed_on: None }
     }
 
-    /// Binds the gossip address, whose TCP port may belong to a peer URL that passes `connections` on.
+    /// Binds the gossip address. If a peer URL already uses the TCP port, gossip connections arrive through
+    /// `connections`.
     pub(super) async fn beside_peer_urls(
         config: &Config,
         connections: mpsc::Receiver<TcpStream>,

@@ -350,7 +350,7 @@ async fn check_data_fits(node: &Node) -> Result<(), RunError> {
     Err(RunError::Tls(problem))
 }
 
-/// Stops a node that has run before but holds no data, if a snapshot has since been restored near its directory.
+/// Fails if this node is empty and a snapshot was restored into a nearby directory, probably by mistake.
 async fn check_empty_on_purpose(node: &Node) -> Result<(), NodeError> {
     if node.store().stats().is_taken() {
         return Ok(());

@@ -23,7 +23,7 @@ use crate::cluster::gossip;
 use crate::node::Node;
 use crate::rpc::{self, HANDSHAKE, Listener};
 
-/// The first byte of HTTP/2 without TLS. No gossip connection begins with it, or with a TLS handshake.
+/// The first byte of a plaintext HTTP/2 connection. Gossip connections never start with this byte.
 const HTTP2: u8 = b'P';
 
 /// Timeout for the first byte of a connection.

@@ -63,12 +63,12 @@ impl Source {
     }
 }
 
-/// Returns whether the clients' TLS settings give no caller the rights of a node.
+/// Returns whether the main TLS settings apply only to clients, and never authenticate a node.
 pub(super) fn is_only_for_clients(config: &Config) -> bool {
     config.standalone || config.peer_tls.is_some() || follows_schemes(config)
 }
 
-/// Returns whether the scheme of each of etcd's URLs decides about TLS.
+/// Returns whether each URL's scheme (`http` or `https`) determines whether it uses TLS.
 fn follows_schemes(config: &Config) -> bool {
     config.etcd.as_ref().is_some_and(|etcd| !etcd.is_tls_overridden(config))
 }

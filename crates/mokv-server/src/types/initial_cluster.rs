@@ -8,7 +8,7 @@ use ring::digest::{Algorithm, SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 
 use super::url::Url;
 
-/// The members with which a cluster begins, and the token that tells it from other clusters with the same members.
+/// The initial members of a cluster, and its token. The token distinguishes clusters that have the same members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitialCluster {
     /// The sorted peer URLs of each member, by name.

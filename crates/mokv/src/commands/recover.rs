@@ -16,7 +16,8 @@ use crate::input::confirm::confirm;
 use crate::output::facts::{Facts, founded};
 use crate::output::{self, TableOutput};
 
-/// The data of release `17572ca` does not show whether it ran under etcd's flags.
+/// A hint for users of etcd's flags. It is needed because older data directories do not record whether those flags were
+/// used.
 const UNDER_ETCD_FLAGS: &str =
     "\nUnder `mokv etcd`, list all members in --initial-cluster instead, and set --initial-cluster-state existing.";
 

@@ -109,7 +109,7 @@ impl Reconciler {
         let members = self.membership.raft.membership();
         let policy = following.as_ref().map(|following| following.policy.clone()).unwrap_or_default();
         let peers = following.as_mut().map(|following| following.peers.borrow_and_update().clone());
-        // Gossip outlasts the switch to etcd's peer URLs by a moment, but must no longer change the membership.
+        // Ignore gossip once the cluster uses peer URLs. The gossip agent keeps running briefly after the switch.
         let peers = peers.filter(|_| !self.membership.has_etcd_rules(&members));
         if let Some(peers) = &peers {
             self.last_seen.update(&members, peers, now);

@@ -543,7 +543,7 @@ impl<'a> Cluster<'a> {
         let possible = self.policy.max_voters.min(stay.len() + ready.len());
         let odd = if possible.is_multiple_of(2) { possible.saturating_sub(1) } else { possible };
         let mut ranked: Vec<&Standing<'_>> = stay.into_iter().chain(ready).collect();
-        // Two voters stay two, but a single voter waits until two learners are ready.
+        // Never reduce two voters to one. A single voter grows directly to three, once two learners are ready.
         let kept = self.voters().count().min(possible).min(2);
         let seats = odd.max(kept).max(fixed).max(1).min(ranked.len());
         spread(&mut ranked, fixed..seats, |of| of.zone, |of| of.is_healthy && !of.never_votes);

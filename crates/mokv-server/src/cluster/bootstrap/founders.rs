@@ -1,4 +1,4 @@
-//! The members that form a new cluster under etcd's flags, and the checks that they all mean the same cluster.
+//! The initial members of a cluster under etcd's flags. Checks that they all have the same configuration and data.
 
 use mokv_proto::internal::EtcdLabel;
 
@@ -17,7 +17,7 @@ pub(super) struct Founders {
 }
 
 impl Founders {
-    /// Returns the members that a restore has stored, or else those of the flags.
+    /// Takes the initial members from the restored data, or from `--initial-cluster` if nothing was restored.
     pub(super) fn of(stored: &Members, flags: &InitialCluster) -> Self {
         if !stored.awaits_founders() {
             return Self { labels: flags.labels(), fingerprint: flags.fingerprint(""), is_restored: false };
@@ -26,7 +26,7 @@ impl Founders {
         Self { fingerprint: labels[0].cluster_id, labels, is_restored: true }
     }
 
-    /// Returns `me` with the name, the address and the mode that the list gives it. `None` if it is not on the list.
+    /// Returns a copy of `me` that is configured as an initial member, or `None` if this node is not one.
     pub(super) fn place_of(&self, me: &LocalNode) -> Option<LocalNode> {
         let (own, mode) = match &self.labels[..] {
             [only] => (only, Mode::Alone),
@@ -56,7 +56,7 @@ impl Founders {
         Some(MemberInfo::labelled(name.to_owned(), peer_url.to_owned(), self.named(name)?.clone()))
     }
 
-    /// Returns why this node cannot form a cluster with the member `label`, which has given `answer`.
+    /// Checks another member's `answer`. Returns a reason if this node cannot form a cluster with that member.
     pub(super) fn obstacle(&self, label: &EtcdLabel, answer: Option<&BootstrapState>) -> Option<String> {
         let member = format!("{} at {}", label.expected_name, label.peer_urls.join(","));
         let Some(answer) = answer else {

@@ -17,13 +17,13 @@ use crate::cluster::etcd_mode::EtcdMode;
 use crate::raft::Parts;
 use crate::types::url::host_of;
 
-/// Time for which the only listed member waits for a claim, before it forms a cluster.
+/// How long a node waits before it forms a single-member cluster. This gives an existing cluster time to contact it.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which a member checks whether it must stop serving.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Time after the start before a node logs why it has no cluster. Members rarely start at the same moment.
+/// Delay before a node logs why it has no cluster. It avoids warnings while the other members are still starting.
 const LOG_AFTER: Duration = Duration::from_secs(2);
 
 impl Bootstrap {
@@ -46,7 +46,8 @@ impl Bootstrap {
                     .into(),
             );
         }
-        // No other machine can expect a member at etcd's default peer URL.
+        // A peer URL on `localhost` cannot belong to a cluster on other machines, so there is no need to wait for a
+        // claim.
         let is_local = host_of(&me.rpc_addr).is_some_and(|host| host == "localhost");
         let forms_at_once = me.mode == Mode::Alone && (is_local || founders.is_restored);
         let inner =
@@ -88,7 +89,7 @@ impl Bootstrap {
     /// Returns the other initial members if all of them can form a cluster with this node, or else the reason to wait.
     async fn find_founders(&self, founders: &Founders, mode: &EtcdMode) -> Result<Vec<DiscoveredNode>, String> {
         let Inner { me, parts, .. } = &*self.inner;
-        // A promise names the members itself.
+        // If this node has already promised to join a cluster, the stored promise has the member list.
         if parts.data_dir.identity().pledge.promise.is_some() {
             return Ok(Vec::new());
         }
@@ -126,9 +127,10 @@ impl Bootstrap {
         Ok(answers.into_iter().flatten().map(discovered).collect())
     }
 
-    /// Stops serving while this node is a cluster of its own by mistake. Returns once the cluster has a second member.
+    /// Watches for signs that this single-member cluster was formed by mistake, and rejects requests if so. Returns
+    /// once a second member joins.
     async fn watch_other_clusters(&self, mode: &EtcdMode) {
-        // The latest answer from each URL. A copy that stops answering still counts.
+        // Keep the last answer from each URL, so that a conflicting cluster is not forgotten when it goes down.
         let mut listed = BTreeMap::new();
         loop {
             let here = self.standing();

@@ -186,7 +186,7 @@ impl Membership {
                 let grace = self.raft.answer_timeout();
                 let staying = self.staying_voters(&members).await;
                 self.raft.hand_over(|to| staying.contains(&to.node_id), grace).await;
-                // `hand_over` returns at once if no voter is fit to lead yet. If all are leaving, they go first.
+                // Pause to avoid a busy loop, because `hand_over` returns immediately if no voter can take over.
                 sleep(POLL).await;
             } else if let Some(heir) = self.heir().await {
                 match self.promote(heir).await {

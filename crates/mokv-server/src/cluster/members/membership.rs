@@ -68,7 +68,7 @@ impl Membership {
         self.etcd.as_ref()
     }
 
-    /// Returns whether `members` changes only by etcd's rules.
+    /// Returns whether membership changes must follow etcd's rules.
     pub(crate) fn has_etcd_rules(&self, members: &Members) -> bool {
         self.etcd.is_some() && members.uses_peer_urls()
     }

@@ -100,7 +100,7 @@ impl Node {
         if self.options().is_standalone { Err(RequestError::Refused(reason.into())) } else { Ok(()) }
     }
 
-    /// Returns whether no client can act as a node through a client port.
+    /// Returns whether the client ports prevent clients from impersonating a node.
     pub(crate) fn tells_clients_from_nodes(&self) -> bool {
         self.options().requires_tls && !self.membership().etcd_mode().is_some_and(EtcdMode::has_unprotected_client_port)
     }

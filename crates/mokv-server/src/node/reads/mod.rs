@@ -49,8 +49,8 @@ impl Node {
         self.read_barrier(freshness, deadline).await
     }
 
-    /// Returns whether this node runs under etcd's flags and has not joined its cluster. It may wait for an operator, and
-    /// must not answer from its empty store meanwhile.
+    /// Returns whether this node runs under etcd's flags and has not joined its cluster yet. Its store is empty then,
+    /// so it must not serve reads.
     pub(crate) fn is_outside_cluster(&self) -> bool {
         self.inner.options.etcd.is_some() && !self.inner.raft.has_joined()
     }

@@ -137,7 +137,7 @@ pub(super) fn write_users(rules: &Rules) -> Vec<Entry> {
 pub(super) fn write_roles(rules: &Rules) -> Vec<Entry> {
     let roles = rules.roles().iter().map(|(name, role)| {
         let permissions = role.grants().filter_map(|(keys, read, write)| {
-            // In etcd's permissions, an empty key sorts last. The first valid key is a zero byte.
+            // etcd ignores a permission with an empty start key, so start at the smallest valid key, a zero byte.
             let keys = keys.starting_at(vec![0]);
             (!keys.is_empty()).then(|| etcd_permission((keys, read, write)))
         });
@@ -147,7 +147,7 @@ pub(super) fn write_roles(rules: &Rules) -> Vec<Entry> {
     roles.chain(root).map(|role| (role.name.clone(), role.encode_to_vec())).sorted().collect()
 }
 
-/// Converts a key range, with whether it may be read and written, to etcd's form.
+/// Converts a key range and its read and write flags to an etcd permission.
 pub(crate) fn etcd_permission((keys, read, write): (KeyRange, bool, bool)) -> Permission {
     let range_end = match (keys.only_key(), keys.end()) {
         (Some(_), _) => Bytes::new(),

@@ -103,8 +103,8 @@ impl EtcdExport {
             let pair = KeyValue { key, create_revision, mod_revision, version, value: record.value, lease };
             (change_key(revision, number), pair.encode_to_vec())
         });
-        // `etcdutl` takes the store's revision from the last change, both to show it and to bump it. If no key has that
-        // revision, add a deletion of the empty key, which no client can read or watch.
+        // `etcdutl` reads the store's revision from the last change in the file. If no key has the current revision,
+        // append a dummy deletion that has it. Clients never see the deletion, because its key is empty.
         let deletion = ([change_key(self.revision(), 0), b"t".into()].concat(), Vec::new());
         Box::new(puts.chain((self.pairs.last_revision() < self.revision()).then_some(deletion)))
     }

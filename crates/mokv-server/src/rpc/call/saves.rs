@@ -1,4 +1,4 @@
-//! What snapshot downloads share, in mökv's format and in etcd's: their limit and their errors.
+//! The concurrency limit and the errors of snapshot downloads, for both mökv's and etcd's format.
 
 use std::sync::Arc;
 

@@ -145,7 +145,8 @@ async fn write_around(gate: &Gate, past: &Past, request: &TxnRequest, txn: &Txn)
         let guards = match past.check(request, txn, &taken) {
             Ok(guards) => guards,
             Err(read) => {
-                // etcd reports the first operation that fails. `read_txn` validates the puts without applying them.
+                // etcd returns the error of the first failing operation. So check whether a put before this read fails
+                // too.
                 gate.read_txn(fresh, &read.earlier_puts())?;
                 return Err(read.error);
             }

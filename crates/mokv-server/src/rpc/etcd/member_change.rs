@@ -11,14 +11,14 @@ use tonic::Status;
 use super::Etcd;
 use crate::raft::{Member, Members};
 
-/// Timeout for this node's membership to show a change that is committed or about to be.
+/// How long to wait for a membership change to reach this node.
 const LEARN_TIMEOUT: Duration = Duration::from_millis(500);
 
 const POLL: Duration = Duration::from_millis(5);
 
 impl Etcd {
-    /// Returns whether the membership changes by etcd's rules. Gives a cluster that has just begun a moment to record
-    /// its members' URLs, because clients replace their endpoints by them.
+    /// Returns whether membership changes follow etcd's rules. In a new cluster, first waits briefly for the members to
+    /// publish their URLs.
     pub(super) async fn await_labels(&self) -> bool {
         let Some(etcd) = self.node.membership().etcd_mode() else { return false };
         if etcd.is_upgrading() {

@@ -116,7 +116,7 @@ impl Etcd {
         let hashed = xxh3_64(cluster_id.as_bytes()).max(1);
         let ids = match self.node.membership().etcd_mode().map(|_| self.node.raft().label_of(node_id)) {
             Some(Some(label)) => (if label.cluster_id == 0 { hashed } else { label.cluster_id }, label.member_id),
-            // The label is still to come.
+            // Do not cache the IDs yet, because they can change when this node joins.
             Some(None) => return (hashed, node_id),
             None => (hashed, node_id),
         };

@@ -75,7 +75,7 @@ pub(in crate::rpc) enum Speaker {
     /// A caller on the peer port, or one that asked for the TLS name that only nodes use.
     Peer {
         identity: Identity,
-        /// Whether the certificate is a node's, except that it names none of the peer hosts.
+        /// Whether the certificate was rejected only because its host is not a known peer.
         is_unlisted: bool,
     },
     /// A plaintext client on a server that requires TLS. Its requests are untrusted, because they could be intercepted

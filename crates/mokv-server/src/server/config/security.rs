@@ -45,7 +45,7 @@ pub(super) struct Security {
     pub(super) standalone: bool,
     pub(super) auth: bool,
     pub(super) metrics_tls: bool,
-    /// Whether all clients are served without TLS only because etcd's client URLs use `http`.
+    /// True if plaintext access comes from `http` client URLs rather than from the `plain-clients` setting.
     is_plain_by_scheme: bool,
 }
 
@@ -54,7 +54,7 @@ impl Security {
         let has_peer_port = settings.get("etcd-flags").is_some();
         let (plain, plain_listen) = settings.required("plain-clients", |text| plain_clients(text, has_peer_port))?;
         let tls = tls(settings)?;
-        // With a port of their own for the nodes, clients without TLS cannot act as nodes, and may therefore log in.
+        // If Raft has a separate port, plaintext clients cannot impersonate a node, so they may log in.
         let is_plain_by_scheme = has_peer_port && tls.files.is_empty() && plain == PlainClients::None;
         let clients = clients(settings, if is_plain_by_scheme { PlainClients::All } else { plain })?;
         let peer_tls = peer_tls(settings, &tls)?;

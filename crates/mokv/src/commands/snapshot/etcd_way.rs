@@ -31,7 +31,8 @@ pub(super) struct EtcdWayArgs {
 }
 
 impl EtcdWayArgs {
-    /// Returns the member's name if `--name` is missing. With etcdutl's flags, the default is etcdutl's too.
+    /// Returns the default for `--name`: "default" if an `--initial-` flag is given, as in etcdutl, or else the host
+    /// name.
     pub(super) fn default_name(&self) -> String {
         if self.is_used() { "default".into() } else { host().hostname }
     }
@@ -82,7 +83,8 @@ pub(super) fn after_listed_restore(cluster: &InitialCluster, name: &str) -> Stri
     )
 }
 
-/// Returns the warning after a restore on only one of several `members`. `source` names the backup on a command line.
+/// Returns the warning for restoring only one of several `members`. `source` holds the arguments that select the
+/// backup.
 pub(super) fn warning_of_single_restore(members: &InitialCluster, source: &str, data_dir: &Path) -> String {
     let dir = data_dir.display();
     let command =

@@ -1,7 +1,7 @@
 //! Both sides of the `Announce` call.
 //!
-//! A node announces itself while it is not a member, while its label is outdated, and while it has no leader. The leader
-//! records only what the node says when it is called back at the member's peer URL.
+//! A node sends `Announce` if it has not joined yet, if its client URLs have changed, or if it has no leader. The
+//! leader verifies the request by calling the node back at its peer URL.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,7 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
             own.info.etcd.as_deref().is_some_and(|label| own.info.name != mode.name || has_other_clients(label))
         };
         let recipients = match (own, membership.raft.leader()) {
-            // Restored data may only go into the cluster that it was restored for.
+            // A restored node must not join an unrelated cluster, which would overwrite the restored data.
             _ if members.awaits_founders() && request.cluster_id.is_empty() => BTreeSet::new(),
             (Some(own), Leader::ThisNode) if is_outdated(own) && log.has_room() => {
                 let label = EtcdLabel { clients: Some(mode.options.clients.clone()), ..label_of(own) };
@@ -91,7 +91,7 @@ async fn announce(
     let refusal =
         refused.map(|(url, answer)| format!("the leader at {url} does not accept this node: {}", answer.refusal));
     let mut observations = mode.observations();
-    // A node without a cluster logs the refusal as the reason why it waits.
+    // Log the refusal only on a member. On other nodes, the bootstrap task logs it.
     if let Some(news) = refusal.as_ref().filter(|_| refusal != observations.refusal && !request.cluster_id.is_empty()) {
         tracing::warn!("{news}");
     }
@@ -101,7 +101,7 @@ async fn announce(
 }
 
 impl Membership {
-    /// Answers a node that has announced itself. Only a leader with room in its `log` decides about the node.
+    /// Handles an `Announce` request. Only the leader accepts or rejects the node, and only if its disk is not full.
     pub(crate) async fn answer_announcement(&self, node: &AnnounceRequest, log: &Log) -> AnnounceResponse {
         let cluster_id = self.data_dir.identity().cluster_id.unwrap_or_default();
         let mut answer = AnnounceResponse::default();
@@ -127,7 +127,7 @@ impl Membership {
         answer
     }
 
-    /// Makes the node `node_id` the member `member`, with the node's current name and client URLs.
+    /// Assigns the node `node_id` to `member`, and records the node's name and client URLs.
     async fn accept(&self, members: &Members, member: &Member, node_id: NodeId) -> Result<(), RequestError> {
         let urls = self.addresses.peer_urls_of(member.node_id).unwrap_or_else(|| member.info.peer_urls().to_vec());
         let (url, node) = self.find_node(node_id, &urls).await.map_err(RequestError::Refused)?;

@@ -18,12 +18,13 @@ use crate::raft::Member;
 /// A member counts as missing if it has not answered for this many heartbeat intervals.
 const MISSED_HEARTBEATS: u32 = 3;
 
-/// Claims the peer URLs of the members that this node has not heard from.
+/// Periodically sends a `Claim` request to each member that is not responding.
 pub(super) async fn run(membership: Membership, mode: EtcdMode) {
     loop {
         sleep(TICK).await;
         let members = membership.raft.membership();
-        // A follower leaves this to its leader, unless that may run an older release.
+        // Normally the leader sends the claims. During an upgrade, followers send them too, because an older leader
+        // does not.
         if !membership.raft.is_leader() && membership.has_leader(&members) && !mode.is_upgrading() {
             continue;
         }
@@ -49,17 +50,17 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode) {
 
 fn urls_to_claim(mode: &EtcdMode, member: &Member) -> Vec<String> {
     let Some(label) = &member.info.etcd else {
-        // Before the switch to the peer URLs, only the flags have them.
+        // During an upgrade, the membership has no peer URLs yet, so use those in `--initial-cluster`.
         return mode.options.initial_cluster.members().get(&member.info.name).cloned().unwrap_or_default();
     };
-    // An unstarted voter comes from the restore's --initial-cluster. The other members of a snapshot may still run in
-    // their old cluster, so they are dialled only if the flags list them.
+    // Members named in a snapshot may still be running in the old cluster. Contact them only if the operator has listed
+    // them in `--initial-cluster`.
     let is_listed = |url: &String| member.expected_name().is_some() && mode.listed_urls().any(|listed| listed == url);
     label.peer_urls.iter().filter(|url| member.has_started() || member.is_voter || is_listed(url)).cloned().collect()
 }
 
 impl Membership {
-    /// Notes that another cluster expects this node as a member. That stops only a single member that began empty.
+    /// Records a claim from another cluster. The claim is ignored if this node has other members or restored data.
     pub(crate) fn note_claim(&self, claim: ClaimRequest) {
         let Some(mode) = self.etcd.as_ref().filter(|mode| mode.name == claim.name) else { return };
         let identity = self.data_dir.identity();
@@ -73,8 +74,8 @@ impl Membership {
         }
     }
 
-    /// Notes that a node has called the client port, as release `17572ca` calls its members. The caller is not
-    /// verified, so this only keeps an empty node from forming a cluster.
+    /// Records a Raft call on the client port, which suggests that an older cluster has this node as a member. An empty
+    /// node then waits instead of forming a new cluster.
     pub(crate) fn note_call_on_client_port(&self) {
         if let Some(mode) = self.etcd.as_ref().filter(|_| self.caller.cluster_id.borrow().is_none()) {
             mode.observations().is_called_on_client_port = true;

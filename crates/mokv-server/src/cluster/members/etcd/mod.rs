@@ -1,8 +1,8 @@
 //! The membership of a cluster that runs under etcd's flags. Only an operator adds or removes a member.
 //!
-//! `member add` creates an *unstarted* member, which has a label but no node. When a node announces itself at that peer
-//! URL, it gets the label and joins Raft under its own node ID. A label is given away only once, so a node that has lost
-//! its disk cannot take its old place.
+//! `member add` creates an *unstarted* member. It has only a *label*, which holds its member ID and URLs. The first
+//! node that announces itself at that peer URL becomes the member. A node that loses its disk gets a new node ID, so it
+//! must be removed and added again.
 //!
 //! | file | job |
 //! |---|---|
@@ -61,7 +61,7 @@ pub(crate) fn start(membership: &Membership, log: &Log) {
     tasks.spawn(switch::run(membership.clone(), mode, log.clone()));
 }
 
-/// Keeps the addresses that this node dials equal to the members' peer URLs.
+/// Updates the address book whenever the members' peer URLs change.
 async fn follow_peer_urls(membership: Membership) {
     let mut changes = membership.raft.membership_changes();
     loop {
@@ -149,7 +149,7 @@ impl Membership {
                 Err(RequestError::Refused(_)) => return Err(rules::unhealthy()),
                 Err(error) => return Err(error),
             }
-            // An unstarted member gets another node ID if its node joins just now.
+            // Read the membership again. If the member's node has just joined, its node ID has changed.
             members = self.raft.membership();
             if members.members.iter().all(|member| member.member_id() != id) {
                 return Ok(());
@@ -166,7 +166,7 @@ impl Membership {
         }
     }
 
-    /// Waits until every voter has answered a new heartbeat, or counts as unreachable. Returns the time since the call.
+    /// Sends a heartbeat, and waits until every voter answers or times out. Returns the elapsed time.
     async fn await_voters(&self) -> Duration {
         let began = Instant::now();
         let have_answered = |members: Members| {
@@ -207,7 +207,7 @@ impl Membership {
         self.change_settled(decide).await.map(drop)
     }
 
-    /// Returns what the operator still has to do about the membership.
+    /// Returns warnings about membership problems that need an operator.
     pub(crate) fn etcd_warnings(&self) -> Vec<String> {
         let Some(mode) = &self.etcd else { return Vec::new() };
         let members = self.raft.membership();

@@ -1,4 +1,4 @@
-//! etcd's rules for membership changes, and the rule for which node may take a member's place.
+//! Validates membership changes as etcd does, and decides whether a node may join.
 //!
 //! The texts of the errors are etcd's, because tools such as kubeadm compare them.
 
@@ -16,7 +16,7 @@ use crate::raft::types::MemberInfo;
 use crate::raft::{Member, Members, MembersChange};
 use crate::types::error::RequestError;
 
-/// The rules that depend on the leader's flags, or on which members answer it.
+/// Validates the membership changes that depend on the leader's flags or on the health of the members.
 pub(super) struct Rules<'a> {
     pub(super) options: &'a EtcdOptions,
     /// A member counts as up if it has answered within this time.
@@ -26,7 +26,7 @@ pub(super) struct Rules<'a> {
 impl Rules<'_> {
     /// Refuses to add a member while a voter is down or has not started.
     pub(super) fn check_health_for_add(&self, members: &Members, change: &EtcdChange) -> Result<(), RequestError> {
-        // A single voter may always get a second one.
+        // Skip the health check if there is only one voter, as etcd does.
         if change.kind() == Kind::Add && voters(members).count() > 1 {
             self.check_started(voters(members).map(Member::has_started).chain([false]))?;
         }
@@ -34,7 +34,7 @@ impl Rules<'_> {
         if are_all_up || !self.options.is_strict { Ok(()) } else { Err(unhealthy()) }
     }
 
-    /// Adds an unstarted member. It replaces a member that a restore expects at the same URL.
+    /// Adds an unstarted member. If a restore has left a placeholder with the same URL, the new member replaces it.
     pub(super) fn add(&self, members: &Members, change: &EtcdChange) -> Result<Step, RequestError> {
         if find(members, change.member_id).is_ok() {
             return Ok(Step::Done);
@@ -115,7 +115,7 @@ pub(super) enum Verdict<'a> {
     Refused(String),
 }
 
-/// Decides about a node that has announced itself to the cluster `cluster_id`.
+/// Decides whether the announcing node may be a member of the cluster `cluster_id`.
 pub(super) fn judge<'a>(members: &'a Members, cluster_id: &str, node: &AnnounceRequest) -> Verdict<'a> {
     let (has_joined, urls) = (!node.cluster_id.is_empty(), node.peer_urls.join(","));
     if has_joined && node.cluster_id != cluster_id {
@@ -127,7 +127,7 @@ pub(super) fn judge<'a>(members: &'a Members, cluster_id: &str, node: &AnnounceR
     if let Some(member) = members.get(node.node_id) {
         return Verdict::Accepted(member);
     }
-    // A node can know its member ID already, if the entry that let it join was lost in an election.
+    // A node may have to join twice with the same member ID, because a leader change can discard the first log entry.
     let is_free = |place: &Member| !place.has_started() && [0, place.member_id()].contains(&node.member_id);
     let has_token = |place: &Member| node.token.as_ref().is_none_or(|token| *token == label_of(place).token);
     match at_urls(members, &node.peer_urls).next() {
@@ -159,7 +159,7 @@ pub(super) fn unhealthy() -> RequestError {
     RequestError::Unavailable { reason: "unhealthy cluster".into() }
 }
 
-/// Returns the members without those that only a restore expects. After a restore, etcd would not have them.
+/// Returns all members except the placeholders that a restore has created.
 fn added(members: &Members) -> impl Iterator<Item = &Member> {
     members.members.iter().filter(|member| member.expected_name().is_none())
 }

@@ -1,5 +1,5 @@
-//! Moves a cluster whose members have no labels to their peer URLs. Release `17572ca` has formed such a cluster, or it
-//! was restored on one member.
+//! Switches a cluster's Raft traffic to the peer URLs. This is needed after an upgrade from release `17572ca`, and
+//! after a restore on a single member.
 //!
 //! Every member first checks that it reaches all peer URLs. The leader then labels all members in one log entry. A member
 //! stops gossiping, and stops serving Raft on its client port, shortly after that entry is committed.
@@ -25,7 +25,7 @@ use crate::types::NodeId;
 use crate::types::units::HostPort;
 use crate::types::url::{Url, host_of};
 
-/// Time for which the client port still serves Raft after the switch, for members that get the entry late.
+/// How long the client port keeps serving Raft after the switch. This lets slow members learn of the switch.
 const GRACE: Duration = Duration::from_secs(3);
 
 /// A member that has answered at its peer URL.
@@ -101,9 +101,9 @@ async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Res
     Ok(Reached { node_id, name: answer.name, url, node })
 }
 
-/// Returns the change that labels all members. A running member keeps the ID that etcd's tools have seen so far.
+/// Builds the membership change that records every member's URLs. Running members keep their etcd member IDs.
 ///
-/// A restored member expects the members of its snapshot, and those in its `--initial-cluster`.
+/// After a restore, also adds placeholders for the members in the snapshot and in `--initial-cluster`.
 pub(super) fn plan(members: &Members, reached: Vec<Reached>, mode: &EtcdMode, is_restored: bool) -> MembersChange {
     let (initial_cluster, unstarted) =
         (&mode.options.initial_cluster, || members.members.iter().filter(|member| !member.has_started()));
@@ -139,8 +139,8 @@ fn take(labels: &mut Vec<EtcdLabel>, name: &str, urls: &[String]) -> Option<Etcd
     labels.extract_if(.., is_same).last()
 }
 
-/// Returns the label of an unstarted member. Release `17572ca` kept only the host of its peer URL, and listed it with
-/// the scheme and port of the answering member.
+/// Builds the label of an unstarted member. Release `17572ca` stored only the member's host, so the scheme and port are
+/// taken from this node's peer URL.
 fn label_of_unstarted(member: &Member, mode: &EtcdMode) -> Option<EtcdLabel> {
     if member.info.etcd.is_some() {
         return Some(label_of(member));
@@ -159,7 +159,8 @@ pub(super) fn is_unstarted_with_label(member: &Member) -> bool {
     !member.has_started() && member.info.etcd.is_some()
 }
 
-/// Removes the members that a restore expects, on a node without etcd's flags. Gossip finds the members there.
+/// Removes the placeholder members that a restore has created. A node without etcd's flags does not need them, because
+/// it finds members by gossip.
 pub(super) async fn drop_unstarted(membership: Membership, log: Log) {
     loop {
         let members = membership.raft.membership();

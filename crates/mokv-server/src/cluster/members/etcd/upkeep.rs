@@ -1,5 +1,5 @@
-//! The leader's part after `member add` and `member update`: it promotes a new voter once that has the data, and follows
-//! a member to its new peer URL.
+//! A background task on the leader. It promotes added members once they have caught up, and switches to a member's new
+//! peer URL after `member update`.
 
 use futures_util::future::join_all;
 use tokio::time::timeout;

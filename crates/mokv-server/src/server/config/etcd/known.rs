@@ -97,7 +97,7 @@ pub(super) fn is_off(text: &str) -> bool {
     ["", "0", "f", "false", "no"].contains(&text.to_ascii_lowercase().as_str())
 }
 
-/// Parses a switch that is on by default, where a typo would silently leave it on.
+/// Parses a boolean flag. Rejects unknown values, so that a typo is not treated as true.
 pub(super) fn parse_switch(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "t" | "true" | "yes" => Ok(true),

@@ -1,4 +1,4 @@
-//! The setting `etcd-flags`, which holds those of etcd's flags that mökv follows as they are.
+//! The setting `etcd-flags`, which holds the etcd flags that have no equivalent mökv setting.
 //!
 //! Its value is a list of words such as `--max-learners=2`. Spaces and `%` in a flag's value are percent-encoded.
 
@@ -18,7 +18,7 @@ use crate::types::url::Url;
 
 const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
-/// What etcd's flags say about a member's URLs and its cluster. Each list of URLs has at least one.
+/// A member's URLs and cluster options, taken from etcd's flags. The URL lists are never empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdMember {
     pub(in crate::server) initial_cluster: InitialCluster,

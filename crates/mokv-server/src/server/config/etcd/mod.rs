@@ -39,7 +39,7 @@ const GOSSIP_SETTINGS: [&str; 10] = [
 /// Returns the warnings for a node under etcd's flags.
 pub(super) fn warnings(config: &Config, layers: &[Layer]) -> Vec<String> {
     let Some(member) = &config.etcd else { return Vec::new() };
-    // The layer of etcd's flags has gossip settings too, for an upgrade.
+    // Warn only about gossip settings from the operator. The flag translation also sets some, to support upgrades.
     let of_operator = layers.iter().filter(|layer| layer.get("etcd-flags").is_none());
     let given = of_operator.flat_map(|layer| GOSSIP_SETTINGS.iter().filter_map(|name| layer.get(name)));
     let unused = given.map(|Value { place, .. }| {
@@ -167,7 +167,7 @@ impl Translation {
     /// Reads the URLs and the rules of the membership.
     fn member(&mut self, name: &str) -> Result<EtcdMember, ConfigError> {
         let listen_peer_urls = self.urls_or("listen-peer-urls", vec![local_url(2380)])?;
-        // Gossip runs here during an upgrade, and a Redis port uses the same host.
+        // Choose the bind address. It is used for the Redis port, and for gossip during an upgrade.
         let bound = listen_peer_urls.iter().find(|url| !url.is_loopback()).unwrap_or(&listen_peer_urls[0]);
         self.set("bind-addr", &bound.address, "listen-peer-urls");
         let (initial_cluster, peer_urls) = self.cluster(name, bound)?;
@@ -255,7 +255,7 @@ impl Translation {
                           --peer-trusted-ca-file";
             return Err(self.invalid("initial-cluster", reason));
         } else if has_peer_tls || (has_tls && others.is_empty() && !self.places.contains_key("listen-peer-urls")) {
-            // Open no unprotected port beside protected ones, unless the flags ask for it.
+            // The client ports are protected, so do not open an unprotected peer port by default.
             self.set("standalone", true, "initial-cluster");
         } else if !has_tls {
             for flag in ["cipher-suites", "tls-min-version"] {
