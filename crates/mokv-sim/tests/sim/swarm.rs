@@ -17,6 +17,9 @@ const SEEDS: u64 = 100;
 /// its own regression test.
 const ONCE_BROKEN: [u64; 4] = [216, 1612, 1695, 1967];
 
+/// Seeds in which a read fails with `REVISION_NOT_REACHED`. Only about one seed in 70 does that.
+const WITH_LAGGING_READ: [u64; 3] = [200_151, 200_211, 200_300];
+
 /// Events that must occur in at least one run. This guards against the simulator silently losing coverage.
 const EXPECTED: [&str; 42] = [
     "rpc.Get",
@@ -66,7 +69,7 @@ const EXPECTED: [&str; 42] = [
 #[test]
 fn random_seeds_violate_no_invariant() {
     note_panics();
-    let seeds: Vec<u64> = ONCE_BROKEN.into_iter().chain(FIRST..FIRST + SEEDS).collect();
+    let seeds: Vec<u64> = ONCE_BROKEN.into_iter().chain(WITH_LAGGING_READ).chain(FIRST..FIRST + SEEDS).collect();
     let (next, reports) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     thread::scope(|threads| {
         for _ in 0..thread::available_parallelism().map_or(1, NonZeroUsize::get) {
