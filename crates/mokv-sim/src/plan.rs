@@ -130,7 +130,7 @@ pub enum Discovery {
 }
 
 impl Discovery {
-    /// Returns whether the nodes gossip, so that the membership needs no operator.
+    /// Returns whether the nodes discover each other through gossip.
     pub fn has_gossip(self) -> bool {
         matches!(self, Self::Alone | Self::Expect)
     }

@@ -58,7 +58,7 @@ impl Addresses {
         self.known.locked().addresses = addresses;
     }
 
-    /// Makes the members' peer URLs their only addresses.
+    /// Stores the members' peer URLs. They take priority over addresses learned from gossip.
     pub(crate) fn use_peer_urls(&self, members: &Members) {
         let urls_of = |Member { node_id, info, .. }: &Member| {
             let others = info.peer_urls().iter().filter(|url| **url != info.rpc_addr);

@@ -40,7 +40,8 @@ pub(crate) struct Observations {
     pub(crate) refusal: Option<String>,
     /// Set if another cluster has reported that this node's peer URL belongs to one of its members.
     pub(crate) claim: Option<ClaimRequest>,
-    /// The last claim that this node ignored: when it arrived, and the peer URLs of the cluster that sent it.
+    /// The time and the sender's peer URLs of the last ignored [`ClaimRequest`]. Used to warn that a second cluster
+    /// exists.
     pub(crate) rival: Option<(Instant, String)>,
     /// Whether another node has called the client port while this node had no cluster.
     pub(crate) is_called_on_client_port: bool,
@@ -103,8 +104,8 @@ impl EtcdMode {
         others.flat_map(|(_, urls)| urls)
     }
 
-    /// Returns the peer URLs learned from other nodes. URLs from a claim are unverified, so they are included only if
-    /// this node has no data.
+    /// Returns the peer URLs learned from other nodes. If this node has no data, also includes the URLs from a
+    /// [`ClaimRequest`].
     pub(crate) fn contacts(&self, is_empty: bool) -> BTreeSet<String> {
         let observations = self.observations();
         let claimed = observations.claim.iter().filter(|_| is_empty).flat_map(|claim| &claim.peer_urls);

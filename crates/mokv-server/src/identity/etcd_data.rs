@@ -65,7 +65,7 @@ impl DataDir {
     }
 }
 
-/// Checks that no snapshot was restored just above or below `data_dir`, the directory of a node without data.
+/// Checks that no snapshot was restored into the parent or a subdirectory of `data_dir`.
 ///
 /// # Errors
 ///

@@ -129,17 +129,17 @@ pub enum IdentityError {
         etcd_data::HOW_TO_MOVE
     )]
     EtcdData(PathBuf),
-    /// A restore's list of members lacks the name of the member that is restored.
+    /// The member being restored is not listed in `--initial-cluster`.
     #[error("--initial-cluster has no member named {0}: set --name to this member's name")]
     NotListed(String),
-    /// The directory holds a node's data and etcd's.
+    /// The directory holds both mökv data and etcd data.
     #[error(
         "{0} holds both mökv's data and etcd's, and either may have the latest writes. To keep mökv's, move {0}/member \
          away. To keep etcd's, move everything else away. {how}",
         how = etcd_data::HOW_TO_MOVE
     )]
     BothKinds(PathBuf),
-    /// A new node's directory is just above or below a restored one.
+    /// The data directory is empty, but its parent or a subdirectory holds restored data.
     #[error(
         "a snapshot was restored into {restored}, but this node's data directory is {empty}, so it would start without \
          the keys. Start it with --data-dir {restored}, or move that directory away and restore into {empty}"

@@ -36,7 +36,7 @@ pub enum PlainClients {
     None,
     /// Those that connect from a loopback address.
     Loopback,
-    /// Those that connect to one of [`NodeOptions::plain_listen`], from any address.
+    /// Any client that connects to an address in [`NodeOptions::plain_listen`].
     Listed,
     /// All of them.
     All,
@@ -118,7 +118,8 @@ pub struct NodeOptions {
     pub needs_root_user: bool,
     /// What this node asks of its clients' connections.
     pub clients: ClientPolicy,
-    /// The only listen addresses that serve clients without TLS. If it is empty, [`PlainClients::Loopback`] applies to all.
+    /// The listen addresses that accept plaintext clients. If the list is empty, [`PlainClients::Loopback`] applies to
+    /// every listen address.
     pub plain_listen: Vec<SocketAddr>,
     /// Whether to export metrics under etcd's names, too.
     pub has_etcd_metrics: bool,

@@ -38,8 +38,8 @@ impl MemberInfo {
         Self { etcd: Some(Arc::new(label)), ..Self::new(name, peer_url) }
     }
 
-    /// Describes a member under etcd's flags whose node has not started. It has no address, so Raft never dials it.
-    /// Its member ID stands in for its node ID.
+    /// Creates the entry for a member that was added but has not started yet. The entry has no address, and uses the
+    /// member ID as a temporary node ID.
     pub(crate) fn unstarted(label: EtcdLabel) -> (NodeId, Self) {
         (label.member_id, Self { etcd: Some(Arc::new(label)), ..Self::default() })
     }

@@ -26,7 +26,8 @@ impl Founders {
         Self { fingerprint: labels[0].cluster_id, labels, is_restored: true }
     }
 
-    /// Returns a copy of `me` that is configured as an initial member, or `None` if this node is not one.
+    /// Looks up this node in the member list, and returns its name, peer URL and bootstrap mode. Returns `None` if it
+    /// is not listed.
     pub(super) fn place_of(&self, me: &LocalNode) -> Option<LocalNode> {
         let (own, mode) = match &self.labels[..] {
             [only] => (only, Mode::Alone),
@@ -40,13 +41,13 @@ impl Founders {
         })
     }
 
-    /// Replaces the first half of a random cluster ID by the fingerprint. The random half keeps the continuous backups
-    /// apart if the same snapshot is restored twice.
+    /// Builds a cluster ID that is half fingerprint and half random. The random half gives two clusters that are
+    /// restored from one snapshot different backup locations.
     pub(super) fn cluster_id(&self, random: &str) -> String {
         format!("{:016x}{}", self.fingerprint, &random[16..])
     }
 
-    /// Returns whether a node with the same fingerprint has proposed `cluster_id`.
+    /// Returns whether `cluster_id` starts with this node's fingerprint.
     pub(super) fn accepts(&self, cluster_id: &str) -> bool {
         cluster_id.starts_with(&format!("{:016x}", self.fingerprint))
     }

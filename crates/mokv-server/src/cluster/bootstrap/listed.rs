@@ -46,8 +46,7 @@ impl Bootstrap {
                     .into(),
             );
         }
-        // A peer URL on `localhost` cannot belong to a cluster on other machines, so there is no need to wait for a
-        // claim.
+        // Other machines cannot reach `localhost`, so do not wait for an existing cluster to contact this node.
         let is_local = host_of(&me.rpc_addr).is_some_and(|host| host == "localhost");
         let forms_at_once = me.mode == Mode::Alone && (is_local || founders.is_restored);
         let inner =

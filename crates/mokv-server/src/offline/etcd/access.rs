@@ -170,7 +170,7 @@ pub(crate) fn shows_root(rules: &Rules) -> bool {
     rules.mode() != Mode::Off || rules.users().values().any(|user| user.roles.contains(ROOT))
 }
 
-/// Describes the parts of the rules that etcd cannot hold.
+/// Adds a warning for each access rule that etcd does not support.
 pub(super) fn note_losses(rules: &Rules, notes: &mut Vec<String>) {
     let users = || rules.users().iter();
     let with_argon2 = users().filter(|(_, user)| user.password.as_deref().is_some_and(|hash| !is_bcrypt(hash)));

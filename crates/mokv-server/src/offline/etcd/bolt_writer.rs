@@ -1,4 +1,4 @@
-//! Writes a database file of bbolt from front to back. Holds only one node for each level of a tree.
+//! Writes a bbolt database file sequentially. Keeps only one B-tree node per level in memory.
 //!
 //! The file begins with the [`head`], and [`Nodes`] yields the rest. Each node follows its children, so the root comes
 //! last. The head points to the root, so a caller that cannot seek must go through the nodes twice.
@@ -12,10 +12,10 @@ use super::bolt::{BRANCH, ELEMENT_BYTES, LEAF, MAGIC, PAGE_HEADER_BYTES, checksu
 const FORMAT_VERSION: u32 = 2;
 const PAGE_BYTES: usize = 4096;
 
-/// Size at which a node is split. With nodes of one page, values of just over 2 KiB would leave half the file empty.
+/// Maximum size of a B-tree node before it is split. A node spans several pages, so that large values waste less space.
 const NODE_BYTES: usize = 4 * PAGE_BYTES;
 
-/// The kinds of pages in the head.
+/// bbolt's page type flags.
 const META: u16 = 4;
 const FREELIST: u16 = 16;
 
@@ -114,7 +114,7 @@ fn encode_node(id: u64, kind: u16, elements: &[Element]) -> Vec<u8> {
     page(id, kind, elements.len(), &[&table[..]].into_iter().chain(data).collect::<Vec<_>>())
 }
 
-/// A node that can still get more elements.
+/// A B-tree node that is still being filled.
 #[derive(Default)]
 struct OpenNode {
     elements: Vec<Element>,
@@ -140,7 +140,7 @@ impl<'a> Nodes<'a> {
         Self { buckets, headers: Vec::new(), levels: Vec::new(), encoded: VecDeque::new(), layout }
     }
 
-    /// Discards all nodes, and returns the layout of their file.
+    /// Computes the file's layout by encoding all nodes and discarding the output.
     pub(super) fn measure(mut self) -> Layout {
         self.by_ref().for_each(drop);
         self.layout

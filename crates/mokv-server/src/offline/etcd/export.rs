@@ -1,7 +1,7 @@
 //! Turns a checkpoint into the file that `etcdctl snapshot save` expects, piece by piece.
 //!
-//! The file looks like an etcd that was compacted at the checkpoint's revision. It names no version of etcd, so that
-//! every version starts on it.
+//! The file has no history before the checkpoint's revision. It omits the storage version, so that every etcd release
+//! accepts it.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -46,7 +46,7 @@ impl EtcdExport {
         self.layout.bytes()
     }
 
-    /// Describes what etcd cannot hold, and what the operator can do about it.
+    /// Returns warnings about data that etcd's format cannot represent.
     pub(crate) fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
         access::note_losses(self.access.rules(), &mut notes);
@@ -110,7 +110,7 @@ impl EtcdExport {
     }
 }
 
-/// Encodes a revision and the number of a change within it.
+/// Encodes a database key from a revision and etcd's sub-revision, which orders the changes of one transaction.
 fn change_key(revision: u64, number: u64) -> Vec<u8> {
     [revision, number].map(u64::to_be_bytes).join(&b'_')
 }

@@ -13,7 +13,7 @@ use crate::store::{Checkpoint, ClusterTime, PairsByRevision, Record};
 /// The longest TTL that etcd allows, in seconds. A longer one overflows there, and expires at once.
 const TTL_SECONDS_MAX: u64 = 9_000_000_000;
 
-/// The leases that replace TTLs get IDs above this one, far from the IDs that mökv assigns.
+/// The lowest ID for leases that are generated from key TTLs. It is far above the IDs that mökv assigns.
 pub(super) const TTL_IDS_START: u64 = 1 << 62;
 
 #[derive(Message)]

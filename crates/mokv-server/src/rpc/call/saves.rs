@@ -1,4 +1,4 @@
-//! The concurrency limit and the errors of snapshot downloads, for both mökv's and etcd's format.
+//! Limits the number of concurrent snapshot downloads, and converts their errors to gRPC statuses.
 
 use std::sync::Arc;
 

@@ -140,7 +140,8 @@ impl Cluster for Etcd {
             let kind = if is_learner { Kind::AddLearner } else { Kind::Add };
             self.change_member(kind, id, peer_ur_ls.clone(), deadline).await?;
             let member = Some(Member { id, peer_ur_ls, is_learner, ..Member::default() });
-            // etcdctl builds the new member's flags from this list, so it must be complete even if this node is behind.
+            // etcdctl prints `--initial-cluster` from this list. Include the new member even if this node has not
+            // applied the change yet.
             let members = self.members().into_iter().chain(member.clone()).sorted_by_key(|member| member.id);
             let members = members.dedup_by(|one, other| one.id == other.id).collect();
             return Ok(Response::new(MemberAddResponse { header: self.member_header(), member, members }));

@@ -25,7 +25,7 @@ pub(super) struct Past(Vec<Result<RangeResponse, Status>>);
 /// Each has only its comparisons, and comes with their result.
 pub(super) struct Guards(Vec<(Txn, bool)>);
 
-/// A read of an unavailable revision in a branch that was taken.
+/// A read in a transaction that failed because its revision is compacted or in the future.
 pub(super) struct FailedRead {
     pub(super) error: Status,
     /// The part of the transaction that comes before the read.

@@ -18,7 +18,7 @@ pub(super) async fn begin(etcd: &Etcd, gate: Gate) -> Result<Responses<SnapshotR
     let checkpoint = gate.checkpoint().await?;
     let (node, members) = (etcd.node.clone(), etcd.members().into_iter().map(member).collect());
     let now = node.cluster_clock().now();
-    // The thread holds the permit, because it keeps running if the client goes away.
+    // Move the permit into the thread, so that the work counts against the limit even after the client disconnects.
     let prepare = move || {
         let export = EtcdExport::prepare(checkpoint, members, now);
         export.notes().iter().for_each(|note| tracing::warn!("saving a snapshot in etcd's format: {note}"));

@@ -72,7 +72,7 @@ impl Drop for OpenConnection {
 pub(in crate::rpc) enum Speaker {
     /// A TLS client, identified by its certificate.
     Secure { identity: Identity, has_certificate: bool },
-    /// A caller on the peer port, or one that asked for the TLS name that only nodes use.
+    /// A caller that connected to the peer port, or requested the peer certificate through SNI.
     Peer {
         identity: Identity,
         /// Whether the certificate was rejected only because its host is not a known peer.

@@ -28,7 +28,7 @@ pub struct Tls {
     /// Whether plaintext connections are accepted in addition to TLS connections.
     takes_plain: bool,
     plain: Arc<AtomicUsize>,
-    /// Whether every caller gets the certificate for nodes, whatever name it asks for.
+    /// Whether to always present the peer certificate, regardless of SNI.
     is_for_peer_port: bool,
     /// Whether only a certificate's common name identifies a user, as in etcd.
     needs_common_name: bool,

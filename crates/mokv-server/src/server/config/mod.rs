@@ -126,7 +126,8 @@ pub struct Config {
     pub peer_tls: Option<PeerTlsConfig>,
     /// What the node asks of its clients' connections.
     pub clients: ClientPolicy,
-    /// The only listen addresses that serve clients without TLS. If it is empty, `clients` applies to all.
+    /// The listen addresses that accept plaintext clients. If the list is empty, `clients` applies to every listen
+    /// address.
     pub plain_listen: Vec<SocketAddr>,
     /// Whether the node refuses to have peers.
     pub standalone: bool,

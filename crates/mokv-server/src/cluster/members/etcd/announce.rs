@@ -1,4 +1,4 @@
-//! Both sides of the `Announce` call.
+//! Sends and handles `Announce` requests.
 //!
 //! A node sends `Announce` if it has not joined yet, if its client URLs have changed, or if it has no leader. The
 //! leader verifies the request by calling the node back at its peer URL.

@@ -1,4 +1,5 @@
-//! Both sides of the `Claim` call.
+//! Sends and handles `Claim` requests. A claim tells a node that its peer URL belongs to a member of an existing
+//! cluster.
 //!
 //! kubeadm's first member lists only itself in `--initial-cluster`. With an empty data directory, it would form a second
 //! cluster and serve an empty store. A cluster therefore keeps calling the peer URLs of its missing members, and
@@ -60,7 +61,8 @@ fn urls_to_claim(mode: &EtcdMode, member: &Member) -> Vec<String> {
 }
 
 impl Membership {
-    /// Records a claim from another cluster. The claim is ignored if this node has other members or restored data.
+    /// Records that another cluster lists this node as a member. If this node has other members or restored data, the
+    /// result is only a warning.
     pub(crate) fn note_claim(&self, claim: ClaimRequest) {
         let Some(mode) = self.etcd.as_ref().filter(|mode| mode.name == claim.name) else { return };
         let identity = self.data_dir.identity();

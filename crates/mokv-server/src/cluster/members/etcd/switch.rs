@@ -101,9 +101,9 @@ async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Res
     Ok(Reached { node_id, name: answer.name, url, node })
 }
 
-/// Builds the membership change that records every member's URLs. Running members keep their etcd member IDs.
+/// Builds the membership change that switches the cluster to its peer URLs.
 ///
-/// After a restore, also adds placeholders for the members in the snapshot and in `--initial-cluster`.
+/// After a restore, the change also adds a placeholder for each member that has yet to join.
 pub(super) fn plan(members: &Members, reached: Vec<Reached>, mode: &EtcdMode, is_restored: bool) -> MembersChange {
     let (initial_cluster, unstarted) =
         (&mode.options.initial_cluster, || members.members.iter().filter(|member| !member.has_started()));
