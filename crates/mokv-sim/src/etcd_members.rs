@@ -38,7 +38,7 @@ impl EtcdFlags {
         Self { listed: listed.into_iter().collect(), token: InitialCluster::DEFAULT_TOKEN, is_existing: false }
     }
 
-    /// Returns the flags that kubeadm gives to `host`, which list only the hosts up to it.
+    /// Returns kubeadm's flags for `host`. Its `--initial-cluster` lists the hosts from 0 to `host`.
     pub fn of_kubeadm(host: usize) -> Self {
         Self { is_existing: host > 0, ..Self::new(0..=host) }
     }

@@ -73,8 +73,8 @@ impl InitialCluster {
         self.members.iter().map(label).collect()
     }
 
-    /// Returns a hash of the members, the token and `data`, which describes the restored data. Only nodes with the
-    /// same fingerprint form a cluster together.
+    /// Hashes the members, the token and `data`. After a restore, `data` identifies the snapshot. Nodes form a cluster
+    /// only if their fingerprints are equal.
     pub(crate) fn fingerprint(&self, data: &str) -> u64 {
         hash(&SHA256, &format!("{self}\n{data}\n{}", self.token))
     }

@@ -1,4 +1,4 @@
-//! The initial members of a cluster under etcd's flags. Checks that they all have the same configuration and data.
+//! Checks that all members in `--initial-cluster` have the same configuration and data before they form a cluster.
 
 use mokv_proto::internal::EtcdLabel;
 

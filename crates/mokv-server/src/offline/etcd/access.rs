@@ -125,7 +125,7 @@ pub(super) fn write_users(rules: &Rules) -> Vec<Entry> {
     let users = rules.users().iter().map(|(name, user)| User {
         name: name.clone().into(),
         password: user.password.clone().unwrap_or_default().into(),
-        // Leave out `backup`, or the user would get the permissions of any later role with that name.
+        // Omit mökv's built-in role `backup`. In etcd, someone could create an unrelated role with that name.
         roles: user.roles.iter().filter(|role| *role != BACKUP).cloned().collect(),
         options: Some(UserAddOptions { no_password: user.password.is_none() }),
         may_back_up: user.rights.may_back_up,

@@ -51,7 +51,8 @@ impl TtlLeases {
         let base_id =
             ids.fold(TTL_IDS_START, |base, id| if id <= base + TTL_SECONDS_MAX { base.max(id) } else { base });
         let mut seconds = BTreeSet::new();
-        // Unlike `collect`, `extend` does not buffer the duplicates.
+        // Many keys share a TTL. `extend` inserts directly into the set, while `collect` would first build a large
+        // vector.
         seconds.extend(pairs.iter().filter_map(|pair| seconds_left(&pair.record, now)));
         Self { now, base_id, seconds }
     }

@@ -107,7 +107,7 @@ pub(super) fn update(members: &Members, change: &EtcdChange) -> Result<Step, Req
 /// The leader's decision about a node that has announced itself.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict<'a> {
-    /// The node is this member, or may become it.
+    /// The node may run as the given member.
     Accepted(&'a Member),
     /// The node was a member, and must stay out.
     Removed,
