@@ -85,7 +85,8 @@ async fn is_restored(disk: &dyn Disk, dir: &Path) -> bool {
     if let Ok(bytes) = disk::read(disk, &dir.join(FILE)).await {
         return file::decode(&bytes).is_ok_and(|identity| identity.origin.is_some());
     }
-    // The restore has not finished, or it ran as root and this node cannot read its files.
+    // The identity file is missing during a restore, and unreadable if the restore ran as root. Fall back to file
+    // names.
     let paths = entries(disk, dir).await;
     let has = |name| paths.contains(&dir.join(name));
     has(MEMBER) && (has(RESTORING) || has(FILE))

@@ -462,7 +462,8 @@ impl Config {
             !etcd.options(self).has_peer_certificate && etcd.peer_listeners(self).iter().any(|url| url.is_tls)
         };
         if self.etcd.as_ref().is_some_and(lacks_peer_tls) {
-            return Err(settings.invalid("etcd-flags", "an https peer URL needs the tls-peer- settings".into()));
+            let reason = "an https peer URL needs tls-peer-cert-file, tls-peer-key-file and tls-peer-ca-file";
+            return Err(settings.invalid("etcd-flags", reason.into()));
         }
         if settings.get("rpc-listen").is_none() && self.rpc_port == self.gossip_port {
             return Err(settings.invalid("rpc-port", format!("port {} is already used by bind-addr", self.rpc_port)));

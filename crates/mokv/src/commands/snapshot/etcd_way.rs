@@ -19,7 +19,7 @@ pub(super) struct EtcdWayArgs {
     /// Token of the new cluster, the same on every member [default: etcd-cluster]
     #[arg(long, value_name = "TOKEN")]
     initial_cluster_token: Option<String>,
-    /// This member's peer URLs. Without --initial-cluster, it is the only member [default: http://localhost:2380]
+    /// Peer URLs of the member that is being restored [default: http://localhost:2380]
     #[arg(long, value_name = "URL,...")]
     initial_advertise_peer_urls: Option<String>,
     /// Accepted for etcdutl's scripts. A restore always compacts the earlier revisions
