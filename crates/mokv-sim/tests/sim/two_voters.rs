@@ -112,3 +112,19 @@ fn one_voter_stays_if_the_last_two_leave_at_the_same_time() {
         }
     });
 }
+
+#[test]
+fn a_learner_that_has_just_died_is_not_promoted() {
+    each_seed(0..4, gossiping(3), |world| async move {
+        let cluster = &world.cluster;
+        three_voters(&world).await?;
+        let learner = cluster.add_host();
+        cluster.start(learner);
+        all_ready(&world).await?;
+        keeps_voters(&world, 3).await?;
+        let leader = leader(&world).await?;
+        cluster.kill(learner);
+        remove(&world, leader, (leader + 1) % 3).await?.map_err(|status| status.to_string())?;
+        keeps_voters(&world, 2).await
+    });
+}

@@ -172,6 +172,9 @@ pub(super) fn is_last(member: &Member, members: &[Member]) -> bool {
     members.iter().all(|other| other.node_id == member.node_id || other.name.is_empty())
 }
 
+/// A learner that has not answered the leader for this many milliseconds is not counted as a replacement voter.
+const SILENT_MS_MAX: u64 = 1000;
+
 /// Describes how removing `member` would affect the cluster's fault tolerance.
 fn consequence(member: &Member, members: &[Member]) -> String {
     if member.role() != Role::Voter {
@@ -191,6 +194,7 @@ fn consequence(member: &Member, members: &[Member]) -> String {
     // Autopilot keeps the number of voters odd, unless two remain. It changes only members that it knows from gossip.
     let can_promote = others
         .iter()
+        .filter(|other| other.last_heard_ms.is_none_or(|silent_ms| silent_ms < SILENT_MS_MAX))
         .any(|other| other.role() == Role::Learner && !other.never_votes && other.gossip() == PeerState::Alive);
     let can_demote = others
         .iter()

@@ -206,7 +206,15 @@ impl Reconciler {
         let change = match change.clone() {
             Change::FinishJoint { keep_removed } => MembersChange::Finish { keep_removed },
             Change::RemoveLearner(node_id) => MembersChange::RemoveLearner(node_id),
-            Change::Voters { promote, demote, remove } => change_of_voters(&promote, &demote, &remove),
+            Change::Voters { promote, demote, remove } => {
+                // A learner that has just failed still looks healthy, so wait for a fresh heartbeat response.
+                for node_id in &promote {
+                    if !raft.is_answering(*node_id).await {
+                        return Err(Failure::Overtaken("the learner to promote does not answer".into()));
+                    }
+                }
+                change_of_voters(&promote, &demote, &remove)
+            }
             Change::UpdateInfo(node_id, info) => {
                 if node_id != self.membership.node_id() {
                     self.identify(node_id, &info).await?;
