@@ -51,6 +51,13 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
         sleep(GRACE).await;
         mode.finish_upgrade();
         tracing::info!("members now talk over their peer URLs, and gossip has stopped");
+        for learner in raft.membership().members.iter().filter(|member| member.is_etcd_learner()) {
+            tracing::warn!(
+                "member {0:x} is a learner, and is no longer promoted automatically. If it should vote, run \
+                 `etcdctl member promote {0:x}` once it is up",
+                learner.member_id()
+            );
+        }
     }
 }
 
