@@ -46,15 +46,18 @@ impl EtcdMember {
             && !self.listen_client_urls.iter().any(|url| url.is_tls)
     }
 
-    /// Returns the peer URLs to listen on, with the scheme that applies.
+    /// Returns `urls`, changed to `https` if mökv's own settings have turned on TLS.
+    fn effective_urls(&self, urls: &[Url], config: &Config) -> Vec<Url> {
+        urls.iter().map(|url| Url { is_tls: url.is_tls || self.is_tls_overridden(config), ..url.clone() }).collect()
+    }
+
+    /// Returns the peer URLs to listen on. A standalone node has none.
     pub(in crate::server) fn peer_listeners(&self, config: &Config) -> Vec<Url> {
-        let applied = |url: &Url| Url { is_tls: url.is_tls || self.is_tls_overridden(config), ..url.clone() };
-        self.listen_peer_urls.iter().filter(|_| !config.standalone).map(applied).collect()
+        if config.standalone { Vec::new() } else { self.effective_urls(&self.listen_peer_urls, config) }
     }
 
     pub(in crate::server) fn options(&self, config: &Config) -> EtcdOptions {
-        let applied = |url: &Url| Url { is_tls: url.is_tls || self.is_tls_overridden(config), ..url.clone() };
-        let urls = Url::sorted(&self.client_urls.iter().map(applied).collect_vec());
+        let urls = Url::sorted(&self.effective_urls(&self.client_urls, config));
         EtcdOptions {
             initial_cluster: self.initial_cluster.clone(),
             peer_urls: Url::sorted(&self.peer_urls),
