@@ -4,17 +4,22 @@ use crate::cli::names::members;
 use crate::cli::{free_ports, run, wait_until};
 use crate::support::server::Server;
 
+/// Returns a function that starts one of three nodes, in the pod with the given UID. A node keeps its data directory.
+fn pod_starter() -> impl Fn(u16, &str) -> Server {
+    let dir = tempfile::tempdir().expect("directory");
+    let port = free_ports(9);
+    move |node, pod| {
+        let name = format!("n{node}");
+        let join = format!("127.0.0.1:{port}");
+        let more = ["--bootstrap-expect", "3", "--retry-join", &join, "--rejoin-after-leave"];
+        Server::start_named(Some(&name), port + 3 * node, &dir.path().join(&name), &more, &[("MOKV_POD_UID", pod)])
+    }
+}
+
 /// Simulates Kubernetes, which restarts the container even after the node has left the cluster.
 #[test]
 fn a_node_that_has_left_joins_again_when_it_is_added_or_its_pod_is_replaced() {
-    let dir = tempfile::tempdir().expect("directory");
-    let port = free_ports(9);
-    let join = format!("127.0.0.1:{port}");
-    let more = ["--bootstrap-expect", "3", "--retry-join", &join, "--rejoin-after-leave"];
-    let start = |node: u16, pod: &str| {
-        let name = format!("n{node}");
-        Server::start_named(Some(&name), port + 3 * node, &dir.path().join(&name), &more, &[("MOKV_POD_UID", pod)])
-    };
+    let start = pod_starter();
     let (first, second, mut third) = (start(0, "a"), start(1, "b"), start(2, "c"));
     let names = || members(&first).into_iter().map(|(name, _)| name).collect::<Vec<_>>();
     let are_three_voters = || members(&first).iter().filter(|(_, is_voter)| *is_voter).count() == 3;
@@ -43,14 +48,7 @@ fn a_node_that_has_left_joins_again_when_it_is_added_or_its_pod_is_replaced() {
 /// Follows the chart's pods, which leave before they stop and find their old volumes when they return.
 #[test]
 fn three_nodes_shrink_to_two_voters_and_to_one_and_grow_again() {
-    let dir = tempfile::tempdir().expect("directory");
-    let port = free_ports(9);
-    let join = format!("127.0.0.1:{port}");
-    let more = ["--bootstrap-expect", "3", "--retry-join", &join, "--rejoin-after-leave"];
-    let start = |node: u16, pod: &str| {
-        let name = format!("n{node}");
-        Server::start_named(Some(&name), port + 3 * node, &dir.path().join(&name), &more, &[("MOKV_POD_UID", pod)])
-    };
+    let start = pod_starter();
     let (first, second, third) = (start(0, "a"), start(1, "b"), start(2, "c"));
     let voters = || members(&first).iter().filter(|(_, is_voter)| *is_voter).count();
     wait_until("three voters", || voters() == 3);
