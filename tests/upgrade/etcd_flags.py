@@ -4,7 +4,7 @@
 No call may fail while a majority is up. If the earlier release gossips, the members must switch to their peer URLs once
 all of them are upgraded, and no sooner.
 
-usage: tests/upgrade/etcd_flags.py OLD NEW [plain|kubeadm|learner|encrypted]...
+usage: tests/upgrade/etcd_flags.py OLD NEW [plain|kubeadm|learner|encrypted|added]...
 """
 
 import base64
@@ -18,7 +18,7 @@ from etcd_load import Load
 from harness import Command, Workspace
 from namespaces import namespace_workspace, run_in_namespaces
 
-CLUSTERS = ("plain", "kubeadm", "learner", "encrypted")
+CLUSTERS = ("plain", "kubeadm", "learner", "encrypted", "added")
 SWITCHED = "members now talk over their peer URLs"
 
 
@@ -87,7 +87,7 @@ class Upgrade:
     def start_old_cluster(self) -> None:
         first = self.members[0]
         for index, member in enumerate(self.members):
-            if self.kind in ("plain", "encrypted"):
+            if self.kind in ("plain", "encrypted", "added"):
                 member.initial_members = self.members
                 member.start(self.old)
                 continue
@@ -169,9 +169,39 @@ class Upgrade:
         assert not has_udp_sockets(), "the added member has a UDP socket"
 
 
+class UpgradeWithAdditions(Upgrade):
+    """An upgrade during which members are added. They start after the switch."""
+
+    def upgrade_one_at_a_time(self) -> None:
+        if not has_udp_sockets():
+            super().upgrade_one_at_a_time()
+            return
+        first, second, last = self.members
+        voter, learner, added_by_old = added = [Member(first.work, number, None) for number in (5, 6, 7)]
+        self.restart(first, self.new)
+        ids = {
+            voter: first.add(voter, self.members)["ID"],
+            learner: first.add(learner, self.members, "--learner")["ID"],
+            added_by_old: last.add(added_by_old, self.members, "--learner")["ID"],
+        }
+        # The first member restarts too, and must remember the learner.
+        for member in (first, second, last):
+            self.restart(member, self.new)
+        until(f"every member to log '{SWITCHED}'", lambda: all(map(has_switched, self.members)))
+        for member in added:
+            member.start(self.new)
+            member.wait_until_serving()
+            self.expected[member.name] = ids[member], member is learner
+        self.check("after the added members started")
+        first.promote(added_by_old)
+        self.members += added
+        self.voters += [voter, added_by_old]
+
+
 def play(output: Path, old: str, new: str) -> None:
     with namespace_workspace(output) as work:
-        upgrade = Upgrade(work, output.name, old, new)
+        steps = UpgradeWithAdditions if output.name == "added" else Upgrade
+        upgrade = steps(work, output.name, old, new)
         for step in (
             upgrade.start_old_cluster,
             upgrade.upgrade_one_at_a_time,

@@ -21,10 +21,12 @@
 //!   that other members have joined since.
 //! - `left-pod = UID` is the pod in which the previous node left its cluster.
 //! - `promise-ms = 25` is the longest promise for a read lease that this node has ever been set up to make.
+//! - `added-learner = ID ADDRESS` is a member that was added through this node with `--learner`, during an upgrade.
 //! - `crc32` covers all preceding lines.
 //!
 //! See [`promise`](super::promise) for the fields used while a new cluster is forming.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
@@ -70,6 +72,9 @@ pub struct Identity {
     /// The longest promise for a read lease that this node may have made. After a restart, it waits that long before it
     /// acknowledges entries.
     pub longest_promise: Duration,
+    /// IDs of the learners that were added through this node during an upgrade under etcd's flags, by address. An ID is
+    /// 0 until the leader has answered.
+    pub added_learners: BTreeMap<String, NodeId>,
 }
 
 impl Identity {
@@ -88,6 +93,7 @@ impl Identity {
             origin,
             left_pod,
             longest_promise,
+            added_learners: BTreeMap::new(),
         }
     }
 }
@@ -121,6 +127,9 @@ pub(super) fn encode(identity: &Identity) -> String {
     }
     if !identity.longest_promise.is_zero() {
         text.push_str(&format!("promise-ms = {}\n", identity.longest_promise.as_micros().div_ceil(1000)));
+    }
+    for (rpc_addr, node_id) in &identity.added_learners {
+        text.push_str(&format!("added-learner = {node_id} {rpc_addr}\n"));
     }
     let crc = crc32fast::hash(text.as_bytes());
     // Writing to a `String` cannot fail.
@@ -186,9 +195,17 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Identity, DecodeError> {
             .map_or(Some(0), |millis| millis.parse().ok())
             .map(Duration::from_millis)
             .ok_or_else(|| damaged("the length of the promise is invalid"))?,
+        added_learners: fields("added-learner")
+            .map(decode_learner)
+            .collect::<Option<_>>()
+            .ok_or_else(|| damaged("an added learner is invalid"))?,
     })
 }
 
+fn decode_learner(text: &str) -> Option<(String, NodeId)> {
+    let (node_id, rpc_addr) = text.split_once(' ')?;
+    Some((rpc_addr.to_owned(), node_id.parse().ok()?))
+}
 #[cfg(test)]
 mod tests {
     use super::super::promise::{InitialMember, Proposal};
@@ -216,6 +233,7 @@ mod tests {
         let incarnations = IncarnationHistory::default().next(11).next(u64::MAX);
         let identity = Identity {
             longest_promise: Duration::from_millis(25),
+            added_learners: BTreeMap::from([("[fd00::9]:2379".into(), 9), ("m4:2379".into(), 0)]),
             node_id: 7,
             cluster_id: Some("c".into()),
             name: "a = b".into(),

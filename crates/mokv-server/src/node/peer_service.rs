@@ -17,7 +17,6 @@ use mokv_proto::internal::{
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::members::leave::LastMember;
 use crate::node::{Node, forward};
 use crate::peer::{Answer, AnswerStream, MessageStream, Peer, Question, admin_status};
@@ -216,6 +215,7 @@ impl PeerService {
     fn identify(&self) -> IdentifyResponse {
         let identity = self.node.data_dir().identity();
         let (memory_used, memory_quota) = self.node.over_quota().unwrap_or_default();
+        let etcd = self.node.membership().etcd_mode().map(|mode| mode.describe(&identity));
         IdentifyResponse {
             node_id: identity.node_id,
             name: self.node.options().name.clone(),
@@ -231,7 +231,7 @@ impl PeerService {
             stopping: self.node.is_stopping(),
             never_votes: self.node.options().never_votes,
             restores: Some(self.node.options().begins_with_backup),
-            etcd: self.node.membership().etcd_mode().map(EtcdMode::describe),
+            etcd,
         }
     }
 

@@ -161,7 +161,7 @@ impl Cluster for Etcd {
             Err(RequestError::Unavailable { .. }) if is_taken(membership.members_and_expected()) => return Err(taken()),
             Err(RequestError::Unavailable { .. }) => {
                 address_of(url).ok_or_else(invalid_urls)?;
-                membership.expect_member(address, deadline).await
+                membership.expect_with_role(address, is_learner, deadline).await
             }
             added => added,
         };

@@ -11,7 +11,9 @@
 //! | `claim.rs` | keeps an empty node from forming its own cluster in a member's place |
 //! | `upkeep.rs` | completes `member add` and `member update` on the leader |
 //! | `switch.rs` | moves an upgraded or restored cluster to its peer URLs |
+//! | `added_early.rs` | handles members that are added before that switch, but start after it |
 
+mod added_early;
 mod announce;
 mod claim;
 mod rules;

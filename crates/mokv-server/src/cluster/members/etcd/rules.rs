@@ -60,7 +60,10 @@ impl Rules<'_> {
     /// Returns the member with this ID, if it may be promoted.
     pub(super) fn promote<'m>(&self, members: &'m Members, member_id: u64) -> Result<&'m Member, RequestError> {
         let member = find(members, member_id)?;
-        if !member.is_etcd_learner() {
+        // Release `17572ca` may have dropped the `--learner` flag. The operator's `member promote` must still succeed.
+        let label = label_of(member);
+        let is_role_unknown = label.added_before_switch && !label.added_as_learner;
+        if !member.is_etcd_learner() && !is_role_unknown {
             return Err(refused("can only promote a learner member"));
         }
         if !member.has_caught_up() || !member.was_heard_within(self.heard_within) {

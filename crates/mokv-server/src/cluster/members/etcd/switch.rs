@@ -12,7 +12,7 @@ use mokv_proto::internal::{EtcdLabel, EtcdNode, IdentifyRequest};
 use tokio::time::{sleep, timeout};
 
 use super::rules::label_of;
-use super::{CHANGE_TIMEOUT, next_round};
+use super::{CHANGE_TIMEOUT, added_early, next_round};
 use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::members::IDENTIFY_TIMEOUT;
 use crate::cluster::members::membership::Membership;
@@ -22,9 +22,6 @@ use crate::raft::types::MemberInfo;
 use crate::raft::{Member, Members, MembersChange, MembersState};
 use crate::store::features::PEER_URLS;
 use crate::types::NodeId;
-use crate::types::units::HostPort;
-use crate::types::url::{Url, host_of};
-
 /// How long the client port keeps serving Raft after the switch. This lets slow members learn of the switch.
 const GRACE: Duration = Duration::from_secs(3);
 
@@ -59,6 +56,8 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
             );
         }
     }
+    // The log now has each member's role. If this cleanup fails, the next start repeats it.
+    drop(membership.data_dir.amend(|identity| identity.added_learners.clear()).await);
 }
 
 async fn try_switch(membership: &Membership, mode: &EtcdMode, members: &Members, log: &Log) {
@@ -95,7 +94,12 @@ async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Res
     }
     if node_id == membership.node_id() {
         let url = mode.options.peer_urls.first().cloned().unwrap_or_default();
-        return Ok(Reached { node_id, name: mode.name.clone(), url, node: mode.describe() });
+        return Ok(Reached {
+            node_id,
+            name: mode.name.clone(),
+            url,
+            node: mode.describe(&membership.data_dir.identity()),
+        });
     }
     let peer = membership.peer(&Target { node_id: Some(node_id), rpc_addr: member.info.rpc_addr.clone() });
     let answer = timeout(IDENTIFY_TIMEOUT, peer.identify(IdentifyRequest {})).await.ok().and_then(Result::ok);
@@ -114,7 +118,12 @@ async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Res
 pub(super) fn plan(members: &Members, reached: Vec<Reached>, mode: &EtcdMode, is_restored: bool) -> MembersChange {
     let (initial_cluster, unstarted) =
         (&mode.options.initial_cluster, || members.members.iter().filter(|member| !member.has_started()));
-    let mut expected: Vec<EtcdLabel> = unstarted().filter_map(|member| label_of_unstarted(member, mode)).collect();
+    let learners: Vec<_> = reached.iter().flat_map(|member| member.node.added_learners.clone()).collect();
+    let label = |member: &Member| match member.info.etcd {
+        Some(_) => Some(label_of(member)),
+        None => added_early::label(member, mode, &learners),
+    };
+    let mut expected: Vec<EtcdLabel> = unstarted().filter_map(label).collect();
     for listed in initial_cluster.labels().into_iter().filter(|listed| is_restored && !listed.expected_name.is_empty())
     {
         let known = take(&mut expected, &listed.expected_name, &listed.peer_urls).unwrap_or_else(|| listed.clone());
@@ -144,22 +153,6 @@ fn take(labels: &mut Vec<EtcdLabel>, name: &str, urls: &[String]) -> Option<Etcd
     let is_same =
         |label: &mut EtcdLabel| label.expected_name == name || label.peer_urls.iter().any(|url| urls.contains(url));
     labels.extract_if(.., is_same).last()
-}
-
-/// Builds the label of an unstarted member. Release `17572ca` stored only the member's host, so the scheme and port are
-/// taken from this node's peer URL.
-fn label_of_unstarted(member: &Member, mode: &EtcdMode) -> Option<EtcdLabel> {
-    if member.info.etcd.is_some() {
-        return Some(label_of(member));
-    }
-    let own: Url = mode.options.peer_urls.first()?.parse().ok()?;
-    let url = Url { address: HostPort { host: host_of(&member.info.rpc_addr)?, port: own.address.port }, ..own };
-    Some(EtcdLabel {
-        member_id: member.node_id,
-        peer_urls: vec![url.to_string()],
-        added_as_learner: true,
-        ..EtcdLabel::default()
-    })
 }
 
 pub(super) fn is_unstarted_with_label(member: &Member) -> bool {

@@ -1,11 +1,13 @@
 use std::time::Duration;
 
 use mokv_proto::internal::etcd_change::Kind;
-use mokv_proto::internal::{AnnounceRequest, ClientAddresses, EtcdChange, EtcdLabel};
+use mokv_proto::internal::{AddedLearner, AnnounceRequest, ClientAddresses, EtcdChange, EtcdLabel};
 
+use super::added_early;
 use super::rules::{Rules, Verdict, judge};
 use super::switch::{Reached, plan};
 use crate::cluster::etcd_mode::{EtcdMode, EtcdOptions};
+use crate::identity::Identity;
 use crate::raft::types::MemberInfo;
 use crate::raft::{Member, Members, MembersChange, MembersState};
 use crate::types::initial_cluster::InitialCluster;
@@ -102,9 +104,27 @@ fn a_restored_member_expects_those_of_its_snapshot_and_of_its_flags() {
     restored.members[3].info = MemberInfo::new("m1".into(), String::new());
     let mode =
         EtcdMode::new(options("m1=http://m1:2380,m2=http://moved:2380,m5=http://m5:2380"), "m1".into(), false, false);
-    let own = Reached { node_id: 104, name: "m1".into(), url: url(1), node: mode.describe() };
+    let own =
+        Reached { node_id: 104, name: "m1".into(), url: url(1), node: mode.describe(&Identity::new(104, "m1".into())) };
     let MembersChange::Replace { set, .. } = plan(&restored, vec![own], &mode, true) else { panic!("one entry") };
     let listed: Vec<_> = set.values().map(|info| (info.peer_urls().concat(), info.rpc_addr.is_empty())).collect();
     assert_eq!(listed, [("http://moved:2380".into(), true), (url(3), true), (url(1), false), (url(5), true)]);
     assert_eq!(set[&104].etcd.as_ref().map(|label| label.member_id), Some(1), "the ID that it had in etcd");
+}
+
+#[test]
+fn a_member_added_before_the_switch_is_a_learner_only_if_a_record_matches() {
+    let mode = EtcdMode::new(options(""), "m1".into(), false, true);
+    let mut member = members("v").members.remove(0);
+    (member.node_id, member.info) = (4, MemberInfo::new(String::new(), "m4:2379".into()));
+    for (rpc_addr, node_id, is_learner, case) in [
+        ("m4:2379", 4, true, "the leader has answered"),
+        ("m4:2379", 0, true, "the answer was lost"),
+        ("m5:2379", 4, true, "the member has moved"),
+        ("m4:2379", 5, false, "an earlier member had this address"),
+        ("m5:2379", 0, false, "the answer for another member was lost"),
+    ] {
+        let label = added_early::label(&member, &mode, &[AddedLearner { rpc_addr: rpc_addr.into(), node_id }]);
+        assert_eq!(label.expect("a label").added_as_learner, is_learner, "{case}");
+    }
 }

@@ -1,0 +1,66 @@
+//! Handles members that are added before a cluster switches to its peer URLs, but start after the switch.
+//!
+//! The log of release `17572ca` stores only the address of such a member, and not the `--learner` flag. So the node that
+//! receives the request stores the flag in its identity file, and reports it to the leader for the switch. A member
+//! without such a record becomes a voter, because release `17572ca` promoted new members automatically.
+
+use mokv_proto::cluster;
+use mokv_proto::internal::{AddedLearner, EtcdLabel};
+use tokio::time::Instant;
+
+use crate::cluster::etcd_mode::EtcdMode;
+use crate::cluster::members::membership::Membership;
+use crate::raft::Member;
+use crate::types::NodeId;
+use crate::types::error::RequestError;
+use crate::types::units::HostPort;
+use crate::types::url::{Url, host_of};
+
+impl Membership {
+    /// Like [`Membership::expect_member`], but under etcd's flags also records whether the member is a learner.
+    pub(crate) async fn expect_with_role(
+        &self,
+        rpc_addr: String,
+        is_learner: bool,
+        deadline: Instant,
+    ) -> Result<cluster::Member, RequestError> {
+        let needs_record = is_learner && self.etcd.is_some();
+        // Write the record first, because the cluster may switch before the leader's answer arrives.
+        self.record_learner(&rpc_addr, needs_record.then_some(0)).await?;
+        let member = self.expect_member(rpc_addr.clone(), deadline).await?;
+        // Add the ID, so that the record does not match a later member at this address. Ignore a failed write, because
+        // the first record still matches.
+        drop(self.record_learner(&rpc_addr, needs_record.then_some(member.node_id)).await);
+        Ok(member)
+    }
+
+    /// Stores the ID of the learner at `rpc_addr`, or deletes the record if `node_id` is `None`.
+    async fn record_learner(&self, rpc_addr: &str, node_id: Option<NodeId>) -> Result<(), RequestError> {
+        let written = self.data_dir.amend(|identity| match node_id {
+            Some(node_id) => identity.added_learners.insert(rpc_addr.to_owned(), node_id),
+            None => identity.added_learners.remove(rpc_addr),
+        });
+        written.await.map(drop).map_err(|error| RequestError::Unavailable {
+            reason: format!(
+                "the member was not added, because this node cannot write to its disk ({error}): try another node"
+            ),
+        })
+    }
+}
+
+/// Builds the label of an unstarted member. The scheme and port of its peer URL are copied from this node's peer URL.
+pub(super) fn label(member: &Member, mode: &EtcdMode, learners: &[AddedLearner]) -> Option<EtcdLabel> {
+    let own: Url = mode.options.peer_urls.first()?.parse().ok()?;
+    let url = Url { address: HostPort { host: host_of(&member.info.rpc_addr)?, port: own.address.port }, ..own };
+    let is_this_member = |learner: &AddedLearner| match learner.node_id {
+        0 => learner.rpc_addr == member.info.rpc_addr,
+        node_id => node_id == member.node_id,
+    };
+    Some(EtcdLabel {
+        member_id: member.node_id,
+        peer_urls: vec![url.to_string()],
+        added_as_learner: learners.iter().any(is_this_member),
+        added_before_switch: true,
+        ..EtcdLabel::default()
+    })
+}
