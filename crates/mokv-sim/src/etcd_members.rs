@@ -21,6 +21,8 @@ use tonic::Status;
 use crate::cluster::{Cluster, with_timeout};
 use crate::{backup, seed};
 
+const PEER_PORT: u16 = 2380;
+
 /// etcd's flags for one node.
 #[derive(Debug, Clone)]
 pub struct EtcdFlags {
@@ -52,6 +54,7 @@ impl EtcdFlags {
     pub(crate) fn apply(&self, host: usize, options: &mut NodeOptions) {
         let address = options.rpc_addr.clone();
         options.mode = if self.is_existing { Mode::Join } else { Mode::Expect(self.listed.len()) };
+        options.etcd_peer_port = Some(PEER_PORT);
         options.etcd = Some(EtcdOptions {
             initial_cluster: self.initial_cluster(),
             peer_urls: vec![peer_url(host)],
@@ -70,7 +73,7 @@ impl EtcdFlags {
 
 /// Returns the peer URL of `host`.
 pub fn peer_url(host: usize) -> String {
-    format!("http://host-{host}:2380")
+    format!("http://host-{host}:{PEER_PORT}")
 }
 
 impl Cluster {
