@@ -178,6 +178,7 @@ class UpgradeWithAdditions(Upgrade):
             return
         first, second, last = self.members
         voter, learner, added_by_old = added = [Member(first.work, number, None) for number in (5, 6, 7)]
+        voter.peer_port += 10
         self.restart(first, self.new)
         ids = {
             voter: first.add(voter, self.members)["ID"],
@@ -193,6 +194,7 @@ class UpgradeWithAdditions(Upgrade):
             member.wait_until_serving()
             self.expected[member.name] = ids[member], member is learner
         self.check("after the added members started")
+        assert first.id_of(voter) == f"{ids[voter]:x}", "the voter is listed with its own peer port"
         first.promote(added_by_old)
         self.members += added
         self.voters += [voter, added_by_old]

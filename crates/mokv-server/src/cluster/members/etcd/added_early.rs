@@ -4,10 +4,13 @@
 //! receives the request stores the flag in its identity file, and reports it to the leader for the switch. A member
 //! without such a record becomes a voter, because release `17572ca` promoted new members automatically.
 
+//!
+//! The old log also lacks the member's peer port, so the member may start on any port of its host.
 use mokv_proto::cluster;
 use mokv_proto::internal::{AddedLearner, EtcdLabel};
 use tokio::time::Instant;
 
+use super::rules::label_of;
 use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::members::membership::Membership;
 use crate::raft::Member;
@@ -63,4 +66,15 @@ pub(super) fn label(member: &Member, mode: &EtcdMode, learners: &[AddedLearner])
         added_before_switch: true,
         ..EtcdLabel::default()
     })
+}
+
+/// Filters `urls` down to the URLs with the same scheme and host as `member`. The result is empty if the member's peer
+/// port is already known.
+pub(super) fn urls_on_same_host(member: &Member, urls: &[String]) -> Vec<String> {
+    if member.has_started() || !label_of(member).added_before_switch {
+        return Vec::new();
+    }
+    let without_port = |url: &String| url.parse().ok().map(|url: Url| (url.is_tls, url.address.host));
+    let hosts: Vec<_> = member.info.peer_urls().iter().filter_map(without_port).collect();
+    urls.iter().filter(|url| without_port(url).is_some_and(|host| hosts.contains(&host))).cloned().collect()
 }

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use mokv_proto::internal::{AnnounceRequest, AnnounceResponse, EtcdLabel};
 use tokio::time::timeout;
 
+use super::added_early::urls_on_same_host;
 use super::rules::{Verdict, judge, label_of};
 use super::{CHANGE_TIMEOUT, next_round};
 use crate::cluster::etcd_mode::EtcdMode;
@@ -17,7 +18,6 @@ use crate::peer::{PeerNetwork, Target};
 use crate::raft::log::Log;
 use crate::raft::types::MemberInfo;
 use crate::raft::{Leader, Member, Members, MembersChange};
-use crate::types::NodeId;
 use crate::types::error::RequestError;
 
 /// Announces this node whenever that is needed. Returns once the node learns that it was removed.
@@ -119,7 +119,7 @@ impl Membership {
             Verdict::Removed => answer.removed = true,
             Verdict::Refused(reason) => answer.refusal = reason,
             Verdict::Accepted(member) => {
-                if let Err(RequestError::Refused(reason)) = self.accept(&members, member, node.node_id).await {
+                if let Err(RequestError::Refused(reason)) = self.accept(&members, member, node).await {
                     answer.refusal = reason;
                 }
             }
@@ -127,15 +127,24 @@ impl Membership {
         answer
     }
 
-    /// Assigns the node `node_id` to `member`, and records the node's name and client URLs.
-    async fn accept(&self, members: &Members, member: &Member, node_id: NodeId) -> Result<(), RequestError> {
-        let urls = self.addresses.peer_urls_of(member.node_id).unwrap_or_else(|| member.info.peer_urls().to_vec());
+    /// Assigns the announcing node to `member`, and records the node's name and client URLs.
+    async fn accept(&self, members: &Members, member: &Member, request: &AnnounceRequest) -> Result<(), RequestError> {
+        let node_id = request.node_id;
+        let mut urls = self.addresses.peer_urls_of(member.node_id).unwrap_or_else(|| member.info.peer_urls().to_vec());
+        urls.extend(
+            urls_on_same_host(member, &request.peer_urls).into_iter().filter(|url| !members.peer_urls().contains(url)),
+        );
+        urls.dedup();
         let (url, node) = self.find_node(node_id, &urls).await.map_err(RequestError::Refused)?;
         if members.members.iter().any(|other| other.info.name == node.name && other.node_id != node_id) {
             return Err(RequestError::Refused(format!("another member is named {}: change --name", node.name)));
         }
         let mut label = EtcdLabel { clients: node.etcd.clone().and_then(|node| node.clients), ..label_of(member) };
         label.added_as_learner |= node.never_votes;
+        if !member.has_started() && !label.peer_urls.contains(&url) {
+            // The switch had guessed the wrong peer port.
+            label.peer_urls = vec![url.clone()];
+        }
         let info = MemberInfo::labelled(node.name.clone(), url.clone(), label);
         if info == member.info {
             return Ok(());

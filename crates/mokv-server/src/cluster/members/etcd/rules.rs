@@ -9,6 +9,7 @@ use std::time::Duration;
 use mokv_proto::internal::etcd_change::Kind;
 use mokv_proto::internal::{AnnounceRequest, EtcdChange, EtcdLabel};
 
+use super::added_early::urls_on_same_host;
 use crate::cluster::etcd_mode::EtcdOptions;
 use crate::cluster::members::Step;
 use crate::cluster::members::quorum::Quorum;
@@ -133,7 +134,8 @@ pub(super) fn judge<'a>(members: &'a Members, cluster_id: &str, node: &AnnounceR
     // A node may have to join twice with the same member ID, because a leader change can discard the first log entry.
     let is_free = |place: &Member| !place.has_started() && [0, place.member_id()].contains(&node.member_id);
     let has_token = |place: &Member| node.token.as_ref().is_none_or(|token| *token == label_of(place).token);
-    match at_urls(members, &node.peer_urls).next() {
+    let on_same_host = || members.members.iter().find(|member| !urls_on_same_host(member, &node.peer_urls).is_empty());
+    match at_urls(members, &node.peer_urls).next().or_else(on_same_host) {
         Some(place) if is_free(place) && (has_joined || has_token(place)) => Verdict::Accepted(place),
         _ if has_joined => Verdict::Removed,
         Some(place) if is_free(place) => Verdict::Refused(

@@ -4,7 +4,7 @@ use mokv_proto::internal::etcd_change::Kind;
 use mokv_proto::internal::{AddedLearner, AnnounceRequest, ClientAddresses, EtcdChange, EtcdLabel};
 
 use super::added_early;
-use super::rules::{Rules, Verdict, judge};
+use super::rules::{Rules, Verdict, judge, label_of};
 use super::switch::{Reached, plan};
 use crate::cluster::etcd_mode::{EtcdMode, EtcdOptions};
 use crate::identity::Identity;
@@ -126,5 +126,21 @@ fn a_member_added_before_the_switch_is_a_learner_only_if_a_record_matches() {
     ] {
         let label = added_early::label(&member, &mode, &[AddedLearner { rpc_addr: rpc_addr.into(), node_id }]);
         assert_eq!(label.expect("a label").added_as_learner, is_learner, "{case}");
+    }
+}
+
+#[test]
+fn only_a_member_added_before_the_switch_may_start_on_another_port() {
+    for (added_before_switch, url, is_accepted) in [
+        (true, "http://m2:2390", true),
+        (true, "https://m2:2390", false),
+        (true, "http://m3:2380", false),
+        (false, "http://m2:2390", false),
+    ] {
+        let mut members = members("Vv");
+        let label = EtcdLabel { added_before_switch, ..label_of(&members.members[1]) };
+        (_, members.members[1].info) = MemberInfo::unstarted(label);
+        let node = AnnounceRequest { node_id: 7, peer_urls: vec![url.into()], ..AnnounceRequest::default() };
+        assert_eq!(matches!(judge(&members, "ours", &node), Verdict::Accepted(_)), is_accepted, "{url}");
     }
 }
