@@ -154,6 +154,31 @@ fn a_cluster_that_gossips_switches_once_all_members_have_peer_urls() {
 }
 
 #[test]
+fn a_member_that_is_added_around_the_switch_keeps_its_role() {
+    let plan = |seed| Plan { discovery: Discovery::Expect, ..Plan::quiet(seed, 3) };
+    each_seed(0..24, plan, |world| async move {
+        let (cluster, mut rng) = (&world.cluster, generator(&world));
+        all_ready(&world).await?;
+        for host in 0..3 {
+            cluster.stop(host).await;
+            cluster.set_etcd_flags(host, EtcdFlags::new(0..3));
+            cluster.start(host);
+            all_ready(&world).await?;
+        }
+        let (new, is_learner) = (cluster.add_host(), rng.random_bool(0.5));
+        // A host that drops packets delays `member add`, so the switch can happen during the call.
+        cluster.net().down(new, rng.random_bool(0.5));
+        sleep(Duration::from_millis(rng.random_range(0..400))).await;
+        let id = cluster.member_add(new, is_learner).await.map_err(|status| status.to_string())?;
+        cluster.set_etcd_flags(new, EtcdFlags::of_kubeadm(new));
+        all_ready(&world).await?;
+        sleep(LONG).await;
+        ensure(member_id(&world, new)? == id, "the member has the ID of `member add`")?;
+        ensure(voters(&world) == if is_learner { 3 } else { 4 }, "the member has the role of `member add`")
+    });
+}
+
+#[test]
 fn the_wiped_first_member_serves_nothing_although_its_cluster_has_no_majority() {
     for discovery in [Discovery::Kubeadm, Discovery::Expect] {
         each_seed(

@@ -563,7 +563,7 @@ fn refusal(members: &Members, leaving: &BTreeSet<NodeId>, no_quorum: &NoQuorum) 
     ))
 }
 
-fn needs_peer_url() -> RequestError {
+pub(crate) fn needs_peer_url() -> RequestError {
     RequestError::Refused(
         "this cluster runs under etcd's flags: give the member's peer URL, such as https://10.0.0.4:2380".into(),
     )

@@ -13,6 +13,7 @@ use mokv_proto::etcd::etcdserverpb::{
     ResponseHeader,
 };
 use mokv_proto::internal::etcd_change::Kind;
+use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::{Etcd, error};
@@ -80,6 +81,23 @@ impl Etcd {
         found.map_or_else(|| with_port(peer_addr, own_port), |(rpc_addr, _)| rpc_addr.clone())
     }
 
+    async fn add_by_etcd_rules(
+        &self,
+        urls: &[String],
+        is_learner: bool,
+        deadline: Instant,
+    ) -> Result<Response<MemberAddResponse>, Status> {
+        let (id, peer_ur_ls) = (self.node.membership().new_member_id(), peer_urls(urls)?);
+        let kind = if is_learner { Kind::AddLearner } else { Kind::Add };
+        self.change_member(kind, id, peer_ur_ls.clone(), deadline).await?;
+        let member = Some(Member { id, peer_ur_ls, is_learner, ..Member::default() });
+        // etcdctl prints `--initial-cluster` from this list. Include the new member even if this node has not
+        // applied the change yet.
+        let members = self.members().into_iter().chain(member.clone()).sorted_by_key(|member| member.id);
+        let members = members.dedup_by(|one, other| one.id == other.id).collect();
+        Ok(Response::new(MemberAddResponse { header: self.member_header(), member, members }))
+    }
+
     /// Returns the header for membership responses, in which the revision is always 0.
     fn member_header(&self) -> Option<ResponseHeader> {
         Some(self.header(0))
@@ -136,15 +154,7 @@ impl Cluster for Etcd {
         let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         self.node.check_takes_peers().map_err(failed)?;
         if self.await_labels().await {
-            let (id, peer_ur_ls) = (self.node.membership().new_member_id(), peer_urls(&peer_ur_ls)?);
-            let kind = if is_learner { Kind::AddLearner } else { Kind::Add };
-            self.change_member(kind, id, peer_ur_ls.clone(), deadline).await?;
-            let member = Some(Member { id, peer_ur_ls, is_learner, ..Member::default() });
-            // etcdctl prints `--initial-cluster` from this list. Include the new member even if this node has not
-            // applied the change yet.
-            let members = self.members().into_iter().chain(member.clone()).sorted_by_key(|member| member.id);
-            let members = members.dedup_by(|one, other| one.id == other.id).collect();
-            return Ok(Response::new(MemberAddResponse { header: self.member_header(), member, members }));
+            return self.add_by_etcd_rules(&peer_ur_ls, is_learner, deadline).await;
         }
         let url = peer_ur_ls.first().ok_or_else(invalid_urls)?;
         // Also accept an address without a scheme, for compatibility with release `52e01bc`.
@@ -165,6 +175,9 @@ impl Cluster for Etcd {
             }
             added => added,
         };
+        if added.as_ref().is_err_and(|failure| self.failed_by_switch(failure)) {
+            return self.add_by_etcd_rules(&peer_ur_ls, is_learner, deadline).await;
+        }
         // Echo the request's `is_learner` flag. Internally, every new member is a learner until its node starts.
         // Reporting that would make `etcdctl` print "added as learner" even when the user added a voter.
         let member = Some(Member { is_learner, ..self.member(added.map_err(failed)?) });
@@ -226,7 +239,12 @@ impl Cluster for Etcd {
             self.change_member(Kind::Update, id, peer_urls(&peer_ur_ls)?, deadline).await?;
         } else {
             let address = peer_ur_ls.first().and_then(|url| address_of(url)).ok_or_else(invalid_urls)?;
-            self.node.membership().move_member(id, self.rpc_addr_of(address), deadline).await.map_err(failed)?;
+            match self.node.membership().move_member(id, self.rpc_addr_of(address), deadline).await {
+                Err(failure) if self.failed_by_switch(&failure) => {
+                    self.change_member(Kind::Update, id, peer_urls(&peer_ur_ls)?, deadline).await?;
+                }
+                moved => drop(moved.map_err(failed)?),
+            }
         }
         Ok(Response::new(MemberUpdateResponse { header: self.member_header(), members: self.members() }))
     }

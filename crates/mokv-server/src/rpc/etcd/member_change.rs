@@ -9,7 +9,9 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::Etcd;
+use crate::cluster::members::needs_peer_url;
 use crate::raft::{Member, Members};
+use crate::types::error::RequestError;
 
 /// How long to wait for a membership change to reach this node.
 const LEARN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -27,6 +29,12 @@ impl Etcd {
         let has_urls = |member: &Member| member.info.etcd.as_ref().is_some_and(|label| label.clients.is_some());
         self.await_members(|members| members.uses_peer_urls() && members.voters().all(has_urls)).await;
         true
+    }
+
+    /// Returns whether a change failed because the cluster switched to its peer URLs during the call. The change can then
+    /// be repeated under etcd's rules.
+    pub(super) fn failed_by_switch(&self, failure: &RequestError) -> bool {
+        self.node.membership().etcd_mode().is_some() && *failure == needs_peer_url()
     }
 
     /// Makes a change, and waits until this node's membership shows it.
