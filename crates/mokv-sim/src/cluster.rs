@@ -602,7 +602,7 @@ impl Cluster {
         self.inner.trace.note(format_args!("host {host} gets an empty disk"));
     }
 
-    /// Makes the node on `host` run under these flags of etcd from its next start.
+    /// Sets the etcd flags that the node on `host` uses at its next start.
     pub fn set_etcd_flags(&self, host: usize, flags: EtcdFlags) {
         self.hosts()[host].etcd_flags = Some(flags);
     }

@@ -1,4 +1,4 @@
-//! etcd's flags for a simulated node, and an operator who manages the members through etcd's API.
+//! Test helpers that start simulated nodes with etcd's flags, and call etcd's membership API.
 
 use std::sync::Arc;
 

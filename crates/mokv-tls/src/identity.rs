@@ -170,7 +170,8 @@ fn may_serve(certificate: &CertificateDer<'_>) -> bool {
     has_usage(certificate, |usage| usage.server_auth)
 }
 
-/// Returns whether the certificate has the wanted usage. One that lists no usages has all of them.
+/// Returns whether the certificate allows the wanted key usage. A certificate without a list of usages allows any
+/// usage.
 pub(crate) fn has_usage(certificate: &CertificateDer<'_>, is_wanted: fn(&ExtendedKeyUsage<'_>) -> bool) -> bool {
     let Ok((_, parsed)) = parse_x509_certificate(certificate) else { return false };
     parsed.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| is_wanted(usage.value)))

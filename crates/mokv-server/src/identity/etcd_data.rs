@@ -1,7 +1,8 @@
 //! Recognizes etcd's data directory, so that a node that replaces etcd on the same volume does not start empty.
 //! Also keeps etcd from starting empty on mökv's directory.
 //!
-//! Of etcd's files, only the names are read. etcd's database file cannot be imported from here, because it can lag behind etcd's log.
+//! This module looks only at file names. It does not import etcd's database file, because that file can lag behind
+//! etcd's log.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,7 +21,8 @@ pub(super) const HOW_TO_MOVE: &str = "To move the data, start etcd on it again a
 
 /// Checks that a new node would not start on etcd's data, or beside restored data. Writes nothing.
 ///
-/// Only logs a warning if etcd's data directory is near a node that exists already, or is merely beside `data_dir`.
+/// Two cases only log a warning: etcd's data is in a sibling directory, or an existing node has it in a parent or
+/// subdirectory.
 ///
 /// # Errors
 ///

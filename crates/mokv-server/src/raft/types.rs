@@ -32,7 +32,7 @@ impl MemberInfo {
         Self { name, rpc_addr, ..Self::default() }
     }
 
-    /// Describes a member under etcd's flags, whose node runs at `peer_url`.
+    /// Creates a member that has an etcd label and is reached at `peer_url`.
     pub(crate) fn labelled(name: String, peer_url: String, label: EtcdLabel) -> Self {
         let label = EtcdLabel { expected_name: String::new(), ..label };
         Self { etcd: Some(Arc::new(label)), ..Self::new(name, peer_url) }

@@ -104,7 +104,7 @@ impl GrpcNetwork {
         Self { connect: Box::new(connect), has_tls: None, channels: Mutex::default() }
     }
 
-    /// Dials `http` peer URLs without TLS. Refuses `https` peer URLs unless this network `has_tls`.
+    /// Makes each peer URL's scheme decide whether TLS is used. If `has_tls` is false, dialling an `https` URL fails.
     pub(crate) fn by_scheme(self, has_tls: bool) -> Self {
         Self { has_tls: Some(has_tls), ..self }
     }

@@ -75,7 +75,8 @@ impl PeerPort {
             None if self.node.membership().etcd_mode().is_some_and(EtcdMode::would_lose_tls) => {
                 Err(Status::unauthenticated("this member uses TLS between nodes: change its peer URL to https"))
             }
-            // Calls between nodes bypass permissions, so reject them unless this node needs them.
+            // Reject Raft calls in a single-node cluster. It has no peers, and such calls would bypass permission
+            // checks.
             None if path.starts_with("/mokv.internal.v1.Peer/") && is_alone() => {
                 Err(Status::failed_precondition("this node is the only member of its cluster"))
             }

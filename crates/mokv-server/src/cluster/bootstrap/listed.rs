@@ -88,7 +88,7 @@ impl Bootstrap {
     /// Returns the other initial members if all of them can form a cluster with this node, or else the reason to wait.
     async fn find_founders(&self, founders: &Founders, mode: &EtcdMode) -> Result<Vec<DiscoveredNode>, String> {
         let Inner { me, parts, .. } = &*self.inner;
-        // If this node has already promised to join a cluster, the stored promise has the member list.
+        // Skip discovery if this node has already agreed on the initial members with its peers.
         if parts.data_dir.identity().pledge.promise.is_some() {
             return Ok(Vec::new());
         }

@@ -50,7 +50,8 @@ impl Membership {
         self.following.send_replace(Some(AutopilotConfig { peers, policy }));
     }
 
-    /// Returns the addresses and peer URLs of all members, including those that this node has only heard of.
+    /// Returns the addresses and peer URLs of all members. Includes URLs that peers have reported but the local log
+    /// lacks.
     pub(crate) fn peer_addresses(&self) -> Vec<String> {
         let members = self.raft.membership().members;
         let of_members =
@@ -63,7 +64,7 @@ impl Membership {
         self.following.send_replace(None);
     }
 
-    /// Returns the state of a node under etcd's flags, or `None` for any other node.
+    /// Returns the state for etcd compatibility, or `None` if the node was not started with etcd's flags.
     pub fn etcd_mode(&self) -> Option<&EtcdMode> {
         self.etcd.as_ref()
     }

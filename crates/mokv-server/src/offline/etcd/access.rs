@@ -111,7 +111,7 @@ fn role_name(old: &str, all: &[Role], rules: &Rules) -> String {
     name
 }
 
-/// Returns the bucket `auth`.
+/// Encodes whether authentication is on, for etcd's `auth` bucket.
 pub(super) fn write_status(access: &Access) -> Vec<Entry> {
     vec![
         ("authEnabled".into(), vec![u8::from(access.rules().mode() == Mode::On)]),
@@ -120,7 +120,8 @@ pub(super) fn write_status(access: &Access) -> Vec<Entry> {
     ]
 }
 
-/// Returns the bucket `authUsers`. An Argon2 hash is kept for a restore into mökv. In etcd, no password matches it.
+/// Encodes the users for etcd's `authUsers` bucket. etcd cannot verify Argon2 hashes, but they are included so that
+/// mökv can restore them.
 pub(super) fn write_users(rules: &Rules) -> Vec<Entry> {
     let users = rules.users().iter().map(|(name, user)| User {
         name: name.clone().into(),
@@ -133,7 +134,7 @@ pub(super) fn write_users(rules: &Rules) -> Vec<Entry> {
     users.map(|user| (user.name.clone(), user.encode_to_vec())).collect()
 }
 
-/// Returns the bucket `authRoles`.
+/// Encodes the roles for etcd's `authRoles` bucket.
 pub(super) fn write_roles(rules: &Rules) -> Vec<Entry> {
     let roles = rules.roles().iter().map(|(name, role)| {
         let permissions = role.grants().filter_map(|(keys, read, write)| {

@@ -92,7 +92,7 @@ impl EtcdExport {
         ]))
     }
 
-    /// Returns the bucket `key`, with the last change of each key.
+    /// Encodes all key-value pairs as etcd stores them, in revision order.
     fn changes(&self) -> Entries<'_> {
         let (mut revision, mut number) = (0, 0);
         let puts = self.pairs.iter().map(move |Pair { key, record }| {

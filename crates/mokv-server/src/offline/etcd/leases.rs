@@ -1,4 +1,5 @@
-//! Converts leases from and to etcd's. etcd's keys have no TTL of their own, so such keys get a lease.
+//! Reads and writes the leases in an etcd snapshot. etcd has no per-key TTLs, so a key with a TTL is attached to a
+//! lease.
 
 use std::collections::BTreeSet;
 
@@ -71,7 +72,7 @@ fn to_seconds(ttl_ms: u64) -> u64 {
     ttl_ms.div_ceil(1000).clamp(1, TTL_SECONDS_MAX)
 }
 
-/// Returns the bucket `lease`.
+/// Encodes the leases for etcd's `lease` bucket.
 pub(super) fn write<'a>(checkpoint: &'a Checkpoint, ttls: &'a TtlLeases) -> Entries<'a> {
     let granted = checkpoint.leases().map(|lease| (lease.lease_id, to_seconds(lease.ttl_ms), lease.owner));
     let added = ttls.seconds.iter().map(|seconds| (ttls.base_id + seconds, *seconds, String::new()));

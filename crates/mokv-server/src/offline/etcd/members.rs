@@ -37,7 +37,7 @@ fn decode(json: &[u8]) -> Option<SnapshotMember> {
     })
 }
 
-/// Returns the bucket `members`.
+/// Encodes the members for etcd's `members` bucket.
 pub(super) fn write(members: &[SnapshotMember]) -> Vec<Entry> {
     let entries = members.iter().map(|SnapshotMember { id, name, peer_urls, is_learner }| {
         let member = json!({ "id": id, "name": name, "peerURLs": peer_urls, "isLearner": is_learner });

@@ -106,7 +106,7 @@ impl Etcd {
         ResponseHeader { cluster_id, member_id, revision: revision.cast_signed(), raft_term: self.node.raft().term() }
     }
 
-    /// Returns the cluster's ID, or 0 before the node has a cluster, and this member's ID.
+    /// Returns `(cluster_id, member_id)`. The cluster ID is 0 until the node joins a cluster.
     fn ids(&self) -> (u64, u64) {
         if let Some(ids) = self.known.ids.get() {
             return *ids;

@@ -28,11 +28,12 @@ impl Membership {
         deadline: Instant,
     ) -> Result<cluster::Member, RequestError> {
         let needs_record = is_learner && self.etcd.is_some();
-        // Write the record first, because the cluster may switch before the leader's answer arrives.
+        // Save the `--learner` flag before adding the member. Otherwise the upgrade could finish in between, and make
+        // the member a voter.
         self.record_learner(&rpc_addr, needs_record.then_some(0)).await?;
         let member = self.expect_member(rpc_addr.clone(), deadline).await?;
-        // Add the ID, so that the record does not match a later member at this address. Ignore a failed write, because
-        // the first record still matches.
+        // Save the member's ID too, because a future member could reuse the address. Ignore a write error, because the
+        // flag is already saved.
         drop(self.record_learner(&rpc_addr, needs_record.then_some(member.node_id)).await);
         Ok(member)
     }

@@ -91,7 +91,7 @@ async fn announce(
     let refusal =
         refused.map(|(url, answer)| format!("the leader at {url} does not accept this node: {}", answer.refusal));
     let mut observations = mode.observations();
-    // Log the refusal only on a member. On other nodes, the bootstrap task logs it.
+    // Log the refusal only if this node has joined a cluster. Until then, the bootstrap task logs it.
     if let Some(news) = refusal.as_ref().filter(|_| refusal != observations.refusal && !request.cluster_id.is_empty()) {
         tracing::warn!("{news}");
     }
@@ -142,7 +142,7 @@ impl Membership {
         let mut label = EtcdLabel { clients: node.etcd.clone().and_then(|node| node.clients), ..label_of(member) };
         label.added_as_learner |= node.never_votes;
         if !member.has_started() && !label.peer_urls.contains(&url) {
-            // The switch had guessed the wrong peer port.
+            // The peer port was guessed during the upgrade, so replace it with the actual port.
             label.peer_urls = vec![url.clone()];
         }
         let info = MemberInfo::labelled(node.name.clone(), url.clone(), label);

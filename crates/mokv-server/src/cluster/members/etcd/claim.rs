@@ -61,8 +61,8 @@ fn urls_to_claim(mode: &EtcdMode, member: &Member) -> Vec<String> {
 }
 
 impl Membership {
-    /// Records that another cluster lists this node as a member. If this node has other members or restored data, the
-    /// result is only a warning.
+    /// Handles another cluster's report that this node is one of its members. A single-node cluster stops serving,
+    /// unless it was restored from a snapshot. Any other cluster only shows a warning.
     pub(crate) fn note_claim(&self, claim: ClaimRequest) {
         let Some(mode) = self.etcd.as_ref().filter(|mode| mode.name == claim.name) else { return };
         let identity = self.data_dir.identity();

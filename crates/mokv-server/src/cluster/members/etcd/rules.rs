@@ -61,7 +61,8 @@ impl Rules<'_> {
     /// Returns the member with this ID, if it may be promoted.
     pub(super) fn promote<'m>(&self, members: &'m Members, member_id: u64) -> Result<&'m Member, RequestError> {
         let member = find(members, member_id)?;
-        // Release `17572ca` may have dropped the `--learner` flag. The operator's `member promote` must still succeed.
+        // Accept a member that was added during an upgrade. It may be listed as a voter only because release `17572ca`
+        // did not store its `--learner` flag.
         let label = label_of(member);
         let is_role_unknown = label.added_before_switch && !label.added_as_learner;
         if !member.is_etcd_learner() && !is_role_unknown {

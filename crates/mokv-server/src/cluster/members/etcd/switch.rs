@@ -56,7 +56,8 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
             );
         }
     }
-    // The log now has each member's role. If this cleanup fails, the next start repeats it.
+    // Delete the saved `--learner` flags, because the Raft log now stores them. After a write error, the next start
+    // tries again.
     drop(membership.data_dir.amend(|identity| identity.added_learners.clear()).await);
 }
 
