@@ -1,5 +1,6 @@
 //! Tests who becomes a member under etcd's flags, and the upgrade of a cluster that gossips.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use mokv_sim::etcd_members::{EtcdFlags, peer_url};
@@ -26,6 +27,17 @@ fn member_id(world: &World, host: usize) -> Expected<u64> {
 
 fn voters(world: &World) -> usize {
     world.cluster.observer().voters()[0].len()
+}
+
+/// Restarts the nodes on `hosts` with etcd's flags, one at a time.
+async fn upgrade(world: &World, hosts: Range<usize>) -> Expected {
+    for host in hosts {
+        world.cluster.stop(host).await;
+        world.cluster.set_etcd_flags(host, EtcdFlags::new(0..world.cluster.len()));
+        world.cluster.start(host);
+        all_ready(world).await?;
+    }
+    Ok(())
 }
 
 /// Checks that the node on `host` stays without a cluster, and that it says why.
@@ -159,12 +171,7 @@ fn a_member_that_is_added_around_the_switch_keeps_its_role() {
     each_seed(0..24, plan, |world| async move {
         let (cluster, mut rng) = (&world.cluster, generator(&world));
         all_ready(&world).await?;
-        for host in 0..3 {
-            cluster.stop(host).await;
-            cluster.set_etcd_flags(host, EtcdFlags::new(0..3));
-            cluster.start(host);
-            all_ready(&world).await?;
-        }
+        upgrade(&world, 0..3).await?;
         let (new, is_learner) = (cluster.add_host(), rng.random_bool(0.5));
         // A host that drops packets delays `member add`, so the switch can happen during the call.
         cluster.net().down(new, rng.random_bool(0.5));
@@ -175,6 +182,19 @@ fn a_member_that_is_added_around_the_switch_keeps_its_role() {
         sleep(LONG).await;
         ensure(member_id(&world, new)? == id, "the member has the ID of `member add`")?;
         ensure(voters(&world) == if is_learner { 3 } else { 4 }, "the member has the role of `member add`")
+    });
+}
+
+#[test]
+fn an_upgraded_leader_keeps_four_voters_before_the_switch() {
+    let plan = |seed| Plan { discovery: Discovery::Expect, ..Plan::quiet(seed, 3) };
+    each_seed(SEEDS, plan, |world| async move {
+        let (cluster, fourth) = (&world.cluster, world.cluster.add_host());
+        all_ready(&world).await?;
+        upgrade(&world, 0..3).await?;
+        cluster.member_promote(node_id(&world, fourth)?).await.map_err(|status| status.to_string())?;
+        sleep(LONG).await;
+        ensure(voters(&world) == 4, "the promotion lasts")
     });
 }
 

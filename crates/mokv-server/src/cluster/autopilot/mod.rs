@@ -140,6 +140,7 @@ impl Reconciler {
             last_seen: &self.last_seen,
             deferred: &deferred,
             unfit: &unfit,
+            keeps_even_voters: self.membership.etcd.is_some(),
         };
         let Plan { mut change, mut waiting } = plan(&view, &policy, now);
         if let Some(Change::Voters { promote, demote, remove }) = &change

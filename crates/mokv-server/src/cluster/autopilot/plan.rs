@@ -13,6 +13,7 @@
 //! 4. The voter count is the largest possible odd number up to [`Policy::max_voters`]. All other members are learners.
 //!    The leader is never demoted, and healthy voters are the last to be demoted. A cluster that shrinks to two voters
 //!    keeps both, because a single voter would acknowledge writes that are on only one disk.
+//!    During an upgrade under etcd's flags, any even number of voters is kept.
 //! 5. A member that has never appeared in gossip, such as one added manually, is never promoted, demoted or removed. It
 //!    counts as healthy while it responds to the leader.
 //! 6. A read replica is never promoted. A voter that restarts as a read replica is demoted, unless fewer than
@@ -56,6 +57,8 @@ pub struct View<'a> {
     pub deferred: &'a BTreeSet<NodeId>,
     /// Voters that would be worse leaders than this node, or were recently replaced as unfit.
     pub unfit: &'a BTreeSet<NodeId>,
+    /// Whether to keep an even number of voters instead of demoting one, as etcd does.
+    pub keeps_even_voters: bool,
 }
 
 /// A membership change planned by autopilot.
@@ -544,7 +547,8 @@ impl<'a> Cluster<'a> {
         let odd = if possible.is_multiple_of(2) { possible.saturating_sub(1) } else { possible };
         let mut ranked: Vec<&Standing<'_>> = stay.into_iter().chain(ready).collect();
         // Never reduce two voters to one. A single voter grows directly to three, once two learners are ready.
-        let kept = self.voters().count().min(possible).min(2);
+        let present = self.voters().count().min(possible);
+        let kept = if self.view.keeps_even_voters { present } else { present.min(2) };
         let seats = odd.max(kept).max(fixed).max(1).min(ranked.len());
         spread(&mut ranked, fixed..seats, |of| of.zone, |of| of.is_healthy && !of.never_votes);
         ranked[..seats].iter().map(|of| of.id()).collect()
