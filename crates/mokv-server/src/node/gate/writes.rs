@@ -103,7 +103,10 @@ impl Gate {
         // Wait for a node that has just started, because many etcd clients have no other endpoint to try.
         self.node.await_catch_up(until).await;
         if timeout_at(until, progress.wait_for(|_| store.feature_level() >= ETCD)).await.is_err() {
-            let reason = "not ready: a member of the cluster is not up, or runs a release without etcd's API";
+            let reason = match self.node.is_outside_cluster() {
+                true => "not ready: this node has not joined a cluster yet. Its log says why",
+                false => "not ready: a member of the cluster is not up, or runs a release without etcd's API",
+            };
             return Err(RequestError::Unavailable { reason: reason.into() });
         }
         if store.revision() == 0 {
