@@ -36,6 +36,7 @@ pub(super) struct Reached {
 /// Runs until the cluster uses its peer URLs.
 pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
     let raft = &membership.raft;
+    let needs_switch = mode.is_upgrading() || raft.members().iter().any(|member| member.info.etcd.is_none());
     while !raft.membership().uses_peer_urls() || raft.has_members_without_peer_urls() {
         let members = raft.membership();
         if !members.uses_peer_urls() && members.get(membership.node_id()).is_some() {
@@ -47,7 +48,9 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
     if mode.is_upgrading() {
         sleep(GRACE).await;
         mode.finish_upgrade();
-        tracing::info!("members now talk over their peer URLs, and gossip has stopped");
+    }
+    if needs_switch {
+        tracing::info!("members now talk over their peer URLs, without gossip");
         for learner in raft.membership().members.iter().filter(|member| member.is_etcd_learner()) {
             tracing::warn!(
                 "member {0:x} is a learner, and is no longer promoted automatically. If it should vote, run \
