@@ -4,7 +4,7 @@
 No call may fail while a majority is up. If the earlier release gossips, the members must switch to their peer URLs once
 all of them are upgraded, and no sooner.
 
-usage: tests/upgrade/etcd_flags.py OLD NEW [plain|kubeadm|learner|encrypted|added]...
+usage: tests/upgrade/etcd_flags.py OLD NEW [plain|kubeadm|learner|encrypted|added|removed|single]...
 """
 
 import base64
@@ -13,12 +13,12 @@ import sys
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
-from etcd_cluster import Authority, Member, until
+from etcd_cluster import UNHEALTHY, Authority, Member, until
 from etcd_load import Load
 from harness import Command, Workspace
 from namespaces import namespace_workspace, run_in_namespaces
 
-CLUSTERS = ("plain", "kubeadm", "learner", "encrypted", "added")
+CLUSTERS = ("plain", "kubeadm", "learner", "encrypted", "added", "removed", "single")
 SWITCHED = "members now talk over their peer URLs"
 
 
@@ -50,7 +50,7 @@ class Upgrade:
             key.touch(0o600)
             key.write_bytes(base64.b64encode(secrets.token_bytes(32)))
             env["MOKV_ENCRYPT_KEY_FILE"] = str(key)
-        size, self.voter_count = (2, 1) if kind == "learner" else (3, 3)
+        size, self.voter_count = {"learner": (2, 1), "single": (1, 1)}.get(kind, (3, 3))
         self.members = [Member(work, number + 1, authority, flags, env) for number in range(size)]
         self.late = Member(work, size + 1, authority, flags, env)
         self.voters = self.members[:1]
@@ -87,7 +87,7 @@ class Upgrade:
     def start_old_cluster(self) -> None:
         first = self.members[0]
         for index, member in enumerate(self.members):
-            if self.kind in ("plain", "encrypted", "added"):
+            if self.kind not in ("kubeadm", "learner"):
                 member.initial_members = self.members
                 member.start(self.old)
                 continue
@@ -127,8 +127,9 @@ class Upgrade:
         *others, last = self.members
         for member in others:
             self.restart(member, self.new)
-        self.restart(others[0], self.old)
-        self.restart(others[0], self.new)
+        if others:
+            self.restart(others[0], self.old)
+            self.restart(others[0], self.new)
         if used_gossip:
             assert not any(map(has_switched, self.members)), f"a member switched while {last.name} was old"
         self.restart(last, self.new)
@@ -170,7 +171,7 @@ class Upgrade:
 
 
 class UpgradeWithAdditions(Upgrade):
-    """An upgrade during which members are added. They start after the switch."""
+    """An upgrade during which three members are added and one is updated. They start and move after the switch."""
 
     def upgrade_one_at_a_time(self) -> None:
         if not has_udp_sockets():
@@ -178,14 +179,15 @@ class UpgradeWithAdditions(Upgrade):
             return
         first, second, last = self.members
         voter, learner, added_by_old = added = [Member(first.work, number, None) for number in (5, 6, 7)]
-        voter.peer_port += 10
+        voter.peer_port = added_by_old.peer_port = 2390
         self.restart(first, self.new)
         ids = {
             voter: first.add(voter, self.members)["ID"],
             learner: first.add(learner, self.members, "--learner")["ID"],
             added_by_old: last.add(added_by_old, self.members, "--learner")["ID"],
         }
-        # The first member restarts too, and must remember the learner.
+        first.ctl("member", "update", first.id_of(second), f"--peer-urls=http://{second.host}:2390")
+        # The first member restarts too, and must remember these changes.
         for member in (first, second, last):
             self.restart(member, self.new)
         until(f"every member to log '{SWITCHED}'", lambda: all(map(has_switched, self.members)))
@@ -195,14 +197,41 @@ class UpgradeWithAdditions(Upgrade):
             self.expected[member.name] = ids[member], member is learner
         self.check("after the added members started")
         assert first.id_of(voter) == f"{ids[voter]:x}", "the voter is listed with its own peer port"
+        second.peer_port = 2390
+        self.restart(second, self.new)
         first.promote(added_by_old)
         self.members += added
         self.voters += [voter, added_by_old]
 
 
+class UpgradeWithRemoval(Upgrade):
+    """An upgrade during which an old leader removes one of three members. Two voters must remain afterwards."""
+
+    def upgrade_one_at_a_time(self) -> None:
+        if not has_udp_sockets():
+            super().upgrade_one_at_a_time()
+            return
+        first, second, last = self.members
+        self.restart(first, self.new)
+        # Two members have no majority while one of them restarts.
+        self.load.pause()
+        leader_id = int(second.call("maintenance/status")["leader"])
+        leader = next(member for member in self.members if self.expected[member.name][0] == leader_id)
+        leader.ctl("move-leader", second.id_of(second))
+        second.ctl("member", "remove", second.id_of(last), retry_on=[UNHEALTHY])
+        until("the old leader to demote a voter", lambda: self.roles(second)[first.name][1])
+        self.members, self.voters = [first, second], [first, second]
+        del self.expected[last.name]
+        stop(second)
+        second.start(self.new)
+        until(f"every member to log '{SWITCHED}'", lambda: all(map(has_switched, self.members)))
+        self.load.use(*self.voters)
+        self.check("after the switch")
+
+
 def play(output: Path, old: str, new: str) -> None:
     with namespace_workspace(output) as work:
-        steps = UpgradeWithAdditions if output.name == "added" else Upgrade
+        steps = {"added": UpgradeWithAdditions, "removed": UpgradeWithRemoval}.get(output.name, Upgrade)
         upgrade = steps(work, output.name, old, new)
         for step in (
             upgrade.start_old_cluster,

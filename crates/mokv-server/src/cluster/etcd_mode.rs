@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use mokv_proto::internal::{AddedLearner, ClaimRequest, ClientAddresses, EtcdNode};
+use mokv_proto::internal::{ClaimRequest, ClientAddresses, EtcdNode};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -115,12 +115,11 @@ impl EtcdMode {
 
     /// Describes this node to other nodes.
     pub(crate) fn describe(&self, identity: &Identity) -> EtcdNode {
-        let learners = identity.added_learners.clone().into_iter();
         EtcdNode {
             peer_urls: self.options.peer_urls.clone(),
             clients: Some(self.options.clients.clone()),
             reaches_peer_urls: self.observations().reaches_peer_urls,
-            added_learners: learners.map(|(rpc_addr, node_id)| AddedLearner { rpc_addr, node_id }).collect(),
+            early_changes: identity.early_changes.clone(),
         }
     }
 }

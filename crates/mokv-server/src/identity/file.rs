@@ -21,14 +21,15 @@
 //!   that other members have joined since.
 //! - `left-pod = UID` is the pod in which the previous node left its cluster.
 //! - `promise-ms = 25` is the longest promise for a read lease that this node has ever been set up to make.
-//! - `added-learner = ID ADDRESS` is a member that was added through this node with `--learner`, during an upgrade.
+//! - `early-change = KIND ID TIME ADDRESS URL...` is a membership change during an upgrade under etcd's flags.
 //! - `crc32` covers all preceding lines.
 //!
 //! See [`promise`](super::promise) for the fields used while a new cluster is forming.
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
+
+use mokv_proto::internal::EarlyChange;
 
 use super::promise::Pledge;
 use crate::types::{IncarnationHistory, NodeId};
@@ -72,9 +73,8 @@ pub struct Identity {
     /// The longest promise for a read lease that this node may have made. After a restart, it waits that long before it
     /// acknowledges entries.
     pub longest_promise: Duration,
-    /// IDs of the learners that were added through this node during an upgrade under etcd's flags, by address. An ID is
-    /// 0 until the leader has answered.
-    pub added_learners: BTreeMap<String, NodeId>,
+    /// Membership changes that this node has seen during an upgrade under etcd's flags. Cleared when the upgrade ends.
+    pub early_changes: Vec<EarlyChange>,
 }
 
 impl Identity {
@@ -93,7 +93,7 @@ impl Identity {
             origin,
             left_pod,
             longest_promise,
-            added_learners: BTreeMap::new(),
+            early_changes: Vec::new(),
         }
     }
 }
@@ -128,8 +128,8 @@ pub(super) fn encode(identity: &Identity) -> String {
     if !identity.longest_promise.is_zero() {
         text.push_str(&format!("promise-ms = {}\n", identity.longest_promise.as_micros().div_ceil(1000)));
     }
-    for (rpc_addr, node_id) in &identity.added_learners {
-        text.push_str(&format!("added-learner = {node_id} {rpc_addr}\n"));
+    for EarlyChange { kind, node_id, time_ms, rpc_addr, peer_urls } in &identity.early_changes {
+        text.push_str(&format!("early-change = {kind} {node_id} {time_ms} {rpc_addr} {}\n", peer_urls.join(" ")));
     }
     let crc = crc32fast::hash(text.as_bytes());
     // Writing to a `String` cannot fail.
@@ -195,17 +195,24 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Identity, DecodeError> {
             .map_or(Some(0), |millis| millis.parse().ok())
             .map(Duration::from_millis)
             .ok_or_else(|| damaged("the length of the promise is invalid"))?,
-        added_learners: fields("added-learner")
-            .map(decode_learner)
+        early_changes: fields("early-change")
+            .map(decode_change)
             .collect::<Option<_>>()
-            .ok_or_else(|| damaged("an added learner is invalid"))?,
+            .ok_or_else(|| damaged("a membership change is invalid"))?,
     })
 }
 
-fn decode_learner(text: &str) -> Option<(String, NodeId)> {
-    let (node_id, rpc_addr) = text.split_once(' ')?;
-    Some((rpc_addr.to_owned(), node_id.parse().ok()?))
+fn decode_change(text: &str) -> Option<EarlyChange> {
+    let mut words = text.split_whitespace();
+    Some(EarlyChange {
+        kind: words.next()?.parse().ok()?,
+        node_id: words.next()?.parse().ok()?,
+        time_ms: words.next()?.parse().ok()?,
+        rpc_addr: words.next().unwrap_or_default().to_owned(),
+        peer_urls: words.map(str::to_owned).collect(),
+    })
 }
+
 #[cfg(test)]
 mod tests {
     use super::super::promise::{InitialMember, Proposal};
@@ -233,7 +240,16 @@ mod tests {
         let incarnations = IncarnationHistory::default().next(11).next(u64::MAX);
         let identity = Identity {
             longest_promise: Duration::from_millis(25),
-            added_learners: BTreeMap::from([("[fd00::9]:2379".into(), 9), ("m4:2379".into(), 0)]),
+            early_changes: vec![
+                EarlyChange { kind: 3, node_id: 8, ..EarlyChange::default() },
+                EarlyChange {
+                    kind: 1,
+                    node_id: 9,
+                    time_ms: 5,
+                    rpc_addr: "[fd00::9]:2379".into(),
+                    peer_urls: vec!["http://[fd00::9]:2380".into(), "http://m9:2380".into()],
+                },
+            ],
             node_id: 7,
             cluster_id: Some("c".into()),
             name: "a = b".into(),

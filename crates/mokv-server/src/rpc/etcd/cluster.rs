@@ -12,11 +12,13 @@ use mokv_proto::etcd::etcdserverpb::{
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
     ResponseHeader,
 };
+use mokv_proto::internal::EarlyChange;
 use mokv_proto::internal::etcd_change::Kind;
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::{Etcd, error};
+use crate::cluster::members::needs_peer_url;
 use crate::node::PlainClients;
 use crate::raft;
 use crate::rpc::cluster::address_of;
@@ -90,12 +92,28 @@ impl Etcd {
         let (id, peer_ur_ls) = (self.node.membership().new_member_id(), peer_urls(urls)?);
         let kind = if is_learner { Kind::AddLearner } else { Kind::Add };
         self.change_member(kind, id, peer_ur_ls.clone(), deadline).await?;
-        let member = Some(Member { id, peer_ur_ls, is_learner, ..Member::default() });
-        // etcdctl prints `--initial-cluster` from this list. Include the new member even if this node has not
-        // applied the change yet.
-        let members = self.members().into_iter().chain(member.clone()).sorted_by_key(|member| member.id);
-        let members = members.dedup_by(|one, other| one.id == other.id).collect();
-        Ok(Response::new(MemberAddResponse { header: self.member_header(), member, members }))
+        let member = Member { id, peer_ur_ls, is_learner, ..Member::default() };
+        let members = self.members_with(member.clone());
+        Ok(Response::new(MemberAddResponse { header: self.member_header(), member: Some(member), members }))
+    }
+
+    /// Returns the member list including `added`, which may not be in this node's log yet. etcdctl prints the new member's
+    /// `--initial-cluster` from this list.
+    fn members_with(&self, added: Member) -> Vec<Member> {
+        let mut members = self.members();
+        match members.iter_mut().find(|member| member.id == added.id) {
+            Some(listed) => listed.peer_ur_ls = added.peer_ur_ls,
+            None => members.insert(members.partition_point(|member| member.id < added.id), added),
+        }
+        members
+    }
+
+    /// Builds the record of a request that arrives during an upgrade.
+    fn early_change(&self, kind: Kind, node_id: u64, rpc_addr: &str, urls: &[String]) -> Result<EarlyChange, Status> {
+        let options = self.node.options();
+        let peer_urls = if options.etcd.is_some() && kind != Kind::Promote { peer_urls(urls)? } else { Vec::new() };
+        let time_ms = u64::try_from(options.wall_clock.now().as_millis()).unwrap_or(u64::MAX);
+        Ok(EarlyChange { kind: kind.into(), node_id, rpc_addr: rpc_addr.to_owned(), peer_urls, time_ms })
     }
 
     /// Returns the header for membership responses, in which the revision is always 0.
@@ -166,22 +184,30 @@ impl Cluster for Etcd {
             return Err(taken());
         }
         let added = match membership.add_member(address.clone(), is_learner, deadline).await {
-            // The new node is not running yet, so register its address and let it join later. Fail if the address is
-            // already registered.
             Err(RequestError::Unavailable { .. }) if is_taken(membership.members_and_expected()) => return Err(taken()),
+            // The new node is not running yet, so register its address and let it join later.
             Err(RequestError::Unavailable { .. }) => {
                 address_of(url).ok_or_else(invalid_urls)?;
-                membership.expect_with_role(address, is_learner, deadline).await
+                let kind = if is_learner { Kind::AddLearner } else { Kind::Add };
+                let change = self.early_change(kind, 0, &address, &peer_ur_ls)?;
+                match membership.change_early(change, membership.expect_member(address.clone(), deadline)).await {
+                    Err(refusal @ RequestError::Refused(_)) if refusal != needs_peer_url() => return Err(taken()),
+                    added => added,
+                }
             }
             added => added,
         };
         if added.as_ref().is_err_and(|failure| self.failed_by_switch(failure)) {
             return self.add_by_etcd_rules(&peer_ur_ls, is_learner, deadline).await;
         }
+        let mut member = self.member(added.map_err(failed)?);
+        if membership.etcd_mode().is_some() && member.name.is_empty() {
+            member.peer_ur_ls = peer_urls(&peer_ur_ls)?;
+        }
+        let (header, members) = (self.member_header(), self.members_with(member.clone()));
         // Echo the request's `is_learner` flag. Internally, every new member is a learner until its node starts.
         // Reporting that would make `etcdctl` print "added as learner" even when the user added a voter.
-        let member = Some(Member { is_learner, ..self.member(added.map_err(failed)?) });
-        Ok(Response::new(MemberAddResponse { header: self.member_header(), member, members: self.members() }))
+        Ok(Response::new(MemberAddResponse { header, member: Some(Member { is_learner, ..member }), members }))
     }
 
     async fn member_remove(
@@ -225,7 +251,8 @@ impl Cluster for Etcd {
             _ => {}
         }
         let member = id.to_string();
-        self.node.membership().promote_member(&member, deadline).await.map_err(failed)?;
+        let (membership, change) = (self.node.membership(), self.early_change(Kind::Promote, id, "", &[])?);
+        membership.change_early(change, membership.promote_member(&member, deadline)).await.map_err(failed)?;
         Ok(Response::new(MemberPromoteResponse { header: self.member_header(), members: self.members() }))
     }
 
@@ -239,7 +266,9 @@ impl Cluster for Etcd {
             self.change_member(Kind::Update, id, peer_urls(&peer_ur_ls)?, deadline).await?;
         } else {
             let address = peer_ur_ls.first().and_then(|url| address_of(url)).ok_or_else(invalid_urls)?;
-            match self.node.membership().move_member(id, self.rpc_addr_of(address), deadline).await {
+            let (membership, address) = (self.node.membership(), self.rpc_addr_of(address));
+            let change = self.early_change(Kind::Update, id, &address, &peer_ur_ls)?;
+            match membership.change_early(change, membership.move_member(id, address, deadline)).await {
                 Err(failure) if self.failed_by_switch(&failure) => {
                     self.change_member(Kind::Update, id, peer_urls(&peer_ur_ls)?, deadline).await?;
                 }

@@ -6,11 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
+use itertools::Itertools;
 use mokv_proto::internal::{AnnounceRequest, AnnounceResponse, EtcdLabel};
+use std::slice;
 use tokio::time::timeout;
 
-use super::added_early::urls_on_same_host;
-use super::rules::{Verdict, judge, label_of};
+use super::first_labels::urls_on_same_host;
+use super::rules::{Verdict, at_urls, judge, label_of};
 use super::{CHANGE_TIMEOUT, next_round};
 use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::members::membership::Membership;
@@ -130,10 +132,10 @@ impl Membership {
     /// Assigns the announcing node to `member`, and records the node's name and client URLs.
     async fn accept(&self, members: &Members, member: &Member, request: &AnnounceRequest) -> Result<(), RequestError> {
         let node_id = request.node_id;
+        let is_free =
+            |url: &String| at_urls(members, slice::from_ref(url)).all(|holder| holder.node_id == member.node_id);
         let mut urls = self.addresses.peer_urls_of(member.node_id).unwrap_or_else(|| member.info.peer_urls().to_vec());
-        urls.extend(
-            urls_on_same_host(member, &request.peer_urls).into_iter().filter(|url| !members.peer_urls().contains(url)),
-        );
+        urls.extend(urls_on_same_host(member, &request.peer_urls).into_iter().filter(is_free));
         urls.dedup();
         let (url, node) = self.find_node(node_id, &urls).await.map_err(RequestError::Refused)?;
         if members.members.iter().any(|other| other.info.name == node.name && other.node_id != node_id) {
@@ -141,9 +143,11 @@ impl Membership {
         }
         let mut label = EtcdLabel { clients: node.etcd.clone().and_then(|node| node.clients), ..label_of(member) };
         label.added_as_learner |= node.never_votes;
-        if !member.has_started() && !label.peer_urls.contains(&url) {
-            // The peer port was guessed during the upgrade, so replace it with the actual port.
-            label.peer_urls = vec![url.clone()];
+        if label.has_guessed_port {
+            // Replace the guessed peer URL with the URLs that the node advertises.
+            let advertised = node.etcd.iter().flat_map(|node| node.peer_urls.clone()).filter(is_free);
+            label.peer_urls = advertised.chain([url.clone()]).sorted().dedup().collect();
+            label.has_guessed_port = false;
         }
         let info = MemberInfo::labelled(node.name.clone(), url.clone(), label);
         if info == member.info {

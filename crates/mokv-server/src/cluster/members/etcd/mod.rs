@@ -11,11 +11,13 @@
 //! | `claim.rs` | keeps an empty node from forming its own cluster in a member's place |
 //! | `upkeep.rs` | completes `member add` and `member update` on the leader |
 //! | `switch.rs` | moves an upgraded or restored cluster to its peer URLs |
-//! | `added_early.rs` | handles members that are added before that switch, but start after it |
+//! | `early_changes.rs` | saves the membership changes that happen during an upgrade |
+//! | `first_labels.rs` | decides each member's URLs and role at the end of an upgrade |
 
-mod added_early;
 mod announce;
 mod claim;
+mod early_changes;
+mod first_labels;
 mod rules;
 mod switch;
 #[cfg(test)]
@@ -108,7 +110,8 @@ impl Membership {
             Kind::Promote => {
                 let member = rules.promote(&members, change.member_id)?;
                 self.check_may_vote(member).await?;
-                self.promote(member.node_id).await.map(drop)
+                self.promote(member.node_id).await?;
+                self.change_settled(|members| rules::confirm_role(members, change.member_id)).await.map(drop)
             }
             Kind::Remove => self.remove_by_member_id(&rules, members, change.member_id).await,
             Kind::Unspecified => Err(RequestError::Invalid("the leader does not know this membership change".into())),

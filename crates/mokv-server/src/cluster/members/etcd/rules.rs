@@ -9,7 +9,7 @@ use std::time::Duration;
 use mokv_proto::internal::etcd_change::Kind;
 use mokv_proto::internal::{AnnounceRequest, EtcdChange, EtcdLabel};
 
-use super::added_early::urls_on_same_host;
+use super::first_labels::urls_on_same_host;
 use crate::cluster::etcd_mode::EtcdOptions;
 use crate::cluster::members::Step;
 use crate::cluster::members::quorum::Quorum;
@@ -63,9 +63,7 @@ impl Rules<'_> {
         let member = find(members, member_id)?;
         // Accept a member that was added during an upgrade. It may be listed as a voter only because release `17572ca`
         // did not store its `--learner` flag.
-        let label = label_of(member);
-        let is_role_unknown = label.added_before_switch && !label.added_as_learner;
-        if !member.is_etcd_learner() && !is_role_unknown {
+        if !member.is_etcd_learner() && !label_of(member).has_guessed_role {
             return Err(refused("can only promote a learner member"));
         }
         if !member.has_caught_up() || !member.was_heard_within(self.heard_within) {
@@ -101,12 +99,18 @@ pub(super) fn update(members: &Members, change: &EtcdChange) -> Result<Step, Req
     if at_urls(members, &change.peer_urls).any(|holder| holder.node_id != member.node_id) {
         return Err(urls_taken());
     }
-    if member.info.peer_urls() == change.peer_urls {
-        return Ok(Step::Done);
-    }
-    let label = EtcdLabel { peer_urls: change.peer_urls.clone(), ..label_of(member) };
+    Ok(relabel(member, EtcdLabel { peer_urls: change.peer_urls.clone(), has_guessed_port: false, ..label_of(member) }))
+}
+
+/// Marks a promoted member's role as known, so that a second `member promote` fails as in etcd.
+pub(super) fn confirm_role(members: &Members, member_id: u64) -> Result<Step, RequestError> {
+    let member = find(members, member_id)?;
+    Ok(relabel(member, EtcdLabel { has_guessed_role: false, ..label_of(member) }))
+}
+
+fn relabel(member: &Member, label: EtcdLabel) -> Step {
     let info = MemberInfo { etcd: Some(Arc::new(label)), ..member.info.clone() };
-    Ok(Step::Change(MembersChange::SetInfo(member.node_id, info)))
+    if info == member.info { Step::Done } else { Step::Change(MembersChange::SetInfo(member.node_id, info)) }
 }
 
 /// The leader's decision about a node that has announced itself.
@@ -176,7 +180,7 @@ fn voters(members: &Members) -> impl Iterator<Item = &Member> {
 }
 
 /// Returns the members that have one of `urls`.
-fn at_urls<'a>(members: &'a Members, urls: &[String]) -> impl Iterator<Item = &'a Member> {
+pub(super) fn at_urls<'a>(members: &'a Members, urls: &[String]) -> impl Iterator<Item = &'a Member> {
     members.members.iter().filter(|member| member.info.peer_urls().iter().any(|url| urls.contains(url)))
 }
 

@@ -12,7 +12,7 @@ use mokv_proto::internal::{EtcdLabel, EtcdNode, IdentifyRequest};
 use tokio::time::{sleep, timeout};
 
 use super::rules::label_of;
-use super::{CHANGE_TIMEOUT, added_early, next_round};
+use super::{CHANGE_TIMEOUT, first_labels, next_round};
 use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::members::IDENTIFY_TIMEOUT;
 use crate::cluster::members::membership::Membership;
@@ -31,6 +31,7 @@ pub(super) struct Reached {
     pub(super) name: String,
     pub(super) url: String,
     pub(super) node: EtcdNode,
+    pub(super) never_votes: bool,
 }
 
 /// Runs until the cluster uses its peer URLs.
@@ -40,6 +41,9 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
     while !raft.membership().uses_peer_urls() || raft.has_members_without_peer_urls() {
         let members = raft.membership();
         if !members.uses_peer_urls() && members.get(membership.node_id()).is_some() {
+            if mode.is_upgrading() {
+                membership.remember_voters(members.voters().map(|voter| voter.node_id).collect()).await;
+            }
             try_switch(&membership, &mode, &members, &log).await;
         }
         next_round(raft).await;
@@ -59,9 +63,9 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
             );
         }
     }
-    // Delete the saved `--learner` flags, because the Raft log now stores them. After a write error, the next start
+    // Delete the saved changes, because the Raft log now stores them. After a write error, the next start
     // tries again.
-    drop(membership.data_dir.amend(|identity| identity.added_learners.clear()).await);
+    drop(membership.data_dir.amend(|identity| identity.early_changes.clear()).await);
 }
 
 async fn try_switch(membership: &Membership, mode: &EtcdMode, members: &Members, log: &Log) {
@@ -103,6 +107,7 @@ async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Res
             name: mode.name.clone(),
             url,
             node: mode.describe(&membership.data_dir.identity()),
+            never_votes: false,
         });
     }
     let peer = membership.peer(&Target { node_id: Some(node_id), rpc_addr: member.info.rpc_addr.clone() });
@@ -113,7 +118,7 @@ async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Res
         answer.etcd.ok_or_else(|| format!("{name} runs an older release, or without etcd's flags: upgrade it"))?;
     let found = membership.find_node(node_id, &node.peer_urls).await;
     let (url, _) = found.map_err(|why| format!("the peer URL of {name} does not work: {why}"))?;
-    Ok(Reached { node_id, name: answer.name, url, node })
+    Ok(Reached { node_id, name: answer.name, url, node, never_votes: answer.never_votes })
 }
 
 /// Builds the membership change that switches the cluster to its peer URLs.
@@ -122,10 +127,10 @@ async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Res
 pub(super) fn plan(members: &Members, reached: Vec<Reached>, mode: &EtcdMode, is_restored: bool) -> MembersChange {
     let (initial_cluster, unstarted) =
         (&mode.options.initial_cluster, || members.members.iter().filter(|member| !member.has_started()));
-    let learners: Vec<_> = reached.iter().flat_map(|member| member.node.added_learners.clone()).collect();
+    let changes: Vec<_> = reached.iter().flat_map(|member| member.node.early_changes.clone()).collect();
     let label = |member: &Member| match member.info.etcd {
         Some(_) => Some(label_of(member)),
-        None => added_early::label(member, mode, &learners),
+        None => first_labels::of_unstarted(member, mode.options.peer_urls.first()?, &changes),
     };
     let mut expected: Vec<EtcdLabel> = unstarted().filter_map(label).collect();
     for listed in initial_cluster.labels().into_iter().filter(|listed| is_restored && !listed.expected_name.is_empty())
@@ -135,14 +140,16 @@ pub(super) fn plan(members: &Members, reached: Vec<Reached>, mode: &EtcdMode, is
     }
     let token = initial_cluster.token();
     let mut set = BTreeMap::new();
-    for Reached { node_id, name, url, node } in reached {
+    for Reached { node_id, name, url, node, never_votes } in reached {
         let known = take(&mut expected, &name, &node.peer_urls)
             .filter(|known| is_restored && members.get(known.member_id).is_some());
+        let Some(member) = members.get(node_id) else { continue };
+        let votes = member.is_voter || (!never_votes && first_labels::should_vote(member, &changes));
         let label = EtcdLabel {
             member_id: known.map_or(node_id, |known| known.member_id),
-            peer_urls: node.peer_urls,
+            peer_urls: first_labels::updated_urls(member, &url, &changes).unwrap_or(node.peer_urls),
             clients: node.clients,
-            added_as_learner: members.get(node_id).is_some_and(|member| !member.is_voter),
+            added_as_learner: !votes,
             token: token.to_owned(),
             ..EtcdLabel::default()
         };
