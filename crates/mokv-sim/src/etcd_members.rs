@@ -106,7 +106,10 @@ impl Cluster {
     pub async fn member_add(&self, host: usize, is_learner: bool) -> Result<u64, Status> {
         let request = with_timeout(MemberAddRequest { peer_ur_ls: vec![peer_url(host)], is_learner });
         let added = self.call_member(async |service| ClusterClient::new(service).member_add(request).await).await;
-        Ok(added?.into_inner().member.unwrap_or_default().id)
+        let added = added?.into_inner();
+        let id = added.member.unwrap_or_default().id;
+        let is_listed = added.members.iter().any(|member| member.id == id);
+        if is_listed { Ok(id) } else { Err(Status::internal("the response does not list the new member")) }
     }
 
     /// Runs `etcdctl member promote`.

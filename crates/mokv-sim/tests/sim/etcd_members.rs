@@ -173,6 +173,8 @@ fn a_member_that_is_added_around_the_switch_keeps_its_role() {
         all_ready(&world).await?;
         upgrade(&world, 0..3).await?;
         let (new, is_learner) = (cluster.add_host(), rng.random_bool(0.5));
+        let leader = leader(&world).await?;
+        cluster.net().slow_down(leader, (leader + 1) % 3, Duration::from_millis(rng.random_range(0..100)));
         // A host that drops packets delays `member add`, so the switch can happen during the call.
         cluster.net().down(new, rng.random_bool(0.5));
         sleep(Duration::from_millis(rng.random_range(0..400))).await;
