@@ -21,6 +21,10 @@ fn listed(seed: u64) -> Plan {
     Plan { discovery: Discovery::Listed, ..Plan::quiet(seed, 3) }
 }
 
+fn gossiping(seed: u64) -> Plan {
+    Plan { discovery: Discovery::Expect, ..Plan::quiet(seed, 3) }
+}
+
 fn member_id(world: &World, host: usize) -> Expected<u64> {
     world.cluster.observer().member_id(node_id(world, host)?).ok_or_else(|| format!("host {host} has no label"))
 }
@@ -135,8 +139,7 @@ fn a_member_moves_to_the_url_of_member_update() {
 
 #[test]
 fn a_cluster_that_gossips_switches_once_all_members_have_peer_urls() {
-    let plan = |seed| Plan { discovery: Discovery::Expect, ..Plan::quiet(seed, 3) };
-    each_seed(0..12, plan, |world| async move {
+    each_seed(0..12, gossiping, |world| async move {
         let (cluster, load, mut rng) = (&world.cluster, world.load(), generator(&world));
         for host in 0..3 {
             all_ready(&world).await?;
@@ -167,8 +170,7 @@ fn a_cluster_that_gossips_switches_once_all_members_have_peer_urls() {
 
 #[test]
 fn a_member_that_is_added_around_the_switch_keeps_its_role() {
-    let plan = |seed| Plan { discovery: Discovery::Expect, ..Plan::quiet(seed, 3) };
-    each_seed(0..24, plan, |world| async move {
+    each_seed(0..24, gossiping, |world| async move {
         let (cluster, mut rng) = (&world.cluster, generator(&world));
         all_ready(&world).await?;
         upgrade(&world, 0..3).await?;
@@ -189,14 +191,31 @@ fn a_member_that_is_added_around_the_switch_keeps_its_role() {
 
 #[test]
 fn an_upgraded_leader_keeps_four_voters_before_the_switch() {
-    let plan = |seed| Plan { discovery: Discovery::Expect, ..Plan::quiet(seed, 3) };
-    each_seed(SEEDS, plan, |world| async move {
+    each_seed(SEEDS, gossiping, |world| async move {
         let (cluster, fourth) = (&world.cluster, world.cluster.add_host());
         all_ready(&world).await?;
         upgrade(&world, 0..3).await?;
         cluster.member_promote(node_id(&world, fourth)?).await.map_err(|status| status.to_string())?;
         sleep(LONG).await;
         ensure(voters(&world) == 4, "the promotion lasts")
+    });
+}
+
+#[test]
+fn a_dead_learner_is_not_promoted_before_or_during_an_upgrade() {
+    each_seed(0..3, gossiping, |world| async move {
+        let (cluster, fourth) = (&world.cluster, world.cluster.add_host());
+        for upgraded in [0..0, 0..3] {
+            all_ready(&world).await?;
+            upgrade(&world, upgraded).await?;
+            cluster.kill(fourth);
+            sleep(LONG / 2).await;
+            let promoted = cluster.member_promote(node_id(&world, fourth)?).await;
+            ensure(promoted.is_err() && voters(&world) == 3, "a dead learner was promoted")?;
+        }
+        upgrade(&world, 3..4).await?;
+        sleep(LONG).await;
+        ensure(voters(&world) == 3, "a failed promotion has no effect at the switch")
     });
 }
 

@@ -146,6 +146,9 @@ impl Membership {
                 Change::Add(request) => self.add(request).await,
                 Change::Promote(request) => {
                     let member = find(&self.settled().await?.members, &request.member)?;
+                    if self.etcd.is_some() && !member.is_voter && !self.is_reachable(&member) {
+                        return Err(etcd::not_in_sync());
+                    }
                     self.check_may_vote(&member).await?;
                     self.promote(member.node_id).await
                 }
@@ -366,7 +369,7 @@ impl Membership {
     pub(crate) async fn promote(&self, node_id: NodeId) -> Result<cluster::Member, RequestError> {
         let promote = |members: &Members| {
             let member = members.get(node_id).ok_or_else(|| no_member_any_more(node_id))?;
-            Ok(match (member.is_voter, member.has_caught_up()) {
+            Ok(match (member.is_voter, member.has_caught_up() && self.is_reachable(member)) {
                 (true, _) => Step::Done,
                 (false, false) => Step::Wait,
                 (false, true) => Step::Change(MembersChange::Voters {

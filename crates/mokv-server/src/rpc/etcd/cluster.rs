@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::{Etcd, error};
+use crate::cluster::members::etcd::not_in_sync;
 use crate::cluster::members::needs_peer_url;
 use crate::node::PlainClients;
 use crate::raft;
@@ -246,7 +247,7 @@ impl Cluster for Etcd {
         match self.members().into_iter().find(|member| member.id == id) {
             Some(member) if !member.is_learner => return Err(error::refused("can only promote a learner member")),
             Some(member) if member.name.is_empty() => {
-                return Err(error::refused("can only promote a learner member which is in sync with leader"));
+                return Err(failed(not_in_sync()));
             }
             _ => {}
         }

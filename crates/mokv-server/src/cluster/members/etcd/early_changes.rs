@@ -70,8 +70,9 @@ pub(super) fn settle(
     change: EarlyChange,
     answer: &Result<cluster::Member, RequestError>,
 ) {
-    if matches!(answer, Err(RequestError::OutcomeUnknown { .. } | RequestError::Unavailable { .. })) {
-        // Keep the record, because the leader may have made the change.
+    let is_unknown = matches!(answer, Err(RequestError::OutcomeUnknown { .. } | RequestError::Unavailable { .. }));
+    if is_unknown && change.node_id == 0 {
+        // Keep the record, because the leader may have added the member.
         return;
     }
     saved.retain(|old| *old != change);

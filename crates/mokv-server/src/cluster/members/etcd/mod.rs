@@ -34,6 +34,7 @@ use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
 use self::rules::Rules;
+pub(crate) use self::rules::not_in_sync;
 use super::membership::Membership;
 use super::quorum::Quorum;
 use super::{POLL, Step, leadership_changed, needs_peer_url};

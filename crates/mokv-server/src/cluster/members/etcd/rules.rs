@@ -67,7 +67,7 @@ impl Rules<'_> {
             return Err(refused("can only promote a learner member"));
         }
         if !member.has_caught_up() || !member.was_heard_within(self.heard_within) {
-            return Err(refused("can only promote a learner member which is in sync with leader"));
+            return Err(not_in_sync());
         }
         self.check_started(voters(members).map(Member::has_started).chain([true]))?;
         Ok(member)
@@ -163,6 +163,10 @@ pub(super) fn judge<'a>(members: &'a Members, cluster_id: &str, node: &AnnounceR
 
 pub(super) fn label_of(member: &Member) -> EtcdLabel {
     member.info.etcd.as_deref().cloned().unwrap_or_default()
+}
+
+pub(crate) fn not_in_sync() -> RequestError {
+    refused("can only promote a learner member which is in sync with leader")
 }
 
 pub(super) fn unhealthy() -> RequestError {
