@@ -21,7 +21,7 @@
 //!   that other members have joined since.
 //! - `left-pod = UID` is the pod in which the previous node left its cluster.
 //! - `promise-ms = 25` is the longest promise for a read lease that this node has ever been set up to make.
-//! - `early-change = KIND ID TIME ADDRESS URL...` is a membership change during an upgrade under etcd's flags.
+//! - `early-change = KIND ID TIME CONFIRMED ADDRESS URL...` is a membership change during an upgrade of `mokv etcd`.
 //! - `crc32` covers all preceding lines.
 //!
 //! See [`promise`](super::promise) for the fields used while a new cluster is forming.
@@ -128,8 +128,11 @@ pub(super) fn encode(identity: &Identity) -> String {
     if !identity.longest_promise.is_zero() {
         text.push_str(&format!("promise-ms = {}\n", identity.longest_promise.as_micros().div_ceil(1000)));
     }
-    for EarlyChange { kind, node_id, time_ms, rpc_addr, peer_urls } in &identity.early_changes {
-        text.push_str(&format!("early-change = {kind} {node_id} {time_ms} {rpc_addr} {}\n", peer_urls.join(" ")));
+    for EarlyChange { kind, node_id, time_ms, is_confirmed, rpc_addr, peer_urls } in &identity.early_changes {
+        text.push_str(&format!(
+            "early-change = {kind} {node_id} {time_ms} {is_confirmed} {rpc_addr} {}\n",
+            peer_urls.join(" ")
+        ));
     }
     let crc = crc32fast::hash(text.as_bytes());
     // Writing to a `String` cannot fail.
@@ -208,6 +211,7 @@ fn decode_change(text: &str) -> Option<EarlyChange> {
         kind: words.next()?.parse().ok()?,
         node_id: words.next()?.parse().ok()?,
         time_ms: words.next()?.parse().ok()?,
+        is_confirmed: words.next()?.parse().ok()?,
         rpc_addr: words.next().unwrap_or_default().to_owned(),
         peer_urls: words.map(str::to_owned).collect(),
     })
@@ -246,6 +250,7 @@ mod tests {
                     kind: 1,
                     node_id: 9,
                     time_ms: 5,
+                    is_confirmed: true,
                     rpc_addr: "[fd00::9]:2379".into(),
                     peer_urls: vec!["http://[fd00::9]:2380".into(), "http://m9:2380".into()],
                 },

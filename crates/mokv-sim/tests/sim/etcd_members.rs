@@ -202,6 +202,29 @@ fn an_upgraded_leader_keeps_four_voters_before_the_switch() {
 }
 
 #[test]
+fn an_added_learner_outlives_the_member_that_took_the_request() {
+    each_seed(0..12, gossiping, |world| async move {
+        let (cluster, old) = (&world.cluster, world.cluster.add_host());
+        all_ready(&world).await?;
+        upgrade(&world, 0..3).await?;
+        // While the old member is down, it blocks the switch and takes no request.
+        cluster.kill(old);
+        let new = cluster.add_host();
+        cluster.abandon(new);
+        let id = cluster.member_add(new, true).await.map_err(|status| status.to_string())?;
+        cluster.abandon(0);
+        cluster.abandon(old);
+        sleep(LONG / 2).await;
+        for lost in [0, old] {
+            cluster.member_remove(node_id(&world, lost)?).await.map_err(|status| status.to_string())?;
+        }
+        until(&world, "the cluster switches", || member_id(&world, 1).is_ok()).await?;
+        let members = cluster.member_list().await.map_err(|status| status.to_string())?;
+        ensure(members.iter().any(|member| member.id == id && member.is_learner), "the member is still a learner")
+    });
+}
+
+#[test]
 fn a_dead_learner_is_not_promoted_before_or_during_an_upgrade() {
     each_seed(0..3, gossiping, |world| async move {
         let (cluster, fourth) = (&world.cluster, world.cluster.add_host());

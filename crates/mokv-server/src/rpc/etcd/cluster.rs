@@ -114,7 +114,14 @@ impl Etcd {
         let options = self.node.options();
         let peer_urls = if options.etcd.is_some() && kind != Kind::Promote { peer_urls(urls)? } else { Vec::new() };
         let time_ms = u64::try_from(options.wall_clock.now().as_millis()).unwrap_or(u64::MAX);
-        Ok(EarlyChange { kind: kind.into(), node_id, rpc_addr: rpc_addr.to_owned(), peer_urls, time_ms })
+        Ok(EarlyChange {
+            kind: kind.into(),
+            node_id,
+            rpc_addr: rpc_addr.to_owned(),
+            peer_urls,
+            time_ms,
+            is_confirmed: false,
+        })
     }
 
     /// Returns the header for membership responses, in which the revision is always 0.
@@ -191,7 +198,10 @@ impl Cluster for Etcd {
                 address_of(url).ok_or_else(invalid_urls)?;
                 let kind = if is_learner { Kind::AddLearner } else { Kind::Add };
                 let change = self.early_change(kind, 0, &address, &peer_ur_ls)?;
-                match membership.change_early(change, membership.expect_member(address.clone(), deadline)).await {
+                match membership
+                    .change_early(change, deadline, membership.expect_member(address.clone(), deadline))
+                    .await
+                {
                     Err(refusal @ RequestError::Refused(_)) if refusal != needs_peer_url() => return Err(taken()),
                     added => added,
                 }
@@ -253,7 +263,10 @@ impl Cluster for Etcd {
         }
         let member = id.to_string();
         let (membership, change) = (self.node.membership(), self.early_change(Kind::Promote, id, "", &[])?);
-        membership.change_early(change, membership.promote_member(&member, deadline)).await.map_err(failed)?;
+        membership
+            .change_early(change, deadline, membership.promote_member(&member, deadline))
+            .await
+            .map_err(failed)?;
         Ok(Response::new(MemberPromoteResponse { header: self.member_header(), members: self.members() }))
     }
 
@@ -269,7 +282,7 @@ impl Cluster for Etcd {
             let address = peer_ur_ls.first().and_then(|url| address_of(url)).ok_or_else(invalid_urls)?;
             let (membership, address) = (self.node.membership(), self.rpc_addr_of(address));
             let change = self.early_change(Kind::Update, id, &address, &peer_ur_ls)?;
-            match membership.change_early(change, membership.move_member(id, address, deadline)).await {
+            match membership.change_early(change, deadline, membership.move_member(id, address, deadline)).await {
                 Err(failure) if self.failed_by_switch(&failure) => {
                     self.change_member(Kind::Update, id, peer_urls(&peer_ur_ls)?, deadline).await?;
                 }

@@ -2,37 +2,36 @@
 //!
 //! The log of that release stores neither peer URLs nor the `--learner` flag, and its leader demotes voters to keep their
 //! number odd. So each upgraded node saves in its identity file the requests that it receives, and the voters that it
-//! sees. When the upgrade ends, the leader collects these records and `first_labels.rs` applies them.
+//! sees. Upgraded nodes copy these records from each other. When the upgrade ends, `first_labels.rs` applies them.
 
+use futures_util::future::join_all;
 use mokv_proto::cluster;
-use mokv_proto::internal::EarlyChange;
 use mokv_proto::internal::etcd_change::Kind;
+use mokv_proto::internal::{EarlyChange, IdentifyResponse};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::members::membership::Membership;
+use crate::cluster::members::{IDENTIFY_TIMEOUT, POLL};
 use crate::raft::{Member, Members};
-use crate::types::NodeId;
 use crate::types::error::RequestError;
-
-/// Minimum age in milliseconds at which the record of an unknown member is deleted. A younger record may be for a member
-/// that is not in this node's log yet.
-const STALE_AFTER_MS: u64 = 600_000;
 
 impl Membership {
     /// Runs `request`, and saves `change` unless the leader refuses the request. Saves nothing without etcd's flags.
     pub(crate) async fn change_early(
         &self,
-        change: EarlyChange,
+        mut change: EarlyChange,
+        deadline: Instant,
         request: impl Future<Output = Result<cluster::Member, RequestError>>,
     ) -> Result<cluster::Member, RequestError> {
         if self.etcd.is_none() {
             return request.await;
         }
+        // Order this change after all known changes, even if this node's clock is behind.
+        let known = self.data_dir.identity().early_changes;
+        let time_ms = known.iter().map(|old| old.time_ms + 1).fold(change.time_ms, u64::max);
+        change.time_ms = time_ms;
         // Save the change before sending the request, because the upgrade could end before the leader answers.
-        let members = self.raft.membership();
-        let saved = self.data_dir.amend(|identity| {
-            identity.early_changes.retain(|old| !is_stale(old, &members, change.time_ms));
-            identity.early_changes.push(change.clone());
-        });
+        let saved = self.data_dir.amend(|identity| identity.early_changes.push(change.clone()));
         saved.await.map_err(|error| RequestError::Unavailable {
             reason: format!("this node cannot write to its disk ({error}): send the request to another member"),
         })?;
@@ -40,28 +39,55 @@ impl Membership {
         if let Err(error) = self.data_dir.amend(|identity| settle(&mut identity.early_changes, change, &result)).await {
             tracing::warn!(%error, "cannot save the result of a membership change: check `etcdctl member list` after the upgrade");
         }
+        if result.is_ok() {
+            // Use at most half of the remaining time, so that the client still gets its answer.
+            let limit = IDENTIFY_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+            let members = self.raft.members();
+            drop(timeout(limit, join_all(members.iter().map(|member| self.await_copy(member, time_ms)))).await);
+        }
         result
     }
 
-    /// Saves the IDs of `voters`, so that they vote after the upgrade even if an older leader demotes them.
-    pub(super) async fn remember_voters(&self, voters: Vec<NodeId>) {
-        let saved = self.data_dir.amend(|identity| {
-            for node_id in voters {
-                let promotion = EarlyChange { kind: Kind::Promote.into(), node_id, ..EarlyChange::default() };
-                if !identity.early_changes.contains(&promotion) {
-                    identity.early_changes.push(promotion);
-                }
-            }
-        });
+    /// Waits until `member` has copied the change that was requested at `time_ms`. Returns early if the member is down or
+    /// runs an older release.
+    async fn await_copy(&self, member: &Member, time_ms: u64) {
+        while !self.raft.membership().uses_peer_urls()
+            && let Ok(IdentifyResponse { etcd: Some(node), .. }) = self.identify(&member.info.rpc_addr).await
+            && node.early_changes.iter().all(|change| change.time_ms != time_ms)
+        {
+            sleep(POLL).await;
+        }
+    }
+
+    /// Saves the IDs of the voters, so that they vote after the upgrade even if an older leader demotes them.
+    pub(super) async fn remember_voters(&self, members: &Members) {
+        let promotion = |voter: &Member| EarlyChange {
+            kind: Kind::Promote.into(),
+            node_id: voter.node_id,
+            is_confirmed: true,
+            ..EarlyChange::default()
+        };
+        self.save_confirmed(members.voters().map(promotion).collect()).await;
+    }
+
+    /// Saves the confirmed entries of `changes` in this node's identity file.
+    pub(super) async fn save_confirmed(&self, changes: Vec<EarlyChange>) {
+        let confirmed = changes.into_iter().filter(|change| change.is_confirmed);
+        let saved =
+            self.data_dir.amend(|identity| confirmed.for_each(|change| merge(&mut identity.early_changes, change)));
         if let Err(error) = saved.await {
-            tracing::debug!(%error, "cannot save the list of voters; retrying");
+            tracing::debug!(%error, "cannot save the membership changes of the upgrade; retrying");
         }
     }
 }
 
-fn is_stale(change: &EarlyChange, members: &Members, now_ms: u64) -> bool {
-    let is_affected = |member: &Member| member.node_id == change.node_id || member.info.rpc_addr == change.rpc_addr;
-    now_ms.saturating_sub(change.time_ms) > STALE_AFTER_MS && !members.members.iter().any(is_affected)
+/// Adds a confirmed change to `saved`. Keeps only the latest change of each kind for a member.
+fn merge(saved: &mut Vec<EarlyChange>, change: EarlyChange) {
+    match saved.iter_mut().find(|old| old.is_confirmed && (old.kind, old.node_id) == (change.kind, change.node_id)) {
+        Some(old) if old.time_ms < change.time_ms => *old = change,
+        Some(_) => {}
+        None => saved.push(change),
+    }
 }
 
 /// Updates the saved changes with the leader's answer to `change`.
@@ -77,7 +103,6 @@ pub(super) fn settle(
     }
     saved.retain(|old| *old != change);
     if let Ok(member) = answer {
-        saved.retain(|old| (old.kind, old.node_id) != (change.kind, member.node_id));
-        saved.push(EarlyChange { node_id: member.node_id, ..change });
+        merge(saved, EarlyChange { node_id: member.node_id, is_confirmed: true, ..change });
     }
 }

@@ -42,7 +42,9 @@ pub(super) fn updated_urls(member: &Member, url: &str, changes: &[EarlyChange]) 
 /// Returns whether a running learner should vote after the upgrade. It should if it has voted during the upgrade, or was
 /// added as a voter.
 pub(super) fn should_vote(member: &Member, changes: &[EarlyChange]) -> bool {
-    let has_voted = changes.iter().any(|change| change.kind() == Kind::Promote && change.node_id == member.node_id);
+    let has_voted = changes
+        .iter()
+        .any(|change| change.is_confirmed && change.kind() == Kind::Promote && change.node_id == member.node_id);
     // Match by address, because a member gets a new node ID when it starts.
     let addition = latest(additions(changes).filter(|added| added.rpc_addr == member.info.rpc_addr));
     has_voted || addition.is_some_and(|added| added.kind() == Kind::Add)

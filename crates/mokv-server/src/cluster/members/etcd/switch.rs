@@ -42,7 +42,7 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
         let members = raft.membership();
         if !members.uses_peer_urls() && members.get(membership.node_id()).is_some() {
             if mode.is_upgrading() {
-                membership.remember_voters(members.voters().map(|voter| voter.node_id).collect()).await;
+                membership.remember_voters(&members).await;
             }
             try_switch(&membership, &mode, &members, &log).await;
         }
@@ -94,7 +94,8 @@ fn note_blocker(mode: &EtcdMode, why: Option<&String>) {
     (observations.reaches_peer_urls, observations.switch_blocker) = (blocker.is_none(), blocker);
 }
 
-/// Asks a member for its peer URLs, and tries them. The error says why the cluster cannot switch.
+/// Asks a member for its peer URLs, and tries them. Also copies the changes that the member has saved.
+/// The error says why the cluster cannot switch.
 async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Result<Reached, String> {
     let (node_id, name) = (member.node_id, &member.info.name);
     if mode.would_lose_tls() {
@@ -116,6 +117,7 @@ async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Res
     let answer = answer.ok_or_else(|| format!("{name} does not answer: start it, or remove it"))?;
     let node =
         answer.etcd.ok_or_else(|| format!("{name} runs an older release, or without etcd's flags: upgrade it"))?;
+    membership.save_confirmed(node.early_changes.clone()).await;
     let found = membership.find_node(node_id, &node.peer_urls).await;
     let (url, _) = found.map_err(|why| format!("the peer URL of {name} does not work: {why}"))?;
     Ok(Reached { node_id, name: answer.name, url, node, never_votes: answer.never_votes })

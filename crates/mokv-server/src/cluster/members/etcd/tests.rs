@@ -129,7 +129,14 @@ fn unlabelled(name: &str) -> Member {
 /// Returns a change to a peer URL with this host and port. The port doubles as the time of the change.
 fn early(kind: Kind, node_id: u64, host: &str, port: u64) -> EarlyChange {
     let peer_urls = vec![format!("http://{host}:{port}")];
-    EarlyChange { kind: kind.into(), node_id, rpc_addr: format!("{host}:2379"), peer_urls, time_ms: port }
+    EarlyChange {
+        kind: kind.into(),
+        node_id,
+        rpc_addr: format!("{host}:2379"),
+        peer_urls,
+        time_ms: port,
+        is_confirmed: node_id != 0,
+    }
 }
 
 #[test]
