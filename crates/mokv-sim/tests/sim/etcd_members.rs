@@ -197,7 +197,13 @@ fn an_upgraded_leader_keeps_four_voters_before_the_switch() {
         upgrade(&world, 0..3).await?;
         cluster.member_promote(node_id(&world, fourth)?).await.map_err(|status| status.to_string())?;
         sleep(LONG).await;
-        ensure(voters(&world) == 4, "the promotion lasts")
+        ensure(voters(&world) == 4, "the promotion lasts")?;
+        // Stop the old member, so that an upgraded member takes the request.
+        cluster.stop(fourth).await;
+        cluster.member_add(cluster.add_host(), true).await.map_err(|status| status.to_string())?;
+        all_ready(&world).await?;
+        sleep(LONG).await;
+        ensure(voters(&world) == 4, "the added learner is not promoted")
     });
 }
 

@@ -140,6 +140,7 @@ impl Reconciler {
             last_seen: &self.last_seen,
             deferred: &deferred,
             unfit: &unfit,
+            requested_learners: &self.membership.requested_learners(&members, peers.as_deref()),
             keeps_even_voters: self.membership.etcd.is_some(),
         };
         let Plan { mut change, mut waiting } = plan(&view, &policy, now);

@@ -59,6 +59,8 @@ pub struct View<'a> {
     pub unfit: &'a BTreeSet<NodeId>,
     /// Whether to keep an even number of voters instead of demoting one, as etcd does.
     pub keeps_even_voters: bool,
+    /// Learners that only an operator may promote.
+    pub requested_learners: &'a BTreeSet<NodeId>,
 }
 
 /// A membership change planned by autopilot.
@@ -321,12 +323,13 @@ impl<'a> Cluster<'a> {
             let is_stable = matches!(presence, Presence::Alive { since } if since + policy.stable_for <= now);
             let role = role_in(peers, member.node_id);
             let never_votes = role.is_some_and(|role| role.never_votes);
+            let may_vote = !never_votes && !view.requested_learners.contains(&member.node_id);
             let standing = Standing {
                 member,
                 presence,
                 is_reachable,
                 is_healthy: is_leader || is_reachable && (is_alive || presence == Presence::Unknown),
-                is_ready: !member.is_voter && !never_votes && is_reachable && is_stable && member.has_caught_up(),
+                is_ready: !member.is_voter && may_vote && is_reachable && is_stable && member.has_caught_up(),
                 going: None,
                 zone: role.and_then(|role| role.zone.as_deref()),
                 never_votes,

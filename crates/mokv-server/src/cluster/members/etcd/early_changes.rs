@@ -4,15 +4,20 @@
 //! number odd. So each upgraded node saves in its identity file the requests that it receives, and the voters that it
 //! sees. Upgraded nodes copy these records from each other. When the upgrade ends, `first_labels.rs` applies them.
 
+use std::collections::BTreeSet;
+
 use futures_util::future::join_all;
 use mokv_proto::cluster;
 use mokv_proto::internal::etcd_change::Kind;
 use mokv_proto::internal::{EarlyChange, IdentifyResponse};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::first_labels::added_as;
+use crate::cluster::discovery::Peers;
 use crate::cluster::members::membership::Membership;
 use crate::cluster::members::{IDENTIFY_TIMEOUT, POLL};
 use crate::raft::{Member, Members};
+use crate::types::NodeId;
 use crate::types::error::RequestError;
 
 impl Membership {
@@ -57,6 +62,17 @@ impl Membership {
         {
             sleep(POLL).await;
         }
+    }
+
+    /// Returns the members that were added with `--learner` during the upgrade. Autopilot must not promote them.
+    pub(crate) fn requested_learners(&self, members: &Members, peers: Option<&Peers>) -> BTreeSet<NodeId> {
+        let changes = self.data_dir.identity().early_changes;
+        let is_requested = |member: &&Member| {
+            let peer = peers.and_then(|peers| peers.get(&member.info.name));
+            let is_own_url = |url: &String| peer.is_some_and(|peer| url.ends_with(&format!("//{}", peer.gossip_addr)));
+            added_as(member, is_own_url, &changes) == Some(Kind::AddLearner)
+        };
+        members.members.iter().filter(is_requested).map(|member| member.node_id).collect()
     }
 
     /// Saves the IDs of the voters, so that they vote after the upgrade even if an older leader demotes them.

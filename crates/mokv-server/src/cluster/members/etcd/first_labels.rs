@@ -41,13 +41,23 @@ pub(super) fn updated_urls(member: &Member, url: &str, changes: &[EarlyChange]) 
 
 /// Returns whether a running learner should vote after the upgrade. It should if it has voted during the upgrade, or was
 /// added as a voter.
-pub(super) fn should_vote(member: &Member, changes: &[EarlyChange]) -> bool {
+pub(super) fn should_vote(member: &Member, urls: &[String], changes: &[EarlyChange]) -> bool {
     let has_voted = changes
         .iter()
         .any(|change| change.is_confirmed && change.kind() == Kind::Promote && change.node_id == member.node_id);
-    // Match by address, because a member gets a new node ID when it starts.
-    let addition = latest(additions(changes).filter(|added| added.rpc_addr == member.info.rpc_addr));
-    has_voted || addition.is_some_and(|added| added.kind() == Kind::Add)
+    has_voted || added_as(member, |url| urls.contains(url), changes) == Some(Kind::Add)
+}
+
+/// Returns how a running member was added: `Add`, `AddLearner`, or `None` if that is unknown.
+pub(super) fn added_as(member: &Member, is_own_url: impl Fn(&String) -> bool, changes: &[EarlyChange]) -> Option<Kind> {
+    // Match by address or URL, because a member gets a new node ID when it starts.
+    let matches =
+        |change: &&EarlyChange| change.rpc_addr == member.info.rpc_addr || change.peer_urls.iter().any(&is_own_url);
+    let addition = |change| match EarlyChange::kind(change) {
+        Kind::Update => additions(changes).find(|added| added.node_id == change.node_id),
+        _ => Some(change),
+    };
+    latest(changes.iter().filter(matches).filter_map(addition)).map(EarlyChange::kind)
 }
 
 /// Filters `urls` down to the URLs with the same scheme and host as `member`. The result is empty if the member's peer

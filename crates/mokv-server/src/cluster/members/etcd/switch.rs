@@ -146,7 +146,7 @@ pub(super) fn plan(members: &Members, reached: Vec<Reached>, mode: &EtcdMode, is
         let known = take(&mut expected, &name, &node.peer_urls)
             .filter(|known| is_restored && members.get(known.member_id).is_some());
         let Some(member) = members.get(node_id) else { continue };
-        let votes = member.is_voter || (!never_votes && first_labels::should_vote(member, &changes));
+        let votes = member.is_voter || (!never_votes && first_labels::should_vote(member, &node.peer_urls, &changes));
         let label = EtcdLabel {
             member_id: known.map_or(node_id, |known| known.member_id),
             peer_urls: first_labels::updated_urls(member, &url, &changes).unwrap_or(node.peer_urls),

@@ -175,9 +175,11 @@ fn a_running_member_gets_the_urls_of_its_last_update() {
 
 #[test]
 fn a_running_learner_votes_only_if_it_was_meant_to() {
-    let votes = |changes: &[EarlyChange]| should_vote(&unlabelled("m4"), changes);
+    let votes = |changes: &[EarlyChange]| should_vote(&unlabelled("m4"), &[url(6)], changes);
     assert!(votes(&[early(Kind::Promote, 4, "", 0)]));
     assert!(votes(&[early(Kind::Add, 9, "m4", 1)]));
+    assert!(votes(&[early(Kind::Add, 9, "m5", 1), early(Kind::Update, 9, "m4", 2)]), "its URL was corrected");
+    assert!(votes(&[early(Kind::Add, 9, "m6", 2380)]), "its client address is on another network");
     assert!(!votes(&[early(Kind::Promote, 5, "", 0)]));
     assert!(!votes(&[early(Kind::AddLearner, 8, "m4", 2), early(Kind::Add, 9, "m4", 1)]));
 }
