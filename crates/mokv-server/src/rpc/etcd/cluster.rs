@@ -14,6 +14,7 @@ use mokv_proto::etcd::etcdserverpb::{
 };
 use mokv_proto::internal::EarlyChange;
 use mokv_proto::internal::etcd_change::Kind;
+use std::net::SocketAddr;
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
@@ -50,24 +51,31 @@ impl Etcd {
             Some(own_port) => {
                 let has_peer_tls = options.etcd.as_ref().map_or(options.requires_tls, |etcd| etcd.has_peer_certificate);
                 let scheme = if has_peer_tls && !options.is_standalone { "https" } else { "http" };
-                let port = self.gossip_port_of(member.node_id).unwrap_or(own_port);
-                format!("{scheme}://{}", with_port(peer_addr, port))
+                let gossip_addr = self.gossip_addr_of(member.node_id);
+                match gossip_addr.filter(|_| !will_move && peer_addr.parse::<SocketAddr>().is_ok()) {
+                    // Prefer the gossip IP address, because peers may use a separate network.
+                    Some(gossip_addr) => format!("{scheme}://{gossip_addr}"),
+                    None => {
+                        format!("{scheme}://{}", with_port(peer_addr, gossip_addr.map_or(own_port, |at| at.port())))
+                    }
+                }
             }
         };
+        let own_flags = options.etcd.as_ref().filter(|_| member.node_id == self.node.node_id() && !will_move);
         Member {
             id: member.node_id,
             is_learner: member.role() != Role::Voter,
             // Omit the client URL of a member that has not started yet, so that clients do not try to connect to it.
             client_ur_ls: if member.name.is_empty() { Vec::new() } else { vec![url(&member.rpc_addr)] },
             name: member.name,
-            peer_ur_ls: vec![peer_url],
+            peer_ur_ls: own_flags.map_or_else(|| vec![peer_url], |etcd| etcd.peer_urls.clone()),
         }
     }
 
-    fn gossip_port_of(&self, node_id: u64) -> Option<u16> {
+    fn gossip_addr_of(&self, node_id: u64) -> Option<SocketAddr> {
         let peers = self.node.membership().peers()?;
         let peer = peers.values().find(|peer| peer.tags.as_ref().is_some_and(|tags| tags.node_id == node_id))?;
-        Some(peer.gossip_addr.port())
+        Some(peer.gossip_addr)
     }
 
     /// Returns the gRPC address of the member with this peer address. If that is a gossip address which no node has
@@ -78,9 +86,9 @@ impl Etcd {
             return peer_addr.to_owned();
         };
         let peers = self.node.membership().peers().unwrap_or_default();
-        let mut known =
-            peers.values().filter_map(|peer| Some((&peer.tags.as_ref()?.rpc_addr, peer.gossip_addr.port())));
-        let found = known.find(|(rpc_addr, port)| with_port(rpc_addr, port) == peer_addr);
+        let mut known = peers.values().filter_map(|peer| Some((&peer.tags.as_ref()?.rpc_addr, peer.gossip_addr)));
+        let found =
+            known.find(|(rpc_addr, at)| with_port(rpc_addr, at.port()) == peer_addr || at.to_string() == peer_addr);
         found.map_or_else(|| with_port(peer_addr, own_port), |(rpc_addr, _)| rpc_addr.clone())
     }
 
