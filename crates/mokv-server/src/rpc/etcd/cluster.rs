@@ -92,6 +92,23 @@ impl Etcd {
         found.map_or_else(|| with_port(peer_addr, own_port), |(rpc_addr, _)| rpc_addr.clone())
     }
 
+    /// Refuses a free peer address that the log of release `17572ca` cannot store, because it maps to the gRPC address of
+    /// a member other than `id`.
+    fn check_host_is_free(&self, id: u64, peer_addr: &str) -> Result<(), Status> {
+        let rpc_addr = self.rpc_addr_of(peer_addr);
+        let mut members = self.node.membership().members_and_expected().into_iter();
+        let Some(other) = members.find(|other| other.node_id != id && other.rpc_addr == rpc_addr) else {
+            return Ok(());
+        };
+        let is_duplicate = self.member(other).peer_ur_ls.iter().any(|url| address_of(url) == Some(peer_addr));
+        if is_duplicate || self.node.options().etcd.is_none() {
+            return Ok(());
+        }
+        Err(error::refused(
+            "another member is on this host: finish the upgrade of all members, then repeat the request",
+        ))
+    }
+
     async fn add_by_etcd_rules(
         &self,
         urls: &[String],
@@ -192,7 +209,9 @@ impl Cluster for Etcd {
         }
         let url = peer_ur_ls.first().ok_or_else(invalid_urls)?;
         // Also accept an address without a scheme, for compatibility with release `52e01bc`.
-        let address = self.rpc_addr_of(address_of(url).unwrap_or(url));
+        let peer_addr = address_of(url).unwrap_or(url);
+        self.check_host_is_free(0, peer_addr)?;
+        let address = self.rpc_addr_of(peer_addr);
         let membership = self.node.membership();
         let is_taken = |members: Vec<OurMember>| members.iter().any(|member| member.rpc_addr == address);
         let taken = || error::refused("Peer URLs already exists");
@@ -288,6 +307,7 @@ impl Cluster for Etcd {
             self.change_member(Kind::Update, id, peer_urls(&peer_ur_ls)?, deadline).await?;
         } else {
             let address = peer_ur_ls.first().and_then(|url| address_of(url)).ok_or_else(invalid_urls)?;
+            self.check_host_is_free(id, address)?;
             let (membership, address) = (self.node.membership(), self.rpc_addr_of(address));
             let change = self.early_change(Kind::Update, id, &address, &peer_ur_ls)?;
             match membership.change_early(change, deadline, membership.move_member(id, address, deadline)).await {
