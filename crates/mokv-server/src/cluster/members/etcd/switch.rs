@@ -37,7 +37,10 @@ pub(super) struct Reached {
 /// Runs until the cluster uses its peer URLs.
 pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
     let raft = &membership.raft;
-    let needs_switch = mode.is_upgrading() || raft.members().iter().any(|member| member.info.etcd.is_none());
+    // Saved changes mean that the node stopped before it had finished an upgrade.
+    let was_interrupted = !membership.data_dir.identity().early_changes.is_empty();
+    let needs_switch =
+        mode.is_upgrading() || was_interrupted || raft.members().iter().any(|member| member.info.etcd.is_none());
     while !raft.membership().uses_peer_urls() || raft.has_members_without_peer_urls() {
         let members = raft.membership();
         if !members.uses_peer_urls() && members.get(membership.node_id()).is_some() {
