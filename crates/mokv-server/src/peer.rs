@@ -317,7 +317,7 @@ pub trait PeerNetwork: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns the current peer URLs of a member under etcd's flags.
+    /// Returns the current peer URLs of a member started with etcd's flags.
     fn peer_urls_of(&self, _node_id: NodeId) -> Option<Vec<String>> {
         None
     }

@@ -102,7 +102,7 @@ struct Host {
     bootstrap: bool,
     /// ID of the node whose data is on this host's disk. `None` until a node has started.
     node_id: Option<NodeId>,
-    /// Set if the node runs under etcd's flags.
+    /// Set if the node was started with etcd's flags.
     etcd_flags: Option<EtcdFlags>,
 }
 

@@ -1,4 +1,4 @@
-//! The options and the shared state of a node that runs under etcd's flags.
+//! The options and the shared state of a node that was started with etcd's flags.
 //!
 //! Such a node does not gossip. `bootstrap/listed.rs` forms its cluster, and `members/etcd` changes the membership.
 

@@ -20,7 +20,7 @@ use crate::types::initial_cluster::InitialCluster;
 
 /// The members with which a restored or recovered cluster begins.
 pub(super) enum FirstMembers<'a> {
-    /// This node is the only voter. `expected` lists the old cluster's members, which may join later.
+    /// This node is the only voter. `expected` lists the members named in the restored snapshot, which may join later.
     Alone { info: MemberInfo, expected: &'a [EtcdLabel] },
     /// The same data is restored on all of these members. They learn each other's node IDs when they first meet.
     Listed(&'a InitialCluster),

@@ -73,7 +73,7 @@ pub struct Restoration {
     pub founded: Founded,
     /// Unix time in milliseconds of the last restored write, or 0 if it is unknown.
     pub time_ms: u64,
-    /// The members of the old cluster, if it was etcd or ran under etcd's flags.
+    /// The members of the old cluster, if it was etcd or was started with etcd's flags.
     pub etcd_members: Option<InitialCluster>,
 }
 

@@ -254,7 +254,7 @@ impl Raft {
         self.raft.metrics().borrow_watched().committed_membership_config.membership().get_node(&self.node_id).is_some()
     }
 
-    /// Returns the label of the member `node_id`, if the cluster runs under etcd's flags.
+    /// Returns the label of the member `node_id`, if the cluster was started with etcd's flags.
     pub(crate) fn label_of(&self, node_id: NodeId) -> Option<Arc<EtcdLabel>> {
         self.raft.metrics().borrow_watched().membership_config.membership().get_node(&node_id)?.etcd.clone()
     }

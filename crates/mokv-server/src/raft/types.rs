@@ -44,7 +44,7 @@ impl MemberInfo {
         (label.member_id, Self { etcd: Some(Arc::new(label)), ..Self::default() })
     }
 
-    /// Returns the member's peer URLs, which it has only under etcd's flags.
+    /// Returns the member's peer URLs. Empty unless the cluster was started with etcd's flags.
     pub fn peer_urls(&self) -> &[String] {
         self.etcd.as_ref().map_or(&[], |label| &label.peer_urls)
     }

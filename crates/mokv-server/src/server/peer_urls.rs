@@ -40,7 +40,7 @@ pub(super) struct PeerUrls {
 }
 
 impl PeerUrls {
-    /// Returns `None` unless the node runs under etcd's flags.
+    /// Returns `None` unless the node was started with etcd's flags.
     pub(super) async fn bind(config: &Config) -> Result<Option<Self>, RunError> {
         let Some(etcd) = &config.etcd else { return Ok(None) };
         let mut listeners = Vec::new();

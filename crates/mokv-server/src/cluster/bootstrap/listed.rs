@@ -27,7 +27,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const LOG_AFTER: Duration = Duration::from_secs(2);
 
 impl Bootstrap {
-    /// Like [`Bootstrap::start`], for a node under etcd's flags.
+    /// Like [`Bootstrap::start`], for a node started with etcd's flags.
     pub(crate) async fn start_listed(me: LocalNode, parts: Parts, mode: EtcdMode) -> Result<Self, String> {
         let founders = Arc::new(Founders::of(&parts.raft.membership(), &mode.options.initial_cluster));
         let identity = parts.data_dir.identity();

@@ -99,7 +99,7 @@ struct Inner {
     me: LocalNode,
     parts: Parts,
     gossip: Option<GossipView>,
-    /// Set under etcd's flags.
+    /// The initial members, if the node was started with etcd's flags.
     founders: Option<Arc<Founders>>,
     outlook: watch::Sender<BootstrapStatus>,
 }

@@ -33,7 +33,7 @@ pub struct Membership {
     /// Whether this node has the setting `restore-from`.
     pub(crate) restores: bool,
     pub(crate) addresses: Arc<Addresses>,
-    /// Set if this node runs under etcd's flags.
+    /// Set if this node was started with etcd's flags.
     pub(crate) etcd: Option<EtcdMode>,
     /// The node's bootstrap status, used to check whether the cluster has halted.
     pub(crate) bootstrap: watch::Receiver<BootstrapStatus>,

@@ -1,4 +1,4 @@
-//! Passes a membership change to the leader of a cluster that runs under etcd's flags.
+//! Passes a membership change to the leader of a cluster that was started with etcd's flags.
 
 use std::time::Duration;
 

@@ -135,7 +135,7 @@ pub struct Config {
     pub etcd_metrics: bool,
     /// Whether the etcd API uses gossip addresses as peer URLs.
     pub etcd_peer_urls: bool,
-    /// Set if the node runs under etcd's flags.
+    /// Set if the node was started with etcd's flags.
     pub etcd: Option<EtcdMember>,
     /// Whether the metrics port uses TLS.
     pub metrics_tls: bool,

@@ -1,4 +1,4 @@
-//! The pairs of a checkpoint, ordered by their last change.
+//! Sorts the key-value pairs of a checkpoint by modification revision.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! etcd's flags of `mokv snapshot restore`, and the next steps for a cluster that runs under etcd's flags.
+//! etcd's flags of `mokv snapshot restore`, and the next steps for a cluster that was started with etcd's flags.
 
 use std::path::Path;
 

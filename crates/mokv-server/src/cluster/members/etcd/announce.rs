@@ -71,7 +71,7 @@ fn request(membership: &Membership, mode: &EtcdMode, members: &Members) -> Annou
 fn known_urls(mode: &EtcdMode, members: &Members, own: &AnnounceRequest) -> BTreeSet<String> {
     let mut urls = mode.contacts(members.members.is_empty());
     urls.extend(members.peer_urls());
-    // As in etcd, a member ignores `--initial-cluster` once its log has the URLs.
+    // Use `--initial-cluster` only while this node is joining or upgrading. After that, the Raft log lists the peers.
     urls.extend(mode.listed_urls().filter(|_| own.member_id == 0 || mode.is_upgrading()).cloned());
     urls.retain(|url| !own.peer_urls.contains(url));
     urls

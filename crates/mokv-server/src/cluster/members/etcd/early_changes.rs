@@ -21,7 +21,8 @@ use crate::types::NodeId;
 use crate::types::error::RequestError;
 
 impl Membership {
-    /// Runs `request`, and saves `change` unless the leader refuses the request. Saves nothing without etcd's flags.
+    /// Sends a membership `request` to the leader. During an upgrade, also saves its details (`change`) on disk,
+    /// because the old log format cannot store them.
     pub(crate) async fn change_early(
         &self,
         mut change: EarlyChange,

@@ -1,4 +1,4 @@
-//! The membership of a cluster that runs under etcd's flags. Only an operator adds or removes a member.
+//! The membership of a cluster that was started with etcd's flags. Only an operator adds or removes a member.
 //!
 //! `member add` creates an *unstarted* member. It has only a *label*, which holds its member ID and URLs. The first
 //! node that announces itself at that peer URL becomes the member. A node that loses its disk gets a new node ID, so it

@@ -61,8 +61,8 @@ impl Rules<'_> {
     /// Returns the member with this ID, if it may be promoted.
     pub(super) fn promote<'m>(&self, members: &'m Members, member_id: u64) -> Result<&'m Member, RequestError> {
         let member = find(members, member_id)?;
-        // Accept a member that was added during an upgrade. It may be listed as a voter only because release `17572ca`
-        // did not store its `--learner` flag.
+        // Also allow the promotion if the member's role is unknown, because the operator may have added it as a
+        // learner.
         if !member.is_etcd_learner() && !label_of(member).has_guessed_role {
             return Err(refused("can only promote a learner member"));
         }

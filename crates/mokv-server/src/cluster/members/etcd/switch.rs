@@ -34,7 +34,7 @@ pub(super) struct Reached {
     pub(super) never_votes: bool,
 }
 
-/// Runs until the cluster uses its peer URLs.
+/// Tries repeatedly to move Raft traffic to the peer URLs. Once that succeeds, stops gossip and returns.
 pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
     let raft = &membership.raft;
     // Saved changes mean that the node stopped before it had finished an upgrade.

@@ -36,7 +36,7 @@ const GOSSIP_SETTINGS: [&str; 10] = [
     "leader-zone",
 ];
 
-/// Returns the warnings for a node under etcd's flags.
+/// Returns the warnings for a node started with etcd's flags.
 pub(super) fn warnings(config: &Config, layers: &[Layer]) -> Vec<String> {
     let Some(member) = &config.etcd else { return Vec::new() };
     // Warn only about gossip settings from the operator. The flag translation also sets some, to support upgrades.
