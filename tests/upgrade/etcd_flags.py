@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
-from etcd_cluster import UNHEALTHY, Authority, Member, until
+from etcd_cluster import UNHEALTHY, Authority, Member, Refused, run, until
 from etcd_load import Load
 from harness import Command, Workspace
 from namespaces import namespace_workspace, run_in_namespaces
@@ -35,6 +35,15 @@ def has_switched(member: Member) -> bool:
 def stop(member: Member) -> None:
     code = member.process.stop()
     assert code == 0, f"{member.name} ended with code {code}"
+
+
+def refusal(*command: str) -> str:
+    """Runs a command that must fail, and returns its error."""
+    try:
+        run(*command)
+    except Refused as error:
+        return str(error)
+    raise AssertionError(f"{command} succeeded")
 
 
 class Upgrade:
@@ -173,6 +182,11 @@ class Upgrade:
 class UpgradeWithAdditions(Upgrade):
     """An upgrade during which three members are added and one is updated. They start and move after the switch."""
 
+
+    def start_old_cluster(self) -> None:
+        for member in self.members:
+            member.peer_host = f"127.0.2.{member.number}"
+        super().start_old_cluster()
     def upgrade_one_at_a_time(self) -> None:
         if not has_udp_sockets():
             super().upgrade_one_at_a_time()
@@ -181,15 +195,22 @@ class UpgradeWithAdditions(Upgrade):
         voter, learner, added_by_old = added = [Member(first.work, number, None) for number in (5, 6, 7)]
         voter.peer_port = added_by_old.peer_port = 2390
         self.restart(first, self.new)
+        until("the list to show the real peer URLs", lambda: second.peer_url in first.ctl("member", "list"))
+        endpoint, url = f"--endpoints={first.client_url}", f"http://{last.host}:2399"
+        assert "finish the upgrade" in refusal("etcdctl", endpoint, "member", "add", "m9", f"--peer-urls={url}")
+        assert "after the upgrade" in refusal(self.new[0], "member", "add", url, endpoint)
         ids = {
             voter: first.add(voter, self.members)["ID"],
             learner: first.add(learner, self.members, "--learner")["ID"],
             added_by_old: last.add(added_by_old, self.members, "--learner")["ID"],
         }
-        first.ctl("member", "update", first.id_of(second), f"--peer-urls=http://{second.host}:2390")
+        first.ctl("member", "update", first.id_of(second), f"--peer-urls=http://{second.peer_host}:2390")
         # The first member restarts too, and must remember these changes.
         for member in (first, second, last):
             self.restart(member, self.new)
+        # A member that restarts right after the switch must still log it.
+        until("the switch", lambda: voter.peer_url in first.ctl("member", "list"))
+        self.restart(first, self.new)
         until(f"every member to log '{SWITCHED}'", lambda: all(map(has_switched, self.members)))
         for member in added:
             member.start(self.new)
