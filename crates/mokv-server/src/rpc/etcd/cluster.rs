@@ -51,14 +51,7 @@ impl Etcd {
             Some(own_port) => {
                 let has_peer_tls = options.etcd.as_ref().map_or(options.requires_tls, |etcd| etcd.has_peer_certificate);
                 let scheme = if has_peer_tls && !options.is_standalone { "https" } else { "http" };
-                let gossip_addr = self.gossip_addr_of(member.node_id);
-                match gossip_addr.filter(|_| !will_move && peer_addr.parse::<SocketAddr>().is_ok()) {
-                    // Prefer the gossip IP address, because peers may use a separate network.
-                    Some(gossip_addr) => format!("{scheme}://{gossip_addr}"),
-                    None => {
-                        format!("{scheme}://{}", with_port(peer_addr, gossip_addr.map_or(own_port, |at| at.port())))
-                    }
-                }
+                format!("{scheme}://{}", self.peer_addr_of(member.node_id, peer_addr, own_port))
             }
         };
         let own_flags = options.etcd.as_ref().filter(|_| member.node_id == self.node.node_id() && !will_move);
@@ -72,10 +65,19 @@ impl Etcd {
         }
     }
 
-    fn gossip_addr_of(&self, node_id: u64) -> Option<SocketAddr> {
-        let peers = self.node.membership().peers()?;
-        let peer = peers.values().find(|peer| peer.tags.as_ref().is_some_and(|tags| tags.node_id == node_id))?;
-        Some(peer.gossip_addr)
+    /// Returns the peer address of the member whose gRPC address is `rpc_addr`. Uses `own_port` if gossip does not know
+    /// the member.
+    fn peer_addr_of(&self, node_id: u64, rpc_addr: &str, own_port: u16) -> String {
+        let peers = self.node.membership().peers().unwrap_or_default();
+        let mut known = peers.values().filter_map(|peer| Some((peer.tags.as_ref()?, peer.gossip_addr)));
+        match known.find(|(tags, _)| tags.node_id == node_id) {
+            // Prefer the gossip IP address to the client IP address, because peers may use a separate network.
+            Some((tags, gossip_addr)) if tags.rpc_addr == rpc_addr && rpc_addr.parse::<SocketAddr>().is_ok() => {
+                gossip_addr.to_string()
+            }
+            Some((_, gossip_addr)) => with_port(rpc_addr, gossip_addr.port()),
+            None => with_port(rpc_addr, own_port),
+        }
     }
 
     /// Returns the gRPC address of the member with this peer address. If that is a gossip address which no node has
