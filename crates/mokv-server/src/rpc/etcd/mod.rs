@@ -11,6 +11,7 @@ mod large_txn;
 mod lease;
 mod lock;
 mod maintenance;
+mod member_addresses;
 mod member_change;
 mod past;
 mod queue;
