@@ -1,7 +1,8 @@
 //! Writes a bbolt database file sequentially. Keeps only one B-tree node per level in memory.
 //!
-//! The file begins with the [`head`], and [`Nodes`] yields the rest. Each node follows its children, so the root comes
-//! last. The head points to the root, so a caller that cannot seek must go through the nodes twice.
+//! [`head`] returns the file header, and [`Nodes`] yields the remaining pages. The header holds the position of the
+//! root node, which is written last. So a caller that streams the file encodes the nodes twice: once to find that
+//! position, and once to send them.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -47,7 +47,7 @@ pub(super) struct TtlLeases {
 
 impl TtlLeases {
     pub(super) fn new(checkpoint: &Checkpoint, pairs: &PairsByRevision, now: ClusterTime) -> Self {
-        // Clients can choose lease IDs, so search for a gap that has room for every TTL.
+        // Each distinct TTL needs a lease ID. Search for an unused range of IDs, because clients can choose any ID.
         let ids = checkpoint.leases().map(|lease| lease.lease_id);
         let base_id =
             ids.fold(TTL_IDS_START, |base, id| if id <= base + TTL_SECONDS_MAX { base.max(id) } else { base });

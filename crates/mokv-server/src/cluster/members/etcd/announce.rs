@@ -158,7 +158,7 @@ impl Membership {
         }
         self.check_welcome(&node)?;
         self.adopt(&node, &url).await?;
-        tracing::info!(name = node.name, url, "an added member has started");
+        tracing::info!(name = node.name, url, "a new member is joining the cluster");
         let (remove, set) = (BTreeSet::from([member.node_id]), BTreeMap::from([(node_id, info)]));
         self.change_member(member, MembersChange::Replace { remove, set }).await
     }

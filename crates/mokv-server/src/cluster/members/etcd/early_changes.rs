@@ -76,7 +76,7 @@ impl Membership {
         members.members.iter().filter(is_requested).map(|member| member.node_id).collect()
     }
 
-    /// Saves the IDs of the voters, so that they vote after the upgrade even if an older leader demotes them.
+    /// Saves the IDs of the voters. If a leader on the old release demotes a voter, the upgrade promotes it again.
     pub(super) async fn remember_voters(&self, members: &Members) {
         let promotion = |voter: &Member| EarlyChange {
             kind: Kind::Promote.into(),

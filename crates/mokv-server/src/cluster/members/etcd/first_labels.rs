@@ -1,7 +1,7 @@
 //! Decides each member's peer URLs and role at the end of an upgrade from release `17572ca`.
 //!
-//! A member that was added through a node of that release has no [`EarlyChange`]. It keeps that release's rules: it may
-//! start on any peer port of its host, and is promoted automatically.
+//! If `member add` went to a node that was not upgraded yet, the member's role and peer port are unknown. Such a member
+//! becomes a voter, and may use any peer port on its host.
 
 use mokv_proto::internal::etcd_change::Kind;
 use mokv_proto::internal::{EarlyChange, EtcdLabel};
