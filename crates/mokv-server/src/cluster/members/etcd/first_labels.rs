@@ -6,7 +6,6 @@
 use mokv_proto::internal::etcd_change::Kind;
 use mokv_proto::internal::{EarlyChange, EtcdLabel};
 
-use super::rules::label_of;
 use crate::raft::Member;
 use crate::types::units::HostPort;
 use crate::types::url::{Url, host_of};
@@ -63,7 +62,7 @@ pub(super) fn added_as(member: &Member, is_own_url: impl Fn(&String) -> bool, ch
 /// Filters `urls` down to the URLs with the same scheme and host as `member`. The result is empty if the member's peer
 /// port is already known.
 pub(super) fn urls_on_same_host(member: &Member, urls: &[String]) -> Vec<String> {
-    if !label_of(member).has_guessed_port {
+    if !member.info.etcd.as_ref().is_some_and(|label| label.has_guessed_port) {
         return Vec::new();
     }
     let without_port = |url: &String| url.parse().ok().map(|url: Url| (url.is_tls, url.address.host));
