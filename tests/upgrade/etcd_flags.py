@@ -182,11 +182,11 @@ class Upgrade:
 class UpgradeWithAdditions(Upgrade):
     """An upgrade during which three members are added and one is updated. They start and move after the switch."""
 
-
     def start_old_cluster(self) -> None:
         for member in self.members:
             member.peer_host = f"127.0.2.{member.number}"
         super().start_old_cluster()
+
     def upgrade_one_at_a_time(self) -> None:
         if not has_udp_sockets():
             super().upgrade_one_at_a_time()
