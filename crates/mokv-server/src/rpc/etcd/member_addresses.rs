@@ -18,6 +18,7 @@ use crate::cluster::members::needs_peer_url;
 use crate::node::PlainClients;
 use crate::rpc::cluster::address_of;
 use crate::types::error::RequestError;
+use crate::types::units::millis;
 
 impl Etcd {
     pub(super) async fn add_by_address(
@@ -162,7 +163,7 @@ impl Etcd {
     ) -> Result<EarlyChange, Status> {
         let options = self.node.options();
         let peer_urls = if options.etcd.is_some() && kind != Kind::Promote { peer_urls(urls)? } else { Vec::new() };
-        let time_ms = u64::try_from(options.wall_clock.now().as_millis()).unwrap_or(u64::MAX);
+        let time_ms = millis(options.wall_clock.now());
         Ok(EarlyChange {
             kind: kind.into(),
             node_id,
