@@ -4,11 +4,11 @@
 //! leader verifies the request by calling the node back at its peer URL.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::slice;
 
 use futures_util::future::join_all;
 use itertools::Itertools;
 use mokv_proto::internal::{AnnounceRequest, AnnounceResponse, EtcdLabel};
-use std::slice;
 use tokio::time::timeout;
 
 use super::first_labels::urls_on_same_host;
