@@ -22,6 +22,7 @@ use crate::raft::types::MemberInfo;
 use crate::raft::{Member, Members, MembersChange, MembersState};
 use crate::store::features::PEER_URLS;
 use crate::types::NodeId;
+
 /// How long the client port keeps serving Raft after the switch. This lets slow members learn of the switch.
 const GRACE: Duration = Duration::from_secs(3);
 
@@ -60,7 +61,7 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
         tracing::info!("members now talk over their peer URLs, without gossip");
         for learner in raft.membership().members.iter().filter(|member| member.is_etcd_learner()) {
             tracing::warn!(
-                "member {0:x} is a learner, and is no longer promoted automatically. If it should vote, run \
+                "member {0:x} stays a learner until you promote it. If it should vote, run \
                  `etcdctl member promote {0:x}` once it is up",
                 learner.member_id()
             );
