@@ -72,12 +72,19 @@ impl ReadinessCheck {
     async fn check(&self, was_ready: bool) -> Result<(), Readiness> {
         self.check_member().map_err(Readiness::NotReady)?;
         self.check_leader()?;
-        if self.parts.store.awaits_restore(self.begins_with_backup) {
-            return Err(Readiness::NotReady(self.backup.restore_reason()));
-        }
+        self.check_restored()?;
         self.check_progress(was_ready).await?;
+        // Check again, because a new member learns of a pending restore while it catches up.
+        self.check_restored()?;
         self.check_listed().map_err(Readiness::NotReady)?;
         self.stalled_disk().map_or(Ok(()), |stall| Err(Readiness::NotReady(stall)))
+    }
+
+    fn check_restored(&self) -> Result<(), Readiness> {
+        match self.parts.store.awaits_restore(self.begins_with_backup) {
+            true => Err(Readiness::NotReady(self.backup.restore_reason())),
+            false => Ok(()),
+        }
     }
 
     fn check_member(&self) -> Result<(), String> {
