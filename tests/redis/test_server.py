@@ -152,6 +152,23 @@ class Server(ClusterTest):
             return table.concat(keys, ' ') .. cjson.encode(t)"""
         self.assertEqual(self.connect()("EVAL", script, 0), b'0.5 1 a b m z{"0.5":3,"1":9,"a":4,"b":2,"m":5,"z":1}')
 
+    def test_a_script_that_needs_what_mokv_lacks_writes_nothing(self):
+        call = self.connect()
+        call("SET", "balance", 100)
+        for missing in [
+            "redis.call('xadd', 'log', '*', 'sum', 10)",
+            "redis.pcall('hincrby', 'sums', 'a', 10)",
+            "pcall(redis.call, 'keys', '*')",
+            "cmsgpack.pack(10)",
+            "math.cosh(10)",
+            "redis.setresp(3)",
+        ]:
+            script = f"redis.call('decrby', 'balance', 10) {missing}"
+            self.assert_error(call("EVAL", script, 0), "nothing was written")
+            in_transaction = call.pipeline([["MULTI"], ["DECR", "balance"], ["EVAL", script, 0], ["EXEC"]])
+            self.assert_error(in_transaction[-1], "nothing was written")
+        self.assertEqual(call("GET", "balance"), b"100")
+
     def test_a_script_stays_in_its_sandbox(self):
         call = self.connect()
         for name in ["os", "io", "load", "loadstring", "dofile", "require", "debug", "coroutine", "collectgarbage"]:

@@ -174,6 +174,6 @@ pub(super) fn subscribe(name: &[u8], channels: &[Bytes]) -> Answer {
         [channel] if channel == STACK_EXCHANGE_CHANNEL => {
             Ok(Reply::Push(vec![Reply::text("subscribe"), Reply::Bulk(channel.clone()), Reply::Integer(1)]))
         }
-        _ => Err(commands::unknown(name)),
+        _ => Err(Failure::error(commands::unknown(name))),
     }
 }

@@ -164,7 +164,7 @@ impl Session {
             // Close the connection if this is an HTTP request. A malicious web page could use one to send Redis
             // commands.
             let is_http = matches!(&*keyword(&words[0]), "post" | "host:");
-            return if is_http { Ok(Action::Close(None)) } else { Err(commands::unknown(&words[0])) };
+            return if is_http { Ok(Action::Close(None)) } else { Err(Failure::error(commands::unknown(&words[0]))) };
         };
         command.check_arity(words.len())?;
         if !matches!(

@@ -34,6 +34,10 @@ const STEPS_PER_COMMAND: u64 = 100;
 /// Maximum length of the error message of a failed script.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
+/// Parts of the errors that a script gets if it uses a Lua library or function that Redis has and mökv lacks.
+const MISSING_FEATURES: [&str; 4] =
+    ["nonexistent global variable", "attempt to call a nil value", "use redis.REPL_ALL", "in RESP2 only"];
+
 /// Runs the scripts of one queue, one at a time.
 pub(in crate::rpc::redis) struct Interpreter {
     budget: Budget,
@@ -140,6 +144,9 @@ impl Sandbox {
             .split(' ')
             .next()
             .is_some_and(|code| !code.is_empty() && code.bytes().all(|byte| byte.is_ascii_uppercase()));
+        if !has_code && MISSING_FEATURES.iter().any(|part| text.contains(part)) {
+            return Err(Failure::abort(format_args!("nothing was written: {text} script: {}", script.sha())));
+        }
         Ok(Reply::Error(format!("{}{text} script: {}", if has_code { "" } else { "ERR " }, script.sha())))
     }
 }
@@ -192,7 +199,9 @@ fn parse_call(words: &MultiValue, eval: &Eval, is_read_only: bool) -> Answer<Cal
     let words = words.ok_or_else(|| Failure::error("Lua redis lib command arguments must be strings or integers"))?;
     let name =
         words.first().ok_or_else(|| Failure::error("Please specify at least one argument for this redis lib call"))?;
-    let command = &COMMANDS[commands::find(name).ok_or_else(|| commands::unknown(name))?];
+    // Undo the script, because it would have gone on in Redis. Its earlier writes may be only half of its work.
+    let missing = |reason| Failure::abort(format_args!("{reason}. The script was stopped, and nothing was written"));
+    let command = &COMMANDS[commands::find(name).ok_or_else(|| missing(commands::unknown(name)))?];
     command
         .check_arity(words.len())
         .map_err(|_| Failure::error("Wrong number of args calling Redis command from script"))?;
@@ -202,7 +211,7 @@ fn parse_call(words: &MultiValue, eval: &Eval, is_read_only: bool) -> Answer<Cal
         }
         Kind::Data(effect, run) => Ok(Call { name: command.name, effect, run, database: eval.database, words }),
         Kind::Pipelined(_) | Kind::Control(_) => {
-            Err(Failure::error(format_args!("This Redis command is not allowed from script: {}", command.name)))
+            Err(missing(format!("This Redis command is not allowed from script: {}", command.name)))
         }
     }
 }
