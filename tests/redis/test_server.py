@@ -183,6 +183,25 @@ class Server(ClusterTest):
         self.assert_error(call("EVAL_RO", "redis.call('set', 'x', 1)", 0), "read-only scripts")
 
 
+class Databases(ClusterTest):
+    flags = ("--nodes=1",)
+
+    def test_database_0_leaves_out_the_others(self):
+        call, other = self.connect(), self.connect()
+        own = [b"a", b"db1", b"db10x", b"db16/a", b"z"]
+        call.pipeline([["SET", key, 1] for key in own])
+        other.pipeline([["SELECT", 1], ["SET", "a", 1], ["SELECT", 10], ["SET", "a", 1]])
+        self.assertEqual([call("KEYS", "*"), call("DBSIZE"), call("KEYS", "db*/a")], [own, 5, [b"db16/a"]])
+        self.assertEqual(call("KEYS", "db1/*"), [b"db1/a"])
+        cursor, pages = 0, []
+        while cursor != b"0":
+            cursor, keys = call("SCAN", cursor, "COUNT", 2)
+            pages.append(keys)
+        self.assertEqual(pages, [own[:2], own[2:4], own[4:]])
+        self.assertEqual([call("FLUSHDB"), call("DBSIZE"), other("GET", "a")], ["OK", 0, b"1"])
+        self.assertEqual([call("FLUSHALL"), other("GET", "a")], ["OK", None])
+
+
 class Failover(ClusterTest):
     def test_a_connection_outlives_the_leader(self):
         call, counts = self.connect(), []

@@ -98,7 +98,7 @@ pub(super) struct Attempt {
     /// The wall-clock time at the start. All commands in the transaction see this time.
     now: Duration,
     slots: BTreeMap<Bytes, Slot>,
-    flushed: Option<KeyRange>,
+    flushed: Vec<KeyRange>,
     totals: Totals,
     /// The state before the current command, which is needed to roll it back.
     before: Totals,
@@ -112,7 +112,7 @@ impl Attempt {
             view: gate.pin(fresh),
             now: gate.node().options().wall_clock.now(),
             slots: BTreeMap::new(),
-            flushed: None,
+            flushed: Vec::new(),
             totals: Totals::default(),
             before: Totals::default(),
             undo: Vec::new(),
@@ -203,10 +203,10 @@ impl Attempt {
         )))
     }
 
-    /// Deletes a range of keys. This must be the only operation in the transaction.
-    pub(super) fn flush(&mut self, range: KeyRange) -> Answer<()> {
-        self.gate().require(|| Needs { write: vec![range.clone()], ..Needs::default() })?;
-        self.flushed = Some(range);
+    /// Deletes ranges of keys. This must be the only step in the transaction.
+    pub(super) fn flush(&mut self, ranges: &[KeyRange]) -> Answer<()> {
+        self.gate().require(|| Needs { write: ranges.to_vec(), ..Needs::default() })?;
+        self.flushed = ranges.to_vec();
         Ok(())
     }
 
@@ -245,7 +245,7 @@ impl Attempt {
             };
         }
         self.totals = self.before;
-        self.flushed = None;
+        self.flushed.clear();
     }
 
     /// Returns the keys that the current step has written.
@@ -254,7 +254,7 @@ impl Attempt {
     }
 
     pub(super) fn step_writes(&self) -> bool {
-        self.step_keys().next().is_some() || self.flushed.is_some()
+        self.step_keys().next().is_some() || !self.flushed.is_empty()
     }
 
     /// Returns whether the current step adds to the store.
@@ -280,18 +280,18 @@ impl Attempt {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.slots.is_empty() && self.flushed.is_none()
+        self.slots.is_empty() && self.flushed.is_empty()
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.totals.keys >= FULL_KEYS || self.used_bytes() >= FULL_BYTES || self.flushed.is_some()
+        self.totals.keys >= FULL_KEYS || self.used_bytes() >= FULL_BYTES || !self.flushed.is_empty()
     }
 
     /// Builds the transaction to commit. It checks every key that was read, and writes each changed key once.
     pub(super) fn into_txn(self) -> Txn {
         let mut txn = Txn { planned: true, ..Txn::default() };
         let mut add = |op| txn.then.push(TxnOp { op: Some(op) });
-        if let Some((start, end)) = self.flushed.as_ref().map(KeyRange::to_bounds) {
+        for (start, end) in self.flushed.iter().map(KeyRange::to_bounds) {
             add(txn_op::Op::DeleteRange(internal::DeleteRange { start, end, return_previous: false }));
         }
         for (key, Slot { read_revision, value, is_written }) in self.slots {

@@ -25,7 +25,7 @@ pub struct RedisOptions {
     pub connections_max: usize,
     /// Whether clients may run Lua scripts.
     pub has_scripts: bool,
-    /// Whether `FLUSHALL`, and `FLUSHDB` in database 0, may delete every key.
+    /// Whether `FLUSHALL`, and `FLUSHDB` in database 0, are allowed.
     pub allows_flush_all: bool,
 }
 

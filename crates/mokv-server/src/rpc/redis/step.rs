@@ -21,7 +21,7 @@ pub(super) enum Step {
         watched: BTreeMap<Bytes, Seen>,
         steps: Vec<Self>,
     },
-    Flush(KeyRange),
+    Flush(Vec<KeyRange>),
 }
 
 impl Step {
@@ -48,7 +48,7 @@ impl Step {
             Self::Known(reply) => Ok(reply.clone()),
             Self::Call(call) => call.run(attempt),
             Self::Eval(eval) => interpreter.ok_or(Failure::Slow)?.run(eval, attempt),
-            Self::Flush(range) => attempt.flush(range.clone()).map(|()| OK),
+            Self::Flush(ranges) => attempt.flush(ranges).map(|()| OK),
             Self::Exec { watched, .. } if attempt.has_changed(watched)? => Ok(Reply::NullArray),
             Self::Exec { steps, .. } => {
                 let replies = steps.iter().map(|step| step.run(attempt, interpreter.as_deref_mut()));

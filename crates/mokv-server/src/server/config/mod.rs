@@ -90,7 +90,7 @@ pub struct Config {
     pub redis_port: Option<u16>,
     /// Whether Redis clients may run Lua scripts.
     pub redis_scripts: bool,
-    /// Whether Redis clients may delete all keys with one command.
+    /// Whether Redis clients may delete the keys of other APIs with one command.
     pub redis_flush_all: bool,
     /// Addresses to listen on for gRPC, as `host:port`.
     pub rpc_listen: Vec<String>,

@@ -476,7 +476,7 @@ pub const SETTINGS: &[Setting] = &[
         "redis-flush-all",
         "BOOL",
         Some("false"),
-        "Allow FLUSHALL, and FLUSHDB in database 0. They delete every key, also those written through other APIs",
+        "Allow FLUSHALL, and FLUSHDB in database 0. They also delete the keys that were written through other APIs",
     )
     .switch(),
     value(

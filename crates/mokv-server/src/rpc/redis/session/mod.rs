@@ -202,7 +202,7 @@ impl Session {
                 return Err(outside_only());
             }
             Kind::Pipelined(Pipelined::Flush) if self.multi.is_open() => return Err(outside_only()),
-            Kind::Pipelined(Pipelined::Flush) => Step::Flush(self.flushed_range(command.name, &words[1..])?),
+            Kind::Pipelined(Pipelined::Flush) => Step::Flush(self.flushed_ranges(command.name, &words[1..])?),
             Kind::Control(control) => return Ok(Action::Control(control, words)),
         };
         if self.multi.is_open() {
@@ -212,17 +212,16 @@ impl Session {
         }
     }
 
-    fn flushed_range(&self, name: &str, options: &[Bytes]) -> Answer<KeyRange> {
-        let prefix = if name == "flushdb" { self.database.prefix() } else { Bytes::new() };
+    fn flushed_ranges(&self, name: &str, options: &[Bytes]) -> Answer<Vec<KeyRange>> {
+        let is_all = name == "flushall";
         if !is_flush_mode(options) {
             Err(Failure::syntax())
-        } else if prefix.is_empty() && !self.server.options.allows_flush_all {
+        } else if (is_all || self.database.0 == 0) && !self.server.options.allows_flush_all {
             Err(Failure::error(
-                "this would delete every key of the cluster, also those of other APIs: use a database above 0, or set \
-                 redis-flush-all",
+                "this would also delete the keys of other APIs: use a database above 0, or set redis-flush-all",
             ))
         } else {
-            Ok(KeyRange::prefix(prefix))
+            Ok(if is_all { vec![KeyRange::all()] } else { self.database.ranges(&Bytes::new()) })
         }
     }
 

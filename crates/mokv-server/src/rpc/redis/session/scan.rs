@@ -21,7 +21,8 @@ const PATTERN_BYTES_MAX: usize = 1 << 10;
 
 /// A search for the keys that match a pattern.
 struct Search {
-    range: KeyRange,
+    /// The ranges to search, in ascending order.
+    ranges: Vec<KeyRange>,
     /// Length of the database's prefix, which is removed from the returned keys.
     prefix_bytes: usize,
     pattern: Bytes,
@@ -34,22 +35,37 @@ impl Search {
     /// Returns the keys that match, and the key to continue at if the search stopped early.
     fn run(mut self, view: &View) -> (Vec<Reply>, Option<Bytes>) {
         let (mut found, mut bytes) = (Vec::new(), 0);
-        loop {
-            let limit = ChunkLimit::default();
-            let chunk = view.scan(&self.range, ChunkLimit { entries_max: limit.entries_max.min(self.count), ..limit });
-            self.count -= chunk.pairs.len();
-            let names = chunk.pairs.iter().map(|pair| &pair.key[self.prefix_bytes..]);
-            for name in names.filter(|name| glob::matches(&self.pattern, name)) {
-                bytes += size_of::<Reply>() + name.len();
-                found.push(Reply::Bulk(Bytes::copy_from_slice(name)));
-            }
-            match chunk.next {
-                Some(next) if self.count > 0 && bytes < LIST_BYTES_MAX && Instant::now() < self.deadline => {
-                    self.range = self.range.starting_at(next);
+        for range in self.ranges {
+            let mut next = Some(range.start().clone());
+            while let Some(from) = next {
+                let (rest, limit) = (range.clone().starting_at(from), ChunkLimit::default());
+                let is_over = self.count == 0 || bytes >= LIST_BYTES_MAX || Instant::now() >= self.deadline;
+                let entries_max = if is_over { 1 } else { limit.entries_max.min(self.count) };
+                let chunk = view.scan(&rest, ChunkLimit { entries_max, ..limit });
+                if is_over && (chunk.next.is_some() || !chunk.pairs.is_empty()) {
+                    return (found, Some(rest.start().clone()));
                 }
-                next => return (found, next),
+                self.count -= chunk.pairs.len();
+                let names = chunk.pairs.iter().map(|pair| &pair.key[self.prefix_bytes..]);
+                for name in names.filter(|name| glob::matches(&self.pattern, name)) {
+                    bytes += size_of::<Reply>() + name.len();
+                    found.push(Reply::Bulk(Bytes::copy_from_slice(name)));
+                }
+                next = chunk.next;
             }
         }
+        (found, None)
+    }
+}
+
+/// Returns the number of keys in `range`.
+fn count(view: &View, mut range: KeyRange) -> u64 {
+    let mut total = 0;
+    loop {
+        let (keys, next) = view.count(&range, ChunkLimit::default());
+        total += keys;
+        let Some(next) = next else { return total };
+        range = range.starting_at(next);
     }
 }
 
@@ -88,26 +104,21 @@ impl Session {
         if pattern.len() > PATTERN_BYTES_MAX {
             return Err(Failure::error(format_args!("a pattern may have {PATTERN_BYTES_MAX} bytes at most")));
         }
-        let range = KeyRange::prefix(self.database.key(&glob::literal_prefix(&pattern).into())).starting_at(from);
+        let start = glob::literal_prefix(&pattern).into();
+        let range = KeyRange::prefix(self.database.key(&start)).starting_at(from);
+        let ranges = self.database.ranges(&start).into_iter().map(|own| own.within(&range));
+        let ranges = ranges.filter(|own| !own.is_empty()).collect();
         let bytes_max = count.saturating_mul(self.node().limits().key_bytes_max).min(LIST_MEMORY_BYTES_MAX);
         self.gate().reserve_result(bytes_max).await?;
         let (prefix_bytes, deadline) = (self.database.prefix().len(), self.gate().deadline());
-        let search = Search { range: range.clone(), prefix_bytes, pattern, count, deadline };
+        let search = Search { ranges, prefix_bytes, pattern, count, deadline };
         self.with_view(range, move |view| search.run(view)).await
     }
 
     pub(super) async fn count_keys(&mut self) -> Answer {
-        let mut range = KeyRange::prefix(self.database.prefix());
-        self.with_view(range.clone(), move |view| {
-            let mut total = 0;
-            loop {
-                let (keys, next) = view.count(&range, ChunkLimit::default());
-                total += keys;
-                let Some(next) = next else { return Reply::number(total) };
-                range = range.starting_at(next);
-            }
-        })
-        .await
+        let ranges = self.database.ranges(&Bytes::new());
+        let total = move |view: &View| ranges.into_iter().map(|range| count(view, range)).sum::<u64>();
+        self.with_view(KeyRange::prefix(self.database.prefix()), total).await.map(Reply::number)
     }
 
     async fn with_view<T: Send + 'static>(
