@@ -1,7 +1,7 @@
 //! Identifies the client, by its certificate or by `AUTH`.
 
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::Session;
 use crate::node::{Admission, Audience, CallError, Link, Proof};
@@ -16,11 +16,14 @@ const DEFAULT_USER: &[u8] = b"default";
 impl Session {
     /// Decides whether the client may send commands. Permissions on keys are checked when a command runs.
     pub(in crate::rpc::redis) async fn admit(&mut self) {
+        self.admit_until(Instant::now() + REPLY_TIMEOUT).await;
+    }
+
+    async fn admit_until(&mut self, deadline: Instant) {
         let node = &self.server.node;
         let link = Link::of_connection(node, Some(&self.connection));
         let proof = if self.has_logged_in { Proof::Login(&self.principal) } else { Proof::Connection };
-        let Admission { principal, refusal, .. } =
-            node.admit_client(link, proof, Audience::Known, Instant::now() + REPLY_TIMEOUT).await;
+        let Admission { principal, refusal, .. } = node.admit_client(link, proof, Audience::Known, deadline).await;
         self.become_user(principal);
         self.refusal = refusal.map(Box::new);
         if self.refusal.is_none() {
@@ -38,16 +41,22 @@ impl Session {
 
     pub(super) async fn auth(&mut self, arguments: &[Bytes]) -> Answer {
         let (name, password) = match arguments {
-            [password] => (DEFAULT_USER, password),
-            [name, password] => (&name[..], password),
+            [password] => (Bytes::from_static(DEFAULT_USER), password.clone()),
+            [name, password] => (name.clone(), password.clone()),
             _ => return Err(Failure::syntax()),
         };
-        let link = Link::of_connection(self.node(), Some(&self.connection));
-        match self.gate().renewed().log_in_connection(link, name, password).await {
+        let (gate, connection) = (self.gate(), self.connection.clone());
+        let deadline = gate.deadline();
+        // Run the login as a task, so that the pause after a wrong password goes on even if the reply times out.
+        let login = self.node().tasks().spawn(async move {
+            gate.log_in_connection(Link::of_connection(gate.node(), Some(&connection)), &name, &password).await
+        });
+        let late = || RequestError::Unavailable { reason: "too many log-ins are pending: try again later".into() };
+        match timeout_at(deadline, login).await.ok().and_then(Result::ok).unwrap_or_else(|| Err(late().into())) {
             Ok(principal) => {
                 self.become_user(principal);
                 self.has_logged_in = true;
-                self.admit().await;
+                self.admit_until(deadline).await;
                 Ok(OK)
             }
             Err(wrong @ (CallError::TooLong(_) | CallError::Request(RequestError::Unauthenticated(_)))) => {
