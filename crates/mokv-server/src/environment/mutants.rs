@@ -40,6 +40,7 @@ mod active {
                 pub fn is_for_seeds(self) -> bool {
                     !matches!(self,
                         Self::RefusalHidesAttempt
+                            | Self::OneClockDecides
                             | Self::LeaderRestored
                             | Self::LeaderNeverQuiet
                             | Self::OldNewsRenewsTimer
@@ -317,6 +318,8 @@ mod active {
         VersionsNeverDropped,
         /// A write may take a prefix over its limit on keys.
         KeyLimitIgnored,
+        /// The clock that is furthest ahead decides when absolute deadlines pass.
+        OneClockDecides,
     }
 
     thread_local! {

@@ -11,8 +11,8 @@ use mokv_proto::internal::snapshot_chunk::Part;
 use mokv_proto::internal::{
     AdminRequest, AdminResponse, AdoptRequest, AdoptResponse, AppendRequest, AppendResponse, ClaimResponse,
     ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse, GreetRequest, IdentifyRequest, IdentifyResponse,
-    LeaderTransferRequest, LeaderTransferResponse, LogId, ReportRequest, SnapshotChunk, SnapshotHeader,
-    SnapshotResponse, VoteRequest, VoteResponse,
+    LeaderTransferRequest, LeaderTransferResponse, LogId, PingRequest, PingResponse, ReportRequest, SnapshotChunk,
+    SnapshotHeader, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
@@ -148,7 +148,7 @@ impl Peer for PeerService {
             Question::Report(ReportRequest {}) => Ok(Answer::Report(self.node.report().await)),
             Question::Backup(request) => self.node.answer_about_backup(request).await.map(Answer::Backup),
             Question::Greet(GreetRequest { node_id }) => Ok(Answer::Greet(self.node.raft().greeting(node_id))),
-            Question::Ping(request) => Ok(Answer::Ping(self.node.raft().answer_ping(&request))),
+            Question::Ping(request) => Ok(Answer::Ping(self.ping(&request))),
             Question::Identify(IdentifyRequest {}) => Ok(Answer::Identify(self.identify())),
             Question::Adopt(request) => self.adopt(request).await.map(Answer::Adopt),
             Question::Form(request) => self.node.bootstrap().answer(request).await.map(Answer::Form),
@@ -164,6 +164,11 @@ impl Peer for PeerService {
 }
 
 impl PeerService {
+    fn ping(&self, request: &PingRequest) -> PingResponse {
+        let answer = self.node.raft().answer_ping(request);
+        PingResponse { clocks: answer.health.map(|_| self.node.clocks()), ..answer }
+    }
+
     async fn vote(&self, mut request: VoteRequest) -> Result<VoteResponse, Status> {
         let rejoin_check = self.node.rejoin_check();
         rejoin_check.may_vote(&request).await?;

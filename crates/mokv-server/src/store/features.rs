@@ -8,7 +8,7 @@
 
 /// The highest feature level that this release supports. When adding a command or a field, increment this value and add
 /// a named constant for the feature.
-pub const FEATURE_LEVEL: u32 = 13;
+pub const FEATURE_LEVEL: u32 = 14;
 
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
@@ -60,3 +60,7 @@ pub const MANY_LEASES: u32 = 12;
 
 /// Minimum feature level at which a running cluster can move Raft to etcd's peer URLs.
 pub const PEER_URLS: u32 = 13;
+
+/// From this feature level on, a command first deletes the expired keys that it names, and a write can give a key an
+/// exact deadline.
+pub const TIMELY_EXPIRY: u32 = 14;

@@ -8,7 +8,6 @@
 //! running during an election. [`Raft::propose`](crate::raft::Raft::propose) enforces this rule.
 
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -118,7 +117,7 @@ impl SharedClusterClock {
     }
 
     /// Updates the clock from the store. Call this soon after each entry is applied, to keep
-    /// [`SharedClusterClock::remaining`] accurate.
+    /// [`SharedClusterClock::now`] accurate.
     pub fn note_applied(&self) {
         self.clock().note_applied(self.inner.store.cluster_time(), Instant::now());
     }
@@ -133,15 +132,12 @@ impl SharedClusterClock {
         // than its TTL.
         now.max(self.inner.store.cluster_time())
     }
-
-    /// Returns the approximate time remaining until `deadline`.
-    pub fn remaining(&self, deadline: ClusterTime) -> Duration {
-        deadline.saturating_duration_since(self.now())
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -217,7 +213,7 @@ mod tests {
         let write = command::set("k", "v");
         store.apply(Position { term: 1, index: 1 }, ms(5_000), &[write]).expect("applied");
         // The remaining time must be correct even before `note_applied` is called for the new entry.
-        assert!(clock.remaining(ms(6_000)) <= Duration::from_secs(1));
+        assert!(ms(6_000).saturating_duration_since(clock.now()) <= Duration::from_secs(1));
     }
 
     proptest! {

@@ -1,12 +1,14 @@
 //! Leases and key expiry.
 //!
 //! - [`cluster_clock`] provides the time by which keys and leases expire.
+//! - `leader_time` lets every node estimate that time, and the time of day.
 //! - [`lessor`] tracks lease deadlines on the leader.
 //! - [`expiry`] removes expired keys and leases.
 //! - `pace` lets renewals share a log entry.
 
 pub mod cluster_clock;
 pub mod expiry;
+pub(crate) mod leader_time;
 pub mod lessor;
 pub(crate) mod pace;
 
@@ -21,7 +23,6 @@ use self::lessor::LeaseTime;
 use crate::environment::mutants::mutant;
 use crate::node::Node;
 use crate::node::forward::ForwardFailure;
-use crate::store::ClusterTime;
 use crate::store::access::Principal;
 use crate::store::command::{self, Group, OutcomeResult};
 use crate::store::features::LOGGED_RENEWALS;
@@ -101,11 +102,6 @@ impl Node {
     /// See [`RequestError`].
     pub async fn lease_time(&self, lease_id: u64, deadline: Instant) -> Result<Option<LeaseTime>, RequestError> {
         self.ask_for_lease(&Principal::Plain, Call::LeaseTime(AskLeaseTime { lease_id }), deadline).await
-    }
-
-    /// Returns the approximate time until `deadline`, based on this node's estimate of the cluster time.
-    pub fn remaining(&self, deadline: ClusterTime) -> Duration {
-        self.inner.clock.remaining(deadline)
     }
 
     /// Sends a lease request to the leader, retrying until `deadline`. Lease requests are always safe to retry.

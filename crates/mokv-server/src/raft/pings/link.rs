@@ -7,6 +7,8 @@ use mokv_proto::internal::{Health, PingResponse, Unacknowledged};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::clocks::Sample;
+
 /// Minimum timeout for a ping, in round trips. It leaves time for a retransmission between distant nodes.
 const SILENT_ROUND_TRIPS: u32 = 10;
 
@@ -77,6 +79,7 @@ pub struct Link {
     pub health: Option<Health>,
     /// The entries that the leader is waiting for this node to acknowledge, and when the leader first reported them.
     pub unacknowledged: Option<(Unacknowledged, Instant)>,
+    pub(super) clocks: Option<Sample>,
 }
 
 impl Link {
@@ -94,6 +97,7 @@ impl Link {
             late_share: 0.0,
             health: None,
             unacknowledged: None,
+            clocks: None,
         }
     }
 
@@ -113,6 +117,7 @@ impl Link {
         // Start from a millisecond at least, so that the estimate can rise.
         self.round_trip = Some(round_trip.max(Duration::from_millis(1)));
         (self.silent_since, self.is_refused, self.answered, self.health) = (None, false, Some(now), answer.health);
+        self.clocks = answer.clocks.map(|clocks| Sample { clocks, sent, received: now });
         self.unacknowledged = match (self.unacknowledged, answer.unacknowledged) {
             (Some((before, since)), Some(told)) if before.after == told.after => Some((told, since)),
             (_, told) => told.map(|told| (told, now)),

@@ -6,14 +6,17 @@
 //!
 //! When entries or forwarded requests are overdue, the node also sends a large ping. This distinguishes a slow link
 //! from one that drops large packets.
+//!
+//! The answers also carry the voters' clocks, by which keys expire (`clocks`).
 
+mod clocks;
 mod link;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use mokv_proto::internal::{Health, LogId, PingRequest, PingResponse, Unacknowledged};
+use mokv_proto::internal::{Health, LeaderTime, LogId, PingRequest, PingResponse, Unacknowledged};
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Status;
@@ -120,6 +123,11 @@ impl Links {
         self.lock().links.get(&voter).cloned()
     }
 
+    /// Returns an upper bound for the leader's times, or `None` if no leader has answered recently.
+    pub(crate) fn leader_time(&self) -> Option<LeaderTime> {
+        clocks::leader_time(self.lock().links.values().filter_map(|link| link.clocks), Instant::now())
+    }
+
     /// Tests whether large packets pass to `voter` and back. Call this when something on that link is overdue.
     pub fn test_large_packets(&self, voter: NodeId) {
         self.update(voter, |link| link.large_wanted.notify_one());
@@ -199,6 +207,14 @@ impl Raft {
     pub(crate) fn is_majority(&self, counted: impl Fn(&Link) -> bool) -> bool {
         let (own, links) = (usize::from(self.votes(self.node_id)), self.links.all());
         own + links.values().filter(|link| counted(link)).count() >= majority(own + links.len())
+    }
+
+    /// Returns the Unix time that the wall clocks of a majority of the voters have reached, or `None` if too few have
+    /// answered recently. `wall_time` is the time on this node's clock.
+    pub(crate) fn majority_time(&self, wall_time: Duration) -> Option<Duration> {
+        let (own, voters) = (self.votes(self.node_id).then_some(wall_time), self.raft.voter_ids().count());
+        let samples = self.links.lock();
+        clocks::majority_time(own, samples.links.values().filter_map(|link| link.clocks), voters, Instant::now())
     }
 
     async fn ping(&self, voter: NodeId) {
