@@ -565,10 +565,10 @@ impl Reference {
                 self.membership = stored;
             }
             EntryPayload::Normal(batch) => {
-                let (cluster_time, commands) = batch.decode().expect("an applied batch should decode");
+                let (time, commands) = batch.decode().expect("an applied batch should decode");
                 let before = self.store.revision();
                 let leases: BTreeSet<u64> = self.store.leases().iter().map(|lease| lease.id).collect();
-                let outcomes = self.store.apply_timed(at, cluster_time, batch.wall_time_ms(), &commands);
+                let outcomes = self.store.apply(at, time, &commands);
                 let outcomes = outcomes.expect("committed commands should apply");
                 // Installing a backup resets the history, and no client writes meanwhile.
                 let installs = commands.iter().any(|command| matches!(command.op, Some(Op::Install(_))));

@@ -143,7 +143,8 @@ pub struct NodeOptions {
     pub http_origins: Vec<String>,
     /// Whether to serve the web console at `/ui/`.
     pub has_console: bool,
-    /// Clock used to timestamp log entries. The timestamps are only used for point-in-time restores from a backup.
+    /// The time of day. Point-in-time restores use it, and absolute deadlines pass when a majority of these clocks
+    /// have reached them.
     pub wall_clock: WallClock,
 }
 

@@ -29,7 +29,7 @@ use crate::node::leases::lessor::Lessor;
 use crate::node::placed::Placed;
 use crate::raft::{ProposeError, Raft};
 use crate::store::ClusterTime;
-use crate::store::command::{Batch, Group, Outcome, OutcomeResult};
+use crate::store::command::{Batch, BatchTime, Group, Outcome, OutcomeResult};
 use crate::types::units::millis;
 
 /// Maximum number of commands in a batch. Commands submitted together are never split, so they may exceed this limit.
@@ -368,7 +368,9 @@ impl Proposing {
         let proposed = self.raft.counters().propose(groups.iter().map(Group::commands).sum());
         let stamp = self.clock.stamp().filter(|stamp| stamp.term == term);
         let cluster_time = stamp.map_or_else(ClusterTime::default, |stamp| stamp.cluster_time);
-        let batch = Batch::of_groups(&groups, cluster_time, millis(self.wall_clock.now()));
+        let wall_time = self.wall_clock.now();
+        let majority_ms = self.raft.majority_time(wall_time).map_or(0, millis);
+        let batch = Batch::of_groups(&groups, BatchTime { cluster_time, wall_ms: millis(wall_time), majority_ms });
         let announcement = (!forwarded.is_empty()).then(|| self.raft.announcement(&batch));
         let mut committed = pin!(self.raft.propose(batch, Some(term)));
         let outcomes = tokio::select! {

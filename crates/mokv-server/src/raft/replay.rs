@@ -15,8 +15,8 @@ use super::log::Log;
 use super::state_machine::{apply_entry, position};
 use super::types::Entry;
 use crate::environment::runtime::Tasks;
-use crate::store::command::Command;
-use crate::store::{ClusterTime, Position, Store};
+use crate::store::command::{BatchTime, Command};
+use crate::store::{Position, Store};
 
 /// Maximum number of entries that are passed between the two threads at once.
 const CHUNK_ENTRIES_MAX: usize = 16;
@@ -27,7 +27,7 @@ const CHUNKS_AHEAD: usize = 4;
 /// A log entry that is ready to be applied.
 enum Decoded {
     /// An entry's position, cluster time, wall-clock time and decoded commands.
-    Commands(Position, ClusterTime, u64, Vec<Command>),
+    Commands(Position, BatchTime, Vec<Command>),
     /// A blank entry or a membership change.
     Other(Entry),
 }
@@ -36,15 +36,13 @@ impl Decoded {
     fn new(entry: Entry) -> io::Result<Self> {
         let EntryPayload::Normal(batch) = entry.payload else { return Ok(Self::Other(entry)) };
         let damaged = |error| io::Error::other(format!("cannot decode log entry {}: {error}", entry.log_id.index));
-        let (cluster_time, commands) = batch.decode().map_err(damaged)?;
-        Ok(Self::Commands(position(&entry.log_id), cluster_time, batch.wall_time_ms(), commands))
+        let (time, commands) = batch.decode().map_err(damaged)?;
+        Ok(Self::Commands(position(&entry.log_id), time, commands))
     }
 
     fn apply_to(self, store: &Store) -> io::Result<()> {
         match self {
-            Self::Commands(at, time, wall_time_ms, commands) => {
-                store.apply_timed(at, time, wall_time_ms, &commands).map(drop).map_err(io::Error::other)
-            }
+            Self::Commands(at, time, commands) => store.apply(at, time, &commands).map(drop).map_err(io::Error::other),
             Self::Other(entry) => apply_entry(store, &entry, true).map(drop),
         }
     }
@@ -97,6 +95,7 @@ mod tests {
     use crate::environment::runtime::DiskTasks;
     use crate::raft::log::LogOptions;
     use crate::raft::types::log_id;
+    use crate::store::ClusterTime;
     use crate::store::command::{self, Batch};
 
     fn set(index: u64) -> Entry {

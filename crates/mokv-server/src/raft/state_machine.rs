@@ -130,11 +130,11 @@ pub(crate) fn apply_entry(store: &Store, entry: &Entry, is_follower: bool) -> io
             store.apply_membership(at, encoded.into(), &members);
         }
         EntryPayload::Normal(batch) => {
-            let (cluster_time, mut commands) = batch.decode().map_err(io::Error::other)?;
+            let (time, mut commands) = batch.decode().map_err(io::Error::other)?;
             if mutant!(FollowersReorder) && is_follower {
                 commands.rotate_right(1);
             }
-            return store.apply_timed(at, cluster_time, batch.wall_time_ms(), &commands).map_err(io::Error::other);
+            return store.apply(at, time, &commands).map_err(io::Error::other);
         }
     }
     Ok(Vec::new())

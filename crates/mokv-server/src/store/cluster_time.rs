@@ -28,11 +28,6 @@ impl ClusterTime {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// Decodes an optional timestamp from its protobuf representation, where 0 means `None`.
-    pub(super) fn from_wire(millis: u64) -> Option<Self> {
-        (millis > 0).then_some(Self(millis))
-    }
-
     /// Encodes an optional timestamp for protobuf, using 0 for `None`.
     pub(super) fn to_wire(at: Option<Self>) -> u64 {
         at.map_or(0, |at| at.0)

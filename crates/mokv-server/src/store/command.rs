@@ -71,6 +71,23 @@ const LOG_TIME_TAG: u8 = 2 << 3;
 /// Protobuf tag of a batch's wall-clock time (field 3, varint). The field is encoded right after the cluster time.
 const WALL_TIME_TAG: u8 = 3 << 3;
 
+/// The times at which the leader proposed a batch. Each is 0 if it is unknown.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct BatchTime {
+    /// The time for relative deadlines and leases.
+    pub cluster_time: ClusterTime,
+    /// The leader's wall clock, as Unix time in milliseconds. Kept versions and backups record it.
+    pub wall_ms: u64,
+    /// The Unix time in milliseconds that a majority of the voters had reached. It is the time for absolute deadlines.
+    pub majority_ms: u64,
+}
+
+impl From<ClusterTime> for BatchTime {
+    fn from(cluster_time: ClusterTime) -> Self {
+        Self { cluster_time, ..Self::default() }
+    }
+}
+
 /// The encoded commands that are committed together in one log entry.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Batch {
@@ -80,12 +97,17 @@ pub struct Batch {
 impl Batch {
     /// Encodes `commands` as a batch stamped with `cluster_time`. They will be applied in the given order.
     pub fn new(commands: &[Command], cluster_time: ClusterTime) -> Self {
-        Self::of_groups(&[Group::new(commands)], cluster_time, 0)
+        Self::of_groups(&[Group::new(commands)], cluster_time.into())
     }
 
-    /// Concatenates `groups` into one batch, stamped with the cluster time and the leader's wall-clock time.
-    pub fn of_groups(groups: &[Group], cluster_time: ClusterTime, wall_time_ms: u64) -> Self {
-        let rest = internal::Batch { commands: Vec::new(), log_time_ms: cluster_time.as_millis(), wall_time_ms };
+    /// Concatenates `groups` into one batch, stamped with `time`.
+    pub fn of_groups(groups: &[Group], time: BatchTime) -> Self {
+        let rest = internal::Batch {
+            commands: Vec::new(),
+            log_time_ms: time.cluster_time.as_millis(),
+            wall_time_ms: time.wall_ms,
+            majority_time_ms: time.majority_ms,
+        };
         let bytes = groups.iter().map(Group::bytes).sum::<usize>() + rest.encoded_len();
         let mut encoded = BytesMut::with_capacity(bytes);
         // Encode the timestamps first, so that they can be read without decoding the commands.
@@ -127,16 +149,20 @@ impl Batch {
         prost::encoding::decode_varint(&mut millis).unwrap_or_default()
     }
 
-    /// Decodes the cluster time and the commands. Keys and values point into the batch's buffer, so copy them before
+    /// Decodes the times and the commands. Keys and values point into the batch's buffer, so copy them before
     /// storing them.
     ///
     /// # Errors
     ///
     /// Fails if the bytes are not a valid batch. For a committed entry, this means that the log is corrupt and no later
     /// entry can be applied.
-    pub fn decode(&self) -> Result<(ClusterTime, Vec<Command>), prost::DecodeError> {
-        let internal::Batch { commands, log_time_ms, wall_time_ms: _ } = internal::Batch::decode(self.encoded.clone())?;
-        Ok((ClusterTime::from_millis(log_time_ms), commands))
+    pub fn decode(&self) -> Result<(BatchTime, Vec<Command>), prost::DecodeError> {
+        let batch = internal::Batch::decode(self.encoded.clone())?;
+        let cluster_time = ClusterTime::from_millis(batch.log_time_ms);
+        Ok((
+            BatchTime { cluster_time, wall_ms: batch.wall_time_ms, majority_ms: batch.majority_time_ms },
+            batch.commands,
+        ))
     }
 }
 
@@ -266,7 +292,7 @@ mod tests {
         let commands = vec![set("k", "v"), delete("k"), open_session()];
         let batch = Batch::new(&commands, ClusterTime::from_millis(7));
         let decoded = Batch::from_encoded(batch.encoded().clone()).decode().expect("decode");
-        assert_eq!(decoded, (ClusterTime::from_millis(7), commands));
+        assert_eq!(decoded, (ClusterTime::from_millis(7).into(), commands));
     }
 
     /// A batch assembled from groups must decode as a plain protobuf `Batch`, because that format is stored on disk and
@@ -279,8 +305,9 @@ mod tests {
         let times = [(0, 0), (300, 0), (0, 1_800_000_000_000), (300, 1_800_000_000_000)];
         for (log_time_ms, wall_time_ms) in times {
             let cluster_time = ClusterTime::from_millis(log_time_ms);
-            let message = internal::Batch { commands: commands.clone(), log_time_ms, wall_time_ms };
-            let batch = Batch::of_groups(&groups, cluster_time, wall_time_ms);
+            let message =
+                internal::Batch { commands: commands.clone(), log_time_ms, wall_time_ms, majority_time_ms: 5 };
+            let batch = Batch::of_groups(&groups, BatchTime { cluster_time, wall_ms: wall_time_ms, majority_ms: 5 });
             assert_eq!(internal::Batch::decode(batch.encoded().clone()).expect("decode"), message);
             assert_eq!(batch.encoded().len(), message.encoded_len());
             assert_eq!((batch.cluster_time(), batch.wall_time_ms()), (cluster_time, wall_time_ms));

@@ -1,12 +1,13 @@
 //! Installs the exact state of a backup in a new cluster, one log entry at a time.
 //!
-//! Keys keep their revisions, and leases and sessions keep their owners. Only deadlines change, because they refer to
-//! the old cluster's clock. No client is served and nothing expires until the last step.
+//! Keys keep their revisions, and leases and sessions keep their owners. Only relative deadlines change, because they
+//! refer to the old cluster's clock. No client is served and nothing expires until the last step.
 
 use bytes::Bytes;
 use mokv_proto::internal::install::Step;
 use mokv_proto::internal::{self, Install, InstallBegin, InstallEnd, InstallItems};
 
+use super::deadline::Deadline;
 use super::leases::Leases;
 use super::pairs::Pairs;
 use super::record::Stored;
@@ -36,7 +37,10 @@ impl State {
     fn install_items(&mut self, items: &InstallItems) -> bool {
         let now = self.cluster_time;
         let record = |pair: &internal::Pair| {
-            let deadline_ms = if pair.deadline_ms == 0 { 0 } else { now.after(pair.deadline_ms).as_millis() };
+            let deadline_ms = match Deadline::from_wire(pair.deadline_ms) {
+                Some(Deadline::Relative(_)) => now.after(pair.deadline_ms).as_millis(),
+                Some(Deadline::Absolute(_)) | None => pair.deadline_ms,
+            };
             Stored::from(&internal::Pair { deadline_ms, ..pair.clone() })
         };
         // The last step sets the deadlines of the leases.
@@ -131,7 +135,7 @@ mod tests {
         assert!(takes(&store, TERM, end(&store, 2, 1)));
         let [a, b] = [b"a", b"b"].map(|key| store.get(key).record.expect("installed"));
         assert_eq!((a.create_revision, a.mod_revision, a.version, store.revision()), (3, 5, 2, 1000));
-        assert_eq!(b.deadline, Some(ClusterTime::from_millis(NOW_MS + 30)));
+        assert_eq!(b.deadline, Some(ClusterTime::from_millis(NOW_MS + 30).into()));
         let lease = store.lease(4).expect("installed");
         assert_eq!((lease.deadline, lease.keys), (ClusterTime::from_millis(NOW_MS + 60), 1));
         assert_eq!(store.lease_owner(4).as_deref(), Some("ann"));

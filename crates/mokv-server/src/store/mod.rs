@@ -92,7 +92,7 @@ pub use writes::EXPIRED_MAX;
 
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
-use crate::store::command::{Command, Op, Outcome, Rejection};
+use crate::store::command::{BatchTime, Command, Op, Outcome, Rejection};
 use crate::types::{NodeId, Start};
 
 /// Number of session and lease IDs to skip on restore, so that IDs issued after the backup are not reused. A 64-bit ID
@@ -269,35 +269,21 @@ impl Store {
         self.shared.tasks.get_or_init(|| tasks);
     }
 
-    /// Like [`Store::apply_timed`], for a log entry that has no wall-clock time.
-    ///
-    /// # Errors
-    ///
-    /// See [`Store::apply_timed`].
-    pub fn apply(
-        &self,
-        at: Position,
-        cluster_time: ClusterTime,
-        commands: &[Command],
-    ) -> Result<Vec<Outcome>, ApplyError> {
-        self.apply_timed(at, cluster_time, 0, commands)
-    }
-
     /// Applies the commands of one log entry in order. Entries must be applied exactly once, in log order. The store's
-    /// clock advances to `cluster_time`, but never moves backwards. Kept versions record the entry's `wall_time_ms`.
+    /// clock advances to the cluster time in `time`, but never moves backwards.
     ///
     /// Each command is atomic, but the entry as a whole is not. Readers may see a partially applied entry.
     ///
     /// # Errors
     ///
     /// Returns [`ApplyError::UnknownCommand`] if any command is unsupported. In that case, no command is applied.
-    pub fn apply_timed(
+    pub fn apply(
         &self,
         at: Position,
-        cluster_time: ClusterTime,
-        wall_time_ms: u64,
+        time: impl Into<BatchTime>,
         commands: &[Command],
     ) -> Result<Vec<Outcome>, ApplyError> {
+        let time = time.into();
         let known = known_commands(at, commands)?;
         let mut outcomes = Vec::with_capacity(known.len());
         let _applying = self.shared.applying();
@@ -305,15 +291,15 @@ impl Store {
         loop {
             let (now, later) = rest.split_at(locked_together(rest));
             let mut state = self.shared.write();
-            let time = state.cluster_time.max(cluster_time);
-            state.cluster_time = time;
-            state.pairs.history.advance_to(time);
+            let cluster_time = state.cluster_time.max(time.cluster_time);
+            state.cluster_time = cluster_time;
+            state.pairs.history.advance_to(cluster_time);
             state.pairs.prefetch(now.iter().filter_map(|(_, op)| match op {
                 Op::Set(set) => Some(&set.key[..]),
                 Op::Delete(delete) => Some(&delete.key[..]),
                 _ => None,
             }));
-            outcomes.extend(now.iter().map(|(command, op)| state.execute(command, op, at.term, wall_time_ms)));
+            outcomes.extend(now.iter().map(|(command, op)| state.execute(command, op, at.term, time)));
             if later.is_empty() {
                 state.settle(at);
                 let (bytes, garbage) = state.take_discarded();
@@ -467,9 +453,14 @@ impl Store {
         self.shared.read().sessions.owner(client_id).cloned()
     }
 
-    /// Returns the earliest expiry time of any key with a TTL. Lease deadlines are not included.
-    pub fn next_deadline(&self) -> Option<ClusterTime> {
-        self.shared.read().pairs.next_deadline()
+    /// Returns the earliest relative and the earliest absolute deadline of any key. Lease deadlines are not included.
+    pub fn next_deadlines(&self) -> [Option<Deadline>; 2] {
+        self.shared.read().pairs.next_deadlines()
+    }
+
+    /// Returns whether any key has an absolute deadline.
+    pub fn has_absolute_deadlines(&self) -> bool {
+        matches!(self.next_deadlines(), [_, Some(_)])
     }
 
     /// Looks up a lease by ID.

@@ -11,7 +11,7 @@ use itertools::Itertools;
 use mokv_proto::internal::{self, CompactOutcome};
 
 use super::attached_keys::AttachedKeys;
-use super::cluster_time::ClusterTime;
+use super::deadline::{Deadline, Now};
 use super::history::deletions::Deletions;
 use super::history::past::Past;
 use super::history::segment::Entry;
@@ -340,15 +340,16 @@ impl Pairs {
         self.history.record(entry);
     }
 
-    /// Returns the key with the earliest deadline, if that deadline is at or before `now`.
-    pub(super) fn due(&self, now: ClusterTime) -> Option<Key> {
-        let next = self.live.next_expiring()?;
-        (next.ends().deadline_ms <= now.as_millis() || mutant!(ExpireEarly)).then(|| Key::new(next.key()))
+    /// Returns the first key that expires at `deadline`, if that has passed. `deadline` must be one of
+    /// [`Pairs::next_deadlines`].
+    pub(super) fn due(&self, deadline: Deadline, now: Now) -> Option<Key> {
+        let is_due = deadline.has_passed(now) || mutant!(ExpireEarly);
+        is_due.then(|| self.live.expiring_at(deadline)).flatten().map(|record| Key::new(record.key()))
     }
 
-    /// Returns the earliest expiry time of any key with a TTL.
-    pub(super) fn next_deadline(&self) -> Option<ClusterTime> {
-        self.live.next_expiring().map(|next| ClusterTime::from_millis(next.ends().deadline_ms))
+    /// Returns the earliest relative and the earliest absolute deadline of any key.
+    pub(super) fn next_deadlines(&self) -> [Option<Deadline>; 2] {
+        self.live.next_deadlines()
     }
 
     /// Iterates over the live pairs in `range`, in key order.
@@ -550,7 +551,7 @@ impl Pairs {
         let anew = Self::from_records(copy.finish(), self.revision, leases, self.deletions().clone());
         let anew = anew.expect("every referenced lease should exist");
         assert_eq!(self.leases.recount(), (self.leases.hash(), self.leases.memory_bytes()));
-        assert_eq!(anew.next_deadline(), self.next_deadline());
+        assert_eq!(anew.next_deadlines(), self.next_deadlines());
         assert!(anew.leases.iter().eq(self.leases.iter()));
         assert!(anew.leases.iter().all(|lease| anew.leases.keys(lease.id) == self.leases.keys(lease.id)));
         for prefix in self.prefixes.iter() {

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use bytes::{Bytes, BytesMut};
 use mokv_proto::internal;
 
-use super::cluster_time::ClusterTime;
+use super::deadline::Deadline;
 use super::record::key::Key;
 use super::record::pair_ref::PairRef;
 use super::record::{Record, Stored};
@@ -210,7 +210,7 @@ impl From<Pair> for internal::Pair {
             mod_revision: pair.record.mod_revision,
             version: pair.record.version,
             lease_id: pair.record.lease_id,
-            deadline_ms: ClusterTime::to_wire(pair.record.deadline),
+            deadline_ms: pair.record.deadline.map_or(0, Deadline::to_wire),
             value_omitted: false,
         }
     }

@@ -14,6 +14,7 @@ use super::Position;
 use super::access::AccessState;
 use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
+use super::deadline::Now;
 use super::features::{LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, TENANT_LIMITS};
 use super::leases::FEW_LEASES_MAX;
 use super::load::Loaded;
@@ -24,7 +25,7 @@ use super::starts::MemberStarts;
 use super::superseded::Superseded;
 use super::versions::Author;
 use crate::environment::mutants::mutant;
-use crate::store::command::{Command, Op, Outcome, OutcomeResult, Rejection};
+use crate::store::command::{BatchTime, Command, Op, Outcome, OutcomeResult, Rejection};
 
 /// The highest value to which a restore may advance the revision or the next client ID. It leaves plenty of room to
 /// grow, even for clients that use signed 64-bit integers.
@@ -75,9 +76,10 @@ impl State {
         }
     }
 
-    /// Executes one command from a log entry with the given `term`, proposed at the Unix time `time_ms`. Every command,
-    /// even an invalid one, has the same outcome on all nodes.
-    pub(super) fn execute(&mut self, command: &Command, op: &Op, term: u64, time_ms: u64) -> Outcome {
+    /// Executes one command from a log entry with the given `term` and `time`. Every command, even an invalid one,
+    /// has the same outcome on all nodes.
+    pub(super) fn execute(&mut self, command: &Command, op: &Op, term: u64, time: BatchTime) -> Outcome {
+        let now = Now { cluster_time: self.cluster_time, unix_ms: time.majority_ms };
         let refused = |reason: Rejection| Outcome { result: Some(OutcomeResult::Rejected(reason.into())) };
         // Check access before touching the session, so that the rejection is not cached and a retry can still succeed.
         if !self.access.admits(op, command.access_version) {
@@ -85,12 +87,12 @@ impl State {
         }
         if self.pairs.prefixes.keeps_versions() {
             let is_expiry = matches!(op, Op::ExpireKeys(_) | Op::ExpireLeases(_));
-            self.pairs.versions.begin(Author { user: command.user.clone(), time_ms, is_expiry }, self.cluster_time);
+            self.pairs.versions.begin(Author { user: command.user.clone(), time_ms: time.wall_ms, is_expiry }, now);
         }
-        let Some(id) = &command.id else { return self.perform(op, term) };
+        let Some(id) = &command.id else { return self.perform(op, term, now) };
         match self.sessions.admit(id) {
             Admission::New => {
-                let outcome = self.perform(op, term);
+                let outcome = self.perform(op, term, now);
                 if !mutant!(SessionForgets) {
                     self.sessions.remember(id, outcome.clone());
                 }
@@ -102,7 +104,7 @@ impl State {
         }
     }
 
-    fn perform(&mut self, op: &Op, term: u64) -> Outcome {
+    fn perform(&mut self, op: &Op, term: u64, time: Now) -> Outcome {
         if let Some(full) = self.pairs.full_prefix(op) {
             return Outcome { result: Some(OutcomeResult::PrefixFull(full)) };
         }
@@ -121,7 +123,7 @@ impl State {
             }
             Op::GrantLease(grant) => pairs.grant_lease(grant, now).map(OutcomeResult::GrantLease),
             Op::RevokeLease(revoke) => pairs.revoke_lease(revoke.lease_id).map(OutcomeResult::RevokeLease),
-            Op::ExpireKeys(_) => Ok(OutcomeResult::Expire(pairs.expire_keys(now))),
+            Op::ExpireKeys(_) => Ok(OutcomeResult::Expire(pairs.expire_keys(time))),
             // Ignore the command if the Raft term changed between detecting the expiry and logging it. Another leader
             // may have renewed the leases in the meantime.
             Op::ExpireLeases(expire) if expire.term != term && !mutant!(ExpiryOfAnotherTerm) => {

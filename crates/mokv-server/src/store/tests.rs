@@ -2,6 +2,7 @@
 
 mod bounds;
 mod data_model;
+mod expiry;
 mod history;
 mod long_history;
 mod model;
@@ -22,11 +23,13 @@ struct Log {
     term: u64,
     index: u64,
     cluster_time: ClusterTime,
+    /// The Unix time that a majority of the clocks have reached.
+    majority_ms: u64,
 }
 
 impl Log {
     fn new() -> Self {
-        Self { store: Store::new(), term: 1, index: 0, cluster_time: ClusterTime::default() }
+        Self { store: Store::new(), term: 1, index: 0, cluster_time: ClusterTime::default(), majority_ms: 0 }
     }
 
     fn next(&mut self) -> Position {
@@ -37,7 +40,8 @@ impl Log {
     /// Applies `commands` as the next log entry.
     fn apply(&mut self, commands: &[Command]) -> Vec<Outcome> {
         let at = self.next();
-        self.store.apply(at, self.cluster_time, commands).expect("known commands")
+        let time = BatchTime { majority_ms: self.majority_ms, ..self.cluster_time.into() };
+        self.store.apply(at, time, commands).expect("known commands")
     }
 
     /// Applies a single command as the next log entry and returns its result.

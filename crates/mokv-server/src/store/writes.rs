@@ -9,6 +9,7 @@ use mokv_proto::internal::{
 };
 
 use super::cluster_time::ClusterTime;
+use super::deadline::Now;
 use super::pairs::Pairs;
 use super::record::Stored;
 use super::record::meta::Ends;
@@ -17,8 +18,8 @@ use super::txn::Budget;
 use crate::environment::mutants::mutant;
 use crate::store::command::Rejection;
 
-/// Maximum number of keys deleted by one expiry command. Deleting them holds the lock for about 1 ms. The limit must be
-/// the same on all nodes.
+/// Maximum number of keys with one kind of deadline that an expiry command deletes. Deleting them holds the lock for
+/// about 1 ms. The limit must be the same on all nodes.
 pub const EXPIRED_MAX: usize = 1000;
 
 impl Pairs {
@@ -45,6 +46,7 @@ impl Pairs {
         }
         let ends = match &current {
             Some(current) if set.keep_ttl => current.ends(),
+            _ if set.deadline_ms > 0 => Ends { lease_id: set.lease_id, deadline_ms: set.deadline_ms },
             _ => Ends { lease_id: set.lease_id, deadline_ms: deadline_ms(set.ttl_ms, now) },
         };
         let meta = match &current {
@@ -164,14 +166,16 @@ impl Pairs {
         ExpireOutcome { revision: self.commit(), deleted }
     }
 
-    /// Deletes up to `EXPIRED_MAX` expired keys in a single revision, earliest deadline first.
-    pub(super) fn expire_keys(&mut self, now: ClusterTime) -> ExpireOutcome {
+    /// Deletes expired keys in a single revision, earliest deadline first. Each kind of deadline gets up to `EXPIRED_MAX`
+    /// deletions, so that a backlog of one kind does not delay the other.
+    pub(super) fn expire_keys(&mut self, now: Now) -> ExpireOutcome {
         let mut deleted = 0;
-        while deleted < EXPIRED_MAX as u64
-            && let Some(key) = self.due(now)
-        {
-            self.remove(key.as_slice());
-            deleted += 1;
+        for kind in 0..self.next_deadlines().len() {
+            for _ in 0..EXPIRED_MAX {
+                let Some(key) = self.next_deadlines()[kind].and_then(|deadline| self.due(deadline, now)) else { break };
+                self.remove(key.as_slice());
+                deleted += 1;
+            }
         }
         ExpireOutcome { revision: self.commit(), deleted }
     }

@@ -89,13 +89,13 @@ fn without_secrets(batch: &Batch) -> Result<Batch, prost::DecodeError> {
     if outline.commands.iter().all(|command| command.set_access.is_none()) || mutant!(BackupKeepsSecret) {
         return Ok(batch.clone());
     }
-    let (cluster_time, mut commands) = batch.decode()?;
+    let (time, mut commands) = batch.decode()?;
     for command in &mut commands {
         if let Some(Op::SetAccess(set)) = &mut command.op {
             set.access.iter_mut().for_each(|access| access.token_key.clear());
         }
     }
-    Ok(Batch::of_groups(&[Group::new(&commands)], cluster_time, batch.wall_time_ms()))
+    Ok(Batch::of_groups(&[Group::new(&commands)], time))
 }
 
 /// Splits a snapshot file into compressed parts, omitting the token signing key. Decompressing and concatenating the
@@ -223,13 +223,17 @@ pub fn fuzz_object(data: &[u8]) {
 mod tests {
     use super::*;
     use crate::raft::types::log_id;
+    use crate::store::command::BatchTime;
     use crate::store::{ClusterTime, command};
 
     #[test]
     fn entries_round_trip_without_token_key() {
         let access = internal::Access { enforced: true, token_key: vec![7; 32].into(), ..Default::default() };
         let commands = [command::set("k", "v"), command::set_access(0, access)];
-        let batch = Batch::of_groups(&[Group::new(&commands)], ClusterTime::from_millis(5), 99);
+        let batch = Batch::of_groups(
+            &[Group::new(&commands)],
+            BatchTime { cluster_time: ClusterTime::from_millis(5), wall_ms: 99, majority_ms: 98 },
+        );
         let entry = |index, payload| Entry { log_id: log_id(2, index), payload };
         let entries = [entry(7, EntryPayload::Blank), entry(8, EntryPayload::Normal(batch))];
         let bytes = encode_log(Some(&log_id(1, 6)), &entries, None).expect("encode");
@@ -237,7 +241,8 @@ mod tests {
         assert_eq!((found.len(), found[0].log_id, state_hash), (2, log_id(2, 7), None));
         let EntryPayload::Normal(batch) = &found[1].payload else { panic!("a batch") };
         assert_eq!((batch.wall_time_ms(), batch.cluster_time()), (99, ClusterTime::from_millis(5)));
-        let (_, commands) = batch.decode().expect("decode");
+        let (time, commands) = batch.decode().expect("decode");
+        assert_eq!(time.majority_ms, 98);
         assert_eq!(commands[0], command::set("k", "v"));
         let Some(Op::SetAccess(set)) = &commands[1].op else { panic!("rules of access") };
         let access = set.access.as_ref().expect("rules");

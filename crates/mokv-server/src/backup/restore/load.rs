@@ -485,15 +485,13 @@ fn groups(chain: &[LogName], sizes: &Logs) -> Vec<Vec<LogName>> {
 /// The store applies each log index only once, so each command is given its own index, counting up from the entry's
 /// index.
 fn apply_until(store: &Store, entry: &Entry, batch: &Batch, revision: u64) -> io::Result<()> {
-    let (cluster_time, commands) = batch.decode().map_err(io::Error::other)?;
+    let (time, commands) = batch.decode().map_err(io::Error::other)?;
     for (index, command) in (entry.log_id.index..).zip(&commands) {
         if store.stats().revision >= revision {
             break;
         }
         let at = Position { term: entry.log_id.leader_id.term, index };
-        store
-            .apply_timed(at, cluster_time, batch.wall_time_ms(), std::slice::from_ref(command))
-            .map_err(io::Error::other)?;
+        store.apply(at, time, std::slice::from_ref(command)).map_err(io::Error::other)?;
     }
     Ok(())
 }

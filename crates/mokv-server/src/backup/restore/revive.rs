@@ -28,11 +28,12 @@ use crate::peer;
 use crate::raft::Leader;
 use crate::store::access::{Principal, Rules, RulesError};
 use crate::store::command::{self, Command, Group, Op, OutcomeResult};
-use crate::store::features::{INSTALL, KEPT_VERSIONS, MANY_LEASES};
+use crate::store::features::{INSTALL, KEPT_VERSIONS, MANY_LEASES, TIMELY_EXPIRY};
 use crate::store::{
-    ChunkLimit, ClusterTime, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, Position, REVISIONS_SKIPPED, Store,
+    ChunkLimit, ClusterTime, Deadline, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, Position, REVISIONS_SKIPPED, Store,
 };
 use crate::types::error::RequestError;
+use crate::types::units::millis;
 
 /// Delay before retrying a failed restore. It grows with the time that the attempt took.
 const RETRY: Duration = Duration::from_secs(1);
@@ -209,6 +210,11 @@ impl Installing<'_> {
                 "the backup has over 100,000 leases: upgrade all members to this release",
             ));
         }
+        if copy.has_absolute_deadlines() && self.node.store().feature_level() < TIMELY_EXPIRY {
+            return Err(ReviveError::Interrupted(
+                "the backup has keys with an absolute end: upgrade all members to this release",
+            ));
+        }
         self.node.explain_restore(RESTORING.into());
         advance(self.node, Restore::UnderWay).await?;
         let checkpoint = copy.checkpoint().ok_or(ReviveError::Interrupted("the backup is empty"))?;
@@ -263,10 +269,12 @@ impl Installing<'_> {
         };
         // Remove the copy's rules. That frees its versions, and the deletes below add none.
         apply(command::set_access(copy.access().version(), internal::Access::default()));
-        let now_ms = copy.cluster_time().as_millis();
-        let with_time_left = |pair: internal::Pair| match pair.deadline_ms {
-            0 => pair,
-            deadline_ms => internal::Pair { deadline_ms: deadline_ms.saturating_sub(now_ms).max(1), ..pair },
+        let now = copy.cluster_time();
+        let with_time_left = |pair: internal::Pair| match Deadline::from_wire(pair.deadline_ms) {
+            Some(Deadline::Relative(end)) => {
+                internal::Pair { deadline_ms: millis(end.saturating_duration_since(now)).max(1), ..pair }
+            }
+            Some(Deadline::Absolute(_)) | None => pair,
         };
         loop {
             let chunk = copy.pin().scan(&KeyRange::all(), GROUP);

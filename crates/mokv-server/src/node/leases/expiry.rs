@@ -5,7 +5,7 @@
 //! leader's [`lessor`](crate::node::leases::lessor).
 //!
 //! A leader change loses the time elapsed since the last log entry. To limit this loss, the leader writes an entry at
-//! least once per `TICK` while any TTL or lease exists.
+//! least once per `TICK` while any relative TTL or lease exists.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,9 +18,10 @@ use crate::environment::mutants::mutant;
 use crate::node::Node;
 use crate::node::forward::ForwardFailure;
 use crate::node::leases::lessor::{Due, PendingRevocation};
-use crate::store::Progress;
 use crate::store::access::Principal;
 use crate::store::command::{self, Command, OutcomeResult};
+use crate::store::{Deadline, Now, Progress};
+use crate::types::units::millis;
 
 /// Minimum interval between expiry checks. Without this limit, a check would run after every applied entry, thousands
 /// of times per second under load.
@@ -28,6 +29,9 @@ const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
 /// Interval at which an idle leader writes the cluster time to the log.
 const TICK: Duration = Duration::from_secs(1);
+
+/// Maximum interval between checks while a key has an absolute deadline, because the wall clocks may jump.
+const CLOCKS_CHECK: Duration = Duration::from_millis(500);
 
 /// Delay before retrying a rejected proposal.
 const REFUSED_PAUSE: Duration = Duration::from_millis(200);
@@ -115,17 +119,19 @@ impl Expiry {
     /// Proposes the removal of expired keys and leases. Returns the time of the next check, or `None` if there is
     /// nothing left to expire.
     async fn expire(&self, due: Due) -> Option<Instant> {
-        let now = due.now.cluster_time;
-        let key_due = self.node.store().next_deadline();
-        let tick_due = self.node.store().cluster_time() + TICK;
-        let has_lives = due.next.is_some() || key_due.is_some();
-        let is_tick = has_lives && tick_due <= now && !mutant!(TimeUntold);
+        let unix_ms = self.node.majority_time().map_or(0, millis);
+        let now = Now { cluster_time: due.now.cluster_time, unix_ms };
+        let [relative, absolute] = self.node.store().next_deadlines();
+        let has_lives = due.next.is_some() || relative.is_some();
+        let tick = has_lives.then(|| Deadline::from(self.node.store().cluster_time() + TICK));
         // Propose `expire_keys` on every tick, even if no key has expired, to record the current time in the log. This
         // command is used because older releases also support it.
-        let keys = key_due.is_some_and(|deadline| deadline <= now) || is_tick;
+        let reasons = [relative, absolute, tick.filter(|_| !mutant!(TimeUntold))];
+        let keys = reasons.iter().flatten().any(|deadline| deadline.has_passed(now));
         if due.doomed.is_none() && !keys {
-            let first = due.next.into_iter().chain(key_due).min()?.min(tick_due);
-            return Some(Instant::now() + first.saturating_duration_since(now));
+            let next = [relative, absolute, tick, due.next.map(Deadline::from)];
+            let wait = next.iter().flatten().map(|deadline| deadline.remaining(now)).min()?;
+            return Some(Instant::now() + if absolute.is_some() { wait.min(CLOCKS_CHECK) } else { wait });
         }
         let keys = async { if keys { self.propose(command::expire_keys()).await } else { Proposed::Applied } };
         let (keys, leases) = futures_util::join!(keys, self.revoke(due.doomed));

@@ -16,7 +16,7 @@ use super::bolt_writer::{Entries, Entry, Layout, Nodes, head};
 use super::leases::{self, TtlLeases};
 use super::members::{self, SnapshotMember};
 use crate::store::access::Access;
-use crate::store::{Checkpoint, ClusterTime, Pair, PairsByRevision};
+use crate::store::{Checkpoint, Now, Pair, PairsByRevision};
 
 /// etcd's default for `--quota-backend-bytes`.
 const ETCD_QUOTA_BYTES: u64 = 2 << 30;
@@ -33,7 +33,7 @@ pub(crate) struct EtcdExport {
 
 impl EtcdExport {
     /// Sorts the keys and measures the file, which can take seconds. The TTLs of keys count from `now`.
-    pub(crate) fn prepare(checkpoint: Checkpoint, members: Vec<SnapshotMember>, now: ClusterTime) -> Self {
+    pub(crate) fn prepare(checkpoint: Checkpoint, members: Vec<SnapshotMember>, now: Now) -> Self {
         let (pairs, access) = (PairsByRevision::of(&checkpoint), checkpoint.access());
         let ttls = TtlLeases::new(&checkpoint, &pairs, now);
         let mut export = Self { checkpoint, pairs, ttls, access, members, layout: Layout::default() };

@@ -9,7 +9,8 @@ use prost::Message;
 
 use super::bolt::Bolt;
 use super::bolt_writer::Entries;
-use crate::store::{Checkpoint, ClusterTime, PairsByRevision, Record};
+use crate::store::{Checkpoint, Now, PairsByRevision, Record};
+use crate::types::units::millis;
 
 /// The longest TTL that etcd allows, in seconds. A longer one overflows there, and expires at once.
 const TTL_SECONDS_MAX: u64 = 9_000_000_000;
@@ -39,14 +40,14 @@ pub(super) fn read(bolt: &Bolt<'_>) -> Option<Vec<internal::Lease>> {
 
 /// The leases that replace the TTLs of keys. Keys that expire in the same second share a lease.
 pub(super) struct TtlLeases {
-    now: ClusterTime,
+    now: Now,
     /// A lease's ID is this number plus its TTL in seconds.
     base_id: u64,
     seconds: BTreeSet<u64>,
 }
 
 impl TtlLeases {
-    pub(super) fn new(checkpoint: &Checkpoint, pairs: &PairsByRevision, now: ClusterTime) -> Self {
+    pub(super) fn new(checkpoint: &Checkpoint, pairs: &PairsByRevision, now: Now) -> Self {
         // Each distinct TTL needs a lease ID. Search for an unused range of IDs, because clients can choose any ID.
         let ids = checkpoint.leases().map(|lease| lease.lease_id);
         let base_id =
@@ -64,8 +65,8 @@ impl TtlLeases {
     }
 }
 
-fn seconds_left(record: &Record, now: ClusterTime) -> Option<u64> {
-    record.deadline.map(|deadline| to_seconds(deadline.as_millis().saturating_sub(now.as_millis())))
+fn seconds_left(record: &Record, now: Now) -> Option<u64> {
+    record.deadline.map(|deadline| to_seconds(millis(deadline.remaining(now))))
 }
 
 fn to_seconds(ttl_ms: u64) -> u64 {

@@ -8,7 +8,7 @@ use super::bolt_writer::{Entries, Entry, Nodes, head};
 use super::leases::TTL_IDS_START;
 use super::*;
 use crate::store::access::{BACKUP, ROOT};
-use crate::store::{ClusterTime, KeyRange, Store};
+use crate::store::{ClusterTime, KeyRange, Now, Store};
 
 pub(super) const BCRYPT: &str = "$2a$10$......................ABCDEFGHIJKLMNOPQRSTUVWXYZabcd.";
 const ARGON2: &str = "$argon2id$v=19$m=19456,t=2,p=1$c29tZSBzYWx0$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
@@ -26,7 +26,11 @@ fn store(revision: u64, pairs: &[internal::Pair], leases: &[internal::Lease], ru
 }
 
 fn export(store: &Store, members: &[SnapshotMember]) -> EtcdExport {
-    EtcdExport::prepare(store.checkpoint().expect("a state"), members.to_vec(), ClusterTime::from_millis(NOW_MS))
+    EtcdExport::prepare(
+        store.checkpoint().expect("a state"),
+        members.to_vec(),
+        Now { cluster_time: ClusterTime::from_millis(NOW_MS), unix_ms: 0 },
+    )
 }
 
 fn file(export: &EtcdExport) -> Vec<u8> {

@@ -17,7 +17,7 @@ pub(super) async fn begin(etcd: &Etcd, gate: Gate) -> Result<Responses<SnapshotR
     let permit = etcd.saves.begin()?;
     let checkpoint = gate.checkpoint().await?;
     let (node, members) = (etcd.node.clone(), etcd.members().into_iter().map(member).collect());
-    let now = node.cluster_clock().now();
+    let now = node.time().now();
     // Move the permit into the thread, so that the work counts against the limit even after the client disconnects.
     let prepare = move || {
         let export = EtcdExport::prepare(checkpoint, members, now);

@@ -14,7 +14,7 @@ use tonic::Status;
 use crate::node::{Consistency, Freshness, Limits, TooLong};
 use crate::rpc::call::status;
 use crate::store::command::{self, Command, Op, RequestId};
-use crate::store::{ClusterTime, KeyRange, Pair, Record};
+use crate::store::{Deadline, KeyRange, Pair, Record};
 use crate::types::units::millis;
 
 /// Upper limit for a key's TTL: 1,000 years. This keeps expiry times from overflowing.
@@ -91,7 +91,7 @@ pub(super) fn set_op(request: api::SetRequest, limits: &Limits) -> Result<intern
     if keep_value && !value.is_empty() {
         return Err(Invalid::new("value", "the value must be empty when keep_value is set"));
     }
-    Ok(internal::Set { key, value, ttl_ms, lease_id, condition: None, return_previous, keep_ttl, keep_value })
+    Ok(internal::Set { key, value, ttl_ms, lease_id, return_previous, keep_ttl, keep_value, ..Default::default() })
 }
 
 pub(in crate::rpc) fn delete(request: api::DeleteRequest, limits: &Limits) -> Result<Command, Invalid> {
@@ -283,7 +283,7 @@ pub(in crate::rpc) fn answer(
     key: String,
     record: Record,
     revision: u64,
-    remaining: &impl Fn(ClusterTime) -> Duration,
+    remaining: &impl Fn(Deadline) -> Duration,
 ) -> api::GetResponse {
     api::GetResponse {
         key,
@@ -299,13 +299,13 @@ pub(in crate::rpc) fn answer(
 }
 
 /// Builds a `GetResponse` for a stored key-value pair that was read at `revision`. The key does not have to be UTF-8.
-pub(super) fn stored_pair(pair: Pair, revision: u64, remaining: &impl Fn(ClusterTime) -> Duration) -> api::GetResponse {
+pub(super) fn stored_pair(pair: Pair, revision: u64, remaining: &impl Fn(Deadline) -> Duration) -> api::GetResponse {
     let (key, key_bytes) = text(pair.key);
     api::GetResponse { key_bytes, ..answer(key, pair.record, revision, remaining) }
 }
 
 /// Returns the remaining TTL in milliseconds. The result is at least 1, because 0 means that the key has no TTL.
-fn ttl_ms(deadline: ClusterTime, remaining: &impl Fn(ClusterTime) -> Duration) -> u64 {
+fn ttl_ms(deadline: Deadline, remaining: &impl Fn(Deadline) -> Duration) -> u64 {
     millis(remaining(deadline)).max(1)
 }
 
@@ -313,10 +313,10 @@ fn ttl_ms(deadline: ClusterTime, remaining: &impl Fn(ClusterTime) -> Duration) -
 pub(in crate::rpc) fn pair(
     pair: internal::Pair,
     revision: u64,
-    remaining: &impl Fn(ClusterTime) -> Duration,
+    remaining: &impl Fn(Deadline) -> Duration,
 ) -> api::GetResponse {
     let (key, key_bytes) = text(pair.key);
-    let deadline = (pair.deadline_ms > 0).then(|| ClusterTime::from_millis(pair.deadline_ms));
+    let deadline = Deadline::from_wire(pair.deadline_ms);
     api::GetResponse {
         key,
         key_bytes,
@@ -334,16 +334,13 @@ pub(in crate::rpc) fn pair(
 
 /// Converts the previous value returned by a write. Its `revision` is left at 0, because the write's response already
 /// contains the revision.
-fn previous(
-    previous: Option<internal::Pair>,
-    remaining: &impl Fn(ClusterTime) -> Duration,
-) -> Option<api::GetResponse> {
+fn previous(previous: Option<internal::Pair>, remaining: &impl Fn(Deadline) -> Duration) -> Option<api::GetResponse> {
     previous.map(|before| pair(before, 0, remaining))
 }
 
 pub(super) fn set_response(
     outcome: internal::SetOutcome,
-    remaining: &impl Fn(ClusterTime) -> Duration,
+    remaining: &impl Fn(Deadline) -> Duration,
 ) -> api::SetResponse {
     api::SetResponse {
         ok: !outcome.unmet,
@@ -357,7 +354,7 @@ pub(super) fn set_response(
 
 pub(super) fn delete_response(
     outcome: internal::DeleteOutcome,
-    remaining: &impl Fn(ClusterTime) -> Duration,
+    remaining: &impl Fn(Deadline) -> Duration,
 ) -> api::DeleteResponse {
     api::DeleteResponse {
         ok: !outcome.unmet,
@@ -479,6 +476,7 @@ mod tests {
             return_previous: true,
             keep_ttl: false,
             keep_value: false,
+            deadline_ms: 0,
         };
         assert_eq!(set(request, &limits()), Ok(command::with_id(Some(id), Op::Set(op))));
 
@@ -636,7 +634,7 @@ mod tests {
 
     #[test]
     fn outcome_conversion_keeps_all_fields() {
-        let time = |deadline: ClusterTime| Duration::from_millis(deadline.as_millis() - 1000);
+        let time = |deadline: Deadline| Duration::from_millis(deadline.to_wire() - 1000);
         let before = internal::Pair {
             key: "k".into(),
             value: "v".into(),

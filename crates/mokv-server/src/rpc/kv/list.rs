@@ -10,7 +10,7 @@ use tonic::Status;
 use super::convert;
 use crate::node::{CHUNK, HeldView};
 use crate::rpc::call::outgoing::Responses;
-use crate::store::{ChunkLimit, ClusterTime, KeyRange, View};
+use crate::store::{ChunkLimit, Deadline, KeyRange, View};
 
 /// The parameters of a `List` request.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(in crate::rpc) struct Query {
 pub(in crate::rpc) fn pairs(
     view: HeldView,
     query: Query,
-    remaining: impl Fn(ClusterTime) -> Duration + Send + 'static,
+    remaining: impl Fn(Deadline) -> Duration + Send + 'static,
 ) -> Responses<GetResponse> {
     view.guard();
     let chunks = stream::try_unfold(Some((view, query, remaining)), async |state| {
@@ -44,11 +44,7 @@ pub(in crate::rpc) fn pairs(
 }
 
 /// Reads the next chunk and advances `query` past it. Also returns whether the range has more keys.
-fn next_chunk(
-    view: &View,
-    query: &mut Query,
-    remaining: &impl Fn(ClusterTime) -> Duration,
-) -> (Vec<GetResponse>, bool) {
+fn next_chunk(view: &View, query: &mut Query, remaining: &impl Fn(Deadline) -> Duration) -> (Vec<GetResponse>, bool) {
     let wanted = usize::try_from(query.limit).unwrap_or(usize::MAX);
     let limit = ChunkLimit { entries_max: CHUNK.entries_max.min(wanted), ..CHUNK };
     let mut chunk = match query.reverse {

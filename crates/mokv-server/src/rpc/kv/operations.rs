@@ -14,7 +14,7 @@ use super::{convert, txn};
 use crate::node::{CallError, Fresh, Freshness, Gate, Limits};
 use crate::rpc::call::status;
 use crate::store::command::{self, Command, Outcome, OutcomeResult};
-use crate::store::{ChunkLimit, ClusterTime, KeyRange, Lookup, View};
+use crate::store::{ChunkLimit, Deadline, KeyRange, Lookup, View};
 
 /// An operation that is ready to run. Writes have been validated and converted to commands.
 pub(in crate::rpc) enum Request {
@@ -182,7 +182,7 @@ impl Operations {
     }
 
     /// Returns a function that converts an expiry time to the remaining TTL.
-    pub(in crate::rpc) fn remaining(&self) -> impl Fn(ClusterTime) -> Duration + Send + 'static {
+    pub(in crate::rpc) fn remaining(&self) -> impl Fn(Deadline) -> Duration + Send + 'static {
         let node = self.gate.node().clone();
         move |deadline| node.remaining(deadline)
     }

@@ -15,7 +15,7 @@ use tonic::Status;
 use super::convert::{self, Invalid};
 use crate::node::{Limits, TooLong};
 use crate::rpc::call::status;
-use crate::store::ClusterTime;
+use crate::store::Deadline;
 use crate::store::command::{self, Command, Op};
 
 /// Maximum nesting depth of transactions. Each level adds two levels of protobuf messages, and decoders reject more
@@ -289,7 +289,7 @@ impl<'a> Writes<'a> {
 
 pub(super) fn txn_response(
     outcome: internal::TxnOutcome,
-    remaining: &impl Fn(ClusterTime) -> Duration,
+    remaining: &impl Fn(Deadline) -> Duration,
 ) -> Result<api::TxnResponse, Status> {
     let internal::TxnOutcome { succeeded, revision, results, truncated } = outcome;
     let results = results.into_iter().map(|result| txn_result(result, revision, remaining));
@@ -326,7 +326,7 @@ fn pairs(answer: &mut api::TxnResponse) -> Vec<&mut api::GetResponse> {
 fn txn_result(
     result: internal::TxnResult,
     revision: u64,
-    remaining: &impl Fn(ClusterTime) -> Duration,
+    remaining: &impl Fn(Deadline) -> Duration,
 ) -> Result<api::TxnResult, Status> {
     use api::txn_result::Result as TxnOperationResult;
     use internal::txn_result::Result as Outcome;

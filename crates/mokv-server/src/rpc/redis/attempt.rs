@@ -3,17 +3,19 @@
 //! Each command sees the writes of those before it. The transaction succeeds only if no key that was read has changed,
 //! so the commands behave as if they all ran at the moment of the commit.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use bytes::Bytes;
 use mokv_proto::internal::{self, Compare, Txn, TxnOp, compare, txn_op};
 
 use super::reply::{Answer, Failure};
+use crate::node::leases::leader_time::TimeEstimate;
 use crate::node::{Fresh, Gate, Pinned, TooLong};
 use crate::store::access::Needs;
 use crate::store::command::{self, Command, Op};
-use crate::store::{KeyRange, Record};
+use crate::store::features::TIMELY_EXPIRY;
+use crate::store::{Deadline, KeyRange, Record};
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 
@@ -30,12 +32,21 @@ const ACCESS_BYTES: usize = 128;
 const FULL_KEYS: usize = 1000;
 const FULL_BYTES: usize = 1 << 20;
 
+/// The remaining lifetime of a key.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Ttl {
+    /// The remaining time in milliseconds. For a stored key it is at least 1, because the key exists until the leader
+    /// deletes it.
+    pub(super) millis: u64,
+    /// The exact end. If it is `None`, `millis` counts from the commit.
+    pub(super) deadline: Option<Deadline>,
+}
+
 /// A key's value and lifetime.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Value {
     pub(super) bytes: Bytes,
-    /// The remaining time to live. It is at least 1 ms, because an expired key stays visible until the leader deletes it.
-    pub(super) ttl_ms: Option<u64>,
+    pub(super) ttl: Option<Ttl>,
     lease_id: u64,
     /// `true` if the value is unchanged, so that the transaction does not need to send it.
     has_stored_bytes: bool,
@@ -52,8 +63,8 @@ impl Value {
         Self { bytes, has_stored_bytes: false, ..self }
     }
 
-    pub(super) fn with_ttl(self, ttl_ms: Option<u64>) -> Self {
-        Self { ttl_ms, lease_id: 0, has_stored_ttl: false, ..self }
+    pub(super) fn with_ttl(self, ttl: Option<Ttl>) -> Self {
+        Self { ttl, lease_id: 0, has_stored_ttl: false, ..self }
     }
 
     /// Prepares this value and its TTL to be stored under another key.
@@ -95,8 +106,10 @@ struct Totals {
 #[derive(Debug)]
 pub(super) struct Attempt {
     view: Pinned,
-    /// The wall-clock time at the start. All commands in the transaction see this time.
-    now: Duration,
+    /// The time of its first use. All commands in the transaction see this time.
+    time: OnceCell<TimeEstimate>,
+    /// Whether the cluster has the feature level [`TIMELY_EXPIRY`].
+    has_timely_expiry: bool,
     slots: BTreeMap<Bytes, Slot>,
     flushed: Vec<KeyRange>,
     totals: Totals,
@@ -110,7 +123,8 @@ impl Attempt {
     pub(super) fn new(gate: &Gate, fresh: Fresh) -> Self {
         Self {
             view: gate.pin(fresh),
-            now: gate.node().options().wall_clock.now(),
+            time: OnceCell::new(),
+            has_timely_expiry: gate.node().feature_level() >= TIMELY_EXPIRY,
             slots: BTreeMap::new(),
             flushed: Vec::new(),
             totals: Totals::default(),
@@ -123,8 +137,20 @@ impl Attempt {
         self.view.gate()
     }
 
-    pub(super) fn now(&self) -> Duration {
-        self.now
+    pub(super) fn time(&self) -> TimeEstimate {
+        *self.time.get_or_init(|| self.gate().node().time())
+    }
+
+    /// Returns the TTL of a key that ends at the Unix time `unix_ms`. It is 0 if that time has certainly passed.
+    pub(super) fn ttl_until(&self, unix_ms: u64) -> Ttl {
+        let (deadline, time) = (Deadline::Absolute(unix_ms), self.time());
+        let remaining_ms = millis(deadline.remaining(time.now()));
+        if !self.has_timely_expiry {
+            return Ttl { millis: remaining_ms, deadline: None };
+        }
+        // This node's own clock may be wrong, so it must not delete the key.
+        let least_ms = u64::from(!time.is_from_leader && unix_ms > 0);
+        Ttl { millis: remaining_ms.max(least_ms), deadline: Some(deadline) }
     }
 
     pub(super) fn get(&mut self, key: &Bytes) -> Answer<Option<Value>> {
@@ -145,10 +171,11 @@ impl Attempt {
     fn value_of(&self, record: Record) -> Value {
         let Record { value, lease_id, deadline, .. } = record;
         let of_lease = || self.gate().lease(Fresh::LOCAL, lease_id).map(|lease| lease.ttl);
-        let ttl =
-            if lease_id == 0 { deadline.map(|deadline| self.gate().node().remaining(deadline)) } else { of_lease() };
-        let ttl_ms = ttl.map(|ttl| millis(ttl).max(1));
-        Value { bytes: value, ttl_ms, lease_id, has_stored_bytes: true, has_stored_ttl: true }
+        let left =
+            if lease_id == 0 { deadline.map(|deadline| deadline.remaining(self.time().now())) } else { of_lease() };
+        let deadline = deadline.filter(|_| self.has_timely_expiry);
+        let ttl = left.map(|left| Ttl { millis: millis(left).max(1), deadline });
+        Value { bytes: value, ttl, lease_id, has_stored_bytes: true, has_stored_ttl: true }
     }
 
     /// Sets a key, or deletes it if `value` is `None`.
@@ -322,12 +349,13 @@ fn write(key: Bytes, value: Option<Value>) -> txn_op::Op {
 }
 
 fn set(key: Bytes, value: Value) -> internal::Set {
-    let Value { bytes, ttl_ms, lease_id, has_stored_bytes: keep_value, has_stored_ttl: keep_ttl } = value;
-    let (ttl_ms, lease_id) = match lease_id {
-        _ if keep_ttl => (0, 0),
-        0 => (ttl_ms.unwrap_or(0), 0),
-        _ => (0, lease_id),
+    let Value { bytes, ttl, lease_id, has_stored_bytes: keep_value, has_stored_ttl: keep_ttl } = value;
+    let (ttl_ms, deadline_ms, lease_id) = match ttl {
+        _ if keep_ttl => (0, 0, 0),
+        Some(Ttl { deadline: Some(deadline), .. }) => (0, deadline.to_wire(), 0),
+        Some(Ttl { millis, .. }) if lease_id == 0 => (millis, 0, 0),
+        _ => (0, 0, lease_id),
     };
     let value = if keep_value { Bytes::new() } else { bytes };
-    internal::Set { key, value, ttl_ms, lease_id, keep_ttl, keep_value, ..Default::default() }
+    internal::Set { key, value, ttl_ms, deadline_ms, lease_id, keep_ttl, keep_value, ..Default::default() }
 }

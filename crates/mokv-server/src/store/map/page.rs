@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 use std::ops::Range;
 
 use super::hints::Hints;
+use crate::store::deadline::ABSOLUTE;
 use crate::store::hash;
 use crate::store::record::pair_ref::PairRef;
 use crate::store::record::prefetch::prefetch;
@@ -117,9 +118,11 @@ impl Page {
         self.revision_min
     }
 
-    /// Returns the earliest expiry time of any record.
-    pub(in crate::store) fn next_deadline(&self) -> Option<NonZeroU64> {
-        self.deadlines.iter().flatten().copied().min()
+    /// Returns the earliest relative and the earliest absolute deadline of any record.
+    pub(in crate::store) fn next_deadlines(&self) -> [Option<NonZeroU64>; 2] {
+        let all = self.deadlines.iter().flatten().copied();
+        let is_absolute = |deadline: &NonZeroU64| deadline.get() >= ABSOLUTE;
+        [all.clone().min().filter(|first| !is_absolute(first)), all.filter(is_absolute).min()]
     }
 
     /// Returns the first record that expires at exactly `deadline`.

@@ -13,6 +13,7 @@ use triomphe::UniqueArc;
 use super::page::{Page, SharedPage, Totals};
 use super::page_index::{PageIndex, Slot};
 use super::size::Size;
+use crate::store::deadline::{ABSOLUTE, Deadline};
 use crate::store::record::Stored;
 use crate::store::record::key::Key;
 use crate::store::scan::KeyRange;
@@ -24,7 +25,8 @@ const PREFETCH_RECORDS_MIN: usize = if cfg!(test) { 1 } else { 100_000 };
 #[derive(Default)]
 pub(in crate::store) struct RecordMap {
     pages: PageIndex,
-    /// One `(earliest expiry time, start key)` entry for each page that contains a key with a TTL.
+    /// The earliest relative and absolute deadline of each page, with the start key of the page. Absolute deadlines
+    /// sort last.
     deadlines: BTreeSet<(NonZeroU64, Key)>,
     totals: Totals,
 }
@@ -38,10 +40,22 @@ impl RecordMap {
         self.pages.covering(&KeyRange::all()).map(|slot| &*slot.page)
     }
 
-    /// Returns the record whose TTL expires first. Ties go to the smallest key.
-    pub(in crate::store) fn next_expiring(&self) -> Option<&Stored> {
-        let (deadline, start) = self.deadlines.first()?;
+    /// Returns the earliest relative and the earliest absolute deadline.
+    pub(in crate::store) fn next_deadlines(&self) -> [Option<Deadline>; 2] {
+        let first_from = |millis| self.first_from(millis).and_then(|(deadline, _)| Deadline::from_wire(deadline.get()));
+        [first_from(1).filter(|first| matches!(first, Deadline::Relative(_))), first_from(ABSOLUTE)]
+    }
+
+    /// Returns the record with the smallest key among those that expire at `deadline`, which must be one of
+    /// [`RecordMap::next_deadlines`].
+    pub(in crate::store) fn expiring_at(&self, deadline: Deadline) -> Option<&Stored> {
+        let (deadline, start) = self.first_from(deadline.to_wire())?;
         self.pages.find(start.as_slice()).page.expiring_at(*deadline)
+    }
+
+    /// Returns the first entry of `deadlines` whose encoded deadline is at least `millis`.
+    fn first_from(&self, millis: u64) -> Option<&(NonZeroU64, Key)> {
+        self.deadlines.range((NonZeroU64::new(millis)?, Key::new(&[]))..).next()
     }
 
     pub(in crate::store) fn get(&self, key: &[u8]) -> Option<&Stored> {
@@ -145,15 +159,14 @@ impl RecordMap {
     fn update<T>(&mut self, key: &[u8], change: impl FnOnce(&mut Page) -> T) -> T {
         self.pages.update(key, |start, page| {
             self.totals.subtract(page.totals());
-            let old_deadline = page.next_deadline();
+            let old_deadlines = page.next_deadlines();
             let result = change(page);
             self.totals.add(page.totals());
-            let new_deadline = page.next_deadline();
-            if new_deadline != old_deadline {
-                if let Some(deadline) = old_deadline {
+            for (old, new) in old_deadlines.into_iter().zip(page.next_deadlines()).filter(|(old, new)| old != new) {
+                if let Some(deadline) = old {
                     self.deadlines.remove(&(deadline, start.clone()));
                 }
-                self.deadlines.extend(new_deadline.map(|deadline| (deadline, start.clone())));
+                self.deadlines.extend(new.map(|deadline| (deadline, start.clone())));
             }
             result
         })
@@ -162,15 +175,15 @@ impl RecordMap {
     fn add_page(&mut self, page: Page) {
         let start = Key::new(page.first_key());
         self.totals.add(page.totals());
-        self.deadlines.extend(page.next_deadline().map(|deadline| (deadline, start.clone())));
+        self.deadlines.extend(page.next_deadlines().into_iter().flatten().map(|deadline| (deadline, start.clone())));
         self.pages.insert(start, page);
     }
 
     fn remove_page(&mut self, key: &[u8]) -> UniqueArc<Page> {
         let Slot { start, page } = self.pages.remove(key);
         self.totals.subtract(page.totals());
-        if let Some(deadline) = page.next_deadline() {
-            self.deadlines.remove(&(deadline, start));
+        for deadline in page.next_deadlines().into_iter().flatten() {
+            self.deadlines.remove(&(deadline, start.clone()));
         }
         page
     }
@@ -268,9 +281,9 @@ pub(in crate::store) mod tests {
         records.map(|record| record.key().to_vec()).collect()
     }
 
-    /// Creates a record. Values of up to three bytes get a TTL, so that many records have the same deadline or none.
+    /// Creates a record. Values of up to four bytes get a deadline, so that many records have the same deadline or none.
     fn record(key: &[u8], value: &[u8]) -> Stored {
-        let deadline_ms = if value.len() < 4 { value.len() as u64 } else { 0 };
+        let deadline_ms = [0, 1, ABSOLUTE + 1, 3, ABSOLUTE + 2].get(value.len()).copied().unwrap_or(0);
         Stored::new(key, value, Meta { ends: Ends { lease_id: 0, deadline_ms }, ..Meta::default() })
     }
 
@@ -303,9 +316,12 @@ pub(in crate::store) mod tests {
                     }
                 }
                 let records = model.iter().map(|(key, value)| record(key, value));
-                let expiring = records.clone().filter(|record| record.ends().deadline_ms > 0);
-                let next = expiring.min_by_key(|record| record.ends().deadline_ms);
-                prop_assert_eq!(map.next_expiring().map(Stored::key), next.as_ref().map(Stored::key));
+                for (kind, found) in [1..ABSOLUTE, ABSOLUTE..u64::MAX].into_iter().zip(map.next_deadlines()) {
+                    let expiring = records.clone().filter(|record| kind.contains(&record.ends().deadline_ms));
+                    let next = expiring.min_by_key(|record| record.ends().deadline_ms);
+                    let found = found.and_then(|deadline| map.expiring_at(deadline));
+                    prop_assert_eq!(found.map(Stored::key), next.as_ref().map(Stored::key));
+                }
                 prop_assert_eq!(map.totals(), Page::new(records.collect()).totals());
                 prop_assert!(map.pages().skip(1).all(|page| !page.records().is_empty()), "empty pages are freed");
             }

@@ -16,7 +16,7 @@ use self::memory::ALLOCATION_BYTES;
 use self::meta::{Ends, Meta};
 use self::pair_ref::PairRef;
 use self::prefetch::prefetch;
-use super::cluster_time::ClusterTime;
+use super::deadline::Deadline;
 
 /// A value and its metadata, as returned to readers. Later writes to the key do not affect it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct Record {
     /// ID of the lease that the key is attached to, or 0 if there is none.
     pub lease_id: u64,
     /// The time at which the key expires, if it has a TTL.
-    pub deadline: Option<ClusterTime>,
+    pub deadline: Option<Deadline>,
 }
 
 /// A reference-counted record in the store. Cloning copies only the pointer.
@@ -211,7 +211,7 @@ impl From<Stored> for Record {
             mod_revision,
             version,
             lease_id: ends.lease_id,
-            deadline: ClusterTime::from_wire(ends.deadline_ms),
+            deadline: Deadline::from_wire(ends.deadline_ms),
             value: Bytes::from_owner(stored),
         }
     }
@@ -266,7 +266,7 @@ mod tests {
                 assert_eq!(Totals::of(&stored).hash == Totals::of(&plain).hash, ends == Ends::default());
                 let record = Record::from(stored);
                 assert_eq!((&record.value[..], record.version, record.lease_id), (&b"value"[..], 3, lease_id));
-                assert_eq!(record.deadline, ClusterTime::from_wire(deadline_ms));
+                assert_eq!(record.deadline, Deadline::from_wire(deadline_ms));
             }
         }
     }

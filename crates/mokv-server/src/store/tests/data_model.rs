@@ -88,25 +88,25 @@ fn key_expires_at_its_deadline() {
     log.cluster_time = ClusterTime::from_millis(100);
     log.one(with("a", "1", |set| set.ttl_ms = 50));
     log.one(with("b", "1", |set| set.ttl_ms = 40));
-    assert_eq!(log.store.next_deadline(), Some(ClusterTime::from_millis(140)));
+    assert_eq!(log.store.next_deadlines(), [Some(ClusterTime::from_millis(140).into()), None]);
     log.cluster_time = ClusterTime::from_millis(139);
     assert_eq!(expired(log.one(command::expire_keys())), (2, 0));
     log.cluster_time = ClusterTime::from_millis(150);
     assert_eq!(expired(log.one(command::expire_keys())), (3, 2), "both in one revision");
-    assert_eq!(log.store.next_deadline(), None);
+    assert_eq!(log.store.next_deadlines(), [None, None]);
 
     // Cluster time never moves backwards, even if an entry has an older timestamp.
     log.cluster_time = ClusterTime::from_millis(1);
     log.one(with("c", "1", |set| set.ttl_ms = 50));
-    assert_eq!(log.store.next_deadline(), Some(ClusterTime::from_millis(200)));
+    assert_eq!(log.store.next_deadlines(), [Some(ClusterTime::from_millis(200).into()), None]);
     // With `keep_ttl`, the existing deadline is kept and `ttl_ms` is ignored. A plain set clears the deadline.
     log.one(with("c", "2", |set| (set.keep_ttl, set.ttl_ms) = (true, 1)));
-    assert_eq!(log.store.next_deadline(), Some(ClusterTime::from_millis(200)));
+    assert_eq!(log.store.next_deadlines(), [Some(ClusterTime::from_millis(200).into()), None]);
     log.one(with("c", "", |set| (set.keep_value, set.ttl_ms) = (true, 500)));
-    assert_eq!(log.store.next_deadline(), Some(ClusterTime::from_millis(650)));
+    assert_eq!(log.store.next_deadlines(), [Some(ClusterTime::from_millis(650).into()), None]);
     assert_eq!(value(&log, "c").as_deref(), Some("2"));
     log.one(command::set("c", "3"));
-    assert_eq!(log.store.next_deadline(), None);
+    assert_eq!(log.store.next_deadlines(), [None, None]);
 }
 
 #[test]
@@ -160,7 +160,11 @@ fn increment_adds_to_numeric_values() {
     };
     assert_eq!(sum(log.one(add(5, 100))), 5);
     assert_eq!(sum(log.one(add(-7, 9999))), -2);
-    assert_eq!(log.store.next_deadline(), Some(ClusterTime::from_millis(100)), "only the first increment sets the TTL");
+    assert_eq!(
+        log.store.next_deadlines(),
+        [Some(ClusterTime::from_millis(100).into()), None],
+        "only the first increment sets the TTL"
+    );
     log.one(command::set("n", i64::MAX.to_string()));
     assert_eq!(rejection(log.one(add(1, 0))), Rejection::NotANumber);
     log.one(command::set("n", "seven"));
@@ -283,7 +287,7 @@ fn a_snapshot_has_leases_and_deadlines() {
     let copy = Store::new();
     copy.replace(loader.finish().expect("the same state"));
     assert_eq!(copy.stats().state_hash, log.store.stats().state_hash);
-    assert_eq!((copy.leases(), copy.next_deadline()), (log.store.leases(), log.store.next_deadline()));
+    assert_eq!((copy.leases(), copy.next_deadlines()), (log.store.leases(), log.store.next_deadlines()));
     assert_eq!(copy.cluster_time(), ClusterTime::from_millis(10));
 
     let mut head = log.checkpoint().head("c");

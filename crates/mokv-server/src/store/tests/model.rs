@@ -503,6 +503,7 @@ fn sets() -> impl Strategy<Value = internal::Set> {
         return_previous,
         keep_ttl,
         keep_value,
+        deadline_ms: 0,
     })
 }
 
@@ -715,7 +716,7 @@ impl Run {
             assert_eq!((revision, pair.as_ref()), (model.revision(), now.get(key)));
         }
         let own_deadlines = now.values().map(|pair| pair.deadline_ms).filter(|deadline_ms| *deadline_ms > 0);
-        assert_eq!(store.next_deadline(), own_deadlines.min().map(ClusterTime::from_millis));
+        assert_eq!(store.next_deadlines(), [own_deadlines.min().and_then(Deadline::from_wire), None]);
         assert_eq!(store.cluster_time().as_millis(), model.cluster_time);
         let keys =
             |id| now.values().filter(|pair| pair.lease_id == id).map(|pair| pair.key.clone()).collect::<Vec<_>>();

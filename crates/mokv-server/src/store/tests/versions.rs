@@ -190,7 +190,9 @@ fn a_version_has_its_time_user_and_ttl_and_is_part_of_the_hash() {
         let set = internal::Set { key: "a".into(), value: "1".into(), ttl_ms: 50, ..Default::default() };
         let at = log.next();
         let write = Command { user: user.into(), ..command::of(Op::Set(set)) };
-        log.store.apply_timed(at, log.cluster_time, time_ms, &[write]).expect("known");
+        log.store
+            .apply(at, command::BatchTime { wall_ms: time_ms, ..log.cluster_time.into() }, &[write])
+            .expect("known");
         log
     };
     let hash = |log: &Log| log.store.stats().state_hash;

@@ -25,6 +25,7 @@ use self::encoding::{
 pub(super) use self::table::Cursor;
 use self::table::Table;
 use super::cluster_time::ClusterTime;
+use super::deadline::{Deadline, Now};
 use super::map::page::{SharedPage, Totals};
 use super::map::record_map::RecordMap;
 use super::map::size::Size;
@@ -32,6 +33,7 @@ use super::prefixes::Prefixes;
 use super::record::{Record, Stored};
 use super::scan::{ChunkLimit, KeyRange};
 use crate::environment::mutants::mutant;
+use crate::types::units::millis;
 
 /// Maximum number of deleted keys that keep their versions under one prefix rule. One command also records at most
 /// this many deletions. The other keys that it deletes lose their versions.
@@ -63,7 +65,7 @@ impl KeptVersions {
             mod_revision: kept.revision,
             version: kept.version,
             lease_id: kept.lease_id,
-            deadline: (kept.ttl_ms > 0).then_some(now),
+            deadline: (kept.ttl_ms > 0).then_some(now.into()),
         }))
     }
 }
@@ -91,14 +93,14 @@ pub(super) struct Versions {
 #[derive(Default)]
 struct Applying {
     author: Author,
-    now: ClusterTime,
+    now: Now,
     deletions: usize,
     copied_bytes: u64,
 }
 
 impl Versions {
     /// Sets the author of the versions that the next command creates.
-    pub(super) fn begin(&mut self, author: Author, now: ClusterTime) {
+    pub(super) fn begin(&mut self, author: Author, now: Now) {
         self.command = Applying { author, now, ..Applying::default() };
     }
 
@@ -245,10 +247,8 @@ impl Versions {
     /// Describes the write that made `record`, without its time and user.
     fn version_of(&self, record: &Stored) -> Version {
         let meta = record.meta();
-        let ttl_ms = match meta.ends.deadline_ms {
-            0 => 0,
-            deadline_ms => deadline_ms.saturating_sub(self.command.now.as_millis()).max(1),
-        };
+        let remaining = |deadline: Deadline| millis(deadline.remaining(self.command.now)).max(1);
+        let ttl_ms = Deadline::from_wire(meta.ends.deadline_ms).map_or(0, remaining);
         Version {
             revision: meta.mod_revision,
             value: Bytes::from_owner(record.clone()),

@@ -5,7 +5,9 @@ use bytes::Bytes;
 use super::Context;
 use crate::rpc::kv::convert::TTL_MAX;
 use crate::rpc::redis::arguments::{integer, keyword, shown};
+use crate::rpc::redis::attempt::Ttl;
 use crate::rpc::redis::reply::{Answer, Failure, Reply};
+use crate::store::Deadline;
 use crate::types::units::millis;
 
 /// The unit of an expiry time: seconds or milliseconds, and relative or absolute.
@@ -23,25 +25,27 @@ impl Unit {
         Self { millis: if is_millis { 1 } else { 1000 }, is_absolute: name.ends_with("at") || name.ends_with("time") }
     }
 
-    /// Converts a time to milliseconds from now. They are negative if the time has passed.
-    fn to_millis(self, context: &Context<'_>, time: i64) -> Answer<i64> {
-        let now = millis(context.attempt.now()).cast_signed();
-        let deadline =
-            time.checked_mul(self.millis).and_then(|time| time.checked_add(if self.is_absolute { 0 } else { now }));
-        match deadline.ok_or_else(|| invalid_time(context))?.saturating_sub(now) {
-            ttl_ms if ttl_ms >= millis(TTL_MAX).cast_signed() => Err(Failure::error(format_args!(
+    /// Converts a time to a TTL, which is 0 if the time has passed.
+    fn to_ttl(self, context: &Context<'_>, time: i64) -> Answer<Ttl> {
+        let start = if self.is_absolute { 0 } else { context.attempt.time().now().unix_ms.cast_signed() };
+        let time_ms = time.checked_mul(self.millis).filter(|time_ms| time_ms.checked_add(start).is_some());
+        let time_ms = time_ms.ok_or_else(|| invalid_time(context))?.try_into().unwrap_or(0);
+        let ttl =
+            if self.is_absolute { context.attempt.ttl_until(time_ms) } else { Ttl { millis: time_ms, deadline: None } };
+        if ttl.millis >= millis(TTL_MAX) {
+            return Err(Failure::error(format_args!(
                 "invalid expire time in '{}' command: the TTL must be less than 1000 years",
                 context.name
-            ))),
-            ttl_ms => Ok(ttl_ms),
+            )));
         }
+        Ok(ttl)
     }
 
-    /// Parses an expiry time, which must be positive. Returns the TTL in milliseconds, or 0 if the time is in the past.
-    pub(super) fn parse(self, context: &Context<'_>, time: &[u8]) -> Answer<u64> {
+    /// Parses an expiry time, which must be positive.
+    pub(super) fn parse(self, context: &Context<'_>, time: &[u8]) -> Answer<Ttl> {
         match integer(time)? {
             ..=0 => Err(invalid_time(context)),
-            time => Ok(self.to_millis(context, time)?.try_into().unwrap_or(0)),
+            time => self.to_ttl(context, time),
         }
     }
 }
@@ -67,14 +71,14 @@ pub(in crate::rpc::redis) fn expire(context: &mut Context<'_>, arguments: &[Byte
     } else if gt && lt {
         return Err(Failure::error("GT and LT options at the same time are not compatible"));
     }
-    let ttl_ms = Unit::of(context.name).to_millis(context, integer(&arguments[1])?)?;
+    let ttl = Unit::of(context.name).to_ttl(context, integer(&arguments[1])?)?;
     let Some(value) = context.get(&arguments[0])? else { return Ok(false.into()) };
-    let is_met = match value.ttl_ms.map(u64::cast_signed) {
-        Some(current) => !nx && (!gt || ttl_ms > current) && (!lt || ttl_ms < current),
+    let is_met = match value.ttl {
+        Some(current) => !nx && (!gt || ttl.millis > current.millis) && (!lt || ttl.millis < current.millis),
         None => !xx && !gt,
     };
     if is_met {
-        context.put(&arguments[0], value.with_ttl(Some(ttl_ms.try_into().unwrap_or(0))))?;
+        context.put(&arguments[0], value.with_ttl(Some(ttl)))?;
     }
     Ok(is_met.into())
 }
@@ -82,16 +86,18 @@ pub(in crate::rpc::redis) fn expire(context: &mut Context<'_>, arguments: &[Byte
 /// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`.
 pub(in crate::rpc::redis) fn ttl(context: &mut Context<'_>, arguments: &[Bytes]) -> Answer {
     let unit = Unit::of(context.name);
-    let start = if unit.is_absolute { millis(context.attempt.now()) } else { 0 };
-    Ok(Reply::Integer(match context.get(&arguments[0])?.map(|value| value.ttl_ms) {
-        None => -2,
-        Some(None) => -1,
-        Some(Some(ttl_ms)) => ((start + ttl_ms).cast_signed() + unit.millis / 2) / unit.millis,
-    }))
+    let Some(value) = context.get(&arguments[0])? else { return Ok(Reply::Integer(-2)) };
+    let Some(ttl) = value.ttl else { return Ok(Reply::Integer(-1)) };
+    let time_ms = match ttl.deadline {
+        _ if !unit.is_absolute => ttl.millis,
+        Some(Deadline::Absolute(unix_ms)) => unix_ms,
+        _ => context.attempt.time().now().unix_ms + ttl.millis,
+    };
+    Ok(Reply::Integer((time_ms.cast_signed() + unit.millis / 2) / unit.millis))
 }
 
 pub(in crate::rpc::redis) fn persist(context: &mut Context<'_>, arguments: &[Bytes]) -> Answer {
-    let Some(value) = context.get(&arguments[0])?.filter(|value| value.ttl_ms.is_some()) else {
+    let Some(value) = context.get(&arguments[0])?.filter(|value| value.ttl.is_some()) else {
         return Ok(false.into());
     };
     context.put(&arguments[0], value.with_ttl(None))?;
@@ -106,9 +112,9 @@ pub(in crate::rpc::redis) fn getex(context: &mut Context<'_>, arguments: &[Bytes
         _ => return Err(Failure::syntax()),
     };
     let Some(value) = context.get(&arguments[0])? else { return Ok(Reply::Null) };
-    let ttl_ms = time.map(|(unit, time)| unit.parse(context, time)).transpose()?;
-    if ttl_ms.or(value.ttl_ms).is_some() {
-        context.put(&arguments[0], value.clone().with_ttl(ttl_ms))?;
+    let ttl = time.map(|(unit, time)| unit.parse(context, time)).transpose()?;
+    if ttl.or(value.ttl).is_some() {
+        context.put(&arguments[0], value.clone().with_ttl(ttl))?;
     }
     Ok(Reply::Bulk(value.bytes))
 }

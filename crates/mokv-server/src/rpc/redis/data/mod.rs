@@ -32,7 +32,8 @@ impl Context<'_> {
 
     /// Stores a value. If its time to live is zero, deletes the key instead.
     fn put(&mut self, name: &Bytes, value: Value) -> Answer<()> {
-        self.attempt.put(&self.database.key(name), Some(value).filter(|value| value.ttl_ms != Some(0)))
+        self.attempt
+            .put(&self.database.key(name), Some(value).filter(|value| value.ttl.is_none_or(|ttl| ttl.millis > 0)))
     }
 
     /// Deletes a key, and returns its value.
@@ -54,6 +55,6 @@ pub(super) fn ping(_: &mut Context<'_>, arguments: &[Bytes]) -> Answer {
 }
 
 pub(super) fn time(context: &mut Context<'_>, _: &[Bytes]) -> Answer {
-    let now = context.attempt.now();
+    let now = context.attempt.time().unix_time;
     Ok(Reply::Array(vec![Reply::text(now.as_secs().to_string()), Reply::text(now.subsec_micros().to_string())]))
 }

@@ -79,7 +79,7 @@ impl<'a> SetOptions<'a> {
 pub(in crate::rpc::redis) fn set(context: &mut Context<'_>, arguments: &[Bytes]) -> Answer {
     let (name, bytes) = (&arguments[0], arguments[1].clone());
     let options = SetOptions::parse(&arguments[2..]).ok_or_else(Failure::syntax)?;
-    let ttl_ms = options.time.map(|(unit, time)| unit.parse(context, time)).transpose()?;
+    let ttl = options.time.map(|(unit, time)| unit.parse(context, time)).transpose()?;
     // A write that does not read the key cannot conflict, and needs no permission to read.
     let reads = options.condition.is_some() || options.keeps_ttl || options.returns_previous;
     let current = if reads { context.get(name)? } else { None };
@@ -93,7 +93,7 @@ pub(in crate::rpc::redis) fn set(context: &mut Context<'_>, arguments: &[Bytes])
     match current {
         _ if !is_met => {}
         Some(current) if options.keeps_ttl => context.put(name, current.with_bytes(bytes))?,
-        _ => context.put(name, Value::new(bytes).with_ttl(ttl_ms))?,
+        _ => context.put(name, Value::new(bytes).with_ttl(ttl))?,
     }
     Ok(match is_met {
         _ if options.returns_previous => previous.into(),
@@ -104,8 +104,8 @@ pub(in crate::rpc::redis) fn set(context: &mut Context<'_>, arguments: &[Bytes])
 
 /// `SETEX` and `PSETEX`.
 pub(in crate::rpc::redis) fn setex(context: &mut Context<'_>, arguments: &[Bytes]) -> Answer {
-    let ttl_ms = Unit::of(context.name).parse(context, &arguments[1])?;
-    context.put(&arguments[0], Value::new(arguments[2].clone()).with_ttl(Some(ttl_ms)))?;
+    let ttl = Unit::of(context.name).parse(context, &arguments[1])?;
+    context.put(&arguments[0], Value::new(arguments[2].clone()).with_ttl(Some(ttl)))?;
     Ok(OK)
 }
 
