@@ -29,8 +29,9 @@ use mokv_server::raft::types::{
     Entry, LogId, Membership, NodeId, StoredMembership, Vote, entry_from_proto, entry_to_proto, log_id,
     log_id_from_proto, membership_from_proto, stored_membership_to_proto, vote_from_proto,
 };
-use mokv_server::store::command::{Op, Outcome, OutcomeResult};
-use mokv_server::store::{ChunkLimit, Cursor, KeyRange, Loaded, Pair, Position, StateHash, Store};
+use mokv_server::store::command::{Command, Op, Outcome, OutcomeResult};
+use mokv_server::store::features::TIMELY_EXPIRY;
+use mokv_server::store::{ChunkLimit, Cursor, KeyRange, Loaded, Now, Pair, Position, StateHash, Store, named_keys};
 use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, RaftLogReader};
 use prost::Message;
@@ -548,6 +549,15 @@ impl Reference {
         Ok(())
     }
 
+    /// Returns whether `revision` deleted expired keys because `command` names them.
+    fn is_expiry_before(&self, command: &Command, revision: u64, now: Now) -> bool {
+        let named = command.op.as_ref().map(named_keys).unwrap_or_default();
+        let found = self.store.changes(Cursor::after(revision - 1), &KeyRange::all(), ChunkLimit::default());
+        let first = found.ok().and_then(|found| found.changes.into_iter().next());
+        let deadline = first.filter(|change| named.contains(&change.key)).and_then(|change| change.old?.deadline);
+        deadline.is_some_and(|deadline| deadline.has_passed(now)) && self.store.feature_level() >= TIMELY_EXPIRY
+    }
+
     fn next(&self) -> u64 {
         self.store.progress().borrow().applied.map_or(0, |at| at.index + 1)
     }
@@ -574,7 +584,14 @@ impl Reference {
                 let installs = commands.iter().any(|command| matches!(command.op, Some(Op::Install(_))));
                 let mut changes = if installs { BTreeMap::new() } else { self.changes_after(before) };
                 let mut last = before;
+                let now = Now { cluster_time: self.store.cluster_time(), unix_ms: time.majority_ms };
                 for (command, outcome) in commands.iter().zip(&outcomes) {
+                    if changes.contains_key(&(last + 1)) && self.is_expiry_before(command, last + 1, now) {
+                        last += 1;
+                        self.revisions.insert(last, at.index);
+                        let changes = changes.remove(&last).unwrap_or_default();
+                        writes.push(Write { revision: last, changes, request: None, ended: Some(Vec::new()) });
+                    }
                     let ended = match &command.op {
                         Some(Op::ExpireKeys(_)) => Some(Vec::new()),
                         Some(Op::ExpireLeases(expire)) => {

@@ -41,6 +41,9 @@ mod active {
                     !matches!(self,
                         Self::RefusalHidesAttempt
                             | Self::OneClockDecides
+                            | Self::ReadSeesExpiredKey
+                            | Self::WriteSeesExpiredKey
+                            | Self::ExpiredKeyHidden
                             | Self::LeaderRestored
                             | Self::LeaderNeverQuiet
                             | Self::OldNewsRenewsTimer
@@ -320,6 +323,14 @@ mod active {
         KeyLimitIgnored,
         /// The clock that is furthest ahead decides when absolute deadlines pass.
         OneClockDecides,
+        /// A read returns a key that has expired but is not deleted yet.
+        ReadSeesExpiredKey,
+        /// A write finds a key that has expired but is not deleted yet.
+        WriteSeesExpiredKey,
+        /// A read reports an expired key as missing, although no log entry has deleted it.
+        ExpiredKeyHidden,
+        /// A key that was found expired is deleted even if it has been renewed since.
+        RenewedKeyExpired,
     }
 
     thread_local! {

@@ -36,7 +36,7 @@ mod writes;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use mokv_proto::internal::{IdentifyRequest, IdentifyResponse};
 use tokio::sync::watch;
@@ -84,7 +84,7 @@ pub(crate) use access::login::{is_argon2, is_bcrypt};
 pub use error::{CallError, Missing};
 #[cfg(test)]
 pub(crate) use gate::STALL_MAX;
-pub(crate) use gate::{CHUNK, Fresh, Gate, HeldView, Pinned, Watch, audit};
+pub(crate) use gate::{CHUNK, Fresh, Gate, HeldView, Named, Pinned, Watch, audit};
 pub use leader::LeaderClient;
 pub use limits::{Limits, TooLong};
 pub use options::{ClientCert, ClientPolicy, Environment, NodeOptions, PlainClients};
@@ -155,7 +155,7 @@ struct Inner {
     proposer: Proposer,
     clock: SharedClusterClock,
     lessor: Lessor,
-    expired: Expired,
+    expired: Mutex<Expired>,
     rounds: ReadIndexRounds,
     /// `None` if read leases are off.
     read_lease: Option<ReadLease>,
@@ -375,7 +375,7 @@ impl Node {
             cluster_time: stats.cluster_time,
             leases: stats.leases,
             keep_alives: inner.lessor.keep_alives(),
-            expired_keys: inner.expired.keys(),
+            expired_keys: self.expired_keys(),
             lag: inner.raft.lag(),
             member_lags: others.filter_map(|member| Some((member, inner.raft.lag_of(member)?))).collect(),
             readiness: inner.readiness.borrow().clone(),

@@ -11,7 +11,7 @@ use super::claims::Claims;
 use super::diagnosis::Notes;
 use super::forward::Forwarder;
 use super::leases::cluster_clock::SharedClusterClock;
-use super::leases::expiry::{self, Expired};
+use super::leases::expiry;
 use super::leases::lessor::Lessor;
 use super::proposer::{Proposer, Proposing};
 use super::quota::InFlight;
@@ -141,7 +141,7 @@ impl Node {
             proposer,
             clock,
             lessor,
-            expired: Expired::default(),
+            expired: Default::default(),
             rounds,
             leader,
             logins: Logins::default(),
@@ -159,7 +159,7 @@ impl Node {
             log_hold,
         };
         let node = Self { inner: Arc::new(inner) };
-        expiry::start(&node, node.inner.expired.clone());
+        expiry::start(&node);
         node.tasks().spawn(history::expire(node.clone()));
         node.tasks().spawn(awaited_restore::run(node.clone()));
         if node.options().begins_with_permissions {

@@ -57,7 +57,8 @@ impl Node {
         // separately so that one rejection does not fail the rest.
         let is_cheap = |command: &Command| self.store().cost(command).is_ok_and(|cost| cost.work() <= CHEAP_VISITS_MAX);
         let may_propose = self.inner.raft.is_leader() && self.refusal().is_none() && self.inner.claims.is_empty();
-        let is_taken = may_propose && commands.iter().all(is_cheap);
+        let is_taken =
+            may_propose && commands.iter().all(|command| is_cheap(command) && self.check_knows_time(command).is_ok());
         let complete = |command| self.complete(principal, command).ok();
         let completed = is_taken.then(|| commands.iter().map(complete).collect::<Option<Vec<_>>>()).flatten();
         let one = |failed, command: &Command| self.write_after(failed, principal, command.clone(), deadline);
@@ -158,6 +159,7 @@ impl Node {
                 return Err(ForwardFailure::Refused(refusal));
             }
             let complete = self.complete(principal, command).map_err(ForwardFailure::Refused)?;
+            self.check_knows_time(command)?;
             let cost =
                 self.store().cost(command).map_err(|why| ForwardFailure::Refused(RequestError::Rejected(why)))?;
             let growth = self.admit_growth(command).await.map_err(ForwardFailure::Refused)?;

@@ -237,7 +237,12 @@ pub fn revoke_lease(lease_id: u64) -> Command {
 
 /// Creates a command that deletes expired keys.
 pub fn expire_keys() -> Command {
-    of(Op::ExpireKeys(internal::ExpireKeys {}))
+    expire_named(Vec::new())
+}
+
+/// Creates a command that deletes those of `keys` that have expired. Without keys, it is like [`expire_keys`].
+pub fn expire_named(keys: Vec<Bytes>) -> Command {
+    of(Op::ExpireKeys(internal::ExpireKeys { keys }))
 }
 
 /// Creates a command that revokes expired leases. `term` is the term of the leader that detected the expiry.

@@ -8,7 +8,8 @@
 //!
 //! Revisions work as in etcd. The store starts at revision 0, and every write that changes data increments the
 //! revision. Each record stores its create revision, its last modified revision and a version counter. Writing an
-//! identical value creates a new revision. Rejected commands and deletes of missing keys do not.
+//! identical value creates a new revision. Rejected commands and deletes of missing keys do not. If a command names
+//! keys that have expired, their deletion gets a revision of its own before the command runs.
 //!
 //! # Locking
 //!
@@ -34,6 +35,7 @@ mod lease_table;
 mod leases;
 mod load;
 mod map;
+mod named_keys;
 mod pairs;
 mod prefixes;
 mod ranking;
@@ -73,6 +75,7 @@ pub use load::{LoadError, Loaded, Loader};
 pub use map::size::Size;
 use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::{GrantLease, Txn, TxnOutcome};
+pub use named_keys::{named_in_txn, named_keys};
 pub use prefixes::Prefix;
 pub(crate) use read::by_revision::PairsByRevision;
 pub use read::forgotten::Search;
@@ -461,6 +464,11 @@ impl Store {
     /// Returns whether any key has an absolute deadline.
     pub fn has_absolute_deadlines(&self) -> bool {
         matches!(self.next_deadlines(), [_, Some(_)])
+    }
+
+    /// Returns the number of keys that this process has deleted because their TTL or lease ended.
+    pub fn expired_keys(&self) -> u64 {
+        self.shared.read().expired_keys
     }
 
     /// Looks up a lease by ID.

@@ -15,9 +15,10 @@ use super::access::AccessState;
 use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
 use super::deadline::Now;
-use super::features::{LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, TENANT_LIMITS};
+use super::features::{LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, TENANT_LIMITS, TIMELY_EXPIRY};
 use super::leases::FEW_LEASES_MAX;
 use super::load::Loaded;
+use super::named_keys::named_keys;
 use super::pairs::Pairs;
 use super::sessions::{Admission, Sessions};
 use super::settled::Settled;
@@ -43,6 +44,8 @@ pub(super) struct State {
     /// The highest cluster time of any applied batch.
     pub(super) cluster_time: ClusterTime,
     pub(super) settled: Settled,
+    /// Number of keys that expired in this process. It is not replicated.
+    pub(super) expired_keys: u64,
     /// Generation number of `pairs`, incremented each time a snapshot is installed.
     pub(super) generation: u64,
     /// Data that a snapshot replaced but open read views still use, keyed by generation. It no longer receives writes.
@@ -71,6 +74,7 @@ impl State {
             feature_level: 0,
             cluster_time,
             settled,
+            expired_keys: 0,
             generation: 0,
             retired,
         }
@@ -80,6 +84,10 @@ impl State {
     /// has the same outcome on all nodes.
     pub(super) fn execute(&mut self, command: &Command, op: &Op, term: u64, time: BatchTime) -> Outcome {
         let now = Now { cluster_time: self.cluster_time, unix_ms: time.majority_ms };
+        if self.feature_level >= TIMELY_EXPIRY && self.pairs.has_expired(now) && !mutant!(WriteSeesExpiredKey) {
+            self.pairs.versions.begin(Author { user: String::new(), time_ms: time.wall_ms, is_expiry: true }, now);
+            self.expired_keys += self.pairs.expire_named(&named_keys(op), now).deleted;
+        }
         let refused = |reason: Rejection| Outcome { result: Some(OutcomeResult::Rejected(reason.into())) };
         // Check access before touching the session, so that the rejection is not cached and a retry can still succeed.
         if !self.access.admits(op, command.access_version) {
@@ -123,7 +131,8 @@ impl State {
             }
             Op::GrantLease(grant) => pairs.grant_lease(grant, now).map(OutcomeResult::GrantLease),
             Op::RevokeLease(revoke) => pairs.revoke_lease(revoke.lease_id).map(OutcomeResult::RevokeLease),
-            Op::ExpireKeys(_) => Ok(OutcomeResult::Expire(pairs.expire_keys(time))),
+            Op::ExpireKeys(expire) if expire.keys.is_empty() => Ok(OutcomeResult::Expire(pairs.expire_keys(time))),
+            Op::ExpireKeys(expire) => Ok(OutcomeResult::Expire(pairs.expire_named(&expire.keys, time))),
             // Ignore the command if the Raft term changed between detecting the expiry and logging it. Another leader
             // may have renewed the leases in the meantime.
             Op::ExpireLeases(expire) if expire.term != term && !mutant!(ExpiryOfAnotherTerm) => {
@@ -158,6 +167,9 @@ impl State {
                 Ok(OutcomeResult::RaiseLevel(RaiseLevelOutcome {}))
             }
         };
+        if let Ok(OutcomeResult::Expire(expired)) = &result {
+            self.expired_keys += expired.deleted;
+        }
         if matches!(op, Op::SetAccess(_) | Op::Install(_) | Op::RaiseLevel(_)) {
             self.load_prefixes();
         }

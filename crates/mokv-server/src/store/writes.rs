@@ -3,13 +3,14 @@
 //! Every input has a defined outcome that depends only on the state and the cluster time. Commands are validated before
 //! any change is made, so a rejected command has no effect.
 
+use bytes::Bytes;
 use mokv_proto::internal::{
     self, Condition, DeleteOutcome, DeleteRangeOutcome, ExpireOutcome, GrantLeaseOutcome, IncrementOutcome,
     RenewLeases, RenewLeasesOutcome, RevokeLeaseOutcome, SetOutcome, condition,
 };
 
 use super::cluster_time::ClusterTime;
-use super::deadline::Now;
+use super::deadline::{Deadline, Now};
 use super::pairs::Pairs;
 use super::record::Stored;
 use super::record::meta::Ends;
@@ -178,6 +179,23 @@ impl Pairs {
             }
         }
         ExpireOutcome { revision: self.commit(), deleted }
+    }
+
+    /// Deletes those of `keys` that have expired, in a single revision.
+    pub(super) fn expire_named(&mut self, keys: &[Bytes], now: Now) -> ExpireOutcome {
+        let mut deleted = 0;
+        for key in keys {
+            let deadline = self.get(key).and_then(|record| Deadline::from_wire(record.ends().deadline_ms));
+            if deadline.is_some_and(|deadline| deadline.has_passed(now) || mutant!(RenewedKeyExpired)) {
+                deleted += u64::from(self.remove(key));
+            }
+        }
+        ExpireOutcome { revision: if deleted > 0 { self.commit() } else { self.revision() }, deleted }
+    }
+
+    /// Returns whether any key has expired at `now`.
+    pub(super) fn has_expired(&self, now: Now) -> bool {
+        self.next_deadlines().iter().flatten().any(|deadline| deadline.has_passed(now))
     }
 }
 

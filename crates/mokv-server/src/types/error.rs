@@ -24,9 +24,11 @@ pub enum RequestError {
         reason: String,
     },
 
-    /// The leader or a majority of voters is out of disk space. The write had no effect. Reads still work, and writes
-    /// resume once space is freed.
-    #[error("the leader or a majority of voters is {DISK_FULL}: writes resume automatically once space is freed")]
+    /// The leader or a majority of voters is out of disk space. The write had no effect. Writes resume once space is
+    /// freed. Reads still work, unless they name a key that has expired.
+    #[error(
+        "the leader or a majority of voters is {DISK_FULL}: writes, and reads of expired keys, resume automatically once space is freed"
+    )]
     DiskFull,
 
     /// The store has reached its memory quota. The write had no effect. Deletes are still accepted.

@@ -23,8 +23,9 @@ use crate::raft::snapshot::codec::{Block, Decoder};
 use crate::raft::snapshot::push_block;
 use crate::raft::state_machine::apply_entry;
 use crate::raft::types::Entry;
-use crate::store::command::Batch;
-use crate::store::{Loader, Position, Store};
+use crate::store::command::{Batch, expire_named};
+use crate::store::features::TIMELY_EXPIRY;
+use crate::store::{Loader, Position, Store, named_keys};
 
 /// Limits on the log objects that are downloaded together. An object of unknown size fills a group by itself.
 const GROUP_OBJECTS_MAX: usize = 64;
@@ -486,12 +487,17 @@ fn groups(chain: &[LogName], sizes: &Logs) -> Vec<Vec<LogName>> {
 /// index.
 fn apply_until(store: &Store, entry: &Entry, batch: &Batch, revision: u64) -> io::Result<()> {
     let (time, commands) = batch.decode().map_err(io::Error::other)?;
-    for (index, command) in (entry.log_id.index..).zip(&commands) {
+    // A command first deletes the expired keys that it names. Make that a step of its own, because it has a revision.
+    let steps = commands.into_iter().flat_map(|command| {
+        let named = command.op.as_ref().map(named_keys).filter(|_| store.feature_level() >= TIMELY_EXPIRY);
+        named.filter(|keys| !keys.is_empty()).map(expire_named).into_iter().chain([command])
+    });
+    for (index, command) in (entry.log_id.index..).zip(steps) {
         if store.stats().revision >= revision {
             break;
         }
         let at = Position { term: entry.log_id.leader_id.term, index };
-        store.apply(at, time, std::slice::from_ref(command)).map_err(io::Error::other)?;
+        store.apply(at, time, &[command]).map_err(io::Error::other)?;
     }
     Ok(())
 }

@@ -4,12 +4,14 @@
 //! |---|---|
 //! | state | nothing is read before a restore is complete |
 //! | freshness | a read takes a [`Fresh`], which says how recent the store is |
+//! | expiry | a read of keys says which ones it names, and those that have expired are deleted first |
 //! | permission | it is checked after each read, so a revoked user sees no later value. The leader checks writes |
 //! | cost | results, views and watches are charged to the call's [`CallBudget`] |
 //! | audit | writes and logins carry the client's address |
 //!
 //! The APIs only translate. `tests/layers.rs` keeps them from using the store directly.
 
+mod expiry;
 mod held_view;
 mod leases;
 mod login;
@@ -22,6 +24,7 @@ use std::net::SocketAddr;
 
 use tokio::time::{Instant, timeout_at};
 
+pub(crate) use self::expiry::Named;
 #[cfg(test)]
 pub(crate) use self::held_view::STALL_MAX;
 pub(crate) use self::held_view::{CHUNK, HeldView};

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use mokv_proto::internal::{Txn, TxnOutcome};
 use tokio::task::yield_now;
 
-use super::Gate;
+use super::{Gate, Named};
+use crate::environment::mutants::mutant;
 use crate::node::error::CallError;
 use crate::node::{Consistency, Freshness};
 use crate::store::access::{Access, BACKUP, Needs};
@@ -46,10 +47,17 @@ impl Gate {
         self.node.read_barrier(freshness, self.deadline).await.map(Fresh)
     }
 
-    /// Like [`Gate::fresh`], for a plain read of keys, which the leader's read lease may serve.
-    pub(crate) async fn fresh_keys(&self, freshness: Freshness) -> Result<Fresh, RequestError> {
+    /// Like [`Gate::fresh`], for a plain read of keys, which the leader's read lease may serve. Also waits until the
+    /// `named` keys that have expired are deleted.
+    pub(crate) async fn fresh_keys(&self, freshness: Freshness, named: Named<'_>) -> Result<Fresh, RequestError> {
         self.node.check_has_data()?;
-        self.node.key_barrier(freshness, self.deadline).await.map(Fresh)
+        let fresh = Fresh(self.node.key_barrier(freshness, self.deadline).await?);
+        let overdue = self.overdue(fresh, named);
+        if !overdue.is_empty() {
+            // Boxed, to keep the future of every read small.
+            Box::pin(self.expire(&overdue)).await?;
+        }
+        Ok(fresh)
     }
 
     /// Waits until the store has every acknowledged write.
@@ -75,9 +83,10 @@ impl Gate {
     }
 
     /// Reads the latest record of `key`.
-    pub(crate) fn get(&self, _: Fresh, key: &[u8]) -> Result<Lookup, RequestError> {
+    pub(crate) fn get(&self, fresh: Fresh, key: &[u8]) -> Result<Lookup, RequestError> {
         self.node.check_has_data()?;
-        let found = self.node.store().get(key);
+        let mut found = self.node.store().get(key);
+        found.record.take_if(|_| mutant!(ExpiredKeyHidden) && !self.overdue(fresh, Named::Key(key)).is_empty());
         self.node.authorize_read(&self.principal, key)?;
         self.node.read_sample().note(key);
         Ok(found)

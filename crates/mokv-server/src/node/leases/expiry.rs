@@ -7,20 +7,19 @@
 //! A leader change loses the time elapsed since the last log entry. To limit this loss, the leader writes an entry at
 //! least once per `TICK` while any relative TTL or lease exists.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::node::Node;
 use crate::node::forward::ForwardFailure;
 use crate::node::leases::lessor::{Due, PendingRevocation};
 use crate::store::access::Principal;
-use crate::store::command::{self, Command, OutcomeResult};
-use crate::store::{Deadline, Now, Progress};
+use crate::store::command::{self, Command, Op};
+use crate::store::{Deadline, Now, Progress, named_keys};
 use crate::types::units::millis;
 
 /// Minimum interval between expiry checks. Without this limit, a check would run after every applied entry, thousands
@@ -40,22 +39,44 @@ const REFUSED_PAUSE: Duration = Duration::from_millis(200);
 /// command deletes all their keys at once.
 const LEASES_TOGETHER_MAX: usize = 1000;
 
-/// Counter of expired keys. Cheap to clone.
-#[derive(Debug, Clone, Default)]
-pub struct Expired {
-    keys: Arc<AtomicU64>,
+/// Counts the keys that expire while this node is the leader.
+#[derive(Debug, Default)]
+pub(crate) struct Expired {
+    /// The store's count at the last update.
+    seen: u64,
+    as_leader: u64,
 }
 
-impl Expired {
+impl Node {
     /// Returns the number of keys deleted by TTL or lease expiry while this node was the leader.
-    pub fn keys(&self) -> u64 {
-        self.keys.load(Ordering::Relaxed)
+    pub(crate) fn expired_keys(&self) -> u64 {
+        let mut expired = self.inner.expired.locked();
+        let before = std::mem::replace(&mut expired.seen, self.store().expired_keys());
+        expired.as_leader += if self.raft().is_leader() { expired.seen - before } else { 0 };
+        expired.as_leader
+    }
+
+    /// Fails if `command` names a key with an absolute deadline while the voters' clocks are unknown. That lasts until
+    /// they have answered a ping of this leader.
+    pub(in crate::node) fn check_knows_time(&self, command: &Command) -> Result<(), ForwardFailure> {
+        if !self.store().has_absolute_deadlines() || self.majority_time().is_some() {
+            return Ok(());
+        }
+        let keys = match &command.op {
+            Some(Op::ExpireKeys(expire)) => expire.keys.clone(),
+            op => op.as_ref().map(named_keys).unwrap_or_default(),
+        };
+        let mut deadlines = keys.iter().filter_map(|key| self.store().get(key).record?.deadline);
+        match deadlines.any(|deadline| matches!(deadline, Deadline::Absolute(_))) {
+            true => Err(ForwardFailure::NotLeader),
+            false => Ok(()),
+        }
     }
 }
 
 /// Spawns the task that expires keys and leases.
-pub(crate) fn start(node: &Node, expired: Expired) {
-    let expiry = Expiry { node: node.clone(), progress: node.store().progress(), expired };
+pub(crate) fn start(node: &Node) {
+    let expiry = Expiry { node: node.clone(), progress: node.store().progress() };
     node.tasks().spawn(expiry.run());
     node.tasks().spawn(watch_for_stalls(node.clone()));
 }
@@ -75,7 +96,6 @@ async fn watch_for_stalls(node: Node) {
 struct Expiry {
     node: Node,
     progress: watch::Receiver<Progress>,
-    expired: Expired,
 }
 
 impl Expiry {
@@ -85,6 +105,8 @@ impl Expiry {
             self.progress.borrow_and_update();
             leadership.borrow_and_update();
             self.node.cluster_clock().note_applied();
+            // Update the count regularly, so that each expiry is counted under the role that the node had then.
+            self.node.expired_keys();
             let next = match self.node.lessor().due(LEASES_TOGETHER_MAX) {
                 Some(due) => self.expire_in_term(due).await,
                 None => None,
@@ -151,12 +173,7 @@ impl Expiry {
 
     async fn propose(&self, command: Command) -> Proposed {
         match self.node.write_as_leader(&Principal::Node, &command).await {
-            Ok(outcome) => {
-                if let Some(OutcomeResult::Expire(done)) = outcome.result {
-                    self.expired.keys.fetch_add(done.deleted, Ordering::Relaxed);
-                }
-                Proposed::Applied
-            }
+            Ok(_) => Proposed::Applied,
             Err(ForwardFailure::Unknown(_)) => Proposed::Unknown,
             Err(ForwardFailure::NotLeader | ForwardFailure::Refused(_)) => Proposed::Refused,
         }

@@ -12,7 +12,7 @@ use super::large_txn::TxnPiece;
 use super::past::{self, Past};
 use super::range::{PAIR_WORK, reserve};
 use super::{Etcd, error, fresh_keys, pair_of_outcome, range_stream, txn, unexpected, write};
-use crate::node::Gate;
+use crate::node::{Gate, Named};
 use crate::rpc::call::outgoing::{Large, Responses};
 use crate::store::access::Needs;
 use crate::store::command::{self, Op, OutcomeResult, Rejection};
@@ -91,7 +91,7 @@ impl Etcd {
             Past::default()
         };
         let outcome = if is_read {
-            let outcome = match gate.read_txn(fresh_keys(&gate, txn::is_local(&request)).await?, txn) {
+            let outcome = match gate.read_txn(fresh_keys(&gate, txn::is_local(&request), Named::Txn(txn)).await?, txn) {
                 // The results have outgrown the limit since the size check above.
                 Err(RequestError::Rejected(Rejection::AnswerTooLarge | Rejection::TooManyKeys)) => {
                     return Box::pin(self.read_large_txn(&gate, &request, txn)).await.map(Response::new);
@@ -140,7 +140,7 @@ async fn write_txn(gate: &Gate, txn: command::Command) -> Result<TxnOutcome, Sta
 async fn write_around(gate: &Gate, past: &Past, request: &TxnRequest, txn: &Txn) -> Result<TxnOutcome, Status> {
     gate.require(|| Needs::of_txn(txn))?;
     loop {
-        let fresh = fresh_keys(gate, false).await?;
+        let fresh = fresh_keys(gate, false, Named::Txn(txn)).await?;
         let taken = gate.read_txn(fresh, &past::comparisons(txn))?;
         let guards = match past.check(request, txn, &taken) {
             Ok(guards) => guards,

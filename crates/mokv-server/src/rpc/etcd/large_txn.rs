@@ -20,7 +20,7 @@ use super::past::Past;
 use super::range::{Pieces, Survey, collect, reserve};
 use super::walk::{Walk, needs_sorting};
 use super::{Etcd, fresh_keys, range, txn};
-use crate::node::{Gate, HeldView};
+use crate::node::{Gate, HeldView, Named};
 use crate::rpc::call::outgoing::{Large, Responses};
 
 /// Protobuf field number of `TxnResponse.responses`.
@@ -141,7 +141,8 @@ impl Etcd {
         reserve(gate, bytes).await?;
         let past = Past::read(gate, request).await?;
 
-        let (outcome, view) = gate.read_branches(fresh_keys(gate, txn::is_local(request)).await?, txn)?;
+        let (outcome, view) =
+            gate.read_branches(fresh_keys(gate, txn::is_local(request), Named::Txn(txn)).await?, txn)?;
         let view = Arc::new(HeldView::new(self.node.clone(), view, None));
         view.guard();
         past.check(request, txn, &outcome)?;

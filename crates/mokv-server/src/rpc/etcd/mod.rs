@@ -33,7 +33,7 @@ use tonic::{Code, Request, Status};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(super) use self::require_leader::RequiredLeader;
-use crate::node::{Fresh, Freshness, Gate, Node};
+use crate::node::{Fresh, Freshness, Gate, Named, Node};
 use crate::rpc::call::caller::gate_of;
 use crate::rpc::call::deadline;
 use crate::rpc::call::saves::Saves;
@@ -136,8 +136,8 @@ impl Etcd {
 }
 
 /// Waits until the store is fresh enough for a client that reads keys.
-async fn fresh_keys(gate: &Gate, is_serializable: bool) -> Result<Fresh, RequestError> {
-    gate.fresh_keys(if is_serializable { Freshness::at_least(0) } else { Freshness::LINEARIZABLE }).await
+async fn fresh_keys(gate: &Gate, is_serializable: bool, named: Named<'_>) -> Result<Fresh, RequestError> {
+    gate.fresh_keys(if is_serializable { Freshness::at_least(0) } else { Freshness::LINEARIZABLE }, named).await
 }
 
 async fn write(gate: &Gate, command: Command) -> Result<OutcomeResult, Status> {

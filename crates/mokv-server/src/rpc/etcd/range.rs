@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 use super::walk::{Filter, Walk, limit_of, needs_sorting};
 use super::{Etcd, error, fresh_keys, pair, range};
 use crate::node::account::Part;
-use crate::node::{CHUNK, CallError, Fresh, Gate, HeldView};
+use crate::node::{CHUNK, CallError, Fresh, Gate, HeldView, Named};
 use crate::rpc::call::outgoing::{Large, Responses};
 use crate::store::{Compacted, KeyRange, Lookup, View, ViewError};
 
@@ -127,9 +127,11 @@ impl Survey {
 impl Etcd {
     pub(super) async fn read(&self, gate: &Gate, request: RangeRequest) -> Result<Large<RangeResponse>, Status> {
         check(&request)?;
-        let fresh = fresh_keys(gate, request.serializable).await?;
-        if !request.range_end.is_empty() {
-            return Box::pin(self.read_range(gate, fresh, request)).await;
+        let keys = (!request.range_end.is_empty()).then(|| range(&request.key, &request.range_end));
+        let named = keys.as_ref().map_or(Named::Key(&request.key), Named::Range);
+        let fresh = fresh_keys(gate, request.serializable, named.at(request.revision.try_into().unwrap_or(0))).await?;
+        if let Some(keys) = keys {
+            return Box::pin(self.read_range(gate, fresh, keys, request)).await;
         }
         let found = match u64::try_from(request.revision) {
             Ok(revision @ 1..) => {
@@ -146,9 +148,9 @@ impl Etcd {
         &self,
         gate: &Gate,
         fresh: Fresh,
+        keys: KeyRange,
         request: RangeRequest,
     ) -> Result<Large<RangeResponse>, Status> {
-        let keys = range(&request.key, &request.range_end);
         let view = view(gate, fresh, &keys, request.revision).await?;
         let newest = self.node.revision().max(view.revision());
         let header = Some(self.header(if request.revision > 0 { newest } else { view.revision() }));

@@ -13,7 +13,7 @@ use tonic::Status;
 use super::range::{check, check_not_compacted, ending, piece};
 use super::walk::{Walk, needs_sorting};
 use super::{Etcd, fresh_keys, range};
-use crate::node::Gate;
+use crate::node::{Gate, Named};
 use crate::rpc::call::outgoing::{Large, Responses};
 use crate::store::access::Needs;
 
@@ -29,8 +29,9 @@ pub(super) async fn begin(
             Large::Pieces { pieces, .. } => with_header_last(pieces).map_ok(part).boxed(),
         });
     }
-    let fresh = fresh_keys(&gate, request.serializable).await?;
     let keys = range(&request.key, &request.range_end);
+    let named = Named::Range(&keys).at(request.revision.try_into().unwrap_or(0));
+    let fresh = fresh_keys(&gate, request.serializable, named).await?;
     // Check before the stream begins, so that the client gets the error as the result of its call.
     gate.require(|| Needs::read(keys.clone()))?;
     let newest = etcd.node.revision();

@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::convert;
 use super::operations::Operations;
+use crate::node::Named;
 use crate::rpc::call::status;
 use crate::store::{ChunkLimit, KeyRange, View};
 
@@ -48,7 +49,7 @@ impl Operations {
         let BrowseRequest { prefix, after, keys_only, revision, consistency, min_revision, .. } = request;
         let range = convert::range(prefix, String::new(), String::new(), self.limits())?;
         let freshness = convert::freshness_at(revision, convert::freshness(consistency, min_revision, 0)?);
-        let fresh = self.gate.fresh_keys(freshness).await?;
+        let fresh = self.gate.fresh_keys(freshness, Named::Nothing).await?;
         let view = self.gate.view(fresh, &range, revision).await?;
         page.answer.revision = view.revision();
         let mut left = page.behind(range, after);

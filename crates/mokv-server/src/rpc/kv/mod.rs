@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 
 use self::list::Query;
 use self::operations::Operations;
-use crate::node::{HeldView, Node};
+use crate::node::{HeldView, Named, Node};
 use crate::rpc::call::caller::gate_of;
 use crate::rpc::call::incoming::Requests;
 use crate::rpc::call::outgoing::Responses;
@@ -169,7 +169,7 @@ impl KvService {
         let range = convert::range(prefix, start, end, self.node.limits())?;
         let freshness = convert::freshness(consistency, min_revision, max_staleness_ms)?;
         let freshness = convert::freshness_at(revision, freshness);
-        let fresh = operations.gate.fresh_keys(freshness).await?;
+        let fresh = operations.gate.fresh_keys(freshness, Named::Range(&range).at(revision)).await?;
         let view = operations.gate.view(fresh, &range, revision).await?;
         let revision = view.revision();
         let limit = if limit == 0 { u64::MAX } else { limit };

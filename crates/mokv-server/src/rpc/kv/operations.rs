@@ -11,7 +11,7 @@ use mokv_proto::{api, internal};
 use tonic::Status;
 
 use super::{convert, txn};
-use crate::node::{CallError, Fresh, Freshness, Gate, Limits};
+use crate::node::{CallError, Fresh, Freshness, Gate, Limits, Named};
 use crate::rpc::call::status;
 use crate::store::command::{self, Command, Outcome, OutcomeResult};
 use crate::store::{ChunkLimit, Deadline, KeyRange, Lookup, View};
@@ -131,7 +131,8 @@ impl Operations {
     }
 
     async fn get(&self, request: api::GetRequest) -> Result<api::GetResponse, Status> {
-        let fresh = self.gate.fresh_keys(self.freshness_of(&request)?).await?;
+        let named = Named::Key(request.key.as_bytes()).at(request.revision);
+        let fresh = self.gate.fresh_keys(self.freshness_of(&request)?, named).await?;
         let api::GetRequest { key, revision, .. } = request;
         if revision == 0 {
             return self.look_up(fresh, key);
@@ -171,7 +172,7 @@ impl Operations {
         let mut range = convert::range(prefix, start, end, self.limits())?;
         let freshness = convert::freshness(consistency, min_revision, max_staleness_ms)?;
         let freshness = convert::freshness_at(revision, freshness);
-        let fresh = self.gate.fresh_keys(freshness).await?;
+        let fresh = self.gate.fresh_keys(freshness, Named::Range(&range).at(revision)).await?;
         let view = self.gate.view(fresh, &range, revision).await?;
         let mut count = 0;
         while let Some(rest) = count_chunk(&view, range, &mut count) {

@@ -30,7 +30,7 @@ use self::order::{Access, Order, PendingOperation, Touches};
 use super::operations::{Operations, Request, WriteKind};
 use crate::environment::traces::CallSpan;
 use crate::node::account::{CallBudget, Part, Reservation};
-use crate::node::{CallError, Fresh, Freshness, Gate};
+use crate::node::{CallError, Fresh, Freshness, Gate, Named};
 use crate::rpc::call::audit::Client;
 use crate::rpc::call::shape::PART_BYTES;
 use crate::rpc::call::{deadline, status};
@@ -89,8 +89,9 @@ enum Finished {
     Operation(Ticket, Result<OperationResult, Status>),
     /// A batch of writes that were proposed together, and the result of each write.
     Writes(Vec<(Ticket, WriteKind)>, Vec<Result<Outcome, RequestError>>),
-    /// A batch of reads that waited together for this node to be up to date, and the result of that wait.
-    Barrier(Vec<Read>, Result<Fresh, Status>),
+    /// A batch of reads that waited together for this node to be up to date, their timeout in milliseconds, and the result
+    /// of that wait.
+    Barrier(Vec<Read>, u32, Result<Fresh, Status>),
 }
 
 impl Finished {
@@ -101,7 +102,7 @@ impl Finished {
             Self::Writes(_, results) => {
                 results.iter().find_map(|result| result.as_ref().err()).map(|error| Status::from(error.clone()).code())
             }
-            Self::Barrier(_, passed) => passed.as_ref().err().map(Status::code),
+            Self::Barrier(_, _, passed) => passed.as_ref().err().map(Status::code),
         };
         error.unwrap_or(Code::Ok)
     }
@@ -342,8 +343,8 @@ impl Pipeline {
             "api.KV/Pipeline reads",
             reads.len(),
             async move {
-                let passed = gate.fresh_keys(freshness).await.map_err(Status::from);
-                Finished::Barrier(reads, passed)
+                let passed = gate.fresh_keys(freshness, Named::Nothing).await.map_err(Status::from);
+                Finished::Barrier(reads, timeout_ms, passed)
             }
             .boxed(),
         );
@@ -381,10 +382,18 @@ impl Pipeline {
                     self.settle(Finished::Operation(ticket, told));
                 }
             }
-            Finished::Barrier(reads, Ok(fresh)) => {
-                self.ready.extend(reads.into_iter().map(|read| Ready::Read(read, fresh)));
+            Finished::Barrier(reads, timeout_ms, Ok(fresh)) => {
+                for read in reads {
+                    if self.operations.gate.overdue(fresh, Named::Key(read.key.as_bytes())).is_empty() {
+                        self.ready.push_back(Ready::Read(read, fresh));
+                    } else {
+                        // Run this read by itself, so that the others do not wait for the deletion of its key.
+                        let get = api::GetRequest { key: read.key, ..api::GetRequest::default() };
+                        self.start(read.ticket, Request::Get(get), timeout_ms, None);
+                    }
+                }
             }
-            Finished::Barrier(reads, Err(status)) => {
+            Finished::Barrier(reads, _, Err(status)) => {
                 for read in reads {
                     self.settle(Finished::Operation(read.ticket, Err(status.clone())));
                 }

@@ -52,6 +52,8 @@ pub(super) struct Value {
     has_stored_bytes: bool,
     /// `true` if the TTL is unchanged. The transaction then keeps the key's current expiry time.
     has_stored_ttl: bool,
+    /// `true` if the stored key may have expired. A commit then deletes it, and fails.
+    is_overdue: bool,
 }
 
 impl Value {
@@ -117,6 +119,8 @@ pub(super) struct Attempt {
     before: Totals,
     /// Each key that the current command has used, with its slot before that, and whether it was written.
     undo: Vec<(Bytes, Option<Slot>, bool)>,
+    /// The keys that the current step has read, and that may have expired.
+    overdue: Vec<Bytes>,
 }
 
 impl Attempt {
@@ -130,6 +134,7 @@ impl Attempt {
             totals: Totals::default(),
             before: Totals::default(),
             undo: Vec::new(),
+            overdue: Vec::new(),
         }
     }
 
@@ -164,6 +169,9 @@ impl Attempt {
                 value
             }
         };
+        if value.as_ref().is_some_and(|value| value.is_overdue) {
+            self.overdue.push(key.clone());
+        }
         self.count(key.len() + value.as_ref().map_or(0, |value| value.bytes.len()))?;
         Ok(value)
     }
@@ -175,7 +183,8 @@ impl Attempt {
             if lease_id == 0 { deadline.map(|deadline| deadline.remaining(self.time().now())) } else { of_lease() };
         let deadline = deadline.filter(|_| self.has_timely_expiry);
         let ttl = left.map(|left| Ttl { millis: millis(left).max(1), deadline });
-        Value { bytes: value, ttl, lease_id, has_stored_bytes: true, has_stored_ttl: true }
+        let is_overdue = deadline.is_some_and(|deadline| self.time().may_have_passed(deadline));
+        Value { bytes: value, ttl, lease_id, has_stored_bytes: true, has_stored_ttl: true, is_overdue }
     }
 
     /// Sets a key, or deletes it if `value` is `None`.
@@ -260,6 +269,7 @@ impl Attempt {
     /// Keeps the effects of the current command, so that a later rollback does not undo them.
     pub(super) fn keep(&mut self) {
         self.undo.clear();
+        self.overdue.clear();
         self.before = self.totals;
     }
 
@@ -273,6 +283,7 @@ impl Attempt {
         }
         self.totals = self.before;
         self.flushed.clear();
+        self.overdue.clear();
     }
 
     /// Returns the keys that the current step has written.
@@ -280,8 +291,15 @@ impl Attempt {
         self.undo.iter().filter(|(_, _, is_write)| *is_write).map(|(key, ..)| key)
     }
 
-    pub(super) fn step_writes(&self) -> bool {
-        self.step_keys().next().is_some() || !self.flushed.is_empty()
+    /// Returns the keys that the current step has read, and that may have expired. Its reply is valid only after
+    /// [`Gate::expire`] or a commit has confirmed them.
+    pub(super) fn step_overdue(&self) -> &[Bytes] {
+        &self.overdue
+    }
+
+    /// Returns whether the reply of the current step is valid only after a commit.
+    pub(super) fn step_needs_commit(&self) -> bool {
+        self.step_keys().next().is_some() || !self.flushed.is_empty() || !self.overdue.is_empty()
     }
 
     /// Returns whether the current step adds to the store.
@@ -349,7 +367,7 @@ fn write(key: Bytes, value: Option<Value>) -> txn_op::Op {
 }
 
 fn set(key: Bytes, value: Value) -> internal::Set {
-    let Value { bytes, ttl, lease_id, has_stored_bytes: keep_value, has_stored_ttl: keep_ttl } = value;
+    let Value { bytes, ttl, lease_id, has_stored_bytes: keep_value, has_stored_ttl: keep_ttl, .. } = value;
     let (ttl_ms, deadline_ms, lease_id) = match ttl {
         _ if keep_ttl => (0, 0, 0),
         Some(Ttl { deadline: Some(deadline), .. }) => (0, deadline.to_wire(), 0),

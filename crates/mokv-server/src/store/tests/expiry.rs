@@ -49,3 +49,53 @@ fn a_backlog_of_relative_deadlines_does_not_delay_an_absolute_one() {
     log.one(command::expire_keys());
     assert_eq!((log.store.stats().keys, has(&log, "token")), (EXPIRED_MAX as u64, false));
 }
+
+/// Returns a command of each kind that names the key `k`.
+fn commands_on_k() -> Vec<Op> {
+    use internal::txn_op::Op as Step;
+    let (key, (start, end)) = (Bytes::from("k"), KeyRange::key("k").to_bounds());
+    let in_txn = |op| internal::Txn { otherwise: vec![internal::TxnOp { op: Some(op) }], ..Default::default() };
+    let target = Some(internal::compare::Target::Version(0));
+    let compare = vec![internal::Compare { key: key.clone(), target, ..Default::default() }];
+    vec![
+        Op::Set(internal::Set { key: key.clone(), ..Default::default() }),
+        Op::Delete(internal::Delete { key: key.clone(), ..Default::default() }),
+        Op::Increment(internal::Increment { key: key.clone(), ..Default::default() }),
+        Op::DeleteRange(internal::DeleteRange { start: start.clone(), end: end.clone(), return_previous: false }),
+        Op::Txn(internal::Txn { compare, ..Default::default() }),
+        Op::Txn(in_txn(Step::Scan(internal::Scan { start, end, ..Default::default() }))),
+        Op::Txn(in_txn(Step::Txn(in_txn(Step::Get(internal::Get { key }))))),
+    ]
+}
+
+#[test]
+fn a_command_first_deletes_the_expired_keys_that_it_names() {
+    for (op, level) in commands_on_k().into_iter().flat_map(|op| [(op.clone(), TIMELY_EXPIRY - 1), (op, TIMELY_EXPIRY)])
+    {
+        let mut log = log_at_level(level);
+        log.apply(&[set_until("earlier", relative(1)), set_until("k", relative(2))]);
+        log.cluster_time = ClusterTime::from_millis(2);
+        log.one(command::of(op.clone()));
+        assert_eq!(log.store.expired_keys(), u64::from(level == TIMELY_EXPIRY), "{op:?} at level {level}");
+        assert!(has(&log, "earlier"));
+    }
+}
+
+#[test]
+fn a_write_to_an_expired_key_creates_it_anew_in_the_next_revision() {
+    let mut log = log_at_level(TIMELY_EXPIRY);
+    log.one(set_until("k", Deadline::Absolute(7)));
+    log.majority_ms = 7;
+    log.one(command::set("k", "new"));
+    let record = log.store.get(b"k").record.expect("the new key");
+    assert_eq!((record.create_revision, record.version, record.deadline), (3, 1, None));
+}
+
+#[test]
+fn a_key_that_was_renewed_meanwhile_is_not_expired() {
+    let mut log = log_at_level(TIMELY_EXPIRY);
+    log.apply(&[set_until("renewed", relative(5)), set_until("over", relative(5)), set_until("renewed", relative(50))]);
+    log.cluster_time = ClusterTime::from_millis(10);
+    log.one(command::expire_named(vec!["renewed".into(), "over".into(), "missing".into()]));
+    assert_eq!([has(&log, "renewed"), has(&log, "over")], [true, false]);
+}

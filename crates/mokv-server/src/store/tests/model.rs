@@ -249,6 +249,10 @@ impl Model {
 
     fn execute(&mut self, term: u64, command: &Command) -> OutcomeResult {
         let op = command.op.as_ref().expect("an operation");
+        let named = named_keys(op);
+        if self.has_level && !named.is_empty() {
+            self.perform(term, &Op::ExpireKeys(internal::ExpireKeys { keys: named }));
+        }
         let is_of_cluster = matches!(
             op,
             Op::RenewLeases(_) | Op::ExpireKeys(_) | Op::ExpireLeases(_) | Op::RaiseLevel(_) | Op::RecordStart(_)
@@ -296,8 +300,10 @@ impl Model {
                     Ok(OutcomeResult::RevokeLease(RevokeLeaseOutcome { revision: 0, deleted }))
                 }
             },
-            Op::ExpireKeys(_) => {
-                let deleted = work.remove_all(|pair| pair.deadline_ms > 0 && pair.deadline_ms <= self.cluster_time);
+            Op::ExpireKeys(expire) => {
+                let is_meant = |pair: &internal::Pair| expire.keys.is_empty() || expire.keys.contains(&pair.key);
+                let deleted =
+                    work.remove_all(|pair| is_meant(pair) && (1..=self.cluster_time).contains(&pair.deadline_ms));
                 Ok(OutcomeResult::Expire(ExpireOutcome { revision: 0, deleted }))
             }
             Op::ExpireLeases(expire) => {
@@ -581,7 +587,7 @@ fn commands() -> impl Strategy<Value = Command> {
         1 => lease_ids().prop_map(|lease_id| Op::RevokeLease(internal::RevokeLease { lease_id })),
         2 => (vec(lease_ids(), 0..4), any::<bool>())
             .prop_map(|(lease_ids, in_memory)| Op::RenewLeases(internal::RenewLeases { lease_ids, in_memory })),
-        2 => Just(Op::ExpireKeys(internal::ExpireKeys {})),
+        2 => vec(keys(), 0..2).prop_map(|keys| Op::ExpireKeys(internal::ExpireKeys { keys })),
         // `term` is an offset that `Run::apply` resolves: 0 means the current term, and 1 the previous term.
         2 => (0..2_u64, vec(lease_ids(), 0..4))
             .prop_map(|(term, lease_ids)| Op::ExpireLeases(internal::ExpireLeases { term, lease_ids })),

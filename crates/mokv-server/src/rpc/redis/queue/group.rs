@@ -29,6 +29,8 @@ pub(super) struct Group {
     pub(super) txn: Txn,
     /// Whether a command was refused. The cause may be stale data or stale access rules on this node.
     pub(super) has_refusal: bool,
+    /// Whether a step writes, or has another reason why its reply is valid only after a commit.
+    needs_commit: bool,
     pub(super) running_time: Duration,
 }
 
@@ -59,7 +61,7 @@ impl Group {
                     Screen::Off => None,
                     Screen::Prefixes => attempt.check_prefixes(&limited).err(),
                     Screen::NoSpace { error: RequestError::DiskFull, .. } => {
-                        attempt.step_writes().then_some(RequestError::DiskFull)
+                        attempt.step_needs_commit().then_some(RequestError::DiskFull)
                     }
                     Screen::NoSpace { error, .. } => attempt.step_grows().then(|| error.clone()),
                 };
@@ -68,7 +70,7 @@ impl Group {
                     attempt.roll_back();
                     break;
                 }
-                has_written |= refusal.is_none() && *screen != Screen::Off && attempt.step_writes();
+                has_written |= refusal.is_none() && *screen != Screen::Off && attempt.step_needs_commit();
                 match answer.and_then(|reply| refusal.map_or(Ok(reply), |refusal| Err(refusal.into()))) {
                     Ok(reply) => done.replies.push(reply),
                     Err(failure) => {
@@ -80,6 +82,7 @@ impl Group {
                         group.has_refusal |= !done.is_next_slow;
                     }
                 }
+                group.needs_commit |= attempt.step_needs_commit();
                 attempt.keep();
                 steps += 1;
                 reply_bytes += done.replies.last().map_or(0, |reply| reply.bytes());
@@ -99,8 +102,9 @@ impl Group {
         Self { txn: attempt.into_txn(), running_time: began.elapsed(), ..group }
     }
 
+    /// Returns whether the group's commit may change the store.
     pub(super) fn writes(&self) -> bool {
-        !self.txn.then.is_empty()
+        self.needs_commit
     }
 
     pub(super) fn sent(&self) -> Sent {

@@ -22,7 +22,7 @@ use super::reply::{Answer, Failure, OK, Protocol, Reply};
 use super::shared::{Shared, User};
 use super::step::Step;
 use crate::node::account::{CallBudget, Reservation};
-use crate::node::{CallError, Fresh, Freshness, Gate, Missing, Node};
+use crate::node::{CallError, Fresh, Freshness, Gate, Missing, Named, Node};
 use crate::rpc::call::caller::STRANGER_REQUEST_BYTES_MAX;
 use crate::rpc::port::open_connections::ConnectionInfo;
 use crate::store::KeyRange;
@@ -289,14 +289,16 @@ impl Session {
             Ok(fresh) => fresh,
             Err(error) => return rest.iter().map(|step| step.failed(&error)).collect(),
         };
-        let (mut attempt, mut bytes) = (Attempt::new(&gate, fresh), 0);
-        let read = |step: &Step| {
-            let reply = (bytes < READ_BYTES_MAX).then(|| step.run(&mut attempt, None).unwrap_or_else(Reply::from))?;
-            attempt.roll_back();
-            bytes += reply.bytes();
-            Some(reply)
-        };
-        rest.iter().map_while(read).collect()
+        let (mut replies, overdue) = read(&gate, fresh, rest);
+        if overdue.is_empty() {
+            return replies;
+        }
+        let keys: Vec<Bytes> = overdue.iter().flat_map(|(_, keys)| keys).cloned().collect();
+        match Box::pin(gate.expire(&keys)).await.map_err(Reply::from) {
+            Ok(()) => replies = read(&gate, fresh, &rest[..replies.len()]).0,
+            Err(error) => overdue.iter().for_each(|(step, _)| replies[*step] = error.clone()),
+        }
+        replies
     }
 
     /// Waits until a write that got `OUTCOME_UNKNOWN` can no longer take effect, so that a read shows its outcome.
@@ -312,8 +314,24 @@ impl Session {
     /// Waits until this node has applied all acknowledged writes, so that the next read is linearizable.
     async fn fresh_keys(&mut self, gate: &Gate) -> Result<Fresh, RequestError> {
         self.settle(gate).await?;
-        gate.fresh_keys(Freshness::LINEARIZABLE).await
+        gate.fresh_keys(Freshness::LINEARIZABLE, Named::Nothing).await
     }
+}
+
+/// Runs the first of `steps`, which write nothing, and returns their replies. Also returns the index of each step that
+/// read keys which may have expired, with those keys.
+fn read(gate: &Gate, fresh: Fresh, steps: &[Step]) -> (Vec<Reply>, Vec<(usize, Vec<Bytes>)>) {
+    let (mut attempt, mut bytes, mut overdue) = (Attempt::new(gate, fresh), 0, Vec::new());
+    let run = |(index, step): (usize, &Step)| {
+        let reply = (bytes < READ_BYTES_MAX).then(|| step.run(&mut attempt, None).unwrap_or_else(Reply::from))?;
+        if !attempt.step_overdue().is_empty() {
+            overdue.push((index, attempt.step_overdue().to_vec()));
+        }
+        attempt.roll_back();
+        bytes += reply.bytes();
+        Some(reply)
+    };
+    (steps.iter().enumerate().map_while(run).collect(), overdue)
 }
 
 /// Returns `true` if `options` is empty, `SYNC` or `ASYNC`. mökv treats all three alike.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::Session;
+use crate::node::Named;
 use crate::node::account::Reservation;
 use crate::rpc::redis::attempt::{Attempt, STEP_KEYS_MAX, Seen};
 use crate::rpc::redis::reply::{Answer, Failure, OK, Reply};
@@ -93,9 +94,12 @@ impl Session {
 
     async fn add_watches(&mut self, names: &[Bytes]) -> Answer<()> {
         let gate = self.gate();
-        let mut attempt = Attempt::new(&gate, self.fresh_keys(&gate).await?);
-        for name in names {
-            let key = self.database.key(name);
+        let fresh = self.fresh_keys(&gate).await?;
+        let keys: Vec<Bytes> = names.iter().map(|name| self.database.key(name)).collect();
+        let overdue = keys.iter().take(STEP_KEYS_MAX).flat_map(|key| gate.overdue(fresh, Named::Key(key)));
+        gate.expire(&overdue.collect::<Vec<_>>()).await?;
+        let mut attempt = Attempt::new(&gate, fresh);
+        for key in keys {
             if self.multi.watched.contains_key(&key) {
                 continue;
             } else if self.multi.watched.len() >= STEP_KEYS_MAX {

@@ -1,0 +1,94 @@
+//! Keeps a read from seeing a key that it names after the key's deadline.
+//!
+//! The node never hides such a key, because a later leader might not consider it expired, and the key would come back.
+//! It has the leader delete the key through the log instead. Writes need none of this, because the store deletes the
+//! expired keys that they name.
+
+use bytes::Bytes;
+use mokv_proto::internal::Txn;
+
+use super::{Fresh, Gate};
+use crate::environment::mutants::mutant;
+use crate::node::{Consistency, Freshness};
+use crate::store::access::Principal;
+use crate::store::command::{self, OutcomeResult};
+use crate::store::features::TIMELY_EXPIRY;
+use crate::store::{EXPIRED_MAX, KeyRange, named_in_txn};
+use crate::types::error::RequestError;
+
+/// What a read asks for, as far as expiry is concerned.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Named<'a> {
+    /// The read is of a past revision, or its caller handles expired keys with [`Gate::expire`].
+    Nothing,
+    Key(&'a [u8]),
+    /// A range names a key only if it can hold no other key.
+    Range(&'a KeyRange),
+    Txn(&'a Txn),
+}
+
+impl Named<'_> {
+    /// Returns `Nothing` for a read at a given `revision`. Revision 0 stands for the latest.
+    pub(crate) fn at(self, revision: u64) -> Self {
+        if revision == 0 { self } else { Self::Nothing }
+    }
+
+    fn keys(self) -> Vec<Bytes> {
+        match self {
+            Self::Nothing => Vec::new(),
+            Self::Key(key) => vec![Bytes::copy_from_slice(key)],
+            Self::Range(range) => range.only_key().cloned().into_iter().collect(),
+            Self::Txn(txn) => named_in_txn(txn),
+        }
+    }
+}
+
+impl Gate {
+    /// Returns the named keys that may have expired, and that the client may read. A local read gets none.
+    pub(crate) fn overdue(&self, fresh: Fresh, named: Named<'_>) -> Vec<Bytes> {
+        let store = self.node.store();
+        if fresh.level() == Consistency::Local || matches!(named, Named::Nothing) || mutant!(ReadSeesExpiredKey) {
+            return Vec::new();
+        }
+        let mut earliest = store.next_deadlines().into_iter().flatten().peekable();
+        let Some(time) = earliest.peek().map(|_| self.node.time()) else { return Vec::new() };
+        if !earliest.any(|deadline| time.may_have_passed(deadline)) || store.feature_level() < TIMELY_EXPIRY {
+            return Vec::new();
+        }
+        let mut keys = named.keys();
+        keys.retain(|key| {
+            let deadline = store.get(key).record.and_then(|record| record.deadline);
+            deadline.is_some_and(|deadline| time.may_have_passed(deadline))
+                && self.node.authorize_read(&self.principal, key).is_ok()
+        });
+        keys
+    }
+
+    /// Has the leader delete those of `keys` that have expired by its clocks, and waits until this node has applied that.
+    pub(crate) async fn expire(&self, keys: &[Bytes]) -> Result<(), RequestError> {
+        if mutant!(ExpiredKeyHidden) {
+            return Ok(());
+        }
+        for keys in keys.chunks(EXPIRED_MAX) {
+            let revision = self.expire_chunk(keys).await?;
+            self.node.read_barrier(Freshness::at_least(revision), self.deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns a revision at which none of `keys` is past its deadline.
+    async fn expire_chunk(&self, keys: &[Bytes]) -> Result<u64, RequestError> {
+        loop {
+            let written = self.node.write(&Principal::Node, command::expire_named(keys.to_vec()), self.deadline).await;
+            match written.map(|outcome| outcome.result) {
+                Ok(Some(OutcomeResult::Expire(expired))) => return Ok(expired.revision),
+                // The command is safe to repeat, and the client's own call has written nothing.
+                Ok(_) | Err(RequestError::OutcomeUnknown { .. }) => self.pause().await.map_err(|_| {
+                    let reason = "a key has expired, and the cluster did not confirm its deletion in time".into();
+                    RequestError::Unavailable { reason }
+                })?,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
