@@ -5,6 +5,7 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mokv_proto::internal::{self, Compare, Txn, TxnOp, compare, txn_op};
@@ -15,7 +16,7 @@ use crate::node::{Fresh, Gate, Pinned, TooLong};
 use crate::store::access::Needs;
 use crate::store::command::{self, Command, Op};
 use crate::store::features::TIMELY_EXPIRY;
-use crate::store::{Deadline, KeyRange, Record};
+use crate::store::{ClusterTime, Deadline, KeyRange, Record};
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 
@@ -121,6 +122,8 @@ pub(super) struct Attempt {
     undo: Vec<(Bytes, Option<Slot>, bool)>,
     /// The keys that the current step has read, and that may have expired.
     overdue: Vec<Bytes>,
+    /// The TTLs in milliseconds that the current step was told, each with the time at which it ends.
+    reported_ttls: BTreeMap<u64, ClusterTime>,
 }
 
 impl Attempt {
@@ -135,6 +138,7 @@ impl Attempt {
             before: Totals::default(),
             undo: Vec::new(),
             overdue: Vec::new(),
+            reported_ttls: BTreeMap::new(),
         }
     }
 
@@ -144,6 +148,30 @@ impl Attempt {
 
     pub(super) fn time(&self) -> TimeEstimate {
         *self.time.get_or_init(|| self.gate().node().time())
+    }
+
+    /// Records that the current step has been told `ttl`.
+    pub(super) fn report_ttl(&mut self, ttl: Ttl) {
+        let time = self.time();
+        let left = ttl.deadline.map_or(Duration::from_millis(ttl.millis), |deadline| deadline.remaining(time.now()));
+        let end = match ttl.deadline {
+            Some(Deadline::Relative(end)) => end,
+            _ => time.cluster_time + left,
+        };
+        if self.has_timely_expiry && time.is_from_leader {
+            self.reported_ttls.insert(ttl.millis, end);
+        }
+    }
+
+    /// Returns a new TTL of `ttl_ms`, which usually counts from the commit.
+    ///
+    /// If the step was told a TTL of at least that length, the new one counts from the same moment. Otherwise a script
+    /// that writes a key's TTL back would add the time of each commit to it.
+    pub(super) fn ttl_of(&self, ttl_ms: u64) -> Ttl {
+        let deadline = self.reported_ttls.range(ttl_ms..).next().map(|(reported_ms, end)| {
+            ClusterTime::from_millis(end.as_millis().saturating_sub(reported_ms - ttl_ms)).into()
+        });
+        Ttl { millis: ttl_ms, deadline }
     }
 
     /// Returns the TTL of a key that ends at the Unix time `unix_ms`. It is 0 if that time has certainly passed.
@@ -270,6 +298,7 @@ impl Attempt {
     pub(super) fn keep(&mut self) {
         self.undo.clear();
         self.overdue.clear();
+        self.reported_ttls.clear();
         self.before = self.totals;
     }
 
@@ -284,6 +313,7 @@ impl Attempt {
         self.totals = self.before;
         self.flushed.clear();
         self.overdue.clear();
+        self.reported_ttls.clear();
     }
 
     /// Returns the keys that the current step has written.

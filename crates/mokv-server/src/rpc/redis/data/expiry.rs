@@ -30,8 +30,7 @@ impl Unit {
         let start = if self.is_absolute { 0 } else { context.attempt.time().now().unix_ms.cast_signed() };
         let time_ms = time.checked_mul(self.millis).filter(|time_ms| time_ms.checked_add(start).is_some());
         let time_ms = time_ms.ok_or_else(|| invalid_time(context))?.try_into().unwrap_or(0);
-        let ttl =
-            if self.is_absolute { context.attempt.ttl_until(time_ms) } else { Ttl { millis: time_ms, deadline: None } };
+        let ttl = if self.is_absolute { context.attempt.ttl_until(time_ms) } else { context.attempt.ttl_of(time_ms) };
         if ttl.millis >= millis(TTL_MAX) {
             return Err(Failure::error(format_args!(
                 "invalid expire time in '{}' command: the TTL must be less than 1000 years",
@@ -88,6 +87,7 @@ pub(in crate::rpc::redis) fn ttl(context: &mut Context<'_>, arguments: &[Bytes])
     let unit = Unit::of(context.name);
     let Some(value) = context.get(&arguments[0])? else { return Ok(Reply::Integer(-2)) };
     let Some(ttl) = value.ttl else { return Ok(Reply::Integer(-1)) };
+    context.attempt.report_ttl(ttl);
     let time_ms = match ttl.deadline {
         _ if !unit.is_absolute => ttl.millis,
         Some(Deadline::Absolute(unix_ms)) => unix_ms,
