@@ -19,6 +19,7 @@
 //! - `H(10, version, enforced, X(rules))` for the access rules, if any.
 //! - `H(11, lease_id, X(owner))` and `H(12, client_id, X(owner))` for each lease and session with an owner.
 //! - `H(14, sum)` if versions are kept, where `sum` adds up the pair term `H(1, ...)` of each version's record.
+//! - `H(15, unix_us, cluster time)` for the latest time that a script has seen, if any.
 //!
 //! For a cached outcome, `kind, a, b, c` are:
 //!
@@ -35,7 +36,7 @@
 
 use std::fmt;
 
-use mokv_proto::internal::{DeleteOutcome, SetOutcome};
+use mokv_proto::internal::{DeleteOutcome, ScriptTime, SetOutcome};
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -103,6 +104,11 @@ pub(super) fn pair(key: &[u8], value: &[u8], meta: &Meta) -> u128 {
 pub(super) fn versions(sum: u128) -> u128 {
     let [low, high] = halves(sum);
     if sum == 0 { 0 } else { digest([14, low, high]) }
+}
+
+/// Returns what the latest time of a script adds to the state hash.
+pub(super) fn script_time(time: Option<ScriptTime>) -> u128 {
+    time.map_or(0, |time| digest([15, time.unix_us, time.log_time_ms]))
 }
 
 /// Returns a lease's contribution to the state hash.

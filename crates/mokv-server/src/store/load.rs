@@ -99,6 +99,7 @@ pub struct Loader {
     feature_level: u32,
     deletions: Deletions,
     compacted: u64,
+    script_time: Option<internal::ScriptTime>,
     last_changes: Option<internal::LastChanges>,
     pairs: RecordMapBuilder,
     versions: Versions,
@@ -164,6 +165,7 @@ impl Loader {
             feature_level: head.feature_level,
             deletions: Deletions::load(head.deletions.as_ref(), head.revision),
             compacted: head.compacted_revision,
+            script_time: head.script_time,
             last_changes: head.last_changes,
             pairs: RecordMapBuilder::default(),
             versions: Versions::default(),
@@ -238,6 +240,7 @@ impl Loader {
         }
         let mut pairs = Pairs::from_records(self.pairs.finish(), self.revision, self.leases, self.deletions)
             .map_err(|lease_id| LoadError::UnknownLease { lease_id })?;
+        pairs.script_time = self.script_time;
         pairs.versions = self.versions;
         pairs.versions.finish_loading();
         pairs.load_past(self.compacted, self.last_changes.as_ref());

@@ -74,7 +74,7 @@ pub(crate) use load::PairBatch;
 pub use load::{LoadError, Loaded, Loader};
 pub use map::size::Size;
 use mokv_proto::internal::access_rules::{Mode, Restore};
-use mokv_proto::internal::{GrantLease, Txn, TxnOutcome};
+use mokv_proto::internal::{GrantLease, ScriptTime, Txn, TxnOutcome};
 pub use named_keys::{named_in_txn, named_keys};
 pub use prefixes::Prefix;
 pub(crate) use read::by_revision::PairsByRevision;
@@ -471,6 +471,11 @@ impl Store {
         self.shared.read().expired_keys
     }
 
+    /// Returns the latest time that a Redis script has seen.
+    pub fn script_time(&self) -> Option<ScriptTime> {
+        self.shared.read().pairs.script_time
+    }
+
     /// Looks up a lease by ID.
     pub fn lease(&self, id: u64) -> Option<Lease> {
         self.shared.read().pairs.leases.get(id)
@@ -712,6 +717,7 @@ impl Store {
             deletions: state.pairs.deletions().export(),
             access: state.access.export(),
             compacted: state.pairs.compacted(),
+            script_time: state.pairs.script_time,
             last_changes: state.pairs.last_changes(),
             end: state.installed_until(),
         })

@@ -65,6 +65,8 @@ pub(super) struct Pairs {
     revision: u64,
     /// The revision of the last compaction requested through the etcd API.
     compacted: u64,
+    /// The latest time that a Redis script has seen.
+    pub(super) script_time: Option<internal::ScriptTime>,
     /// Whether the write in progress has changed any key.
     is_changed: bool,
 }

@@ -30,7 +30,9 @@ impl Settled {
         feature_level: u32,
     ) -> Self {
         let versions = hash::versions(pairs.versions.totals().hash);
-        let parts = [pairs.hash(), pairs.leases.hash(), versions, sessions.hash(), starts.hash(), access.hash()];
+        let script_time = hash::script_time(pairs.script_time);
+        let parts =
+            [pairs.hash(), pairs.leases.hash(), versions, script_time, sessions.hash(), starts.hash(), access.hash()];
         let counters = Counters {
             revision: pairs.revision(),
             next_client_id: sessions.next_client_id(),

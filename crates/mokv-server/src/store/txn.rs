@@ -98,6 +98,8 @@ impl Pairs {
             Rules::Etcd if self.check(&plan)? > PLANNED_RESULT_BYTES_MAX => return Err(Rejection::AnswerTooLarge),
             Rules::Etcd => Budget::of_one(),
         };
+        self.script_time =
+            std::cmp::max_by_key(txn.script_time, self.script_time, |time| time.map(|time| time.unix_us));
         let mut outcome = self.carry_out(&plan, now, &mut budget);
         outcome.truncated = budget.is_exceeded;
         set_revision(&mut outcome, self.commit());
@@ -296,7 +298,7 @@ pub(super) fn without_ranges(txn: &Txn) -> Txn {
         _ => op.clone(),
     };
     let [then, otherwise] = [&txn.then, &txn.otherwise].map(|ops| ops.iter().map(emptied).collect());
-    Txn { compare: txn.compare.clone(), then, otherwise, planned: txn.planned }
+    Txn { compare: txn.compare.clone(), then, otherwise, planned: txn.planned, script_time: None }
 }
 
 /// Returns the `then` branch if the comparisons succeeded, and the `otherwise` branch if they failed.

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use mokv_proto::internal::{Clocks, LeaderTime};
+use mokv_proto::internal::{Clocks, LeaderTime, ScriptTime};
 
 use crate::node::Node;
 use crate::store::{ClusterTime, Deadline, Now};
 use crate::types::units::{micros, millis};
+
+/// Microseconds by which the time of scripts advances in a millisecond while it is ahead of the wall clocks.
+const SLOW_US_PER_MS: u64 = 900;
 
 /// A node's estimate of the time.
 #[derive(Debug, Clone, Copy)]
@@ -30,7 +33,22 @@ impl TimeEstimate {
     }
 }
 
+/// Returns the time for a script that runs at `now`, after another script has seen `latest`.
+///
+/// If the clocks have gone back, the time goes on from `latest`, a little slower, until they have caught up.
+fn script_time(now: TimeEstimate, latest: Option<ScriptTime>) -> ScriptTime {
+    let log_time_ms = now.cluster_time.as_millis();
+    let continued =
+        |latest: ScriptTime| latest.unix_us + log_time_ms.saturating_sub(latest.log_time_ms) * SLOW_US_PER_MS;
+    ScriptTime { unix_us: micros(now.unix_time).max(latest.map_or(0, continued)), log_time_ms }
+}
+
 impl Node {
+    /// Returns the time for a Redis script. It is not before that of any script that this node has applied.
+    pub(crate) fn script_time(&self, now: TimeEstimate) -> ScriptTime {
+        script_time(now, self.store().script_time())
+    }
+
     /// Returns this node's estimate of the time.
     pub(crate) fn time(&self) -> TimeEstimate {
         match self.time_as_leader().or_else(|| self.raft().links().leader_time()) {
@@ -66,5 +84,20 @@ impl Node {
         let stamp = self.cluster_clock().stamp()?;
         let majority_us = micros(self.majority_time()?);
         Some(LeaderTime { term: stamp.term, log_time_ms: stamp.cluster_time.as_millis(), majority_us })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_of_scripts_slows_down_when_the_clocks_go_back() {
+        let latest = Some(ScriptTime { unix_us: 50_000_000, log_time_ms: 1000 });
+        let at = |cluster_ms, unix_seconds| {
+            let (cluster_time, unix_time) = (ClusterTime::from_millis(cluster_ms), Duration::from_secs(unix_seconds));
+            script_time(TimeEstimate { cluster_time, unix_time, is_from_leader: true }, latest).unix_us
+        };
+        assert_eq!([at(2000, 51), at(2000, 7), at(990, 49)], [51_000_000, 50_900_000, 50_000_000]);
     }
 }

@@ -173,13 +173,14 @@ fn filtered(txn: &Txn, keep: fn(&txn_op::Op) -> bool) -> Txn {
         then: branch(&txn.then),
         otherwise: branch(&txn.otherwise),
         planned: txn.planned,
+        script_time: None,
     }
 }
 
 /// Returns a transaction that runs `ops` if the comparisons of `txn` have the result `holds`, and nothing otherwise.
 fn one_branch(txn: &Txn, holds: bool, ops: Vec<TxnOp>) -> Txn {
     let (then, otherwise) = if holds { (ops, Vec::new()) } else { (Vec::new(), ops) };
-    Txn { compare: txn.compare.clone(), then, otherwise, planned: true }
+    Txn { compare: txn.compare.clone(), then, otherwise, planned: true, script_time: None }
 }
 
 fn as_op(txn: Txn) -> TxnOp {

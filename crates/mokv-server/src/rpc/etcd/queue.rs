@@ -51,7 +51,13 @@ pub(super) fn failed(status: Status) -> Status {
 pub(super) fn while_held(key: Bytes, create_revision: u64, op: txn_op::Op) -> Command {
     let is_held = Compare { key, target: Some(compare::Target::CreateRevision(create_revision)), ..Compare::default() };
     let then = vec![internal::TxnOp { op: Some(op) }];
-    command::of(Op::Txn(internal::Txn { compare: vec![is_held], then, otherwise: Vec::new(), planned: true }))
+    command::of(Op::Txn(internal::Txn {
+        compare: vec![is_held],
+        then,
+        otherwise: Vec::new(),
+        planned: true,
+        script_time: None,
+    }))
 }
 
 /// Adds the caller to the queue `name`. If the lease is already in the queue, returns its existing entry.
@@ -70,6 +76,7 @@ pub(super) async fn join(gate: &Gate, name: &Bytes, lease: i64, value: Bytes) ->
         then: op(txn_op::Op::Set(set)),
         otherwise: op(txn_op::Op::Get(internal::Get { key: key.clone() })),
         planned: true,
+        script_time: None,
     };
     let done = write(gate, command::of(Op::Txn(txn))).await?;
     let OutcomeResult::Txn(mut done) = done else { return Err(unexpected()) };

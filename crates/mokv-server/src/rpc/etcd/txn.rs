@@ -61,7 +61,7 @@ fn translate(
     };
     let compare = request.compare.iter().map(comparison).collect::<Result<_, _>>()?;
     let (then, otherwise) = (translated(&request.success)?, translated(&request.failure)?);
-    Ok(internal::Txn { compare, then, otherwise, planned: false })
+    Ok(internal::Txn { compare, then, otherwise, planned: false, script_time: None })
 }
 
 fn operation(

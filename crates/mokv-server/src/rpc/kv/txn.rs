@@ -66,7 +66,7 @@ impl Reading<'_> {
         let then = self.operations("then", request.then)?;
         let otherwise = self.operations("otherwise", request.otherwise)?;
         self.depth -= 1;
-        Ok(internal::Txn { compare, then, otherwise, planned: false })
+        Ok(internal::Txn { compare, then, otherwise, planned: false, script_time: None })
     }
 
     fn compare(&self, compare: api::Compare) -> Result<internal::Compare, Invalid> {

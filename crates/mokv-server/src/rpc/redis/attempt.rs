@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mokv_proto::internal::{self, Compare, Txn, TxnOp, compare, txn_op};
+use mokv_proto::internal::{self, Compare, ScriptTime, Txn, TxnOp, compare, txn_op};
 
 use super::reply::{Answer, Failure};
 use crate::node::leases::leader_time::TimeEstimate;
@@ -113,6 +113,10 @@ pub(super) struct Attempt {
     time: OnceCell<TimeEstimate>,
     /// Whether the cluster has the feature level [`TIMELY_EXPIRY`].
     has_timely_expiry: bool,
+    /// The answer to `TIME`, once a step has asked for it.
+    script_time: Option<ScriptTime>,
+    /// Whether the current step has asked for the time.
+    step_has_time: bool,
     slots: BTreeMap<Bytes, Slot>,
     flushed: Vec<KeyRange>,
     totals: Totals,
@@ -132,6 +136,8 @@ impl Attempt {
             view: gate.pin(fresh),
             time: OnceCell::new(),
             has_timely_expiry: gate.node().feature_level() >= TIMELY_EXPIRY,
+            script_time: None,
+            step_has_time: false,
             slots: BTreeMap::new(),
             flushed: Vec::new(),
             totals: Totals::default(),
@@ -148,6 +154,19 @@ impl Attempt {
 
     pub(super) fn time(&self) -> TimeEstimate {
         *self.time.get_or_init(|| self.gate().node().time())
+    }
+
+    /// Returns the answer to `TIME`. The commit records it, so that no later script sees an earlier time.
+    pub(super) fn report_time(&mut self) -> Duration {
+        let time = self.script_time.unwrap_or_else(|| self.gate().node().script_time(self.time()));
+        (self.script_time, self.step_has_time) =
+            (Some(time).filter(|_| self.has_timely_expiry), self.has_timely_expiry);
+        Duration::from_micros(time.unix_us)
+    }
+
+    /// Returns whether an answer to `TIME` came from this node's own clock.
+    pub(super) fn has_doubtful_time(&self) -> bool {
+        self.script_time.is_some() && !self.time().is_from_leader
     }
 
     /// Records that the current step has been told `ttl`.
@@ -297,8 +316,7 @@ impl Attempt {
     /// Keeps the effects of the current command, so that a later rollback does not undo them.
     pub(super) fn keep(&mut self) {
         self.undo.clear();
-        self.overdue.clear();
-        self.reported_ttls.clear();
+        self.end_step();
         self.before = self.totals;
     }
 
@@ -312,8 +330,13 @@ impl Attempt {
         }
         self.totals = self.before;
         self.flushed.clear();
+        self.end_step();
+    }
+
+    fn end_step(&mut self) {
         self.overdue.clear();
         self.reported_ttls.clear();
+        self.step_has_time = false;
     }
 
     /// Returns the keys that the current step has written.
@@ -329,7 +352,7 @@ impl Attempt {
 
     /// Returns whether the reply of the current step is valid only after a commit.
     pub(super) fn step_needs_commit(&self) -> bool {
-        self.step_keys().next().is_some() || !self.flushed.is_empty() || !self.overdue.is_empty()
+        self.step_keys().next().is_some() || !self.flushed.is_empty() || !self.overdue.is_empty() || self.step_has_time
     }
 
     /// Returns whether the current step adds to the store.
@@ -364,7 +387,7 @@ impl Attempt {
 
     /// Builds the transaction to commit. It checks every key that was read, and writes each changed key once.
     pub(super) fn into_txn(self) -> Txn {
-        let mut txn = Txn { planned: true, ..Txn::default() };
+        let mut txn = Txn { planned: true, script_time: self.script_time, ..Txn::default() };
         let mut add = |op| txn.then.push(TxnOp { op: Some(op) });
         for (start, end) in self.flushed.iter().map(KeyRange::to_bounds) {
             add(txn_op::Op::DeleteRange(internal::DeleteRange { start, end, return_previous: false }));

@@ -129,6 +129,7 @@ pub struct Checkpoint {
     pub(in crate::store) deletions: internal::Deletions,
     pub(in crate::store) access: Option<internal::Access>,
     pub(in crate::store) compacted: u64,
+    pub(in crate::store) script_time: Option<internal::ScriptTime>,
     pub(in crate::store) last_changes: Option<internal::LastChanges>,
     /// Exclusive upper bound for the keys in the checkpoint. Set only during a restore.
     pub(in crate::store) end: Option<Bytes>,
@@ -187,6 +188,7 @@ impl Checkpoint {
             compacted_revision: self.compacted,
             last_changes: self.last_changes.clone(),
             versions: self.versions,
+            script_time: self.script_time,
         }
     }
 

@@ -183,7 +183,9 @@ fn transaction_is_atomic() {
         target: Some(target),
     };
     let op = |op| TxnOp { op: Some(op) };
-    let txn = |compare, then, otherwise| command::of(Op::Txn(Txn { compare, then, otherwise, planned: false }));
+    let txn = |compare, then, otherwise| {
+        command::of(Op::Txn(Txn { compare, then, otherwise, planned: false, script_time: None }))
+    };
     let get = |key: &str| op(txn_op::Op::Get(internal::Get { key: key.to_owned().into() }));
     let equal = compare::Operator::Equal.into();
 
@@ -205,8 +207,7 @@ fn transaction_is_atomic() {
             op(txn_op::Op::Txn(Txn {
                 compare: vec![compare("b", None, equal, compare::Target::ModRevision(0))],
                 then: vec![op(txn_op::Op::Set(set_op("d", "within", |_| {})))],
-                planned: false,
-                otherwise: vec![],
+                ..Default::default()
             })),
         ],
         vec![],

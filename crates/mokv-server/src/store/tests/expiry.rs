@@ -99,3 +99,17 @@ fn a_key_that_was_renewed_meanwhile_is_not_expired() {
     log.one(command::expire_named(vec!["renewed".into(), "over".into(), "missing".into()]));
     assert_eq!([has(&log, "renewed"), has(&log, "over")], [true, false]);
 }
+
+#[test]
+fn the_latest_time_of_a_script_is_replicated_state() {
+    let mut log = log_at_level(TIMELY_EXPIRY);
+    let time = |unix_us| Some(internal::ScriptTime { unix_us, log_time_ms: 1 });
+    let hashes = [9, 8].map(|unix_us| {
+        let before = log.store.stats().state_hash;
+        log.one(command::of(Op::Txn(internal::Txn { script_time: time(unix_us), ..Default::default() })));
+        log.store.stats().state_hash == before
+    });
+    let copy = Store::new();
+    copy.replace(reload(&log.checkpoint()).expect("a snapshot"));
+    assert_eq!((copy.script_time(), hashes), (time(9), [false, true]));
+}

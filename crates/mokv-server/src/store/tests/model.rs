@@ -567,7 +567,7 @@ fn txns() -> impl Strategy<Value = Txn> {
 
 fn txn(compare: Vec<Compare>, then: Vec<txn_op::Op>, otherwise: Vec<txn_op::Op>) -> Txn {
     let ops = |ops: Vec<txn_op::Op>| ops.into_iter().map(|op| TxnOp { op: Some(op) }).collect();
-    Txn { compare, then: ops(then), otherwise: ops(otherwise), planned: false }
+    Txn { compare, then: ops(then), otherwise: ops(otherwise), planned: false, script_time: None }
 }
 
 fn commands() -> impl Strategy<Value = Command> {

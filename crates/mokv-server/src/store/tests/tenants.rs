@@ -44,7 +44,7 @@ fn delete_range(start: &str, end: &str, return_previous: bool) -> internal::Dele
 
 fn body(compare: Vec<internal::Compare>, steps: Vec<Step>, planned: bool) -> Txn {
     let then = steps.into_iter().map(|step| internal::TxnOp { op: Some(step) }).collect();
-    Txn { compare, then, otherwise: Vec::new(), planned }
+    Txn { compare, then, otherwise: Vec::new(), planned, script_time: None }
 }
 
 fn txn(steps: Vec<Step>) -> Command {

@@ -55,6 +55,6 @@ pub(super) fn ping(_: &mut Context<'_>, arguments: &[Bytes]) -> Answer {
 }
 
 pub(super) fn time(context: &mut Context<'_>, _: &[Bytes]) -> Answer {
-    let now = context.attempt.time().unix_time;
+    let now = context.attempt.report_time();
     Ok(Reply::Array(vec![Reply::text(now.as_secs().to_string()), Reply::text(now.subsec_micros().to_string())]))
 }

@@ -31,6 +31,8 @@ pub(super) struct Group {
     pub(super) has_refusal: bool,
     /// Whether a step writes, or has another reason why its reply is valid only after a commit.
     needs_commit: bool,
+    /// Whether a step asked for the time while this node had only its own clock, which may be wrong.
+    pub(super) has_doubtful_time: bool,
     pub(super) running_time: Duration,
 }
 
@@ -99,7 +101,8 @@ impl Group {
             }
             group.done.push(done);
         }
-        Self { txn: attempt.into_txn(), running_time: began.elapsed(), ..group }
+        let has_doubtful_time = attempt.has_doubtful_time();
+        Self { txn: attempt.into_txn(), has_doubtful_time, running_time: began.elapsed(), ..group }
     }
 
     /// Returns whether the group's commit may change the store.

@@ -50,6 +50,8 @@ pub(super) struct Worker {
     jobs: VecDeque<Job>,
     /// Number of jobs in the previous group. Their connections will probably submit new jobs soon.
     answered: usize,
+    /// Whether the previous group asked for the time. The next one probably does too, and then needs fresh data.
+    had_time: bool,
     interpreter: Option<Interpreter>,
     core: Core,
 }
@@ -70,6 +72,7 @@ impl Worker {
             slow_turns,
             jobs: VecDeque::new(),
             answered: 0,
+            had_time: false,
             interpreter: None,
             core: Core::default(),
         }
@@ -128,15 +131,20 @@ impl Worker {
         }
         // Run on this node's data first, without asking the leader whether it is current. If the data is stale, the
         // commit fails and is retried.
-        let mut is_fresh = self.core.needs_barrier() || self.slow_turns.is_some();
+        let mut is_fresh = self.core.needs_barrier() || self.slow_turns.is_some() || self.had_time;
         let mut group = self.run_group(is_fresh).await?;
         is_fresh |= mutant!(RedisReadsStale);
-        if !is_fresh && (group.has_refusal || (!group.txn.compare.is_empty() && !self.core.must_commit(group.writes())))
-        {
+        // No commit checks a refusal, a group that only reads, or the time that a script on another node has just seen.
+        let only_reads = !group.txn.compare.is_empty() && !self.core.must_commit(group.writes());
+        if !is_fresh && (group.has_refusal || only_reads || group.txn.script_time.is_some()) {
             is_fresh = true;
             group = self.run_group(is_fresh).await?;
         }
+        if group.has_doubtful_time {
+            return Err(RequestError::Unavailable { reason: "the leader has not told this node the time yet".into() });
+        }
         self.core.on_run(is_fresh, group.has_refusal);
+        self.had_time = group.txn.script_time.is_some();
         let sent = group.sent();
         let Group { done, txn, running_time, .. } = group;
         let next = match self.core.must_commit(sent.writes) {
