@@ -50,6 +50,8 @@ macro_rules! questions {
                 report: Report(ReportRequest) -> ReportResponse,
                 /// Fetches the leader's knowledge of the continuous backup.
                 backup: Backup(BackupRequest) -> BackupResponse,
+                /// Shares a script or a cursor of Redis clients.
+                redis: Redis(RedisRequest) -> RedisResponse,
             }
             anybody {
                 /// Fetches a node's identity.

@@ -26,6 +26,7 @@ pub mod proposer;
 mod quota;
 mod readiness;
 mod reads;
+pub(crate) mod redis_link;
 mod saved_history;
 mod staleness;
 mod start;
@@ -36,7 +37,7 @@ mod writes;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use mokv_proto::internal::{IdentifyRequest, IdentifyResponse};
 use tokio::sync::watch;
@@ -57,6 +58,7 @@ pub use self::reads::freshness::{Consistency, Freshness};
 use self::reads::lease::ReadLease;
 use self::reads::rounds::ReadIndexRounds;
 use self::reads::sample::ReadSample;
+use self::redis_link::RedisSource;
 use self::saved_history::HistoryFile;
 use self::status::NodeStatus;
 use self::watches::Watches;
@@ -171,6 +173,8 @@ struct Inner {
     shortage: watch::Receiver<Shortage>,
     notes: Notes,
     backup: BackupLink,
+    /// The reference is weak, because the Redis port holds the node.
+    redis: OnceLock<Weak<dyn RedisSource>>,
     read_sample: ReadSample,
     draining: watch::Sender<bool>,
     /// Log index after which compaction keeps entries. Set by [`Node::hold_log`].

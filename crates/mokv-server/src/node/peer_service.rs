@@ -147,6 +147,9 @@ impl Peer for PeerService {
             Question::Admin(request) => self.admin(request).await.map(Answer::Admin),
             Question::Report(ReportRequest {}) => Ok(Answer::Report(self.node.report().await)),
             Question::Backup(request) => self.node.answer_about_backup(request).await.map(Answer::Backup),
+            Question::Redis(request) => {
+                Ok(Answer::Redis(self.node.redis().map(|redis| redis.answer(request)).unwrap_or_default()))
+            }
             Question::Greet(GreetRequest { node_id }) => Ok(Answer::Greet(self.node.raft().greeting(node_id))),
             Question::Ping(request) => Ok(Answer::Ping(self.ping(&request))),
             Question::Identify(IdentifyRequest {}) => Ok(Answer::Identify(self.identify())),

@@ -154,6 +154,7 @@ impl Node {
             shortage,
             notes: Notes::default(),
             backup,
+            redis: Default::default(),
             read_sample: ReadSample::default(),
             draining,
             log_hold,

@@ -253,8 +253,8 @@ impl Peer for GrpcPeer {
     async fn ask(&self, question: Question) -> Result<Answer, Status> {
         // If a caller gives up while the channel connects, tonic leaves that attempt to the next call, however much later
         // it comes. That call then fails although the node is reachable. Repeat the questions whose failure is reported
-        // to users as an unreachable node. They change nothing.
-        if matches!(question, Question::Identify(_) | Question::Report(_) | Question::Backup(_)) {
+        // to users as an unreachable node. They are safe to repeat.
+        if matches!(question, Question::Identify(_) | Question::Report(_) | Question::Backup(_) | Question::Redis(_)) {
             let began = Instant::now();
             match self.call(question.clone()).await {
                 Err(status) if status.source().is_some() && began.elapsed() < STALE_ERROR_WITHIN => {}

@@ -117,6 +117,9 @@ impl Connection {
             let action = match decoded {
                 Ok(Some(request)) => {
                     self.steps_bytes += request.memory_bytes();
+                    if let Some(sha) = self.session.missing_script(&request) {
+                        Box::pin(self.session.fetch_script(&sha)).await;
+                    }
                     self.session.prepare(request)
                 }
                 Err(ProtocolError(reason)) => Action::Close(Some(Reply::Error(reason))),

@@ -9,6 +9,7 @@
 //! | `session/` | the state of a connection, and the commands that use it |
 //! | `data/` | the commands on keys |
 //! | `script/` | Lua |
+//! | `remembered.rs`, `cursors.rs` | the scripts and cursors that the nodes share |
 //! | `attempt.rs`, `step.rs` | run commands over a view, and turn their effects into a transaction |
 //! | `queue/` | commits the writes of many connections together |
 
@@ -22,6 +23,7 @@ mod decode;
 mod glob;
 mod numbers;
 mod queue;
+mod remembered;
 mod reply;
 mod request_memory;
 mod script;
@@ -81,13 +83,7 @@ impl Redis {
         let metrics =
             page.show_redis(RedisMetrics::new(COMMANDS.iter().map(|command| command.name), options.connections_max));
         let strangers = UnauthenticatedConnections::new((options.connections_max / 2).max(1));
-        Self {
-            shared: Arc::new(Shared::new(node, options, metrics)),
-            tls,
-            open,
-            strangers,
-            stopping: watch::Sender::default(),
-        }
+        Self { shared: Shared::start(node, options, metrics), tls, open, strangers, stopping: watch::Sender::default() }
     }
 
     /// Accepts connections until `shutdown` completes. Each connection is then closed once its commands are answered.

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
-use rand::RngExt;
+use mokv_proto::internal::{RedisRequest, RedisResponse};
 
-use super::cursors::Cursors;
 use super::queue::{Queues, Turns};
-use super::script::Cache;
+use super::remembered::{AllRemembered, Remembered};
 use crate::environment::lock::Locked;
 use crate::node::Node;
+use crate::node::redis_link::RedisSource;
 use crate::rpc::metrics::redis::RedisMetrics;
 use crate::store::access::Principal;
 
@@ -42,6 +42,7 @@ pub(super) struct Shared {
     pub(super) metrics: Arc<RedisMetrics>,
     /// The state of each user, keyed by user name and password fingerprint.
     users: Mutex<BTreeMap<(String, u64), Arc<User>>>,
+    remembered: AllRemembered,
     turns: Turns,
     last_client_id: AtomicU64,
 }
@@ -51,14 +52,17 @@ pub(super) struct Shared {
 #[derive(Debug)]
 pub(super) struct User {
     pub(super) queues: Queues,
-    scripts: Mutex<Cache>,
-    cursors: Mutex<Cursors>,
+    pub(super) remembered: Arc<Remembered>,
 }
 
 impl Shared {
-    pub(super) fn new(node: Node, options: RedisOptions, metrics: Arc<RedisMetrics>) -> Self {
+    /// Creates the shared state, and lets the other nodes reach it.
+    pub(super) fn start(node: Node, options: RedisOptions, metrics: Arc<RedisMetrics>) -> Arc<Self> {
         let (users, turns, last_client_id) = Default::default();
-        Self { node, options, metrics, users, turns, last_client_id }
+        let remembered = AllRemembered::new(node.clone());
+        let shared = Arc::new(Self { node, options, metrics, users, remembered, turns, last_client_id });
+        shared.node.link_redis(Arc::<Self>::downgrade(&shared));
+        shared
     }
 
     pub(super) fn next_client_id(&self) -> u64 {
@@ -74,19 +78,14 @@ impl Shared {
         }
         let start = || User {
             queues: Queues::start(&self.node, principal, &self.metrics, &self.turns),
-            scripts: Mutex::default(),
-            cursors: Mutex::new(Cursors::new(self.node.tasks().rng().random())),
+            remembered: self.remembered.of_user(principal.as_owner()),
         };
         users.entry((name, password)).or_insert_with(|| Arc::new(start())).clone()
     }
 }
 
-impl User {
-    pub(super) fn scripts(&self) -> MutexGuard<'_, Cache> {
-        self.scripts.locked()
-    }
-
-    pub(super) fn cursors(&self) -> MutexGuard<'_, Cursors> {
-        self.cursors.locked()
+impl RedisSource for Shared {
+    fn answer(&self, request: RedisRequest) -> RedisResponse {
+        self.remembered.answer(request)
     }
 }

@@ -28,6 +28,9 @@ pub(in crate::rpc::redis) struct Script {
 }
 
 impl Script {
+    /// Length of a script's hash.
+    pub(in crate::rpc::redis) const SHA_CHARS: usize = 40;
+
     pub(in crate::rpc::redis) fn new(source: &Bytes) -> Answer<Self> {
         if source.len() > SCRIPT_BYTES_MAX {
             return Err(Failure::error(format_args!("a script may have {SCRIPT_BYTES_MAX} bytes at most")));
@@ -37,6 +40,10 @@ impl Script {
 
     pub(in crate::rpc::redis) fn sha(&self) -> &str {
         &self.sha
+    }
+
+    pub(in crate::rpc::redis) fn source(&self) -> &Bytes {
+        &self.source
     }
 }
 
@@ -53,11 +60,14 @@ impl Script {
 }
 
 pub(super) fn sha1_hex(bytes: &[u8]) -> String {
-    digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref().iter().fold(String::with_capacity(40), |mut hex, byte| {
-        // Writing to a `String` cannot fail.
-        let _ = write!(hex, "{byte:02x}");
-        hex
-    })
+    digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref().iter().fold(
+        String::with_capacity(Script::SHA_CHARS),
+        |mut hex, byte| {
+            // Writing to a `String` cannot fail.
+            let _ = write!(hex, "{byte:02x}");
+            hex
+        },
+    )
 }
 
 /// A cache of scripts by their hash, in two generations. When `recent` is full, it replaces `older`. Using a script moves
