@@ -29,6 +29,7 @@ use mokv_server::node::peer_service::PeerService;
 use mokv_server::node::{Environment, Node, Readiness};
 use mokv_server::raft::types::NodeId;
 use mokv_server::rpc;
+use mokv_server::types::units::HostPort;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::sync::watch;
@@ -416,8 +417,11 @@ impl Cluster {
             node.tasks().spawn(revive::run(node.clone(), Arc::new(backup::target(node.tasks(), Arc::new(disk))), None));
         }
         let server = rpc::Server::new(node.clone());
-        let (redis, service) =
-            (Arc::new(server.redis(rpc::RedisOptions::default())), Service::new(server.into_service()));
+        let advertised = HostPort { host: format!("host-{host}"), port: 6379 };
+        let (redis, service) = (
+            Arc::new(server.redis(rpc::RedisOptions { advertised, ..Default::default() })),
+            Service::new(server.into_service()),
+        );
         let mut watchers = vec![
             harness(tap(self.clone(), node.clone())),
             harness(watch_failure(self.clone(), host, start, node.clone())),

@@ -169,7 +169,11 @@ impl Peer for PeerService {
 impl PeerService {
     fn ping(&self, request: &PingRequest) -> PingResponse {
         let answer = self.node.raft().answer_ping(request);
-        PingResponse { clocks: answer.health.map(|_| self.node.clocks()), ..answer }
+        if answer.health.is_none() {
+            return answer;
+        }
+        let redis = self.node.redis().map(|redis| redis.describe());
+        PingResponse { clocks: Some(self.node.clocks()), redis, ..answer }
     }
 
     async fn vote(&self, mut request: VoteRequest) -> Result<VoteResponse, Status> {

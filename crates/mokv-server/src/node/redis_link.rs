@@ -2,12 +2,15 @@
 
 use std::sync::{Arc, Weak};
 
-use mokv_proto::internal::{RedisRequest, RedisResponse};
+use mokv_proto::internal::{RedisPort, RedisRequest, RedisResponse};
 
 use super::Node;
 
 /// What other nodes need from this node's Redis port.
 pub(crate) trait RedisSource: Send + Sync {
+    /// Describes the port, for the answer to a ping.
+    fn describe(&self) -> RedisPort;
+
     /// Handles another node's request about a script or a cursor.
     fn answer(&self, request: RedisRequest) -> RedisResponse;
 }

@@ -107,7 +107,7 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
             tls,
             tls_of_pages,
             connection_limit,
-            redis,
+            redis: redis.clone(),
             backup: backup_setup(&tasks, &config),
             restore_from: restore_source(&tasks, &config),
             delay: config.shutdown_delay,
@@ -160,6 +160,8 @@ fn port_limits(config: &Config) -> Result<(rpc::ConnectionLimit, rpc::RedisOptio
         connections_max: of_redis.min(affordable.saturating_mul(REDIS_PER_GRPC)),
         has_scripts: config.redis_scripts,
         allows_flush_all: config.redis_flush_all,
+        advertised: config.redis_advertise_addr.clone().unwrap_or(rpc::RedisOptions::default().advertised),
+        master_names: config.redis_master_names.clone(),
     };
     let of_files = rpc::ConnectionLimit { max: files - of_redis, cause: "the open file limit (ulimit -n)" };
     Ok((if affordable < of_files.max { rpc::ConnectionLimit { max: affordable, cause } } else { of_files }, redis))

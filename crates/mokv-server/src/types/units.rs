@@ -136,9 +136,11 @@ fn split_number(text: &str) -> Option<(Number, &str)> {
 
 /// A host name or IP address, and a port. IPv6 addresses are parsed and printed with brackets, but stored without them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct HostPort {
-    pub(crate) host: String,
-    pub(crate) port: u16,
+pub struct HostPort {
+    /// The host name or IP address.
+    pub host: String,
+    /// The port.
+    pub port: u16,
 }
 
 impl FromStr for HostPort {

@@ -73,6 +73,7 @@ pub struct Failover {
     gone: Arc<Mutex<Option<Gone>>>,
     suspect: watch::Receiver<Option<Suspect>>,
     cut_off: watch::Receiver<Option<CutOff>>,
+    unserved_since: watch::Receiver<Option<Instant>>,
     favourite: Arc<Mutex<Favourite>>,
     /// Notified when this node refuses a pre-vote because the candidate's log is shorter. This node then starts its own
     /// pre-vote.
@@ -94,7 +95,8 @@ impl Failover {
     /// Spawns the task that monitors the current leader.
     pub fn start(parts: &Parts, rejoin_check: RejoinCheck, stopping: watch::Receiver<bool>) -> Self {
         let favourite = Arc::new(Mutex::new(Favourite::new(parts.caller.node_id)));
-        let (suspect, cut_off) = (watch::Sender::new(None), watch::Sender::new(None));
+        let (suspect, cut_off, unserved_since): (watch::Sender<_>, watch::Sender<_>, watch::Sender<_>) =
+            Default::default();
         let this = Self {
             parts: parts.clone(),
             rejoin_check,
@@ -102,11 +104,12 @@ impl Failover {
             gone: Arc::default(),
             suspect: suspect.subscribe(),
             cut_off: cut_off.subscribe(),
+            unserved_since: unserved_since.subscribe(),
             favourite,
             is_ahead: Arc::default(),
             held_back: Arc::default(),
         };
-        parts.tasks.spawn(Monitor::new(parts.clone(), stopping, suspect, cut_off).run());
+        parts.tasks.spawn(Monitor::new(parts.clone(), stopping, suspect, cut_off, unserved_since).run());
         parts.tasks.spawn(this.clone().stand_against_suspects());
         parts.tasks.spawn(fitness::hand_over_if_unfit(parts.raft.clone(), parts.caller.node_id));
         parts.tasks.spawn(this.clone().run());
@@ -123,6 +126,11 @@ impl Failover {
     /// off.
     pub fn cut_off(&self) -> watch::Receiver<Option<CutOff>> {
         self.cut_off.clone()
+    }
+
+    /// Returns a channel that says when this node lost its working leader. It holds `None` while the node has one.
+    pub(crate) fn unserved_since(&self) -> watch::Receiver<Option<Instant>> {
+        self.unserved_since.clone()
     }
 
     /// Returns the vote of the leader of `term` if this node has detected that its process has exited, and has heard from

@@ -57,7 +57,7 @@ pub(super) struct Monitor {
     /// The end of this process's last stall, or its start time.
     running_since: Instant,
     /// When this node lost its working leader. `None` while it has one.
-    unserved_since: Option<Instant>,
+    unserved_since: watch::Sender<Option<Instant>>,
 }
 
 impl Monitor {
@@ -66,6 +66,7 @@ impl Monitor {
         stopping: watch::Receiver<bool>,
         suspect: watch::Sender<Option<Suspect>>,
         cut_off: watch::Sender<Option<CutOff>>,
+        unserved_since: watch::Sender<Option<Instant>>,
     ) -> Self {
         let (now, timeouts) = (Instant::now(), parts.raft.election_timeouts());
         let suspicion = Suspicion::new(*timeouts.start() + *timeouts.end(), now);
@@ -78,7 +79,7 @@ impl Monitor {
             followed: None,
             alarm: None,
             running_since: now,
-            unserved_since: None,
+            unserved_since,
         }
     }
 
@@ -193,6 +194,13 @@ impl Monitor {
         !leader_works && !links.is_empty() && !self.parts.raft.is_majority(|link| !is_silent(link))
     }
 
+    /// Publishes whether this node has a working leader. If it has none, returns when it lost it.
+    fn note_served(&self, is_served: bool, now: Instant) -> Option<Instant> {
+        let since = self.unserved_since.borrow().or(Some(now)).filter(|_| !is_served);
+        self.unserved_since.send_if_modified(|known| std::mem::replace(known, since) != since);
+        since
+    }
+
     /// Tells the other voters whether this node has a working leader, and decides whether it is cut off.
     fn cut_off(
         &mut self,
@@ -202,7 +210,9 @@ impl Monitor {
         now: Instant,
     ) -> Option<CutOff> {
         let raft = &self.parts.raft;
-        let patience = links.values().map(Link::patience).max()?;
+        let Some(patience) = links.values().map(Link::patience).max() else {
+            return self.note_served(true, now).and(None);
+        };
         let trouble = match suspect {
             _ if raft.is_saving_vote() => Some("its disk has not finished writing a vote"),
             Some(suspect) => Some(suspect.reason.as_str()),
@@ -211,10 +221,10 @@ impl Monitor {
             None => None,
         };
         raft.links().announce(if trouble.is_none() { leadership.term } else { 0 }, *self.stopping.borrow());
-        self.unserved_since = trouble.and(self.unserved_since.or(Some(now)));
+        let unserved_since = self.note_served(trouble.is_none(), now)?;
         // Trust only reports that were made at least one timeout after the trouble began. If the leader has failed, the
         // other voters need that long to notice.
-        let noticed = self.unserved_since?.max(self.running_since) + patience;
+        let noticed = unserved_since.max(self.running_since) + patience;
         // If this node leads, only a voter in a later term proves that the cluster has moved on.
         let least_term = if leadership.is_leader() { leadership.term + 1 } else { 1 };
         let is_served = |link: &Link| {

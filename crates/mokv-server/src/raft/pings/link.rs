@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mokv_proto::internal::{Health, PingResponse, Unacknowledged};
+use mokv_proto::internal::{Health, PingResponse, RedisPort, Unacknowledged};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -80,6 +80,8 @@ pub struct Link {
     /// The entries that the leader is waiting for this node to acknowledge, and when the leader first reported them.
     pub unacknowledged: Option<(Unacknowledged, Instant)>,
     pub(super) clocks: Option<Sample>,
+    /// The voter's Redis port, as of its latest answer.
+    pub redis: Option<Arc<RedisPort>>,
 }
 
 impl Link {
@@ -98,6 +100,7 @@ impl Link {
             health: None,
             unacknowledged: None,
             clocks: None,
+            redis: None,
         }
     }
 
@@ -118,6 +121,7 @@ impl Link {
         self.round_trip = Some(round_trip.max(Duration::from_millis(1)));
         (self.silent_since, self.is_refused, self.answered, self.health) = (None, false, Some(now), answer.health);
         self.clocks = answer.clocks.map(|clocks| Sample { clocks, sent, received: now });
+        self.redis = answer.redis.clone().map(Arc::new);
         self.unacknowledged = match (self.unacknowledged, answer.unacknowledged) {
             (Some((before, since)), Some(told)) if before.after == told.after => Some((told, since)),
             (_, told) => told.map(|told| (told, now)),

@@ -198,7 +198,8 @@ impl Raft {
         stored.membership().get_node(&node).filter(|_| is_pinged).cloned()
     }
 
-    fn votes(&self, node: NodeId) -> bool {
+    /// Returns whether `node` is a voter.
+    pub(crate) fn votes(&self, node: NodeId) -> bool {
         self.raft.metrics().borrow_watched().membership_config.membership().voter_ids().any(|voter| voter == node)
     }
 

@@ -19,8 +19,8 @@ use super::request_memory::{FREE_BYTES, RequestMemory};
 use super::session::{Action, Session};
 use super::socket::Socket;
 use super::step::Step;
+use crate::node::CallError;
 use crate::node::account::{CallBudget, Reservation};
-use crate::node::{CallError, Staleness};
 use crate::rpc::metrics::redis::RedisMetrics;
 
 /// Limits on the number and the memory of the commands in one batch.
@@ -30,6 +30,16 @@ const STEPS_BYTES_MAX: usize = 1 << 20;
 /// Time for which a connection that was opened during an outage stays open after its first reply. It keeps clients
 /// from reconnecting in a tight loop.
 const OUTAGE_STAY: Duration = Duration::from_secs(1);
+
+/// What an idle connection waits for.
+enum Event {
+    Input,
+    /// The master has changed, and the connection has a subscription.
+    Switch,
+    Outage,
+    /// The client has closed its side, or the node is stopping.
+    End,
+}
 
 pub(super) struct Connection {
     socket: Socket,
@@ -78,30 +88,43 @@ impl Connection {
         self.session.admit().await;
         let mut outage = self.until_outage();
         loop {
-            let is_open = {
+            let event = {
                 let _receiving = self.memory.is_held().then(|| self.budget.connection().receiving());
                 let has_memory = self.memory.covers_read(self.needed_bytes());
-                let read = poll_fn(|cx| match self.socket.poll_read(cx, has_memory) {
-                    Poll::Pending if stopping.as_mut().poll(cx).is_ready() => Poll::Ready(Some(Ok(false))),
-                    Poll::Pending => outage.as_mut().poll(cx).map(|()| None),
-                    Poll::Ready(is_open) => Poll::Ready(Some(is_open)),
+                let mut switch = self.session.until_switch();
+                let next = poll_fn(|cx| match self.socket.poll_read(cx, has_memory) {
+                    Poll::Ready(is_open) => {
+                        Poll::Ready(is_open.map(|is_open| if is_open { Event::Input } else { Event::End }))
+                    }
+                    _ if switch.as_mut().is_some_and(|switch| switch.poll_unpin(cx).is_ready()) => {
+                        Poll::Ready(Ok(Event::Switch))
+                    }
+                    _ if stopping.as_mut().poll(cx).is_ready() => Poll::Ready(Ok(Event::End)),
+                    _ => outage.as_mut().poll(cx).map(|()| Ok(Event::Outage)),
                 });
-                read.await.transpose()?
+                next.await?
             };
             // Box the work, so that an idle connection takes little memory.
-            match is_open {
-                Some(true) if Box::pin(self.serve_input()).await? => {}
-                None if !self.is_sent_away() => outage = self.until_outage(),
-                Some(true) | None => return Box::pin(self.socket.close_and_linger()).await,
-                Some(false) => return self.socket.close().await,
+            match event {
+                Event::Input if Box::pin(self.serve_input()).await? => {}
+                Event::Switch => Box::pin(self.announce_switch()).await?,
+                Event::Outage if !self.is_sent_away() => outage = self.until_outage(),
+                Event::Input | Event::Outage => return Box::pin(self.socket.close_and_linger()).await,
+                Event::End => return self.socket.close().await,
             }
         }
     }
 
+    async fn announce_switch(&mut self) -> io::Result<()> {
+        let messages = self.session.take_messages();
+        self.reply(messages).await?;
+        self.flush().await
+    }
+
     /// Waits for [`OUTAGE_STAY`], and then until the node is not ready.
     fn until_outage(&self) -> BoxFuture<'static, ()> {
-        let stale = self.session.node().until_stale(Staleness::NotReady);
-        Box::pin(sleep(OUTAGE_STAY).then(|()| stale).map(drop))
+        let outage = self.session.until_outage();
+        Box::pin(sleep(OUTAGE_STAY).then(|()| outage))
     }
 
     /// Returns whether the connection must be closed now, because its client is better served by another node.

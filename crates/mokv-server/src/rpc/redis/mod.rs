@@ -9,6 +9,7 @@
 //! | `session/` | the state of a connection, and the commands that use it |
 //! | `data/` | the commands on keys |
 //! | `script/` | Lua |
+//! | `sentinel/` | names a master to Sentinel clients |
 //! | `remembered.rs`, `cursors.rs` | the scripts and cursors that the nodes share |
 //! | `attempt.rs`, `step.rs` | run commands over a view, and turn their effects into a transaction |
 //! | `queue/` | commits the writes of many connections together |
@@ -27,6 +28,7 @@ mod remembered;
 mod reply;
 mod request_memory;
 mod script;
+mod sentinel;
 mod session;
 mod shared;
 mod socket;

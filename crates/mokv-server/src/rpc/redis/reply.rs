@@ -35,6 +35,8 @@ pub(super) enum Reply {
     /// Keys and values, alternating.
     Map(Vec<Self>),
     Push(Vec<Self>),
+    /// Several replies to one command, such as the confirmations of `SUBSCRIBE`.
+    Several(Vec<Self>),
 }
 
 pub(super) const OK: Reply = Reply::status("OK");
@@ -61,7 +63,7 @@ impl Reply {
         let content = match self {
             Self::Status(text) | Self::Bulk(text) => text.len(),
             Self::Error(text) | Self::Denied(text) => text.len(),
-            Self::Array(elements) | Self::Map(elements) | Self::Push(elements) => {
+            Self::Array(elements) | Self::Map(elements) | Self::Push(elements) | Self::Several(elements) => {
                 elements.iter().map(Self::bytes).sum()
             }
             Self::Integer(_) | Self::Null | Self::NullArray => 0,
@@ -81,6 +83,7 @@ impl Reply {
                 output.extend_from_slice(b"\r\n");
             }
             Self::Null | Self::NullArray if is_resp3 => output.extend_from_slice(b"_\r\n"),
+            Self::Several(replies) => replies.iter().for_each(|reply| reply.encode(protocol, output)),
             Self::Null => output.extend_from_slice(b"$-1\r\n"),
             Self::NullArray => output.extend_from_slice(b"*-1\r\n"),
             Self::Array(elements) | Self::Map(elements) | Self::Push(elements) => {

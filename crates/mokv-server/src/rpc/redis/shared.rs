@@ -4,22 +4,24 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use mokv_proto::internal::{RedisRequest, RedisResponse};
+use mokv_proto::internal::{RedisPort, RedisRequest, RedisResponse};
 
 use super::queue::{Queues, Turns};
 use super::remembered::{AllRemembered, Remembered};
+use super::sentinel::Sentinel;
 use crate::environment::lock::Locked;
 use crate::node::Node;
 use crate::node::redis_link::RedisSource;
 use crate::rpc::metrics::redis::RedisMetrics;
 use crate::store::access::Principal;
+use crate::types::units::HostPort;
 
 /// Number of Redis connections that a node plans for when it checks its open file limit. The actual limit depends on
 /// the open file limit and on memory.
 pub const USUAL_REDIS_CONNECTIONS: usize = 16_384;
 
 /// The settings of the Redis port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RedisOptions {
     /// Maximum number of concurrent connections.
     pub connections_max: usize,
@@ -27,11 +29,21 @@ pub struct RedisOptions {
     pub has_scripts: bool,
     /// Whether `FLUSHALL`, and `FLUSHDB` in database 0, are allowed.
     pub allows_flush_all: bool,
+    /// The address at which clients reach this node. Sentinel clients are told it.
+    pub advertised: HostPort,
+    /// The names that `SENTINEL MASTERS` lists. There must be at least one.
+    pub master_names: Vec<String>,
 }
 
 impl Default for RedisOptions {
     fn default() -> Self {
-        Self { connections_max: USUAL_REDIS_CONNECTIONS, has_scripts: true, allows_flush_all: false }
+        Self {
+            connections_max: USUAL_REDIS_CONNECTIONS,
+            has_scripts: true,
+            allows_flush_all: false,
+            advertised: HostPort { host: "localhost".into(), port: 6379 },
+            master_names: vec!["mymaster".into()],
+        }
     }
 }
 
@@ -42,6 +54,7 @@ pub(super) struct Shared {
     pub(super) metrics: Arc<RedisMetrics>,
     /// The state of each user, keyed by user name and password fingerprint.
     users: Mutex<BTreeMap<(String, u64), Arc<User>>>,
+    pub(super) sentinel: Arc<Sentinel>,
     remembered: AllRemembered,
     turns: Turns,
     last_client_id: AtomicU64,
@@ -60,7 +73,8 @@ impl Shared {
     pub(super) fn start(node: Node, options: RedisOptions, metrics: Arc<RedisMetrics>) -> Arc<Self> {
         let (users, turns, last_client_id) = Default::default();
         let remembered = AllRemembered::new(node.clone());
-        let shared = Arc::new(Self { node, options, metrics, users, remembered, turns, last_client_id });
+        let sentinel = Sentinel::start(node.clone(), options.advertised.clone(), options.master_names.clone());
+        let shared = Arc::new(Self { node, options, metrics, users, sentinel, remembered, turns, last_client_id });
         shared.node.link_redis(Arc::<Self>::downgrade(&shared));
         shared
     }
@@ -85,6 +99,10 @@ impl Shared {
 }
 
 impl RedisSource for Shared {
+    fn describe(&self) -> RedisPort {
+        self.sentinel.describe()
+    }
+
     fn answer(&self, request: RedisRequest) -> RedisResponse {
         self.remembered.answer(request)
     }

@@ -11,6 +11,8 @@ pub(super) struct Addresses {
     pub(super) metrics_port: u16,
     pub(super) advertise: String,
     pub(super) advertise_gossip: String,
+    pub(super) redis_port: Option<u16>,
+    pub(super) advertise_redis: Option<HostPort>,
     pub(super) rpc_listen: Vec<String>,
     pub(super) metrics_listen: Vec<String>,
 }
@@ -23,6 +25,8 @@ impl Addresses {
         let advertise = advertise_addr(settings, &bind, rpc_port)?;
         let advertise_gossip = settings.optional("advertise-gossip-addr", advertise_gossip_addr)?;
         let advertise_gossip = advertise_gossip.unwrap_or(HostPort { host: advertise.host.clone(), port: bind.port });
+        let redis_port = settings.optional("redis-port", units::parse_port)?;
+        let advertise_redis = advertise_redis_addr(settings, &advertise, redis_port)?;
         let bind_host = if bind.host.is_empty() { "0.0.0.0".into() } else { bind.host };
         let at_bind_host = |port| vec![HostPort { host: bind_host.clone(), port }.to_string()];
         let metrics_listen = |text: &str| if text == "none" { Ok(Vec::new()) } else { listen_addrs(text) };
@@ -33,6 +37,8 @@ impl Addresses {
             metrics_listen: settings
                 .optional("metrics-listen", metrics_listen)?
                 .unwrap_or_else(|| at_bind_host(metrics_port)),
+            redis_port,
+            advertise_redis,
             bind_host,
             gossip_port: bind.port,
             rpc_port,
@@ -59,18 +65,31 @@ fn advertise_gossip_addr(text: &str) -> Result<HostPort, String> {
     }
 }
 
-fn advertise_addr(settings: &Layers<'_>, bind: &HostPort, rpc_port: u16) -> Result<HostPort, ConfigError> {
-    let given = settings.optional("advertise-addr", |text| {
-        let address = match units::parse_host(text).filter(|host| !host.is_empty()) {
-            Some(host) => HostPort { host: host.to_owned(), port: rpc_port },
-            None => text.parse()?,
-        };
-        if is_wildcard(&address.host) {
-            Err(format!("{text:?} is a wildcard address: use an address that other nodes can connect to"))
-        } else {
-            Ok(address)
-        }
+/// Parses an address that others connect to. If it has no port, `port` is used.
+fn reachable_addr(text: &str, port: u16) -> Result<HostPort, String> {
+    let address = match units::parse_host(text).filter(|host| !host.is_empty()) {
+        Some(host) => HostPort { host: host.to_owned(), port },
+        None => text.parse()?,
+    };
+    match is_wildcard(&address.host) {
+        true => Err(format!("{text:?} is a wildcard address: use an address that others can connect to")),
+        false => Ok(address),
+    }
+}
+
+fn advertise_redis_addr(
+    settings: &Layers<'_>,
+    advertise: &HostPort,
+    redis_port: Option<u16>,
+) -> Result<Option<HostPort>, ConfigError> {
+    let given = settings.optional("redis-advertise-addr", |text| {
+        reachable_addr(text, redis_port.ok_or("the Redis port is off: set redis-port too")?)
     })?;
+    Ok(given.or_else(|| Some(HostPort { host: advertise.host.clone(), port: redis_port? })))
+}
+
+fn advertise_addr(settings: &Layers<'_>, bind: &HostPort, rpc_port: u16) -> Result<HostPort, ConfigError> {
+    let given = settings.optional("advertise-addr", |text| reachable_addr(text, rpc_port))?;
     match given {
         Some(address) => Ok(address),
         None if is_wildcard(&bind.host) => {

@@ -88,6 +88,10 @@ pub struct Config {
     pub metrics_port: u16,
     /// Port for Redis clients, or `None` if they are not served.
     pub redis_port: Option<u16>,
+    /// The address at which Redis clients reach this node, or `None` if they are not served.
+    pub redis_advertise_addr: Option<HostPort>,
+    /// The names that `SENTINEL MASTERS` lists.
+    pub redis_master_names: Vec<String>,
     /// Whether Redis clients may run Lua scripts.
     pub redis_scripts: bool,
     /// Whether Redis clients may delete the keys of other APIs with one command.
@@ -331,7 +335,9 @@ impl Config {
             gossip_port: addresses.gossip_port,
             rpc_port: addresses.rpc_port,
             metrics_port: addresses.metrics_port,
-            redis_port: settings.optional("redis-port", units::parse_port)?,
+            redis_port: addresses.redis_port,
+            redis_advertise_addr: addresses.advertise_redis,
+            redis_master_names: settings.required("redis-master-names", master_names)?,
             redis_scripts: settings.required("redis-scripts", parse_bool)?,
             redis_flush_all: settings.required("redis-flush-all", parse_bool)?,
             retry_join: settings.optional("retry-join", layer::parse_addresses)?.unwrap_or_default(),
@@ -646,6 +652,11 @@ fn size_within(text: &str, min: u64, max: u64) -> Result<u64, String> {
     let bytes = units::parse_size(text)?;
     let fits = (min..=max).contains(&bytes);
     if fits { Ok(bytes) } else { Err(format!("{text} is out of range: expected {min} to {max} bytes")) }
+}
+
+fn master_names(text: &str) -> Result<Vec<String>, String> {
+    let names = layer::split_list(text).map(units::parse_word).collect::<Result<Vec<_>, _>>()?;
+    if names.is_empty() { Err("expected at least one name, such as mymaster".into()) } else { Ok(names) }
 }
 
 fn is_wildcard(host: &str) -> bool {

@@ -471,6 +471,20 @@ pub const SETTINGS: &[Setting] = &[
     ),
     value("max-txn-ops", "NUMBER", Some("128"), "Maximum number of operations in a transaction"),
     value("redis-port", "PORT", None, "Port for Redis clients, on the host from bind-addr. Usually 6379 [default: off]"),
+    value(
+        "redis-advertise-addr",
+        "HOST[:PORT]",
+        None,
+        "Address at which Redis clients reach this node. Sentinel clients are told it. Set it behind NAT [default: the \
+         host from advertise-addr, with redis-port]",
+    ),
+    value(
+        "redis-master-names",
+        "NAME,...",
+        Some("mymaster"),
+        "Master names that SENTINEL MASTERS lists. redis-py needs its name here. Most other clients may use any name",
+    )
+    .list(),
     value("redis-scripts", "BOOL", Some("true"), "Let Redis clients run Lua scripts. Most locks and rate limiters need them").switch(),
     value(
         "redis-flush-all",

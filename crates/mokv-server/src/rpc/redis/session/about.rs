@@ -15,9 +15,6 @@ pub(super) const COMMANDS_BYTES: usize = COMMANDS.len() * 512;
 
 const NAME_BYTES_MAX: usize = 256;
 
-/// StackExchange.Redis subscribes to this channel when it connects. Nothing is ever published there.
-const STACK_EXCHANGE_CHANNEL: &str = "__Booksleeve_MasterChanged";
-
 pub(super) fn unknown_subcommand(command: &str, arguments: &[Bytes]) -> Failure {
     let name = arguments.first().map(|name| shown(name)).unwrap_or_default();
     Failure::error(format_args!(
@@ -47,7 +44,7 @@ impl Session {
         if let Some(login) = login {
             self.auth(login).await?;
         }
-        self.check_admitted()?;
+        self.check_may_discover()?;
         name.map(|name| self.set_name(name)).transpose()?;
         self.protocol = protocol;
         let fields = [
@@ -166,14 +163,5 @@ pub(super) fn command(arguments: &[Bytes]) -> Answer {
         (Some("count"), [_]) => Ok(Reply::number(COMMANDS.len())),
         (Some("list"), [_]) => Ok(Reply::Array(COMMANDS.iter().map(|command| Reply::text(command.name)).collect())),
         _ => Err(unknown_subcommand("COMMAND", arguments)),
-    }
-}
-
-pub(super) fn subscribe(name: &[u8], channels: &[Bytes]) -> Answer {
-    match channels {
-        [channel] if channel == STACK_EXCHANGE_CHANNEL => {
-            Ok(Reply::Push(vec![Reply::text("subscribe"), Reply::Bulk(channel.clone()), Reply::Integer(1)]))
-        }
-        _ => Err(Failure::error(commands::unknown(name))),
     }
 }

@@ -31,6 +31,14 @@ impl Session {
         }
     }
 
+    /// Fails unless the client may set up its connection and ask for the master. That needs no login, because most
+    /// programs have no password for their Sentinels. It needs a connection on which a login would be allowed.
+    pub(super) fn check_may_discover(&mut self) -> Answer<()> {
+        let has_no_login = matches!(self.refusal.as_deref(), Some(CallError::Unauthenticated { .. }));
+        let link = Link::of_connection(self.node(), Some(&self.connection));
+        if has_no_login && link.refusal_of_password(self.node()).is_none() { Ok(()) } else { self.check_admitted() }
+    }
+
     fn become_user(&mut self, principal: Principal) {
         if principal != self.principal {
             self.budget.name(&principal, "redis");

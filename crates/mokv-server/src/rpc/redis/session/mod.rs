@@ -5,6 +5,8 @@ mod login;
 mod multi;
 mod scan;
 mod scripts;
+mod sentinel;
+mod subscriptions;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +15,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use self::multi::Multi;
+use self::subscriptions::Subscriptions;
 use super::arguments::{Database, integer, keyword};
 use super::attempt::Attempt;
 use super::commands::{self, COMMANDS, Call, Control, Effect, Kind, Pipelined};
@@ -22,7 +25,7 @@ use super::reply::{Answer, Failure, OK, Protocol, Reply};
 use super::shared::{Shared, User};
 use super::step::Step;
 use crate::node::account::{CallBudget, Reservation};
-use crate::node::{CallError, Fresh, Freshness, Gate, Missing, Named, Node};
+use crate::node::{CallError, Fresh, Freshness, Gate, Missing, Named, Node, Staleness};
 use crate::rpc::call::caller::STRANGER_REQUEST_BYTES_MAX;
 use crate::rpc::port::open_connections::ConnectionInfo;
 use crate::store::KeyRange;
@@ -73,6 +76,7 @@ pub(super) struct Session {
     database: Database,
     name: Bytes,
     multi: Multi,
+    subscriptions: Option<Box<Subscriptions>>,
 }
 
 impl Session {
@@ -93,6 +97,7 @@ impl Session {
             database: Database::default(),
             name: Bytes::new(),
             multi: Multi::default(),
+            subscriptions: None,
         }
     }
 
@@ -130,7 +135,21 @@ impl Session {
     /// that watches keys stays until it `has_error`, because it could reconnect without noticing that they are unwatched.
     pub(super) fn should_leave(&self, has_error: bool) -> bool {
         let may_settle = || self.unsettled.as_ref().is_some_and(|(_, since)| since.elapsed() < SETTLE_TIME);
-        self.node().has_outage() && !may_settle() && !self.multi.is_open() && (has_error || !self.multi.is_watching())
+        let must_leave = self.server.sentinel.sends_away() || (self.node().has_outage() && !may_settle());
+        must_leave && !self.multi.is_open() && (has_error || !self.multi.is_watching())
+    }
+
+    /// Waits until this node cannot serve.
+    pub(super) fn until_outage(&self) -> impl Future<Output = ()> + Send + use<> {
+        let (stale, sent_away) =
+            (self.node().until_stale(Staleness::NotReady), self.server.sentinel.until_sending_away());
+        async move {
+            tokio::select! {
+                biased;
+                _ = stale => {}
+                () = sent_away => {}
+            }
+        }
     }
 
     fn check_admitted(&mut self) -> Answer<()> {
@@ -167,16 +186,18 @@ impl Session {
             return if is_http { Ok(Action::Close(None)) } else { Err(Failure::error(commands::unknown(&words[0]))) };
         };
         command.check_arity(words.len())?;
-        if !matches!(
-            command.kind,
-            Kind::Control(Control::Auth | Control::Hello | Control::Reset) | Kind::Pipelined(Pipelined::Quit)
-        ) {
-            self.check_admitted().inspect_err(|_| {
+        match command.kind {
+            Kind::Control(Control::Auth | Control::Hello | Control::Reset) | Kind::Pipelined(Pipelined::Quit) => {}
+            Kind::Control(Control::Client | Control::Sentinel | Control::Subscribe) => self.check_may_discover()?,
+            _ if command.name == "ping" && self.subscriptions.is_some() && !self.multi.is_open() => {
+                return Ok(Action::reply(self.subscribed_pong(words.get(1))));
+            }
+            _ => self.check_admitted().inspect_err(|_| {
                 // End the transaction, because `AUTH` is not allowed inside one.
                 if matches!(command.kind, Kind::Pipelined(Pipelined::Exec | Pipelined::Discard)) {
                     self.multi = Multi::default();
                 }
-            })?;
+            })?,
         }
         // Load balancers and connection pools use `PING` to decide whether a node can serve.
         if command.name == "ping" && !self.multi.is_open() {
@@ -240,7 +261,8 @@ impl Session {
             Control::Info => Ok(self.info(arguments)),
             Control::Role => Ok(Reply::Array(vec![Reply::text("master"), Reply::Integer(0), Reply::Array(Vec::new())])),
             Control::Wait => integer(&arguments[0]).and(integer(&arguments[1])).map(|_| self.replicas()),
-            Control::Subscribe => about::subscribe(&words[0], arguments),
+            Control::Sentinel => self.sentinel(arguments).await,
+            Control::Subscribe => self.change_subscriptions(&keyword(&words[0]), arguments),
             Control::Cluster => Err(Failure::error("This instance has cluster support disabled")),
             // mökv has no functions, so there are none to delete.
             Control::Function if keyword(&arguments[0]) == "flush" => Ok(OK),

@@ -49,7 +49,7 @@ pub(super) fn from_reply(lua: &Lua, reply: &Reply) -> Result<Value> {
         Reply::Integer(number) => Ok(Value::Number(*number as f64)),
         Reply::Bulk(text) => lua.create_string(text).map(Value::String),
         Reply::Null | Reply::NullArray => Ok(Value::Boolean(false)),
-        Reply::Array(elements) | Reply::Map(elements) | Reply::Push(elements) => {
+        Reply::Array(elements) | Reply::Map(elements) | Reply::Push(elements) | Reply::Several(elements) => {
             let table = lua.create_table_with_capacity(elements.len(), 0)?;
             elements.iter().try_for_each(|element| table.raw_push(from_reply(lua, element)?))?;
             Ok(Value::Table(table))
