@@ -30,10 +30,9 @@ impl ProcessStats {
     /// Reads the current resource usage from the operating system.
     pub fn read() -> Self {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
         Self {
-            resident_bytes: field(&status, "VmRSS:").map(|kibibytes| kibibytes * 1024),
-            cpu_seconds: cpu_ticks(&stat).map(|ticks| ticks as f64 / rustix::param::clock_ticks_per_second() as f64),
+            resident_bytes: resident_bytes(),
+            cpu_seconds: cpu_seconds().map(|[user, system]| user + system),
             open_fds: OPEN_FILES.iter().find_map(|dir| Some(fs::read_dir(dir).ok()?.count() as u64)),
             max_fds: getrlimit(Resource::Nofile).current,
             threads: field(&status, "Threads:"),
@@ -41,9 +40,24 @@ impl ProcessStats {
     }
 }
 
+/// Returns the resident memory in bytes.
+pub(crate) fn resident_bytes() -> Option<u64> {
+    memory_bytes("VmRSS:")
+}
+
+/// Returns the user and the system CPU time in seconds.
+pub(crate) fn cpu_seconds() -> Option<[f64; 2]> {
+    let ticks = cpu_ticks(&fs::read_to_string("/proc/self/stat").ok()?)?;
+    Some(ticks.map(|ticks| ticks as f64 / rustix::param::clock_ticks_per_second() as f64))
+}
+
 /// Returns the resident memory in bytes that the kernel cannot take back, so without the program's code.
 pub(crate) fn anonymous_bytes() -> Option<u64> {
-    field(&fs::read_to_string("/proc/self/status").ok()?, "RssAnon:").map(|kibibytes| kibibytes * 1024)
+    memory_bytes("RssAnon:")
+}
+
+fn memory_bytes(name: &str) -> Option<u64> {
+    field(&fs::read_to_string("/proc/self/status").ok()?, name).map(|kibibytes| kibibytes * 1024)
 }
 
 /// Parses the numeric field `name` from the contents of `/proc/self/status`.
@@ -51,13 +65,13 @@ fn field(status: &str, name: &str) -> Option<u64> {
     status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
 }
 
-/// Returns user plus system CPU ticks (fields 14 and 15 of `/proc/self/stat`).
+/// Returns the user and the system CPU ticks (fields 14 and 15 of `/proc/self/stat`).
 ///
 /// Fields are counted from the last `)`, because the process name may contain spaces and parentheses.
-fn cpu_ticks(stat: &str) -> Option<u64> {
+fn cpu_ticks(stat: &str) -> Option<[u64; 2]> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut times = rest.split_whitespace().skip(11).map(str::parse::<u64>);
-    Some(times.next()?.ok()? + times.next()?.ok()?)
+    Some([times.next()?.ok()?, times.next()?.ok()?])
 }
 
 #[cfg(test)]
@@ -67,7 +81,7 @@ mod tests {
     #[test]
     fn parses_stat_with_unusual_process_name() {
         let stat = "42 (a ) (b) S 1 42 42 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 8 0 100 1 1";
-        assert_eq!(cpu_ticks(stat), Some(300));
+        assert_eq!(cpu_ticks(stat), Some([250, 50]));
         assert_eq!(cpu_ticks(""), None);
         assert_eq!(field("Name:\tmokv\nVmRSS:\t    2048 kB\nThreads:\t8\n", "VmRSS:"), Some(2048));
     }

@@ -72,6 +72,7 @@ pub use lease_table::LeaseTable;
 pub use leases::{FEW_LEASES_MAX, Lease};
 pub(crate) use load::PairBatch;
 pub use load::{LoadError, Loaded, Loader};
+pub use map::key_count::KeyCount;
 pub use map::size::Size;
 use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::{GrantLease, ScriptTime, Txn, TxnOutcome};
@@ -474,6 +475,12 @@ impl Store {
     /// Returns the latest time that a Redis script has seen.
     pub fn script_time(&self) -> Option<ScriptTime> {
         self.shared.read().pairs.script_time
+    }
+
+    /// Counts the keys in `ranges`, which must not overlap. This takes microseconds, however many there are.
+    pub fn count_keys(&self, ranges: &[KeyRange]) -> KeyCount {
+        let state = self.shared.read();
+        ranges.iter().map(|range| state.pairs.count_expiring(range)).sum()
     }
 
     /// Looks up a lease by ID.

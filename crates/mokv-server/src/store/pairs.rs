@@ -17,6 +17,7 @@ use super::history::past::Past;
 use super::history::segment::Entry;
 use super::history::{Compacted, Cursor, Forgotten, Found as FoundChanges, History, HistoryStats};
 use super::leases::Leases;
+use super::map::key_count::KeyCount;
 use super::map::page::{Page, SharedPage};
 use super::map::record_map::RecordMap;
 use super::map::size::Size;
@@ -279,6 +280,11 @@ impl Pairs {
     /// Returns the number of live pairs in `range`.
     pub(super) fn count_live(&self, range: &KeyRange) -> u64 {
         self.live.count(range)
+    }
+
+    /// Returns the number of live pairs in `range`, and how many of them expire.
+    pub(super) fn count_expiring(&self, range: &KeyRange) -> KeyCount {
+        self.live.count_expiring(range)
     }
 
     /// Returns the size of the first `keys_max` live pairs in `range`.

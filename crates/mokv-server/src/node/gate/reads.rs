@@ -14,8 +14,8 @@ use crate::node::{Consistency, Freshness};
 use crate::store::access::{Access, BACKUP, Needs};
 use crate::store::command::Command;
 use crate::store::{
-    Change, Changes, Checkpoint, ChunkLimit, Compacted, Cost, Cursor, KeptVersions, KeyRange, Lookup, Prefix, ReadView,
-    Record, Store, View,
+    Change, Changes, Checkpoint, ChunkLimit, Compacted, Cost, Cursor, KeptVersions, KeyCount, KeyRange, Lookup, Prefix,
+    ReadView, Record, Store, View,
 };
 use crate::types::error::RequestError;
 
@@ -181,10 +181,11 @@ impl Gate {
         Ok(prefixes)
     }
 
-    /// Returns the number of all keys, or `None` if the client may not read them all.
-    pub(crate) fn key_count(&self, _: Fresh) -> Option<u64> {
-        let may_count = !self.node.awaits_restore() && self.node.may(&self.principal, &Needs::read(KeyRange::all()));
-        may_count.then(|| self.node.store().stats().keys)
+    /// Counts the keys in `ranges`. Returns `None` if the client may not read them all.
+    pub(crate) fn key_count(&self, _: Fresh, ranges: Vec<KeyRange>) -> Option<KeyCount> {
+        let needs = Needs { read: ranges, ..Needs::default() };
+        let may_count = !self.node.awaits_restore() && self.node.may(&self.principal, &needs);
+        may_count.then(|| self.node.store().count_keys(&needs.read))
     }
 
     /// Captures the whole state with every acknowledged write, for a snapshot. This works on a halted node, too.

@@ -21,6 +21,17 @@ pub(in crate::rpc) struct RedisMetrics {
     conflicts: AtomicU64,
     connections: AtomicUsize,
     connections_max: usize,
+    accepted: AtomicU64,
+    rejected: AtomicU64,
+}
+
+/// Counts since the start of the node.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::rpc) struct RedisTotals {
+    pub(in crate::rpc) accepted_connections: u64,
+    pub(in crate::rpc) rejected_connections: u64,
+    pub(in crate::rpc) commands: u64,
+    pub(in crate::rpc) errors: u64,
 }
 
 /// Counts a connection until it is dropped.
@@ -37,8 +48,8 @@ impl RedisMetrics {
     pub(in crate::rpc) fn new(commands: impl Iterator<Item = &'static str>, connections_max: usize) -> Self {
         let commands = commands.chain(["unknown"]).map(|name| (name, AtomicU64::new(0))).collect();
         let seconds = Histogram::new(latencies(Duration::from_micros(100), Duration::from_secs(2)));
-        let (errors, commits, conflicts, connections) = Default::default();
-        Self { commands, errors, seconds, commits, conflicts, connections, connections_max }
+        let (errors, commits, conflicts, connections, accepted, rejected) = Default::default();
+        Self { commands, errors, seconds, commits, conflicts, connections, connections_max, accepted, rejected }
     }
 
     /// Counts a call of the command at `index`, or of an unknown command.
@@ -62,7 +73,22 @@ impl RedisMetrics {
 
     pub(in crate::rpc) fn count_connection(self: &Arc<Self>) -> CountedConnection {
         self.connections.fetch_add(1, Relaxed);
+        self.accepted.fetch_add(1, Relaxed);
         CountedConnection(self.clone())
+    }
+
+    /// Counts a connection that was refused because of the limit.
+    pub(in crate::rpc) fn count_rejection(&self) {
+        self.rejected.fetch_add(1, Relaxed);
+    }
+
+    pub(in crate::rpc) fn totals(&self) -> RedisTotals {
+        RedisTotals {
+            accepted_connections: self.accepted.load(Relaxed),
+            rejected_connections: self.rejected.load(Relaxed),
+            commands: self.commands.iter().map(|(_, count)| count.load(Relaxed)).sum(),
+            errors: self.errors.iter().map(|count| count.load(Relaxed)).sum(),
+        }
     }
 
     pub(in crate::rpc) fn connections(&self) -> usize {

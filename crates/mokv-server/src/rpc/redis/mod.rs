@@ -100,6 +100,7 @@ impl Redis {
             if self.shared.metrics.connections() < self.shared.options.connections_max {
                 self.start(incoming::addresses::<L>(&io), io);
             } else {
+                self.shared.metrics.count_rejection();
                 // Send the error without waiting, so that a slow client cannot block the accept loop.
                 drop(io.write(b"-ERR max number of clients reached\r\n").now_or_never());
             }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use mokv_proto::internal::{RedisPort, RedisRequest, RedisResponse};
+use tokio::time::Instant;
 
 use super::queue::{Queues, Turns};
 use super::remembered::{AllRemembered, Remembered};
@@ -58,6 +59,7 @@ pub(super) struct Shared {
     remembered: AllRemembered,
     turns: Turns,
     last_client_id: AtomicU64,
+    pub(super) started: Instant,
 }
 
 /// State shared by the connections of one user. It is kept after they close, because some programs reconnect for
@@ -74,7 +76,17 @@ impl Shared {
         let (users, turns, last_client_id) = Default::default();
         let remembered = AllRemembered::new(node.clone());
         let sentinel = Sentinel::start(node.clone(), options.advertised.clone(), options.master_names.clone());
-        let shared = Arc::new(Self { node, options, metrics, users, sentinel, remembered, turns, last_client_id });
+        let shared = Arc::new(Self {
+            node,
+            options,
+            metrics,
+            users,
+            sentinel,
+            remembered,
+            turns,
+            last_client_id,
+            started: Instant::now(),
+        });
         shared.node.link_redis(Arc::<Self>::downgrade(&shared));
         shared
     }

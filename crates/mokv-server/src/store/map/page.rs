@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 use std::ops::Range;
 
 use super::hints::Hints;
+use super::key_count::KeyCount;
 use crate::store::deadline::ABSOLUTE;
 use crate::store::hash;
 use crate::store::record::pair_ref::PairRef;
@@ -51,6 +52,10 @@ impl Totals {
         let (key_bytes, value_bytes) = (key.len(), value.len());
         // Recompute the hash, because storing it would cost 16 bytes per record.
         Self { records: 1, leased, expiring, bytes, key_bytes, value_bytes, hash: hash::pair(key, value, &meta) }
+    }
+
+    pub(in crate::store) fn count(&self) -> KeyCount {
+        KeyCount { keys: self.records, expiring: self.leased + self.expiring }
     }
 
     /// Returns the size of the keys, values and metadata, without any memory overhead.

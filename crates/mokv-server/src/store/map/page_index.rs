@@ -8,6 +8,7 @@ use std::hint::black_box;
 use triomphe::UniqueArc;
 
 use super::hints::Hints;
+use super::key_count::KeyCount;
 use super::page::Page;
 use crate::store::record::key::Key;
 use crate::store::record::prefetch::prefetch;
@@ -27,8 +28,8 @@ pub(in crate::store) struct Slot {
 struct Group {
     hints: Hints,
     slots: Vec<Slot>,
-    /// Number of records in all pages of the group.
-    records: usize,
+    /// The records in all pages of the group.
+    records: KeyCount,
 }
 
 impl Group {
@@ -50,8 +51,8 @@ impl Group {
     }
 }
 
-fn records_in(slots: &[Slot]) -> usize {
-    slots.iter().map(|slot| slot.page.records().len()).sum()
+fn records_in(slots: &[Slot]) -> KeyCount {
+    slots.iter().map(|slot| slot.page.totals().count()).sum()
 }
 
 /// Pages ordered by their start keys.
@@ -97,19 +98,18 @@ impl PageIndex {
         let (number, slot) = self.position(key);
         let group = &mut self.groups[number];
         let Slot { start, page } = &mut group.slots[slot];
-        group.records -= page.records().len();
+        group.records -= page.totals().count();
         let result = change(start, page);
-        group.records += page.records().len();
+        group.records += page.totals().count();
         result
     }
 
-    /// Returns the number of records whose keys are less than `key`. Only the page of `key` is searched.
-    pub(in crate::store) fn records_before(&self, key: &[u8]) -> usize {
+    /// Returns the page that `key` belongs to, and the number of records in all pages before it.
+    pub(in crate::store) fn find_with_count(&self, key: &[u8]) -> (&Page, KeyCount) {
         let (number, slot) = self.position(key);
         let slots = &self.groups[number].slots;
-        let in_groups: usize = self.groups[..number].iter().map(|group| group.records).sum();
-        let in_page = slots[slot].page.search(key).unwrap_or_else(|index| index);
-        in_groups + records_in(&slots[..slot]) + in_page
+        let in_groups = self.groups[..number].iter().map(|group| group.records);
+        (&slots[slot].page, in_groups.chain([records_in(&slots[..slot])]).sum())
     }
 
     /// Iterates over the pages that cover `range`, including the page of its end key. The range must not be empty.
@@ -128,9 +128,9 @@ impl PageIndex {
     pub(in crate::store) fn insert(&mut self, start: Key, page: Page) {
         let (number, previous) = self.position(start.as_slice());
         let group = &mut self.groups[number];
-        group.records += page.records().len();
+        group.records += page.totals().count();
         if group.slots[previous].start == start {
-            group.records -= group.slots[previous].page.records().len();
+            group.records -= group.slots[previous].page.totals().count();
             *group.slots[previous].page = page;
             return;
         }
@@ -153,7 +153,7 @@ impl PageIndex {
         let group = &mut self.groups[number];
         group.hints.remove(slot..slot + 1);
         let removed = group.slots.remove(slot);
-        group.records -= removed.page.records().len();
+        group.records -= removed.page.totals().count();
         if group.slots.len() < group.slots.capacity() / 4 {
             group.rebuild();
         }

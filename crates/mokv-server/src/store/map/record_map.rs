@@ -10,12 +10,14 @@ use std::num::NonZeroU64;
 use itertools::Itertools;
 use triomphe::UniqueArc;
 
+use super::key_count::KeyCount;
 use super::page::{Page, SharedPage, Totals};
 use super::page_index::{PageIndex, Slot};
 use super::size::Size;
 use crate::store::deadline::{ABSOLUTE, Deadline};
 use crate::store::record::Stored;
 use crate::store::record::key::Key;
+use crate::store::record::meta::Ends;
 use crate::store::scan::KeyRange;
 
 /// Minimum number of records for which prefetching pays off. Smaller maps mostly fit in the CPU cache.
@@ -84,8 +86,29 @@ impl RecordMap {
 
     /// Returns the number of records in `range`, without reading the pages between its ends.
     pub(in crate::store) fn count(&self, range: &KeyRange) -> u64 {
-        let end = range.end().map_or(self.totals.records, |end| self.pages.records_before(end));
-        end.saturating_sub(self.pages.records_before(range.start())) as u64
+        let before = |key: &[u8]| {
+            let (page, earlier) = self.pages.find_with_count(key);
+            earlier.keys + page.search(key).unwrap_or_else(|index| index)
+        };
+        let end = range.end().map_or(self.totals.records, |end| before(end));
+        end.saturating_sub(before(range.start())) as u64
+    }
+
+    /// Like [`RecordMap::count`], but also counts the records that expire. That reads the records of two pages.
+    pub(in crate::store) fn count_expiring(&self, range: &KeyRange) -> KeyCount {
+        if range.is_empty() {
+            return KeyCount::default();
+        }
+        let before = |key: &[u8]| {
+            let (page, mut count) = self.pages.find_with_count(key);
+            let ends = page.records()[..page.search(key).unwrap_or_else(|index| index)].iter().map(Stored::ends);
+            let expiring = |ends: Ends| usize::from(ends.lease_id != 0) + usize::from(ends.deadline_ms != 0);
+            count += ends.map(|ends| KeyCount { keys: 1, expiring: expiring(ends) }).sum();
+            count
+        };
+        let mut count = range.end().map_or(self.totals.count(), |end| before(end));
+        count -= before(range.start());
+        count
     }
 
     /// Returns the size of the first `keys_max` records in `range`. Only the first and the last page are read record by
@@ -269,7 +292,7 @@ pub(in crate::store) mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::store::record::meta::{Ends, Meta};
+    use crate::store::record::meta::Meta;
 
     /// Generates keys with shared prefixes, trailing zeros and equal hints, both shorter and longer than inline keys.
     pub(in crate::store) fn key() -> impl Strategy<Value = Vec<u8>> {
@@ -297,6 +320,8 @@ pub(in crate::store) mod tests {
                 let inside: Vec<Vec<u8>> = model.keys().filter(|key: &&Vec<u8>| range.contains(key)).cloned().collect();
                 prop_assert_eq!(&keys(map.range(&range)), &inside);
                 prop_assert_eq!(map.count(&range), inside.len() as u64);
+                let expiring = map.range(&range).filter(|record| record.ends().deadline_ms > 0).count();
+                prop_assert_eq!(map.count_expiring(&range), KeyCount { keys: inside.len(), expiring });
                 prop_assert!(keys(map.range(&range).rev()).iter().eq(inside.iter().rev()));
                 prop_assert_eq!(map.get(&key).map(value), model.get(&key).cloned());
                 match kind {

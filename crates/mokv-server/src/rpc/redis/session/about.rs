@@ -1,9 +1,8 @@
-//! Commands for the handshake and for information about the server, such as `HELLO` and `INFO`.
+//! Commands for the handshake and for information about the server, such as `HELLO` and `CONFIG`.
 
 use bytes::Bytes;
 
 use super::Session;
-use crate::node::Fresh;
 use crate::rpc::redis::arguments::{REDIS_DATABASES, keyword, shown};
 use crate::rpc::redis::commands::{self, COMMANDS, Command, Effect, Kind, REDIS_VERSION};
 use crate::rpc::redis::glob;
@@ -89,31 +88,6 @@ impl Session {
         }
     }
 
-    pub(super) fn info(&self, arguments: &[Bytes]) -> Reply {
-        let (node, version) = (self.node(), env!("CARGO_PKG_VERSION"));
-        let quota = node.options().memory_quota.unwrap_or(0);
-        let keys = self.gate().key_count(Fresh::LOCAL);
-        let sections = [
-            (
-                "Server",
-                format!("redis_version:{REDIS_VERSION} redis_mode:standalone server_name:mokv mokv_version:{version}"),
-            ),
-            ("Clients", format!("connected_clients:{}", self.server.metrics.connections())),
-            ("Memory", format!("used_memory:{} maxmemory:{quota} maxmemory_policy:noeviction", node.memory_bytes())),
-            ("Persistence", format!("loading:{} aof_enabled:1", u8::from(node.check_ready().is_err()))),
-            ("Replication", "role:master connected_slaves:0".into()),
-            ("Cluster", "cluster_enabled:0".into()),
-            ("Keyspace", keys.map(|keys| format!("db0:keys={keys}")).unwrap_or_default()),
-        ];
-        let wanted: Vec<_> = arguments.iter().map(|section| keyword(section)).collect();
-        let names = |title: &str| wanted.iter().any(|section| section.eq_ignore_ascii_case(title));
-        let wants_all = wanted.is_empty() || ["default", "all", "everything"].into_iter().any(names);
-        let sections = sections.iter().filter(|(title, _)| wants_all || names(title));
-        let texts: Vec<_> =
-            sections.map(|(title, fields)| format!("# {title}\r\n{}\r\n", fields.replace(' ', "\r\n"))).collect();
-        Reply::text(texts.join("\r\n"))
-    }
-
     /// Answers `CONFIG GET` with the Redis settings that come closest to mökv's behaviour.
     pub(super) fn config(&self, arguments: &[Bytes]) -> Answer {
         if keyword(&arguments[0]) != "get" || arguments.len() < 2 {
@@ -123,6 +97,7 @@ impl Session {
             ("appendfsync", "always".into()),
             ("appendonly", "yes".into()),
             ("databases", REDIS_DATABASES.to_string()),
+            ("maxclients", self.server.options.connections_max.to_string()),
             ("maxmemory", self.node().options().memory_quota.unwrap_or(0).to_string()),
             ("maxmemory-policy", "noeviction".into()),
             ("notify-keyspace-events", String::new()),

@@ -1,6 +1,7 @@
 //! The state of one connection, and what each command does with it.
 
 mod about;
+mod info;
 mod login;
 mod multi;
 mod scan;
