@@ -25,6 +25,9 @@ const BYTES_PER_VISIT: u64 = 512;
 /// Writing a key costs as much as visiting this many.
 const VISITS_PER_WRITE: u64 = 8;
 
+/// Deleting a key of a sorted list costs as much as visiting this many.
+const VISITS_PER_LISTED_KEY: u64 = 2;
+
 /// Keeping a version costs as much as visiting this many keys.
 const VISITS_PER_VERSION: u64 = 40;
 
@@ -44,8 +47,9 @@ pub struct Cost {
     pub visits: u64,
     /// The pairs in the command's result.
     pub result: Size,
-    /// The further work of keeping versions. It does not count towards [`VISITS_MAX`], because deletes must succeed.
-    pub version_visits: u64,
+    /// The further work of keeping versions and of deleting a list of keys. It does not count towards [`VISITS_MAX`],
+    /// because deletes must succeed.
+    pub extra_visits: u64,
 }
 
 impl Cost {
@@ -56,7 +60,7 @@ impl Cost {
 
     /// Returns the work of applying the command and delivering its result. The unit is the work of visiting one key.
     pub fn work(&self) -> u64 {
-        self.visits + self.version_visits + VISITS_PER_RESULT * self.result.keys
+        self.visits + self.extra_visits + VISITS_PER_RESULT * self.result.keys
     }
 
     fn add(&mut self, other: Self) {
@@ -81,6 +85,13 @@ pub(super) fn varies(op: &Op) -> bool {
     }
 }
 
+/// Returns the number of keys that `op` deletes as lists.
+fn listed_keys(op: &Op) -> u64 {
+    let Op::Txn(txn) = op else { return 0 };
+    let length = |op: &TxnOp| if let Some(txn_op::Op::DeleteKeys(list)) = &op.op { list.keys.len() as u64 } else { 0 };
+    txn.then.iter().map(length).sum()
+}
+
 impl Pairs {
     /// Estimates the cost of `op`. Fails if the command must not be proposed.
     pub(super) fn cost(&self, op: &Op) -> Result<Cost, Rejection> {
@@ -99,7 +110,8 @@ impl Pairs {
         }
         let version_visits = changed.keys.min(DELETED_KEYS_MAX as u64) * VISITS_PER_VERSION
             + changed.bytes().min(DELETED_BYTES_MAX) / BYTES_PER_VISIT;
-        Ok(Cost { version_visits, ..self.cost_without_versions(op)? })
+        let extra_visits = version_visits + listed_keys(op) * VISITS_PER_LISTED_KEY;
+        Ok(Cost { extra_visits, ..self.cost_without_versions(op)? })
     }
 
     /// Returns the size of `key` and its current value if its versions are kept, and zero otherwise.
@@ -128,6 +140,10 @@ impl Pairs {
                 Some(txn_op::Op::Set(set)) => self.kept_key(&set.key),
                 Some(txn_op::Op::Delete(delete)) => self.kept_key(&delete.key),
                 Some(txn_op::Op::DeleteRange(range)) => self.kept_range(range),
+                Some(txn_op::Op::DeleteKeys(list)) => list.keys.iter().fold(Size::default(), |mut size, key| {
+                    size += self.kept_key(key);
+                    size
+                }),
                 Some(txn_op::Op::Txn(nested)) => self.kept_in_txn(nested),
                 Some(txn_op::Op::Get(_) | txn_op::Op::Scan(_)) | None => Size::default(),
             };
@@ -226,6 +242,7 @@ impl Estimate<'_> {
                     Cost { visits: VISITS_PER_WRITE, ..self.read(&delete.key, delete.return_previous) }
                 }
                 Some(txn_op::Op::DeleteRange(range)) => self.delete_range(range),
+                Some(txn_op::Op::DeleteKeys(_)) => Cost::of_visits(VISITS_PER_WRITE),
                 Some(txn_op::Op::Get(get)) => self.read(&get.key, true),
                 Some(txn_op::Op::Scan(scan)) => self.scan(scan, &mut listed),
                 Some(txn_op::Op::Txn(nested)) => self.txn(nested),

@@ -64,3 +64,6 @@ pub const PEER_URLS: u32 = 13;
 /// From this feature level on, a command first deletes the expired keys that it names, and a write can give a key an
 /// exact deadline.
 pub const TIMELY_EXPIRY: u32 = 14;
+
+/// Minimum feature level at which one operation of a transaction can delete a list of keys.
+pub const KEY_LISTS: u32 = 14;

@@ -125,7 +125,8 @@ impl Pairs {
                 }
                 // The branch of this nested transaction depends on the operations before it, so assume the worst.
                 Some(txn_op::Op::Txn(nested)) => changes.set_all(nested),
-                Some(txn_op::Op::Get(_) | txn_op::Op::Scan(_)) | None => {}
+                // A list of keys is deleted in a transaction of its own, so no write needs the space that it frees.
+                Some(txn_op::Op::DeleteKeys(_) | txn_op::Op::Get(_) | txn_op::Op::Scan(_)) | None => {}
             }
         }
     }

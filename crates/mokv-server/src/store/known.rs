@@ -34,7 +34,7 @@ fn is_txn(txn: &Txn) -> bool {
             Some(txn_op::Op::Delete(delete)) => is_condition(delete.condition.as_ref()),
             Some(txn_op::Op::Txn(txn)) => is_txn(txn),
             Some(txn_op::Op::Scan(scan)) => scan.ranking.is_none_or(|ranking| By::try_from(ranking.by).is_ok()),
-            Some(txn_op::Op::DeleteRange(_) | txn_op::Op::Get(_)) => true,
+            Some(txn_op::Op::DeleteRange(_) | txn_op::Op::DeleteKeys(_) | txn_op::Op::Get(_)) => true,
             None => false,
         })
 }

@@ -31,6 +31,7 @@ pub fn named_in_txn(txn: &Txn) -> Vec<Bytes> {
         match op {
             txn_op::Op::Set(set) => keys.push(set.key.clone()),
             txn_op::Op::Delete(delete) => keys.push(delete.key.clone()),
+            txn_op::Op::DeleteKeys(list) => keys.extend_from_slice(&list.keys),
             txn_op::Op::Get(get) => keys.push(get.key.clone()),
             txn_op::Op::DeleteRange(range) => keys.extend(only_key(&range.start, &range.end)),
             txn_op::Op::Scan(scan) => keys.extend(only_key(&scan.start, &scan.end)),

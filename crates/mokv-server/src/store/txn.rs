@@ -10,7 +10,8 @@
 
 use bytes::Bytes;
 use mokv_proto::internal::{
-    self, Compare, GetOutcome, ScanOutcome, Txn, TxnOp, TxnOutcome, TxnResult, compare, txn_op, txn_result,
+    self, Compare, DeleteRangeOutcome, GetOutcome, ScanOutcome, Txn, TxnOp, TxnOutcome, TxnResult, compare, txn_op,
+    txn_result,
 };
 
 use super::cluster_time::ClusterTime;
@@ -225,7 +226,7 @@ impl Pairs {
             txn_op::Op::Scan(scan) => {
                 of_range(&KeyRange::of_bounds(&scan.start, &scan.end), scan.limit, !scan.keys_only)
             }
-            txn_op::Op::DeleteRange(_) | txn_op::Op::Txn(_) => 0,
+            txn_op::Op::DeleteRange(_) | txn_op::Op::DeleteKeys(_) | txn_op::Op::Txn(_) => 0,
         })
     }
 
@@ -247,6 +248,10 @@ impl Pairs {
             txn_op::Op::Set(set) => txn_result::Result::Set(self.set_uncommitted(set, now, budget)),
             txn_op::Op::Delete(delete) => txn_result::Result::Delete(self.delete_uncommitted(delete, budget)),
             txn_op::Op::DeleteRange(range) => txn_result::Result::DeleteRange(self.delete_range_uncommitted(range)),
+            txn_op::Op::DeleteKeys(list) => {
+                let deleted = list.keys.iter().filter(|key| self.remove(key)).count() as u64;
+                txn_result::Result::DeleteRange(DeleteRangeOutcome { deleted, ..DeleteRangeOutcome::default() })
+            }
             txn_op::Op::Get(get) => self.get_in_txn(get, budget),
             txn_op::Op::Scan(scan) => self.scan_in_txn(scan, budget),
             txn_op::Op::Txn(txn) => {

@@ -269,6 +269,9 @@ impl<'a> Writes<'a> {
             Some(Op::DeleteRange(range)) => {
                 writes.deletes.push(Deleted { start: &range.start, end: Some(&range.end) });
             }
+            Some(Op::DeleteKeys(list)) => {
+                writes.deletes.extend(list.keys.iter().map(|key| Deleted { start: key, end: None }))
+            }
             Some(Op::Txn(txn)) => return Self::of_txn(txn).map_err(|invalid| invalid.within("txn")),
             Some(Op::Get(_) | Op::Scan(_)) | None => {}
         }

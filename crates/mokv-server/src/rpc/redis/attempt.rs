@@ -80,6 +80,26 @@ impl Value {
     }
 }
 
+/// Keys that are deleted without being read.
+#[derive(Debug, Clone)]
+pub(super) enum Bulk {
+    Ranges(Vec<KeyRange>),
+    /// The commit says how many of these keys existed, and that number replaces the step's reply.
+    Keys(Vec<Bytes>),
+}
+
+impl Bulk {
+    fn into_ops(self) -> Vec<TxnOp> {
+        let of_range =
+            |(start, end)| txn_op::Op::DeleteRange(internal::DeleteRange { start, end, return_previous: false });
+        let ops = match self {
+            Self::Ranges(ranges) => ranges.iter().map(KeyRange::to_bounds).map(of_range).collect(),
+            Self::Keys(keys) => vec![txn_op::Op::DeleteKeys(internal::DeleteKeys { keys })],
+        };
+        ops.into_iter().map(|op| TxnOp { op: Some(op) }).collect()
+    }
+}
+
 /// What `WATCH` saw of a key.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Seen {
@@ -118,7 +138,7 @@ pub(super) struct Attempt {
     /// Whether the current step has asked for the time.
     step_has_time: bool,
     slots: BTreeMap<Bytes, Slot>,
-    flushed: Vec<KeyRange>,
+    bulk: Option<Bulk>,
     totals: Totals,
     /// The state before the current command, which is needed to roll it back.
     before: Totals,
@@ -139,7 +159,7 @@ impl Attempt {
             script_time: None,
             step_has_time: false,
             slots: BTreeMap::new(),
-            flushed: Vec::new(),
+            bulk: None,
             totals: Totals::default(),
             before: Totals::default(),
             undo: Vec::new(),
@@ -286,10 +306,10 @@ impl Attempt {
         )))
     }
 
-    /// Deletes ranges of keys. This must be the only step in the transaction.
-    pub(super) fn flush(&mut self, ranges: &[KeyRange]) -> Answer<()> {
-        self.gate().require(|| Needs { write: ranges.to_vec(), ..Needs::default() })?;
-        self.flushed = ranges.to_vec();
+    /// Deletes many keys. This must be the only write in the transaction.
+    pub(super) fn delete_bulk(&mut self, bulk: &Bulk) -> Answer<()> {
+        self.gate().require(|| Needs::of_txn(&Txn { then: bulk.clone().into_ops(), ..Txn::default() }))?;
+        self.bulk = Some(bulk.clone());
         Ok(())
     }
 
@@ -329,7 +349,7 @@ impl Attempt {
             };
         }
         self.totals = self.before;
-        self.flushed.clear();
+        self.bulk = None;
         self.end_step();
     }
 
@@ -352,7 +372,7 @@ impl Attempt {
 
     /// Returns whether the reply of the current step is valid only after a commit.
     pub(super) fn step_needs_commit(&self) -> bool {
-        self.step_keys().next().is_some() || !self.flushed.is_empty() || !self.overdue.is_empty() || self.step_has_time
+        self.step_keys().next().is_some() || self.bulk.is_some() || !self.overdue.is_empty() || self.step_has_time
     }
 
     /// Returns whether the current step adds to the store.
@@ -378,27 +398,24 @@ impl Attempt {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.slots.is_empty() && self.flushed.is_empty()
+        self.slots.is_empty() && self.bulk.is_none()
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.totals.keys >= FULL_KEYS || self.used_bytes() >= FULL_BYTES || !self.flushed.is_empty()
+        self.totals.keys >= FULL_KEYS || self.used_bytes() >= FULL_BYTES || self.bulk.is_some()
     }
 
     /// Builds the transaction to commit. It checks every key that was read, and writes each changed key once.
     pub(super) fn into_txn(self) -> Txn {
-        let mut txn = Txn { planned: true, script_time: self.script_time, ..Txn::default() };
-        let mut add = |op| txn.then.push(TxnOp { op: Some(op) });
-        for (start, end) in self.flushed.iter().map(KeyRange::to_bounds) {
-            add(txn_op::Op::DeleteRange(internal::DeleteRange { start, end, return_previous: false }));
-        }
+        let then = self.bulk.map(Bulk::into_ops).unwrap_or_default();
+        let mut txn = Txn { then, planned: true, script_time: self.script_time, ..Txn::default() };
         for (key, Slot { read_revision, value, is_written }) in self.slots {
             if let Some(revision) = read_revision {
                 let target = Some(compare::Target::ModRevision(revision));
                 txn.compare.push(Compare { key: key.clone(), target, ..Compare::default() });
             }
             if is_written {
-                add(write(key, value));
+                txn.then.push(TxnOp { op: Some(write(key, value)) });
             }
         }
         txn

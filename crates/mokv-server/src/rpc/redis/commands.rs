@@ -38,6 +38,8 @@ pub(super) enum Control {
     Command,
     Config,
     DbSize,
+    /// `DEL` or `UNLINK` with many keys.
+    DeleteMany,
     Function,
     Hello,
     /// Answers `OK`, and changes nothing.

@@ -21,6 +21,9 @@ const ARGUMENT_SLACK_BYTES: usize = 64;
 /// Memory that a command takes apart from its arguments: its step, its list of arguments and a short reply.
 const COMMAND_BYTES: usize = 320;
 
+/// `DEL` and `UNLINK` may be this many times as large as other requests.
+pub(super) const DELETE_TIMES_LARGER: usize = 4;
+
 /// Maximum size to preallocate for a string. The buffer of a longer string grows as its bytes arrive.
 const PREALLOCATED_BYTES_MAX: usize = 1 << 10;
 
@@ -145,7 +148,8 @@ impl Decoder {
     fn begin_string(&mut self, length: usize, bytes_max: usize) {
         self.missing_bytes = length + 2;
         self.bytes = self.bytes.saturating_add(length + ARGUMENT_BYTES);
-        if self.bytes > bytes_max {
+        let times = if self.words.first().is_some_and(|name| is_delete(name)) { DELETE_TIMES_LARGER } else { 1 };
+        if self.bytes > times * bytes_max {
             self.discard(Request::TooLarge);
         } else if self.discarded.is_none() {
             self.word = Vec::with_capacity(length.min(PREALLOCATED_BYTES_MAX));
@@ -173,6 +177,11 @@ impl Decoder {
         }
         Ok(true)
     }
+}
+
+/// Returns whether `name` is `DEL` or `UNLINK`.
+pub(super) fn is_delete(name: &[u8]) -> bool {
+    name.eq_ignore_ascii_case(b"del") || name.eq_ignore_ascii_case(b"unlink")
 }
 
 fn error(reason: &str) -> ProtocolError {
@@ -247,7 +256,8 @@ pub fn fuzz_redis_requests(input: &[u8]) {
                     Err(error) => return (requests, Some(error)),
                 }
             }
-            assert!(decoder.held_bytes() <= BYTES_MAX);
+            let times = if decoder.words.first().is_some_and(|name| is_delete(name)) { DELETE_TIMES_LARGER } else { 1 };
+            assert!(decoder.bytes <= times * BYTES_MAX || decoder.held_bytes() == 0);
         }
         (requests, None)
     };

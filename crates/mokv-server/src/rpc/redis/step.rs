@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::attempt::{Attempt, Seen};
+use super::attempt::{Attempt, Bulk, Seen};
 use super::commands::{Call, Effect};
 use super::reply::{Answer, Failure, OK, Reply};
 use super::script::{Eval, Interpreter};
-use crate::store::KeyRange;
 
 #[derive(Debug)]
 pub(super) enum Step {
@@ -21,7 +20,8 @@ pub(super) enum Step {
         watched: BTreeMap<Bytes, Seen>,
         steps: Vec<Self>,
     },
-    Flush(Vec<KeyRange>),
+    /// A deletion of many keys, which reads none of them. It must be the only write in its transaction.
+    Bulk(Bulk),
 }
 
 impl Step {
@@ -29,7 +29,7 @@ impl Step {
         match self {
             Self::Known(_) => Effect::None,
             Self::Call(call) => call.effect,
-            Self::Eval(_) | Self::Flush(_) => Effect::Writes,
+            Self::Eval(_) | Self::Bulk(_) => Effect::Writes,
             Self::Exec { steps, .. } => steps.iter().map(Self::effect).fold(Effect::Reads, Effect::max),
         }
     }
@@ -38,7 +38,7 @@ impl Step {
         match self {
             Self::Eval(_) => true,
             Self::Exec { steps, .. } => steps.iter().any(Self::has_script),
-            Self::Known(_) | Self::Call(_) | Self::Flush(_) => false,
+            Self::Known(_) | Self::Call(_) | Self::Bulk(_) => false,
         }
     }
 
@@ -48,7 +48,7 @@ impl Step {
             Self::Known(reply) => Ok(reply.clone()),
             Self::Call(call) => call.run(attempt),
             Self::Eval(eval) => interpreter.ok_or(Failure::Slow)?.run(eval, attempt),
-            Self::Flush(ranges) => attempt.flush(ranges).map(|()| OK),
+            Self::Bulk(bulk) => attempt.delete_bulk(bulk).map(|()| OK),
             Self::Exec { watched, .. } if attempt.has_changed(watched)? => Ok(Reply::NullArray),
             Self::Exec { steps, .. } => {
                 let replies = steps.iter().map(|step| step.run(attempt, interpreter.as_deref_mut()));

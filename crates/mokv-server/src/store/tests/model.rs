@@ -162,6 +162,10 @@ impl Work<'_> {
             txn_op::Op::Set(set) => txn_result::Result::Set(self.set(set)?),
             txn_op::Op::Delete(delete) => txn_result::Result::Delete(self.delete(delete)),
             txn_op::Op::DeleteRange(range) => txn_result::Result::DeleteRange(self.delete_range(range)),
+            txn_op::Op::DeleteKeys(list) => {
+                let deleted = self.remove_all(|pair| list.keys.contains(&pair.key));
+                txn_result::Result::DeleteRange(DeleteRangeOutcome { deleted, ..Default::default() })
+            }
             txn_op::Op::Get(get) => txn_result::Result::Get(GetOutcome { pair: self.get(&get.key) }),
             txn_op::Op::Scan(scan) => txn_result::Result::Scan(self.scan(scan)),
             txn_op::Op::Txn(txn) => txn_result::Result::Txn(self.txn(txn)?),
@@ -555,6 +559,7 @@ fn txns() -> impl Strategy<Value = Txn> {
         2 => deletes().prop_map(txn_op::Op::Delete),
         1 => delete_ranges().prop_map(txn_op::Op::DeleteRange),
         2 => keys().prop_map(|key| txn_op::Op::Get(internal::Get { key })),
+        1 => vec(keys(), 0..4).prop_map(|keys| txn_op::Op::DeleteKeys(internal::DeleteKeys { keys })),
         2 => scan.prop_map(txn_op::Op::Scan),
     ];
     let op = leaf.prop_recursive(2, 12, 4, |inner| {

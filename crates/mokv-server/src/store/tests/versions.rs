@@ -218,7 +218,7 @@ fn a_huge_delete_records_a_bounded_number_of_versions() {
     let key = |number: usize| format!("a{number:03}");
     log.apply(&(0..10 * DELETED_KEYS_MAX).map(|number| command::set(key(number), "v")).collect::<Vec<_>>());
     let delete = delete_range("a", "b");
-    assert!(log.store.cost(&delete).expect("a delete is never too expensive").version_visits > 0);
+    assert!(log.store.cost(&delete).expect("a delete is never too expensive").extra_visits > 0);
     log.one(delete);
     check_counters(&log.store);
     let kept = [Some("v".into()), None];

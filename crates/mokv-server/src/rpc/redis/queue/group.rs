@@ -52,7 +52,7 @@ impl Group {
             let mut done = Done::default();
             let mut has_written = false;
             for step in ticket.steps() {
-                is_full |= matches!(step, Step::Flush(_)) && !attempt.is_empty();
+                is_full |= matches!(step, Step::Bulk(_)) && !attempt.is_empty();
                 if is_full {
                     break;
                 }

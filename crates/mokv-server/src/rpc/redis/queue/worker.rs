@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools;
-use mokv_proto::internal::{Outcome, Txn, TxnOutcome};
+use mokv_proto::internal::{Outcome, Txn, TxnOp, TxnOutcome, TxnResult, txn_op, txn_result};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 
@@ -146,10 +146,10 @@ impl Worker {
         self.core.on_run(is_fresh, group.has_refusal);
         self.had_time = group.txn.script_time.is_some();
         let sent = group.sent();
-        let Group { done, txn, running_time, .. } = group;
+        let Group { mut done, txn, running_time, .. } = group;
         let next = match self.core.must_commit(sent.writes) {
             true => {
-                let commit = self.commit(txn, &done, running_time).await.unwrap_or_else(Commit::Failed);
+                let commit = self.commit(txn, &mut done, running_time).await.unwrap_or_else(Commit::Failed);
                 self.core.on_commit(sent, commit)
             }
             false => Next::Answer,
@@ -193,15 +193,16 @@ impl Worker {
     }
 
     /// Sends a group to the leader, and repeats that while its outcome is unknown and a client waits.
-    async fn commit(&mut self, txn: Txn, done: &[Done], running_time: Duration) -> Result<Commit, RequestError> {
+    async fn commit(&mut self, txn: Txn, done: &mut [Done], running_time: Duration) -> Result<Commit, RequestError> {
         let id = loop {
             match self.core.next_id() {
                 Some(id) => break id,
                 None => self.open_session().await?,
             }
         };
-        let tickets = || self.jobs.iter().take(done.len()).map(|job| &job.ticket);
-        if !tickets().zip(done).all(|(ticket, done)| ticket.send(done.replies.len())) {
+        let jobs = done.len();
+        let tickets = || self.jobs.iter().take(jobs).map(|job| &job.ticket);
+        if !tickets().zip(&*done).all(|(ticket, done)| ticket.send(done.replies.len())) {
             return Ok(Commit::Withdrawn);
         }
 
@@ -210,12 +211,16 @@ impl Worker {
             .filter_map(|ticket| ticket.address)
             .join(" ");
         let running_ms = if self.slow_turns.is_some() { millis(running_time) } else { 0 };
+        let deletes_list = matches!(txn.then[..], [TxnOp { op: Some(txn_op::Op::DeleteKeys(_)) }]);
         let command = Command { address: addresses, running_ms, ..command::with_id(Some(id), Op::Txn(txn)) };
         let mut unknown = None;
         loop {
             match self.write(command.clone()).await {
                 Ok(outcome) => match outcome.result {
-                    Some(OutcomeResult::Txn(TxnOutcome { revision, succeeded, .. })) => {
+                    Some(OutcomeResult::Txn(TxnOutcome { revision, succeeded, results, .. })) => {
+                        if deletes_list {
+                            report_deleted(done, &results);
+                        }
                         self.metrics.count_commit(succeeded);
                         return Ok(Commit::Applied { revision, succeeded });
                     }
@@ -286,5 +291,14 @@ impl Worker {
             // The connection may have given up.
             drop(job.done.send(Done { is_in_doubt: self.core.is_in_doubt(), ..done }));
         }
+    }
+}
+
+/// Replaces the last reply, which is that of a deleted list of keys, with the number of keys that existed.
+fn report_deleted(done: &mut [Done], results: &[TxnResult]) {
+    if let [TxnResult { result: Some(txn_result::Result::DeleteRange(outcome)) }] = results
+        && let Some(reply) = done.last_mut().and_then(|done| done.replies.last_mut())
+    {
+        *reply = Reply::number(outcome.deleted);
     }
 }

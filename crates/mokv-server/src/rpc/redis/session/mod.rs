@@ -1,6 +1,7 @@
 //! The state of one connection, and what each command does with it.
 
 mod about;
+mod delete;
 mod info;
 mod login;
 mod multi;
@@ -18,9 +19,9 @@ use tokio::time::Instant;
 use self::multi::Multi;
 use self::subscriptions::Subscriptions;
 use super::arguments::{Database, integer, keyword};
-use super::attempt::Attempt;
+use super::attempt::{Attempt, Bulk};
 use super::commands::{self, COMMANDS, Call, Control, Effect, Kind, Pipelined};
-use super::decode::{self, ARGUMENT_BYTES, Request};
+use super::decode::{self, ARGUMENT_BYTES, DELETE_TIMES_LARGER, Request};
 use super::queue::{Queue, REPLY_TIMEOUT};
 use super::reply::{Answer, Failure, OK, Protocol, Reply};
 use super::shared::{Shared, User};
@@ -174,7 +175,7 @@ impl Session {
                 return Err(CallError::TooManyRequests.into());
             }
             return Err(Failure::error(format_args!(
-                "the command exceeds max-request-bytes ({})",
+                "the command exceeds max-request-bytes ({}), or {DELETE_TIMES_LARGER} times that for DEL and UNLINK",
                 self.request_bytes_max()
             )));
         };
@@ -209,6 +210,7 @@ impl Session {
         let reply = |answer: Answer| Ok(Action::reply(answer.unwrap_or_else(Reply::from)));
         let outside_only = || Failure::error(format_args!("'{}' is not allowed inside a transaction", command.name));
         let step = match command.kind {
+            Kind::Data(..) if self.deletes_many(&words) => return Ok(Action::Control(Control::DeleteMany, words)),
             Kind::Data(effect, run) => {
                 Step::Call(Call { name: command.name, effect, run, database: self.database, words })
             }
@@ -224,7 +226,9 @@ impl Session {
                 return Err(outside_only());
             }
             Kind::Pipelined(Pipelined::Flush) if self.multi.is_open() => return Err(outside_only()),
-            Kind::Pipelined(Pipelined::Flush) => Step::Flush(self.flushed_ranges(command.name, &words[1..])?),
+            Kind::Pipelined(Pipelined::Flush) => {
+                Step::Bulk(Bulk::Ranges(self.flushed_ranges(command.name, &words[1..])?))
+            }
             Kind::Control(control) => return Ok(Action::Control(control, words)),
         };
         if self.multi.is_open() {
@@ -280,6 +284,7 @@ impl Session {
                 self.multi = Multi::default();
                 Ok(OK)
             }
+            Control::DeleteMany => self.delete_many(arguments).await,
             Control::Scan => self.scan(arguments).await,
             Control::Keys => self.keys(&arguments[0]).await,
             Control::DbSize => self.count_keys().await,
@@ -290,8 +295,11 @@ impl Session {
 
     /// Runs one or more steps, starting at index `first`, and returns their replies. Call it again for the remaining steps.
     pub(super) async fn run(&mut self, steps: &Arc<Vec<Step>>, first: usize) -> Vec<Reply> {
+        self.run_with(self.gate(), steps, first).await
+    }
+
+    async fn run_with(&mut self, gate: Gate, steps: &Arc<Vec<Step>>, first: usize) -> Vec<Reply> {
         let rest = &steps[first..];
-        let gate = self.gate();
         let ready = match rest.iter().map(Step::effect).max() {
             Some(Effect::Writes) => match self.settle(&gate).await {
                 Ok(()) => {

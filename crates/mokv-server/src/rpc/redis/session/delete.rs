@@ -1,0 +1,70 @@
+//! `DEL` and `UNLINK` with many keys, as programs send them to clear a cache.
+//!
+//! Such a command does not read its keys first, so it cannot conflict with the writes to them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Session;
+use crate::rpc::redis::attempt::Bulk;
+use crate::rpc::redis::decode::is_delete;
+use crate::rpc::redis::reply::{Answer, Reply};
+use crate::rpc::redis::step::Step;
+use crate::store::KeyRange;
+use crate::store::access::Needs;
+use crate::store::features::KEY_LISTS;
+
+/// A command with more keys than this takes the way of this module.
+const FEW_KEYS_MAX: usize = 1000;
+
+/// Maximum number of keys in one commit. Deleting them holds the store's lock for about 0.1 s.
+const PART_KEYS_MAX: usize = 100_000;
+
+/// Number of bytes that encoding adds to a key, at most.
+const KEY_OVERHEAD_BYTES: usize = 4;
+
+impl Session {
+    pub(super) fn deletes_many(&self, words: &[Bytes]) -> bool {
+        let has_many = words.len() > FEW_KEYS_MAX + 1 && is_delete(&words[0]);
+        has_many && !self.multi.is_open() && self.node().feature_level() >= KEY_LISTS
+    }
+
+    /// Deletes the keys in one commit if they fit, and otherwise in several.
+    pub(super) async fn delete_many(&mut self, names: &[Bytes]) -> Answer {
+        let gate = self.gate();
+        let mut keys: Vec<Bytes> = names.iter().map(|name| self.database.key(name)).collect();
+        keys.sort_unstable();
+        // Check all permissions first, so that a refusal deletes nothing.
+        gate.require(|| {
+            let ranges: Vec<KeyRange> = keys.iter().cloned().map(KeyRange::key).collect();
+            Needs { read: ranges.clone(), write: ranges, ..Needs::default() }
+        })?;
+        let (mut rest, mut deleted) = (&keys[..], 0);
+        while !rest.is_empty() {
+            let (part, later) = rest.split_at(part_length(rest, self.node().limits().request_bytes_max));
+            let steps = Arc::new(vec![Step::Bulk(Bulk::Keys(part.to_vec()))]);
+            match self.run_with(gate.clone(), &steps, 0).await.remove(0) {
+                Reply::Integer(count) => deleted += count,
+                Reply::Error(error) | Reply::Denied(error) if rest.len() < keys.len() => {
+                    return Ok(Reply::Error(format!(
+                        "OUTCOME_UNKNOWN only a part of the keys is known to be deleted: repeat the command ({error})"
+                    )));
+                }
+                error => return Ok(error),
+            }
+            rest = later;
+        }
+        Ok(Reply::Integer(deleted))
+    }
+}
+
+/// Returns how many of `keys` go into the next commit, which is at least one.
+fn part_length(keys: &[Bytes], bytes_max: usize) -> usize {
+    let mut bytes = 0;
+    let fits = |key: &&Bytes| {
+        bytes += key.len() + KEY_OVERHEAD_BYTES;
+        bytes <= bytes_max
+    };
+    keys.iter().take(PART_KEYS_MAX).take_while(fits).count().max(1)
+}
