@@ -6,7 +6,7 @@ use std::future::ready;
 use std::io;
 use std::net::SocketAddr;
 use std::panic;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ use mokv_server::node::peer_service::PeerService;
 use mokv_server::node::{Environment, Node, Readiness};
 use mokv_server::raft::types::NodeId;
 use mokv_server::rpc;
-use mokv_server::types::units::HostPort;
+use mokv_server::types::units::{HostPort, millis};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::sync::watch;
@@ -105,6 +105,10 @@ struct Host {
     node_id: Option<NodeId>,
     /// Set if the node was started with etcd's flags.
     etcd_flags: Option<EtcdFlags>,
+    /// What the host's wall clock showed at the start of the simulation, as Unix time in milliseconds.
+    clock_ms: Arc<AtomicU64>,
+    /// Whether a scenario has set the clock. Otherwise each start of a node chooses a random offset.
+    has_set_clock: bool,
 }
 
 /// An injected fault that allows a node to exit or fail to start. Any other failure is reported as a violation.
@@ -134,6 +138,9 @@ enum State {
     /// The node exited or failed to start, with the given error.
     Ended(String),
 }
+
+/// The Redis port that the node on host 0 advertises. Each further host adds 1.
+pub const REDIS_PORT: u16 = 6000;
 
 /// A handle to a running node.
 #[derive(Clone)]
@@ -208,6 +215,8 @@ impl Cluster {
             is_gone: false,
             bootstrap: number == 0,
             node_id: None,
+            clock_ms: Arc::default(),
+            has_set_clock: false,
             etcd_flags: match self.inner.plan.discovery {
                 Discovery::Listed => Some(EtcdFlags::new(0..self.inner.plan.nodes.max(number + 1))),
                 Discovery::Kubeadm => Some(EtcdFlags::of_kubeadm(number)),
@@ -370,8 +379,10 @@ impl Cluster {
             options.mode = Mode::Join;
         }
         slot.etcd_flags.iter().for_each(|flags| flags.apply(host, &mut options));
-        options.wall_clock =
-            WallClock::Since(self.inner.epoch - backup::clock_offset(self.inner.plan.seed, host, start));
+        if !slot.has_set_clock {
+            slot.clock_ms.store(millis(backup::clock_offset(self.inner.plan.seed, host, start)), Ordering::Relaxed);
+        }
+        options.wall_clock = WallClock::Since(self.inner.epoch, slot.clock_ms.clone());
         options.begins_with_backup = self.begins_with().is_some();
         let gossip = self.inner.plan.gossip_options(host, count, slot.addr.clone());
         let (feed, surroundings) = gossip::feed();
@@ -417,7 +428,7 @@ impl Cluster {
             node.tasks().spawn(revive::run(node.clone(), Arc::new(backup::target(node.tasks(), Arc::new(disk))), None));
         }
         let server = rpc::Server::new(node.clone());
-        let advertised = HostPort { host: format!("host-{host}"), port: 6379 };
+        let advertised = HostPort { host: "redis".into(), port: REDIS_PORT + host as u16 };
         let (redis, service) = (
             Arc::new(server.redis(rpc::RedisOptions { advertised, ..Default::default() })),
             Service::new(server.into_service()),
@@ -563,6 +574,13 @@ impl Cluster {
             node.tasks().pause();
         }
         self.inner.trace.note(format_args!("node {host} is paused"));
+    }
+
+    /// Makes the wall clock of `host` jump to the Unix time `time`. It runs on from there, also across restarts.
+    pub fn set_wall_clock(&self, host: usize, time: Duration) {
+        let slot = &mut self.hosts()[host];
+        slot.clock_ms.store(millis(time.saturating_sub(self.inner.epoch.elapsed())), Ordering::Relaxed);
+        slot.has_set_clock = true;
     }
 
     /// Returns whether the process on `host` is paused.

@@ -9,6 +9,7 @@
 
 use std::future::Future;
 use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -228,24 +229,25 @@ impl<T> Future for Pausable<T> {
     }
 }
 
-/// A source of wall-clock time for metrics and logs. Correctness never depends on this clock.
-#[derive(Debug, Clone, Copy)]
+/// A source of wall-clock time. No guarantee depends on the clock of a single node.
+#[derive(Debug, Clone)]
 pub enum WallClock {
     /// The operating system's clock.
     System,
     /// A simulated clock that is frozen at the given time since the Unix epoch.
     Fixed(Duration),
-    /// A simulated clock that treats the given instant as the Unix epoch.
-    Since(tokio::time::Instant),
+    /// A simulated clock that showed the given milliseconds since the Unix epoch at the given instant. Changing that
+    /// number makes the clock jump.
+    Since(tokio::time::Instant, Arc<AtomicU64>),
 }
 
 impl WallClock {
     /// Returns the time since the Unix epoch, or zero if the clock is set before the epoch.
-    pub fn now(self) -> Duration {
+    pub fn now(&self) -> Duration {
         match self {
             Self::System => SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
-            Self::Fixed(since_epoch) => since_epoch,
-            Self::Since(epoch) => epoch.elapsed(),
+            Self::Fixed(since_epoch) => *since_epoch,
+            Self::Since(start, start_ms) => Duration::from_millis(start_ms.load(Ordering::Relaxed)) + start.elapsed(),
         }
     }
 }

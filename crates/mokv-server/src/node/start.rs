@@ -243,7 +243,7 @@ impl RequestPath {
         let clock = SharedClusterClock::new(raft.leadership(), store.clone());
         let lessor = Lessor::new(clock.clone(), store.clone(), rounds.leader().clone());
         let bytes_max = usize::try_from(log.reserve_bytes()).unwrap_or(usize::MAX);
-        let wall_clock = options.wall_clock;
+        let wall_clock = options.wall_clock.clone();
         let proposing = Proposing {
             raft: raft.clone(),
             clock: clock.clone(),

@@ -278,7 +278,7 @@ impl Running {
     /// Tells the journal, the log and systemd why the server stops.
     fn announce_stop(&self, ended: &Result<ExitReason, RunError>) {
         let why = ended.as_ref().map_or_else(ToString::to_string, |reason| reason.in_words().to_owned());
-        observer::note_end(&self.node, WallClock::System, &why);
+        observer::note_end(&self.node, &WallClock::System, &why);
         match ended {
             Ok(_) => tracing::info!(grace = ?self.grace, "stopping"),
             Err(error) => tracing::error!(%error, "stopping"),

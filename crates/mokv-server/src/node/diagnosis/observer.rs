@@ -50,15 +50,15 @@ pub async fn observe(node: Node, clock: WallClock) {
 }
 
 /// Records the reason for the node's shutdown in its journal.
-pub fn note_end(node: &Node, clock: WallClock, why: &str) {
+pub fn note_end(node: &Node, clock: &WallClock, why: &str) {
     note(node, clock, "stopping", why.to_owned(), Duration::ZERO);
 }
 
-fn note(node: &Node, clock: WallClock, kind: &str, text: String, duration: Duration) {
+fn note(node: &Node, clock: &WallClock, kind: &str, text: String, duration: Duration) {
     node.journal().note(event(node, clock, kind, text, duration));
 }
 
-fn event(node: &Node, clock: WallClock, kind: &str, text: String, duration: Duration) -> Event {
+fn event(node: &Node, clock: &WallClock, kind: &str, text: String, duration: Duration) -> Event {
     Event {
         time_ms: millis(clock.now()),
         node: node.options().name.clone(),
@@ -102,7 +102,7 @@ impl Observer {
     }
 
     fn note(&self, kind: &str, text: String, duration: Duration) {
-        note(&self.node, self.clock, kind, text, duration);
+        note(&self.node, &self.clock, kind, text, duration);
     }
 
     fn see_leadership(&mut self, now: &Leadership) {
@@ -132,7 +132,7 @@ impl Observer {
 
     fn see_replacement(&self, replacement: Option<Replacement>) {
         if let Some(Replacement { term, reason, is_unfit: true }) = replacement {
-            self.node.journal().note(Event { term, ..event(&self.node, self.clock, UNFIT, reason, Duration::ZERO) });
+            self.node.journal().note(Event { term, ..event(&self.node, &self.clock, UNFIT, reason, Duration::ZERO) });
         }
     }
 
