@@ -34,19 +34,28 @@ impl Connection {
         let exchange = async {
             self.0.write_all(format!("{commands}\n").as_bytes()).await?;
             self.0.flush().await?;
-            let (mut missing, mut last) = (commands.lines().count(), String::new());
-            while missing > 0 {
-                last = self.line().await?;
-                missing = missing - 1 + last.strip_prefix('*').and_then(|count| count.parse().ok()).unwrap_or(0);
-                if last == "$-1" {
-                    last.clear();
-                } else if last.starts_with('$') {
-                    last = format!("${}", self.line().await?);
-                }
-            }
-            Ok(last)
+            self.receive(commands.lines().count()).await
         };
         timeout(TIMEOUT, exchange).await?
+    }
+
+    /// Waits for `missing` replies or messages, and returns the last element of the last one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection is closed.
+    pub async fn receive(&mut self, mut missing: usize) -> io::Result<String> {
+        let mut last = String::new();
+        while missing > 0 {
+            last = self.line().await?;
+            missing = missing - 1 + last.strip_prefix('*').and_then(|count| count.parse().ok()).unwrap_or(0);
+            if last == "$-1" {
+                last.clear();
+            } else if last.starts_with('$') {
+                last = format!("${}", self.line().await?);
+            }
+        }
+        Ok(last)
     }
 
     async fn line(&mut self) -> io::Result<String> {

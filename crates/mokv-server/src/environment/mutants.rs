@@ -44,6 +44,7 @@ mod active {
                             | Self::ReadSeesExpiredKey
                             | Self::WriteSeesExpiredKey
                             | Self::ExpiredKeyHidden
+                            | Self::RenewedKeyExpired
                             | Self::LeaderRestored
                             | Self::LeaderNeverQuiet
                             | Self::OldNewsRenewsTimer

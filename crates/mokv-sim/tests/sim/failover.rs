@@ -45,7 +45,7 @@ fn the_journal_says_that_the_process_of_a_crashed_leader_has_ended() {
         let old = settled(&world).await?;
         let nodes: Vec<_> = world.cluster.all_running().into_iter().map(|(_, running)| running.node).collect();
         for node in &nodes {
-            node.tasks().spawn(observe(node.clone(), node.options().wall_clock));
+            node.tasks().spawn(observe(node.clone(), node.options().wall_clock.clone()));
         }
         let each_says =
             |words| nodes.iter().map(move |node| node.journal().events().iter().any(|it| it.text.contains(words)));

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use mokv_check::{Op, Outcome, Read};
+use mokv_check::{Op, Outcome, Read, Set};
+use mokv_server::types::units::millis;
 use mokv_sim::client::Client;
 use mokv_sim::plan::Plan;
 use mokv_sim::run::{self, World};
@@ -72,6 +73,28 @@ async fn until_found_full(world: &World, full: &[usize]) {
     if !world.cluster.wait(deadline, is_found).await {
         world.trace.violate(format_args!("the disks of {full:?} were not found full"));
     }
+}
+
+#[test]
+fn an_expired_key_that_cannot_be_deleted_is_not_served() {
+    for_each_seed(|world| async move {
+        let mut client = Client::alone(100, &world.cluster, &world.recorder).with_timeout(PATIENCE);
+        let ttl_ms = millis(FILLING_MAX + PATIENCE);
+        let written =
+            client.write(Op::Set(Set { key: "session".into(), value: "a".into(), ttl_ms, ..Set::default() }), true);
+        assert!(matches!(written.await, Outcome::Ok { .. }));
+        let end = Instant::now() + Duration::from_millis(ttl_ms) + PLATEAU;
+        let load = world.load();
+        until_some_are_full(&world).await;
+        while Instant::now() < end {
+            squeeze(&world, &[0, 1, 2]);
+            sleep(Duration::from_millis(10)).await;
+        }
+        let found = client.get("session", Read::linearizable()).await;
+        assert!(matches!(&found, Outcome::Failed { reason } if reason.contains("DISK_FULL")), "{found:?}");
+        relieve(&world).await;
+        load.stop().await;
+    });
 }
 
 /// Returns `true` if the node's disk is full and it lags behind another node.

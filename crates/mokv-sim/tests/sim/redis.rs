@@ -7,15 +7,15 @@ use mokv_server::node::account::Part;
 use mokv_sim::plan::{Load, Plan};
 use mokv_sim::redis_client::Connection;
 use mokv_sim::run::{self, World};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::scenario::{Expected, SEEDS, each_seed, ensure, leader, three, until};
+use crate::scenario::{Expected, PATIENCE, SEEDS, each_seed, ensure, leader, three, until};
 
 fn with_redis(plan: Plan) -> Plan {
     Plan { load: Load { redis: true, ..plan.load.clone() }, ..plan }
 }
 
-fn on_three_nodes<R: Future<Output = Expected>>(scenario: impl Fn(World) -> R) {
+pub(crate) fn on_three_nodes<R: Future<Output = Expected>>(scenario: impl Fn(World) -> R) {
     let plan = |seed| with_redis(three(seed));
     each_seed(SEEDS, plan, |world| {
         world.recorder.keep_nothing();
@@ -23,12 +23,25 @@ fn on_three_nodes<R: Future<Output = Expected>>(scenario: impl Fn(World) -> R) {
     });
 }
 
-fn connect(world: &World, host: usize) -> Expected<Connection> {
+pub(crate) fn connect(world: &World, host: usize) -> Expected<Connection> {
     Connection::open(&world.cluster, host).ok_or_else(|| format!("node {host} is down"))
 }
 
-async fn call(connection: &mut Connection, commands: &str) -> Expected<String> {
+pub(crate) async fn call(connection: &mut Connection, commands: &str) -> Expected<String> {
     connection.call(commands).await.map_err(|error| format!("{commands}: {error}"))
+}
+
+/// Sends `commands` to `host` over new connections, until the last reply is not an error.
+pub(crate) async fn insist(world: &World, host: usize, commands: &str) -> Expected<String> {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let reply = async { call(&mut connect(world, host)?, commands).await }.await;
+        if reply.as_ref().is_ok_and(|reply| !reply.starts_with('-')) {
+            return reply;
+        }
+        ensure(Instant::now() < deadline, format_args!("{commands} got {reply:?}"))?;
+        sleep(Duration::from_millis(10)).await;
+    }
 }
 
 /// `MOKV_SIM_SEED=7` replays one seed, and `MOKV_SIM_SEEDS=1000` runs more.

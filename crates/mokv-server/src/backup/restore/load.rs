@@ -554,3 +554,26 @@ impl Loading {
         Ok(Restored { store, cluster_id: self.cluster_id, time_ms: 0 })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mokv_proto::internal::Set;
+    use openraft::EntryPayload;
+
+    use super::*;
+    use crate::raft::types::log_id;
+    use crate::store::ClusterTime;
+    use crate::store::command::{self, Op};
+
+    #[test]
+    fn a_restore_can_stop_between_an_expiry_and_the_write_that_caused_it() {
+        let store = Store::new();
+        let brief = command::of(Op::Set(Set { key: "k".into(), ttl_ms: 1, ..Set::default() }));
+        let commands = [command::raise_level(TIMELY_EXPIRY), brief];
+        store.apply(Position { term: 1, index: 1 }, ClusterTime::default(), &commands).expect("known commands");
+        let batch = Batch::new(&[command::set("k", "new")], ClusterTime::from_millis(5));
+        let entry = Entry { log_id: log_id(1, 2), payload: EntryPayload::Normal(batch.clone()) };
+        apply_until(&store, &entry, &batch, 2).expect("a valid entry");
+        assert_eq!((store.revision(), store.get(b"k").record), (2, None));
+    }
+}
