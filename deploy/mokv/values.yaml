@@ -45,7 +45,7 @@ volumeRetention:
 rpcPort: 8400
 serfPort: 8401
 metricsPort: 4000
-# Port for Redis clients, usually 6379. They connect to the Service NAME-redis. 0 turns it off.
+# Port for Redis clients, usually 6379. They connect to the Service NAME-redis, in Sentinel mode too. 0 turns it off.
 redisPort: 0
 
 nameOverride: ""

@@ -41,6 +41,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"config": {"leader-zone": "b"}, "leaderZone": "a"}, "leaderZone is a"),
     ({"config": {"pod-uid": "a"}}, "Remove config.pod-uid"),
     ({"config": {"advertise-addr": "a.example.com"}}, "$(MOKV_NODE_NAME)"),
+    ({"config": {"redis-advertise-addr": "a.example.com:6379"}}, "$(MOKV_NODE_NAME)"),
     ({"config": {"data-dir": "/data"}}, "/var/lib/mokv"),
     ({"terminationGracePeriodSeconds": 1}, "at '/terminationGracePeriodSeconds'"),
     ({"tls": {"mode": "maybe"}}, "at '/tls/mode'"),

@@ -319,7 +319,7 @@ would mix `off` and `require`. Such nodes can't connect to each other, so the ro
 {{- $why = printf "leaderZone is %s. Remove one of the two" .own -}}
 {{- else if eq .name "pod-uid" -}}
 {{- $why = "each node uses its pod's UID. Remove config.pod-uid" -}}
-{{- else if and (eq .name "advertise-addr") (not (contains "$(MOKV_NODE_NAME)" .value)) -}}
+{{- else if and (has .name (list "advertise-addr" "redis-advertise-addr")) (not (contains "$(MOKV_NODE_NAME)" .value)) -}}
 {{- $why = "each node needs a unique address. Include $(MOKV_NODE_NAME), which expands to the pod name" -}}
 {{- else if and (eq .name "data-dir") (not (hasPrefix "/var/lib/mokv/" .value)) -}}
 {{- $why = "the volume is mounted at /var/lib/mokv. Remove config.data-dir" -}}

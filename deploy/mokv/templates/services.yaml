@@ -31,7 +31,7 @@ spec:
 {{ include "mokv.clientService" . }}
 {{- if .Values.redisPort }}
 ---
-# Redis clients. Each stays with one node, because only that node knows its scripts and its cursors of SCAN.
+# Redis clients, in Sentinel mode too. A Sentinel names a pod by its address in the headless Service.
 apiVersion: v1
 kind: Service
 metadata:
@@ -40,7 +40,6 @@ metadata:
   labels:
     {{- include "mokv.labels" . | nindent 4 }}
 spec:
-  sessionAffinity: ClientIP
   selector:
     {{- include "mokv.selectorLabels" . | nindent 4 }}
   ports:
