@@ -8,6 +8,7 @@ import socket
 import threading
 import time
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 
 import redis
 import resp
@@ -60,7 +61,8 @@ class Server(ClusterTest):
             (["MSET", "kept", 2, "", 1], "must not be empty"),
             (["SET", "kept", b"x" * (5 << 20)], "max-request-bytes"),
             (["SETRANGE", "kept", 1 << 40, "x"], "max-value-bytes"),
-            (["DEL", "kept", *range(10_000)], "10000 keys"),
+            (["MGET", "kept", *range(10_000)], "10000 keys"),
+            (["EVAL", "for n = 0, 1e4 do redis.call('del', 'kept', n) end", 0], "10000 keys"),
             (["SCAN", 12345], "invalid cursor"),
             (["AUTH", "secret"], "requires a TLS connection"),
         ]:
@@ -201,6 +203,28 @@ class Databases(ClusterTest):
         self.assertEqual([call("FLUSHDB"), call("DBSIZE"), other("GET", "a")], ["OK", 0, b"1"])
         self.assertEqual([call("FLUSHALL"), other("GET", "a")], ["OK", None])
 
+    def test_info_counts_the_keys_of_each_database(self):
+        call = self.connect()
+        self.addCleanup(call, "FLUSHALL")
+        call.pipeline([["SET", "a", 1], ["SETEX", "b", 600, 1], ["SELECT", 3], ["SET", "a", 1, "EXAT", 9 * 10**9]])
+        self.assertEqual(
+            call("INFO", "keyspace").split(), [b"#", b"Keyspace", b"db0:keys=2,expires=1", b"db3:keys=1,expires=1"]
+        )
+        info = redis.Redis.from_url(f"redis://{self.address}").info
+        self.assertLess(info()["total_commands_processed"], info("stats")["total_commands_processed"])
+
+    def test_one_del_takes_100000_keys(self):
+        call = self.connect()
+        call("SELECT", 5)
+        for name, revisions in [("cache::%d", 1), ("a cache with a long name::%064x", 3)]:
+            keys = [name % number for number in range(100_000)]
+            call.pipeline(
+                [["MSET", *(word for key in keys[n : n + 1000] for word in (key, 1))] for n in range(0, 99_000, 1000)]
+            )
+            before = json.loads(self.mokv("exists", "none", "-ojson", code=3))["revision"]
+            self.assertEqual([call("DEL", *keys), call("DBSIZE")], [99_000, 0])
+            self.assertEqual(json.loads(self.mokv("exists", "none", "-ojson", code=3))["revision"], before + revisions)
+
 
 class Failover(ClusterTest):
     def test_a_connection_outlives_the_leader(self):
@@ -229,9 +253,20 @@ class Access(ClusterTest):
 
     def test_a_certificate_or_a_password_is_needed(self):
         self.assert_error(self.connect()("GET", "a"), "^NOAUTH Connect with rediss://")
+        self.assert_error(self.connect()("SENTINEL", "MASTERS"), "^NOAUTH Connect with rediss://")
         self.assertRaises(redis.AuthenticationError, self.client(protocol=2).get, "a")
         files = self.cluster["tls_dir"]
         self.assertTrue(self.client(ssl_certfile=f"{files}/tls.crt", ssl_keyfile=f"{files}/tls.key").set("a", 1))
+
+    def test_a_login_behind_wrong_passwords_is_answered_in_time(self):
+        def log_in(_):
+            with self.assertRaises(redis.ConnectionError) as refused:
+                self.client(username="guess", password="wrong", protocol=2).ping()
+            return type(refused.exception)
+
+        # Each wrong password delays the next by 0.5 s, so the last ones cannot be checked within 1.8 s.
+        with ThreadPoolExecutor(12) as threads:
+            self.assertIn(redis.BusyLoadingError, list(threads.map(log_in, range(12))))
 
     def test_permissions_hold_in_transactions_and_scripts(self):
         self.mokv("role", "add", "app")
@@ -243,6 +278,7 @@ class Access(ClusterTest):
             lambda: ann.get("other"),
             lambda: ann.keys("*"),
             lambda: ann.dbsize(),
+            lambda: ann.delete("app/n", *range(2000)),
             lambda: ann.copy("app/n", "other"),
             lambda: ann.pipeline().incr("app/n").set("other", 1).execute(),
             lambda: ann.eval("redis.call('incr', 'app/n'); pcall(redis.pcall, 'get', 'other')", 0),

@@ -16,6 +16,11 @@
       <artifactId>shedlock-provider-redis-jedis4</artifactId>
       <version>5.12.0</version>
     </dependency>
+    <dependency>
+      <groupId>io.lettuce</groupId>
+      <artifactId>lettuce-core</artifactId>
+      <version>6.6.0.RELEASE</version>
+    </dependency>
   </dependencies>
   <build>
     <directory>${buildDirectory}</directory>
