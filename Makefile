@@ -147,7 +147,7 @@ readme: binary ## Run the shell blocks of README.md and docs/recipes.md against 
 openapi: binary ## Test a node against its OpenAPI description (needs python3; downloads schemathesis)
 	tests/openapi/run $(built)/debug/mokv
 
-redis-clients: binary ## Test Redis clients in three languages, and compare replies with Redis (needs redis-server, python3, go and npm)
+redis-clients: binary ## Test Redis clients in three languages, and compare replies with Redis (needs redis-server, haproxy, python3, go and npm)
 	tests/redis/run $(built)/debug/mokv
 
 etcd-clients: binary ## Test etcdctl and etcd's clients, and replacing etcd (apt-get install etcd-client; some need go, npm or mvn)
@@ -185,10 +185,10 @@ loads: ## Run the loads of Kubernetes, registries and locks on mökv and etcd, a
 	cargo build --locked --profile production
 	tests/compare/etcd_loads.py $(built)/production/mokv --plot docs/images/loads.svg $(ARGS)
 
-failover: ## Count the acknowledged writes that Redis with Sentinel and mökv lose in failovers, and update docs/redis.md
+failover: ## Compare the time without writes and the lost writes of Redis with Sentinel and mökv, and update docs/redis.md (needs root)
 	$(call need,redis-server,apt-get install redis-server)
 	$(build_with_checker)
-	tests/compare/lost_writes.py $(built)/release/mokv --write docs/redis.md
+	$$(tests/venv failover redis==8.2.1)/bin/python tests/compare/lost_writes.py $(built)/release/mokv --write docs/redis.md
 
 hostile: ## Send expensive requests to mökv and etcd beside a well-behaved client, and update docs/performance.md
 	cargo build --locked --profile production
