@@ -51,7 +51,11 @@ impl Gate {
     /// `named` keys that have expired are deleted.
     pub(crate) async fn fresh_keys(&self, freshness: Freshness, named: Named<'_>) -> Result<Fresh, RequestError> {
         self.node.check_has_data()?;
-        let fresh = Fresh(self.node.key_barrier(freshness, self.deadline).await?);
+        self.without_expired(Fresh(self.node.key_barrier(freshness, self.deadline).await?), named).await
+    }
+
+    /// Waits until the `named` keys that have expired are deleted.
+    pub(crate) async fn without_expired(&self, fresh: Fresh, named: Named<'_>) -> Result<Fresh, RequestError> {
         let overdue = self.overdue(fresh, named);
         if !overdue.is_empty() {
             // Boxed, to keep the future of every read small.

@@ -5,7 +5,7 @@ use mokv_proto::inspect::{KeyVersion, ListVersionsRequest, ListVersionsResponse}
 use prost::Message;
 use tonic::Status;
 
-use crate::node::Gate;
+use crate::node::{Gate, Named};
 use crate::rpc::kv::convert;
 use crate::store::{KeptVersions, Version};
 
@@ -16,7 +16,8 @@ pub(super) async fn list(gate: &Gate, request: ListVersionsRequest) -> Result<Li
     let ListVersionsRequest { key, before_revision, keys_only } = request;
     convert::check_key(&key, gate.node().limits())?;
 
-    let KeptVersions { revision, keep, versions } = gate.versions(gate.latest().await?, key.as_bytes())?;
+    let fresh = gate.without_expired(gate.latest().await?, Named::Key(key.as_bytes())).await?;
+    let KeptVersions { revision, keep, versions } = gate.versions(fresh, key.as_bytes())?;
     let mut page = ListVersionsResponse { revision, keep_versions: keep, ..ListVersionsResponse::default() };
     let mut bytes = 0;
     for version in versions.into_iter().filter(|kept| before_revision == 0 || kept.revision < before_revision) {

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 
 use super::convert;
 use crate::node::watches::WatchError;
-use crate::node::{CHUNK, CallError, Consistency, Fresh, Limits, Node, Staleness, Watch};
+use crate::node::{CHUNK, CallError, Consistency, Fresh, Limits, Named, Node, Staleness, Watch};
 use crate::rpc::call::caller::gate_of;
 use crate::rpc::call::{deadline, status};
 use crate::store::{Change, Changes, KeyRange, Pair, Record, ViewError};
@@ -55,7 +55,8 @@ pub(in crate::rpc) async fn watch(
     }
     let after = match request.start_revision {
         0 => {
-            gate.fresh(freshness).await?;
+            let named = if request.list_first { Named::Range(&range) } else { Named::Nothing };
+            gate.without_expired(gate.fresh(freshness).await?, named).await?;
             node.revision()
         }
         start => start - 1,
