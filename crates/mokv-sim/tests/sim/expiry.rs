@@ -28,7 +28,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 const START: Duration = Duration::from_secs(1_800_000_000);
 
 /// Each way in which a call can name a key. A Redis command comes with its reply for a missing key.
-const WAYS: [Way; 14] = [
+const WAYS: [Way; 15] = [
     Way::Get,
     Way::Count,
     Way::Pipeline,
@@ -43,6 +43,7 @@ const WAYS: [Way; 14] = [
     Way::Redis("SET KEY 2 NX", "+OK"),
     Way::Redis("EXPIRE KEY 60", ":0"),
     Way::Redis("DEL KEY", ":0"),
+    Way::Watch,
 ];
 
 #[derive(Debug, Clone, Copy)]
@@ -53,6 +54,7 @@ enum Way {
     EtcdRange,
     EtcdTxn,
     Increment,
+    Watch,
     Redis(&'static str, &'static str),
 }
 
@@ -92,6 +94,10 @@ impl Way {
             Self::Increment => {
                 let increment = api::IncrementRequest { key: key.into(), delta: 1, ..Default::default() };
                 Some(kv.increment(increment).await.ok()?.into_inner().value > 1)
+            }
+            Self::Watch => {
+                let watch = api::WatchRequest { key: key.into(), list_first: true, ..Default::default() };
+                Some(!kv.watch(watch).await.ok()?.into_inner().message().await.ok()??.pairs.is_empty())
             }
             Self::Redis(commands, if_missing) => {
                 let reply = call(&mut connect(world, host).ok()?, &commands.replace("KEY", key)).await.ok()?;
@@ -231,6 +237,7 @@ fn an_absolute_end_passes_during_a_stop_and_a_ttl_pauses() {
         let commands =
             format!("SET named 1 EXAT {end}\nSET old 1\nEXPIREAT old {end}\nRENAME old unread\nSET session 1 EX 30");
         insist(&world, 0, &commands).await?;
+        insist(&world, 0, "EVAL return(redis.call('pexpire','unread',redis.call('pttl','unread'))) 0").await?;
         (0..3).for_each(|host| world.cluster.kill(host));
         sleep(60 * SECOND).await;
         (0..3).for_each(|host| world.cluster.start(host));

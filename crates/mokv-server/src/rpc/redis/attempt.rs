@@ -146,8 +146,9 @@ pub(super) struct Attempt {
     undo: Vec<(Bytes, Option<Slot>, bool)>,
     /// The keys that the current step has read, and that may have expired.
     overdue: Vec<Bytes>,
-    /// The TTLs in milliseconds that the current step was told, each with the time at which it ends.
-    reported_ttls: BTreeMap<u64, ClusterTime>,
+    /// The TTLs in milliseconds that the current step was told, each with the cluster time at which it ends, and
+    /// with the key's deadline.
+    reported_ttls: BTreeMap<u64, (ClusterTime, Option<Deadline>)>,
 }
 
 impl Attempt {
@@ -198,17 +199,23 @@ impl Attempt {
             _ => time.cluster_time + left,
         };
         if self.has_timely_expiry && time.is_from_leader {
-            self.reported_ttls.insert(ttl.millis, end);
+            self.reported_ttls.insert(ttl.millis, (end, ttl.deadline));
         }
     }
 
     /// Returns a new TTL of `ttl_ms`, which usually counts from the commit.
     ///
     /// If the step was told a TTL of at least that length, the new one counts from the same moment. Otherwise a script
-    /// that writes a key's TTL back would add the time of each commit to it.
+    /// that writes a key's TTL back would add the time of each commit to it. An absolute end that is written back stays
+    /// absolute, even if the script has rounded it down to seconds.
     pub(super) fn ttl_of(&self, ttl_ms: u64) -> Ttl {
-        let deadline = self.reported_ttls.range(ttl_ms..).next().map(|(reported_ms, end)| {
-            ClusterTime::from_millis(end.as_millis().saturating_sub(reported_ms - ttl_ms)).into()
+        let deadline = self.reported_ttls.range(ttl_ms..).next().map(|(reported_ms, (end, deadline))| {
+            match (reported_ms - ttl_ms, deadline) {
+                (cut_ms @ ..1000, Some(Deadline::Absolute(end_ms))) => {
+                    Deadline::Absolute(end_ms.saturating_sub(cut_ms))
+                }
+                (cut_ms, _) => ClusterTime::from_millis(end.as_millis().saturating_sub(cut_ms)).into(),
+            }
         });
         Ttl { millis: ttl_ms, deadline }
     }
