@@ -30,13 +30,12 @@ impl Session {
         has_many && !self.multi.is_open() && self.node().feature_level() >= KEY_LISTS
     }
 
-    /// Deletes the keys in one commit if they fit, and otherwise in several.
+    /// Deletes the keys in one commit if they fit, and otherwise in several. Each commit has its own timeout.
     pub(super) async fn delete_many(&mut self, names: &[Bytes]) -> Answer {
-        let gate = self.gate();
         let mut keys: Vec<Bytes> = names.iter().map(|name| self.database.key(name)).collect();
         keys.sort_unstable();
         // Check all permissions first, so that a refusal deletes nothing.
-        gate.require(|| {
+        self.gate().require(|| {
             let ranges: Vec<KeyRange> = keys.iter().cloned().map(KeyRange::key).collect();
             Needs { read: ranges.clone(), write: ranges, ..Needs::default() }
         })?;
@@ -44,7 +43,7 @@ impl Session {
         while !rest.is_empty() {
             let (part, later) = rest.split_at(part_length(rest, self.node().limits().request_bytes_max));
             let steps = Arc::new(vec![Step::Bulk(Bulk::Keys(part.to_vec()))]);
-            match self.run_with(gate.clone(), &steps, 0).await.remove(0) {
+            match self.run(&steps, 0).await.remove(0) {
                 Reply::Integer(count) => deleted += count,
                 Reply::Error(error) | Reply::Denied(error) if rest.len() < keys.len() => {
                     return Ok(Reply::Error(format!(

@@ -295,10 +295,7 @@ impl Session {
 
     /// Runs one or more steps, starting at index `first`, and returns their replies. Call it again for the remaining steps.
     pub(super) async fn run(&mut self, steps: &Arc<Vec<Step>>, first: usize) -> Vec<Reply> {
-        self.run_with(self.gate(), steps, first).await
-    }
-
-    async fn run_with(&mut self, gate: Gate, steps: &Arc<Vec<Step>>, first: usize) -> Vec<Reply> {
+        let gate = self.gate();
         let rest = &steps[first..];
         let ready = match rest.iter().map(Step::effect).max() {
             Some(Effect::Writes) => match self.settle(&gate).await {
