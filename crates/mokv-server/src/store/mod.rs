@@ -339,7 +339,8 @@ impl Store {
     /// Advances the revision by `revisions` and the next client ID by `ids`. Keys and sessions are unchanged.
     ///
     /// This is used when recovering from an older copy of the data. The original cluster may have issued later
-    /// revisions and IDs, and these must not be reused.
+    /// revisions and IDs, and these must not be reused. The time of scripts starts afresh, so that a restore
+    /// mends a time that wrong clocks have moved ahead.
     ///
     /// Returns `false` and changes nothing if either counter would exceed its limit.
     pub fn skip(&self, revisions: u64, ids: u64) -> bool {

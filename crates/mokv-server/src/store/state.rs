@@ -208,6 +208,7 @@ impl State {
         }
         self.pairs.skip_revisions(revisions);
         self.sessions.skip_ids(ids);
+        self.pairs.script_time = None;
         self.settled = self.figures(self.settled.progress.applied);
         true
     }

@@ -1,5 +1,6 @@
 //! The leader's time, as each node knows it. It decides which keys have expired, and how long the others have left.
 
+use std::sync::Once;
 use std::time::Duration;
 
 use mokv_proto::internal::{Clocks, LeaderTime, ScriptTime};
@@ -10,6 +11,9 @@ use crate::types::units::{micros, millis};
 
 /// Microseconds by which the time of scripts advances in a millisecond while it is ahead of the wall clocks.
 const SLOW_US_PER_MS: u64 = 900;
+
+/// A node logs a warning if the time of scripts is ahead of the wall clocks by more than this.
+const AHEAD_WARNING: Duration = Duration::from_secs(60);
 
 /// A node's estimate of the time.
 #[derive(Debug, Clone, Copy)]
@@ -46,7 +50,19 @@ fn script_time(now: TimeEstimate, latest: Option<ScriptTime>) -> ScriptTime {
 impl Node {
     /// Returns the time for a Redis script. It is not before that of any script that this node has applied.
     pub(crate) fn script_time(&self, now: TimeEstimate) -> ScriptTime {
-        script_time(now, self.store().script_time())
+        static WARNED: Once = Once::new();
+        let time = script_time(now, self.store().script_time());
+        let ahead = Duration::from_micros(time.unix_us).saturating_sub(now.unix_time);
+        if now.is_from_leader && ahead > AHEAD_WARNING {
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    "Redis' TIME is {} s ahead of the clocks, because they were set back. It catches up by 0.1 s a \
+                     second. To reset it, restore the cluster from a snapshot",
+                    ahead.as_secs()
+                );
+            });
+        }
+        time
     }
 
     /// Returns this node's estimate of the time.

@@ -112,4 +112,5 @@ fn the_latest_time_of_a_script_is_replicated_state() {
     let copy = Store::new();
     copy.replace(reload(&log.checkpoint()).expect("a snapshot"));
     assert_eq!((copy.script_time(), hashes), (time(9), [false, true]));
+    assert!(copy.skip(0, 0) && copy.script_time().is_none(), "a restore forgets it");
 }
