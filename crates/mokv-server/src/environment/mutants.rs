@@ -322,7 +322,7 @@ mod active {
         VersionsNeverDropped,
         /// A write may take a prefix over its limit on keys.
         KeyLimitIgnored,
-        /// The clock that is furthest ahead decides when absolute deadlines pass.
+        /// Absolute deadlines follow the fastest clock instead of the majority.
         OneClockDecides,
         /// A read returns a key that has expired but is not deleted yet.
         ReadSeesExpiredKey,

@@ -25,7 +25,7 @@ const BYTES_PER_VISIT: u64 = 512;
 /// Writing a key costs as much as visiting this many.
 const VISITS_PER_WRITE: u64 = 8;
 
-/// Deleting a key of a sorted list costs as much as visiting this many.
+/// Cost of deleting one key of a `DeleteKeys` operation, in visits.
 const VISITS_PER_LISTED_KEY: u64 = 2;
 
 /// Keeping a version costs as much as visiting this many keys.
@@ -47,7 +47,7 @@ pub struct Cost {
     pub visits: u64,
     /// The pairs in the command's result.
     pub result: Size,
-    /// The further work of keeping versions and of deleting a list of keys. It does not count towards [`VISITS_MAX`],
+    /// Extra visits for keeping versions and for deleting a list of keys. They do not count towards [`VISITS_MAX`],
     /// because deletes must succeed.
     pub extra_visits: u64,
 }
@@ -85,7 +85,7 @@ pub(super) fn varies(op: &Op) -> bool {
     }
 }
 
-/// Returns the number of keys that `op` deletes as lists.
+/// Returns the number of keys in the `DeleteKeys` operations of `op`.
 fn listed_keys(op: &Op) -> u64 {
     let Op::Txn(txn) = op else { return 0 };
     let length = |op: &TxnOp| if let Some(txn_op::Op::DeleteKeys(list)) = &op.op { list.keys.len() as u64 } else { 0 };

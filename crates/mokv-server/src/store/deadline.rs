@@ -17,7 +17,7 @@ pub enum Deadline {
     Absolute(u64),
 }
 
-/// One moment on both clocks that expire keys.
+/// The current time, both as cluster time and as Unix time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Now {
     /// The time for relative deadlines.

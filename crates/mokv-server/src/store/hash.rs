@@ -106,7 +106,7 @@ pub(super) fn versions(sum: u128) -> u128 {
     if sum == 0 { 0 } else { digest([14, low, high]) }
 }
 
-/// Returns what the latest time of a script adds to the state hash.
+/// Returns the part of the state hash that covers the latest answer to Redis' `TIME`.
 pub(super) fn script_time(time: Option<ScriptTime>) -> u128 {
     time.map_or(0, |time| digest([15, time.unix_us, time.log_time_ms]))
 }

@@ -487,7 +487,7 @@ fn groups(chain: &[LogName], sizes: &Logs) -> Vec<Vec<LogName>> {
 /// index.
 fn apply_until(store: &Store, entry: &Entry, batch: &Batch, revision: u64) -> io::Result<()> {
     let (time, commands) = batch.decode().map_err(io::Error::other)?;
-    // A command first deletes the expired keys that it names. Make that a step of its own, because it has a revision.
+    // A command first deletes the expired keys that it names. That deletion has its own revision, so it is a separate step.
     let steps = commands.into_iter().flat_map(|command| {
         let named = command.op.as_ref().map(named_keys).filter(|_| store.feature_level() >= TIMELY_EXPIRY);
         named.filter(|keys| !keys.is_empty()).map(expire_named).into_iter().chain([command])

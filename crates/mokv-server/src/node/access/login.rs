@@ -47,7 +47,8 @@ const CHECKS_MAX: usize = 1;
 /// Delay after a failed login. Further attempts for the same user from the same address wait until the delay ends.
 const WRONG_PAUSE: Duration = Duration::from_millis(500);
 
-/// Timeout for fetching the latest rules before a connection logs in. It leaves most of a Redis command's time for hashing.
+/// Timeout for fetching the latest rules before a connection logs in. It is short, because hashing the password must also
+/// fit into the timeout of a Redis command.
 const RULES_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Limits the CPU time and memory that password checks use. Cheap to clone.

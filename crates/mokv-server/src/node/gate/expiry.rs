@@ -16,7 +16,7 @@ use crate::store::features::TIMELY_EXPIRY;
 use crate::store::{EXPIRED_MAX, KeyRange, named_in_txn};
 use crate::types::error::RequestError;
 
-/// What a read asks for, as far as expiry is concerned.
+/// The keys that a read names. They are checked for expiry before the read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Named<'a> {
     /// The read is of a past revision, or its caller handles expired keys with [`Gate::expire`].
@@ -44,7 +44,7 @@ impl Named<'_> {
 }
 
 impl Gate {
-    /// Returns the named keys that may have expired, and that the client may read. A local read gets none.
+    /// Returns the named keys that may have expired. Skips keys that the client may not read, and all keys of a local read.
     pub(crate) fn overdue(&self, fresh: Fresh, named: Named<'_>) -> Vec<Bytes> {
         let store = self.node.store();
         if fresh.level() == Consistency::Local || matches!(named, Named::Nothing) || mutant!(ReadSeesExpiredKey) {
@@ -64,7 +64,7 @@ impl Gate {
         keys
     }
 
-    /// Has the leader delete those of `keys` that have expired by its clocks, and waits until this node has applied that.
+    /// Asks the leader to delete each of `keys` that has expired, and waits until this node has applied the deletion.
     pub(crate) async fn expire(&self, keys: &[Bytes]) -> Result<(), RequestError> {
         if mutant!(ExpiredKeyHidden) {
             return Ok(());

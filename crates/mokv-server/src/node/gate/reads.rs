@@ -47,14 +47,14 @@ impl Gate {
         self.node.read_barrier(freshness, self.deadline).await.map(Fresh)
     }
 
-    /// Like [`Gate::fresh`], for a plain read of keys, which the leader's read lease may serve. Also waits until the
-    /// `named` keys that have expired are deleted.
+    /// Like [`Gate::fresh`], but may use the leader's read lease. If a key in `named` has expired, also waits until that
+    /// key is deleted.
     pub(crate) async fn fresh_keys(&self, freshness: Freshness, named: Named<'_>) -> Result<Fresh, RequestError> {
         self.node.check_has_data()?;
         self.without_expired(Fresh(self.node.key_barrier(freshness, self.deadline).await?), named).await
     }
 
-    /// Waits until the `named` keys that have expired are deleted.
+    /// Deletes the expired keys in `named` through the log, and waits until this node has applied the deletion.
     pub(crate) async fn without_expired(&self, fresh: Fresh, named: Named<'_>) -> Result<Fresh, RequestError> {
         let overdue = self.overdue(fresh, named);
         if !overdue.is_empty() {

@@ -56,8 +56,8 @@ impl Node {
         expired.as_leader
     }
 
-    /// Fails if `command` names a key with an absolute deadline while the voters' clocks are unknown. That lasts until
-    /// they have answered a ping of this leader.
+    /// Fails if `command` names a key with an absolute deadline, and this leader does not know the voters' clocks yet.
+    /// A new leader learns the clocks from its first pings.
     pub(in crate::node) fn check_knows_time(&self, command: &Command) -> Result<(), ForwardFailure> {
         if !self.store().has_absolute_deadlines() || self.majority_time().is_some() {
             return Ok(());

@@ -9,7 +9,7 @@ use crate::node::Node;
 use crate::store::{ClusterTime, Deadline, Now};
 use crate::types::units::{micros, millis};
 
-/// Microseconds by which the time of scripts advances in a millisecond while it is ahead of the wall clocks.
+/// Speed of Redis' `TIME` while it is ahead of the wall clocks, in microseconds per millisecond.
 const SLOW_US_PER_MS: u64 = 900;
 
 /// A node logs a warning if the time of scripts is ahead of the wall clocks by more than this.
@@ -37,9 +37,9 @@ impl TimeEstimate {
     }
 }
 
-/// Returns the time for a script that runs at `now`, after another script has seen `latest`.
+/// Returns the answer to `TIME` at `now`. `latest` is the answer that the previous script got.
 ///
-/// If the clocks have gone back, the time goes on from `latest`, a little slower, until they have caught up.
+/// If the clocks were set back, the answer continues from `latest` at a lower speed until the clocks catch up.
 fn script_time(now: TimeEstimate, latest: Option<ScriptTime>) -> ScriptTime {
     let log_time_ms = now.cluster_time.as_millis();
     let continued =
@@ -48,7 +48,7 @@ fn script_time(now: TimeEstimate, latest: Option<ScriptTime>) -> ScriptTime {
 }
 
 impl Node {
-    /// Returns the time for a Redis script. It is not before that of any script that this node has applied.
+    /// Returns the answer to `TIME` in a Redis script. It is never lower than the answer to an earlier script.
     pub(crate) fn script_time(&self, now: TimeEstimate) -> ScriptTime {
         static WARNED: Once = Once::new();
         let time = script_time(now, self.store().script_time());

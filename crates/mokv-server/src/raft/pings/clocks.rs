@@ -44,7 +44,7 @@ pub(super) fn majority_time(
     times.get(if mutant!(OneClockDecides) { 0 } else { majority(voters) - 1 }).copied()
 }
 
-/// Returns an upper bound for the times of the latest leader, or `None` if no leader has answered recently.
+/// Returns an upper bound for the leader's clock readings at `now`, or `None` if no leader has answered recently.
 ///
 /// The bound also holds for a later leader, because cluster time pauses during an election.
 pub(super) fn leader_time(samples: impl Iterator<Item = Sample>, now: Instant) -> Option<LeaderTime> {

@@ -123,7 +123,7 @@ impl Links {
         self.lock().links.get(&voter).cloned()
     }
 
-    /// Returns an upper bound for the leader's times, or `None` if no leader has answered recently.
+    /// Returns an upper bound for the leader's clock readings, or `None` if no leader has answered recently.
     pub(crate) fn leader_time(&self) -> Option<LeaderTime> {
         clocks::leader_time(self.lock().links.values().filter_map(|link| link.clocks), Instant::now())
     }

@@ -39,7 +39,7 @@ pub(super) struct Ttl {
     /// The remaining time in milliseconds. For a stored key it is at least 1, because the key exists until the leader
     /// deletes it.
     pub(super) millis: u64,
-    /// The exact end. If it is `None`, `millis` counts from the commit.
+    /// The time at which the key expires. If it is `None`, the key expires `millis` after the commit.
     pub(super) deadline: Option<Deadline>,
 }
 
@@ -84,7 +84,7 @@ impl Value {
 #[derive(Debug, Clone)]
 pub(super) enum Bulk {
     Ranges(Vec<KeyRange>),
-    /// The commit says how many of these keys existed, and that number replaces the step's reply.
+    /// The keys to delete. The client's reply is the number of keys that existed at the commit.
     Keys(Vec<Bytes>),
 }
 
@@ -371,8 +371,8 @@ impl Attempt {
         self.undo.iter().filter(|(_, _, is_write)| *is_write).map(|(key, ..)| key)
     }
 
-    /// Returns the keys that the current step has read, and that may have expired. Its reply is valid only after
-    /// [`Gate::expire`] or a commit has confirmed them.
+    /// Returns the possibly expired keys that the current step has read. The step's reply must wait until
+    /// [`Gate::expire`] or a commit has shown that they are still alive.
     pub(super) fn step_overdue(&self) -> &[Bytes] {
         &self.overdue
     }

@@ -130,7 +130,7 @@ impl Remembered {
         }
     }
 
-    /// Sends `action` to the other members. Returns the first thing that is found, or `None` once all have answered.
+    /// Sends `action` to the other members. Returns the first script or key that a member has, or `None` if none has it.
     async fn ask(&self, action: Action, deadline: Instant) -> Option<Bytes> {
         let may_skip = !matches!(action, Action::FindCursor(_));
         let request = RedisRequest { user: self.user.clone(), action: Some(action) };

@@ -39,7 +39,7 @@ pub(super) fn choose(service: Service, own: &Candidate, is_voter: bool, voters: 
     let is_ready = |candidate: &&Candidate| candidate.condition == Condition::Ready && candidate.address.is_some();
     let chosen = match service {
         Service::LedBy(leader) => {
-            // Without the leader, all nodes agree on the voter with the lowest ID. A read replica comes last.
+            // Prefer the leader, then the voter with the lowest ID, and then a read replica.
             let rank = |id: NodeId| (id != leader, id == own.node_id && !is_voter, id);
             voters.iter().chain([own]).filter(is_ready).min_by_key(|candidate| rank(candidate.node_id))
         }
@@ -49,8 +49,8 @@ pub(super) fn choose(service: Service, own: &Candidate, is_voter: bool, voters: 
     chosen?.address.clone()
 }
 
-/// If the silent voters are exactly a majority, returns one of them. The cluster cannot work without that voter, so
-/// it is the right answer whenever there is one. Some clients never ask a second Sentinel.
+/// Returns a silent voter if the silent voters are exactly a majority. If the cluster still works without this node,
+/// all of those voters must be up. This guess helps clients that never ask a second Sentinel.
 fn needed_voter(is_voter: bool, voters: &[Candidate]) -> Option<&Candidate> {
     let mut silent = voters.iter().filter(|voter| voter.condition == Condition::Silent);
     let is_majority = silent.clone().count() == majority(voters.len() + usize::from(is_voter));

@@ -99,7 +99,7 @@ impl Sentinel {
             let condition = match &link.redis {
                 _ if link.is_refused => Condition::Exited,
                 _ if link.is_silent(now) => Condition::Silent,
-                // A new leader's latest report is from before its election.
+                // A new leader may still report that it has no leader, because its report is older than its election.
                 Some(port) if port.is_ready && (has_leader || service == Service::LedBy(node_id)) => Condition::Ready,
                 _ => Condition::NotReady,
             };
@@ -128,7 +128,7 @@ impl Sentinel {
     }
 
     fn is_ready(&self) -> bool {
-        // A node passes the first check for a moment after its start, because that check ignores short gaps.
+        // `check_ready` alone ignores short outages, so it also passes just after a start.
         let has_caught_up = self.node.raft().is_leader() || *self.node.readiness().borrow() == Readiness::Ready;
         self.node.check_ready().is_ok() && has_caught_up
     }
@@ -155,7 +155,7 @@ impl Sentinel {
         choose(self.service(), &own, self.node.raft().votes(node_id), &self.voters())
     }
 
-    /// Publishes a change of the master from `named`, and whether clients must leave.
+    /// Publishes the master if it differs from `named`. Also publishes whether clients must leave this node.
     fn update(&self, named: &mut Option<HostPort>) {
         let has_clients = {
             let mut names = self.names.locked();

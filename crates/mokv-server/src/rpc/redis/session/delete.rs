@@ -15,7 +15,7 @@ use crate::store::KeyRange;
 use crate::store::access::Needs;
 use crate::store::features::KEY_LISTS;
 
-/// A command with more keys than this takes the way of this module.
+/// Maximum number of keys for an ordinary `DEL`. This module handles longer commands.
 const FEW_KEYS_MAX: usize = 1000;
 
 /// Maximum number of keys in one commit. Deleting them holds the store's lock for about 0.1 s.

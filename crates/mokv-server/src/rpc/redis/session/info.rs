@@ -1,4 +1,4 @@
-//! The command `INFO`. It has those of Redis' fields for which this node has a true value.
+//! The command `INFO`. It leaves out the fields of Redis that mökv does not measure.
 
 use bytes::Bytes;
 

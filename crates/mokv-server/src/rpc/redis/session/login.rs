@@ -31,8 +31,8 @@ impl Session {
         }
     }
 
-    /// Fails unless the client may set up its connection and ask for the master. That needs no login, because most
-    /// programs have no password for their Sentinels. It needs a connection on which a login would be allowed.
+    /// Checks that the client may send `HELLO`, `CLIENT` and Sentinel's commands. They need no login, because most
+    /// programs have no password for their Sentinels. The connection must be one that may carry a password.
     pub(super) fn check_may_discover(&mut self) -> Answer<()> {
         let has_no_login = matches!(self.refusal.as_deref(), Some(CallError::Unauthenticated { .. }));
         let link = Link::of_connection(self.node(), Some(&self.connection));

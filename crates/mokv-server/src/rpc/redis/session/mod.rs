@@ -346,8 +346,8 @@ impl Session {
     }
 }
 
-/// Runs the first of `steps`, which write nothing, and returns their replies. Also returns the index of each step that
-/// read keys which may have expired, with those keys.
+/// Runs read-only steps from the start of `steps`, and returns their replies. Also returns the possibly expired keys
+/// that were read, with the index of their step.
 fn read(gate: &Gate, fresh: Fresh, steps: &[Step]) -> (Vec<Reply>, Vec<(usize, Vec<Bytes>)>) {
     let (mut attempt, mut bytes, mut overdue) = (Attempt::new(gate, fresh), 0, Vec::new());
     let run = |(index, step): (usize, &Step)| {

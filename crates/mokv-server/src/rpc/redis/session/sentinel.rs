@@ -25,7 +25,7 @@ impl Session {
             ("master" | "primary", [name]) => {
                 Ok(self.describe_master(name, &self.master_for(name).await.ok_or_else(no_master)?))
             }
-            // This question has no name, so the answer can list only the names from the settings.
+            // The client sends no master name here, so list the names from the settings.
             ("masters" | "primaries", []) => {
                 let names = sentinel.listed_names();
                 let Some(master) = self.master_for(names[0].as_bytes()).await else {
