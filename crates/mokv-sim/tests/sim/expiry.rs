@@ -39,7 +39,7 @@ const WAYS: [Way; 15] = [
     Way::Redis("PTTL KEY", ":-2"),
     Way::Redis("MULTI\nEXISTS KEY\nEXEC", ":0"),
     Way::Redis("SET other 1\nGET KEY", ""),
-    Way::Redis("EVAL return(redis.call('get','KEY')) 0", ""),
+    Way::Redis("EVAL \"return redis.call('get', 'KEY')\" 0", ""),
     Way::Redis("SET KEY 2 NX", "+OK"),
     Way::Redis("EXPIRE KEY 60", ":0"),
     Way::Redis("DEL KEY", ":0"),
@@ -237,7 +237,7 @@ fn an_absolute_end_passes_during_a_stop_and_a_ttl_pauses() {
         let commands =
             format!("SET named 1 EXAT {end}\nSET old 1\nEXPIREAT old {end}\nRENAME old unread\nSET session 1 EX 30");
         insist(&world, 0, &commands).await?;
-        insist(&world, 0, "EVAL return(redis.call('pexpire','unread',redis.call('pttl','unread'))) 0").await?;
+        insist(&world, 0, "EVAL \"return redis.call('pexpire', 'unread', redis.call('pttl', 'unread'))\" 0").await?;
         (0..3).for_each(|host| world.cluster.kill(host));
         sleep(60 * SECOND).await;
         (0..3).for_each(|host| world.cluster.start(host));
