@@ -105,7 +105,7 @@ impl Expiry {
             self.progress.borrow_and_update();
             leadership.borrow_and_update();
             self.node.cluster_clock().note_applied();
-            // Update the count regularly, so that each expiry is counted under the role that the node had then.
+            // This call updates the count of expired keys. Call it often, because only expiries as the leader count.
             self.node.expired_keys();
             let next = match self.node.lessor().due(LEASES_TOGETHER_MAX) {
                 Some(due) => self.expire_in_term(due).await,

@@ -9,7 +9,7 @@ use crate::node::Node;
 use crate::store::{ClusterTime, Deadline, Now};
 use crate::types::units::{micros, millis};
 
-/// Speed of Redis' `TIME` while it is ahead of the wall clocks, in microseconds per millisecond.
+/// While Redis' `TIME` is ahead of the wall clocks, it advances by only this many microseconds in each millisecond.
 const SLOW_US_PER_MS: u64 = 900;
 
 /// A node logs a warning if the time of scripts is ahead of the wall clocks by more than this.

@@ -1,7 +1,7 @@
-//! Derives the time from the clocks that the voters report in their answers to pings.
+//! Estimates what the voters' clocks show now, from the readings in their answers to pings.
 //!
-//! A sample is carried forward with this node's monotonic clock. The voter read its clocks after the ping was sent and
-//! before the answer arrived, so those two instants give an upper and a lower bound.
+//! This node adds the time that has passed since a reading. The voter took the reading between the ping and its answer,
+//! so those two instants give an upper and a lower bound for the voter's clock.
 
 use std::time::Duration;
 

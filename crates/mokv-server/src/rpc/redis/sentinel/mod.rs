@@ -30,7 +30,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// Maximum time that a client's question waits for the end of an election.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Interval between the checks of a question that waits.
+/// Interval at which a waiting `SENTINEL` command checks whether the election has ended.
 const ELECTION_POLL: Duration = Duration::from_millis(5);
 
 /// A change of the master.
@@ -53,7 +53,7 @@ pub(super) struct Sentinel {
 }
 
 impl Sentinel {
-    /// Starts the task that follows the master, which ends when the result is dropped.
+    /// Starts a task that tracks which node is the master. The task ends when the returned value is dropped.
     pub(super) fn start(node: Node, address: HostPort, listed_names: Vec<String>) -> Arc<Self> {
         let (names, switches, sends_away) = Default::default();
         let sentinel = Arc::new(Self { node: node.clone(), address, listed_names, names, switches, sends_away });
@@ -155,7 +155,7 @@ impl Sentinel {
         choose(self.service(), &own, self.node.raft().votes(node_id), &self.voters())
     }
 
-    /// Publishes the master if it differs from `named`. Also publishes whether clients must leave this node.
+    /// Notifies the connections if the master is no longer `named`, or if they must close because this node cannot serve.
     fn update(&self, named: &mut Option<HostPort>) {
         let has_clients = {
             let mut names = self.names.locked();
