@@ -88,19 +88,6 @@ enum Step<'a> {
     Nothing,
 }
 
-impl<'a> Step<'a> {
-    fn written_key(&self) -> Option<&'a [u8]> {
-        match self {
-            Self::Do(txn_op::Op::Set(set)) => Some(&set.key),
-            Self::Do(txn_op::Op::Delete(delete)) => Some(&delete.key),
-            _ => None,
-        }
-    }
-}
-
-/// Number of operations whose records are loaded into the CPU cache together.
-const PREFETCHED_STEPS: usize = 64;
-
 impl Pairs {
     /// Executes a transaction atomically. A rejected transaction has no effect.
     pub(super) fn txn(&mut self, txn: &Txn, now: ClusterTime, marks_omitted: bool) -> Result<TxnOutcome, Rejection> {
@@ -244,18 +231,15 @@ impl Pairs {
     }
 
     fn carry_out(&mut self, plan: &Plan<'_>, now: ClusterTime, budget: &mut Budget) -> TxnOutcome {
-        let mut results = Vec::with_capacity(plan.steps.len());
-        for steps in plan.steps.chunks(PREFETCHED_STEPS) {
-            self.prefetch(steps.iter().filter_map(Step::written_key));
-            results.extend(steps.iter().map(|step| {
-                let result = match step {
-                    Step::Within(plan) => Some(txn_result::Result::Txn(self.carry_out(plan, now, budget))),
-                    Step::Do(op) => Some(self.do_one(op, now, budget)),
-                    Step::Nothing => None,
-                };
-                TxnResult { result }
-            }));
-        }
+        let results = plan.steps.iter().map(|step| {
+            let result = match step {
+                Step::Within(plan) => Some(txn_result::Result::Txn(self.carry_out(plan, now, budget))),
+                Step::Do(op) => Some(self.do_one(op, now, budget)),
+                Step::Nothing => None,
+            };
+            TxnResult { result }
+        });
+        let results = results.collect();
         TxnOutcome { succeeded: plan.succeeded, revision: 0, results, truncated: false }
     }
 

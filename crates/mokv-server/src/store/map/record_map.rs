@@ -21,7 +21,7 @@ use crate::store::record::meta::Ends;
 use crate::store::scan::KeyRange;
 
 /// Minimum number of records for which prefetching pays off. Smaller maps mostly fit in the CPU cache.
-const PREFETCH_RECORDS_MIN: usize = if cfg!(test) { 1 } else { 20_000 };
+const PREFETCH_RECORDS_MIN: usize = if cfg!(test) { 1 } else { 100_000 };
 
 /// Records ordered by key.
 #[derive(Default)]
