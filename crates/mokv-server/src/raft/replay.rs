@@ -26,7 +26,7 @@ const CHUNKS_AHEAD: usize = 4;
 
 /// A log entry that is ready to be applied.
 enum Decoded {
-    /// An entry's position, cluster time, wall-clock time and decoded commands.
+    /// An entry's position, times and decoded commands.
     Commands(Position, BatchTime, Vec<Command>),
     /// A blank entry or a membership change.
     Other(Entry),

@@ -12,7 +12,7 @@ use crate::environment::mutants::mutant;
 use crate::types::majority;
 use crate::types::units::micros;
 
-/// Age at which a sample is no longer used.
+/// Maximum age of a clock reading. Older readings are ignored.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The clocks of a voter, from its latest answer.

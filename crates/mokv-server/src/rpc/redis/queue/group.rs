@@ -105,7 +105,7 @@ impl Group {
         Self { txn: attempt.into_txn(), has_doubtful_time, running_time: began.elapsed(), ..group }
     }
 
-    /// Returns whether the group's commit may change the store.
+    /// Returns whether the group writes, or its replies need a commit for another reason.
     pub(super) fn writes(&self) -> bool {
         self.needs_commit
     }

@@ -155,7 +155,7 @@ impl Sentinel {
         choose(self.service(), &own, self.node.raft().votes(node_id), &self.voters())
     }
 
-    /// Notifies the connections if the master is no longer `named`, or if they must close because this node cannot serve.
+    /// Announces a new master to subscribers, and updates `sends_away`. `named` is the master that was last announced.
     fn update(&self, named: &mut Option<HostPort>) {
         let has_clients = {
             let mut names = self.names.locked();
