@@ -1,7 +1,7 @@
 //! Range reads. [`ListBuilder`] configures the request, and [`List`] streams the resulting key-value pairs.
 
 use std::future::IntoFuture;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mokv_proto::api::{BrowseRequest, BrowseResponse, Consistency, GetResponse, ListRequest};
 use tokio::time::{sleep, timeout, timeout_at};
@@ -128,6 +128,21 @@ impl List {
     /// Returns [`Error::Compacted`] if the list can't be resumed because its revision has been compacted. See [`Error`]
     /// for other errors.
     pub async fn next(&mut self) -> Result<Option<Pair>, Error> {
+        Ok(self.next_response().await?.map(Pair::from))
+    }
+
+    /// Like [`List::next`], but also returns the key's [absolute end](crate::Set::expires_at), if it has one.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`List::next`].
+    pub async fn next_with_end(&mut self) -> Result<Option<(Pair, Option<SystemTime>)>, Error> {
+        let Some(found) = self.next_response().await? else { return Ok(None) };
+        let end = (found.expires_at_ms > 0).then(|| UNIX_EPOCH + Duration::from_millis(found.expires_at_ms));
+        Ok(Some((found.into(), end)))
+    }
+
+    async fn next_response(&mut self) -> Result<Option<GetResponse>, Error> {
         if self.ended {
             return Ok(None);
         }
@@ -142,7 +157,7 @@ impl List {
         }
     }
 
-    async fn next_until(&mut self, limit: Limit) -> Result<Option<Pair>, Error> {
+    async fn next_until(&mut self, limit: Limit) -> Result<Option<GetResponse>, Error> {
         if self.revision.is_some() && !self.client.is_local(&self.source) {
             self.go_on(limit).await?;
         }
@@ -153,7 +168,7 @@ impl List {
                 Ok(Ok(Some(pair))) => {
                     self.passed(&pair);
                     (self.cuts, self.has_begun) = (0, true);
-                    return Ok(Some(pair.into()));
+                    return Ok(Some(pair));
                 }
                 Ok(Ok(None)) => {
                     self.ended = true;

@@ -1,7 +1,7 @@
 //! Write requests: [`Set`], [`Delete`], [`DeleteRange`] and [`Increment`].
 
 use std::future::IntoFuture;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use mokv_proto::api::condition::Is;
@@ -112,6 +112,19 @@ impl Set {
     /// if the leader changes.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.request.ttl_ms = ttl_millis(ttl);
+        self.request.expires_at_ms = 0;
+        self
+    }
+
+    /// Makes the key expire once the clocks of a majority of the voters reach `end`. Unlike a TTL, this does not pause
+    /// while the cluster is stopped.
+    ///
+    /// A node of an older release stores the remaining time as a TTL instead. During a rolling upgrade, the upgraded
+    /// nodes refuse the write.
+    pub fn expires_at(mut self, end: SystemTime) -> Self {
+        let millis_since = |start| ttl_millis(end.duration_since(start).unwrap_or_default());
+        self.request.ttl_ms = millis_since(SystemTime::now());
+        self.request.expires_at_ms = millis_since(UNIX_EPOCH);
         self
     }
 

@@ -44,6 +44,14 @@ impl Deadline {
         }
     }
 
+    /// Returns the Unix time in milliseconds, or `None` for a relative deadline.
+    pub fn unix_ms(self) -> Option<u64> {
+        match self {
+            Self::Relative(_) => None,
+            Self::Absolute(unix_ms) => Some(unix_ms),
+        }
+    }
+
     /// Returns the time from `now` until the deadline, or zero if the deadline has passed.
     pub fn remaining(self, now: Now) -> Duration {
         match self {

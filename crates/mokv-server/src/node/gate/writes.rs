@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use mokv_proto::internal::Outcome;
+use futures_util::future::join_all;
+use mokv_proto::internal::{Outcome, Txn, txn_op};
 use tokio::time::{Instant, timeout_at};
 
 use super::Gate;
@@ -13,8 +14,8 @@ use crate::node::error::CallError;
 use crate::node::writes::prefix_full;
 use crate::store::VISITS_MAX;
 use crate::store::access::{Needs, Principal, Rules, RulesError};
-use crate::store::command::{self, Command};
-use crate::store::features::ETCD;
+use crate::store::command::{self, Command, Op};
+use crate::store::features::{ETCD, TIMELY_EXPIRY};
 use crate::types::error::RequestError;
 
 /// A command that visits this many keys is reported as very expensive.
@@ -27,13 +28,33 @@ impl Gate {
     /// Reserves memory for the result of `command`, and then replicates and applies it.
     pub(crate) async fn write(&self, command: Command) -> Result<Outcome, CallError> {
         self.reserve_result(self.result_bytes(&command)?).await?;
-        Ok(self.node.write(&self.principal, self.with_address(command), self.deadline).await?)
+        Ok(self.replicate(command).await?)
     }
 
     /// Writes several commands side by side. Each must have a [`Gate::result_bytes`] of 0.
     pub(crate) async fn write_all(&self, commands: Vec<Command>) -> Vec<Result<Outcome, RequestError>> {
+        if commands.iter().any(|command| self.lacks_level_for(command)) {
+            return join_all(commands.into_iter().map(|command| self.replicate(command))).await;
+        }
         let commands = commands.into_iter().map(|command| self.with_address(command)).collect();
         self.node.write_all(&self.principal, commands, self.deadline).await
+    }
+
+    async fn replicate(&self, command: Command) -> Result<Outcome, RequestError> {
+        if self.lacks_level_for(&command) {
+            Box::pin(self.node.require_level(TIMELY_EXPIRY, "absolute ends (expires_at_ms)", self.deadline)).await?;
+        }
+        self.node.write(&self.principal, self.with_address(command), self.deadline).await
+    }
+
+    /// Returns whether `command` sets a deadline while the cluster may have an older member, which would ignore it.
+    fn lacks_level_for(&self, command: &Command) -> bool {
+        let sets_deadline = match &command.op {
+            Some(Op::Set(set)) => set.deadline_ms > 0,
+            Some(Op::Txn(txn)) => txn_sets_deadline(txn),
+            _ => false,
+        };
+        sets_deadline && self.node.feature_level() < TIMELY_EXPIRY
     }
 
     /// Undoes a write of this client in the background. This uses the node's rights, because the client may have lost
@@ -118,4 +139,12 @@ impl Gate {
         }
         Ok(())
     }
+}
+
+fn txn_sets_deadline(txn: &Txn) -> bool {
+    txn.then.iter().chain(&txn.otherwise).any(|op| match &op.op {
+        Some(txn_op::Op::Set(set)) => set.deadline_ms > 0,
+        Some(txn_op::Op::Txn(nested)) => txn_sets_deadline(nested),
+        _ => false,
+    })
 }

@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::fmt::Display;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +20,9 @@ use crate::types::units::millis;
 
 /// Upper limit for a key's TTL: 1,000 years. This keeps expiry times from overflowing.
 pub(in crate::rpc) const TTL_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
+
+/// Valid absolute ends, in Unix milliseconds. A time in seconds or microseconds falls outside this range.
+const ENDS_MS: Range<u64> = 100_000_000_000..100_000_000_000_000;
 
 /// Minimum lease TTL. It leaves time for a leader election between two keep-alives.
 const LEASE_TTL_MIN: Duration = Duration::from_secs(1);
@@ -70,6 +74,7 @@ pub(in crate::rpc) fn set(request: api::SetRequest, limits: &Limits) -> Result<C
 /// Validates and converts the fields of a `Set` request that are shared by standalone writes and transactions. The
 /// caller handles the request ID and the condition, which only standalone writes may have.
 pub(super) fn set_op(request: api::SetRequest, limits: &Limits) -> Result<internal::Set, Invalid> {
+    let deadline_ms = absolute_end(&request)?.map_or(0, Deadline::to_wire);
     let api::SetRequest { key, key_bytes, value, ttl_ms, lease_id, return_previous, keep_ttl, keep_value, .. } =
         request;
     let key = match (key.is_empty(), key_bytes.is_empty()) {
@@ -91,7 +96,27 @@ pub(super) fn set_op(request: api::SetRequest, limits: &Limits) -> Result<intern
     if keep_value && !value.is_empty() {
         return Err(Invalid::new("value", "the value must be empty when keep_value is set"));
     }
-    Ok(internal::Set { key, value, ttl_ms, lease_id, return_previous, keep_ttl, keep_value, ..Default::default() })
+    Ok(internal::Set {
+        key,
+        value,
+        ttl_ms,
+        deadline_ms,
+        lease_id,
+        return_previous,
+        keep_ttl,
+        keep_value,
+        condition: None,
+    })
+}
+
+fn absolute_end(request: &api::SetRequest) -> Result<Option<Deadline>, Invalid> {
+    let invalid = |description| Err(Invalid::new("expires_at_ms", description));
+    match request.expires_at_ms {
+        0 => Ok(None),
+        _ if request.lease_id > 0 || request.keep_ttl => invalid("an end cannot be combined with lease_id or keep_ttl"),
+        unix_ms if ENDS_MS.contains(&unix_ms) => Ok(Some(Deadline::Absolute(unix_ms))),
+        _ => invalid("the end must be a Unix time in milliseconds, such as 1800000000000"),
+    }
 }
 
 pub(in crate::rpc) fn delete(request: api::DeleteRequest, limits: &Limits) -> Result<Command, Invalid> {
@@ -294,6 +319,7 @@ pub(in crate::rpc) fn answer(
         version: record.version,
         lease_id: record.lease_id,
         ttl_ms: record.deadline.map_or(0, |deadline| ttl_ms(deadline, remaining)),
+        expires_at_ms: record.deadline.and_then(Deadline::unix_ms).unwrap_or(0),
         ..api::GetResponse::default()
     }
 }
@@ -327,6 +353,7 @@ pub(in crate::rpc) fn pair(
         version: pair.version,
         lease_id: pair.lease_id,
         ttl_ms: deadline.map_or(0, |deadline| ttl_ms(deadline, remaining)),
+        expires_at_ms: deadline.and_then(Deadline::unix_ms).unwrap_or(0),
         served: api::Consistency::default().into(),
         value_omitted: pair.value_omitted,
     }
@@ -629,6 +656,22 @@ mod tests {
         for consistency in [Consistency::Linearizable, Consistency::Local] {
             let asked = freshness(served(consistency).into(), 0, 0).expect("known");
             assert_eq!(asked.consistency, consistency);
+        }
+    }
+
+    #[test]
+    fn an_absolute_end_is_in_milliseconds_and_excludes_a_lease() {
+        let until = |expires_at_ms| api::SetRequest { expires_at_ms, ..set_request() };
+        let end_ms = 1_800_000_000_000;
+        let converted = set_op(until(end_ms), &limits()).expect("a valid end");
+        assert_eq!(Deadline::from_wire(converted.deadline_ms), Some(Deadline::Absolute(end_ms)));
+        for request in [
+            until(end_ms / 1000),
+            until(end_ms * 1000),
+            api::SetRequest { lease_id: 1, ..until(end_ms) },
+            api::SetRequest { keep_ttl: true, ..until(end_ms) },
+        ] {
+            assert_eq!(set_op(request, &limits()).expect_err("an invalid end").field, "expires_at_ms");
         }
     }
 
