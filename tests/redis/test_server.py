@@ -322,5 +322,22 @@ class Import(ClusterTest):
         source("REPLICAOF", "127.0.0.1", reserve_ports("a primary that is down"))
         self.assertIn("cut off", self.mokv("import", "--from-redis", address, code=1))
 
+    def test_an_export_keeps_absolute_ends(self):
+        call, end = self.connect(), int(time.time() + 3600) * 1000
+        call.pipeline([["SET", "end/token", 1, "PXAT", end], ["SET", "end/session", 1, "EX", 3600]])
+        session, token = map(json.loads, self.mokv("export", "--prefix", "end/").splitlines()[:2])
+        self.assertEqual([session.get("expires_at_ms"), token.get("expires_at_ms")], [None, end])
+        over = token | {"key": "over", "expires_at_ms": end - 7_200_000}
+        printed = self.mokv("import", "-", "--prefix", "copy/", stdin=f"{json.dumps(token)}\n{json.dumps(over)}")
+        self.assertIn("1 imported pair expired at once", printed)
+        self.assertEqual([call("PEXPIRETIME", "copy/end/token"), call("GET", "copy/over")], [end, None])
+
+    def test_an_end_in_the_wrong_unit_imports_nothing(self):
+        end, file = int(time.time() + 3600) * 1000, self.work / "ends.jsonl"
+        for wrong in [end // 1000, end * 1000]:
+            lines = [{"key": "unit", "value": "1", "expires_at_ms": at} for at in [end, wrong]]
+            file.write_text("\n".join(map(json.dumps, lines)))
+            self.assertRegex(self.mokv("import", file, code=1), "line 2: .*in milliseconds.*Nothing was imported")
+
     def test_scripts_can_be_turned_off(self):
         self.assert_error(self.connect()("EVAL", "return 1", 0), "redis-scripts")

@@ -25,7 +25,8 @@ Examples:
   mokv export --to-etcd 10.0.0.9:2379
 
 Each line has the form {\"key\": ..., \"value\": ...}. Binary values use \"value_base64\" instead. \"ttl_ms\" is the \
-remaining TTL, and \"lease_id\" is set if the key has a lease. `mokv import` reads this format but skips keys with a lease.
+remaining TTL, \"expires_at_ms\" is an absolute end in Unix milliseconds, and \"lease_id\" is set if the key has a lease. \
+`mokv import` reads this format but skips keys with a lease.
 
 To import the file with an older release, export it with --plain.";
 
@@ -167,7 +168,7 @@ async fn write_file(list: List, path: &Path, is_plain: bool) -> Result<Count, Fa
 
 async fn write_pairs(mut list: List, mut out: impl Write, is_plain: bool) -> Result<Count, Failure> {
     let mut count = Count::default();
-    while let Some(found) = list.next().await? {
+    while let Some((found, end)) = list.next_with_end().await? {
         let (is_leased, is_text) = (found.lease_id.is_some(), found.key_bytes.is_empty());
         count.leased += u64::from(is_leased);
         if is_plain && (is_leased || !is_text) {
@@ -179,7 +180,7 @@ async fn write_pairs(mut list: List, mut out: impl Write, is_plain: bool) -> Res
             count.expiring += u64::from(found.ttl.is_some());
             exported::plain_line(&found)
         } else {
-            exported::line(found)
+            exported::line(found, end)
         };
         writeln!(out, "{}", line.map_err(io::Error::from)?)?;
     }

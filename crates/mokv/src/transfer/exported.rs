@@ -1,9 +1,9 @@
 //! The JSON Lines format written by `mokv export` and read by `mokv import`.
 //!
-//! Each line contains a key, its value and its remaining TTL. Keys attached to a lease are marked so that an import can
-//! skip them, because no client would renew the lease afterwards.
+//! Each line contains a key, its value, its remaining TTL and any absolute end. Keys attached to a lease are marked so
+//! that an import can skip them, because no client would renew the lease afterwards.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -21,6 +21,8 @@ struct Written {
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     lease_id: Option<u64>,
 }
 
@@ -34,6 +36,7 @@ struct Read {
     value: Option<Box<RawValue>>,
     value_base64: Option<String>,
     ttl_ms: Option<u64>,
+    expires_at_ms: Option<u64>,
     lease_id: Option<u64>,
     /// Present only in Consul exports, where `value` is base64-encoded.
     flags: Option<u64>,
@@ -86,6 +89,8 @@ pub(crate) struct Exported {
     pub(crate) value: Vec<u8>,
     /// The key's remaining TTL at the time of the export.
     pub(crate) ttl: Option<Duration>,
+    /// The key's absolute end. It overrides `ttl`.
+    pub(crate) end: Option<SystemTime>,
     /// Whether the key was attached to a lease when it was exported.
     pub(crate) is_leased: bool,
     /// Whether the pair had Consul's flags, which mökv does not store.
@@ -118,9 +123,10 @@ pub(crate) enum LineError {
 }
 
 /// Serializes a pair as one line of JSON, without a trailing newline.
-pub(crate) fn line(pair: mokv_client::Pair) -> Result<String, serde_json::Error> {
+pub(crate) fn line(pair: mokv_client::Pair, end: Option<SystemTime>) -> Result<String, serde_json::Error> {
     let (ttl_ms, lease_id) = (pair.ttl.map(millis), pair.lease_id);
-    serde_json::to_string(&Written { pair: Pair::new(Key::of(&pair), &pair.value), ttl_ms, lease_id })
+    let expires_at_ms = end.map(|end| millis(end.duration_since(UNIX_EPOCH).unwrap_or_default()));
+    serde_json::to_string(&Written { pair: Pair::new(Key::of(&pair), &pair.value), ttl_ms, expires_at_ms, lease_id })
 }
 
 /// Serializes only the key and value of a pair, so that older releases can import the line.
@@ -131,7 +137,16 @@ pub(crate) fn plain_line(pair: &mokv_client::Pair) -> Result<String, serde_json:
 impl Exported {
     /// Creates a pair with no TTL or lease.
     pub(crate) fn lasting(key: String, value: Vec<u8>) -> Self {
-        Self { key: key.into(), value, ttl: None, is_leased: false, has_flags: false }
+        Self { key: key.into(), value, ttl: None, end: None, is_leased: false, has_flags: false }
+    }
+
+    pub(crate) fn expires(&self) -> bool {
+        self.ttl.is_some() || self.end.is_some()
+    }
+
+    /// Returns whether the key's absolute end has passed, according to this machine's clock.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.end.is_some_and(|end| end <= SystemTime::now())
     }
 
     /// Parses one line of a JSON Lines file.
@@ -188,7 +203,7 @@ impl Exported {
     }
 
     fn of(read: Read) -> Result<Self, LineError> {
-        let Read { key, key_base64, value, value_base64, ttl_ms, lease_id, flags, .. } = read;
+        let Read { key, key_base64, value, value_base64, ttl_ms, expires_at_ms, lease_id, flags, .. } = read;
         let key = match (key, key_base64) {
             (Some(_), Some(_)) => return Err(LineError::TwoKeys),
             (None, Some(encoded)) => BASE64_STANDARD.decode(encoded).map_err(LineError::KeyBase64)?,
@@ -205,7 +220,9 @@ impl Exported {
         if ttl.is_some_and(|ttl| ttl.is_zero()) {
             return Err(LineError::NoTime);
         }
-        Ok(Self { key, value, ttl, is_leased: lease_id.is_some(), has_flags: flags.is_some_and(|flags| flags != 0) })
+        let end = expires_at_ms.map(|unix_ms| UNIX_EPOCH + Duration::from_millis(unix_ms));
+        let has_flags = flags.is_some_and(|flags| flags != 0);
+        Ok(Self { key, value, ttl, end, is_leased: lease_id.is_some(), has_flags })
     }
 }
 
@@ -240,12 +257,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pairs_round_trip(key in ".*", value: Vec<u8>, ttl_ms in 0..9_u64, lease_id in 0..3_u64) {
+        fn pairs_round_trip(key in ".*", value: Vec<u8>, ttl_ms in 0..9_u64, lease_id in 0..3_u64, end_ms: Option<u64>) {
             let pair = GetResponse { key: key.clone(), value: value.clone().into(), ttl_ms, lease_id, ..GetResponse::default() };
-            let line = line(pair.into()).expect("JSON");
+            let end = end_ms.map(|end_ms| UNIX_EPOCH + Duration::from_millis(end_ms));
+            let line = line(pair.into(), end).expect("JSON");
             prop_assert!(!line.contains('\n'));
             let ttl = (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms));
-            let expected = Exported { key: key.into(), value, ttl, is_leased: lease_id > 0, has_flags: false };
+            let expected = Exported { key: key.into(), value, ttl, end, is_leased: lease_id > 0, has_flags: false };
             prop_assert_eq!(Exported::parse(line.as_bytes()).expect("a pair"), expected);
         }
 

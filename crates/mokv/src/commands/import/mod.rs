@@ -185,6 +185,10 @@ impl ImportArgs {
         if import.leased > 0 {
             output::note(format_args!("skipped {} attached to a lease", output::counted(import.leased, "pair")));
         }
+        if import.expired > 0 {
+            let pairs = output::counted(import.expired, "imported pair");
+            output::note(format_args!("{pairs} expired at once, because \"expires_at_ms\" is in the past"));
+        }
         if import.flagged > 0 {
             let pairs = output::counted(import.flagged, "pair");
             output::note(format_args!("dropped the Consul flags of {pairs}, because mökv does not store flags"));
@@ -235,6 +239,9 @@ struct Import {
     progress: Progress,
     /// Number of pairs that were skipped because they were attached to a lease.
     leased: u64,
+    /// Number of pairs that were written after their absolute end. They are not skipped, because this machine's clock
+    /// may be wrong.
+    expired: u64,
     /// Number of pairs that had Consul's flags.
     flagged: u64,
     /// The first line that was invalid or whose write failed.
@@ -257,6 +264,7 @@ impl Import {
             ack_log,
             progress,
             leased: 0,
+            expired: 0,
             flagged: 0,
             first_failed: None,
             last_begun: 0,
@@ -351,13 +359,19 @@ impl Import {
             let line = str::from_utf8(key).map_or_else(|_| line_key_of_bytes(key).into(), escaped) + "\n";
             log.write_all(line.as_bytes()).map_err(|error| Failure::error(format!("{}: {error}", path.display())))?;
         }
+        self.expired += u64::from(record.pair.has_ended());
         self.progress.add(record.offset);
         Ok(())
     }
 }
 
-fn set(client: &Client, Exported { key, value, ttl, .. }: &Exported) -> Set {
-    ttl.iter().fold(client.set_binary(key.clone(), value.clone()), |set, ttl| set.ttl(*ttl))
+fn set(client: &Client, Exported { key, value, ttl, end, .. }: &Exported) -> Set {
+    let set = client.set_binary(key.clone(), value.clone());
+    match (*end, *ttl) {
+        (Some(end), _) => set.expires_at(end),
+        (None, Some(ttl)) => set.ttl(ttl),
+        (None, None) => set,
+    }
 }
 
 /// Opens the input. For a regular file, also returns its size for progress reporting.

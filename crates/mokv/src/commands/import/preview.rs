@@ -43,7 +43,7 @@ pub(super) async fn print(
                 continue;
             }
             None => '+',
-            Some(old) if old.value == new.value && old.ttl.or(new.ttl).is_none() && old.lease_id.is_none() => '=',
+            Some(old) if old.value == new.value && !new.expires() && old.ttl.is_none() && old.lease_id.is_none() => '=',
             Some(_) => '~',
         };
         signs.insert(new.key, sign);
