@@ -11,10 +11,10 @@ use mokv_proto::etcd::mvccpb::KeyValue;
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
-use super::access;
 use super::bolt_writer::{Entries, Entry, Layout, Nodes, head};
 use super::leases::{self, TtlLeases};
 use super::members::{self, SnapshotMember};
+use super::{access, ends};
 use crate::store::access::Access;
 use crate::store::{Checkpoint, Now, Pair, PairsByRevision};
 
@@ -26,6 +26,8 @@ pub(crate) struct EtcdExport {
     checkpoint: Checkpoint,
     pairs: PairsByRevision,
     ttls: TtlLeases,
+    /// Number of keys with an absolute end.
+    ends: usize,
     access: Access,
     members: Vec<SnapshotMember>,
     layout: Layout,
@@ -36,7 +38,8 @@ impl EtcdExport {
     pub(crate) fn prepare(checkpoint: Checkpoint, members: Vec<SnapshotMember>, now: Now) -> Self {
         let (pairs, access) = (PairsByRevision::of(&checkpoint), checkpoint.access());
         let ttls = TtlLeases::new(&checkpoint, &pairs, now);
-        let mut export = Self { checkpoint, pairs, ttls, access, members, layout: Layout::default() };
+        let ends = pairs.iter().filter_map(|pair| pair.record.deadline?.unix_ms()).count();
+        let mut export = Self { checkpoint, pairs, ttls, ends, access, members, layout: Layout::default() };
         export.layout = export.nodes().measure();
         export
     }
@@ -51,6 +54,9 @@ impl EtcdExport {
         let mut notes = Vec::new();
         access::note_losses(self.access.rules(), &mut notes);
         leases::note_losses(&self.checkpoint, &self.ttls, &mut notes);
+        if self.ends > 0 {
+            notes.push("keys with an absolute end outlive it in etcd. A restore into mökv keeps the end".into());
+        }
         let bytes = self.database_bytes();
         if bytes > ETCD_QUOTA_BYTES {
             notes.push(format!("the file exceeds etcd's default quota: set --quota-backend-bytes above {bytes} there"));
@@ -78,7 +84,7 @@ impl EtcdExport {
     fn nodes(&self) -> Nodes<'_> {
         let listed = |entries: Vec<Entry>| -> Entries<'_> { Box::new(entries.into_iter()) };
         let compaction = ["finishedCompactRev", "scheduledCompactRev"];
-        Nodes::new(BTreeMap::from([
+        let mut buckets = BTreeMap::from([
             ("alarm", listed(Vec::new())),
             ("auth", listed(access::write_status(&self.access))),
             ("authRoles", listed(access::write_roles(self.access.rules()))),
@@ -89,19 +95,31 @@ impl EtcdExport {
             ("members", listed(members::write(&self.members))),
             ("members_removed", listed(Vec::new())),
             ("meta", listed(compaction.map(|name| (name.into(), change_key(self.revision(), 0))).into())),
-        ]))
+        ]);
+        if self.ends > 0 {
+            buckets.insert(ends::BUCKET, ends::write(self.keyed_pairs()));
+        }
+        Nodes::new(buckets)
     }
 
-    /// Encodes all key-value pairs as etcd stores them, in revision order.
-    fn changes(&self) -> Entries<'_> {
+    /// Returns all key-value pairs in revision order, each with its database key.
+    fn keyed_pairs(&self) -> impl Iterator<Item = (Vec<u8>, Pair)> + Send {
         let (mut revision, mut number) = (0, 0);
-        let puts = self.pairs.iter().map(move |Pair { key, record }| {
-            number = if record.mod_revision == revision { number + 1 } else { 0 };
-            revision = record.mod_revision;
+        self.pairs.iter().map(move |pair| {
+            number = if pair.record.mod_revision == revision { number + 1 } else { 0 };
+            revision = pair.record.mod_revision;
+            (change_key(revision, number), pair)
+        })
+    }
+
+    /// Encodes all key-value pairs as etcd stores them.
+    fn changes(&self) -> Entries<'_> {
+        let puts = self.keyed_pairs().map(move |(change, Pair { key, record })| {
             let [create_revision, mod_revision, version, lease] =
-                [record.create_revision, revision, record.version, self.ttls.lease_of(&record)].map(u64::cast_signed);
+                [record.create_revision, record.mod_revision, record.version, self.ttls.lease_of(&record)]
+                    .map(u64::cast_signed);
             let pair = KeyValue { key, create_revision, mod_revision, version, value: record.value, lease };
-            (change_key(revision, number), pair.encode_to_vec())
+            (change, pair.encode_to_vec())
         });
         // `etcdutl` reads the store's revision from the last change in the file. If no key has the current revision,
         // append a dummy deletion that has it. Clients never see the deletion, because its key is empty.

@@ -7,6 +7,7 @@
 mod access;
 mod bolt;
 mod bolt_writer;
+mod ends;
 mod export;
 mod leases;
 mod members;
@@ -92,9 +93,15 @@ impl Contents {
         let bolt = Bolt::open(database)?;
         let revision_of = |key: &[u8]| key.first_chunk().copied().map(u64::from_be_bytes);
         let (mut revision, mut pairs) = (1, BTreeMap::new());
+        let ends = ends::read(&bolt)?;
+        let mut replaced_leases = BTreeSet::new();
         for (change, value) in bolt.bucket("key")? {
             revision = revision.max(revision_of(change)?);
-            let pair = pair(KeyValue::decode(value).ok()?);
+            let mut pair = pair(KeyValue::decode(value).ok()?);
+            if let Some(end) = ends.get(change) {
+                pair.deadline_ms = end.to_wire();
+                replaced_leases.insert(std::mem::take(&mut pair.lease_id));
+            }
             // The key of a deletion has one more byte. `etcdutl` records a bumped revision as a change without a key.
             match change.len() > CHANGE_KEY_BYTES || pair.key.is_empty() {
                 true => pairs.remove(&pair.key),
@@ -109,7 +116,9 @@ impl Contents {
         }
         note_alarms(&bolt, notes)?;
         note_oversized(&pairs, notes);
-        let leases = leases::read(&bolt)?;
+        let used_leases: BTreeSet<u64> = pairs.values().map(|pair| pair.lease_id).collect();
+        let mut leases = leases::read(&bolt)?;
+        leases.retain(|lease| used_leases.contains(&lease.lease_id) || !replaced_leases.contains(&lease.lease_id));
         let ids: BTreeSet<u64> = leases.iter().map(|lease| lease.lease_id).chain([0]).collect();
         let orphans =
             pairs.values_mut().filter(|pair| !ids.contains(&pair.lease_id)).map(|pair| pair.lease_id = 0).count();

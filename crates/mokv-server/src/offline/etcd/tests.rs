@@ -8,7 +8,7 @@ use super::bolt_writer::{Entries, Entry, Nodes, head};
 use super::leases::TTL_IDS_START;
 use super::*;
 use crate::store::access::{BACKUP, ROOT};
-use crate::store::{ClusterTime, KeyRange, Now, Store};
+use crate::store::{ClusterTime, Deadline, KeyRange, Now, Store};
 
 pub(super) const BCRYPT: &str = "$2a$10$......................ABCDEFGHIJKLMNOPQRSTUVWXYZabcd.";
 const ARGON2: &str = "$argon2id$v=19$m=19456,t=2,p=1$c29tZSBzYWx0$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
@@ -66,7 +66,7 @@ prop_compose! {
         ),
         pairs in btree_map(
             vec(any::<u8>(), 1..6),
-            (prop_oneof![9 => 0..300_usize, 1 => 0..40_000_usize], 1..50_u64, 0..3, any::<Index>()),
+            (prop_oneof![9 => 0..300_usize, 1 => 0..40_000_usize], 1..50_u64, 0..4, any::<Index>()),
             0..120,
         ),
     ) -> (Vec<internal::Pair>, Vec<internal::Lease>) {
@@ -77,7 +77,11 @@ prop_compose! {
         let leases: Vec<_> = leases.collect();
         let pairs = pairs.into_iter().map(|(key, (value_bytes, revision, expiry, index))| internal::Pair {
             lease_id: if expiry == 1 { index.get(&leases).lease_id } else { 0 },
-            deadline_ms: if expiry == 2 { 1 + index.index(9000) as u64 } else { 0 },
+            deadline_ms: match expiry {
+                2 => 1 + index.index(9000) as u64,
+                3 => Deadline::Absolute(index.index(20_000) as u64).to_wire(),
+                _ => 0,
+            },
             ..plain_pair(key, value_bytes, revision)
         });
         (pairs.collect(), leases)
@@ -134,7 +138,7 @@ proptest! {
         let file = file(&export);
         prop_assert_eq!(file.len(), export.database_bytes() as usize + SHA256_OUTPUT_LEN);
         let bolt = Bolt::open(&file).expect("a database");
-        for name in ["auth", "authRoles", "authUsers", "key", "lease", "members", "meta"] {
+        for name in ["auth", "authRoles", "authUsers", "key", "lease", "members", "meta", ends::BUCKET] {
             prop_assert!(bolt.bucket(name).expect("a bucket").is_sorted_by(|a, b| a.0 < b.0), "{}", name);
         }
         let (last_change, _) = bolt.bucket("key").expect("a bucket").pop().expect("a change");
@@ -150,9 +154,10 @@ proptest! {
         for lease in leases {
             prop_assert_eq!(added.remove(&lease.lease_id), Some(lease));
         }
+        prop_assert!(added.keys().all(|id| store.lease(*id).is_some_and(|lease| lease.keys > 0)));
         let view = store.view(0).expect("a view");
         for (found, mut expected) in view.chunks(KeyRange::all()).flatten().map(internal::Pair::from).zip(pairs) {
-            if expected.deadline_ms != 0 {
+            if let Some(Deadline::Relative(_)) = Deadline::from_wire(expected.deadline_ms) {
                 let left_ms = expected.deadline_ms.saturating_sub(NOW_MS).max(1);
                 prop_assert!((left_ms..left_ms + 1000).contains(&added[&found.lease_id].ttl_ms));
                 (expected.lease_id, expected.deadline_ms) = (found.lease_id, 0);
