@@ -9,6 +9,7 @@ use mokv_proto::api::pipeline_operation::Operation;
 use mokv_proto::api::pipeline_result::Result as OperationResult;
 use mokv_proto::etcd::etcdserverpb as etcd;
 use mokv_proto::etcd::etcdserverpb::kv_client::KvClient as EtcdClient;
+use mokv_server::store::access::Principal;
 use mokv_server::store::features::FEATURE_LEVEL;
 use mokv_sim::plan::Plan;
 use mokv_sim::run::World;
@@ -327,6 +328,23 @@ fn the_time_of_scripts_never_goes_back() {
             latest = time;
         }
         ensure(latest > (START + 2 * SECOND).as_micros(), "the time has stood still")
+    });
+}
+
+#[test]
+fn the_doctor_reports_a_time_that_is_ahead_until_the_clocks_catch_up() {
+    on_three_nodes(|world| async move {
+        set_clocks(&world).await?;
+        let node = world.cluster.running(0).ok_or("host 0 is down")?.node.clone();
+        insist(&world, 0, "EVAL \"return redis.call('time')[1]\" 0").await?;
+        for (clock, is_ahead) in [(START - DAY, true), (START + DAY, false)] {
+            (0..3).for_each(|host| world.cluster.set_wall_clock(host, clock));
+            sleep(2 * SECOND).await;
+            let findings = node.diagnose(&Principal::Node).await.findings;
+            let is_reported = findings.iter().any(|finding| finding.kind == "redis_time_ahead");
+            ensure(is_reported == is_ahead, format_args!("at {clock:?}, the findings are {findings:?}"))?;
+        }
+        Ok(())
     });
 }
 

@@ -118,6 +118,7 @@ pub fn findings(view: &View<'_>) -> Vec<Finding> {
     found.extend(missing_zones(view));
     found.extend(different_leases(view));
     found.extend(different_states(view));
+    found.extend(redis_time_ahead(view));
     found.extend(backup(view));
     found.extend(full_prefixes(view));
     found.extend(offenders(view));
@@ -344,6 +345,21 @@ fn different_leases(view: &View<'_>) -> Option<Finding> {
     });
     let summary = "The voters have different read-lease settings, so the leader may get no lease: use one value on all";
     Some(finding("read_leases_differ", Severity::Warning, summary.into()).because(lengths).on(voters()))
+}
+
+fn redis_time_ahead(view: &View<'_>) -> Option<Finding> {
+    let ahead_ms = view.answering().map(|node| node.redis_time_ahead_ms).max()?;
+    if ahead_ms <= CLOCK_MS.unsigned_abs() {
+        return None;
+    }
+    let summary = format!(
+        "Redis' TIME is {} s ahead of the clocks, because they were set back. A key whose end is computed from TIME \
+         expires that much later",
+        ahead_ms / 1000
+    );
+    let advice = "TIME never goes back, so the gap shrinks by only 6 s a minute. If the clocks are wrong now, correct \
+                  them. Otherwise wait, or restore the cluster from a new snapshot";
+    Some(finding("redis_time_ahead", Severity::Warning, summary).because([advice.into()]))
 }
 
 fn silent(view: &View<'_>, node: &NodeReport) -> Finding {

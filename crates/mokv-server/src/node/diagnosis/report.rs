@@ -146,6 +146,7 @@ impl Node {
             read_lease_ms: millis(self.options().raft.lease.length),
             election_timeout_ms: millis(self.options().raft.election_timeout_max),
             patience_ms: millis(self.raft().links().patience()),
+            redis_time_ahead_ms: self.script_time_ahead().map_or(0, millis),
             has_leader,
             behind_ms: behind_ms(status.lag),
             load: self.recent().load(now),

@@ -1,6 +1,5 @@
 //! The leader's time, as each node knows it. It decides which keys have expired, and how long the others have left.
 
-use std::sync::Once;
 use std::time::Duration;
 
 use mokv_proto::internal::{Clocks, LeaderTime, ScriptTime};
@@ -11,9 +10,6 @@ use crate::types::units::{micros, millis};
 
 /// While Redis' `TIME` is ahead of the wall clocks, it advances by only this many microseconds in each millisecond.
 const SLOW_US_PER_MS: u64 = 900;
-
-/// A node logs a warning if the time of scripts is ahead of the wall clocks by more than this.
-const AHEAD_WARNING: Duration = Duration::from_secs(60);
 
 /// A node's estimate of the time.
 #[derive(Debug, Clone, Copy)]
@@ -50,19 +46,13 @@ fn script_time(now: TimeEstimate, latest: Option<ScriptTime>) -> ScriptTime {
 impl Node {
     /// Returns the answer to `TIME` in a Redis script. It is never lower than the answer to an earlier script.
     pub(crate) fn script_time(&self, now: TimeEstimate) -> ScriptTime {
-        static WARNED: Once = Once::new();
-        let time = script_time(now, self.store().script_time());
-        let ahead = Duration::from_micros(time.unix_us).saturating_sub(now.unix_time);
-        if now.is_from_leader && ahead > AHEAD_WARNING {
-            WARNED.call_once(|| {
-                tracing::warn!(
-                    "Redis' TIME is {} s ahead of the clocks, because they were set back. It catches up by 0.1 s a \
-                     second. To reset it, restore the cluster from a snapshot",
-                    ahead.as_secs()
-                );
-            });
-        }
-        time
+        script_time(now, self.store().script_time())
+    }
+
+    /// Returns how far Redis' `TIME` is ahead of the voters' clocks, or `None` if this node does not know those clocks.
+    pub(in crate::node) fn script_time_ahead(&self) -> Option<Duration> {
+        let now = Some(self.time()).filter(|now| now.is_from_leader)?;
+        Some(Duration::from_micros(self.script_time(now).unix_us).saturating_sub(now.unix_time))
     }
 
     /// Returns this node's estimate of the time.
