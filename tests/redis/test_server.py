@@ -50,6 +50,22 @@ class Server(ClusterTest):
         self.assertEqual(call("SET", "brief", 1, "PX", 1), "OK")
         wait_for("the key to expire", lambda: call("GET", "brief") is None)
 
+    def test_a_ttl_that_is_written_back_keeps_the_lease(self):
+        call, lease = self.connect(), str(json.loads(self.mokv("lease", "grant", "1h", "-ojson"))["lease_id"])
+        scripts = {
+            "leased/px": "redis.call('set', KEYS[1], 2, 'px', redis.call('pttl', KEYS[1]))",
+            "leased/seconds": "redis.call('expire', KEYS[1], redis.call('ttl', KEYS[1]))",
+            "leased/at": "redis.call('expireat', KEYS[1], redis.call('expiretime', KEYS[1]))",
+            "leased/detached": "redis.call('pexpire', KEYS[1], redis.call('pttl', KEYS[1]) - 1)",
+        }
+        for key, script in scripts.items():
+            self.mokv("set", key, "1", "--lease", lease)
+            self.assertIsNone(call("EVAL", script, 1, key))
+        self.assertEqual(call("MGET", *scripts), [b"2", b"1", b"1", b"1"])
+        wait_for("the TTL to count down", lambda: 0 < call("PTTL", "leased/px") < 3_600_000)
+        self.mokv("lease", "revoke", lease)
+        self.assertEqual(call("KEYS", "leased/*"), [b"leased/detached"])
+
     def test_refusals_say_why_and_change_nothing(self):
         call = self.connect()
         call("SET", "kept", 1)

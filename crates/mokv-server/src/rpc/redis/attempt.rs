@@ -16,7 +16,7 @@ use crate::node::{Fresh, Gate, Pinned, TooLong};
 use crate::store::access::Needs;
 use crate::store::command::{self, Command, Op};
 use crate::store::features::TIMELY_EXPIRY;
-use crate::store::{ClusterTime, Deadline, KeyRange, Record};
+use crate::store::{ClusterTime, Deadline, KeyRange, Lease, Record};
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 
@@ -149,6 +149,8 @@ pub(super) struct Attempt {
     /// The TTLs in milliseconds that the current step was told, each with the cluster time at which it ends, and
     /// with the key's deadline.
     reported_ttls: BTreeMap<u64, (ClusterTime, Option<Deadline>)>,
+    /// The leased keys whose TTL the current step has read. Each has that TTL in milliseconds, and its value then.
+    reported_leases: BTreeMap<Bytes, (u64, Value)>,
 }
 
 impl Attempt {
@@ -166,6 +168,7 @@ impl Attempt {
             undo: Vec::new(),
             overdue: Vec::new(),
             reported_ttls: BTreeMap::new(),
+            reported_leases: BTreeMap::new(),
         }
     }
 
@@ -200,6 +203,23 @@ impl Attempt {
         };
         if self.has_timely_expiry && time.is_from_leader {
             self.reported_ttls.insert(ttl.millis, (end, ttl.deadline));
+        }
+    }
+
+    /// If `value` has a lease, records that the current step has read `ttl_ms` as the TTL of `key`.
+    pub(super) fn report_lease(&mut self, key: Bytes, value: Value, ttl_ms: u64) {
+        if value.lease_id != 0 {
+            self.reported_leases.insert(key, (ttl_ms, value));
+        }
+    }
+
+    /// Keeps `key` attached to its lease if the current step writes back the TTL that it has just read.
+    pub(super) fn keeping_lease(&self, key: &Bytes, value: Value) -> Value {
+        match (self.reported_leases.get(key), value.ttl) {
+            (Some((ttl_ms, leased)), Some(ttl)) if ttl.millis == *ttl_ms && value.lease_id == 0 => {
+                Value { ttl: leased.ttl, lease_id: leased.lease_id, has_stored_ttl: leased.has_stored_ttl, ..value }
+            }
+            _ => value,
         }
     }
 
@@ -252,13 +272,21 @@ impl Attempt {
 
     fn value_of(&self, record: Record) -> Value {
         let Record { value, lease_id, deadline, .. } = record;
-        let of_lease = || self.gate().lease(Fresh::LOCAL, lease_id).map(|lease| lease.ttl);
+        let of_lease = || self.gate().lease(Fresh::LOCAL, lease_id).map(|lease| self.lease_remaining(lease));
         let left =
             if lease_id == 0 { deadline.map(|deadline| deadline.remaining(self.time().now())) } else { of_lease() };
         let deadline = deadline.filter(|_| self.has_timely_expiry);
         let ttl = left.map(|left| Ttl { millis: millis(left).max(1), deadline });
         let is_overdue = deadline.is_some_and(|deadline| self.time().may_have_passed(deadline));
         Value { bytes: value, ttl, lease_id, has_stored_bytes: true, has_stored_ttl: true, is_overdue }
+    }
+
+    /// Returns the time until `lease` expires. Returns its full TTL if the log may lack a renewal.
+    fn lease_remaining(&self, lease: Lease) -> Duration {
+        if lease.is_renewed_in_memory || !self.has_timely_expiry {
+            return lease.ttl;
+        }
+        lease.deadline.saturating_duration_since(self.time().cluster_time)
     }
 
     /// Sets a key, or deletes it if `value` is `None`.
@@ -363,6 +391,7 @@ impl Attempt {
     fn end_step(&mut self) {
         self.overdue.clear();
         self.reported_ttls.clear();
+        self.reported_leases.clear();
         self.step_has_time = false;
     }
 

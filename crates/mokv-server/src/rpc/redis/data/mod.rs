@@ -32,8 +32,9 @@ impl Context<'_> {
 
     /// Stores a value. If its time to live is zero, deletes the key instead.
     fn put(&mut self, name: &Bytes, value: Value) -> Answer<()> {
-        self.attempt
-            .put(&self.database.key(name), Some(value).filter(|value| value.ttl.is_none_or(|ttl| ttl.millis > 0)))
+        let key = self.database.key(name);
+        let value = self.attempt.keeping_lease(&key, value);
+        self.attempt.put(&key, Some(value).filter(|value| value.ttl.is_none_or(|ttl| ttl.millis > 0)))
     }
 
     /// Deletes a key, and returns its value.
