@@ -21,7 +21,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::login_turns::LoginTurns;
+use super::login_turns::{LoginTurns, Turn};
 use crate::environment::lock::Locked;
 use crate::node::Node;
 use crate::store::ClusterTime;
@@ -61,6 +61,8 @@ pub(in crate::node) struct Logins {
 
 /// A cache with a digest of each user's last verified password. The digest covers the stored hash too, so changing the
 /// password invalidates it.
+///
+/// Without this cache, a burst of logins with the right password would time out while waiting for the hashes.
 #[derive(Debug, Default)]
 struct RightPasswords {
     /// A random key that never leaves this process. `None` if the operating system gave no random bytes.
@@ -105,7 +107,7 @@ impl Node {
         deadline: Instant,
     ) -> Result<(String, Duration), RequestError> {
         self.newest_access(deadline).await?;
-        let fingerprint = self.check_password(name, password, from, None, deadline).await?;
+        let fingerprint = self.check_password(name, password, from, deadline).await?;
         let mut access = self.store().access();
         while access.token_key().is_empty() {
             let key = Bytes::from_owner(random::<KEY_BYTES>().map_err(unavailable)?);
@@ -117,8 +119,7 @@ impl Node {
         Ok((sign(access.token_key(), &token), TOKEN_TTL))
     }
 
-    /// Like [`Node::log_in`], but returns no token. Redis clients send the password on every connection, so a correct
-    /// password is cached to avoid hashing it each time.
+    /// Like [`Node::log_in`], but returns no token.
     ///
     /// Without a leader, the password is checked against this node's copy of the rules. A match logs the client in,
     /// which is safe because every read and write checks the password again. A mismatch returns a temporary error,
@@ -141,7 +142,7 @@ impl Node {
             self.newest_access(deadline.min(Instant::now() + RULES_TIMEOUT)).await
         };
         let outage = current.await.err();
-        match self.check_password(name, password, from, Some(&self.inner.logins.remembered), deadline).await {
+        match self.check_password(name, password, from, deadline).await {
             Ok(fingerprint) => Ok(Principal::User { name: name.into(), password: fingerprint }),
             Err(refusal) => Err(outage.unwrap_or(refusal)),
         }
@@ -153,18 +154,28 @@ impl Node {
         name: &str,
         password: String,
         from: Option<IpAddr>,
-        remembered: Option<&RightPasswords>,
         deadline: Instant,
     ) -> Result<u64, RequestError> {
         let busy = || RequestError::Unavailable { reason: "too many log-ins are pending: try again later".into() };
         let pending = self.inner.logins.turns.add(from, name).ok_or_else(busy)?;
-        let (_turn_of_user, turn_of_address) = timeout_at(deadline, pending.turns()).await.map_err(|_| busy())?;
+        let turns = timeout_at(deadline, pending.turns()).await.map_err(|_| busy())?;
+        // Finish the check even if the client gives up. The cache accepts a right password at once, so a client could
+        // otherwise guess quickly by cancelling each slow attempt.
+        let (node, name) = (self.clone(), name.to_owned());
+        let check = self.tasks().spawn(async move { node.check_in_turn(&name, password, turns).await });
+        check.await.map_err(|_| busy())?
+    }
+
+    async fn check_in_turn(&self, name: &str, password: String, turns: (Turn, Turn)) -> Result<u64, RequestError> {
+        let (_turn_of_user, turn_of_address) = turns;
+        let deadline = Instant::now() + self.limits().request_timeout;
+        let remembered = &self.inner.logins.remembered;
         let hash = self.store().access().rules().user(name).and_then(|user| user.password.clone());
         // Check unknown users against a dummy hash, so that the response time does not reveal which users exist.
         let dummy = || self.options().bcrypt_cost.map_or_else(|| DUMMY_HASH.to_owned(), dummy_bcrypt_hash);
         let against = hash.clone().unwrap_or_else(dummy);
-        let digest = remembered.and_then(|remembered| remembered.digest(&against, &password));
-        let is_right = remembered.is_some_and(|remembered| remembered.contains(name, digest.as_ref()))
+        let digest = remembered.digest(&against, &password);
+        let is_right = remembered.contains(name, digest.as_ref())
             || self.with_password(deadline, move || Ok(is_password(&password, &against))).await?;
         drop(turn_of_address);
         let Some(hash) = hash.filter(|_| is_right) else {
@@ -173,7 +184,7 @@ impl Node {
             self.check_has_data()?;
             return Err(RequestError::Unauthenticated(format!("wrong password or unknown user {name:?}")));
         };
-        if let Some((remembered, digest)) = remembered.zip(digest) {
+        if let Some(digest) = digest {
             remembered.lock().insert(name.to_owned(), digest);
         }
         Ok(password_fingerprint(&hash))

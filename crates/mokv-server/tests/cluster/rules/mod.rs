@@ -85,10 +85,10 @@ impl Cell {
     /// Returns the cell's place among those that must run alone, or `None` if it may run beside others.
     fn turn(&self, state: State) -> Option<usize> {
         let (class, _, name, _) = self.row;
-        // Password checks are slow, and a node refuses to queue many. On a stuck node, a token login only waits.
-        let is_login = class == Class::ConnectionLogin || (class == Class::TokenLogin && !state.is_stuck());
+        // Password checks are slow, and a node refuses to queue many.
+        let is_login = matches!(class, Class::TokenLogin | Class::ConnectionLogin);
         let last = table::LAST.iter().position(|last| *last == name).filter(|_| self.caller == Caller::Root);
-        if is_login { Some(0) } else { last.map(|position| position + 1) }
+        if is_login && !state.is_stuck() { Some(0) } else { last.map(|position| position + 1) }
     }
 
     /// Makes the call. Returns a description of it if it ends wrongly.

@@ -55,7 +55,7 @@ impl Session {
         };
         let (gate, connection) = (self.gate(), self.connection.clone());
         let deadline = gate.deadline();
-        // Run the login as a task, so that the pause after a wrong password goes on even if the reply times out.
+        // Run the login as a task, so that it reaches the audit log even if the reply times out.
         let login = self.node().tasks().spawn(async move {
             gate.log_in_connection(Link::of_connection(gate.node(), Some(&connection)), &name, &password).await
         });
