@@ -105,6 +105,10 @@ pub struct List {
     cuts: u32,
     /// Whether at least one pair has been received.
     has_begun: bool,
+    /// Number of non-UTF-8 keys received since `request` was last advanced. A request cannot start at such a key.
+    binary_keys: u64,
+    /// Number of pairs at the start of a resumed stream that were already returned.
+    repeated: u64,
     ended: bool,
 }
 
@@ -112,7 +116,18 @@ impl List {
     async fn start(client: Client, request: ListRequest) -> Result<Self, Error> {
         let Opened { source, stream: (pairs, revision) } = open(&client, client.limit(), &request).await?;
         client.saw(revision.unwrap_or(0));
-        Ok(Self { client, request, source, pairs, revision, cuts: 0, has_begun: false, ended: false })
+        Ok(Self {
+            client,
+            request,
+            source,
+            pairs,
+            revision,
+            cuts: 0,
+            has_begun: false,
+            binary_keys: 0,
+            repeated: 0,
+            ended: false,
+        })
     }
 
     /// Returns the revision at which the pairs are read, or `None` if the server didn't report it.
@@ -165,6 +180,10 @@ impl List {
             // Wait for only half of the timeout, which leaves time to resume on another node if this one hangs.
             let patience = (limit.timeout / 2).max(SILENCE_MIN);
             let error = match timeout(patience, self.pairs.message()).await {
+                Ok(Ok(Some(_))) if self.repeated > 0 => {
+                    self.repeated -= 1;
+                    continue;
+                }
                 Ok(Ok(Some(pair))) => {
                     self.passed(&pair);
                     (self.cuts, self.has_begun) = (0, true);
@@ -199,7 +218,12 @@ impl List {
     /// Reopens the stream to fetch the remaining pairs at the same revision.
     async fn go_on(&mut self, limit: Limit) -> Result<(), Error> {
         self.request.revision = self.revision.unwrap_or(self.request.revision);
-        let Opened { source, stream: (pairs, revision) } = open(&self.client, limit, &self.request).await?;
+        let mut request = self.request.clone();
+        if request.limit > 0 {
+            request.limit += self.binary_keys;
+        }
+        let Opened { source, stream: (pairs, revision) } = open(&self.client, limit, &request).await?;
+        self.repeated = self.binary_keys;
         (self.source, self.pairs) = (source, pairs);
         self.revision = self.revision.or(revision);
         Ok(())
@@ -207,10 +231,11 @@ impl List {
 
     /// Advances the stored request past `pair`, so that a resumed list continues with the next key.
     fn passed(&mut self, pair: &GetResponse) {
-        if self.request.reverse {
-            self.request.end.clone_from(&pair.key);
-        } else {
-            self.request.start = format!("{}\0", pair.key);
+        self.binary_keys = if pair.key_bytes.is_empty() { 0 } else { self.binary_keys + 1 };
+        match (self.binary_keys, self.request.reverse) {
+            (0, true) => self.request.end.clone_from(&pair.key),
+            (0, false) => self.request.start = format!("{}\0", pair.key),
+            _ => {}
         }
         if self.request.limit > 0 {
             self.request.limit -= 1;

@@ -329,9 +329,13 @@ impl Kv for Fake {
         let (pairs, stream) = mpsc::channel(16);
         let from = request.prefix.clone().max(request.start);
         for (key, value) in self.pairs.lock().unwrap().range(from..) {
-            pairs
-                .try_send(Ok(GetResponse { key: key.clone(), value: value.clone(), ..GetResponse::default() }))
-                .unwrap();
+            let mut pair = GetResponse { value: value.clone(), ..GetResponse::default() };
+            // A final `~` stands for a byte that is not UTF-8.
+            match key.strip_suffix('~') {
+                Some(start) => pair.key_bytes = [start.as_bytes(), b"\xff"].concat().into(),
+                None => pair.key.clone_from(key),
+            }
+            pairs.try_send(Ok(pair)).unwrap();
         }
         match self.troubles.lock().unwrap().pop_front() {
             Some(Trouble::Hang) => drop(tokio::spawn(async move { pairs.closed().await })),
@@ -478,6 +482,20 @@ async fn interrupted_list_resumes_after_the_last_key() {
     assert_eq!(list.next().await.unwrap().unwrap().key, "b");
     assert_eq!(list.next().await.unwrap().unwrap().key, "c");
     assert_eq!(list.next().await, Ok(None));
+}
+
+#[tokio::test]
+async fn list_interrupted_after_binary_keys_repeats_none() {
+    let fake = Fake::new();
+    let client = connect(&[&fake.start().await]);
+    for key in ["a~", "b", "c~", "d~"] {
+        client.set(key, key).await.unwrap();
+    }
+    fake.troubles.lock().unwrap().push_back(Trouble::Refuse(Status::unavailable("stopping")));
+    let list = client.list(KeyRange::all()).await.unwrap();
+    fake.pairs.lock().unwrap().insert("e".into(), "e".into());
+    let values: Vec<_> = list.all().await.unwrap().into_iter().map(|pair| pair.value).collect();
+    assert_eq!(values, ["a~", "b", "c~", "d~", "e"]);
 }
 
 #[tokio::test]
