@@ -11,17 +11,13 @@ pub struct KeySet(Vec<KeyRange>);
 impl KeySet {
     /// Adds `range` to the set, merging it with any overlapping or adjacent ranges.
     pub fn add(&mut self, range: KeyRange) {
-        self.0.push(range);
-        self.0.retain(|range| !range.is_empty());
-        self.0.sort_by(|a, b| a.start().cmp(b.start()));
-        let mut joined: Vec<KeyRange> = Vec::with_capacity(self.0.len());
-        for next in self.0.drain(..) {
-            match joined.last_mut().filter(|last| last.end().is_none_or(|end| end >= next.start())) {
-                Some(last) => *last = span(last, &next),
-                None => joined.push(next),
-            }
+        if range.is_empty() {
+            return;
         }
-        self.0 = joined;
+        let from = self.0.partition_point(|held| held.end().is_some_and(|end| end < range.start()));
+        let to = self.0.partition_point(|held| range.end().is_none_or(|end| held.start() <= end));
+        let joined = self.0[from..to].iter().fold(range, |joined, held| span(&joined, held));
+        self.0.splice(from..to, [joined]);
     }
 
     /// Removes all keys in `range` from the set.
@@ -77,9 +73,9 @@ impl KeySet {
     }
 }
 
-/// Returns the smallest range that covers both ranges. `first` must not start after `second`.
+/// Returns the smallest range that covers both ranges.
 fn span(first: &KeyRange, second: &KeyRange) -> KeyRange {
-    let from_start = KeyRange::all().starting_at(first.start().clone());
+    let from_start = KeyRange::all().starting_at(first.start().min(second.start()).clone());
     match (first.end(), second.end()) {
         (Some(a), Some(b)) => from_start.ending_before(a.max(b).clone()),
         _ => from_start,
