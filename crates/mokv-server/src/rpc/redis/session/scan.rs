@@ -1,4 +1,4 @@
-//! `SCAN`, `KEYS` and `DBSIZE`. They run on a thread of their own, and need permission to read their whole range.
+//! `SCAN`, `KEYS` and `DBSIZE`. They need permission to read their whole range. Searches run on a thread of their own.
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -58,17 +58,6 @@ impl Search {
     }
 }
 
-/// Returns the number of keys in `range`.
-fn count(view: &View, mut range: KeyRange) -> u64 {
-    let mut total = 0;
-    loop {
-        let (keys, next) = view.count(&range, ChunkLimit::default());
-        total += keys;
-        let Some(next) = next else { return total };
-        range = range.starting_at(next);
-    }
-}
-
 impl Session {
     pub(super) async fn scan(&mut self, arguments: &[Bytes]) -> Answer {
         let cursor = std::str::from_utf8(&arguments[0]).ok().and_then(|text| text.parse::<u64>().ok());
@@ -112,24 +101,16 @@ impl Session {
         self.gate().reserve_result(bytes_max).await?;
         let (prefix_bytes, deadline) = (self.database.prefix().len(), self.gate().deadline());
         let search = Search { ranges, prefix_bytes, pattern, count, deadline };
-        self.with_view(range, move |view| search.run(view)).await
-    }
-
-    pub(super) async fn count_keys(&mut self) -> Answer {
-        let ranges = self.database.ranges(&Bytes::new());
-        let total = move |view: &View| ranges.into_iter().map(|range| count(view, range)).sum::<u64>();
-        self.with_view(KeyRange::prefix(self.database.prefix()), total).await.map(Reply::number)
-    }
-
-    async fn with_view<T: Send + 'static>(
-        &mut self,
-        range: KeyRange,
-        read: impl FnOnce(&View) -> T + Send + 'static,
-    ) -> Answer<T> {
         let gate = self.gate();
         let fresh = self.fresh_keys(&gate).await?;
         // Open the view on the thread, so that it keeps no old values while the job waits for its turn.
-        let job = move || gate.latest_view(fresh, &range).map(|view| read(&view));
+        let job = move || gate.latest_view(fresh, &range).map(|view| search.run(&view));
         Ok(self.budget.connection().compute(job).await.ok_or(CallError::Stopping)??)
+    }
+
+    pub(super) async fn count_keys(&mut self) -> Answer {
+        let gate = self.gate();
+        let fresh = self.fresh_keys(&gate).await?;
+        Ok(Reply::number(gate.key_count(fresh, &self.database.ranges(&Bytes::new()))?.keys))
     }
 }
