@@ -35,7 +35,7 @@ pub(super) enum Screen {
 pub(super) struct Sent {
     pub(super) jobs: usize,
     pub(super) steps: usize,
-    pub(super) writes: bool,
+    pub(super) needs_commit: bool,
 }
 
 /// What became of a group.
@@ -125,8 +125,8 @@ impl Core {
 
     /// Returns whether a group must be sent to the leader. After a conflict or an unknown outcome, even a read-only
     /// group is sent.
-    pub(super) fn must_commit(&self, writes: bool) -> bool {
-        writes || self.last != LastCommit::Settled
+    pub(super) fn must_commit(&self, needs_commit: bool) -> bool {
+        needs_commit || self.last != LastCommit::Settled
     }
 
     /// Returns the ID for the next commit, or `None` if a session must be opened first.
@@ -184,7 +184,7 @@ impl Core {
                 Next::Fail(error)
             }
             _ if error.is_temporary() => Next::Pause(error),
-            _ if !sent.writes && !self.is_in_doubt() => {
+            _ if !sent.needs_commit && !self.is_in_doubt() => {
                 self.settle(LastCommit::Conflict);
                 Next::RunAgain
             }
@@ -228,9 +228,9 @@ fn leaves_no_space(error: &RequestError) -> bool {
 mod tests {
     use super::*;
 
-    const WRITES: Sent = Sent { jobs: 3, steps: 8, writes: true };
+    const WRITES: Sent = Sent { jobs: 3, steps: 8, needs_commit: true };
     const ONE_WRITE: Sent = Sent { steps: 1, ..WRITES };
-    const READS: Sent = Sent { writes: false, ..WRITES };
+    const READS: Sent = Sent { needs_commit: false, ..WRITES };
 
     fn applied(succeeded: bool) -> Commit {
         Commit::Applied { revision: 7, succeeded }

@@ -30,7 +30,7 @@ pub(super) struct Group {
     /// Whether a command was refused. The cause may be stale data or stale access rules on this node.
     pub(super) has_refusal: bool,
     /// Whether a step writes, or has another reason why its reply is valid only after a commit.
-    needs_commit: bool,
+    pub(super) needs_commit: bool,
     /// Whether a step asked for the time while this node had only its own clock, which may be wrong.
     pub(super) has_doubtful_time: bool,
     pub(super) running_time: Duration,
@@ -105,16 +105,11 @@ impl Group {
         Self { txn: attempt.into_txn(), has_doubtful_time, running_time: began.elapsed(), ..group }
     }
 
-    /// Returns whether the group writes, or its replies need a commit for another reason.
-    pub(super) fn writes(&self) -> bool {
-        self.needs_commit
-    }
-
     pub(super) fn sent(&self) -> Sent {
         Sent {
             jobs: self.done.len(),
             steps: self.done.iter().map(|done| done.replies.len()).sum(),
-            writes: self.writes(),
+            needs_commit: self.needs_commit,
         }
     }
 }

@@ -135,7 +135,7 @@ impl Worker {
         let mut group = self.run_group(is_fresh).await?;
         is_fresh |= mutant!(RedisReadsStale);
         // No commit checks a refusal, a group that only reads, or the time that a script on another node has just seen.
-        let only_reads = !group.txn.compare.is_empty() && !self.core.must_commit(group.writes());
+        let only_reads = !group.txn.compare.is_empty() && !self.core.must_commit(group.needs_commit);
         if !is_fresh && (group.has_refusal || only_reads || group.txn.script_time.is_some()) {
             is_fresh = true;
             group = self.run_group(is_fresh).await?;
@@ -147,7 +147,7 @@ impl Worker {
         self.had_time = group.txn.script_time.is_some();
         let sent = group.sent();
         let Group { mut done, txn, running_time, .. } = group;
-        let next = match self.core.must_commit(sent.writes) {
+        let next = match self.core.must_commit(sent.needs_commit) {
             true => {
                 let commit = self.commit(txn, &mut done, running_time).await.unwrap_or_else(Commit::Failed);
                 self.core.on_commit(sent, commit)
