@@ -185,9 +185,11 @@ impl Gate {
         Ok(prefixes)
     }
 
-    /// Counts the keys in `ranges`. Fails if the client may not read them all.
-    pub(crate) fn key_count(&self, _: Fresh, ranges: &[KeyRange]) -> Result<KeyCount, RequestError> {
-        self.checked(|| Needs { read: ranges.to_vec(), ..Needs::default() }, |store| store.count_keys(ranges))
+    /// Counts the keys in `ranges`. Returns `None` if the client may not read them all.
+    pub(crate) fn key_count(&self, _: Fresh, ranges: Vec<KeyRange>) -> Option<KeyCount> {
+        let needs = Needs { read: ranges, ..Needs::default() };
+        let may_count = !self.node.awaits_restore() && self.node.may(&self.principal, &needs);
+        may_count.then(|| self.node.store().count_keys(&needs.read))
     }
 
     /// Captures the whole state with every acknowledged write, for a snapshot. This works on a halted node, too.

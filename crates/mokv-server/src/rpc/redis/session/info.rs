@@ -95,7 +95,7 @@ fn cpu(_: &Session) -> Vec<String> {
 fn keyspace(session: &Session) -> Vec<String> {
     let gate = session.gate();
     let line = |database: Database| {
-        let KeyCount { keys, expiring } = gate.key_count(Fresh::LOCAL, &database.ranges(&Bytes::new())).ok()?;
+        let KeyCount { keys, expiring } = gate.key_count(Fresh::LOCAL, database.ranges(&Bytes::new()))?;
         (keys > 0 || database.0 == 0).then(|| format!("db{}:keys={keys},expires={expiring}", database.0))
     };
     Database::all().filter_map(line).collect()

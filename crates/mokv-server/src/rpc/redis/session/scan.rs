@@ -8,6 +8,7 @@ use crate::node::CallError;
 use crate::rpc::redis::arguments::{integer, keyword};
 use crate::rpc::redis::glob;
 use crate::rpc::redis::reply::{Answer, Failure, Reply};
+use crate::store::access::Needs;
 use crate::store::{ChunkLimit, KeyRange, View};
 
 /// Maximum size of a list of keys.
@@ -111,6 +112,9 @@ impl Session {
     pub(super) async fn count_keys(&mut self) -> Answer {
         let gate = self.gate();
         let fresh = self.fresh_keys(&gate).await?;
-        Ok(Reply::number(gate.key_count(fresh, &self.database.ranges(&Bytes::new()))?.keys))
+        let count = gate.key_count(fresh, self.database.ranges(&Bytes::new()));
+        gate.require(|| Needs::read(KeyRange::prefix(self.database.prefix())))?;
+        let count = count.ok_or_else(|| Failure::error("your permissions have just changed: try again"))?;
+        Ok(Reply::number(count.keys))
     }
 }
