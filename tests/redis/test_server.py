@@ -51,7 +51,7 @@ class Server(ClusterTest):
         wait_for("the key to expire", lambda: call("GET", "brief") is None)
 
     def test_a_ttl_that_is_written_back_keeps_the_lease(self):
-        call, lease = self.connect(), str(json.loads(self.mokv("lease", "grant", "1h", "-ojson"))["lease_id"])
+        call, lease = self.connect(), self.mokv("lease", "grant", "1h").strip()
         scripts = {
             "leased/px": "redis.call('set', KEYS[1], 2, 'px', redis.call('pttl', KEYS[1]))",
             "leased/seconds": "redis.call('expire', KEYS[1], redis.call('ttl', KEYS[1]))",
