@@ -353,13 +353,16 @@ fn redis_time_ahead(view: &View<'_>) -> Option<Finding> {
         return None;
     }
     let summary = format!(
-        "Redis' TIME is {} s ahead of the clocks, because they were set back. A key whose end is computed from TIME \
+        "Redis' TIME is {} s ahead of the clocks by which keys expire. A key whose end is computed from TIME \
          expires that much later",
         ahead_ms / 1000
     );
-    let advice = "TIME never goes back, so the gap shrinks by only 6 s a minute. If the clocks are wrong now, correct \
-                  them. Otherwise wait, or restore the cluster from a new snapshot";
-    Some(finding("redis_time_ahead", Severity::Warning, summary).because([advice.into()]))
+    let advice = [
+        "if a voter's clock is behind, correct it",
+        "if all clocks are right, they were once ahead. TIME never goes back, so the gap shrinks by only 6 s a minute. \
+         Wait, or restore the cluster from a new snapshot",
+    ];
+    Some(finding("redis_time_ahead", Severity::Warning, summary).because(advice.map(String::from)))
 }
 
 fn silent(view: &View<'_>, node: &NodeReport) -> Finding {
@@ -434,7 +437,8 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     if ahead.abs() > CLOCK_MS {
         let way = if ahead > 0 { "ahead" } else { "behind" };
         let summary = format!(
-            "The clock of {name} is {} s {way}. This affects certificate checks and log timestamps, but not data or TTLs",
+            "The clock of {name} is {} s {way}. This affects certificate checks and log timestamps, but not \
+             relative TTLs. While another voter is down, a clock that is behind delays absolute ends",
             ahead.abs() / 1000
         );
         add("clock", Severity::Warning, summary);
