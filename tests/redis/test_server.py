@@ -277,12 +277,24 @@ class Access(ClusterTest):
     def test_a_login_behind_wrong_passwords_is_answered_in_time(self):
         def log_in(_):
             with self.assertRaises(redis.ConnectionError) as refused:
-                self.client(username="guess", password="wrong", protocol=2).ping()
+                self.client(username="guess", password=os.urandom(8).hex(), protocol=2).ping()
             return type(refused.exception)
 
         # Each wrong password delays the next by 0.5 s, so the last ones cannot be checked within 1.8 s.
         with ThreadPoolExecutor(12) as threads:
             self.assertIn(redis.BusyLoadingError, list(threads.map(log_in, range(12))))
+
+    def test_clients_with_an_old_password_do_not_lock_out_the_others(self):
+        def log_in(password):
+            try:
+                return self.client(username="bob", password=password, protocol=2).ping()
+            except redis.AuthenticationError:
+                return False
+
+        self.mokv("user", "add", "bob", "--role", "root", stdin="new secret")
+        self.assertEqual([log_in("old secret"), log_in("new secret")], [False, True])
+        with ThreadPoolExecutor(13) as threads:
+            self.assertEqual(list(threads.map(log_in, 12 * ["old secret"] + ["new secret"])), 12 * [False] + [True])
 
     def test_permissions_hold_in_transactions_and_scripts(self):
         self.mokv("role", "add", "app")

@@ -3,10 +3,10 @@
 //! A token contains a user name and an expiry time, and is signed with a key that all nodes share. Any node can verify
 //! a token without storing it, and tokens stay valid across restarts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use argon2::Argon2;
@@ -44,8 +44,11 @@ const BCRYPT_PASSWORD_BYTES_MAX: usize = 72;
 /// memory.
 const CHECKS_MAX: usize = 1;
 
-/// Delay after a failed login. Further attempts for the same user from the same address wait until the delay ends.
+/// Delay after a failed login. After a new guess, other logins of that user from that address wait, too.
 const WRONG_PAUSE: Duration = Duration::from_millis(500);
+
+/// Maximum number of wrong passwords in the cache.
+const WRONG_PASSWORDS_MAX: usize = 1024;
 
 /// Timeout for fetching the latest rules before a connection logs in. It is short, because hashing the password must also
 /// fit into the timeout of a Redis command.
@@ -56,33 +59,44 @@ const RULES_TIMEOUT: Duration = Duration::from_millis(500);
 pub(in crate::node) struct Logins {
     checks: Arc<Semaphore>,
     turns: LoginTurns,
-    remembered: Arc<RightPasswords>,
+    remembered: Arc<CheckedPasswords>,
 }
 
-/// A cache with a digest of each user's last verified password. The digest covers the stored hash too, so changing the
-/// password invalidates it.
-///
-/// Without this cache, a burst of logins with the right password would time out while waiting for the hashes.
+/// A cache of recently checked passwords, as digests. Each digest covers the user's name and stored hash too, so changing
+/// the password invalidates it.
 #[derive(Debug, Default)]
-struct RightPasswords {
+struct CheckedPasswords {
     /// A random key that never leaves this process. `None` if the operating system gave no random bytes.
     key: OnceLock<Option<hmac::Key>>,
-    digests: Mutex<BTreeMap<String, Vec<u8>>>,
+    /// Each user's right password. Without it, a burst of logins would time out while waiting for the hashes.
+    right: Mutex<BTreeMap<String, Vec<u8>>>,
+    /// The latest wrong passwords, newest first.
+    wrong: Mutex<VecDeque<Vec<u8>>>,
 }
 
-impl RightPasswords {
-    fn digest(&self, hash: &str, password: &str) -> Option<Vec<u8>> {
+impl CheckedPasswords {
+    fn digest(&self, name: &str, hash: &str, password: &str) -> Option<Vec<u8>> {
         let key =
             self.key.get_or_init(|| hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).ok()).as_ref()?;
-        Some(hmac::sign(key, format!("{hash} {password}").as_bytes()).as_ref().to_vec())
+        Some(hmac::sign(key, format!("{name:?} {hash} {password}").as_bytes()).as_ref().to_vec())
     }
 
-    fn contains(&self, name: &str, digest: Option<&Vec<u8>>) -> bool {
-        digest.is_some() && self.lock().get(name) == digest
+    /// Returns whether the password is right, or `None` if it is not in the cache.
+    fn is_right(&self, name: &str, digest: &[u8]) -> Option<bool> {
+        if self.right.locked().get(name).is_some_and(|right| right == digest) {
+            return Some(true);
+        }
+        self.wrong.locked().iter().any(|wrong| wrong == digest).then_some(false)
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
-        self.digests.locked()
+    fn insert(&self, name: &str, digest: Vec<u8>, is_right: bool) {
+        if is_right {
+            self.right.locked().insert(name.to_owned(), digest);
+        } else {
+            let mut wrong = self.wrong.locked();
+            wrong.push_front(digest);
+            wrong.truncate(WRONG_PASSWORDS_MAX);
+        }
     }
 }
 
@@ -167,26 +181,32 @@ impl Node {
     }
 
     async fn check_in_turn(&self, name: &str, password: String, turns: (Turn, Turn)) -> Result<u64, RequestError> {
-        let (_turn_of_user, turn_of_address) = turns;
+        let (turn_of_user, turn_of_address) = turns;
         let deadline = Instant::now() + self.limits().request_timeout;
         let remembered = &self.inner.logins.remembered;
         let hash = self.store().access().rules().user(name).and_then(|user| user.password.clone());
         // Check unknown users against a dummy hash, so that the response time does not reveal which users exist.
         let dummy = || self.options().bcrypt_cost.map_or_else(|| DUMMY_HASH.to_owned(), dummy_bcrypt_hash);
         let against = hash.clone().unwrap_or_else(dummy);
-        let digest = remembered.digest(&against, &password);
-        let is_right = remembered.contains(name, digest.as_ref())
-            || self.with_password(deadline, move || Ok(is_password(&password, &against))).await?;
+        let digest = remembered.digest(name, &against, &password);
+        let cached = digest.as_ref().and_then(|digest| remembered.is_right(name, digest));
+        let is_right = match cached {
+            Some(is_right) => is_right,
+            None => self.with_password(deadline, move || Ok(is_password(&password, &against))).await?,
+        };
         drop(turn_of_address);
+        if cached.is_some() {
+            // Only a new guess delays other logins. Otherwise clients with an old password would lock out the rest.
+            drop(turn_of_user);
+        } else if let Some(digest) = digest {
+            remembered.insert(name, digest, is_right);
+        }
         let Some(hash) = hash.filter(|_| is_right) else {
             sleep(WRONG_PAUSE).await;
             // The user may be in the backup that the cluster waits for.
             self.check_has_data()?;
             return Err(RequestError::Unauthenticated(format!("wrong password or unknown user {name:?}")));
         };
-        if let Some(digest) = digest {
-            remembered.lock().insert(name.to_owned(), digest);
-        }
         Ok(password_fingerprint(&hash))
     }
 

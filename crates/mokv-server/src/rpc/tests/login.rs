@@ -32,7 +32,8 @@ async fn password_guessing_does_not_delay_other_addresses() {
         let (node, password) = (node.clone(), password.to_owned());
         async move { node.log_in("alice", password, from, Instant::now() + Duration::from_secs(60)).await }
     };
-    let guesses: Vec<_> = (0..500).map(|_| node.tasks().spawn(log_in("wrong", address("10.0.0.1")))).collect();
+    let guesses: Vec<_> =
+        (0..500).map(|guess| node.tasks().spawn(log_in(&guess.to_string(), address("10.0.0.1")))).collect();
     log_in("wrong", address("10.0.0.3")).await.expect_err("another password");
     let right = timeout(Duration::from_secs(5), log_in("secret", address("10.0.0.2"))).await;
     right.expect("login should not wait for another client's attempts").expect("logged in");
