@@ -56,15 +56,30 @@ class Server(ClusterTest):
             "leased/px": "redis.call('set', KEYS[1], 2, 'px', redis.call('pttl', KEYS[1]))",
             "leased/seconds": "redis.call('expire', KEYS[1], redis.call('ttl', KEYS[1]))",
             "leased/at": "redis.call('expireat', KEYS[1], redis.call('expiretime', KEYS[1]))",
-            "leased/detached": "redis.call('pexpire', KEYS[1], redis.call('pttl', KEYS[1]) - 1)",
+            "leased/floor": "redis.call('expire', KEYS[1], math.floor(redis.call('pttl', KEYS[1]) / 1000))",
+            "leased/detached": "redis.call('pexpire', KEYS[1], redis.call('pttl', KEYS[1]) - 1000)",
         }
         for key, script in scripts.items():
             self.mokv("set", key, "1", "--lease", lease)
             self.assertIsNone(call("EVAL", script, 1, key))
-        self.assertEqual(call("MGET", *scripts), [b"2", b"1", b"1", b"1"])
+        self.assertEqual(call("MGET", *scripts), [b"2", b"1", b"1", b"1", b"1"])
         wait_for("the TTL to count down", lambda: 0 < call("PTTL", "leased/px") < 3_600_000)
         self.mokv("lease", "revoke", lease)
         self.assertEqual(call("KEYS", "leased/*"), [b"leased/detached"])
+
+    def test_a_new_ttl_in_a_transaction_detaches_the_lease(self):
+        call, lease = self.connect(), self.mokv("lease", "grant", "1h").strip()
+        self.mokv("set", "taken", "1", "--lease", lease)
+        call.pipeline([["MULTI"], ["TTL", "taken"], ["SET", "taken", 2, "EX", call("TTL", "taken")], ["EXEC"]])
+        self.mokv("lease", "revoke", lease)
+        self.assertEqual(call("GET", "taken"), b"2")
+
+    def test_an_end_that_is_rounded_up_stays_absolute(self):
+        call, end = self.connect(), int(time.time() + 3600) * 1000
+        call("SET", "rounded", 1, "PXAT", end)
+        call("EVAL", "redis.call('expire', 'rounded', math.ceil(redis.call('pttl', 'rounded') / 1000))", 0)
+        exported = json.loads(self.mokv("export", "--prefix", "rounded").splitlines()[0])
+        self.assertIn(exported.get("expires_at_ms"), range(end, end + 1000))
 
     def test_refusals_say_why_and_change_nothing(self):
         call = self.connect()

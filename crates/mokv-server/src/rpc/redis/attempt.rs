@@ -43,6 +43,14 @@ pub(super) struct Ttl {
     pub(super) deadline: Option<Deadline>,
 }
 
+impl Ttl {
+    /// Returns whether this TTL is `reported_ms`, either exactly or rounded to seconds.
+    fn repeats(self, reported_ms: u64) -> bool {
+        let given_ms = self.deadline.and_then(Deadline::unix_ms).unwrap_or(self.millis);
+        self.millis == reported_ms || (given_ms.is_multiple_of(1000) && self.millis.abs_diff(reported_ms) < 1000)
+    }
+}
+
 /// A key's value and lifetime.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Value {
@@ -149,8 +157,8 @@ pub(super) struct Attempt {
     /// The TTLs in milliseconds that the current step was told, each with the cluster time at which it ends, and
     /// with the key's deadline.
     reported_ttls: BTreeMap<u64, (ClusterTime, Option<Deadline>)>,
-    /// The leased keys whose TTL the current step has read. Each has that TTL in milliseconds, and its value then.
-    reported_leases: BTreeMap<Bytes, (u64, Value)>,
+    /// The leased keys whose TTL the current script has read, with their values at that point.
+    reported_leases: BTreeMap<Bytes, Value>,
 }
 
 impl Attempt {
@@ -193,8 +201,12 @@ impl Attempt {
         self.script_time.is_some() && !self.time().is_from_leader
     }
 
-    /// Records that the current step has been told `ttl`.
-    pub(super) fn report_ttl(&mut self, ttl: Ttl) {
+    /// Records that the current command has read the TTL of `key`.
+    pub(super) fn report_ttl(&mut self, key: Bytes, value: Value) {
+        let Some(ttl) = value.ttl else { return };
+        if value.lease_id != 0 {
+            self.reported_leases.insert(key, value);
+        }
         let time = self.time();
         let left = ttl.deadline.map_or(Duration::from_millis(ttl.millis), |deadline| deadline.remaining(time.now()));
         let end = match ttl.deadline {
@@ -206,17 +218,18 @@ impl Attempt {
         }
     }
 
-    /// If `value` has a lease, records that the current step has read `ttl_ms` as the TTL of `key`.
-    pub(super) fn report_lease(&mut self, key: Bytes, value: Value, ttl_ms: u64) {
-        if value.lease_id != 0 {
-            self.reported_leases.insert(key, (ttl_ms, value));
-        }
+    /// Forgets the TTLs that were read. Only the script that has read a TTL can write it back.
+    pub(super) fn forget_reported_ttls(&mut self) {
+        self.reported_ttls.clear();
+        self.reported_leases.clear();
     }
 
     /// Keeps `key` attached to its lease if the current step writes back the TTL that it has just read.
     pub(super) fn keeping_lease(&self, key: &Bytes, value: Value) -> Value {
-        match (self.reported_leases.get(key), value.ttl) {
-            (Some((ttl_ms, leased)), Some(ttl)) if ttl.millis == *ttl_ms && value.lease_id == 0 => {
+        let is_written_back =
+            |leased: &Value| value.ttl.zip(leased.ttl).is_some_and(|(new, old)| new.repeats(old.millis));
+        match self.reported_leases.get(key) {
+            Some(leased) if is_written_back(leased) && value.lease_id == 0 => {
                 Value { ttl: leased.ttl, lease_id: leased.lease_id, has_stored_ttl: leased.has_stored_ttl, ..value }
             }
             _ => value,
@@ -227,9 +240,15 @@ impl Attempt {
     ///
     /// If the step was told a TTL of at least that length, the new one counts from the same moment. Otherwise a script
     /// that writes a key's TTL back would add the time of each commit to it. An absolute end that is written back stays
-    /// absolute, even if the script has rounded it down to seconds.
+    /// absolute, even if the script has rounded it to seconds.
     pub(super) fn ttl_of(&self, ttl_ms: u64) -> Ttl {
-        let deadline = self.reported_ttls.range(ttl_ms..).next().map(|(reported_ms, (end, deadline))| {
+        let rounded_up = || {
+            let (reported_ms, (_, deadline)) = self.reported_ttls.range(..ttl_ms).next_back()?;
+            let end_ms = deadline.and_then(Deadline::unix_ms)?;
+            let is_rounded = Ttl { millis: ttl_ms, deadline: None }.repeats(*reported_ms);
+            is_rounded.then(|| Deadline::Absolute(end_ms + (ttl_ms - reported_ms)))
+        };
+        let shortened = self.reported_ttls.range(ttl_ms..).next().map(|(reported_ms, (end, deadline))| {
             match (reported_ms - ttl_ms, deadline) {
                 (cut_ms @ ..1000, Some(Deadline::Absolute(end_ms))) => {
                     Deadline::Absolute(end_ms.saturating_sub(cut_ms))
@@ -237,6 +256,7 @@ impl Attempt {
                 (cut_ms, _) => ClusterTime::from_millis(end.as_millis().saturating_sub(cut_ms)).into(),
             }
         });
+        let deadline = rounded_up().or(shortened);
         Ttl { millis: ttl_ms, deadline }
     }
 
@@ -390,8 +410,7 @@ impl Attempt {
 
     fn end_step(&mut self) {
         self.overdue.clear();
-        self.reported_ttls.clear();
-        self.reported_leases.clear();
+        self.forget_reported_ttls();
         self.step_has_time = false;
     }
 

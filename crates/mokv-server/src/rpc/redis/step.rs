@@ -51,7 +51,10 @@ impl Step {
             Self::Bulk(bulk) => attempt.delete_bulk(bulk).map(|()| OK),
             Self::Exec { watched, .. } if attempt.has_changed(watched)? => Ok(Reply::NullArray),
             Self::Exec { steps, .. } => {
-                let replies = steps.iter().map(|step| step.run(attempt, interpreter.as_deref_mut()));
+                let replies = steps.iter().map(|step| {
+                    attempt.forget_reported_ttls();
+                    step.run(attempt, interpreter.as_deref_mut())
+                });
                 replies.collect::<Answer<_>>().map(Reply::Array)
             }
         };

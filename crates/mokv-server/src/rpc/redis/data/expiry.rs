@@ -25,11 +25,6 @@ impl Unit {
         Self { millis: if is_millis { 1 } else { 1000 }, is_absolute: name.ends_with("at") || name.ends_with("time") }
     }
 
-    /// Returns the current Unix time in milliseconds for an absolute unit, and 0 for a relative one.
-    fn now_ms(self, context: &Context<'_>) -> i64 {
-        if self.is_absolute { context.attempt.time().now().unix_ms.cast_signed() } else { 0 }
-    }
-
     /// Converts a time to a TTL, which is 0 if the time has passed.
     fn to_ttl(self, context: &Context<'_>, time: i64) -> Answer<Ttl> {
         let start = if self.is_absolute { 0 } else { context.attempt.time().now().unix_ms.cast_signed() };
@@ -92,15 +87,13 @@ pub(in crate::rpc::redis) fn ttl(context: &mut Context<'_>, arguments: &[Bytes])
     let unit = Unit::of(context.name);
     let Some(value) = context.get(&arguments[0])? else { return Ok(Reply::Integer(-2)) };
     let Some(ttl) = value.ttl else { return Ok(Reply::Integer(-1)) };
-    context.attempt.report_ttl(ttl);
+    context.attempt.report_ttl(context.database.key(&arguments[0]), value);
     let time_ms = match ttl.deadline {
-        Some(Deadline::Absolute(unix_ms)) if unit.is_absolute => unix_ms.cast_signed(),
-        _ => unit.now_ms(context) + ttl.millis.cast_signed(),
+        _ if !unit.is_absolute => ttl.millis,
+        Some(Deadline::Absolute(unix_ms)) => unix_ms,
+        _ => context.attempt.time().now().unix_ms + ttl.millis,
     };
-    let time = (time_ms + unit.millis / 2) / unit.millis;
-    let rounded_ttl_ms = (time * unit.millis - unit.now_ms(context)).try_into().unwrap_or(0);
-    context.attempt.report_lease(context.database.key(&arguments[0]), value, rounded_ttl_ms);
-    Ok(Reply::Integer(time))
+    Ok(Reply::Integer((time_ms.cast_signed() + unit.millis / 2) / unit.millis))
 }
 
 pub(in crate::rpc::redis) fn persist(context: &mut Context<'_>, arguments: &[Bytes]) -> Answer {
