@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use mokv_proto::internal::{Outcome, Txn, txn_op};
+use mokv_proto::internal::Outcome;
 use tokio::time::{Instant, timeout_at};
 
 use super::Gate;
@@ -49,11 +49,7 @@ impl Gate {
 
     /// Returns whether `command` sets a deadline while the cluster may have an older member, which would ignore it.
     fn lacks_level_for(&self, command: &Command) -> bool {
-        let sets_deadline = match &command.op {
-            Some(Op::Set(set)) => set.deadline_ms > 0,
-            Some(Op::Txn(txn)) => txn_sets_deadline(txn),
-            _ => false,
-        };
+        let sets_deadline = matches!(&command.op, Some(Op::Set(set)) if set.deadline_ms > 0);
         sets_deadline && self.node.feature_level() < TIMELY_EXPIRY
     }
 
@@ -139,12 +135,4 @@ impl Gate {
         }
         Ok(())
     }
-}
-
-fn txn_sets_deadline(txn: &Txn) -> bool {
-    txn.then.iter().chain(&txn.otherwise).any(|op| match &op.op {
-        Some(txn_op::Op::Set(set)) => set.deadline_ms > 0,
-        Some(txn_op::Op::Txn(nested)) => txn_sets_deadline(nested),
-        _ => false,
-    })
 }

@@ -152,6 +152,10 @@ impl Reading<'_> {
         if set.keep_value {
             return Err(Invalid::new("keep_value", "this option is not allowed in a transaction"));
         }
+        // The end may have passed, and a later operation of the transaction would still see the key.
+        if set.expires_at_ms > 0 {
+            return Err(Invalid::new("expires_at_ms", "this option is not allowed in a transaction"));
+        }
         convert::set_op(set, self.limits)
     }
 
@@ -505,6 +509,7 @@ mod tests {
             (of_set(api::SetRequest { request_id: id, ..Default::default() }), "set.request_id"),
             (of_set(api::SetRequest { condition, ..Default::default() }), "set.condition"),
             (of_set(api::SetRequest { keep_value: true, ..Default::default() }), "set.keep_value"),
+            (of_set(api::SetRequest { expires_at_ms: 1 << 41, ..Default::default() }), "set.expires_at_ms"),
             (of_set(api::SetRequest { value: vec![0; 9].into(), ..Default::default() }), "set.value"),
             (of_delete(api::DeleteRequest { request_id: id, ..Default::default() }), "delete.request_id"),
             (of_delete(api::DeleteRequest { condition, ..Default::default() }), "delete.condition"),
