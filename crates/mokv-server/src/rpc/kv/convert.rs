@@ -83,6 +83,7 @@ pub(super) fn set_op(request: api::SetRequest, limits: &Limits) -> Result<intern
         (false, false) => return Err(Invalid::new("key_bytes", "set key or key_bytes, not both")),
     };
     limits.check_pair(key.len(), value.len())?;
+    let ttl_ms = if deadline_ms > 0 { 0 } else { ttl_ms };
     check_ttl(ttl_ms)?;
     if ttl_ms > 0 && lease_id > 0 {
         return Err(Invalid::new("ttl_ms", "set ttl_ms or lease_id, not both"));
@@ -663,7 +664,7 @@ mod tests {
     fn an_absolute_end_is_in_milliseconds_and_excludes_a_lease() {
         let until = |expires_at_ms| api::SetRequest { expires_at_ms, ..set_request() };
         let end_ms = 1_800_000_000_000;
-        let converted = set_op(until(end_ms), &limits()).expect("a valid end");
+        let converted = set_op(api::SetRequest { ttl_ms: u64::MAX, ..until(end_ms) }, &limits()).expect("a valid end");
         assert_eq!(Deadline::from_wire(converted.deadline_ms), Some(Deadline::Absolute(end_ms)));
         for request in [
             until(end_ms / 1000),
