@@ -375,6 +375,13 @@ class Import(ClusterTest):
         self.assertIn("1 imported pair expired at once", printed)
         self.assertEqual([call("PEXPIRETIME", "copy/end/token"), call("GET", "copy/over")], [end, None])
 
+    def test_lists_show_absolute_ends(self):
+        end = int(time.time() + 3600) * 1000
+        self.connect()("SET", "listed", 1, "PXAT", end)
+        self.assertEqual(json.loads(self.mokv("list", "--prefix", "listed", "-ojson")).get("expires_at_ms"), end)
+        with urllib.request.urlopen(f"http://{self.nodes[0]['rpc_addr']}/v1/kv?prefix=listed") as page:
+            self.assertIn(f'"expires_at_ms":{end}', page.read().decode())
+
     def test_an_end_in_the_wrong_unit_imports_nothing(self):
         end, file = int(time.time() + 3600) * 1000, self.work / "ends.jsonl"
         for wrong in [end // 1000, end * 1000]:

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::io::{self, Write};
+use std::time::SystemTime;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -155,13 +156,14 @@ pub(crate) struct Matching {
 }
 
 impl Matching {
-    async fn next(&mut self) -> Result<Option<Pair>, Failure> {
+    /// Returns the next pair, and its absolute end if it has one.
+    async fn next(&mut self) -> Result<Option<(Pair, Option<SystemTime>)>, Failure> {
         while self.left > 0
-            && let Some(pair) = self.list.next().await?
+            && let Some((pair, end)) = self.list.next_with_end().await?
         {
             if matches(self.pattern.as_ref(), if pair.key.is_empty() { &pair.key_bytes } else { pair.key.as_bytes() }) {
                 self.left -= 1;
-                return Ok(Some(pair));
+                return Ok(Some((pair, end)));
             }
         }
         Ok(None)
@@ -225,7 +227,7 @@ pub(crate) async fn print(list: impl Into<Matching>, format: TableFormat, shown:
 
 async fn print_lines(mut list: Matching, shown: Shown) -> Result<(), Failure> {
     let mut out = output::stdout();
-    while let Some(pair) = list.next().await? {
+    while let Some((pair, _)) = list.next().await? {
         let line_key = line_key_of(&pair);
         let key = match shown.null {
             false => line_key.as_bytes(),
@@ -250,11 +252,11 @@ async fn print_lines(mut list: Matching, shown: Shown) -> Result<(), Failure> {
 
 async fn print_json(mut list: Matching, shown: Shown) -> Result<(), Failure> {
     let mut out = output::stdout();
-    while let Some(pair) = list.next().await? {
+    while let Some((pair, end)) = list.next().await? {
         let line = if shown.keys_only {
             serde_json::to_string(&Key::of(&pair)).map_err(io::Error::from)?
         } else {
-            serde_json::to_string(&Found::from(pair)).map_err(io::Error::from)?
+            serde_json::to_string(&Found::from(pair).with_end(end)).map_err(io::Error::from)?
         };
         write!(out, "{line}{}", if shown.null { '\0' } else { '\n' })?;
     }
@@ -263,7 +265,7 @@ async fn print_json(mut list: Matching, shown: Shown) -> Result<(), Failure> {
 
 async fn print_table(mut list: Matching, keys_only: bool) -> Result<(), Failure> {
     let mut rows = Vec::new();
-    while let Some(pair) = list.next().await? {
+    while let Some((pair, _)) = list.next().await? {
         rows.push([
             line_key_of(&pair).into_owned(),
             readable(&pair.value),

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -66,6 +66,9 @@ pub(crate) struct Found {
     /// Approximate remaining TTL of the key, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl_ms: Option<u64>,
+    /// The key's absolute end, in Unix milliseconds. Only set by `mokv list`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_at_ms: Option<u64>,
     /// The consistency level at which the read was served. Only set by `mokv get`.
     #[serde(skip_serializing_if = "Option::is_none")]
     served: Option<&'static str>,
@@ -75,6 +78,10 @@ impl Found {
     /// Sets the consistency level at which the read was served.
     pub(crate) fn served(self, level: &'static str) -> Self {
         Self { served: Some(level), ..self }
+    }
+
+    pub(crate) fn with_end(self, end: Option<SystemTime>) -> Self {
+        Self { expires_at_ms: end.map(unix_millis), ..self }
     }
 
     /// Removes the value, for `--keys-only` output.
@@ -93,9 +100,14 @@ impl From<mokv_client::Pair> for Found {
             version: found.version,
             lease_id: found.lease_id,
             ttl_ms: found.ttl.map(millis),
+            expires_at_ms: None,
             served: None,
         }
     }
+}
+
+pub(crate) fn unix_millis(time: SystemTime) -> u64 {
+    millis(time.duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
 /// Converts a duration to milliseconds, saturating at `u64::MAX`.

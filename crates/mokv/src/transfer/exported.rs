@@ -11,7 +11,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::output::pair::{Key, Pair, millis};
+use crate::output::pair::{Key, Pair, millis, unix_millis};
 
 /// The JSON object that `mokv export` writes for each key.
 #[derive(Debug, Serialize)]
@@ -125,7 +125,7 @@ pub(crate) enum LineError {
 /// Serializes a pair as one line of JSON, without a trailing newline.
 pub(crate) fn line(pair: mokv_client::Pair, end: Option<SystemTime>) -> Result<String, serde_json::Error> {
     let (ttl_ms, lease_id) = (pair.ttl.map(millis), pair.lease_id);
-    let expires_at_ms = end.map(|end| millis(end.duration_since(UNIX_EPOCH).unwrap_or_default()));
+    let expires_at_ms = end.map(unix_millis);
     serde_json::to_string(&Written { pair: Pair::new(Key::of(&pair), &pair.value), ttl_ms, expires_at_ms, lease_id })
 }
 

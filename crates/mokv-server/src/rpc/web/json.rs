@@ -96,6 +96,9 @@ pub(super) fn pair(pair: &GetResponse, with_value: bool) -> Value {
     if pair.ttl_ms != 0 {
         add(("ttl_ms", pair.ttl_ms.into()));
     }
+    if pair.expires_at_ms != 0 {
+        add(("expires_at_ms", pair.expires_at_ms.into()));
+    }
     Value::Object(fields)
 }
 

@@ -448,6 +448,7 @@ components:
         version: { type: integer }
         lease_id: { $ref: "#/components/schemas/Id" }
         ttl_ms: { type: integer }
+        expires_at_ms: { type: integer, description: The key's absolute end as a Unix time in milliseconds. }
     Written:
       type: object
       required: [ok, revision]
