@@ -382,6 +382,11 @@ class Import(ClusterTest):
         with urllib.request.urlopen(f"http://{self.nodes[0]['rpc_addr']}/v1/kv?prefix=listed") as page:
             self.assertIn(f'"expires_at_ms":{end}', page.read().decode())
 
+    def test_a_csv_file_can_hold_absolute_ends(self):
+        end = int(time.time() + 3600) * 1000
+        self.mokv("import", "-", stdin=f"key,value,expires_at_ms\ncsv,1,{end}\n")
+        self.assertEqual(self.connect()("PEXPIRETIME", "csv"), end)
+
     def test_an_end_in_the_wrong_unit_imports_nothing(self):
         end, file = int(time.time() + 3600) * 1000, self.work / "ends.jsonl"
         for wrong in [end // 1000, end * 1000]:

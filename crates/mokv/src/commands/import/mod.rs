@@ -434,7 +434,7 @@ fn read_records(input: Box<dyn Read + Send>, reading: &Reading, note: impl Fn(St
             let skipped = format.read(text, &mut |record: Result<Record, BadLine>| send(record.map(measured)));
             if !skipped.is_empty() {
                 note(format!(
-                    "these columns are not imported: {}. Only key, value, value_base64, ttl and ttl_ms are",
+                    "these columns are not imported: {}. Only key, value, value_base64, ttl, ttl_ms and expires_at_ms are",
                     skipped.join(", ")
                 ));
             }

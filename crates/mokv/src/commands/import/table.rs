@@ -2,7 +2,7 @@
 
 use std::io::BufRead;
 use std::mem;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use mokv_server::server::config::parse_duration;
 
@@ -13,7 +13,7 @@ use crate::transfer::exported::{Exported, LineError};
 pub(super) const DELIMITERS: [u8; 3] = [b',', b';', b'\t'];
 
 /// The columns that are imported.
-const KNOWN: [&str; 5] = ["key", "value", "value_base64", "ttl", "ttl_ms"];
+const KNOWN: [&str; 6] = ["key", "value", "value_base64", "ttl", "ttl_ms", "expires_at_ms"];
 
 /// Maximum number of title or comment lines allowed before the CSV header.
 pub(super) const LINES_ABOVE_MAX: u64 = 10;
@@ -66,7 +66,8 @@ impl Columns {
             if !is_known && ["ttl", "expir", "time to live"].iter().any(|word| name.starts_with(word)) {
                 return Err(format!(
                     "the column `{name}` is not understood. Name it `ttl` if it holds seconds or durations such as 30m, \
-                     or `ttl_ms` if it holds milliseconds. To leave it out, remove it"
+                     `ttl_ms` if it holds a duration in milliseconds, or `expires_at_ms` if it holds a Unix time in \
+                     milliseconds. To leave it out, remove it"
                 ));
             }
         }
@@ -101,7 +102,9 @@ impl Columns {
             (Some(value), None) => value.as_bytes().to_vec(),
             (None, None) => return Err("the row has no value".into()),
         };
-        Ok(Exported { ttl: ttl(filled("ttl")?, filled("ttl_ms")?)?, ..Exported::lasting(key.to_owned(), value) })
+        let ttl = ttl(filled("ttl")?, filled("ttl_ms")?)?;
+        let unix_time = filled("expires_at_ms")?.map(|text| parse_millis("expires_at_ms", text)).transpose()?;
+        Ok(Exported { ttl, end: unix_time.map(|time| UNIX_EPOCH + time), ..Exported::lasting(key.to_owned(), value) })
     }
 }
 
@@ -116,15 +119,17 @@ fn ttl(duration: Option<&str>, millis: Option<&str>) -> Result<Option<Duration>,
             ));
         }
         (Some(text), None) => parse_duration(text)?,
-        (None, Some(text)) => {
-            // Spreadsheets and pandas write whole numbers as `1500.0`.
-            let millis = text.strip_suffix(".0").unwrap_or(text).parse();
-            Duration::from_millis(
-                millis.map_err(|_| format!("ttl_ms must be a whole number without separators, not {text}"))?,
-            )
-        }
+        (None, Some(text)) => parse_millis("ttl_ms", text)?,
     };
     if ttl.is_zero() { Err(LineError::NoTime.to_string()) } else { Ok(Some(ttl)) }
+}
+
+fn parse_millis(column: &str, text: &str) -> Result<Duration, String> {
+    // Spreadsheets and pandas write whole numbers as `1500.0`.
+    let millis = text.strip_suffix(".0").unwrap_or(text).parse();
+    millis
+        .map(Duration::from_millis)
+        .map_err(|_| format!("{column} must be a whole number without separators, not {text}"))
 }
 
 /// Returns whether `text` is a number like `1.500`, which means 1500 in some countries and 1.5 in others.
