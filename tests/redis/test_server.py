@@ -371,8 +371,9 @@ class Import(ClusterTest):
         session, token = map(json.loads, self.mokv("export", "--prefix", "end/").splitlines()[:2])
         self.assertEqual([session.get("expires_at_ms"), token.get("expires_at_ms")], [None, end])
         over = token | {"key": "over", "expires_at_ms": end - 7_200_000}
+        self.assertRegex(self.mokv("import", "-", "--dry-run", stdin=json.dumps(over)), "(?s)- over.*would delete 1")
         printed = self.mokv("import", "-", "--prefix", "copy/", stdin=f"{json.dumps(token)}\n{json.dumps(over)}")
-        self.assertIn("1 imported pair expired at once", printed)
+        self.assertIn("1 imported pair had already ended", printed)
         self.assertEqual([call("PEXPIRETIME", "copy/end/token"), call("GET", "copy/over")], [end, None])
 
     def test_lists_show_absolute_ends(self):

@@ -187,7 +187,9 @@ impl ImportArgs {
         }
         if import.expired > 0 {
             let pairs = output::counted(import.expired, "imported pair");
-            output::note(format_args!("{pairs} expired at once, because \"expires_at_ms\" is in the past"));
+            output::note(format_args!(
+                "{pairs} had already ended by this machine's clock. The cluster deletes such keys"
+            ));
         }
         if import.flagged > 0 {
             let pairs = output::counted(import.flagged, "pair");

@@ -42,6 +42,7 @@ pub(super) async fn print(
                 leased += 1;
                 continue;
             }
+            _ if new.has_ended() => '-',
             None => '+',
             Some(old) if old.value == new.value && !new.expires() && old.ttl.is_none() && old.lease_id.is_none() => '=',
             Some(_) => '~',
@@ -51,8 +52,12 @@ pub(super) async fn print(
     for (key, sign) in signs.iter().filter(|(_, sign)| **sign != '=') {
         output::line(format_args!("{sign} {}", line_key_of_bytes(key)))?;
     }
-    let [added, changed, equal] = ['+', '~', '='].map(|kind| signs.values().filter(|sign| **sign == kind).count());
+    let [added, changed, equal, ended] =
+        ['+', '~', '=', '-'].map(|kind| signs.values().filter(|sign| **sign == kind).count());
     note(format_args!("dry run, nothing was written: {added} added, {changed} changed, {equal} unchanged"));
+    if ended > 0 {
+        note(format_args!("would delete {} whose end has passed by this machine's clock", counted(ended, "key")));
+    }
     if leased > 0 {
         note(format_args!("would skip {} attached to a lease", counted(leased, "pair")));
     }
