@@ -105,7 +105,8 @@ pub struct List {
     cuts: u32,
     /// Whether at least one pair has been received.
     has_begun: bool,
-    /// Number of non-UTF-8 keys received since `request` was last advanced. A request cannot start at such a key.
+    /// Number of keys received since the last UTF-8 key. A list can resume only after a UTF-8 key, so the server sends
+    /// these keys again.
     binary_keys: u64,
     /// Number of pairs at the start of a resumed stream that were already returned.
     repeated: u64,

@@ -1,4 +1,4 @@
-//! Connects a node to its Redis port, which is a higher layer.
+//! Lets a node call its Redis server without depending on the `rpc` module.
 
 use std::sync::{Arc, Weak};
 

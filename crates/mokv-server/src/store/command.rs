@@ -78,7 +78,8 @@ pub struct BatchTime {
     pub cluster_time: ClusterTime,
     /// The leader's wall clock, as Unix time in milliseconds. Kept versions and backups record it.
     pub wall_ms: u64,
-    /// The Unix time in milliseconds that a majority of the voters had reached. It is the time for absolute deadlines.
+    /// The Unix time in milliseconds at which the batch was proposed, according to a majority of the voters' clocks.
+    /// Absolute deadlines are compared with it.
     pub majority_ms: u64,
 }
 

@@ -1,8 +1,7 @@
-//! Keeps a read from seeing a key that it names after the key's deadline.
+//! Deletes expired keys before a read looks them up.
 //!
-//! The node never hides such a key, because a later leader might not consider it expired, and the key would come back.
-//! It has the leader delete the key through the log instead. Writes need none of this, because the store deletes the
-//! expired keys that they name.
+//! The deletion goes through the log. Hiding the key would not be enough: a later leader might not consider it expired,
+//! and the key would come back. Writes need no such step, because the store deletes their expired keys itself.
 
 use bytes::Bytes;
 use mokv_proto::internal::Txn;

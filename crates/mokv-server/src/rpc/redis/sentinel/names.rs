@@ -29,7 +29,7 @@ impl Names {
         put_first(&mut self.heard, name);
     }
 
-    /// Returns the names to tell the other nodes.
+    /// Returns the master names that this node shares with its peers.
     pub(super) fn announced(&self) -> Vec<Bytes> {
         let mut bytes = 0;
         let fits = |name: &&Bytes| {

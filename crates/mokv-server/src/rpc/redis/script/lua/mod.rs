@@ -34,7 +34,7 @@ const STEPS_PER_COMMAND: u64 = 100;
 /// Maximum length of the error message of a failed script.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
-/// Parts of the errors that a script gets if it uses a Lua library or function that Redis has and mökv lacks.
+/// Substrings of the error messages that indicate an unsupported Lua library or function.
 const MISSING_FEATURES: [&str; 4] =
     ["nonexistent global variable", "attempt to call a nil value", "use redis.REPL_ALL", "in RESP2 only"];
 
