@@ -47,8 +47,8 @@ pub struct Cost {
     pub visits: u64,
     /// The pairs in the command's result.
     pub result: Size,
-    /// Extra visits for keeping versions and for deleting a list of keys. They do not count towards [`VISITS_MAX`],
-    /// because deletes must succeed.
+    /// Additional key lookups, for recording old versions and for deleting a list of keys. [`VISITS_MAX`] does not limit
+    /// them, so that a delete is never refused for their cost.
     pub extra_visits: u64,
 }
 

@@ -156,7 +156,7 @@ pub(crate) struct Matching {
 }
 
 impl Matching {
-    /// Returns the next pair, and its absolute end if it has one.
+    /// Returns the next pair, and its absolute expiry time if it has one.
     async fn next(&mut self) -> Result<Option<(Pair, Option<SystemTime>)>, Failure> {
         while self.left > 0
             && let Some((pair, end)) = self.list.next_with_end().await?

@@ -44,7 +44,8 @@ const BCRYPT_PASSWORD_BYTES_MAX: usize = 72;
 /// memory.
 const CHECKS_MAX: usize = 1;
 
-/// Delay after a failed login. After a new guess, other logins of that user from that address wait, too.
+/// Delay after a failed login. If the wrong password was not in the cache, the delay also blocks that user's other
+/// logins from the same address.
 const WRONG_PAUSE: Duration = Duration::from_millis(500);
 
 /// Maximum number of wrong passwords in the cache.

@@ -18,10 +18,10 @@ use crate::types::error::RequestError;
 /// The keys that a read names. They are checked for expiry before the read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Named<'a> {
-    /// The read is of a past revision, or its caller handles expired keys with [`Gate::expire`].
+    /// No key is checked. Used for reads of a past revision, and by callers that call [`Gate::expire`] themselves.
     Nothing,
     Key(&'a [u8]),
-    /// A range names a key only if it can hold no other key.
+    /// Only a range of exactly one key is checked.
     Range(&'a KeyRange),
     Txn(&'a Txn),
 }

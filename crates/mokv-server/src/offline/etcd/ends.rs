@@ -1,7 +1,7 @@
-//! Stores the absolute ends of keys in an etcd snapshot, in a bucket that etcd ignores.
+//! Stores absolute expiry times in an etcd snapshot, in a bucket that etcd ignores.
 //!
-//! etcd expires such a key through a lease. A restore into mökv replaces that lease with the key's end. Ends are keyed by
-//! revision, so an end no longer applies once the key has been overwritten in etcd.
+//! etcd expires such a key through a lease. A restore into mökv replaces that lease with the expiry time. Each time is
+//! stored under the key's revision, so it no longer applies once the key has been overwritten in etcd.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,12 @@ use crate::store::{Deadline, Pair};
 
 pub(super) const BUCKET: &str = "mokv_ends";
 
-/// Encodes the absolute ends of `changes`. Each pair comes with its database key in the bucket `key`.
+/// Encodes the absolute expiry times of `changes`. Each pair comes with its encoded revision.
 pub(super) fn write<'a>(changes: impl Iterator<Item = (Vec<u8>, Pair)> + Send + 'a) -> Entries<'a> {
     Box::new(changes.filter_map(|(change, pair)| Some((change, pair.record.deadline?.unix_ms()?.to_be_bytes().into()))))
 }
 
-/// Returns the absolute ends by database key, or `None` if the file is damaged.
+/// Returns a map from encoded revisions to expiry times, or `None` if the file is damaged.
 pub(super) fn read<'a>(bolt: &Bolt<'a>) -> Option<BTreeMap<&'a [u8], Deadline>> {
     let decode = |end: &[u8]| end.try_into().ok().map(u64::from_be_bytes).map(Deadline::Absolute);
     bolt.bucket(BUCKET)?.into_iter().map(|(change, end)| Some((change, decode(end)?))).collect()

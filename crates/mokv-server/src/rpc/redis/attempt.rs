@@ -154,8 +154,8 @@ pub(super) struct Attempt {
     undo: Vec<(Bytes, Option<Slot>, bool)>,
     /// The keys that the current step has read, and that may have expired.
     overdue: Vec<Bytes>,
-    /// The TTLs in milliseconds that the current step was told, each with the cluster time at which it ends, and
-    /// with the key's deadline.
+    /// The TTLs that the current script has read, in milliseconds. Each maps to the key's deadline in two forms:
+    /// converted to cluster time, and as stored.
     reported_ttls: BTreeMap<u64, (ClusterTime, Option<Deadline>)>,
     /// The leased keys whose TTL the current script has read, with their values at that point.
     reported_leases: BTreeMap<Bytes, Value>,

@@ -48,7 +48,7 @@ pub(super) struct Sentinel {
     listed_names: Vec<String>,
     names: Mutex<Names>,
     switches: watch::Sender<Option<Switch>>,
-    /// Whether this node cannot serve, and the cluster has Sentinel clients.
+    /// Whether this node must close its connections, so that Sentinel clients move to another node.
     sends_away: watch::Sender<bool>,
 }
 
