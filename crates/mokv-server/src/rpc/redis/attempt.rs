@@ -44,10 +44,12 @@ pub(super) struct Ttl {
 }
 
 impl Ttl {
-    /// Returns whether this TTL is `reported_ms`, either exactly or rounded to seconds.
+    /// Returns whether this TTL is `reported_ms`, either exactly or rounded to seconds. A TTL of 0 never is, because
+    /// it must delete the key.
     fn repeats(self, reported_ms: u64) -> bool {
         let given_ms = self.deadline.and_then(Deadline::unix_ms).unwrap_or(self.millis);
-        self.millis == reported_ms || (given_ms.is_multiple_of(1000) && self.millis.abs_diff(reported_ms) < 1000)
+        let is_rounded = given_ms.is_multiple_of(1000) && self.millis.abs_diff(reported_ms) < 1000;
+        self.millis == reported_ms || (is_rounded && self.millis > 0)
     }
 }
 
@@ -501,4 +503,16 @@ fn set(key: Bytes, value: Value) -> internal::Set {
     };
     let value = if keep_value { Bytes::new() } else { bytes };
     internal::Set { key, value, ttl_ms, deadline_ms, lease_id, keep_ttl, keep_value, ..Default::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ttl_repeats_another_if_it_is_equal_or_rounded_but_not_zero() {
+        let repeats = |millis, reported_ms| Ttl { millis, deadline: None }.repeats(reported_ms);
+        assert!(repeats(1400, 1400) && repeats(1000, 1400) && repeats(2000, 1400));
+        assert!(!repeats(1399, 1400) && !repeats(3000, 1400) && !repeats(0, 400));
+    }
 }
