@@ -383,6 +383,14 @@ class Import(ClusterTest):
         with urllib.request.urlopen(f"http://{self.nodes[0]['rpc_addr']}/v1/kv?prefix=listed") as page:
             self.assertIn(f'"expires_at_ms":{end}', page.read().decode())
 
+    def test_reads_of_single_keys_show_absolute_ends(self):
+        end = int(time.time() + 3600) * 1000
+        self.connect()("SET", "single", 1, "PXAT", end)
+        lines = self.mokv("get", "single", "-ojson") + self.mokv("get", "single", "single", "-ojson")
+        self.assertEqual([json.loads(line).get("expires_at_ms") for line in lines.splitlines()], 3 * [end])
+        with urllib.request.urlopen(f"http://{self.nodes[0]['rpc_addr']}/v1/kv/single") as page:
+            self.assertEqual(page.headers["Mokv-Expires-At-Ms"], str(end))
+
     def test_a_csv_file_can_hold_absolute_ends(self):
         end = int(time.time() + 3600) * 1000
         self.mokv("import", "-", stdin=f"key,value,expires_at_ms\ncsv,1,{end}\n")

@@ -1,7 +1,7 @@
 //! Range reads. [`ListBuilder`] configures the request, and [`List`] streams the resulting key-value pairs.
 
 use std::future::IntoFuture;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use mokv_proto::api::{BrowseRequest, BrowseResponse, Consistency, GetResponse, ListRequest};
 use tokio::time::{sleep, timeout, timeout_at};
@@ -9,7 +9,7 @@ use tonic::{Request, Streaming};
 
 use crate::client::{Client, Sent};
 use crate::error::Error;
-use crate::pair::Pair;
+use crate::pair::{Pair, end_of};
 use crate::range::KeyRange;
 use crate::read::read_options;
 use crate::transport::calls::{Opened, Source};
@@ -154,7 +154,7 @@ impl List {
     /// Same as [`List::next`].
     pub async fn next_with_end(&mut self) -> Result<Option<(Pair, Option<SystemTime>)>, Error> {
         let Some(found) = self.next_response().await? else { return Ok(None) };
-        let end = (found.expires_at_ms > 0).then(|| UNIX_EPOCH + Duration::from_millis(found.expires_at_ms));
+        let end = end_of(&found);
         Ok(Some((found.into(), end)))
     }
 

@@ -1,6 +1,6 @@
 //! Result types for key-value operations.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use mokv_proto::api::{
@@ -58,6 +58,11 @@ impl From<GetResponse> for Pair {
             ttl: Some(found.ttl_ms).filter(|ttl| *ttl != 0).map(Duration::from_millis),
         }
     }
+}
+
+/// Returns the key's absolute expiry time, if it has one. A new field in [`Pair`] would break programs that build one.
+pub(crate) fn end_of(found: &GetResponse) -> Option<SystemTime> {
+    (found.expires_at_ms > 0).then(|| UNIX_EPOCH + Duration::from_millis(found.expires_at_ms))
 }
 
 /// The result of reading a single key.

@@ -1,13 +1,13 @@
 //! The [`Get`] and [`Count`] requests. For streaming range reads, see [`List`](crate::List).
 
 use std::future::IntoFuture;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use mokv_proto::api::{Consistency, CountRequest, GetRequest};
 
 use crate::client::{Client, Sent};
 use crate::error::Error;
-use crate::pair::{CountResult, GetResult, Pair};
+use crate::pair::{CountResult, GetResult, Pair, end_of};
 use crate::range::KeyRange;
 use crate::transport::operation::{Answer, Operation, mismatch};
 
@@ -97,14 +97,25 @@ impl Get {
     /// # Errors
     ///
     /// Returns an [`Error`] if the request fails.
-    pub async fn found(mut self) -> Result<GetResult, Error> {
+    pub async fn found(self) -> Result<GetResult, Error> {
+        Ok(self.found_with_end().await?.0)
+    }
+
+    /// Like [`Get::found`], but also returns the key's [absolute end](crate::Set::expires_at), if it has one.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`Error`] if the request fails.
+    pub async fn found_with_end(mut self) -> Result<(GetResult, Option<SystemTime>), Error> {
         let asked = self.request.consistency();
         self.request.min_revision = self.client.seen().max(self.request.min_revision);
         match self.client.operate(Operation::Get(self.request)).await? {
             Answer::Get(answer) => {
+                let end = end_of(&answer);
                 let found = GetResult::from(answer);
                 // A "not found" response doesn't include a consistency level, so report the requested one.
-                Ok(if found.pair.is_none() { GetResult { served: asked, ..found } } else { found })
+                let served = if found.pair.is_none() { asked } else { found.served };
+                Ok((GetResult { served, ..found }, end))
             }
             _ => Err(mismatch()),
         }

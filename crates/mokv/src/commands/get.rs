@@ -1,6 +1,7 @@
 //! Implements the `mokv get` command.
 
 use std::io::Write;
+use std::time::SystemTime;
 
 use clap::Args;
 use mokv_client::{Client, GetResult, KeyRange};
@@ -60,10 +61,10 @@ impl GetArgs {
     }
 
     async fn print_value(&self, client: &Client, key: &str) -> Result<(), Failure> {
-        let found = with_read_args!(client.get(key), self.read).found().await?;
+        let (found, end) = with_read_args!(client.get(key), self.read).found_with_end().await?;
         let pair = found.pair.ok_or_else(|| missing(key))?;
         if self.output.format != TableFormat::Plain {
-            let found = Found::from(pair).served(found.served.name());
+            let found = Found::from(pair).with_end(end).served(found.served.name());
             return Ok(output::document(self.output.format, &found)?);
         }
         let mut out = output::stdout();
@@ -81,9 +82,9 @@ impl GetArgs {
             let get = with_read_args!(client.get(key), self.read);
             // Read all keys at the revision of the first response, so that the results are consistent.
             let get = if revision > 0 { get.at_revision(revision) } else { get };
-            let found = get.found().await?;
+            let (found, end) = get.found_with_end().await?;
             revision = revision.max(found.revision);
-            if !self.print_pair(found)? {
+            if !self.print_pair(found, end)? {
                 absent.push(key.as_str());
             }
         }
@@ -91,7 +92,7 @@ impl GetArgs {
     }
 
     /// Prints the key and value if the key was found. Returns whether it was found.
-    fn print_pair(&self, found: GetResult) -> Result<bool, Failure> {
+    fn print_pair(&self, found: GetResult, end: Option<SystemTime>) -> Result<bool, Failure> {
         let Some(pair) = found.pair else { return Ok(false) };
         if self.output.format == TableFormat::Plain {
             let mut out = output::stdout();
@@ -100,7 +101,7 @@ impl GetArgs {
             out.write_all(b"\n")?;
             out.flush()?;
         } else {
-            output::document(self.output.format, &Found::from(pair).served(found.served.name()))?;
+            output::document(self.output.format, &Found::from(pair).with_end(end).served(found.served.name()))?;
         }
         Ok(true)
     }

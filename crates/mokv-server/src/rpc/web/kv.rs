@@ -24,6 +24,7 @@ const VERSION: HeaderName = HeaderName::from_static("mokv-version");
 const LEASE: HeaderName = HeaderName::from_static("mokv-lease");
 const CONSISTENCY: HeaderName = HeaderName::from_static("mokv-consistency");
 const TTL: HeaderName = HeaderName::from_static("mokv-ttl-ms");
+const EXPIRES_AT: HeaderName = HeaderName::from_static("mokv-expires-at-ms");
 
 pub(super) async fn answer<S: HttpService>(
     caller: &Caller<S>,
@@ -130,6 +131,9 @@ fn describe(headers: &mut HeaderMap, found: &GetResponse) {
     headers.insert(VERSION, found.version.into());
     if found.lease_id != 0 {
         headers.insert(LEASE, found.lease_id.into());
+    }
+    if found.expires_at_ms != 0 {
+        headers.insert(EXPIRES_AT, found.expires_at_ms.into());
     }
     if found.ttl_ms != 0 {
         headers.insert(TTL, found.ttl_ms.into());

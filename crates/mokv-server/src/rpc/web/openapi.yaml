@@ -34,6 +34,7 @@ paths:
             Mokv-Consistency: { required: true, schema: { type: string, enum: [linearizable, lease, local] } }
             Mokv-Lease: { schema: { type: string } }
             Mokv-Ttl-Ms: { schema: { type: integer } }
+            Mokv-Expires-At-Ms: { schema: { type: integer } }
           content:
             text/plain: {}
             application/octet-stream: {}
