@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import redis
 import resp
 from harness import reserve_ports, wait_for
-from servers import ClusterTest
+from servers import MOKV, ClusterTest
 
 
 class Server(ClusterTest):
@@ -390,6 +390,13 @@ class Import(ClusterTest):
         self.assertEqual([json.loads(line).get("expires_at_ms") for line in lines.splitlines()], 3 * [end])
         with urllib.request.urlopen(f"http://{self.nodes[0]['rpc_addr']}/v1/kv/single") as page:
             self.assertEqual(page.headers["Mokv-Expires-At-Ms"], str(end))
+
+    def test_a_copy_to_etcd_says_what_etcd_cannot_hold(self):
+        etcd = self.workspace.start_cluster(MOKV, "etcd", "--nodes=1")["nodes"][0]["rpc_addr"]
+        call, export = self.connect(), ["export", "--to-etcd", etcd, "--prefix"]
+        call.pipeline([["SET", "near", 1, "EXAT", int(time.time()) + 3600], ["SET", "far", 1, "EX", 10**10]])
+        self.assertIn("no absolute ends, so 1 key will get a lease", self.mokv(*export, "near"))
+        self.assertRegex(self.mokv(*export, "far", code=1), "the TTL of far: .*too large")
 
     def test_a_csv_file_can_hold_absolute_ends(self):
         end = int(time.time() + 3600) * 1000

@@ -18,6 +18,7 @@ use super::remote::Remote;
 use super::target::{Miss, Target, Write};
 use super::ttls::Ttls;
 use crate::exit::Failure;
+use crate::output::pair::line_key_of_bytes;
 use crate::output::progress::Progress;
 use crate::output::{counted, note};
 
@@ -170,7 +171,10 @@ impl Copy {
             next = page.kvs.last().filter(|_| page.more).map(|last| after(&last.key));
             for pair in &mut page.kvs {
                 if let Some(ttls) = &mut ttls {
-                    pair.lease = ttls.lease_for(&pair.key, &mut self.to.remote).await?.unwrap_or(pair.lease);
+                    let lease = ttls.lease_for(&pair.key, &mut self.to.remote).await.map_err(|failure| {
+                        failure.of(format_args!("can't copy the TTL of {}", line_key_of_bytes(&pair.key)))
+                    })?;
+                    pair.lease = lease.unwrap_or(pair.lease);
                 }
                 seen += 1;
                 progress.add(seen);

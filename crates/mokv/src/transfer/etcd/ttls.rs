@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::remote::{Remote, ask};
 use crate::exit::Failure;
+use crate::output::{counted, note};
 
 /// The keys that expire. Keys that expire in the same second share a lease.
 pub(super) struct Ttls {
@@ -25,11 +26,17 @@ impl Ttls {
     pub(super) async fn list(client: &Client, prefix: &str, revision: i64) -> Result<Self, mokv_client::Error> {
         let (listed_at, mut seconds) = (Instant::now(), BTreeMap::new());
         let mut list = client.list(KeyRange::prefix(prefix)).keys_only().at_revision(revision.cast_unsigned()).await?;
-        while let Some(pair) = list.next().await? {
+        let mut ends = 0;
+        while let Some((pair, end)) = list.next_with_end().await? {
+            ends += u64::from(end.is_some());
             if let Some(ttl) = pair.ttl {
                 let key = if pair.key_bytes.is_empty() { pair.key.into() } else { pair.key_bytes };
                 seconds.insert(key, (listed_at.elapsed() + ttl).as_secs() + 1);
             }
+        }
+        if ends > 0 {
+            let keys = counted(ends, "key");
+            note(format_args!("etcd has no absolute ends, so {keys} will get a lease. A restart of etcd extends it"));
         }
         Ok(Self { listed_at, seconds, leases: BTreeMap::new() })
     }
