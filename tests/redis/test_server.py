@@ -81,6 +81,14 @@ class Server(ClusterTest):
         exported = json.loads(self.mokv("export", "--prefix", "rounded").splitlines()[0])
         self.assertIn(exported.get("expires_at_ms"), range(end, end + 1000))
 
+    def test_undo_ages_a_ttl_from_before_versions_were_kept(self):
+        call, end = self.connect(), int(time.time() + 3) * 1000
+        call.pipeline([["SET", "aged/token", 1, "PXAT", end], ["SET", "timer", 1, "PXAT", end + 1000]])
+        self.mokv("prefix", "set", "aged/", "--keep-versions", "5")
+        call("DEL", "aged/token")
+        wait_for("the token's end to pass", lambda: not call("EXISTS", "timer"))
+        self.assertIn("has ended", self.mokv("undo", "aged/token", code=5))
+
     def test_refusals_say_why_and_change_nothing(self):
         call = self.connect()
         call("SET", "kept", 1)

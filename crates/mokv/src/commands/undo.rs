@@ -119,7 +119,7 @@ impl UndoArgs {
         };
         let Some(revision) = self.to else {
             return match versions {
-                [.., before, _] => Ok(aged(before)),
+                [.., before, _] => Ok(aged(before, versions)),
                 [only] if only.pair.as_ref().is_some_and(|pair| pair.version == 1) => Ok(None),
                 [_] => Err(gone(&format!("the previous version of {key}"))),
                 [] => Err(Failure::not_found(format!("{key} does not exist, and no earlier version is in memory"))),
@@ -130,7 +130,7 @@ impl UndoArgs {
             return Err(Failure::not_found(format!("revision {revision} does not exist: the newest is {newest}")));
         }
         if let Some(version) = versions.iter().rfind(|version| version.revision <= revision) {
-            return Ok(aged(version));
+            return Ok(aged(version, versions));
         }
         match client.get(&self.key).at_revision(revision).await {
             Ok(Some(pair)) => Ok(Some(pair)),
@@ -187,8 +187,10 @@ impl UndoArgs {
 }
 
 /// Returns a version's pair with the TTL that it would have left now. A kept version has the TTL that it was written with.
-fn aged(version: &Version) -> Option<Pair> {
-    let written = version.time_ms.map(|time_ms| UNIX_EPOCH + Duration::from_millis(time_ms));
+fn aged(version: &Version, versions: &[Version]) -> Option<Pair> {
+    // A value from before the prefix kept versions has no time. Its TTL was recorded with the next change.
+    let time_ms = versions.iter().filter(|later| later.revision >= version.revision).find_map(|later| later.time_ms);
+    let written = time_ms.map(|time_ms| UNIX_EPOCH + Duration::from_millis(time_ms));
     let age = written.and_then(|written| written.elapsed().ok()).unwrap_or_default();
     let mut pair = version.pair.clone()?;
     pair.ttl = pair.ttl.map(|ttl| ttl.saturating_sub(age));
