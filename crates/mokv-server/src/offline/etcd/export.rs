@@ -16,7 +16,7 @@ use super::leases::{self, TtlLeases};
 use super::members::{self, SnapshotMember};
 use super::{access, ends};
 use crate::store::access::Access;
-use crate::store::{Checkpoint, Now, Pair, PairsByRevision};
+use crate::store::{Checkpoint, Deadline, Now, Pair, PairsByRevision};
 
 /// etcd's default for `--quota-backend-bytes`.
 const ETCD_QUOTA_BYTES: u64 = 2 << 30;
@@ -26,8 +26,8 @@ pub(crate) struct EtcdExport {
     checkpoint: Checkpoint,
     pairs: PairsByRevision,
     ttls: TtlLeases,
-    /// Number of keys with an absolute end.
-    ends: usize,
+    /// Whether any key has an absolute expiry time.
+    has_ends: bool,
     access: Access,
     members: Vec<SnapshotMember>,
     layout: Layout,
@@ -38,8 +38,8 @@ impl EtcdExport {
     pub(crate) fn prepare(checkpoint: Checkpoint, members: Vec<SnapshotMember>, now: Now) -> Self {
         let (pairs, access) = (PairsByRevision::of(&checkpoint), checkpoint.access());
         let ttls = TtlLeases::new(&checkpoint, &pairs, now);
-        let ends = pairs.iter().filter_map(|pair| pair.record.deadline?.unix_ms()).count();
-        let mut export = Self { checkpoint, pairs, ttls, ends, access, members, layout: Layout::default() };
+        let has_ends = pairs.iter().any(|pair| matches!(pair.record.deadline, Some(Deadline::Absolute(_))));
+        let mut export = Self { checkpoint, pairs, ttls, has_ends, access, members, layout: Layout::default() };
         export.layout = export.nodes().measure();
         export
     }
@@ -54,7 +54,7 @@ impl EtcdExport {
         let mut notes = Vec::new();
         access::note_losses(self.access.rules(), &mut notes);
         leases::note_losses(&self.checkpoint, &self.ttls, &mut notes);
-        if self.ends > 0 {
+        if self.has_ends {
             notes.push("keys with an absolute end outlive it in etcd. A restore into mökv keeps the end".into());
         }
         let bytes = self.database_bytes();
@@ -96,7 +96,7 @@ impl EtcdExport {
             ("members_removed", listed(Vec::new())),
             ("meta", listed(compaction.map(|name| (name.into(), change_key(self.revision(), 0))).into())),
         ]);
-        if self.ends > 0 {
+        if self.has_ends {
             buckets.insert(ends::BUCKET, ends::write(self.keyed_pairs()));
         }
         Nodes::new(buckets)
