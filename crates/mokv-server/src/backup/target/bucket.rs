@@ -79,7 +79,7 @@ impl Bucket {
         if bucket.is_empty() {
             return Err(format!("{url} has no bucket name: expected {scheme}://BUCKET/FOLDER"));
         }
-        let connector = Connector::new(variables, ca)?;
+        let connector = Connector::new(bucket, variables, ca)?;
         let retry = RetryConfig { retry_timeout: RETRY_MAX, max_retries: 5, backoff: BackoffConfig::default() };
         let client = ClientOptions::new().with_timeout(REQUEST_MAX).with_allow_http(true);
         let variables = || variables.iter().map(|(name, value)| (name.to_ascii_lowercase(), value));

@@ -11,6 +11,8 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
+use super::response::CheckedClient;
+
 const PROXY_VARIABLES: [&str; 4] = ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY"];
 
 /// Returns whether `name` is one of the usual variables that configure a proxy.
@@ -21,6 +23,7 @@ pub(in crate::backup) fn is_proxy_variable(name: &str) -> bool {
 /// Creates HTTP clients for the `object_store` crate.
 #[derive(Clone)]
 pub(in crate::backup) struct Connector {
+    bucket: String,
     tls: ClientConfig,
     /// The values of [`PROXY_VARIABLES`], in that order.
     proxies: [Option<String>; 4],
@@ -35,10 +38,14 @@ impl std::fmt::Debug for Connector {
 
 impl Connector {
     /// Takes the proxies from `variables`. `ca` holds additional CA certificates in PEM format.
-    pub(in crate::backup) fn new(variables: &BTreeMap<String, String>, ca: Option<&[u8]>) -> Result<Self, String> {
+    pub(in crate::backup) fn new(
+        bucket: &str,
+        variables: &BTreeMap<String, String>,
+        ca: Option<&[u8]>,
+    ) -> Result<Self, String> {
         let value = |name: &str| variables.get(name).filter(|value| !value.is_empty()).cloned();
         let proxies = PROXY_VARIABLES.map(|name| value(name).or_else(|| value(&name.to_ascii_lowercase())));
-        Ok(Self { tls: tls(ca)?, proxies })
+        Ok(Self { bucket: bucket.to_owned(), tls: tls(ca)?, proxies })
     }
 
     fn client(&self, options: &ClientOptions) -> Result<Client, Box<dyn Error + Send + Sync>> {
@@ -79,7 +86,9 @@ impl Connector {
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         self.client(options)
-            .map(HttpClient::new)
+            .map(|client| {
+                HttpClient::new(CheckedClient { client: HttpClient::new(client), bucket: self.bucket.clone() })
+            })
             .map_err(|source| object_store::Error::Generic { store: "HTTP", source })
     }
 }

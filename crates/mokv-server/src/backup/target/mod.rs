@@ -5,6 +5,7 @@ pub(super) mod http;
 pub(super) mod listing;
 pub(super) mod marker;
 pub mod place;
+mod response;
 pub(super) mod sealed;
 
 use std::path::PathBuf;
