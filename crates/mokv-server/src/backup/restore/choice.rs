@@ -7,6 +7,7 @@ use tokio::time::sleep;
 use crate::backup::BackupError;
 use crate::backup::restore::lineage::Location;
 use crate::backup::target::marker::is_first_installation;
+use crate::backup::target::place::doubt;
 use crate::backup::target::{Target, TargetError};
 use crate::node::Node;
 
@@ -36,6 +37,11 @@ pub(in crate::backup) enum ChoiceError {
          store, run `mokv backup init {0}`"
     )]
     Missing(String),
+    #[error(
+        "the location {0:?} has no backup, and it {1}. Correct restore-from. If the location is right, confirm it with \
+         `mokv backup init` to start with an empty store"
+    )]
+    Doubtful(String, &'static str),
     #[error(
         "{restore_from} has no backup, but {backup_to} has one. Set restore-from to {backup_to}, or remove restore-from \
          to start with an empty store"
@@ -67,14 +73,21 @@ pub(in crate::backup) async fn choose(
         None => Location::default(),
     };
     let location = Location::read(target).await?;
+    let doubt = doubt(&target.name());
+    let is_doubtful = target.is_directory() || doubt.is_some();
     let source = match (location.latest(), backup_to) {
         (Err(BackupError::Empty(restore_from)), Some(backup_to)) if !own.clusters.is_empty() => {
             return Err(ChoiceError::Elsewhere { restore_from, backup_to: backup_to.name() });
         }
-        (Err(BackupError::Empty(_)), _) if is_first_installation(&location.folders, target.is_directory()) => {
+        (Err(BackupError::Empty(_)), _) if is_first_installation(&location.folders, is_doubtful) => {
             return Ok(None);
         }
-        (Err(BackupError::Empty(name)), _) => return Err(ChoiceError::Missing(name)),
+        (Err(BackupError::Empty(name)), _) => {
+            return Err(match doubt {
+                Some(doubt) => ChoiceError::Doubtful(name, doubt),
+                None => ChoiceError::Missing(name),
+            });
+        }
         (Err(error @ BackupError::SeveralClusters { .. }), _) => {
             return Err(ChoiceError::Unclear(error, location.describe()));
         }

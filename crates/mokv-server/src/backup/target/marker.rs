@@ -50,9 +50,10 @@ fn is_marker(folder: &str) -> bool {
 }
 
 /// Returns whether a new cluster may start empty, given the top-level `folders` of a location that has no backup.
-pub(in crate::backup) fn is_first_installation(folders: &[String], is_directory: bool) -> bool {
+/// If the location `is_doubtful`, as any directory is, `mokv backup init` must have confirmed it.
+pub(in crate::backup) fn is_first_installation(folders: &[String], is_doubtful: bool) -> bool {
     let is_ours = |folder: &String| is_marker(folder) || is_cluster_id(folder) || folder == CHECK_FOLDER;
-    folders.iter().any(|folder| folder.starts_with(BY_OPERATOR)) || (!is_directory && folders.iter().all(is_ours))
+    folders.iter().any(|folder| folder.starts_with(BY_OPERATOR)) || (!is_doubtful && folders.iter().all(is_ours))
 }
 
 /// Checks that the directory `target` has an acceptable marker, and adds the marker to `record`. A directory that the

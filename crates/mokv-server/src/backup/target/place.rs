@@ -84,6 +84,24 @@ pub fn check(to: &str) -> Result<String, String> {
     }
 }
 
+/// Returns why the URL of a bucket looks mistyped, or `None` if it looks right. Such a URL is still valid, because folder
+/// names are taken literally and may hold a backup.
+pub(in crate::backup) fn doubt(url: &str) -> Option<&'static str> {
+    let path = url.split_once("://")?.1;
+    let parts: Vec<&str> = path.trim_end_matches('/').split('/').collect();
+    let is_invisible = |c: char| c.is_control() || matches!(c, '\u{200b}'..='\u{200f}' | '\u{feff}');
+    let doubts = [
+        (path.contains(['?', '#']), "has a query or a fragment, which counts as part of the folder's name"),
+        (parts.iter().any(|part| part.trim() != *part), "has a name that begins or ends with white space"),
+        (path.contains(is_invisible), "has an invisible character"),
+        (path.contains(['$', '{', '<', '*', '"', '\'', '\\']), "has a placeholder, a quote or a backslash"),
+        (parts.iter().any(|part| matches!(*part, "" | "." | "..")), "has an empty or relative folder name"),
+        (parts[1..].iter().any(|part| is_cluster_id(part)), "names the folder of one cluster"),
+        ([".snap", ".db", ".gz"].iter().any(|suffix| path.ends_with(suffix)), "names a file"),
+    ];
+    doubts.into_iter().find_map(|(applies, doubt)| applies.then_some(doubt))
+}
+
 impl Place {
     /// Creates a backup target without doing any I/O. The directory or bucket is opened on first use.
     pub fn new(tasks: Tasks, disk: Arc<dyn Disk>, options: PlaceOptions) -> Self {
@@ -211,5 +229,22 @@ impl Target for Place {
         let (parent, folder) = path.rsplit_once('/').unwrap_or((".", path));
         let options = PlaceOptions { to: format!("{parent}/"), ..self.options.clone() };
         is_cluster_id(folder).then(|| Arc::new(Self::new(self.tasks.clone(), self.disk.clone(), options)) as _)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mistyped_url_is_doubted() {
+        let cluster = "0".repeat(32);
+        for folder in ["prod?region=eu", "prod ", "prod\r", "prod/ ", "${ENV}", "/prod", "../prod", "a.snap", &cluster]
+        {
+            assert!(doubt(&format!("s3://b/{folder}")).is_some(), "{folder:?}");
+        }
+        for url in ["s3://b", "s3://b/prod/", "gs://b/my m\u{f6}kv/v1.2", "/mnt/a?b"] {
+            assert_eq!(doubt(url), None, "{url}");
+        }
     }
 }
