@@ -134,13 +134,15 @@ pub(in crate::backup) struct Location {
 impl Location {
     pub(in crate::backup) async fn read(target: &dyn Target) -> Result<Self, TargetError> {
         let folders = target.folders().await?;
-        let ids = match folders.iter().any(|folder| ["base", "notes"].contains(&folder.as_str())) {
-            true => vec![String::new()],
-            false => folders.iter().filter(|folder| is_cluster_id(folder)).cloned().collect(),
-        };
+        let ids: Vec<String> = folders.iter().filter(|folder| is_cluster_id(folder)).cloned().collect();
         let clusters = stream::iter(ids).map(|id| Cluster::read(target, id)).buffered(CONCURRENT_FOLDERS);
         let clusters: Vec<Option<Cluster>> = clusters.try_collect().await?;
-        Ok(Self { name: target.name(), folders, clusters: clusters.into_iter().flatten().collect() })
+        let mut clusters: Vec<Cluster> = clusters.into_iter().flatten().collect();
+        // The location may be the folder of one cluster. Check that last, because other programs use these names too.
+        if clusters.is_empty() && folders.iter().any(|folder| ["base", "notes"].contains(&folder.as_str())) {
+            clusters.extend(Cluster::read(target, String::new()).await?);
+        }
+        Ok(Self { name: target.name(), folders, clusters })
     }
 
     fn path(&self, cluster: &Cluster) -> String {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, future, stream};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
@@ -201,6 +201,9 @@ impl Target for Bucket {
                 size: Some(object.size),
                 modified_ms: u64::try_from(object.last_modified.timestamp_millis()).ok(),
             };
+            // A bucket also lists the objects in subfolders, which are not part of this backup.
+            let depth = path.parts().count() + 1;
+            let objects = objects.try_filter(|object| future::ready(object.location.parts().count() == depth));
             let objects = objects.map_ok(listed).take(if self.is_sorted { limit } else { usize::MAX });
             let mut page: Vec<Listed> = objects.try_collect().await.map_err(|error| self.failed(folder, &error))?;
             page.sort_by(|one, other| one.name.cmp(&other.name));

@@ -147,10 +147,12 @@ impl Folder {
     }
 
     fn names<'a>(&'a self, folder: &'a str, after: &str, limit: usize) -> TargetFuture<'a, Vec<String>> {
-        let after = after.to_owned();
+        let (after, is_root) = (after.to_owned(), folder.is_empty());
         self.run(folder, move |disk, path| async move {
             match disk.list_after(&path, &after, limit).await {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+                // Another program's file may have the name of a backup folder.
+                Err(error) if error.kind() == io::ErrorKind::NotADirectory && !is_root => Ok(Vec::new()),
                 names => names,
             }
         })
