@@ -8,7 +8,7 @@
 
 /// The highest feature level that this release supports. When adding a command or a field, increment this value and add
 /// a named constant for the feature.
-pub const FEATURE_LEVEL: u32 = 14;
+pub const FEATURE_LEVEL: u32 = 15;
 
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
@@ -67,3 +67,7 @@ pub const TIMELY_EXPIRY: u32 = 14;
 
 /// Minimum feature level at which one operation of a transaction can delete a list of keys.
 pub const KEY_LISTS: u32 = 14;
+
+/// From this feature level on, writing the same value again pushes out no kept version, and a kept version stores an
+/// absolute deadline.
+pub const DISTINCT_VERSIONS: u32 = 15;

@@ -1,6 +1,7 @@
 //! Says, before a write runs, what it would add to the store, and whether it would exceed the limits of a prefix.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use mokv_proto::internal::{self, PrefixFull, Txn, txn_op};
@@ -10,6 +11,7 @@ use super::command::Op;
 use super::map::size::Size;
 use super::pairs::Pairs;
 use super::prefixes::Prefix;
+use super::record::Stored;
 use super::scan::KeyRange;
 use super::writes::holds;
 
@@ -22,12 +24,14 @@ const NUMBER_BYTES: usize = 20;
 /// What a command will change.
 #[derive(Default)]
 struct Changes<'a> {
-    /// The keys that it may write, each with the length of its new value.
-    written: BTreeMap<&'a Bytes, usize>,
+    /// The keys that it may write, each with its longest new value.
+    written: BTreeMap<&'a Bytes, Cow<'a, [u8]>>,
     /// The keys that it is certain to delete.
     deleted: KeySet,
-    /// The keys that it may write without changing their values. Each such write still adds a kept version.
+    /// The keys that it may write without changing their values. Such a write can still add a kept version.
     touched: Vec<&'a Bytes>,
+    /// The keys that it may write more than once.
+    rewritten: BTreeSet<&'a Bytes>,
 }
 
 impl Pairs {
@@ -38,15 +42,17 @@ impl Pairs {
         }
         let changes = self.changes_of(op);
         let mut grown = BTreeMap::<&Bytes, (&Prefix, Size, Size)>::new();
-        for (key, value_bytes) in &changes.written {
+        for (key, value) in &changes.written {
             let (version_bytes, pushed_out_bytes) = match self.prefixes.versions_to_keep(key) {
                 0 => (0, 0),
-                keep => self.versions.growth(key, *value_bytes, self.get(key), keep),
+                keep => {
+                    self.versions.growth(key, value.len(), self.get(key), keep, changes.repeats(key, self.get(key)))
+                }
             };
             for prefix in self.prefixes.of_key(key) {
                 let (_, added, replaced) =
                     grown.entry(&prefix.rule.prefix).or_insert((prefix, Size::default(), Size::default()));
-                *added += Size::of_pair(key, *value_bytes);
+                *added += Size::of_pair(key, value.len());
                 added.value_bytes += version_bytes;
                 replaced.value_bytes += pushed_out_bytes;
                 *replaced +=
@@ -74,12 +80,13 @@ impl Pairs {
         let memory = |size: Size| size.bytes() + size.keys * OVERHEAD_BYTES;
         let changes = self.changes_of(op);
         let (mut added, mut removed) = (0, 0);
-        for (key, value_bytes) in &changes.written {
+        for (key, value) in &changes.written {
             let old = self.get(key);
-            added += memory(Size::of_pair(key, *value_bytes));
+            added += memory(Size::of_pair(key, value.len()));
             removed += old.filter(|_| !changes.deleted.contains(key)).map(Size::of_record).map_or(0, memory);
             if let keep @ 1.. = self.prefixes.versions_to_keep(key) {
-                let (version_bytes, pushed_out_bytes) = self.versions.growth(key, *value_bytes, old, keep);
+                let (version_bytes, pushed_out_bytes) =
+                    self.versions.growth(key, value.len(), old, keep, changes.repeats(key, old));
                 added += version_bytes;
                 removed += pushed_out_bytes;
             }
@@ -92,20 +99,20 @@ impl Pairs {
         added.saturating_sub(removed)
     }
 
-    fn changes_of<'a>(&self, op: &'a Op) -> Changes<'a> {
+    fn changes_of<'a>(&'a self, op: &'a Op) -> Changes<'a> {
         let mut changes = Changes::default();
         match op {
             Op::Set(set) if holds(set.condition.as_ref(), self.get(&set.key)) => changes.set(set),
             Op::Increment(increment) => {
                 let number = self.incremented(increment).ok();
-                changes.written.extend(number.map(|number| (&increment.key, number.to_string().len())));
+                changes.written.extend(number.map(|number| (&increment.key, number.to_string().into_bytes().into())));
             }
             Op::Txn(txn) => self.add_branch(txn, txn.planned, &mut changes),
             _ => {}
         }
         for key in changes.touched.iter().filter(|key| self.prefixes.versions_to_keep(key) > 0) {
             if let Some(current) = self.get(key) {
-                changes.written.entry(key).or_insert(current.value().len());
+                changes.written.entry(key).or_insert(current.value().into());
             }
         }
         changes
@@ -166,12 +173,21 @@ fn larger_branch(txn: &Txn, of_set: &impl Fn(&internal::Set) -> u64) -> u64 {
 }
 
 impl<'a> Changes<'a> {
+    /// Returns whether the command is certain to leave `key` with the value of its `old` record.
+    fn repeats(&self, key: &Bytes, old: Option<&Stored>) -> bool {
+        let is_only_write = !self.rewritten.contains(key) && !self.deleted.contains(key);
+        is_only_write && old.map(Stored::value) == self.written.get(key).map(|value| &value[..])
+    }
+
     fn set(&mut self, set: &'a internal::Set) {
         if set.keep_value {
             self.touched.push(&set.key);
         } else {
+            self.rewritten.extend(self.written.contains_key(&set.key).then_some(&set.key));
             let longest = self.written.entry(&set.key).or_default();
-            *longest = set.value.len().max(*longest);
+            if set.value.len() >= longest.len() {
+                *longest = set.value[..].into();
+            }
         }
     }
 

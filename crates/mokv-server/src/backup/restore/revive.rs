@@ -28,7 +28,7 @@ use crate::peer;
 use crate::raft::Leader;
 use crate::store::access::{Principal, Rules, RulesError};
 use crate::store::command::{self, Command, Group, Op, OutcomeResult};
-use crate::store::features::{INSTALL, KEPT_VERSIONS, MANY_LEASES, TIMELY_EXPIRY};
+use crate::store::features::{DISTINCT_VERSIONS, INSTALL, KEPT_VERSIONS, MANY_LEASES, TIMELY_EXPIRY};
 use crate::store::{
     ChunkLimit, ClusterTime, Deadline, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, Position, REVISIONS_SKIPPED, Store,
 };
@@ -202,7 +202,8 @@ impl Installing<'_> {
         if rules.mode() == Mode::On {
             self.node.check_all_require_tls(Instant::now() + REQUEST_MAX).await?;
         }
-        if rules.keeps_versions() && self.node.store().feature_level() < KEPT_VERSIONS {
+        let versions_level = if copy.feature_level() >= DISTINCT_VERSIONS { DISTINCT_VERSIONS } else { KEPT_VERSIONS };
+        if rules.keeps_versions() && self.node.store().feature_level() < versions_level {
             return Err(ReviveError::Interrupted("the backup has kept versions: upgrade all members to this release"));
         }
         if stats.leases > FEW_LEASES_MAX as u64 && self.node.store().feature_level() < MANY_LEASES {

@@ -34,8 +34,9 @@ pub(super) async fn list(gate: &Gate, request: ListVersionsRequest) -> Result<Li
 
 fn to_proto(kept: Version, keys_only: bool) -> KeyVersion {
     let deleted = kept.is_deletion();
-    let Version { revision, time_ms, user, is_expiry: expired, value, create_revision, version, lease_id, ttl_ms } =
-        kept;
+    let Version {
+        revision, time_ms, user, is_expiry: expired, value, create_revision, version, lease_id, ttl_ms, ..
+    } = kept;
     let value = if keys_only { Bytes::new() } else { value };
     KeyVersion { revision, deleted, expired, time_ms, user, value, create_revision, version, lease_id, ttl_ms }
 }

@@ -7,7 +7,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::store::features::KEPT_VERSIONS;
+use crate::store::features::{DISTINCT_VERSIONS, KEPT_VERSIONS};
 use crate::store::versions::DELETED_KEYS_MAX;
 
 const PREFIXES: [&str; 3] = ["a", "a\0", "b"];
@@ -168,8 +168,9 @@ proptest! {
     }
 
     #[test]
-    fn no_write_takes_a_prefix_over_its_limit(writes in vec((0..6usize, 0..120usize, any::<bool>()), 1..60)) {
+    fn no_write_takes_a_prefix_over_its_limit(writes in vec((0..6usize, 0..120usize, any::<bool>()), 1..60), level in DISTINCT_VERSIONS - 1..=DISTINCT_VERSIONS) {
         let mut log = Log::keeping("a", 3);
+        log.one(command::raise_level(level));
         log.keep("a", 3, 700);
         for (key, bytes, keep_value) in writes {
             let set = internal::Set { key: KEYS[key].into(), value: vec![1; bytes].into(), keep_value, ..Default::default() };
@@ -208,6 +209,26 @@ fn a_version_has_its_time_user_and_ttl_and_is_part_of_the_hash() {
         log.store.versions(b"a").versions,
         [Version { revision: 2, is_expiry: true, ..Version::default() }, created]
     );
+}
+
+#[test]
+fn a_repeated_value_pushes_out_a_version_only_under_the_old_rules() {
+    for (level, expected) in
+        [(DISTINCT_VERSIONS - 1, &["bad", "bad"][..]), (DISTINCT_VERSIONS, &["good", "bad", "bad"])]
+    {
+        let mut log = Log::keeping("a", 2);
+        log.apply(&[command::raise_level(level), command::set("a", "good")]);
+        let renew = internal::Set { key: "a".into(), keep_value: true, ttl_ms: 50, ..Default::default() };
+        for _ in 0..5 {
+            log.apply(&[command::set("a", "bad"), command::of(Op::Set(renew.clone()))]);
+            log.store.replace(reload(&log.checkpoint()).expect("a whole snapshot"));
+        }
+        assert_eq!(log.values("a").into_iter().flatten().collect::<Vec<_>>(), expected);
+        assert_eq!(log.store.versions(b"a").versions[0].revision, log.store.revision());
+        log.apply(&[command::set("a", "1"), command::set("a", "2")]);
+        assert_eq!(log.values("a").len(), 2);
+        check_counters(&log.store);
+    }
 }
 
 #[test]

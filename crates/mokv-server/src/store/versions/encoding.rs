@@ -1,8 +1,8 @@
-//! How a kept version is stored as a record. Snapshots hold these records, so the encoding must never change.
+//! How a kept version is stored as a record. Snapshots hold these records, so a change needs a feature level.
 //!
 //! ```text
 //! key     the key, with 0xff after each zero byte; two zero bytes; the revision of the change
-//! value   1 byte: 1 if the key expired; time; TTL; lease ID; 2 bytes: length of the user name; the name; the value
+//! value   1 byte of flags; time; TTL; lease ID; 2 bytes: length of the user name; the name; the value
 //! ```
 //!
 //! Numbers are big-endian and have 8 bytes unless noted. The records therefore sort by key and then by revision. A
@@ -19,6 +19,15 @@ const REVISION_BYTES: usize = 8;
 
 /// Size of the fields before the user name.
 const HEAD_BYTES: usize = 1 + 3 * 8 + 2;
+
+/// Flag: the key was deleted because it expired.
+const EXPIRY: u8 = 1;
+/// Flag: the write repeated the value of the previous record, so the value is left out. Requires feature level 15.
+const REPEAT: u8 = 2;
+/// Flag: see [`Version::hides_expiry_change`]. Requires feature level 15.
+const HIDES_EXPIRY_CHANGE: u8 = 4;
+/// Flag: the TTL field holds an absolute deadline. Requires feature level 15.
+const ABSOLUTE: u8 = 8;
 
 /// One write or deletion of a key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,6 +50,12 @@ pub struct Version {
     pub lease_id: u64,
     /// The time that the key had left when the version was recorded, or 0 if it had no TTL.
     pub ttl_ms: u64,
+    /// The key's absolute deadline as Unix time in milliseconds, or 0 if it had none.
+    pub expires_at_ms: u64,
+    /// Whether the write left the value unchanged. Of several such writes in a row, only the last is kept.
+    pub is_repeat: bool,
+    /// Whether a dropped write between the previous version and this one added or removed the key's TTL or lease.
+    pub hides_expiry_change: bool,
 }
 
 impl Version {
@@ -49,12 +64,25 @@ impl Version {
         self.version == 0
     }
 
+    /// Returns whether the key had a TTL or a lease.
+    pub(super) fn expires(&self) -> bool {
+        self.ttl_ms > 0 || self.expires_at_ms > 0 || self.lease_id != 0
+    }
+
     /// Builds the record of this version of `key`, which is added at the revision `added`.
     pub(super) fn encode(&self, key: &[u8], added: u64) -> Stored {
         let user = &self.user.as_bytes()[..self.user.len().min(u16::MAX.into())];
         let mut value = Vec::with_capacity(HEAD_BYTES + user.len() + self.value.len());
-        value.put_u8(self.is_expiry.into());
-        [self.time_ms, self.ttl_ms, self.lease_id].into_iter().for_each(|number| value.put_u64(number));
+        let is_absolute = self.expires_at_ms > 0;
+        let flags = [
+            (self.is_expiry, EXPIRY),
+            (self.is_repeat, REPEAT),
+            (self.hides_expiry_change, HIDES_EXPIRY_CHANGE),
+            (is_absolute, ABSOLUTE),
+        ];
+        value.put_u8(flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).sum());
+        let ttl_ms = if is_absolute { self.expires_at_ms } else { self.ttl_ms };
+        [self.time_ms, ttl_ms, self.lease_id].into_iter().for_each(|number| value.put_u64(number));
         value.put_u16(user.len() as u16);
         value.put_slice(user);
         value.put_slice(&self.value);
@@ -68,13 +96,47 @@ impl Version {
         let Meta { create_revision, version, .. } = record.meta();
         record.key().get(..record.key().len().checked_sub(REVISION_BYTES)?)?.strip_suffix(&KEY_END)?;
         let mut rest = Some(Bytes::from_owner(record.clone())).filter(|value| value.len() >= HEAD_BYTES)?;
-        let (is_expiry, time_ms, ttl_ms, lease_id) =
-            (rest.get_u8() == 1, rest.get_u64(), rest.get_u64(), rest.get_u64());
+        let (flags, time_ms, ttl_ms, lease_id) = (rest.get_u8(), rest.get_u64(), rest.get_u64(), rest.get_u64());
         let user_bytes = Some(usize::from(rest.get_u16())).filter(|bytes| *bytes <= rest.len())?;
         let user = String::from_utf8_lossy(&rest.split_to(user_bytes)).into_owned();
         let revision = revision_of(record);
-        Some(Self { revision, time_ms, user, is_expiry, value: rest, create_revision, version, lease_id, ttl_ms })
+        let [is_expiry, is_repeat, hides_expiry_change] =
+            [EXPIRY, REPEAT, HIDES_EXPIRY_CHANGE].map(|flag| flags & flag != 0);
+        let (ttl_ms, expires_at_ms) = if flags & ABSOLUTE == 0 { (ttl_ms, 0) } else { (0, ttl_ms) };
+        Some(Self {
+            revision,
+            time_ms,
+            user,
+            is_expiry,
+            value: rest,
+            create_revision,
+            version,
+            lease_id,
+            ttl_ms,
+            expires_at_ms,
+            is_repeat,
+            hides_expiry_change,
+        })
     }
+
+    /// Decodes the records of one key, oldest first. Also fills in the values and TTLs that the records leave out.
+    pub(super) fn decode_all<'a>(records: impl Iterator<Item = &'a Stored>) -> Vec<Self> {
+        let mut versions: Vec<Self> = records.filter_map(Self::decode).collect();
+        for at in 0..versions.len() {
+            if versions[at].is_repeat && at > 0 {
+                versions[at].value = versions[at - 1].value.clone();
+            }
+            if versions[at].expires_at_ms > 0 {
+                let recorded_ms = versions[at..].iter().map(|later| later.time_ms).find(|time_ms| *time_ms > 0);
+                versions[at].ttl_ms = versions[at].expires_at_ms.saturating_sub(recorded_ms.unwrap_or(0)).max(1);
+            }
+        }
+        versions
+    }
+}
+
+pub(super) fn is_repeat(record: &Stored) -> bool {
+    record.value().first().is_some_and(|flags| flags & REPEAT != 0)
 }
 
 /// Returns the size of a version's record, as it counts towards the limit of a prefix.

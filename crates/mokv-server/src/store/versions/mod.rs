@@ -5,7 +5,9 @@
 //!
 //! Invariants:
 //!
-//! - A key's versions have no gaps, and the newest one describes its current state.
+//! - A key's versions skip no change of its value, and the newest one describes its current state.
+//! - A repeat, which is a write of the same value, follows the version that it repeats. It does not count towards the
+//!   number of versions to keep.
 //! - A key is listed as deleted, under its longest prefix rule, if and only if its newest version is a deletion.
 
 mod deleted;
@@ -20,7 +22,7 @@ use mokv_proto::internal;
 use self::deleted::DeletedKeys;
 pub use self::encoding::Version;
 use self::encoding::{
-    is_deletion, key_of, record_bytes, records_before, records_of_key, records_of_range, revision_of,
+    is_deletion, is_repeat, key_of, record_bytes, records_before, records_of_key, records_of_range, revision_of,
 };
 pub(super) use self::table::Cursor;
 use self::table::Table;
@@ -65,7 +67,10 @@ impl KeptVersions {
             mod_revision: kept.revision,
             version: kept.version,
             lease_id: kept.lease_id,
-            deadline: (kept.ttl_ms > 0).then_some(now.into()),
+            deadline: match kept.expires_at_ms {
+                0 => (kept.ttl_ms > 0).then_some(now.into()),
+                unix_ms => Some(Deadline::Absolute(unix_ms)),
+            },
         }))
     }
 }
@@ -87,6 +92,8 @@ pub(super) struct Versions {
     /// The deleted keys, by their longest prefix rule. Before the rules are loaded, all are under the empty prefix.
     deleted: BTreeMap<Bytes, DeletedKeys>,
     command: Applying,
+    /// Whether the cluster has the feature level [`DISTINCT_VERSIONS`](super::features::DISTINCT_VERSIONS).
+    pub(super) are_distinct: bool,
 }
 
 /// The command that is being applied, and how much work it has caused.
@@ -129,13 +136,33 @@ impl Versions {
         }
         let Author { user, time_ms, is_expiry } = self.command.author.clone();
         let change = new.map(|new| self.version_of(new)).unwrap_or_default();
-        self.insert(prefixes, key, &Version { revision, user, time_ms, is_expiry, ..change }, revision);
-        if !mutant!(VersionsNeverDropped) {
+        let mut change = Version { revision, user, time_ms, is_expiry, ..change };
+        if self.are_distinct && new.map(Stored::value) == old.map(Stored::value) {
+            self.make_repeat(prefixes, key, &mut change);
+        }
+        self.insert(prefixes, key, &change, revision);
+        if !change.is_repeat && !mutant!(VersionsNeverDropped) {
             self.trim(prefixes, key, keep);
         }
         self.list(prefixes, key);
         if new.is_none() {
             self.evict_deleted(prefixes, &prefixes.longest_of(key));
+        }
+    }
+
+    /// Turns `change` into a repeat of the newest version of `key`, and drops the previous repeat.
+    fn make_repeat(&mut self, prefixes: &mut Prefixes, key: &[u8], change: &mut Version) {
+        let last_two: Vec<Stored> = self.table.map.range(&records_of_key(key)).rev().take(2).cloned().collect();
+        let mut versions = last_two.iter().filter_map(Version::decode);
+        // A version from the same transaction is about to be replaced, so it cannot supply the value.
+        let Some(newest) = versions.next().filter(|newest| newest.is_repeat || newest.revision < change.revision)
+        else {
+            return;
+        };
+        (change.is_repeat, change.value) = (true, Bytes::new());
+        if let Some(repeated) = versions.next().filter(|_| newest.is_repeat) {
+            change.hides_expiry_change = newest.hides_expiry_change || newest.expires() != repeated.expires();
+            self.remove(prefixes, key, &KeyRange::key(last_two[0].key().to_vec()));
         }
     }
 
@@ -181,20 +208,32 @@ impl Versions {
     }
 
     /// Returns the bytes of versions that a write of `key` would add, and those that it would push out.
-    pub(super) fn growth(&self, key: &[u8], value_bytes: usize, old: Option<&Stored>, keep: u32) -> (u64, u64) {
+    pub(super) fn growth(
+        &self,
+        key: &[u8],
+        value_bytes: usize,
+        old: Option<&Stored>,
+        keep: u32,
+        repeats: bool,
+    ) -> (u64, u64) {
         let records = records_of_key(key);
-        let count = self.table.map.measure(&records, u64::MAX).keys;
-        let copied = old.filter(|_| count == 0 && keep > 1).map_or(0, |old| record_bytes(key, "", old.value().len()));
-        let pushed_out = match (count + 1).saturating_sub(keep.into()) {
-            0 => 0,
-            surplus => self.table.map.measure(&records, surplus).bytes(),
-        };
-        (record_bytes(key, &self.command.author.user, value_bytes) + copied, pushed_out)
+        let newest = self.table.map.range(&records).next_back();
+        let copied =
+            old.filter(|_| newest.is_none() && keep > 1).map_or(0, |old| record_bytes(key, "", old.value().len()));
+        let added = |value_bytes| record_bytes(key, &self.command.author.user, value_bytes) + copied;
+        if self.are_distinct && repeats && (newest.is_some() || copied > 0) {
+            return (
+                added(0),
+                newest.filter(|newest| is_repeat(newest)).map_or(0, |repeat| Size::of_record(repeat).bytes()),
+            );
+        }
+        let pushed_out = self.surplus(key, keep - 1).map(|records| self.table.map.measure(&records, u64::MAX).bytes());
+        (added(value_bytes), pushed_out.unwrap_or(0))
     }
 
     /// Returns the versions of `key`, newest first.
     pub(super) fn of_key(&self, key: &[u8]) -> Vec<Version> {
-        self.table.map.range(&records_of_key(key)).rev().filter_map(Version::decode).collect()
+        Version::decode_all(self.table.map.range(&records_of_key(key))).into_iter().rev().collect()
     }
 
     /// Returns the number and size of the versions of the keys in `keys`.
@@ -248,14 +287,15 @@ impl Versions {
     fn version_of(&self, record: &Stored) -> Version {
         let meta = record.meta();
         let remaining = |deadline: Deadline| millis(deadline.remaining(self.command.now)).max(1);
-        let ttl_ms = Deadline::from_wire(meta.ends.deadline_ms).map_or(0, remaining);
+        let deadline = Deadline::from_wire(meta.ends.deadline_ms);
         Version {
             revision: meta.mod_revision,
             value: Bytes::from_owner(record.clone()),
             create_revision: meta.create_revision,
             version: meta.version,
             lease_id: meta.ends.lease_id,
-            ttl_ms,
+            ttl_ms: deadline.map_or(0, remaining),
+            expires_at_ms: deadline.and_then(Deadline::unix_ms).filter(|_| self.are_distinct).unwrap_or(0),
             ..Version::default()
         }
     }
@@ -269,10 +309,20 @@ impl Versions {
 
     /// Drops all but the newest `keep` versions of `key`.
     fn trim(&mut self, prefixes: &mut Prefixes, key: &[u8], keep: u32) {
-        let newest_dropped = self.table.map.range(&records_of_key(key)).nth_back(keep as usize).map(revision_of);
-        if let Some(revision) = newest_dropped {
-            self.remove(prefixes, key, &records_before(key, revision + 1));
+        if let Some(records) = self.surplus(key, keep) {
+            self.remove(prefixes, key, &records);
         }
+    }
+
+    /// Returns the records of `key` that precede its newest `keep` versions, if there are any.
+    fn surplus(&self, key: &[u8], keep: u32) -> Option<KeyRange> {
+        let (records, mut left) = (records_of_key(key), keep);
+        let newest_dropped = self.table.map.range(&records).rfind(|record| {
+            let is_dropped = left == 0;
+            left = left.saturating_sub((!is_repeat(record)).into());
+            is_dropped
+        })?;
+        Some(records_before(key, revision_of(newest_dropped) + 1))
     }
 
     /// Drops `records`, which are versions of `key`.
@@ -330,7 +380,7 @@ impl Versions {
             listed.remove(&oldest);
             let (key, all) = (&oldest.1, records_of_key(&oldest.1));
             let first_kept = self.table.map.range(&all).find(|record| {
-                let is_kept = excess == 0;
+                let is_kept = excess == 0 && !is_repeat(record);
                 excess = excess.saturating_sub(Size::of_record(record).bytes());
                 is_kept
             });
