@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use futures_util::future::BoxFuture;
+use itertools::Itertools;
 use mokv_proto::inspect::GetBackupResponse;
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use mokv_proto::phrases::NEW_CLUSTER;
@@ -46,6 +47,15 @@ impl Node {
     /// Registers the node's continuous backup. Only the first call has an effect.
     pub(crate) fn link_backup(&self, source: Weak<dyn BackupSource>) {
         self.inner.backup.source.get_or_init(|| source);
+    }
+
+    /// Returns the IDs of the clusters that this cluster was restored from.
+    pub(crate) fn restored_from(&self) -> Vec<String> {
+        let sources = self.store().timeline().gaps.into_iter().map(|gap| gap.source_cluster_id);
+        // Only the backup's record knows of the restores that earlier releases made.
+        let ancestors = self.store().access().rules().backup().map(|record| record.ancestors.clone());
+        let is_id = |id: &String| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        sources.chain(ancestors.unwrap_or_default()).filter(is_id).sorted().dedup().collect()
     }
 
     /// Sets the reason that clients and `/readyz` are given while the cluster awaits its restore.

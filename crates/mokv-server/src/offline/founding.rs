@@ -72,6 +72,8 @@ pub(super) struct Founding<'a> {
     /// Directory for the new snapshot. Must be empty or missing.
     pub(super) snapshot_dir: PathBuf,
     pub(super) cluster_id: String,
+    /// ID of the cluster that `store` comes from.
+    pub(super) source: &'a str,
     pub(super) node_id: NodeId,
     pub(super) members: FirstMembers<'a>,
     /// The initial state of the new cluster.
@@ -101,11 +103,23 @@ impl Founding<'_> {
     }
 
     async fn write(self) -> Result<Founded, OfflineError> {
-        let Self { tasks, disk, log_dir, snapshot_dir, cluster_id, node_id, members, store, term, revisions_skipped } =
-            self;
+        let Self {
+            tasks,
+            disk,
+            log_dir,
+            snapshot_dir,
+            cluster_id,
+            source,
+            node_id,
+            members,
+            store,
+            term,
+            revisions_skipped,
+        } = self;
         if !store.skip(revisions_skipped, IDS_SKIPPED) {
             return Err(OfflineError::NoNumbers(revisions_skipped));
         }
+        store.note_source(source);
         let applied = store.stats().applied;
         let at = Position { term, index: applied.map_or(0, |applied| applied.index + 1) };
         let log_id = types::log_id(at.term, at.index);

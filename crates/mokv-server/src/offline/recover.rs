@@ -159,6 +159,7 @@ impl Survivor {
             log_dir: data_dir.log_dir_of(generation),
             snapshot_dir: data_dir.snapshot_dir_of(generation),
             cluster_id: fresh_cluster_id(&tasks),
+            source: &survey.cluster_id,
             node_id: heir.node_id,
             members: FirstMembers::Alone { info, expected: &labels_in(&store) },
             store: &store,

@@ -111,6 +111,7 @@ pub async fn restore_from(
         log_dir: data_dir.log_dir(),
         snapshot_dir: data_dir.snapshot_dir(),
         cluster_id: fresh_cluster_id(tasks),
+        source: &source_cluster_id,
         node_id: data_dir.identity().node_id,
         members: initial_cluster.map_or(FirstMembers::Alone { info, expected }, FirstMembers::Listed),
         store: &store,

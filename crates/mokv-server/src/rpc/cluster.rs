@@ -96,7 +96,7 @@ impl Cluster for ClusterService {
         let warnings: Vec<_> =
             status.warning.take().into_iter().chain(self.certificate_warning()).chain(self.node.no_space()).collect();
         status.warning = Some(warnings.join("; ")).filter(|warnings| !warnings.is_empty());
-        Ok(Response::new(status_to_proto(status)))
+        Ok(Response::new(status_to_proto(status, self.node.restored_from())))
     }
 
     async fn list_members(&self, _: Request<ListMembersRequest>) -> Result<Response<ListMembersResponse>, Status> {
@@ -286,7 +286,7 @@ fn peer_to_proto(peer: &Peer) -> proto::Peer {
     }
 }
 
-fn status_to_proto(status: NodeStatus) -> StatusResponse {
+fn status_to_proto(status: NodeStatus, restored_from: Vec<String>) -> StatusResponse {
     let (ready, not_ready_reason) = match status.readiness {
         Readiness::Ready => (true, String::new()),
         Readiness::NotReady(reason) | Readiness::NoLeader(reason) | Readiness::Behind(reason) => (false, reason),
@@ -315,6 +315,7 @@ fn status_to_proto(status: NodeStatus) -> StatusResponse {
         disk_full: status.disk_full,
         warning: status.warning.unwrap_or_default(),
         feature_level: status.feature_level,
+        restored_from,
     }
 }
 

@@ -30,6 +30,7 @@ impl State {
     fn begin_install(&mut self, begin: &InstallBegin) -> bool {
         let Ok(leases) = Leases::load(begin.next_lease_id, &[]) else { return false };
         drop(self.replace_pairs(Pairs::empty_at(begin.revision.max(self.pairs.revision()), leases)));
+        self.pairs.load_timeline(begin.timeline.clone());
         self.sessions = Sessions::new(begin.next_client_id);
         true
     }
@@ -101,7 +102,7 @@ mod tests {
     }
 
     fn begin() -> Step {
-        Step::Begin(InstallBegin { revision: 1000, next_client_id: 7, next_lease_id: 9 })
+        Step::Begin(InstallBegin { revision: 1000, next_client_id: 7, next_lease_id: 9, timeline: None })
     }
 
     fn restoring() -> Store {

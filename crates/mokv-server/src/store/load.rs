@@ -101,6 +101,7 @@ pub struct Loader {
     compacted: u64,
     script_time: Option<internal::ScriptTime>,
     last_changes: Option<internal::LastChanges>,
+    timeline: Option<internal::Timeline>,
     pairs: RecordMapBuilder,
     versions: Versions,
 }
@@ -167,6 +168,7 @@ impl Loader {
             compacted: head.compacted_revision,
             script_time: head.script_time,
             last_changes: head.last_changes,
+            timeline: head.timeline,
             pairs: RecordMapBuilder::default(),
             versions: Versions::default(),
         })
@@ -243,6 +245,7 @@ impl Loader {
         pairs.script_time = self.script_time;
         pairs.versions = self.versions;
         pairs.versions.finish_loading();
+        pairs.load_timeline(self.timeline);
         pairs.load_past(self.compacted, self.last_changes.as_ref());
         let Self { applied, membership, sessions, starts, access, cluster_time, feature_level, .. } = self;
         let found = Settled::new(Some(applied), &pairs, &sessions, &starts, &access, cluster_time, feature_level).hash;

@@ -38,6 +38,7 @@ mod map;
 mod named_keys;
 mod pairs;
 mod prefixes;
+mod purges;
 mod ranking;
 mod read;
 mod record;
@@ -48,6 +49,7 @@ mod share;
 mod starts;
 mod state;
 mod superseded;
+mod timeline;
 mod txn;
 mod versions;
 mod writes;
@@ -89,6 +91,7 @@ pub use sessions::{ANSWERS_BYTES_MAX, ANSWERS_MAX, CACHED_BYTES_MAX, SESSIONS_MA
 pub use share::is_within_share;
 use state::{State, garbage_bytes};
 use superseded::Collected;
+pub(crate) use timeline::Timeline;
 use tokio::sync::watch;
 pub use txn::{PLANNED_RESULT_BYTES_MAX, TXN_RESULT_BYTES_MAX};
 pub use versions::{KeptVersions, Version};
@@ -298,6 +301,7 @@ impl Store {
             let cluster_time = state.cluster_time.max(time.cluster_time);
             state.cluster_time = cluster_time;
             state.pairs.history.advance_to(cluster_time);
+            state.pairs.timeline.advance(time.wall_ms);
             state.pairs.prefetch(now.iter().filter_map(|(_, op)| match op {
                 Op::Set(set) => Some(&set.key[..]),
                 Op::Delete(delete) => Some(&delete.key[..]),
@@ -348,6 +352,18 @@ impl Store {
         let skipped = self.shared.write().skip(revisions, ids);
         self.shared.publish();
         skipped
+    }
+
+    /// Records the ID of the cluster whose data was just restored with [`Store::skip`].
+    pub(crate) fn note_source(&self, cluster_id: &str) {
+        if let Some(gap) = self.shared.write().pairs.timeline.gaps.last_mut() {
+            cluster_id.clone_into(&mut gap.source_cluster_id);
+        }
+    }
+
+    /// Returns the restores and purges that the store has been through.
+    pub(crate) fn timeline(&self) -> Timeline {
+        self.shared.read().pairs.timeline.clone()
     }
 
     /// Atomically replaces the state with a loaded snapshot. Existing read views continue to see the old state.
@@ -727,6 +743,7 @@ impl Store {
             compacted: state.pairs.compacted(),
             script_time: state.pairs.script_time,
             last_changes: state.pairs.last_changes(),
+            timeline: state.pairs.export_timeline(),
             end: state.installed_until(),
         })
     }

@@ -5,6 +5,7 @@
 //! updates just one map entry.
 
 use std::mem;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use itertools::Itertools;
@@ -27,7 +28,8 @@ use super::record::key::Key;
 use super::record::meta::{Ends, Meta};
 use super::scan::{ChunkLimit, Found, KeyRange, Order};
 use super::superseded::{Collected, Superseded, Version};
-use super::versions::Versions;
+use super::timeline::Timeline;
+use super::versions::{Coverage, Versions};
 use crate::environment::mutants::mutant;
 
 /// Maximum number of keys from one range delete that are added to the deletion index individually. Larger deletes are
@@ -61,6 +63,7 @@ pub(super) struct Pairs {
     pub(super) leases: Leases,
     pub(super) prefixes: Prefixes,
     pub(super) versions: Versions,
+    pub(super) timeline: Timeline,
     superseded: Superseded,
     pub(super) history: History,
     revision: u64,
@@ -95,7 +98,20 @@ impl Pairs {
     /// Creates empty pairs at `revision`. All earlier revisions count as compacted.
     pub(super) fn empty_at(revision: u64, leases: Leases) -> Self {
         let history = History::default().anew(revision, Deletions::unknown_until(revision));
-        Self { leases, history, revision, compacted: revision, ..Self::default() }
+        let mut pairs = Self { leases, history, revision, compacted: revision, ..Self::default() };
+        pairs.load_timeline(None);
+        pairs
+    }
+
+    /// Restores the timeline and the coverage of the kept versions from a snapshot or a backup.
+    pub(super) fn load_timeline(&mut self, stored: Option<internal::Timeline>) {
+        self.versions.coverage = Coverage::load(stored.as_ref(), self.deletions());
+        self.timeline = Timeline::load(stored, self.deletions().untracked_until());
+    }
+
+    pub(super) fn export_timeline(&self) -> internal::Timeline {
+        let Timeline { last_ms, gaps, purges } = self.timeline.clone();
+        internal::Timeline { last_ms, gaps, purges: Some(purges.export()), ..self.versions.coverage.export() }
     }
 
     /// Returns the greatest key, if there is one.
@@ -168,6 +184,7 @@ impl Pairs {
     /// Advances the current revision by `revisions`. Must not be called while a read view is open.
     pub(super) fn skip_revisions(&mut self, revisions: u64) {
         debug_assert_eq!(self.pins(), 0, "cannot skip revisions while a read view is open");
+        self.timeline.skip(self.revision, self.revision + revisions);
         self.revision += revisions;
         // Reset the history, because the changes in the skipped revisions are unknown. Watchers that saw those
         // revisions must list their keys again.
@@ -270,10 +287,20 @@ impl Pairs {
         self.versions.follow_rules(&mut self.prefixes, &changed);
     }
 
+    /// Records which of the ranges that were `not_kept` before a change of the rules keep versions now.
+    pub(super) fn begin_keeping(&mut self, not_kept: &[KeyRange]) {
+        for range in not_kept.iter().flat_map(|range| self.prefixes.kept_within(range)) {
+            let last_deletion = self.history.deletions().last_in(&range);
+            self.versions.coverage.begin(&range, last_deletion, (self.revision, self.timeline.last_ms));
+        }
+    }
+
     /// Makes the earlier values of `key` unreadable, and returns the number of kept versions that were dropped.
     pub(super) fn purge(&mut self, key: &[u8]) -> u64 {
         let last_deletion = || self.deletions().last_in(&KeyRange::key(Bytes::copy_from_slice(key)));
         self.history.forget_until(self.get(key).map_or_else(last_deletion, Stored::mod_revision));
+        let current = self.live.get(key).map(Stored::value);
+        Arc::make_mut(&mut self.timeline.purges).add(key, current, self.revision, self.timeline.last_ms);
         self.versions.purge(&mut self.prefixes, key)
     }
 

@@ -173,7 +173,12 @@ impl State {
             self.expired_keys += expired.deleted;
         }
         if matches!(op, Op::SetAccess(_) | Op::Install(_) | Op::RaiseLevel(_)) {
+            let not_kept = self.pairs.prefixes.not_kept();
             self.load_prefixes();
+            // A restore brings the coverage of its versions along.
+            if !matches!(op, Op::Install(_)) {
+                self.pairs.begin_keeping(&not_kept);
+            }
         }
         Outcome { result: Some(result.unwrap_or_else(|reason| OutcomeResult::Rejected(reason.into()))) }
     }

@@ -218,9 +218,10 @@ impl Installing<'_> {
         }
         self.node.explain_restore(RESTORING.into());
         advance(self.node, Restore::UnderWay).await?;
+        copy.note_source(source);
         let checkpoint = copy.checkpoint().ok_or(ReviveError::Interrupted("the backup is empty"))?;
-        let SnapshotHead { revision, next_client_id, next_lease_id, .. } = checkpoint.head(source);
-        self.step(Step::Begin(InstallBegin { revision, next_client_id, next_lease_id })).await?;
+        let SnapshotHead { revision, next_client_id, next_lease_id, timeline, .. } = checkpoint.head(source);
+        self.step(Step::Begin(InstallBegin { revision, next_client_id, next_lease_id, timeline })).await?;
         for leases in checkpoint.leases().batching(next_group) {
             self.step(Step::Items(InstallItems { leases, ..InstallItems::default() })).await?;
         }

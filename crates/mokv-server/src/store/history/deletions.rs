@@ -114,6 +114,19 @@ impl Deletions {
         }
     }
 
+    /// Records that any key in `range` may have been deleted up to `revision`.
+    pub(in crate::store) fn note_range(&mut self, range: &KeyRange, revision: u64) {
+        self.insert(range.start().clone(), Part { end: range.end().cloned(), revision });
+        if self.parts.len() > PARTS_MAX {
+            self.join_neighbours();
+        }
+    }
+
+    /// Returns the revision up to which deletions were not tracked, usually because of a restore.
+    pub(in crate::store) fn untracked_until(&self) -> u64 {
+        self.unknown_until
+    }
+
     /// Merges another deletion index into this one.
     pub(in crate::store) fn merge(&mut self, others: &Self) {
         self.unknown_until = self.unknown_until.max(others.unknown_until);

@@ -131,6 +131,7 @@ pub struct Checkpoint {
     pub(in crate::store) compacted: u64,
     pub(in crate::store) script_time: Option<internal::ScriptTime>,
     pub(in crate::store) last_changes: Option<internal::LastChanges>,
+    pub(in crate::store) timeline: internal::Timeline,
     /// Exclusive upper bound for the keys in the checkpoint. Set only during a restore.
     pub(in crate::store) end: Option<Bytes>,
 }
@@ -189,6 +190,7 @@ impl Checkpoint {
             last_changes: self.last_changes.clone(),
             versions: self.versions,
             script_time: self.script_time,
+            timeline: Some(self.timeline.clone()),
         }
     }
 

@@ -10,6 +10,7 @@
 //!   number of versions to keep.
 //! - A key is listed as deleted, under its longest prefix rule, if and only if its newest version is a deletion.
 
+mod coverage;
 mod deleted;
 mod encoding;
 mod table;
@@ -19,6 +20,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use mokv_proto::internal;
 
+pub(super) use self::coverage::Coverage;
 use self::deleted::DeletedKeys;
 pub use self::encoding::Version;
 use self::encoding::{
@@ -92,6 +94,7 @@ pub(super) struct Versions {
     /// The deleted keys, by their longest prefix rule. Before the rules are loaded, all are under the empty prefix.
     deleted: BTreeMap<Bytes, DeletedKeys>,
     command: Applying,
+    pub(super) coverage: Coverage,
     /// Whether the cluster has the feature level [`DISTINCT_VERSIONS`](super::features::DISTINCT_VERSIONS).
     pub(super) are_distinct: bool,
 }
@@ -127,7 +130,12 @@ impl Versions {
         let has_versions = self.unlist(prefixes, key);
         self.command.deletions += usize::from(new.is_none());
         if new.is_none() && self.command.deletions > DELETED_KEYS_MAX {
+            self.coverage.lost_keys.note(key, revision);
             return self.remove(prefixes, key, &records_of_key(key));
+        }
+        // If a transaction deletes a key and writes it again, the write replaces the version of the deletion.
+        if old.is_none() && self.newest(key) == Some((revision, true)) {
+            self.coverage.lost_keys.note(key, revision);
         }
         // A value from before the rule has no version yet. Keep it, although its time and user are unknown.
         if let Some(old) = old.filter(|_| !has_versions && keep > 1 && self.command.copied_bytes < DELETED_BYTES_MAX) {
@@ -171,6 +179,7 @@ impl Versions {
         for kept in prefixes.kept_within(range) {
             for old in live.range(&kept) {
                 if self.command.deletions >= DELETED_KEYS_MAX {
+                    self.coverage.lost_ranges.note_range(&kept, revision);
                     self.remove_keys(prefixes, &kept.clone().starting_at(Bytes::copy_from_slice(old.key())));
                     break;
                 }
@@ -327,6 +336,9 @@ impl Versions {
 
     /// Drops `records`, which are versions of `key`.
     fn remove(&mut self, prefixes: &mut Prefixes, key: &[u8], records: &KeyRange) {
+        if let Some(deletion) = self.table.map.range(records).rfind(|record| is_deletion(record)) {
+            self.coverage.lost_keys.note(key, revision_of(deletion));
+        }
         prefixes.note_versions(key, Size::default(), self.table.remove(records));
     }
 

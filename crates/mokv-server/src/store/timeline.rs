@@ -1,0 +1,53 @@
+//! Records the restores and purges in a store's past, so that no answer about the past overlooks them.
+
+use std::sync::Arc;
+
+use mokv_proto::internal::{self, Gap};
+
+use super::purges::Purges;
+
+/// Maximum length of a list of gaps.
+const GAPS_MAX: usize = 32;
+
+/// The restores and purges that a store has been through. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Timeline {
+    /// The leader's Unix time at the latest batch, in milliseconds.
+    pub(crate) last_ms: u64,
+    /// The periods that restores have skipped, oldest first.
+    pub(crate) gaps: Vec<Gap>,
+    pub(crate) purges: Arc<Purges>,
+}
+
+impl Timeline {
+    /// Loads a stored timeline. Earlier releases stored none, so any revision before `unknown_until` may be in a gap.
+    pub(super) fn load(stored: Option<internal::Timeline>, unknown_until: u64) -> Self {
+        let Some(internal::Timeline { last_ms, gaps, purges, .. }) = stored else {
+            let gap = (unknown_until > 0).then(|| Gap { until_revision: unknown_until, ..Gap::default() });
+            return Self { gaps: Vec::from_iter(gap), ..Self::default() };
+        };
+        Self { last_ms, gaps, purges: Arc::new(Purges::load(purges.unwrap_or_default())) }
+    }
+
+    /// Records the time of a log entry, unless it is 0. The first time after a restore ends that restore's gap.
+    pub(super) fn advance(&mut self, wall_ms: u64) {
+        if wall_ms > 0 {
+            self.last_ms = wall_ms;
+            self.gaps.iter_mut().rev().take_while(|gap| gap.until_ms == 0).for_each(|gap| gap.until_ms = wall_ms);
+        }
+    }
+
+    /// Records that a restore has skipped the revisions between the two given ones.
+    pub(super) fn skip(&mut self, after_revision: u64, until_revision: u64) {
+        add_gap(&mut self.gaps, Gap { after_revision, until_revision, after_ms: self.last_ms, ..Gap::default() });
+    }
+}
+
+/// Appends `gap`. If the list is full, its two oldest gaps are merged.
+pub(crate) fn add_gap(gaps: &mut Vec<Gap>, gap: Gap) {
+    gaps.push(gap);
+    if gaps.len() > GAPS_MAX {
+        let oldest = gaps.remove(0);
+        (gaps[0].after_revision, gaps[0].after_ms) = (oldest.after_revision, oldest.after_ms.min(gaps[0].after_ms));
+    }
+}

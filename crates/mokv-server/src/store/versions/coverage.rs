@@ -1,0 +1,40 @@
+//! Tracks the deletions that no kept version records. A key can be shown to have been absent only after the last of them.
+
+use mokv_proto::internal;
+
+use crate::store::history::deletions::Deletions;
+use crate::store::scan::KeyRange;
+
+/// The limits of what the kept versions say about the past.
+#[derive(Debug, Default)]
+pub(in crate::store) struct Coverage {
+    /// Deletions whose versions were dropped.
+    pub(super) lost_keys: Deletions,
+    /// Deletions that never had a version. They have their own index, so that a lost key does not affect its whole range.
+    pub(super) lost_ranges: Deletions,
+    /// The revision and the Unix time at which a prefix last began to keep versions. It dates the values from before.
+    pub(in crate::store) rule_added: (u64, u64),
+}
+
+impl Coverage {
+    /// Loads the coverage. Earlier releases stored none, so `all` deletions then count as lost.
+    pub(in crate::store) fn load(stored: Option<&internal::Timeline>, all: &Deletions) -> Self {
+        let Some(stored) = stored else { return Self { lost_ranges: all.clone(), ..Self::default() } };
+        let [lost_keys, lost_ranges] =
+            [&stored.lost_keys, &stored.lost_ranges].map(|lost| Deletions::load(lost.as_ref(), 0));
+        Self { lost_keys, lost_ranges, rule_added: (stored.rule_revision, stored.rule_ms) }
+    }
+
+    /// Returns a timeline in which only the fields of the coverage are set.
+    pub(in crate::store) fn export(&self) -> internal::Timeline {
+        let (lost_keys, lost_ranges) = (Some(self.lost_keys.export()), Some(self.lost_ranges.export()));
+        let (rule_revision, rule_ms) = self.rule_added;
+        internal::Timeline { lost_keys, lost_ranges, rule_revision, rule_ms, ..Default::default() }
+    }
+
+    /// Records that `range` keeps versions from `now` on, given as revision and Unix time.
+    pub(in crate::store) fn begin(&mut self, range: &KeyRange, last_deletion: u64, now: (u64, u64)) {
+        self.lost_ranges.note_range(range, last_deletion);
+        self.rule_added = now;
+    }
+}
