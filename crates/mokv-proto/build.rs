@@ -35,6 +35,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let kv = protox::compile(KV, [ROOT])?;
     tonic_prost_build::configure().bytes(".").codec_path("crate::Codec").compile_fds(kv)?;
     let others = protox::compile(PUBLIC.iter().chain(INTERNAL).filter(|file| !KV.contains(file)), [ROOT])?;
-    tonic_prost_build::configure().bytes(".").compile_fds(others)?;
+    tonic_prost_build::configure()
+        .bytes(".")
+        .message_attribute(".mokv.internal.v1.BackupRecord", "#[derive(Eq)]")
+        .compile_fds(others)?;
     Ok(())
 }

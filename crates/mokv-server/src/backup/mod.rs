@@ -38,7 +38,7 @@ pub use self::format::names;
 #[doc(hidden)]
 #[cfg(fuzzing)]
 pub use self::format::object::fuzz_object;
-use self::restore::lineage::Location;
+use self::restore::lineage::{Location, own_line};
 pub use self::restore::lineage::{find_cluster, known_until};
 use self::restore::load::{Restored, Room};
 pub use self::restore::past::Past;
@@ -217,7 +217,11 @@ impl Backup {
 
     /// Returns the backup folder of this node's cluster, or `None` if the node has not joined a cluster.
     fn folder(&self) -> Option<String> {
-        self.node().data_dir().identity().cluster_id.map(|cluster_id| format!("{cluster_id}/"))
+        self.line().map(|line| format!("{line}/"))
+    }
+
+    fn line(&self) -> Option<String> {
+        own_line(self.node())
     }
 
     fn now_ms(&self) -> u64 {

@@ -10,11 +10,12 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
+use super::format::clock::DAY_MS;
 use super::health::{Facts, judge};
 use super::target::listing::read_newest;
 use super::upload::lead::Request;
 use super::upload::ledger::{Content, Ledger};
-use super::{Backup, BackupError, Inner};
+use super::{Backup, BackupError, Inner, written};
 use crate::node::Freshness;
 use crate::node::backup_link::BackupSource;
 use crate::peer;
@@ -156,7 +157,10 @@ impl Backup {
                     drop(self.node().state_barrier(Freshness::LINEARIZABLE, deadline).await);
                 }
                 self.request(upload, damaged).await;
-                if !upload {
+                if self.folder().as_ref() != Some(&folder) {
+                    // The check found a fork, so wait for the first upload to the new folder.
+                    self.request(upload, Vec::new()).await;
+                } else if !upload {
                     self.refresh_history(&folder).await;
                 }
             };
@@ -209,6 +213,21 @@ impl Backup {
         })
     }
 
+    /// Returns a warning for one day after the backup has moved to a new folder.
+    fn fork_warning(&self) -> Option<String> {
+        let access = self.node().store().access();
+        let record = access.rules().backup().filter(|record| self.line().as_ref() == Some(&record.line))?;
+        let fork = record.forks.last().filter(|fork| self.now_ms().abs_diff(fork.until_ms) < DAY_MS)?;
+        Some(format!(
+            "the backup moved to a new folder at {}, probably because the cluster's disks were rolled back or copied. Any \
+             writes that the cluster lost after revision {} are in {}/{}",
+            written(fork.until_ms),
+            record.shared_revision,
+            self.target().name().trim_end_matches('/'),
+            record.ancestors.first()?
+        ))
+    }
+
     fn describe(&self, ledger: &Ledger) -> GetBackupResponse {
         let (content, stats) = Content::of(self.node().store());
         let lag = (ledger.content != Some(content))
@@ -227,7 +246,7 @@ impl Backup {
             lag_ms: lag.map(millis),
             checked_ago_ms: ledger.checked.map(|at| millis(at.elapsed())),
             history_unknown: ledger.history.is_none(),
-            warning: ledger.expiry_error.clone().unwrap_or_default(),
+            warning: ledger.expiry_error.clone().or_else(|| self.fork_warning()).unwrap_or_default(),
             ..GetBackupResponse::default()
         };
         let (health, problem) = judge(Facts {

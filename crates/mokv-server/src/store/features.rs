@@ -71,3 +71,6 @@ pub const KEY_LISTS: u32 = 14;
 /// From this feature level on, writing the same value again pushes out no kept version, and a kept version stores an
 /// absolute deadline.
 pub const DISTINCT_VERSIONS: u32 = 15;
+
+/// From this feature level on, the store records the epochs of its log, and a backup can start a new line.
+pub const EPOCHS: u32 = 15;

@@ -101,6 +101,7 @@ pub struct Loader {
     compacted: u64,
     script_time: Option<internal::ScriptTime>,
     last_changes: Option<internal::LastChanges>,
+    epochs: Vec<internal::Epoch>,
     timeline: Option<internal::Timeline>,
     pairs: RecordMapBuilder,
     versions: Versions,
@@ -135,6 +136,7 @@ pub struct Loaded {
     pub(super) starts: MemberStarts,
     pub(super) access: AccessState,
     pub(super) membership: Bytes,
+    pub(super) epochs: Vec<internal::Epoch>,
     pub(super) cluster_time: ClusterTime,
     pub(super) feature_level: u32,
 }
@@ -169,6 +171,7 @@ impl Loader {
             script_time: head.script_time,
             last_changes: head.last_changes,
             timeline: head.timeline,
+            epochs: head.epochs,
             pairs: RecordMapBuilder::default(),
             versions: Versions::default(),
         })
@@ -247,12 +250,12 @@ impl Loader {
         pairs.versions.finish_loading();
         pairs.load_timeline(self.timeline);
         pairs.load_past(self.compacted, self.last_changes.as_ref());
-        let Self { applied, membership, sessions, starts, access, cluster_time, feature_level, .. } = self;
+        let Self { applied, membership, epochs, sessions, starts, access, cluster_time, feature_level, .. } = self;
         let found = Settled::new(Some(applied), &pairs, &sessions, &starts, &access, cluster_time, feature_level).hash;
         if found != self.state_hash {
             return Err(LoadError::StateHash { expected: self.state_hash, found });
         }
-        Ok(Loaded { applied, pairs, sessions, starts, access, membership, cluster_time, feature_level })
+        Ok(Loaded { applied, pairs, sessions, starts, access, membership, epochs, cluster_time, feature_level })
     }
 }
 
@@ -273,6 +276,7 @@ impl Loaded {
             starts: MemberStarts::default(),
             access: AccessState::load(Some(access)),
             membership: Bytes::new(),
+            epochs: Vec::new(),
             cluster_time: ClusterTime::default(),
             feature_level: FEATURE_LEVEL,
         })

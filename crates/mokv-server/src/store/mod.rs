@@ -25,6 +25,7 @@ mod cluster_time;
 pub mod command;
 mod cost;
 mod deadline;
+mod epochs;
 pub mod features;
 mod growth;
 mod hash;
@@ -77,7 +78,7 @@ pub use load::{LoadError, Loaded, Loader};
 pub use map::key_count::KeyCount;
 pub use map::size::Size;
 use mokv_proto::internal::access_rules::{Mode, Restore};
-use mokv_proto::internal::{GrantLease, ScriptTime, Txn, TxnOutcome};
+use mokv_proto::internal::{Epoch, GrantLease, ScriptTime, Txn, TxnOutcome};
 pub use named_keys::{named_in_txn, named_keys};
 pub use prefixes::Prefix;
 pub(crate) use read::by_revision::PairsByRevision;
@@ -91,7 +92,7 @@ pub use sessions::{ANSWERS_BYTES_MAX, ANSWERS_MAX, CACHED_BYTES_MAX, SESSIONS_MA
 pub use share::is_within_share;
 use state::{State, garbage_bytes};
 use superseded::Collected;
-pub(crate) use timeline::Timeline;
+pub(crate) use timeline::{Timeline, add_gap};
 use tokio::sync::watch;
 pub use txn::{PLANNED_RESULT_BYTES_MAX, TXN_RESULT_BYTES_MAX};
 pub use versions::{KeptVersions, Version};
@@ -301,7 +302,9 @@ impl Store {
             let cluster_time = state.cluster_time.max(time.cluster_time);
             state.cluster_time = cluster_time;
             state.pairs.history.advance_to(cluster_time);
-            state.pairs.timeline.advance(time.wall_ms);
+            if outcomes.is_empty() {
+                state.begin_entry(at, time.wall_ms);
+            }
             state.pairs.prefetch(now.iter().filter_map(|(_, op)| match op {
                 Op::Set(set) => Some(&set.key[..]),
                 Op::Delete(delete) => Some(&delete.key[..]),
@@ -326,6 +329,7 @@ impl Store {
     pub fn apply_membership(&self, at: Position, encoded: Bytes, members: &[NodeId]) {
         let _applying = self.shared.applying();
         let mut state = self.shared.write();
+        state.begin_entry(at, 0);
         state.membership = encoded;
         state.starts.retain(members);
         state.settle(at);
@@ -336,7 +340,10 @@ impl Store {
     /// Applies a no-op log entry, which only advances the applied position.
     pub fn apply_blank(&self, at: Position) {
         let _applying = self.shared.applying();
-        self.shared.write().settle(at);
+        let mut state = self.shared.write();
+        state.begin_entry(at, 0);
+        state.settle(at);
+        drop(state);
         self.shared.publish();
     }
 
@@ -364,6 +371,11 @@ impl Store {
     /// Returns the restores and purges that the store has been through.
     pub(crate) fn timeline(&self) -> Timeline {
         self.shared.read().pairs.timeline.clone()
+    }
+
+    /// Returns the latest epochs of the log, oldest first.
+    pub(crate) fn epochs(&self) -> Vec<Epoch> {
+        self.shared.read().epochs.clone()
     }
 
     /// Atomically replaces the state with a loaded snapshot. Existing read views continue to see the old state.
@@ -744,6 +756,7 @@ impl Store {
             script_time: state.pairs.script_time,
             last_changes: state.pairs.last_changes(),
             timeline: state.pairs.export_timeline(),
+            epochs: state.epochs.clone(),
             end: state.installed_until(),
         })
     }

@@ -6,17 +6,16 @@ use std::mem;
 
 use bytes::Bytes;
 use mokv_proto::internal::{
-    BeginRevisionsOutcome, InstallOutcome, OpenSessionOutcome, PurgeVersionsOutcome, RaiseLevelOutcome,
+    BeginRevisionsOutcome, Epoch, InstallOutcome, OpenSessionOutcome, PurgeVersionsOutcome, RaiseLevelOutcome,
     RecordStartOutcome, SetAccessOutcome,
 };
 
-use super::Position;
 use super::access::AccessState;
 use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
 use super::deadline::Now;
 use super::features::{
-    DISTINCT_VERSIONS, LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, TENANT_LIMITS, TIMELY_EXPIRY,
+    DISTINCT_VERSIONS, EPOCHS, LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, TENANT_LIMITS, TIMELY_EXPIRY,
 };
 use super::leases::FEW_LEASES_MAX;
 use super::load::Loaded;
@@ -27,6 +26,7 @@ use super::settled::Settled;
 use super::starts::MemberStarts;
 use super::superseded::Superseded;
 use super::versions::Author;
+use super::{Position, epochs};
 use crate::environment::mutants::mutant;
 use crate::store::command::{BatchTime, Command, Op, Outcome, OutcomeResult, Rejection};
 
@@ -41,6 +41,7 @@ pub(super) struct State {
     pub(super) starts: MemberStarts,
     pub(super) access: AccessState,
     pub(super) membership: Bytes,
+    pub(super) epochs: Vec<Epoch>,
     /// The cluster's current feature level. See [`features`](super::features).
     pub(super) feature_level: u32,
     /// The highest cluster time of any applied batch.
@@ -73,6 +74,7 @@ impl State {
             starts,
             access,
             membership,
+            epochs: Vec::new(),
             feature_level: 0,
             cluster_time,
             settled,
@@ -202,6 +204,14 @@ impl State {
         }
     }
 
+    /// Records the position of the log entry that is about to be applied, and its Unix time or 0.
+    pub(super) fn begin_entry(&mut self, at: Position, wall_ms: u64) {
+        if self.feature_level >= EPOCHS {
+            epochs::advance(&mut self.epochs, at, wall_ms, (self.pairs.revision(), self.pairs.timeline.last_ms));
+        }
+        self.pairs.timeline.advance(wall_ms);
+    }
+
     /// Marks the log entry at `at` as fully applied and refreshes the statistics.
     pub(super) fn settle(&mut self, at: Position) {
         debug_assert!(self.settled.progress.applied < Some(at), "log entries must be applied in order and only once");
@@ -234,6 +244,7 @@ impl State {
             self.sessions = loaded.sessions;
         }
         self.membership = loaded.membership;
+        self.epochs = loaded.epochs;
         self.starts = loaded.starts;
         self.access = loaded.access;
         self.cluster_time = loaded.cluster_time;

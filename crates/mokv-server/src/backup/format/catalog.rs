@@ -110,7 +110,7 @@ impl Catalog {
             match note {
                 Note::DamagedLog(damaged) => self.logs.retain(|log| log != damaged),
                 Note::DamagedPart(part) => drop(self.bases.remove(&part.base)),
-                Note::Alive { .. } | Note::Origin { .. } => {}
+                _ => {}
             }
         }
         self

@@ -80,6 +80,24 @@ pub enum Note {
         /// ID of the other cluster.
         ancestor: String,
     },
+    /// The folder has entries of this epoch of the log. A leader writes the note before it uploads the first of them.
+    Epoch {
+        /// Index of the epoch's first entry.
+        index: u64,
+        /// The revision before that entry.
+        after_revision: u64,
+        /// Fingerprint of the epoch.
+        id: u64,
+    },
+    /// This folder replaces another one of the same cluster, whose history the cluster no longer continues.
+    Fork {
+        /// The last revision that both folders share.
+        revision: u64,
+        /// Name of the other folder.
+        parent: String,
+    },
+    /// A fork has replaced this folder, so no leader may add to it. Contains the name of the new folder.
+    Closed(String),
     /// A log object cannot be read.
     DamagedLog(LogName),
     /// A part of a snapshot cannot be read.
@@ -99,6 +117,18 @@ impl Note {
             ("origin", _) if is_cluster_id(rest) => {
                 Some(Self::Origin { time_ms: first.parse().ok()?, ancestor: rest.to_owned() })
             }
+            ("epoch", _) => {
+                let (revision, id) = rest.split_once('-')?;
+                numbers([first, revision, id]).map(|[index, after_revision, id]| Self::Epoch {
+                    index,
+                    after_revision,
+                    id,
+                })
+            }
+            ("fork", _) if is_cluster_id(rest) => {
+                Some(Self::Fork { revision: first.parse().ok()?, parent: rest.to_owned() })
+            }
+            ("closed", "by") if is_cluster_id(rest) => Some(Self::Closed(rest.to_owned())),
             ("damaged", _) => Self::of_damaged(&format!("{first}/{rest}")),
             _ => None,
         }
@@ -118,7 +148,7 @@ impl Note {
         match self {
             Self::DamagedLog(log) => Some(log.last),
             Self::DamagedPart(part) => Some(part.base.index),
-            Self::Alive { .. } | Self::Origin { .. } => None,
+            _ => None,
         }
     }
 }
@@ -128,6 +158,9 @@ impl fmt::Display for Note {
         match self {
             Self::Alive { time_ms, index, base } => write!(f, "alive-{time_ms}-{index}-{base}"),
             Self::Origin { time_ms, ancestor } => write!(f, "origin-{time_ms}-{ancestor}"),
+            Self::Epoch { index, after_revision, id } => write!(f, "epoch-{index}-{after_revision}-{id}"),
+            Self::Fork { revision, parent } => write!(f, "fork-{revision}-{parent}"),
+            Self::Closed(line) => write!(f, "closed-by-{line}"),
             Self::DamagedLog(log) => write!(f, "damaged-log-{log}"),
             Self::DamagedPart(part) => write!(f, "damaged-base-{part}"),
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::backup::BackupError;
-use crate::backup::restore::lineage::Location;
+use crate::backup::restore::lineage::{Location, own_line};
 use crate::backup::target::marker::is_first_installation;
 use crate::backup::target::place::doubt;
 use crate::backup::target::{Target, TargetError};
@@ -114,7 +114,7 @@ pub(in crate::backup) async fn rehearse(node: &Node, target: &dyn Target, backup
     loop {
         sleep(pause).await;
         let outcome = match choose(target, Some(backup_to)).await {
-            Ok(Some(choice)) if node.data_dir().identity().cluster_id.as_ref() == Some(&choice.cluster_id) => None,
+            Ok(Some(choice)) if own_line(node).as_ref() == Some(&choice.cluster_id) => None,
             Ok(Some(Choice { cluster_id, .. })) => Some(format!(
                 "restore the other cluster {cluster_id}. To get this cluster back, set restore-from to {}",
                 backup_to.name()

@@ -1,7 +1,7 @@
 //! Decides which cluster's backup to restore from a location.
 //!
 //! A restored cluster gets a new ID and a new folder, so a location can hold a line of clusters that succeeded each
-//! other. It can also hold clusters that have nothing to do with each other. Then only the operator can choose.
+//! other. A cluster whose disks were rolled back gets a new folder too. A location can also hold clusters that have nothing to do with each other. Then only the operator can choose.
 
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use crate::backup::format::names::{Note, is_cluster_id};
 use crate::backup::target::listing::{LogPages, Outline};
 use crate::backup::target::{Target, TargetError};
 use crate::backup::{BackupError, Moment, written};
+use crate::node::Node;
 use crate::types::units::millis;
 
 /// Interval at which an idle leader writes a note to show that the cluster is still running.
@@ -36,6 +37,8 @@ pub(in crate::backup) struct Cluster {
     /// The cluster's ID, or an empty string if the location itself is the cluster's folder.
     pub(in crate::backup) id: String,
     ancestors: Vec<String>,
+    /// The folder that this one has forked from, and the last revision that both share.
+    fork: Option<(String, u64)>,
     began_ms: u64,
     /// Timestamp of the newest [`Note::Origin`]. It is later than `began_ms` if an ancestor's clock was ahead.
     origin_ms: u64,
@@ -72,7 +75,8 @@ impl Cluster {
                     cluster.origin_ms = cluster.origin_ms.max(time_ms);
                     cluster.ancestors.push(ancestor);
                 }
-                Note::DamagedLog(_) | Note::DamagedPart(_) => {}
+                Note::Fork { revision, parent } => cluster.fork = Some((parent, revision)),
+                _ => {}
             }
         }
         cluster.began_ms = cluster.began_ms.min(oldest.map_or(cluster.last_ms, |base| base.time_ms));
@@ -95,7 +99,11 @@ impl Cluster {
         // Allow for an ancestor whose clock was ahead, but only by a few minutes. A lost note is rewritten with a later
         // time, which must not count.
         let took_over_ms = self.origin_ms.clamp(self.began_ms, self.began_ms.saturating_add(millis(SILENCE_MAX)));
-        self.id != earlier.id && is_related && earlier.last_ms <= took_over_ms
+        self.id != earlier.id && is_related && (earlier.last_ms <= took_over_ms || self.forked_from(earlier))
+    }
+
+    fn forked_from(&self, earlier: &Self) -> bool {
+        self.fork.as_ref().is_some_and(|(parent, _)| *parent == earlier.id)
     }
 
     fn begins_by(&self, moment: Moment) -> bool {
@@ -108,7 +116,12 @@ impl Cluster {
 
     /// Returns whether the cluster had begun by `moment`, even if the snapshots of that time are gone.
     fn existed_at(&self, moment: Moment) -> bool {
-        self.begins_by(moment) || matches!(moment, Moment::Time(time_ms) if self.began_ms <= time_ms)
+        self.begins_by(moment)
+            || match moment {
+                Moment::Time(time_ms) => self.began_ms <= time_ms,
+                Moment::Revision(revision) => self.fork.as_ref().is_some_and(|(_, shared)| revision > *shared),
+                Moment::Newest => false,
+            }
     }
 
     /// Fails if the cluster had stopped uploading well before `moment`, so that writes may be missing.
@@ -183,7 +196,14 @@ impl Location {
             Moment::Time(time_ms) => (cluster.descends_from(other) && time_ms <= other.last_ms, other.began_ms),
             Moment::Newest | Moment::Revision(_) => (false, other.oldest.map_or(0, |(_, revision)| revision)),
         };
-        let found = earlier().filter(|other| other.existed_at(moment)).max_by_key(rank);
+        // Both sides of a fork use the same revisions. They refer to the side that `cluster` descends from.
+        let is_abandoned = |other: &Cluster| {
+            let takes_over =
+                |later: &Cluster| later.forked_from(other) && cluster.descends_from(later) && later.existed_at(moment);
+            let is_side_branch = other.fork.is_some() && !cluster.descends_from(other);
+            matches!(moment, Moment::Revision(_)) && (is_side_branch || earlier().any(takes_over))
+        };
+        let found = earlier().filter(|other| other.existed_at(moment) && !is_abandoned(other)).max_by_key(rank);
         let begin = || earlier().chain([cluster]).filter_map(|other| Some(other.oldest?.0)).min().unwrap_or(0);
         found.ok_or_else(|| BackupError::TooEarly(begin()))
     }
@@ -258,10 +278,29 @@ pub async fn known_until(target: &dyn Target, time_ms: u64) -> Result<u64, Backu
 /// Transfers `record` to the restored cluster `heir`, and adds the previous cluster to its ancestors.
 pub(in crate::backup) fn hand_on(record: &mut BackupRecord, heir: &str) {
     if record.cluster_id != heir && !record.ancestors.iter().any(|id| id == heir) {
-        let parent = std::mem::replace(&mut record.cluster_id, heir.to_owned());
-        record.ancestors.splice(..0, Some(parent).filter(|id| is_cluster_id(id)));
-        record.ancestors.truncate(ANCESTORS_MAX);
+        begin_line(record, "", 0);
+        heir.clone_into(&mut record.cluster_id);
     }
+}
+
+/// Moves the backup to the folder `line`, and adds the previous folder to the ancestors.
+pub(in crate::backup) fn begin_line(record: &mut BackupRecord, line: &str, shared_revision: u64) {
+    let parent = line_of(record).to_owned();
+    record.ancestors.splice(..0, Some(parent).filter(|id| is_cluster_id(id)));
+    record.ancestors.truncate(ANCESTORS_MAX);
+    (record.line, record.shared_revision) = (line.to_owned(), shared_revision);
+}
+
+/// Returns the name of the folder that the cluster of `record` backs up to.
+pub(in crate::backup) fn line_of(record: &BackupRecord) -> &str {
+    if record.line.is_empty() { &record.cluster_id } else { &record.line }
+}
+
+/// Returns the name of the folder that the cluster of `node` backs up to, or `None` if the node has not joined one.
+pub(in crate::backup) fn own_line(node: &Node) -> Option<String> {
+    let (cluster_id, access) = (node.data_dir().identity().cluster_id?, node.store().access());
+    let record = access.rules().backup().filter(|record| record.cluster_id == cluster_id);
+    Some(record.map_or(cluster_id, |record| line_of(record).to_owned()))
 }
 
 #[cfg(test)]
@@ -271,6 +310,7 @@ mod tests {
     /// Returns a cluster that ran from `began_ms` to `last_ms`. Its revisions count up from `1000 * began_ms`.
     fn cluster(id: &str, ancestors: &[&str], began_ms: u64, last_ms: u64) -> Cluster {
         Cluster {
+            fork: None,
             id: id.into(),
             ancestors: ancestors.iter().map(|id| (*id).to_owned()).collect(),
             began_ms,

@@ -1,4 +1,4 @@
-//! Checks on the leader that the backup has a snapshot and every log entry after it.
+//! Checks on the leader that the backup holds this cluster's history: a snapshot, and every log entry after it.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use crate::backup::restore::lineage::{Cluster, hand_on};
 use crate::backup::restore::source::fetch;
 use crate::backup::target::listing::{Outline, logs_after};
 use crate::backup::target::{KeyIds, Object, marker};
+use crate::backup::upload::fork::{Evidence, ForkPoint};
 use crate::backup::upload::lead::Shipper;
 use crate::backup::upload::ledger::Ledger;
 use crate::backup::{BackupError, Catalog, End};
@@ -29,7 +30,7 @@ const OBLIGING_INTERVAL: Duration = Duration::from_secs(3600);
 
 impl Shipper<'_> {
     /// Returns the cluster's record of its backup. A restored cluster takes over the record of its source.
-    fn record(&self) -> BackupRecord {
+    pub(super) fn record(&self) -> BackupRecord {
         let node = self.backup.node();
         let mut record = node.store().access().rules().backup().cloned().unwrap_or_default();
         if record.cluster_id != self.cluster_id {
@@ -51,7 +52,10 @@ impl Shipper<'_> {
             return Ok(());
         }
         let edit = |rules: &mut Rules| {
-            rules.set_backup(record.clone());
+            // A deposed leader must not undo its successor's move to a new folder.
+            if rules.backup().is_none_or(|current| current.forks == record.forks) {
+                rules.set_backup(record.clone());
+            }
             Ok(())
         };
         let recorded = node.change_rules(&Principal::Node, edit, Instant::now() + RECORD_TIMEOUT).await;
@@ -64,14 +68,21 @@ impl Shipper<'_> {
         let known = self.ledger().clone();
         let keys = self.backup.target().key_ids().await?;
         let mut found = self.list(known.base.map_or(0, |base| base.index)).await?;
-        if found.base.is_none() && known.base.is_some() {
+        // Confirm a fork with a second listing, because the previous leader's last upload may have overlapped the first.
+        if found.fork.is_some() || (found.base.is_none() && known.base.is_some()) {
             found = self.list(0).await?;
+        }
+        if let Some(shared) = found.fork {
+            return self.start_line(shared).await;
+        }
+        if self.epoch.take_if(|note| !found.outline.notes.contains(note)).is_some() {
+            self.announce(0).await?;
         }
         let unreadable = self.read_objects(&mut found, keys).await?;
         self.suspects.clear();
         self.logs_since_base = found.logs.len();
 
-        let Found { outline: Outline { catalog, notes }, base, logs } = found;
+        let Found { outline: Outline { catalog, notes }, base, logs, .. } = found;
         let catalog = catalog.with_logs(logs).without_damaged(&notes);
         let base = base.filter(|base| catalog.newest_base() == Some(*base));
         let safe = base.map(|base| catalog.end_of(base)).unwrap_or_default();
@@ -92,6 +103,7 @@ impl Shipper<'_> {
         }
         let has_other_keys = std::mem::replace(&mut self.keys, keys) != keys;
         self.note(base, safe, defect, has_other_keys, &catalog);
+        self.link_line(&notes).await?;
         self.write_origins(&notes).await
     }
 
@@ -99,17 +111,11 @@ impl Shipper<'_> {
     /// is this leader's ledger and the notes of earlier leaders.
     fn has_lost(&self, known: &Ledger, notes: &[Note], base: Option<BaseName>, safe: End) -> bool {
         let shows_loss = |note: &Note| match note {
-            Note::Alive { index, base: noted, .. } => {
-                *index <= self.applied() && (*index > safe.index || Some(*noted) > base.map(|base| base.index))
-            }
+            Note::Alive { index, base: noted, .. } => *index > safe.index || Some(*noted) > base.map(|base| base.index),
             other => other.damaged_index() > Some(safe.index),
         };
         !mutant!(BackupTrustsMemory)
             && (safe.index < known.safe.index || base < known.base || notes.iter().any(shows_loss))
-    }
-
-    fn applied(&self) -> u64 {
-        self.backup.node().store().stats().applied.map_or(0, |applied| applied.index)
     }
 
     /// Downloads the objects that may be damaged or encrypted with an old key. Returns a description of the first
@@ -152,17 +158,18 @@ impl Shipper<'_> {
     /// Lists the newest usable snapshot from the log index `from` on, and the log objects after it.
     async fn list(&self, from: u64) -> Result<Found, BackupError> {
         let target = &**self.backup.target();
-        let Outline { catalog, notes } = Outline::read(target, &self.folder, from).await?;
-        // Ignore objects with entries that this node has not applied. A newer leader or another cluster wrote them.
-        let applied = self.applied();
-        let mut catalog = catalog.without_damaged(&notes);
-        catalog.retain_bases(|base| base.index <= applied);
+        let outline = Outline::read(target, &self.folder, from).await?;
+        let (mut reached, Outline { catalog, notes }) = (outline.reached(), outline);
+        let is_unproven = self.shipped.is_none() && catalog.newest_base().is_some();
+        let catalog = catalog.without_damaged(&notes);
         let (base, mut logs) = (catalog.newest_base(), Vec::new());
         if let Some(base) = base {
             logs = logs_after(target, &self.folder, base).await?;
-            logs.retain(|log| log.last <= applied);
+            reached = logs.iter().map(|log| log.last).fold(reached, u64::max);
         }
-        Ok(Found { outline: Outline { catalog, notes }, base, logs })
+        let evidence = Evidence { notes: &notes, reached, index_max: self.index_max, is_unproven };
+        let fork = evidence.fork_point(&self.backup.node().store().epochs());
+        Ok(Found { outline: Outline { catalog, notes }, base, logs, fork })
     }
 
     /// Downloads the last part of the snapshot `base`. Returns a description of the problem if the current key did not
@@ -244,4 +251,5 @@ struct Found {
     outline: Outline,
     base: Option<BaseName>,
     logs: Vec<LogName>,
+    fork: Option<ForkPoint>,
 }

@@ -44,7 +44,14 @@ pub(in crate::backup) struct Request {
 pub(in crate::backup) struct Shipper<'a> {
     pub(in crate::backup) backup: &'a Backup,
     pub(in crate::backup) cluster_id: String,
+    pub(in crate::backup) term: u64,
+    /// Name of the backup's folder. It is the cluster's ID, unless the backup has forked.
+    pub(in crate::backup) line: String,
     pub(in crate::backup) folder: String,
+    /// The highest log index that this leader or its predecessors can have uploaded.
+    pub(in crate::backup) index_max: u64,
+    /// The latest [`Note::Epoch`] that this leader has written.
+    pub(in crate::backup) epoch: Option<Note>,
     /// Log index after which the next upload starts. `None` until the first check.
     pub(in crate::backup) shipped: Option<u64>,
     /// ID of the entry at `shipped`, if this leader uploaded it.
@@ -75,10 +82,11 @@ pub(in crate::backup) async fn run(backup: Backup, mut requests: mpsc::Receiver<
         }
         backup.node().hold_log(None);
         backup.inner.ledger.send_replace(Ledger::default());
-        while requests.try_recv().is_ok() {}
+        while !backup.node().raft().is_leader() && requests.try_recv().is_ok() {}
     }
 }
 
+/// Runs the backup in one folder. Returns when the cluster has moved its backup to another one.
 async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>) {
     let node = backup.node();
     // Wait until the entries of earlier terms are applied. Also wait until any restore has finished, so that partial
@@ -90,10 +98,15 @@ async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>
             None => sleep(POLL).await,
         }
     };
-    let folder = format!("{cluster_id}/");
+    let line = backup.line().unwrap_or_default();
+    let folder = format!("{line}/");
     let shipper = Shipper {
         backup,
-        cluster_id: cluster_id.clone(),
+        cluster_id,
+        term,
+        line: line.clone(),
+        index_max: node.store().stats().applied.map_or(0, |applied| applied.index),
+        epoch: None,
         folder: folder.clone(),
         shipped: None,
         last: None,
@@ -105,7 +118,18 @@ async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>
         suspects: BTreeSet::new(),
         obliged: None,
     };
-    tokio::join!(biased; shipper.run(requests), watch_lag(backup), history::run(backup, &folder), retention::run(backup, &cluster_id));
+    let moved = async {
+        let mut access = node.store().watch_access();
+        while backup.line().as_ref() == Some(&line) && access.changed().await.is_ok() {}
+    };
+    tokio::select! {
+        biased;
+        () = moved => {}
+        () = shipper.run(requests) => {}
+        () = watch_lag(backup) => {}
+        () = history::run(backup, &folder) => {}
+        () = retention::run(backup, &line) => {}
+    }
 }
 
 /// Records when the backup starts to lag behind the store. This is a separate task, because an upload can hang.

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::backup::format::catalog::{Elapsed, Expired};
 use crate::backup::format::clock::DAY_MS;
 use crate::backup::format::names::{BaseName, LogName, Note, PartName, note_path, part_path, proof_path};
-use crate::backup::restore::lineage::Cluster;
+use crate::backup::restore::lineage::{Cluster, line_of};
 use crate::backup::target::listing::{Outline, PAGE};
 use crate::backup::target::{Target, TargetError};
 use crate::backup::{Backup, Catalog};
@@ -25,8 +25,8 @@ const ABANDONED_MS: u64 = 3_600_000;
 const UNFINISHED: &str = ".tmp";
 
 /// Deletes expired objects while this node is the leader.
-pub(in crate::backup) async fn run(backup: &Backup, cluster_id: &str) {
-    let mut retention = Retention { backup, target: &**backup.target(), cluster_id, newest: None };
+pub(in crate::backup) async fn run(backup: &Backup, line: &str) {
+    let mut retention = Retention { backup, target: &**backup.target(), line, newest: None };
     loop {
         drop(timeout(INTERVAL_MAX, backup.inner.expiry_due.notified()).await);
         let error = retention.round().await.err().map(|error| format!("expired objects cannot be deleted: {error}"));
@@ -44,7 +44,7 @@ pub(in crate::backup) async fn run(backup: &Backup, cluster_id: &str) {
 struct Retention<'a> {
     backup: &'a Backup,
     target: &'a dyn Target,
-    cluster_id: &'a str,
+    line: &'a str,
     /// The newest snapshot, and when this leader first saw it.
     newest: Option<(BaseName, Instant)>,
 }
@@ -55,7 +55,7 @@ impl Retention<'_> {
     }
 
     async fn round(&mut self) -> Result<(), TargetError> {
-        let folder = format!("{}/", self.cluster_id);
+        let folder = format!("{}/", self.line);
         let outline = Outline::read(self.target, &folder, 0).await?;
         self.delete_abandoned(&folder, &outline).await?;
         let Some(newest) = outline.catalog.newest_base() else { return Ok(()) };
@@ -145,7 +145,12 @@ impl Retention<'_> {
             None => LogName::parse(name).is_some_and(|log| !recent.contains(&log.time_ms)),
         };
         self.delete_in(&format!("{folder}log"), &format!("{:020}", oldest.index + 1), is_expired).await?;
-        let notes = outline.notes.iter().filter(|note| note.damaged_index().is_some_and(|index| index < oldest.index));
+        let epoch_start = |note: &Note| if let Note::Epoch { index, .. } = note { Some(*index) } else { None };
+        let oldest_epoch = outline.notes.iter().filter_map(epoch_start).filter(|index| *index <= oldest.index).max();
+        let notes = outline.notes.iter().filter(|note| match epoch_start(note) {
+            Some(index) => Some(index) < oldest_epoch,
+            None => note.damaged_index().is_some_and(|index| index < oldest.index),
+        });
         let paths =
             proofs.iter().map(|proof| proof_path(folder, proof)).chain(notes.map(|note| note_path(folder, note)));
         self.target.delete_all(&paths.collect::<Vec<_>>()).await?;
@@ -176,10 +181,10 @@ impl Retention<'_> {
         let record = self.backup.node().store().access().rules().backup().cloned().unwrap_or_default();
         let folders = self.target.folders().await?;
         let ancestors: Vec<&String> = record.ancestors.iter().rev().filter(|id| folders.contains(id)).collect();
-        if ancestors.is_empty() || record.cluster_id != self.cluster_id {
+        if ancestors.is_empty() || line_of(&record) != self.line {
             return Ok(());
         }
-        let Some(this) = Cluster::read(self.target, self.cluster_id.to_owned()).await? else { return Ok(()) };
+        let Some(this) = Cluster::read(self.target, self.line.to_owned()).await? else { return Ok(()) };
         // An ancestor's objects are at least as old as this cluster's oldest snapshot.
         let age_ms = own.ages(elapsed).first().copied().unwrap_or(0);
         for id in ancestors {

@@ -83,6 +83,7 @@ impl Shipper<'_> {
         let head = node.snapshots().head(&snapshot).await.map_err(|error| not_copied("snapshot", error))?;
         let (index, random) = (snapshot.last_log_id.index, node.tasks().rng().next_u32());
         let base = BaseName { index, revision: head.revision, time_ms: self.backup.now_ms(), random };
+        self.announce(index).await?;
         ledger.send_modify(|ledger| ledger.uploading = Some(base));
         let mut parts = Vec::new();
         let uploaded = self.put_parts(&snapshot, base, &mut parts).await;
@@ -202,6 +203,7 @@ impl Shipper<'_> {
             random: node.tasks().rng().next_u32(),
         };
         let last = last.log_id;
+        self.announce(last.index).await?;
         let (previous, state_hash) = (self.last, stats.map(|stats| stats.state_hash));
         let encode = move || object::encode_log(previous.as_ref(), &entries, state_hash);
         let object = node.tasks().compute("backup-compress", encode).await.flatten();

@@ -132,6 +132,7 @@ pub struct Checkpoint {
     pub(in crate::store) script_time: Option<internal::ScriptTime>,
     pub(in crate::store) last_changes: Option<internal::LastChanges>,
     pub(in crate::store) timeline: internal::Timeline,
+    pub(in crate::store) epochs: Vec<internal::Epoch>,
     /// Exclusive upper bound for the keys in the checkpoint. Set only during a restore.
     pub(in crate::store) end: Option<Bytes>,
 }
@@ -190,6 +191,7 @@ impl Checkpoint {
             last_changes: self.last_changes.clone(),
             versions: self.versions,
             script_time: self.script_time,
+            epochs: self.epochs.clone(),
             timeline: Some(self.timeline.clone()),
         }
     }

@@ -1,0 +1,169 @@
+//! Proves that the live log continues the backup, and starts a new line if it does not.
+//!
+//! After all disks were rolled back, the backup has entries that the cluster has lost. The cluster then backs up to a new
+//! folder, called a line, just as a restored cluster does. The old folder stays readable until it expires.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use mokv_proto::internal::{Epoch, Gap};
+use tokio::time::Instant;
+
+use crate::backup::BackupError;
+use crate::backup::format::names::{Note, note_path};
+use crate::backup::restore::lineage::{begin_line, line_of};
+use crate::backup::upload::lead::Shipper;
+use crate::identity::fresh_cluster_id;
+use crate::node::Freshness;
+use crate::store::access::{Principal, Rules};
+use crate::store::add_gap;
+use crate::store::features::EPOCHS;
+
+/// Timeout for confirming the leadership, and for recording a new line.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a leader knows about a backup's folder.
+#[derive(Clone, Copy)]
+pub(super) struct Evidence<'a> {
+    pub(super) notes: &'a [Note],
+    /// The highest log index in the folder.
+    pub(super) reached: u64,
+    /// The highest log index that this leader or its predecessors can have uploaded.
+    pub(super) index_max: u64,
+    /// Whether the folder has a snapshot that this leader has not checked yet.
+    pub(super) is_unproven: bool,
+}
+
+/// The last point that the backup and the live log are known to share.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct ForkPoint {
+    revision: u64,
+    time_ms: u64,
+}
+
+fn note_of(epoch: &Epoch) -> Note {
+    Note::Epoch { index: epoch.index, after_revision: epoch.after_revision, id: epoch.id }
+}
+
+impl Evidence<'_> {
+    /// Returns `None` if the log with these `epochs` continues the folder.
+    pub(super) fn fork_point(self, epochs: &[Epoch]) -> Option<ForkPoint> {
+        let own: Vec<Note> = epochs.iter().map(note_of).collect();
+        let shared = own.iter().rposition(|note| self.notes.contains(note));
+        // An epoch's ID covers all earlier epochs, so only the notes after the shared one matter.
+        let is_foreign = |index: u64| shared.is_none_or(|shared| index > epochs[shared].index);
+        let foreign = self.notes.iter().filter_map(|note| match note {
+            Note::Epoch { index, after_revision, .. } if is_foreign(*index) => Some(*after_revision),
+            _ => None,
+        });
+        let (foreign_after, next) = (foreign.min(), epochs.get(shared.map_or(0, |shared| shared + 1)));
+        let has_lost_entries =
+            self.reached > self.index_max || (self.is_unproven && next.is_some_and(|next| self.reached >= next.index));
+        let is_closed = self.notes.iter().any(|note| matches!(note, Note::Closed(_)));
+        if foreign_after.is_none() && !has_lost_entries && !is_closed {
+            return None;
+        }
+        let Some(end) = shared.map(|shared| next.unwrap_or(&epochs[shared])) else { return Some(ForkPoint::default()) };
+        Some(ForkPoint { revision: end.after_revision.min(foreign_after.unwrap_or(u64::MAX)), time_ms: end.after_ms })
+    }
+}
+
+impl Shipper<'_> {
+    fn check_term(&self) -> Result<(), BackupError> {
+        let is_current = self.backup.node().store().stats().applied.is_some_and(|applied| applied.term == self.term);
+        is_current.then_some(()).ok_or_else(|| BackupError::Local("another node has become the leader".into()))
+    }
+
+    /// Notes the current epoch in the backup. Call this before uploading the applied entries up to `index`.
+    pub(super) async fn announce(&mut self, index: u64) -> Result<(), BackupError> {
+        let epoch = self.backup.node().store().epochs().last().map(note_of);
+        self.check_term()?;
+        self.index_max = self.index_max.max(index);
+        if let Some(note) = epoch.filter(|note| self.epoch.as_ref() != Some(note)) {
+            self.backup.target().put(&note_path(&self.folder, &note), Bytes::new()).await?;
+            self.epoch = Some(note);
+        }
+        Ok(())
+    }
+
+    /// Moves the backup to a new folder. Returns only on an error, because the change ends this task.
+    pub(super) async fn start_line(&self, shared: ForkPoint) -> Result<(), BackupError> {
+        let (node, deadline) = (self.backup.node(), Instant::now() + TIMEOUT);
+        let failed = |error| {
+            BackupError::Local(format!(
+                "the backup has a history that this cluster does not continue, and a new backup folder cannot be started: {error}"
+            ))
+        };
+        // To a deposed leader, the uploads of its successor look like a fork.
+        node.state_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(failed)?;
+        self.check_term()?;
+        node.require_level(EPOCHS, "new backup folders", deadline).await.map_err(failed)?;
+        let (line, revision, until_ms) =
+            (fresh_cluster_id(node.tasks()), node.store().revision(), self.backup.now_ms());
+        tracing::warn!(
+            old_folder = self.line,
+            new_folder = line,
+            shared_revision = shared.revision,
+            "the cluster does not continue its backup, probably because its disks were rolled back or copied; starting a new backup folder"
+        );
+        let gap = Gap {
+            after_revision: revision,
+            until_revision: revision,
+            after_ms: shared.time_ms,
+            until_ms,
+            ..Gap::default()
+        };
+        let edit = |rules: &mut Rules| {
+            if let Some(mut record) = rules.backup().filter(|record| line_of(record) == self.line).cloned() {
+                begin_line(&mut record, &line, shared.revision);
+                add_gap(&mut record.forks, gap.clone());
+                rules.set_backup(record);
+            }
+            Ok(())
+        };
+        self.confirm_location().await?;
+        node.change_rules(&Principal::Node, edit, deadline).await.map_err(failed)?;
+        std::future::pending().await
+    }
+
+    /// Writes the notes that link a new line to the old one, unless `notes` has them.
+    pub(super) async fn link_line(&self, notes: &[Note]) -> Result<(), BackupError> {
+        let (record, target) = (self.record(), self.backup.target());
+        let Some(parent) = record.ancestors.first().filter(|_| record.line == self.line) else { return Ok(()) };
+        let fork = Note::Fork { revision: record.shared_revision, parent: parent.clone() };
+        if !notes.contains(&fork) {
+            target.put(&note_path(&format!("{parent}/"), &Note::Closed(self.line.clone())), Bytes::new()).await?;
+            target.put(&note_path(&self.folder, &fork), Bytes::new()).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn epoch(index: u64, id: u64) -> Epoch {
+        Epoch { index, id, after_revision: index - 1, ..Epoch::default() }
+    }
+
+    /// Returns the shared revision if a new leader at index 100 finds a fork. Its epochs begin at 10 and at 20.
+    fn fork(notes: &[Note], reached: u64) -> Option<u64> {
+        let evidence = Evidence { notes, reached, index_max: 100, is_unproven: true };
+        evidence.fork_point(&[epoch(10, 1), epoch(20, 2)]).map(|shared| shared.revision)
+    }
+
+    #[test]
+    fn a_fork_is_found_even_if_the_live_log_has_overtaken_the_backup() {
+        let note = |index, id| note_of(&epoch(index, id));
+        assert_eq!(fork(&[], 9), None, "the backup of an earlier release");
+        assert_eq!(fork(&[note(1, 7), note(10, 1)], 19), None);
+        assert_eq!(fork(&[note(20, 2)], 100), None);
+        assert_eq!(fork(&[note(10, 1)], 20), Some(19), "an image of a running node");
+        assert_eq!(fork(&[note(10, 1), note(20, 3)], 19), Some(19), "an image of a stopped node");
+        assert_eq!(fork(&[note(10, 1), note(15, 3)], 16), Some(14), "an older image ran in between");
+        assert_eq!(fork(&[note(10, 1), Note::Closed(String::new())], 19), Some(19));
+        assert_eq!(fork(&[note(20, 2)], 101), Some(19));
+        assert_eq!(fork(&[], 10), Some(0), "nothing is proven");
+    }
+}
