@@ -170,14 +170,20 @@ impl Backup {
             return self.unknown("the leader is changing".into());
         }
         let ledger = self.inner.ledger.borrow();
-        BackupResponse { state: Some(self.describe(&ledger)), index: ledger.safe.index }
+        self.response(&ledger)
+    }
+
+    fn response(&self, ledger: &Ledger) -> BackupResponse {
+        let (hashed_index, state_hash) =
+            ledger.live_hash.map(|(index, hash)| (index, hash.to_bytes().to_vec().into())).unwrap_or_default();
+        BackupResponse { state: Some(self.describe(ledger)), index: ledger.safe.index, state_hash, hashed_index }
     }
 
     /// Returns a state whose health is unknown for the given reason.
     pub(super) fn unknown(&self, problem: String) -> BackupResponse {
         let state =
             GetBackupResponse { health: BackupHealth::Unknown.into(), problem, ..self.describe(&Ledger::default()) };
-        BackupResponse { state: Some(GetBackupResponse { lag_ms: None, ..state }), index: 0 }
+        BackupResponse { state: Some(GetBackupResponse { lag_ms: None, ..state }), ..BackupResponse::default() }
     }
 
     /// Judges the backup from this node's own listing, because a leader of release `15c221b` cannot be asked.
@@ -186,7 +192,7 @@ impl Backup {
             .own_ledger()
             .await
             .unwrap_or_else(|error| Ledger { error: Some(error.to_string()), ..Ledger::default() });
-        BackupResponse { state: Some(self.describe(&ledger)), index: ledger.safe.index }
+        self.response(&ledger)
     }
 
     /// Builds a ledger from a listing of the newest snapshot and the log after it.

@@ -7,13 +7,16 @@ use bytes::Bytes;
 use mokv_proto::inspect::BackupHealth;
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use rand::{Rng, RngExt};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::backup::format::clock::DAY_MS;
 use crate::backup::format::names::{ProofName, proof_path};
+use crate::backup::restore::lineage::Location;
 use crate::backup::restore::load::Restoring;
 use crate::backup::target::marker::CHECK_FOLDER;
 use crate::backup::{Backup, BackupError, Moment};
+use crate::store::StateHash;
+use crate::store::features::EPOCHS;
 
 /// Average interval between checks for whether a test restore is due.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
@@ -57,7 +60,7 @@ impl Backup {
         Ok(target.delete(&name).await?)
     }
 
-    /// Verifies the backup by restoring its latest state into memory and checking the recorded state hashes. On
+    /// Verifies the backup by restoring its latest state into memory and comparing it with the leader's hash. On
     /// success, writes a marker object and returns its name and the restored revision.
     ///
     /// # Errors
@@ -80,14 +83,40 @@ impl Backup {
         self.ask_leader(BackupRequest { check_within_ms: LEADER_WITHIN_MS, upload: true, damaged }).await
     }
 
-    async fn restore_and_record(&self) -> Result<(ProofName, u64), BackupError> {
-        let folder = self.folder().ok_or_else(|| BackupError::Empty(self.target().name()))?;
-        let alone = self.inner.loading.lock().await;
-        let BackupResponse { state, index: expected } = self.have_leader_check(Vec::new()).await;
-        if let Some(state) = state.filter(|state| state.health() == BackupHealth::Failing) {
+    /// Has the leader upload all changes, and finds this cluster's folder in the way that a restore does.
+    async fn upload_and_find(&self) -> Result<(String, BackupResponse), BackupError> {
+        let uploaded = self.have_leader_check(Vec::new()).await;
+        let state = uploaded.state.clone().unwrap_or_default();
+        if state.health() == BackupHealth::Failing {
             return Err(BackupError::Unhealthy(state.problem));
         }
+        // Catch up with the leader, which may just have moved the backup to a new folder.
+        let mut progress = self.node().store().progress();
+        let caught_up = progress.wait_for(|now| now.applied.map_or(0, |applied| applied.index) >= uploaded.index);
+        drop(timeout(Duration::from_millis(LEADER_WITHIN_MS), caught_up).await);
+        let location = Location::read(&**self.target()).await?;
+        let folder = location.restorable(&self.line().unwrap_or_default())?.folder();
+        Ok((folder, uploaded))
+    }
+
+    async fn restore_and_record(&self) -> Result<(ProofName, u64), BackupError> {
+        let alone = self.inner.loading.lock().await;
+        let (folder, mut uploaded) = self.upload_and_find().await?;
         let mut restoring = Restoring::open(&**self.target(), &folder, self.room()).await?;
+        if restoring.begins_after(uploaded.hashed_index) {
+            // A new snapshot has overtaken the leader's hash, or the leader had none yet.
+            uploaded = self.have_leader_check(Vec::new()).await;
+        }
+        let BackupResponse { state, index: expected, state_hash, hashed_index } = uploaded;
+        let live_hash = state_hash.as_ref().try_into().ok().filter(|_| !restoring.begins_after(hashed_index));
+        restoring.live_hash = live_hash.map(|hash| (hashed_index, StateHash::from_bytes(hash)));
+        // A leader of an earlier release sends no hash.
+        if live_hash.is_none() && self.node().feature_level() >= EPOCHS {
+            let problem = state.map(|state| state.problem).filter(|problem| !problem.is_empty());
+            return Err(BackupError::Unhealthy(
+                problem.unwrap_or_else(|| "the leader is still uploading: try again".into()),
+            ));
+        }
         let stats = match restoring.load(Moment::Newest).await {
             Ok(restored) => {
                 let stats = restored.store.stats();
@@ -107,7 +136,7 @@ impl Backup {
         }
         let stats = stats?;
         let proof = ProofName { time_ms: self.now_ms(), index: stats.applied.map_or(0, |applied| applied.index) };
-        if proof.index < expected {
+        if proof.index < expected.max(hashed_index) {
             return Err(BackupError::Unhealthy(format!(
                 "this node finds the backup only up to revision {}, but the leader has uploaded more: all nodes must share {}",
                 stats.revision,

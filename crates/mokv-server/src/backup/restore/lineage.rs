@@ -181,6 +181,23 @@ impl Location {
         }
     }
 
+    /// Returns the cluster `id` if a restore would choose it, or would offer it among independent clusters.
+    pub(in crate::backup) fn restorable(&self, id: &str) -> Result<&Cluster, BackupError> {
+        let own = self
+            .clusters
+            .iter()
+            .find(|cluster| cluster.id == id)
+            .ok_or_else(|| BackupError::Empty(self.name.clone()))?;
+        match self.latest() {
+            Ok(latest) if latest != own => Err(BackupError::Unhealthy(format!(
+                "a restore would choose {} instead of this cluster's backup: move that folder away",
+                self.path(latest)
+            ))),
+            Err(BackupError::SeveralClusters { clusters, .. }) if clusters.contains(&self.path(own)) => Ok(own),
+            latest => latest,
+        }
+    }
+
     /// Returns `cluster` if it had begun by `moment`. Otherwise returns the predecessor that was running then.
     pub(in crate::backup) fn at<'a>(
         &'a self,

@@ -25,7 +25,7 @@ use crate::raft::state_machine::apply_entry;
 use crate::raft::types::Entry;
 use crate::store::command::{Batch, expire_named};
 use crate::store::features::TIMELY_EXPIRY;
-use crate::store::{Loader, Position, Store, named_keys};
+use crate::store::{Loader, Position, StateHash, Store, named_keys};
 
 /// Limits on the log objects that are downloaded together. An object of unknown size fills a group by itself.
 const GROUP_OBJECTS_MAX: usize = 64;
@@ -137,11 +137,22 @@ struct Replay {
     /// Path of the first unencrypted object that has not been authenticated yet by the state hash in a later encrypted
     /// object.
     unconfirmed: Option<String>,
+    /// See [`Restoring::live_hash`].
+    live_hash: Option<(u64, StateHash)>,
 }
 
 impl Replay {
     fn revision(&self) -> u64 {
         self.restored.store.stats().revision
+    }
+
+    fn check_live_hash(&self) -> Result<(), String> {
+        match self.live_hash {
+            Some((index, hash)) if index == self.index && hash != self.restored.store.stats().state_hash => {
+                Err(format!("the state after entry {index} differs from that of the running cluster"))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn is_at(&self, stop: Stop) -> bool {
@@ -205,6 +216,7 @@ impl Replay {
             };
             applied.map_err(|error| error.to_string())?;
             self.index = index;
+            self.check_live_hash()?;
             if let EntryPayload::Normal(batch) = &entry.payload
                 && batch.wall_time_ms() > 0
             {
@@ -240,6 +252,8 @@ pub(in crate::backup) struct Restoring<'a> {
     measured_at: u64,
     /// The unusable objects met so far, as paths within the cluster's folder. The restore may succeed without them.
     pub(in crate::backup) damaged: Vec<String>,
+    /// A log index and the running cluster's state hash at that index. The replay fails if its own hash differs there.
+    pub(in crate::backup) live_hash: Option<(u64, StateHash)>,
 }
 
 impl<'a> Restoring<'a> {
@@ -248,7 +262,18 @@ impl<'a> Restoring<'a> {
         folder: &'a str,
         room: Room<'a>,
     ) -> Result<Self, BackupError> {
-        Ok(Self { source: Source::open(target, folder).await?, room, measured_at: 0, damaged: Vec::new() })
+        Ok(Self {
+            source: Source::open(target, folder).await?,
+            room,
+            measured_at: 0,
+            damaged: Vec::new(),
+            live_hash: None,
+        })
+    }
+
+    /// Returns whether a restore of the latest state begins after the entry `index`.
+    pub(in crate::backup) fn begins_after(&self, index: u64) -> bool {
+        self.source.outline.catalog.newest_base().is_some_and(|base| base.index > index)
     }
 
     /// Restores the state at `moment`.
@@ -457,8 +482,10 @@ impl<'a> Restoring<'a> {
             self.check_room(loading.memory_bytes).await?;
         }
         let restored = self.room.run(move || loading.finish(base)).await?;
-        let restored = restored.map_err(|problem| self.damaged(path, problem, 0))?;
-        Ok(Replay { base, restored, index: base.index, unconfirmed })
+        let restored = restored.map_err(|problem| self.damaged(path.clone(), problem, 0))?;
+        let replay = Replay { base, restored, index: base.index, unconfirmed, live_hash: self.live_hash };
+        replay.check_live_hash().map_err(|problem| self.damaged(path, problem, 0))?;
+        Ok(replay)
     }
 }
 

@@ -4,7 +4,7 @@ use tokio::time::Instant;
 
 use crate::backup::format::names::BaseName;
 use crate::backup::{End, Span};
-use crate::store::{Stats, Store};
+use crate::store::{StateHash, Stats, Store};
 
 /// A summary of the store that changes whenever clients change something, but not when leases are renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +31,8 @@ pub(in crate::backup) struct Ledger {
     pub(in crate::backup) safe: End,
     /// What the store contained at the last upload. `None` before the first upload, and after an error or a defect.
     pub(in crate::backup) content: Option<Content>,
+    /// The applied index and the state hash of the live store at the last upload.
+    pub(in crate::backup) live_hash: Option<(u64, StateHash)>,
     /// When the store was first seen to have changes that the backup lacks.
     pub(in crate::backup) behind_since: Option<Instant>,
     pub(in crate::backup) checked: Option<Instant>,

@@ -180,6 +180,7 @@ impl Shipper<'_> {
         self.backup.inner.ledger.send_modify(|ledger| {
             if ledger.defect.is_none() {
                 (ledger.content, ledger.behind_since) = (Some(content), is_behind.then_some(began));
+                ledger.live_hash = stats.applied.map(|applied| (applied.index, stats.state_hash));
             }
         });
         Ok(())

@@ -8,7 +8,7 @@ use crate::output;
 
 /// Verify the backup by restoring it in a node's memory
 ///
-/// The node restores the latest state and compares it with the hashes recorded by the cluster. It also writes, reads,
+/// The node finds and loads the backup as a restore does, and compares the result with the running cluster's hash. It also writes, reads,
 /// lists and deletes a small object. If it finds damage, the command fails and the leader uploads a new snapshot. The
 /// cluster runs a test restore by itself once a day.
 #[derive(Debug, Args)]
