@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mokv_proto::cluster::PurgeVersionsRequest;
+use mokv_proto::cluster::{PurgeVersionsRequest, PurgeVersionsResponse};
 use mokv_proto::inspect::{KeyVersion, ListVersionsRequest};
 use tonic::Code;
 
@@ -83,11 +83,20 @@ impl Client {
     ///
     /// Returns [`Error::PermissionDenied`] unless the caller has the root role. See [`Error`] for other errors.
     pub async fn purge_versions(&self, key: &str) -> Result<u64, Error> {
+        Ok(self.purge(key).await?.purged)
+    }
+
+    /// Like [`Client::purge_versions`], but also reports whether the purge has reached the continuous backup.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Client::purge_versions`].
+    pub async fn purge(&self, key: &str) -> Result<PurgeVersionsResponse, Error> {
         let answer = self.ask(Effect::Write, |attempt| {
             let request = attempt.request(PurgeVersionsRequest { key: key.to_owned().into() });
             async move { attempt.cluster().purge_versions(request).await }
         });
-        Ok(answer.await?.purged)
+        answer.await
     }
 
     async fn kept_versions(&self, key: &str) -> Result<History, Error> {

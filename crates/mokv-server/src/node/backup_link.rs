@@ -1,6 +1,7 @@
 //! Connects a node to its continuous backup, which is a higher layer.
 
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use itertools::Itertools;
@@ -19,6 +20,9 @@ pub(crate) trait BackupSource: Send + Sync {
 
     /// Handles a follower's request for the backup's state.
     fn answer(self: Arc<Self>, request: BackupRequest) -> BoxFuture<'static, BackupResponse>;
+
+    /// Has the leader upload all acknowledged writes. Returns the reason if that fails or takes longer than `timeout`.
+    fn upload(self: Arc<Self>, timeout: Duration) -> BoxFuture<'static, Result<(), String>>;
 }
 
 /// A node's link to its continuous backup and to the restore of a new cluster. Cheap to clone.
@@ -78,6 +82,14 @@ impl Node {
     /// Returns the last known state of the backup, or `None` if this node keeps no backup.
     pub(super) fn backup_state(&self) -> Option<GetBackupResponse> {
         Some(self.inner.backup.source()?.known_state())
+    }
+
+    /// Uploads all acknowledged writes, if this node keeps a backup. See [`BackupSource::upload`].
+    pub(crate) async fn upload_backup(&self, timeout: Duration) -> Result<(), String> {
+        match self.inner.backup.source() {
+            Some(source) => source.upload(timeout).await,
+            None => Ok(()),
+        }
     }
 
     /// Answers another node's question about the backup.

@@ -199,7 +199,9 @@ impl Cluster for ClusterService {
         self.node.require_level(VERSIONS.0, VERSIONS.1, gate.deadline()).await?;
         match gate.write(command::purge_versions(key)).await?.result {
             Some(OutcomeResult::PurgeVersions(done)) => {
-                Ok(Response::new(PurgeVersionsResponse { purged: done.purged }))
+                let timeout = gate.deadline().saturating_duration_since(Instant::now()) / 2;
+                let backup_problem = self.node.upload_backup(timeout).await.err().unwrap_or_default();
+                Ok(Response::new(PurgeVersionsResponse { purged: done.purged, backup_problem }))
             }
             _ => Err(status::internal("the result type does not match the operation")),
         }

@@ -81,6 +81,7 @@ use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::{Epoch, GrantLease, ScriptTime, Txn, TxnOutcome};
 pub use named_keys::{named_in_txn, named_keys};
 pub use prefixes::Prefix;
+pub(crate) use purges::Purges;
 pub(crate) use read::by_revision::PairsByRevision;
 pub use read::forgotten::Search;
 pub use read::pin::{Checkpoint, ReadView};
@@ -371,6 +372,16 @@ impl Store {
     /// Returns the restores and purges that the store has been through.
     pub(crate) fn timeline(&self) -> Timeline {
         self.shared.read().pairs.timeline.clone()
+    }
+
+    /// Returns the latest purge of each key.
+    pub(crate) fn purges(&self) -> Arc<Purges> {
+        self.shared.read().pairs.timeline.purges.clone()
+    }
+
+    /// Returns the number of purges up to the last fully applied log entry.
+    pub(crate) fn settled_purges(&self) -> u64 {
+        self.shared.read().settled.purges
     }
 
     /// Returns the latest epochs of the log, oldest first.

@@ -42,7 +42,29 @@ impl Purges {
         }
     }
 
+    /// Returns the purge that removed `value`, which `key` has in a copy of the store that knows the purges `of_copy`.
+    pub(crate) fn hiding(&self, key: &[u8], value: &[u8], of_copy: &Self) -> Option<&Purge> {
+        self.of_key(key).filter(|purge| of_copy.of_key(key) != Some(purge) && purge.value_hash != Some(xxh3_64(value)))
+    }
+
     pub(super) fn of_key(&self, key: &[u8]) -> Option<&Purge> {
         self.by_key_hash.get(&xxh3_64(key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_purge_hides_earlier_values_and_its_eviction_is_recorded() {
+        let (before, mut purges) = (Purges::default(), Purges::default());
+        purges.add(b"k", Some(b"new"), 2, 10);
+        assert!(purges.hiding(b"k", b"leaked", &before).is_some());
+        assert!(purges.hiding(b"k", b"new", &before).is_none());
+        assert!(purges.hiding(b"k", b"later", &purges).is_none());
+        (0..KEYS_MAX).for_each(|key| purges.add(&key.to_be_bytes(), None, 3, 20));
+        let purges = Purges::load(purges.export());
+        assert_eq!((purges.of_key(b"k"), purges.evicted_ms), (None, 10));
     }
 }

@@ -15,6 +15,7 @@ pub(super) struct Settled {
     pub(super) keys: usize,
     pub(super) sessions: usize,
     pub(super) leases: usize,
+    pub(super) purges: u64,
     pub(super) cluster_time: ClusterTime,
     pub(super) hash: StateHash,
 }
@@ -46,6 +47,7 @@ impl Settled {
             keys: pairs.len(),
             sessions: sessions.len(),
             leases: pairs.leases.len(),
+            purges: pairs.timeline.purges.count,
             cluster_time,
             hash: StateHash::of(parts.into_iter().fold(0, u128::wrapping_add), &counters),
         }

@@ -60,7 +60,8 @@ impl HistoryArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
         let History { versions, keep_versions, compacted_before, .. } = client.history(&self.key).await?;
-        if self.purge && !versions.is_empty() {
+        // The backup may have values of a key that has left no trace in memory.
+        if self.purge && (!versions.is_empty() || client.backup().await.is_ok()) {
             return self.purge(&client).await;
         }
         let is_table = self.output.format == TableFormat::Table || output::is_terminal();
@@ -91,14 +92,20 @@ impl HistoryArgs {
                 "this would drop {loss}, so nothing was changed. To go ahead, use --yes"
             )));
         }
-        let purged = client.purge_versions(&self.key).await?;
-        let purged = output::counted(purged, "kept version");
+        let done = client.purge(&self.key).await?;
+        let purged = output::counted(done.purged, "kept version");
         output::line(format_args!(
             "purged {purged} of {key}, and the shared history of all keys up to its last change"
         ))?;
         note(
             "the current value was not purged. Earlier values stay in the nodes' files and in backups until these are replaced",
         );
+        if !done.backup_problem.is_empty() {
+            note(format_args!(
+                "warning: the purge is not in the backup yet, so restoring the cluster would bring the values back: {}. See `mokv backup status`",
+                done.backup_problem
+            ));
+        }
         Ok(())
     }
 

@@ -61,7 +61,7 @@ pub struct ProofName {
     pub index: u64,
 }
 
-/// A fact about a cluster's backup. It is stored as the name of an empty object.
+/// A fact about a cluster's backup. It is stored as the name of an object, which is empty unless noted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Note {
     /// The cluster was running, and its backup had every change.
@@ -98,6 +98,9 @@ pub enum Note {
     },
     /// A fork has replaced this folder, so no leader may add to it. Contains the name of the new folder.
     Closed(String),
+    /// The object lists the purged keys, for clusters that were restored to a time before the purges. Contains the index
+    /// of the last applied entry.
+    Purges(u64),
     /// A log object cannot be read.
     DamagedLog(LogName),
     /// A part of a snapshot cannot be read.
@@ -129,6 +132,7 @@ impl Note {
                 Some(Self::Fork { revision: first.parse().ok()?, parent: rest.to_owned() })
             }
             ("closed", "by") if is_cluster_id(rest) => Some(Self::Closed(rest.to_owned())),
+            ("purges", "until") => rest.parse().ok().map(Self::Purges),
             ("damaged", _) => Self::of_damaged(&format!("{first}/{rest}")),
             _ => None,
         }
@@ -161,6 +165,7 @@ impl fmt::Display for Note {
             Self::Epoch { index, after_revision, id } => write!(f, "epoch-{index}-{after_revision}-{id}"),
             Self::Fork { revision, parent } => write!(f, "fork-{revision}-{parent}"),
             Self::Closed(line) => write!(f, "closed-by-{line}"),
+            Self::Purges(index) => write!(f, "purges-until-{index}"),
             Self::DamagedLog(log) => write!(f, "damaged-log-{log}"),
             Self::DamagedPart(part) => write!(f, "damaged-base-{part}"),
         }

@@ -95,11 +95,17 @@ impl Cluster {
 
     /// Returns whether this cluster has replaced `earlier`: both have the same data, and `earlier` stopped first.
     pub(in crate::backup) fn succeeds(&self, earlier: &Self) -> bool {
-        let is_related = self.descends_from(earlier) || self.ancestors.iter().any(|id| earlier.ancestors.contains(id));
         // Allow for an ancestor whose clock was ahead, but only by a few minutes. A lost note is rewritten with a later
         // time, which must not count.
         let took_over_ms = self.origin_ms.clamp(self.began_ms, self.began_ms.saturating_add(millis(SILENCE_MAX)));
-        self.id != earlier.id && is_related && (earlier.last_ms <= took_over_ms || self.forked_from(earlier))
+        self.id != earlier.id
+            && self.is_related(earlier)
+            && (earlier.last_ms <= took_over_ms || self.forked_from(earlier))
+    }
+
+    /// Returns whether both clusters go back to the same data.
+    fn is_related(&self, earlier: &Self) -> bool {
+        self.descends_from(earlier) || self.ancestors.iter().any(|id| earlier.ancestors.contains(id))
     }
 
     fn forked_from(&self, earlier: &Self) -> bool {

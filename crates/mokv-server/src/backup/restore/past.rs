@@ -2,16 +2,19 @@
 
 use std::time::Duration;
 
-use mokv_proto::internal::BackupRequest;
+use mokv_proto::internal::{self, BackupRequest};
+use prost::Message;
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, sleep};
 
 use crate::backup::format::clock::SKEW_MS;
+use crate::backup::format::names::{Note, is_cluster_id, note_path};
 use crate::backup::restore::lineage::Location;
 use crate::backup::restore::load::{Restored, Restoring};
+use crate::backup::restore::source::fetch;
 use crate::backup::target::listing::Outline;
-use crate::backup::{Backup, BackupError, End, Moment};
-use crate::store::{Chunk, ChunkLimit, KeyRange, Store};
+use crate::backup::{Backup, BackupError, End, Moment, written};
+use crate::store::{Chunk, ChunkLimit, KeyRange, Pair, Purges, Store, Timeline};
 
 /// Time allowed for the leader to upload recent changes. A read from the backup waits at most this long plus one upload
 /// interval.
@@ -29,6 +32,9 @@ pub struct Past<'a> {
     /// snapshot.
     pub time_ms: u64,
     store: Store,
+    timeline: Timeline,
+    /// The lists of purges in the backup. They include purges that this cluster lost in a restore or a rollback.
+    uploaded_purges: Vec<Purges>,
     backup: &'a Backup,
     _alone: MutexGuard<'a, ()>,
 }
@@ -37,6 +43,14 @@ impl Past<'_> {
     /// Returns the next chunk of pairs in `range`.
     pub fn scan(&self, range: &KeyRange, limit: ChunkLimit) -> Chunk {
         self.store.pin().scan(range, limit)
+    }
+
+    /// Returns whether the value of `pair`, which is from this copy, was purged later. No client may then see it.
+    pub(crate) fn is_purged(&self, Pair { key, record }: &Pair) -> bool {
+        let Timeline { last_ms, purges, .. } = &self.timeline;
+        let mut uploaded = self.uploaded_purges.iter().filter_map(|list| list.hiding(key, &record.value, purges));
+        self.backup.node().store().purges().hiding(key, &record.value, purges).is_some()
+            || uploaded.any(|purge| purge.time_ms >= *last_ms)
     }
 
     /// Frees the store, and then lets the next read begin.
@@ -93,6 +107,33 @@ impl Backup {
         Ok(earlier.folder())
     }
 
+    /// Downloads the lists of purges of this cluster and of all related ones.
+    async fn uploaded_purges(&self) -> Result<Vec<Purges>, BackupError> {
+        let (target, own) = (&**self.target(), self.line().unwrap_or_default());
+        let mut related = self.node().restored_from();
+        related.push(own.clone());
+        let is_origin = |note: &Note| matches!(note, Note::Origin { ancestor, .. } if related.contains(ancestor));
+        let mut lists = Vec::new();
+        for line in target.folders().await?.into_iter().filter(|folder| is_cluster_id(folder)) {
+            let folder = format!("{line}/");
+            let outline = Outline::read(target, &folder, u64::MAX).await?;
+            let Some(note) =
+                outline.purges().filter(|_| related.contains(&line) || outline.notes.iter().any(is_origin))
+            else {
+                continue;
+            };
+            let object = note_path(&folder, &note);
+            let fetched = fetch(target, &object).await?;
+            match fetched.and_then(|list| internal::Purges::decode(list.bytes).map_err(|error| error.to_string())) {
+                Ok(list) => lists.push(Purges::load(list)),
+                // The live store has this cluster's own purges too.
+                Err(_) if line == own => {}
+                Err(problem) => return Err(BackupError::Damaged { object, problem, revision: 0 }),
+            }
+        }
+        Ok(lists)
+    }
+
     /// Restores the store as of `moment` into memory.
     ///
     /// # Errors
@@ -101,9 +142,19 @@ impl Backup {
     pub async fn open_past(&self, moment: Moment) -> Result<Past<'_>, BackupError> {
         self.await_stored(moment).await?;
         let folder = self.folder_at(moment).await?;
+        let uploaded_purges = self.uploaded_purges().await?;
         let _alone = self.inner.loading.lock().await;
         let Restored { store, time_ms, .. } =
             Restoring::open(&**self.target(), &folder, self.room()).await?.load(moment).await?;
-        Ok(Past { revision: store.revision(), time_ms, store, backup: self, _alone })
+        let (timeline, live) = (store.timeline(), self.node().store().purges());
+        let evicted_ms = uploaded_purges.iter().map(|list| list.evicted_ms).fold(live.evicted_ms, u64::max);
+        if evicted_ms > 0 && timeline.last_ms <= evicted_ms {
+            self.room().free(store).await;
+            return Err(BackupError::Local(format!(
+                "too many keys were purged to tell which values from before {} may be read: use `mokv snapshot restore`",
+                written(evicted_ms)
+            )));
+        }
+        Ok(Past { revision: store.revision(), time_ms, store, timeline, uploaded_purges, backup: self, _alone })
     }
 }

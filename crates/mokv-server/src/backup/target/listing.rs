@@ -34,6 +34,15 @@ impl Outline {
         Ok(Self { catalog: Catalog::new(&[], &parts, &proofs), notes })
     }
 
+    /// Returns the newest list of purged keys.
+    pub(in crate::backup) fn purges(&self) -> Option<Note> {
+        self.notes
+            .iter()
+            .filter_map(|note| if let Note::Purges(index) = note { Some(*index) } else { None })
+            .max()
+            .map(Note::Purges)
+    }
+
     /// Returns the highest log index that the backup is known to have reached.
     pub(in crate::backup) fn reached(&self) -> u64 {
         let noted = self.notes.iter().filter_map(|note| match note {

@@ -52,6 +52,8 @@ pub(in crate::backup) struct Shipper<'a> {
     pub(in crate::backup) index_max: u64,
     /// The latest [`Note::Epoch`] that this leader has written.
     pub(in crate::backup) epoch: Option<Note>,
+    /// The number of purges in the list that this leader last uploaded.
+    pub(in crate::backup) purges: u64,
     /// Log index after which the next upload starts. `None` until the first check.
     pub(in crate::backup) shipped: Option<u64>,
     /// ID of the entry at `shipped`, if this leader uploaded it.
@@ -107,6 +109,7 @@ async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>
         line: line.clone(),
         index_max: node.store().stats().applied.map_or(0, |applied| applied.index),
         epoch: None,
+        purges: 0,
         folder: folder.clone(),
         shipped: None,
         last: None,
@@ -168,6 +171,10 @@ impl Shipper<'_> {
             let uploads = began >= upload_at || is_urgent || (checks && backoff.is_some());
             if !checks && !uploads {
                 continue;
+            }
+            if wants_upload {
+                // Also upload housekeeping entries, so that the caller can compare log indexes.
+                self.logged = None;
             }
             let error = self.round(checks, uploads).await.err().map(|error| error.to_string());
             let now = Instant::now();

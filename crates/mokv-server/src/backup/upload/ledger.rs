@@ -8,17 +8,17 @@ use crate::store::{StateHash, Stats, Store};
 
 /// A summary of the store that changes whenever clients change something, but not when leases are renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::backup) struct Content([u64; 5]);
+pub(in crate::backup) struct Content([u64; 6]);
 
 impl Content {
     /// A placeholder for outdated content. It never equals the content of a real store.
-    pub(in crate::backup) const OLDER: Self = Self([u64::MAX; 5]);
+    pub(in crate::backup) const OLDER: Self = Self([u64::MAX; 6]);
 
     /// Returns a summary of the store's content, and the statistics that the summary is based on.
     pub(in crate::backup) fn of(store: &Store) -> (Self, Stats) {
-        let rules = store.access().version();
+        let (rules, purges) = (store.access().version(), store.settled_purges());
         let stats = store.stats();
-        (Self([rules, stats.revision, stats.keys, stats.sessions, stats.leases]), stats)
+        (Self([rules, purges, stats.revision, stats.keys, stats.sessions, stats.leases]), stats)
     }
 }
 

@@ -89,8 +89,9 @@ impl Retention<'_> {
         })
     }
 
-    /// Deletes the parts of snapshots that will never be completed, and outdated notes that the cluster is alive.
-    async fn delete_abandoned(&self, folder: &str, Outline { catalog, notes }: &Outline) -> Result<(), TargetError> {
+    /// Deletes the parts of snapshots that will never be completed, and outdated notes.
+    async fn delete_abandoned(&self, folder: &str, outline: &Outline) -> Result<(), TargetError> {
+        let Outline { catalog, notes } = outline;
         let names = self.target.list(&format!("{folder}base"), "").await?;
         let (uploading, now_ms) = (self.backup.inner.ledger.borrow().uploading, self.backup.now_ms());
         let is_abandoned = |part: &PartName| {
@@ -118,6 +119,9 @@ impl Retention<'_> {
                 .filter(|note| alive(note).is_some_and(|alive| Some(alive) < latest))
                 .map(|note| note_path(folder, note)),
         );
+        let purges = outline.purges();
+        let old_purges = notes.iter().filter(|note| matches!(note, Note::Purges(_)) && Some(*note) != purges.as_ref());
+        paths.extend(old_purges.map(|note| note_path(folder, note)));
         self.target.delete_all(&paths).await
     }
 

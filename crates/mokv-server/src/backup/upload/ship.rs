@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, RaftLogReader};
+use prost::Message;
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 
@@ -100,6 +101,8 @@ impl Shipper<'_> {
             ledger.send_modify(Ledger::forget_history);
         }
         node.hold_log(self.shipped);
+        // Upload the list of purges again, because the snapshot may be due to lost objects or a new key.
+        self.purges = 0;
         Ok(())
     }
 
@@ -174,6 +177,7 @@ impl Shipper<'_> {
             }
             next += 1;
         }
+        self.put_purges(last).await?;
         // Check the directory again, because a network share may have been unmounted during the upload.
         self.confirm_location().await?;
         let is_behind = Content::of(node.store()).0 != content;
@@ -183,6 +187,17 @@ impl Shipper<'_> {
                 ledger.live_hash = stats.applied.map(|applied| (applied.index, stats.state_hash));
             }
         });
+        Ok(())
+    }
+
+    /// Uploads the list of purged keys if it has changed. `index` is that of the last uploaded entry.
+    async fn put_purges(&mut self, index: u64) -> Result<(), BackupError> {
+        let purges = self.backup.node().store().purges();
+        if purges.count != self.purges {
+            let path = note_path(&self.folder, &Note::Purges(index));
+            self.backup.target().put(&path, purges.export().encode_to_vec().into()).await?;
+            self.purges = purges.count;
+        }
         Ok(())
     }
 

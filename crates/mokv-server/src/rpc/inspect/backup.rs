@@ -122,6 +122,9 @@ async fn send(gate: Gate, past: &Past<'_>, range: KeyRange, responses: &Response
     let mut rest = Some(range);
     while let Some(range) = rest {
         let chunk = past.scan(&range, MESSAGE);
+        if chunk.pairs.iter().any(|pair| past.is_purged(pair)) {
+            return Err(Status::failed_precondition("a value of that time was purged"));
+        }
         if !chunk.pairs.is_empty() {
             send(ReadPastResponse { pairs: chunk.pairs.into_iter().map(to_proto).collect(), ..Default::default() })
                 .await?;
