@@ -175,7 +175,7 @@ pub use mokv_proto::api::{Consistency, Server};
 pub use mokv_tls::{ClientTls, Files as TlsFiles, TlsError};
 pub use old_names::*;
 pub use pair::{CountResult, DeleteRangeResult, DeleteResult, GetResult, IncrementResult, Pair, SetResult};
-pub use past::{Moment, Past, PastPair};
+pub use past::{Moment, Past, PastPair, Recalled};
 pub use range::KeyRange;
 pub use read::{Count, Get};
 pub use session::CausalSession;

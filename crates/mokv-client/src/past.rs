@@ -1,4 +1,4 @@
-//! Client methods for inspecting the continuous backup and reading historical data from it.
+//! Client methods for inspecting the continuous backup, and for reading earlier states of keys.
 
 use std::time::Duration;
 
@@ -6,11 +6,13 @@ use bytes::Bytes;
 use mokv_proto::etcd::etcdserverpb as etcd;
 use mokv_proto::etcd::etcdserverpb::request_op::Request as EtcdOp;
 use mokv_proto::inspect::read_past_request::Moment as WireMoment;
-use mokv_proto::inspect::{GetBackupRequest, GetBackupResponse, ReadPastRequest, TryBackupRequest};
-use tonic::Request;
+use mokv_proto::inspect::{self, GetBackupRequest, GetBackupResponse, ReadPastRequest, TryBackupRequest};
+use tonic::{Code, Request};
 
 use crate::client::Client;
 use crate::error::Error;
+use crate::pair::Pair;
+use crate::range::KeyRange;
 use crate::transport::retry::Effect;
 
 /// Timeout for requests that make a node load an entire copy of the store from the backup.
@@ -50,6 +52,34 @@ pub struct PastPair<Key = String> {
     pub ends: bool,
 }
 
+/// What keys held at an earlier point in time. See [`Client::recall`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Recalled {
+    /// A revision at which the keys had this state.
+    pub revision: u64,
+    /// Unix time of that revision in milliseconds, or 0 if it is unknown.
+    pub time_ms: u64,
+    /// The keys that existed, in ascending order.
+    pub pairs: Vec<inspect::PastPair>,
+    /// The keys whose state is unknown because they were purged, in ascending order.
+    pub purged: Vec<Bytes>,
+}
+
+fn request(prefix: &str, single_key: bool, moment: Moment) -> ReadPastRequest {
+    let moment = match moment {
+        Moment::TimeMs(time_ms) => WireMoment::TimeMs(time_ms),
+        Moment::Revision(revision) => WireMoment::Revision(revision),
+    };
+    ReadPastRequest { prefix: prefix.to_owned(), single_key, moment: Some(moment) }
+}
+
+fn past_pair(pair: Pair) -> inspect::PastPair {
+    let Pair { key, key_bytes, value, create_revision, mod_revision, version, lease_id, ttl, .. } = pair;
+    let (key, ends) = (if key_bytes.is_empty() { key.into() } else { key_bytes }, lease_id.is_some() || ttl.is_some());
+    inspect::PastPair { key, value, mod_revision, ends, purged: false, create_revision, version }
+}
+
 impl Client {
     /// Returns the status of the continuous backup, including the periods that can be restored.
     ///
@@ -87,26 +117,90 @@ impl Client {
     ///
     /// Returns an [`Error`] if the request fails.
     pub async fn read_past(&self, prefix: &str, moment: Moment) -> Result<Past, Error> {
-        let moment = match moment {
-            Moment::TimeMs(time_ms) => WireMoment::TimeMs(time_ms),
-            Moment::Revision(revision) => WireMoment::Revision(revision),
-        };
-        // Reading from the backup has a very long timeout, so first make a quick request to check that a backup exists.
-        self.backup().await?;
+        let Recalled { revision, time_ms, pairs, .. } = self.stream_past(&request(prefix, false, moment), true).await?;
+        let mut past = Past { revision, time_ms, ..Past::default() };
+        for inspect::PastPair { key, value, ends, .. } in pairs {
+            match str::from_utf8(&key) {
+                Ok(text) => past.pairs.push(PastPair { key: text.to_owned(), value, ends }),
+                Err(_) => past.binary_pairs.push(PastPair { key, value, ends }),
+            }
+        }
+        Ok(past)
+    }
+
+    /// Returns what the keys under `prefix` held at `moment`. The answer comes from the history, the kept versions or
+    /// the continuous backup. Reading the backup may take longer than the client's timeout.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Refused`] or [`Error::Invalid`] if none of them knows the exact answer. See [`Error`] for other
+    /// errors.
+    pub async fn recall(&self, prefix: &str, moment: Moment) -> Result<Recalled, Error> {
+        self.recall_as(&request(prefix, false, moment)).await
+    }
+
+    /// Like [`Client::recall`], for a single key.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Client::recall`].
+    pub async fn recall_key(&self, key: &str, moment: Moment) -> Result<Recalled, Error> {
+        self.recall_as(&request(key, true, moment)).await
+    }
+
+    async fn recall_as(&self, request: &ReadPastRequest) -> Result<Recalled, Error> {
+        // The call has a very long timeout, so first check with a quick read that the cluster answers.
+        let first_key = KeyRange::prefix(&request.prefix).before(format!("{}\0", request.prefix));
+        let newest = self.list(first_key).keys_only().await?.revision().unwrap_or(0);
+        match self.stream_past(request, false).await {
+            Err(Error::Unexpected { code: Code::Unimplemented, .. }) => {
+                self.recall_from_older_node(request, newest).await
+            }
+            recalled => recalled,
+        }
+    }
+
+    /// Reads the past from a node of a release that lacks the call `Recall`. `newest` is the cluster's revision.
+    async fn recall_from_older_node(&self, request: &ReadPastRequest, newest: u64) -> Result<Recalled, Error> {
+        if let Some(WireMoment::Revision(revision)) = request.moment
+            && (1..=newest).contains(&revision)
+        {
+            let pairs = match request.single_key {
+                true => self.get(&request.prefix).at_revision(revision).await.map(Vec::from_iter),
+                false => {
+                    async { self.list(KeyRange::prefix(&request.prefix)).at_revision(revision).await?.all().await }
+                        .await
+                }
+            };
+            if !matches!(pairs, Err(Error::Compacted { .. })) {
+                return Ok(Recalled {
+                    revision,
+                    pairs: pairs?.into_iter().map(past_pair).collect(),
+                    ..Recalled::default()
+                });
+            }
+        }
+        let mut past = self.stream_past(request, true).await?;
+        past.pairs.retain(|pair| !request.single_key || pair.key == request.prefix);
+        Ok(past)
+    }
+
+    async fn stream_past(&self, request: &ReadPastRequest, only_backup: bool) -> Result<Recalled, Error> {
+        if only_backup {
+            // Reading from the backup has a very long timeout, so first make a quick request to check that one exists.
+            self.backup().await?;
+        }
         let patient = self.clone().with_timeout(LOADING_MAX);
-        let opened = patient.open(patient.limit(), |attempt| {
-            let request = ReadPastRequest { prefix: prefix.to_owned(), moment: Some(moment) };
-            async move { Ok(attempt.inspect().read_past(Request::new(request)).await?.into_inner()) }
+        let opened = patient.open(patient.limit(), |attempt| async move {
+            let (mut node, request) = (attempt.inspect(), Request::new(request.clone()));
+            Ok(if only_backup { node.read_past(request).await? } else { node.recall(request).await? }.into_inner())
         });
-        let (mut messages, mut past) = (opened.await?.stream, Past::default());
+        let (mut messages, mut past) = (opened.await?.stream, Recalled::default());
         while let Some(message) = messages.message().await.map_err(|status| Error::of_stream(&status))? {
             past.revision = past.revision.max(message.revision);
             past.time_ms = past.time_ms.max(message.time_ms);
-            for mokv_proto::inspect::PastPair { key, value, ends, .. } in message.pairs {
-                match str::from_utf8(&key) {
-                    Ok(text) => past.pairs.push(PastPair { key: text.to_owned(), value, ends }),
-                    Err(_) => past.binary_pairs.push(PastPair { key, value, ends }),
-                }
+            for pair in message.pairs {
+                if pair.purged { past.purged.push(pair.key) } else { past.pairs.push(pair) }
             }
         }
         Ok(past)

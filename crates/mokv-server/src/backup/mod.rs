@@ -38,7 +38,7 @@ pub use self::format::names;
 #[doc(hidden)]
 #[cfg(fuzzing)]
 pub use self::format::object::fuzz_object;
-use self::restore::lineage::{Location, own_line};
+use self::restore::lineage::{Location, SILENCE_MAX, own_line};
 pub use self::restore::lineage::{find_cluster, known_until};
 use self::restore::load::{Restored, Room};
 pub use self::restore::past::Past;
@@ -241,7 +241,7 @@ impl Backup {
 pub(crate) async fn load_from_location(target: &dyn Target, moment: Moment) -> Result<(Restored, u64), BackupError> {
     let location = Location::read(target).await?;
     let cluster = location.at(location.latest()?, moment)?;
-    cluster.check_reaches(moment)?;
+    cluster.check_reaches(moment, SILENCE_MAX)?;
     let highest = location.highest_revision().max(Location::around(target).await.highest_revision());
     Ok((load::load(target, &cluster.folder(), moment).await?, highest))
 }

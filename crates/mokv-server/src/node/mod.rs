@@ -86,7 +86,7 @@ pub(crate) use access::login::{is_argon2, is_bcrypt};
 pub use error::{CallError, Missing};
 #[cfg(test)]
 pub(crate) use gate::STALL_MAX;
-pub(crate) use gate::{CHUNK, Fresh, Gate, HeldView, Named, Pinned, Watch, audit};
+pub(crate) use gate::{CHUNK, Fresh, Gate, HeldView, Named, Pinned, Remembered, Watch, audit};
 pub use leader::LeaderClient;
 pub use limits::{Limits, TooLong};
 pub use options::{ClientCert, ClientPolicy, Environment, NodeOptions, PlainClients};

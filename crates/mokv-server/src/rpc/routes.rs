@@ -250,6 +250,7 @@ routes! {
     "/mokv.inspect.v1.Inspect/GetBackup": Known, Report(1), only => Inspect::get_backup(inspect) => one;
     "/mokv.inspect.v1.Inspect/TryBackup": Role(BACKUP), Backup, only => Inspect::try_backup(inspect) => one;
     "/mokv.inspect.v1.Inspect/ReadPast": Known, Backup, only => Inspect::read_past(inspect) => stream;
+    "/mokv.inspect.v1.Inspect/Recall": Known, Backup, only => Inspect::recall(inspect) => stream;
 }
 
 #[cfg(test)]

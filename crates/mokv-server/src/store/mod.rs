@@ -84,6 +84,7 @@ pub use prefixes::Prefix;
 pub(crate) use purges::Purges;
 pub(crate) use read::by_revision::PairsByRevision;
 pub use read::forgotten::Search;
+pub(crate) use read::kept::{PastChunk, PastState, TimeSearch};
 pub use read::pin::{Checkpoint, ReadView};
 pub use read::view::{View, ViewError};
 pub use record::Record;

@@ -19,7 +19,7 @@ use crate::types::units::millis;
 pub(in crate::backup) const ALIVE_INTERVAL: Duration = Duration::from_secs(50);
 
 /// A cluster counts as stopped if it has written nothing to the backup for this long.
-const SILENCE_MAX: Duration = Duration::from_secs(180);
+pub(in crate::backup) const SILENCE_MAX: Duration = Duration::from_secs(180);
 
 /// Minimum revision of a restored cluster. Older releases did not record restores, so a high first revision is the only
 /// sign of one.
@@ -130,10 +130,10 @@ impl Cluster {
             }
     }
 
-    /// Fails if the cluster had stopped uploading well before `moment`, so that writes may be missing.
-    pub(in crate::backup) fn check_reaches(&self, moment: Moment) -> Result<(), BackupError> {
+    /// Fails if the cluster had stopped uploading more than `silence_max` before `moment`, so that writes may be missing.
+    pub(in crate::backup) fn check_reaches(&self, moment: Moment, silence_max: Duration) -> Result<(), BackupError> {
         match moment {
-            Moment::Time(wanted) if self.notes_life && wanted > self.last_ms.saturating_add(millis(SILENCE_MAX)) => {
+            Moment::Time(wanted) if self.notes_life && wanted > self.last_ms.saturating_add(millis(silence_max)) => {
                 Err(BackupError::TooLate { revision: self.newest.1, time_ms: self.last_ms })
             }
             _ => Ok(()),
@@ -394,7 +394,7 @@ mod tests {
         let found = location.at(&repaired, Moment::Time(55)).expect("a cluster");
         assert_eq!(found.id, "c", "c was running, so its predecessor must not stand in for its lost snapshot");
         assert_eq!(location.successor_of(&location.clusters[0], "a").as_deref(), Some("/c"));
-        assert!(location.clusters[2].check_reaches(Moment::Time(40 + millis(ALIVE_INTERVAL))).is_ok());
-        assert!(location.clusters[2].check_reaches(Moment::Time(millis(2 * SILENCE_MAX))).is_err());
+        assert!(location.clusters[2].check_reaches(Moment::Time(40 + millis(ALIVE_INTERVAL)), SILENCE_MAX).is_ok());
+        assert!(location.clusters[2].check_reaches(Moment::Time(millis(2 * SILENCE_MAX)), SILENCE_MAX).is_err());
     }
 }

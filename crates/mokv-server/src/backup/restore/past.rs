@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mokv_proto::inspect::BackupHealth;
 use mokv_proto::internal::{self, BackupRequest};
 use prost::Message;
 use tokio::sync::MutexGuard;
@@ -14,11 +15,16 @@ use crate::backup::restore::load::{Restored, Restoring};
 use crate::backup::restore::source::fetch;
 use crate::backup::target::listing::Outline;
 use crate::backup::{Backup, BackupError, End, Moment, written};
+use crate::raft::Leader;
 use crate::store::{Chunk, ChunkLimit, KeyRange, Pair, Purges, Store, Timeline};
+use crate::types::units::millis;
 
 /// Time allowed for the leader to upload recent changes. A read from the backup waits at most this long plus one upload
 /// interval.
 const STORED_WITHIN: Duration = Duration::from_secs(30);
+
+/// Time allowed for a new leader to check the backup.
+const FIRST_CHECK_WITHIN: Duration = Duration::from_secs(5);
 
 const POLL: Duration = Duration::from_millis(200);
 
@@ -60,6 +66,23 @@ impl Past<'_> {
 }
 
 impl Backup {
+    /// Waits until the leader has checked that the cluster continues its backup. Until then, a time before this node
+    /// started may belong to a history that was lost in a rollback of the disks.
+    pub(crate) async fn await_fork_check(&self, time_ms: u64) -> Result<(), BackupError> {
+        let is_own_time = time_ms.saturating_add(millis(self.inner.started.elapsed())) >= self.now_ms();
+        if is_own_time || self.known_state().checked_ago_ms.is_some() {
+            return Ok(());
+        }
+        let request = BackupRequest { check_within_ms: millis(STORED_WITHIN), upload: true, damaged: Vec::new() };
+        let state = self.ask_leader(request).await.state.unwrap_or_default();
+        state.checked_ago_ms.map(drop).ok_or_else(|| {
+            BackupError::Unhealthy(format!(
+                "{}. Until it has been checked, name a revision instead of a time",
+                state.problem
+            ))
+        })
+    }
+
     /// Waits until the backup covers `moment`, or has caught up with the cluster. Without this wait, undoing a recent
     /// deletion could miss the writes made just before it.
     async fn await_stored(&self, moment: Moment) -> Result<(), BackupError> {
@@ -71,6 +94,14 @@ impl Backup {
             // moment.
             let last = match state.spans.last() {
                 Some(span) => End { index: 0, revision: span.revision, time_ms: span.until_ms },
+                // A new leader has yet to find out whether the folder holds this cluster's history.
+                None if self.node().raft().leader() != Leader::Unknown
+                    && state.health() == BackupHealth::Unknown
+                    && began.elapsed() < FIRST_CHECK_WITHIN =>
+                {
+                    sleep(POLL).await;
+                    continue;
+                }
                 None => match self.own_ledger().await {
                     Err(BackupError::Empty(_)) if began.elapsed() < STORED_WITHIN => End::default(),
                     listed => listed?.safe,
@@ -103,8 +134,20 @@ impl Backup {
         let location = Location::read(target).await?;
         let Some(this) = location.clusters.iter().find(|cluster| cluster.folder() == own) else { return Ok(own) };
         let earlier = location.at(this, moment)?;
-        earlier.check_reaches(moment)?;
+        // Refuse any time after the last upload, because later writes may be lost or belong to the next cluster.
+        earlier.check_reaches(moment, Duration::ZERO)?;
         Ok(earlier.folder())
+    }
+
+    /// Returns whether this cluster has used the revision of `copy` for another state, as it does after a rollback of its
+    /// disks or after a restore that skipped too few revisions.
+    fn is_of_lost_history(&self, copy: &Store) -> bool {
+        let (live, revision) = (self.node().store(), copy.revision());
+        let writer = |store: &Store| {
+            store.epochs().into_iter().rfind(|epoch| epoch.after_revision < revision).map(|epoch| epoch.id)
+        };
+        let is_since_restore = live.timeline().gaps.last().is_none_or(|gap| revision > gap.until_revision);
+        is_since_restore && writer(live).is_some_and(|own| Some(own) != writer(copy))
     }
 
     /// Downloads the lists of purges of this cluster and of all related ones.
@@ -146,6 +189,10 @@ impl Backup {
         let _alone = self.inner.loading.lock().await;
         let Restored { store, time_ms, .. } =
             Restoring::open(&**self.target(), &folder, self.room()).await?.load(moment).await?;
+        if matches!(moment, Moment::Revision(_)) && self.is_of_lost_history(&store) {
+            self.room().free(store).await;
+            return Err(BackupError::Local("the backup has that revision only from a history that this cluster does not continue: name a time instead".into()));
+        }
         let (timeline, live) = (store.timeline(), self.node().store().purges());
         let evicted_ms = uploaded_purges.iter().map(|list| list.evicted_ms).fold(live.evicted_ms, u64::max);
         if evicted_ms > 0 && timeline.last_ms <= evicted_ms {

@@ -15,6 +15,7 @@ mod expiry;
 mod held_view;
 mod leases;
 mod login;
+mod past;
 mod reads;
 mod watch;
 mod writes;
@@ -28,6 +29,7 @@ pub(crate) use self::expiry::Named;
 #[cfg(test)]
 pub(crate) use self::held_view::STALL_MAX;
 pub(crate) use self::held_view::{CHUNK, HeldView};
+pub(crate) use self::past::Remembered;
 pub(crate) use self::reads::{Fresh, Pinned};
 pub(crate) use self::watch::Watch;
 use super::Node;

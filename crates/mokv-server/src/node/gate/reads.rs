@@ -155,16 +155,6 @@ impl Gate {
         self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.versions(key))
     }
 
-    /// Returns what the kept versions say about `key` at `revision`. See [`KeptVersions::at`].
-    pub(crate) fn version_at(
-        &self,
-        fresh: Fresh,
-        key: &[u8],
-        revision: u64,
-    ) -> Result<Option<Option<Record>>, RequestError> {
-        Ok(self.versions(fresh, key)?.at(revision, self.node.store().cluster_time()))
-    }
-
     /// Returns the next chunk of the history of `range`.
     pub(crate) fn changes(
         &self,

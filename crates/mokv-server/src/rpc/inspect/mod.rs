@@ -3,17 +3,17 @@
 
 mod backup;
 mod locks;
+mod past;
 mod usage;
 mod versions;
 
 use std::sync::{Arc, OnceLock};
 
-use futures_util::stream::BoxStream;
 use mokv_proto::inspect::inspect_server::Inspect;
 use mokv_proto::inspect::{
     DiagnoseRequest, DiagnoseResponse, GetBackupRequest, GetBackupResponse, GetUsageRequest, GetUsageResponse,
     ListLocksRequest, ListLocksResponse, ListPrefixesRequest, ListPrefixesResponse, ListVersionsRequest,
-    ListVersionsResponse, ReadPastRequest, ReadPastResponse, TryBackupRequest, TryBackupResponse,
+    ListVersionsResponse, ReadPastRequest, TryBackupRequest, TryBackupResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -82,9 +82,14 @@ impl Inspect for InspectService {
         backup::attempt(&self.backup).await.map(Response::new)
     }
 
-    type ReadPastStream = BoxStream<'static, Result<ReadPastResponse, Status>>;
+    type ReadPastStream = past::PastStream;
+    type RecallStream = past::PastStream;
+
+    async fn recall(&self, request: Request<ReadPastRequest>) -> Result<Response<Self::RecallStream>, Status> {
+        past::recall(gate_of(&self.node, &request), &self.backup, request.into_inner()).await.map(Response::new)
+    }
 
     async fn read_past(&self, request: Request<ReadPastRequest>) -> Result<Response<Self::ReadPastStream>, Status> {
-        backup::read_past(gate_of(&self.node, &request), &self.backup, request.into_inner()).await.map(Response::new)
+        past::read_past(gate_of(&self.node, &request), &self.backup, request.into_inner()).await.map(Response::new)
     }
 }

@@ -2,5 +2,6 @@
 
 pub(super) mod by_revision;
 pub(super) mod forgotten;
+pub(super) mod kept;
 pub(super) mod pin;
 pub(super) mod view;

@@ -98,6 +98,25 @@ impl Model {
     }
 }
 
+/// Checks that the kept versions give the recorded state of each revision, or no answer.
+fn check_past(store: &Store, states: &BTreeMap<u64, BTreeMap<&str, Bytes>>) {
+    for (revision, state) in states.iter().rev().take(12) {
+        for range in PREFIXES.map(KeyRange::prefix).into_iter().chain(KEYS.map(KeyRange::key)) {
+            let Some((found, _)) = store.kept_chunk(&range, &(*revision..=*revision), ChunkLimit::default()) else {
+                continue;
+            };
+            for key in KEYS.into_iter().filter(|key| range.contains(key.as_bytes())) {
+                let value = match found.iter().find(|(found, _)| found == key) {
+                    Some((_, PastState::Purged)) => continue,
+                    Some((_, PastState::Present(record))) => Some(&record.value),
+                    Some((_, PastState::Absent)) | None => None,
+                };
+                assert_eq!(value, state.get(key), "{key:?} at revision {revision}");
+            }
+        }
+    }
+}
+
 /// A snapshot whose versions are being read while the store changes.
 struct Saving(Checkpoint, Loader);
 
@@ -126,6 +145,7 @@ proptest! {
     fn versions_match_the_model_and_survive_snapshots(steps in vec(step(), 1..80)) {
         let (mut log, mut saving) = (Log::keeping("a", 3), None);
         let mut model = Model { keep: BTreeMap::from([("a", 3)]), ..Model::default() };
+        let mut states = BTreeMap::new();
         for step in steps {
             match step {
                 Step::Write(writes) => {
@@ -158,6 +178,8 @@ proptest! {
                 Step::Restart => log.store.replace(reload(&log.checkpoint()).expect("a whole snapshot")),
             }
             check_counters(&log.store);
+            states.insert(log.store.revision(), model.live.clone());
+            check_past(&log.store, &states);
             for key in KEYS {
                 prop_assert_eq!(log.values(key), model.versions.get(key).cloned().unwrap_or_default(), "{:?}", key);
             }
@@ -289,7 +311,8 @@ fn a_purged_value_cannot_be_read_from_the_history_or_a_snapshot() {
         assert!(log.store.view(1).is_ok());
         log.one(command::purge_versions(key));
         assert!(log.store.view(1).is_err() && log.checkpoint().head("cluster").last_changes.is_none());
-        assert_eq!(log.store.versions(key.as_bytes()).at(1, log.cluster_time), None);
+        let kept = log.store.kept_chunk(&KeyRange::key(key), &(1..=1), ChunkLimit::default());
+        assert_eq!(kept, Some((vec![(key.into(), PastState::Purged)], None)));
     }
 }
 

@@ -32,6 +32,11 @@ impl Coverage {
         internal::Timeline { lost_keys, lost_ranges, rule_revision, rule_ms, ..Default::default() }
     }
 
+    /// Returns the last revision that may have deleted a key in `range` without a kept version of that deletion.
+    pub(in crate::store) fn last_lost(&self, range: &KeyRange) -> u64 {
+        self.lost_keys.last_in(range).max(self.lost_ranges.last_in(range))
+    }
+
     /// Records that `range` keeps versions from `now` on, given as revision and Unix time.
     pub(in crate::store) fn begin(&mut self, range: &KeyRange, last_deletion: u64, now: (u64, u64)) {
         self.lost_ranges.note_range(range, last_deletion);

@@ -58,22 +58,22 @@ pub struct KeptVersions {
     pub versions: Vec<Version>,
 }
 
-impl KeptVersions {
-    /// Returns the record that the key had at `revision`, or `None` if the versions do not cover that revision. The
-    /// record is `None` if the key was deleted. A key that had a TTL is reported as expiring at `now`.
-    pub fn at(&self, revision: u64, now: ClusterTime) -> Option<Option<Record>> {
-        let kept = self.versions.iter().find(|kept| kept.revision <= revision).filter(|_| revision <= self.revision)?;
-        Some((!kept.is_deletion()).then(|| Record {
-            value: kept.value.clone(),
-            create_revision: kept.create_revision,
-            mod_revision: kept.revision,
-            version: kept.version,
-            lease_id: kept.lease_id,
-            deadline: match kept.expires_at_ms {
-                0 => (kept.ttl_ms > 0).then_some(now.into()),
-                unix_ms => Some(Deadline::Absolute(unix_ms)),
-            },
-        }))
+impl Version {
+    /// Returns the key's record after this change, or `None` for a deletion. A relative TTL is reported as ending at `now`.
+    pub(super) fn record(&self, now: ClusterTime) -> Option<Record> {
+        let Self { create_revision, revision: mod_revision, version, lease_id, .. } = *self;
+        let deadline = match self.expires_at_ms {
+            0 => (self.ttl_ms > 0).then_some(now.into()),
+            unix_ms => Some(Deadline::Absolute(unix_ms)),
+        };
+        (!self.is_deletion()).then(|| Record {
+            value: self.value.clone(),
+            create_revision,
+            mod_revision,
+            version,
+            lease_id,
+            deadline,
+        })
     }
 }
 
@@ -243,6 +243,11 @@ impl Versions {
     /// Returns the versions of `key`, newest first.
     pub(super) fn of_key(&self, key: &[u8]) -> Vec<Version> {
         Version::decode_all(self.table.map.range(&records_of_key(key))).into_iter().rev().collect()
+    }
+
+    /// Returns the first key in `keys` that has versions.
+    pub(super) fn first_key(&self, keys: &KeyRange) -> Option<Bytes> {
+        self.table.map.range(&records_of_range(keys)).next().map(key_of)
     }
 
     /// Returns the number and size of the versions of the keys in `keys`.

@@ -110,6 +110,7 @@ pub(super) const GRPC: &[Row] = &[
     (Read, App, "mokv.inspect.v1.Inspect/ListVersions", r#"{"key":"$OLD"}"#),
     (Status, AnyUser, "mokv.inspect.v1.Inspect/GetBackup", "{}"),
     (Operator, OnlyRoot, "mokv.inspect.v1.Inspect/TryBackup", "{}"),
+    (Read, App, "mokv.inspect.v1.Inspect/Recall", r#"{"prefix":"$OLD"}"#),
     (LocalRead, App, "mokv.inspect.v1.Inspect/ReadPast", r#"{"prefix":"$OLD"}"#),
     (Readiness, Anybody, "grpc.health.v1.Health/Check", r#"{"service":"readiness"}"#),
     (Status, Anybody, "grpc.health.v1.Health/Check", r#"{"service":"liveness"}"#),

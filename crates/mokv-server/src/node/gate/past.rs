@@ -1,0 +1,130 @@
+//! Reads of the past from a node's memory: from the shared history, or else from the kept versions.
+
+use std::ops::RangeInclusive;
+
+use tokio::task::yield_now;
+
+use super::{CHUNK, Fresh, Gate, HeldView};
+use crate::node::error::CallError;
+use crate::store::access::Needs;
+use crate::store::{KeyRange, PastChunk, PastState, Record, TimeSearch};
+use crate::types::error::RequestError;
+
+/// An earlier state of a range that is still in memory. Read it with [`Gate::past_chunk`].
+#[derive(Debug)]
+pub(crate) struct Remembered {
+    pub(crate) revision: u64,
+    /// The Unix time of `revision` in milliseconds, or 0 if it is unknown.
+    pub(crate) time_ms: u64,
+    source: Source,
+}
+
+#[derive(Debug)]
+enum Source {
+    /// The store before its first revision.
+    Empty,
+    History(HeldView),
+    Versions(RangeInclusive<u64>),
+}
+
+impl Gate {
+    /// Finds the state of `range` at `revision`. Returns `None` unless the memory has all of it.
+    pub(crate) async fn remember_revision(
+        &self,
+        fresh: Fresh,
+        range: &KeyRange,
+        revision: u64,
+    ) -> Result<Option<Remembered>, CallError> {
+        if revision == 0 {
+            return Ok(Some(Remembered { revision, time_ms: 0, source: Source::Empty }));
+        }
+        match self.view(fresh, range, self.unchanged_until(range, revision).await.unwrap_or(revision)).await {
+            Ok(view) => {
+                let view = HeldView::new(self.node.clone(), view, None);
+                view.guard();
+                Ok(Some(Remembered { revision, time_ms: 0, source: Source::History(view) }))
+            }
+            Err(CallError::View(_)) => Ok(self.remember_versions(range, revision..=revision, 0).await),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Like [`Gate::remember_revision`], for a Unix time in milliseconds. Only kept versions have times.
+    pub(crate) async fn remember_time(&self, _: Fresh, range: &KeyRange, time_ms: u64) -> Option<Remembered> {
+        let store = self.node.store();
+        let (mut search, mut rest) =
+            (TimeSearch::new(store, time_ms), store.keeps_versions_in(range).then(|| range.clone())?);
+        while let Some(next) = search.step(store, &rest) {
+            rest = next;
+            yield_now().await;
+        }
+        self.remember_versions(range, search.revisions(store)?, search.before?.1).await
+    }
+
+    /// Returns the next chunk of `range` in the state `past`.
+    pub(crate) fn past_chunk(&self, past: &Remembered, range: &KeyRange) -> Result<PastChunk, CallError> {
+        self.checked(
+            || Needs::read(range.clone()),
+            |store| match &past.source {
+                Source::Empty => Ok((Vec::new(), None)),
+                Source::History(view) => {
+                    let chunk = view.read(|view| view.scan(range, CHUNK))?;
+                    let pairs = chunk.pairs.into_iter().map(|pair| (pair.key, PastState::Present(pair.record)));
+                    Ok((pairs.collect(), chunk.next.map(|next| range.clone().starting_at(next))))
+                }
+                Source::Versions(revisions) => store.kept_chunk(range, revisions, CHUNK).ok_or_else(|| {
+                    CallError::ReadTooSlow("its kept versions were dropped while the client read it".into())
+                }),
+            },
+        )?
+    }
+
+    /// Returns the record that `key` had at `revision` according to its kept versions, or `None` if they do not say.
+    pub(crate) fn version_at(
+        &self,
+        _: Fresh,
+        key: &[u8],
+        revision: u64,
+    ) -> Result<Option<Option<Record>>, RequestError> {
+        let range = KeyRange::key(key.to_vec());
+        self.checked(
+            || Needs::read(range.clone()),
+            |store| {
+                let (mut states, _) = store
+                    .kept_chunk(&range, &(revision..=revision), CHUNK)
+                    .filter(|_| store.keeps_versions_in(&range))?;
+                match states.pop()?.1 {
+                    PastState::Present(record) => Some(Some(record)),
+                    PastState::Absent => Some(None),
+                    PastState::Purged => None,
+                }
+            },
+        )
+    }
+
+    /// Returns a revision in the history at which `range` was the same as at `revision`, if there is one.
+    async fn unchanged_until(&self, range: &KeyRange, revision: u64) -> Option<u64> {
+        let mut search = self.node.store().search_forgotten(revision, range).ok()?;
+        loop {
+            if let Some(found) = search.step().ok()? {
+                return Some(found);
+            }
+            yield_now().await;
+        }
+    }
+
+    /// Checks the whole range first, so that the caller can still turn to the backup.
+    async fn remember_versions(
+        &self,
+        range: &KeyRange,
+        revisions: RangeInclusive<u64>,
+        time_ms: u64,
+    ) -> Option<Remembered> {
+        let mut rest = range.clone();
+        while let (_, Some(next)) = self.node.store().kept_chunk(&rest, &revisions, CHUNK)? {
+            rest = next;
+            yield_now().await;
+        }
+        Some(Remembered { revision: *revisions.start(), time_ms, source: Source::Versions(revisions) })
+    }
+}

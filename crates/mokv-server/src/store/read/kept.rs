@@ -1,0 +1,171 @@
+//! Works out what keys held at an earlier revision, from the live pairs and the kept versions.
+//!
+//! Each chunk is exact or is refused. The past does not change, so a long read needs no pinned view.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use mokv_proto::internal::Gap;
+
+use crate::store::pairs::Pairs;
+use crate::store::record::{Record, Stored};
+use crate::store::scan::{ChunkLimit, KeyRange};
+use crate::store::versions::Version;
+use crate::store::{ClusterTime, Store};
+
+/// The state of a key at an earlier revision.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum PastState {
+    Present(Record),
+    Absent,
+    Purged,
+}
+
+/// Consecutive keys at an earlier revision, and the part of the range that is left.
+pub(crate) type PastChunk = (Vec<(Bytes, PastState)>, Option<KeyRange>);
+
+/// Narrows down the revision that was current at a time, using the times of the kept versions in a range.
+#[derive(Debug)]
+pub(crate) struct TimeSearch {
+    time_ms: u64,
+    /// The revision and the time of the last change that is known to be no later than `time_ms`.
+    pub(crate) before: Option<(u64, u64)>,
+    /// The highest revision that can have been current.
+    last_revision: u64,
+}
+
+/// A key with its live record and its versions, newest first.
+struct Trace<'a> {
+    key: Bytes,
+    live: Option<&'a Stored>,
+    versions: Vec<Version>,
+}
+
+impl TimeSearch {
+    pub(crate) fn new(store: &Store, time_ms: u64) -> Self {
+        let pairs = &store.shared.read().pairs;
+        let before = Some(pairs.versions.coverage.rule_added).filter(|(_, added_ms)| (1..=time_ms).contains(added_ms));
+        Self { time_ms, before, last_revision: pairs.revision() }
+    }
+
+    /// Reads the next chunk of `range`, and returns the rest.
+    pub(crate) fn step(&mut self, store: &Store, range: &KeyRange) -> Option<KeyRange> {
+        let pairs = &store.shared.read().pairs;
+        let (traces, rest) = pairs.traces(range, ChunkLimit::default());
+        for version in traces.iter().flat_map(|trace| &trace.versions).filter(|version| version.time_ms > 0) {
+            match version.time_ms <= self.time_ms {
+                true => self.before = self.before.max(Some((version.revision, version.time_ms))),
+                false => self.last_revision = self.last_revision.min(version.revision - 1),
+            }
+        }
+        rest
+    }
+
+    /// Returns the revisions that can have been current. Returns `None` if no version is old enough, if a clock was set
+    /// back, or if the time is in a gap of this cluster's history.
+    pub(crate) fn revisions(&self, store: &Store) -> Option<RangeInclusive<u64>> {
+        let (first, _) = self.before?;
+        let has_time = |gap: &Gap| {
+            first <= gap.until_revision
+                && self.time_ms > gap.after_ms
+                && (gap.until_ms == 0 || self.time_ms < gap.until_ms)
+        };
+        let is_in_fork = store.access().rules().backup().is_some_and(|record| record.forks.iter().any(has_time));
+        let is_in_gap = is_in_fork || store.timeline().gaps.iter().any(has_time);
+        (!is_in_gap && first <= self.last_revision).then_some(first..=self.last_revision)
+    }
+}
+
+impl Store {
+    /// Returns the next chunk of `range` as it was throughout `revisions`. Returns `None` if that is unknown for any key,
+    /// or if a key changed within `revisions`.
+    pub(crate) fn kept_chunk(
+        &self,
+        range: &KeyRange,
+        revisions: &RangeInclusive<u64>,
+        limit: ChunkLimit,
+    ) -> Option<PastChunk> {
+        let (state, revision) = (self.shared.read(), *revisions.start());
+        let pairs = &state.pairs;
+        let (traces, rest) = pairs.traces(range, limit);
+        let has_revision = |gap: &Gap| gap.after_revision < revision && revision < gap.until_revision;
+        // A version with that very revision proves that it is part of this cluster's history.
+        let is_own = traces.iter().flat_map(|trace| &trace.versions).any(|version| version.revision == revision);
+        if revision > pairs.revision() || (pairs.timeline.gaps.iter().any(has_revision) && !is_own) {
+            return None;
+        }
+        let past_state = |trace: Trace<'_>| {
+            let purge = || pairs.timeline.purges.of_key(&trace.key).filter(|purge| purge.revision > revision);
+            let known = trace.state(revisions, state.cluster_time).or_else(|| purge().map(|_| PastState::Purged))?;
+            Some((trace.key, known))
+        };
+        let is_settled = range.only_key().is_some() && traces.iter().any(|trace| trace.begins_by(revision));
+        // A key that was deleted later may have left no trace.
+        if !is_settled && pairs.last_lost_deletion(range) > revision {
+            return None;
+        }
+        Some((traces.into_iter().map(past_state).collect::<Option<_>>()?, rest))
+    }
+}
+
+impl Trace<'_> {
+    /// Returns whether a known change of the key is no later than `revision`.
+    fn begins_by(&self, revision: u64) -> bool {
+        let oldest = self.versions.last().map(|oldest| oldest.revision).or(self.live.map(Stored::mod_revision));
+        oldest.is_some_and(|oldest| oldest <= revision)
+    }
+
+    /// Returns the state of the key throughout `revisions`, provided that no later deletion is lost.
+    fn state(&self, revisions: &RangeInclusive<u64>, now: ClusterTime) -> Option<PastState> {
+        let (first, last) = revisions.clone().into_inner();
+        if let Some(live) = self.live.filter(|live| live.mod_revision() <= first) {
+            return Some(PastState::Present(live.clone().into()));
+        }
+        let (later, earlier) =
+            self.versions.split_at(self.versions.partition_point(|version| version.revision > first));
+        match (earlier.first(), later.last()) {
+            (Some(then), Some(next)) if next.revision <= last || (next.hides_expiry_change && then.revision < last) => {
+                None
+            }
+            (Some(then), _) => Some(then.record(now).map_or(PastState::Absent, PastState::Present)),
+            (None, oldest) => {
+                let created = oldest
+                    .map(|oldest| oldest.create_revision)
+                    .or(self.live.map(|live| live.meta().create_revision))?;
+                (created > last).then_some(PastState::Absent)
+            }
+        }
+    }
+}
+
+impl Pairs {
+    /// Returns the first keys of `range` that are live or have versions, and the rest of the range.
+    fn traces(&self, range: &KeyRange, limit: ChunkLimit) -> (Vec<Trace<'_>>, Option<KeyRange>) {
+        let (mut traces, mut rest, mut entries, mut bytes) = (Vec::new(), range.clone(), 0, 0);
+        while !rest.is_empty() {
+            if entries >= limit.entries_max {
+                return (traces, Some(rest));
+            }
+            let live_key = self.range(&rest).next().map(|record| Bytes::copy_from_slice(record.key()));
+            let Some(key) = live_key.into_iter().chain(self.versions.first_key(&rest)).min() else { break };
+            let (live, versions) = (self.get(&key), self.versions.of_key(&key));
+            let sizes = versions.iter().map(|version| version.value.len()).chain(live.map(|live| live.value().len()));
+            let more = key.len() + sizes.max().unwrap_or(0);
+            if !limit.has_room(bytes, more) {
+                return (traces, Some(rest));
+            }
+            (entries, bytes) = (entries + 1 + versions.len(), bytes + more);
+            rest = rest.starting_at([&key[..], &[0]].concat());
+            traces.push(Trace { key, live, versions });
+        }
+        (traces, None)
+    }
+
+    /// Returns the last revision that may have deleted a key in `range` without leaving a kept version.
+    fn last_lost_deletion(&self, range: &KeyRange) -> u64 {
+        let not_kept =
+            self.prefixes.not_kept().into_iter().map(|keys| keys.within(range)).filter(|keys| !keys.is_empty());
+        let lost = self.versions.coverage.last_lost(range).min(self.deletions().last_in(range));
+        not_kept.map(|keys| self.deletions().last_in(&keys)).fold(lost, u64::max)
+    }
+}
