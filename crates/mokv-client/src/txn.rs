@@ -108,6 +108,12 @@ impl Compare {
         Self::version(key).equals(0)
     }
 
+    /// Holds if no key under `prefix` was written or deleted since a listing at `revision` returned `keys` keys.
+    pub fn prefix_unchanged(prefix: impl Into<String>, revision: u64, keys: u64) -> Self {
+        CompareBuilder::new(prefix, Target::PrefixUnchanged)
+            .compare(Operator::Equal, api::PrefixUnchanged { revision, keys })
+    }
+
     /// Returns a condition that is true if both `self` and `other` are true.
     pub(crate) fn and(mut self, other: Self) -> Self {
         self.0.extend(other.0);

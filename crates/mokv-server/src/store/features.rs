@@ -74,3 +74,6 @@ pub const DISTINCT_VERSIONS: u32 = 15;
 
 /// From this feature level on, the store records the epochs of its log, and a backup can start a new line.
 pub const EPOCHS: u32 = 15;
+
+/// Minimum feature level at which a transaction can require that a whole range is unchanged.
+pub const UNCHANGED_RANGES: u32 = 15;

@@ -157,6 +157,10 @@ impl Pairs {
         let Some(end) = &compare.range_end else { return compares(compare, self.get(&compare.key)) };
         let range = KeyRange::of_bounds(&compare.key, end);
         let mut pairs = self.range(&range).peekable();
+        if let Some(compare::Target::Unchanged(listed)) = compare.target {
+            return self.count_live(&range) == listed.keys
+                && pairs.all(|stored| stored.mod_revision() <= listed.revision);
+        }
         match pairs.peek() {
             None if rules == Rules::Etcd => compares(compare, None),
             _ => pairs.all(|stored| compares(compare, Some(stored))),
@@ -315,7 +319,7 @@ fn operations(txn: &Txn, succeeded: bool) -> &[TxnOp] {
 fn compares(compare: &Compare, current: Option<&Stored>) -> bool {
     let meta = current.map(|current| current.meta()).unwrap_or_default();
     let ordering = match &compare.target {
-        None => return false,
+        None | Some(compare::Target::Unchanged(_)) => return false,
         Some(compare::Target::Version(version)) => meta.version.cmp(version),
         Some(compare::Target::CreateRevision(revision)) => meta.create_revision.cmp(revision),
         Some(compare::Target::ModRevision(revision)) => meta.mod_revision.cmp(revision),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use mokv_proto::internal::Outcome;
+use mokv_proto::internal::{Outcome, Txn, compare, txn_op};
 use tokio::time::{Instant, timeout_at};
 
 use super::Gate;
@@ -15,7 +15,7 @@ use crate::node::writes::prefix_full;
 use crate::store::VISITS_MAX;
 use crate::store::access::{Needs, Principal, Rules, RulesError};
 use crate::store::command::{self, Command, Op};
-use crate::store::features::{ETCD, TIMELY_EXPIRY};
+use crate::store::features::{ETCD, TIMELY_EXPIRY, UNCHANGED_RANGES};
 use crate::types::error::RequestError;
 
 /// A command that visits this many keys is reported as very expensive.
@@ -33,7 +33,7 @@ impl Gate {
 
     /// Writes several commands side by side. Each must have a [`Gate::result_bytes`] of 0.
     pub(crate) async fn write_all(&self, commands: Vec<Command>) -> Vec<Result<Outcome, RequestError>> {
-        if commands.iter().any(|command| self.lacks_level_for(command)) {
+        if commands.iter().any(|command| self.missing_feature(command).is_some()) {
             return join_all(commands.into_iter().map(|command| self.replicate(command))).await;
         }
         let commands = commands.into_iter().map(|command| self.with_address(command)).collect();
@@ -41,16 +41,20 @@ impl Gate {
     }
 
     async fn replicate(&self, command: Command) -> Result<Outcome, RequestError> {
-        if self.lacks_level_for(&command) {
-            Box::pin(self.node.require_level(TIMELY_EXPIRY, "absolute ends (expires_at_ms)", self.deadline)).await?;
+        if let Some((level, feature)) = self.missing_feature(&command) {
+            Box::pin(self.node.require_level(level, feature, self.deadline)).await?;
         }
         self.node.write(&self.principal, self.with_address(command), self.deadline).await
     }
 
-    /// Returns whether `command` sets a deadline while the cluster may have an older member, which would ignore it.
-    fn lacks_level_for(&self, command: &Command) -> bool {
-        let sets_deadline = matches!(&command.op, Some(Op::Set(set)) if set.deadline_ms > 0);
-        sets_deadline && self.node.feature_level() < TIMELY_EXPIRY
+    /// Returns the level and the name of a feature that `command` needs, if the cluster may have a member without it.
+    fn missing_feature(&self, command: &Command) -> Option<(u32, &'static str)> {
+        let (level, feature) = match command.op.as_ref()? {
+            Op::Set(set) if set.deadline_ms > 0 => (TIMELY_EXPIRY, "absolute ends (expires_at_ms)"),
+            Op::Txn(txn) if compares_prefix(txn) => (UNCHANGED_RANGES, "comparing a whole prefix"),
+            _ => return None,
+        };
+        (self.node.feature_level() < level).then_some((level, feature))
     }
 
     /// Undoes a write of this client in the background. This uses the node's rights, because the client may have lost
@@ -135,4 +139,10 @@ impl Gate {
         }
         Ok(())
     }
+}
+
+fn compares_prefix(txn: &Txn) -> bool {
+    let mut ops = txn.then.iter().chain(&txn.otherwise);
+    txn.compare.iter().any(|compare| matches!(compare.target, Some(compare::Target::Unchanged(_))))
+        || ops.any(|op| matches!(&op.op, Some(txn_op::Op::Txn(nested)) if compares_prefix(nested)))
 }

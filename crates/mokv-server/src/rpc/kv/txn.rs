@@ -15,8 +15,8 @@ use tonic::Status;
 use super::convert::{self, Invalid};
 use crate::node::{Limits, TooLong};
 use crate::rpc::call::status;
-use crate::store::Deadline;
 use crate::store::command::{self, Command, Op};
+use crate::store::{Deadline, KeyRange};
 
 /// Maximum nesting depth of transactions. Each level adds two levels of protobuf messages, and decoders reject more
 /// than 100.
@@ -73,7 +73,16 @@ impl Reading<'_> {
         use api::compare::Target as Asked;
         use internal::compare::Target;
         let api::Compare { key, range_end, operator, target } = compare;
-        let range_end = self.range_end(&key, range_end)?;
+        let range_end = match target {
+            Some(Asked::PrefixUnchanged(_)) if !range_end.is_empty() || operator != 0 => {
+                return Err(Invalid::new("prefix_unchanged", "this comparison takes no range_end and no operator"));
+            }
+            Some(Asked::PrefixUnchanged(_)) => {
+                convert::check_bound("key", &key, self.limits)?;
+                Some(KeyRange::prefix(key.clone()).to_bounds().1)
+            }
+            _ => self.range_end(&key, range_end)?,
+        };
         if range_end.is_none() {
             convert::check_key(&key, self.limits)?;
         }
@@ -89,6 +98,9 @@ impl Reading<'_> {
             Some(Asked::CreateRevision(revision)) => Target::CreateRevision(revision),
             Some(Asked::ModRevision(revision)) => Target::ModRevision(revision),
             Some(Asked::LeaseId(lease_id)) => Target::LeaseId(lease_id),
+            Some(Asked::PrefixUnchanged(api::PrefixUnchanged { revision, keys })) => {
+                Target::Unchanged(internal::RangeUnchanged { revision, keys })
+            }
             Some(Asked::Value(value)) => {
                 TooLong::check("value", value.len(), self.limits.value_bytes_max)?;
                 Target::Value(value)

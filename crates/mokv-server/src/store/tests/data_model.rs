@@ -298,3 +298,19 @@ fn a_snapshot_has_leases_and_deadlines() {
     chunk.pairs.into_iter().for_each(|pair| loader.push_pair(pair.into()).expect("pair"));
     assert_eq!(loader.finish().err(), Some(LoadError::UnknownLease { lease_id: 7 }));
 }
+
+#[test]
+fn a_range_is_unchanged_until_one_of_its_keys_is_written_or_deleted() {
+    for (write, is_unchanged) in [
+        (command::set("b", "v"), true),
+        (command::set("a1", "v"), false),
+        (command::set("a3", "v"), false),
+        (command::delete("a2"), false),
+    ] {
+        let mut log = Log::new();
+        log.apply(&[command::set("a1", "v"), command::set("a2", "v"), write]);
+        let target = Some(internal::compare::Target::Unchanged(internal::RangeUnchanged { revision: 2, keys: 2 }));
+        let compare = vec![internal::Compare { key: "a".into(), range_end: Some("b".into()), target, operator: 0 }];
+        assert_eq!(log.store.read_txn(&Txn { compare, ..Txn::default() }).map(|done| done.succeeded), Ok(is_unchanged));
+    }
+}

@@ -196,6 +196,7 @@ impl Work<'_> {
                 compare::Target::CreateRevision(revision) => numbers.create_revision.cmp(revision),
                 compare::Target::ModRevision(revision) => numbers.mod_revision.cmp(revision),
                 compare::Target::LeaseId(lease_id) => numbers.lease_id.cmp(lease_id),
+                compare::Target::Unchanged(_) => unreachable!("the model does not generate it"),
                 compare::Target::Value(_) if pair.is_none() => return false,
                 compare::Target::Value(value) => numbers.value.cmp(value),
             };
