@@ -69,7 +69,7 @@ pub const TIMELY_EXPIRY: u32 = 14;
 pub const KEY_LISTS: u32 = 14;
 
 /// From this feature level on, writing the same value again pushes out no kept version, and a kept version stores an
-/// absolute deadline.
+/// absolute deadline. The versions that a transaction's deletes push out make room for its writes.
 pub const DISTINCT_VERSIONS: u32 = 15;
 
 /// From this feature level on, the store records the epochs of its log, and a backup can start a new line.

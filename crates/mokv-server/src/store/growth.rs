@@ -63,11 +63,16 @@ impl Pairs {
             // Measure the deleted ranges only if the write does not fit without them.
             prefix.exceeded(added, removed)?;
             let keys = KeyRange::prefix(prefix.rule.prefix.clone());
-            changes
-                .deleted
-                .ranges()
-                .iter()
-                .for_each(|range| removed += self.measure(&keys.clone().within(range), u64::MAX));
+            let ranges: Vec<KeyRange> =
+                changes.deleted.ranges().iter().map(|range| keys.clone().within(range)).collect();
+            ranges.iter().for_each(|range| removed += self.measure(range, u64::MAX));
+            if self.versions.are_distinct {
+                prefix.exceeded(added, removed)?;
+                let kept: Vec<KeyRange> = ranges.iter().flat_map(|range| self.prefixes.kept_within(range)).collect();
+                let written: BTreeSet<&[u8]> = changes.written.keys().map(|key| &key[..]).collect();
+                let deleted = kept.iter().flat_map(|range| self.range(range));
+                removed.value_bytes += self.versions.freed(&self.prefixes, deleted, |key| written.contains(key));
+            }
             prefix.exceeded(added, removed)
         })
     }

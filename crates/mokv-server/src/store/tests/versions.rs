@@ -278,6 +278,21 @@ fn a_huge_delete_records_a_bounded_number_of_versions() {
 }
 
 #[test]
+fn a_transaction_that_replaces_a_key_is_accepted_if_the_result_fits() {
+    for (keep, bytes, fits) in [(1, 400, true), (1, 500, false), (5, 300, true), (5, 400, false)] {
+        let mut log = Log::keeping("a", keep);
+        log.one(command::raise_level(DISTINCT_VERSIONS));
+        log.keep("a", keep, 1000);
+        log.apply(&[command::set("a1", vec![1; 400]), command::set("a1", vec![2; 200])]);
+        let delete = TxnStep::Delete(internal::Delete { key: "a1".into(), ..Default::default() });
+        let set = TxnStep::Set(internal::Set { key: "a2".into(), value: vec![3; bytes].into(), ..Default::default() });
+        let then = [delete, set].map(|op| internal::TxnOp { op: Some(op) }).into();
+        assert_eq!(log.refusal(command::of(Op::Txn(Txn { then, ..Txn::default() }))).is_none(), fits, "{keep} {bytes}");
+        assert!(log.store.prefixes()[0].bytes() <= 1000);
+    }
+}
+
+#[test]
 fn deleted_keys_cannot_fill_a_prefix() {
     let mut log = Log::keeping("a", 5);
     log.keep("a", 5, 2000);

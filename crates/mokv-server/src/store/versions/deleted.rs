@@ -45,6 +45,11 @@ impl DeletedKeys {
         self.by_age.keys().next()
     }
 
+    /// Iterates over the keys and the sizes of their versions, oldest deletion first.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&Bytes, u64)> {
+        self.by_age.iter().map(|((_, key), bytes)| (key, *bytes))
+    }
+
     pub(super) fn into_entries(self) -> impl Iterator<Item = (Deleted, u64)> {
         self.by_age.into_iter()
     }

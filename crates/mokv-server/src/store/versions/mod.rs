@@ -13,6 +13,7 @@
 mod coverage;
 mod deleted;
 mod encoding;
+mod forecast;
 mod table;
 
 use std::collections::BTreeMap;
@@ -23,9 +24,7 @@ use mokv_proto::internal;
 pub(super) use self::coverage::Coverage;
 use self::deleted::DeletedKeys;
 pub use self::encoding::Version;
-use self::encoding::{
-    is_deletion, is_repeat, key_of, record_bytes, records_before, records_of_key, records_of_range, revision_of,
-};
+use self::encoding::{is_deletion, is_repeat, key_of, records_before, records_of_key, records_of_range, revision_of};
 pub(super) use self::table::Cursor;
 use self::table::Table;
 use super::cluster_time::ClusterTime;
@@ -216,30 +215,6 @@ impl Versions {
         }
     }
 
-    /// Returns the bytes of versions that a write of `key` would add, and those that it would push out.
-    pub(super) fn growth(
-        &self,
-        key: &[u8],
-        value_bytes: usize,
-        old: Option<&Stored>,
-        keep: u32,
-        repeats: bool,
-    ) -> (u64, u64) {
-        let records = records_of_key(key);
-        let newest = self.table.map.range(&records).next_back();
-        let copied =
-            old.filter(|_| newest.is_none() && keep > 1).map_or(0, |old| record_bytes(key, "", old.value().len()));
-        let added = |value_bytes| record_bytes(key, &self.command.author.user, value_bytes) + copied;
-        if self.are_distinct && repeats && (newest.is_some() || copied > 0) {
-            return (
-                added(0),
-                newest.filter(|newest| is_repeat(newest)).map_or(0, |repeat| Size::of_record(repeat).bytes()),
-            );
-        }
-        let pushed_out = self.surplus(key, keep - 1).map(|records| self.table.map.measure(&records, u64::MAX).bytes());
-        (added(value_bytes), pushed_out.unwrap_or(0))
-    }
-
     /// Returns the versions of `key`, newest first.
     pub(super) fn of_key(&self, key: &[u8]) -> Vec<Version> {
         Version::decode_all(self.table.map.range(&records_of_key(key))).into_iter().rev().collect()
@@ -384,11 +359,8 @@ impl Versions {
     }
 
     /// Drops the oldest versions of the keys that were deleted first, until the deleted keys of `rule` fit their limits.
-    ///
-    /// They may use only half of a prefix's size limit. Otherwise they could fill it, and no delete would make room.
     fn evict_deleted(&mut self, prefixes: &mut Prefixes, rule: &Bytes) {
-        let limits = prefixes.of_key(rule).map(|prefix| prefix.rule.max_bytes).filter(|max| *max > 0);
-        let bytes_max = limits.map(|max| max / 2).fold(DELETED_BYTES_MAX, u64::min);
+        let bytes_max = deleted_bytes_max(prefixes, rule);
         while let Some(listed) = self.deleted.get_mut(rule)
             && (listed.len() > DELETED_KEYS_MAX || listed.bytes() > bytes_max)
             && let Some(oldest) = listed.oldest().cloned()
@@ -422,4 +394,11 @@ impl Versions {
             assert_eq!(prefix.versions, self.measure(&KeyRange::prefix(prefix.rule.prefix.clone())));
         }
     }
+}
+
+/// Returns the size limit for the versions of the deleted keys under `rule`. They may use only half of a prefix's size
+/// limit. Otherwise they could fill it, and no delete would make room.
+fn deleted_bytes_max(prefixes: &Prefixes, rule: &[u8]) -> u64 {
+    let limits = prefixes.of_key(rule).map(|prefix| prefix.rule.max_bytes).filter(|max| *max > 0);
+    limits.map(|max| max / 2).fold(DELETED_BYTES_MAX, u64::min)
 }

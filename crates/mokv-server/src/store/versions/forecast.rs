@@ -1,0 +1,81 @@
+//! Predicts how a command will change the size of the kept versions.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::deleted::DeletedKeys;
+use super::encoding::{is_repeat, record_bytes, records_of_key};
+use super::{DELETED_KEYS_MAX, Versions, deleted_bytes_max};
+use crate::store::map::size::Size;
+use crate::store::prefixes::Prefixes;
+use crate::store::record::Stored;
+
+impl Versions {
+    /// Returns the bytes of versions that a write of `key` would add, and those that it would push out.
+    pub(in crate::store) fn growth(
+        &self,
+        key: &[u8],
+        value_bytes: usize,
+        old: Option<&Stored>,
+        keep: u32,
+        repeats: bool,
+    ) -> (u64, u64) {
+        let records = records_of_key(key);
+        let newest = self.table.map.range(&records).next_back();
+        let copied =
+            old.filter(|_| newest.is_none() && keep > 1).map_or(0, |old| record_bytes(key, "", old.value().len()));
+        let added = |value_bytes| record_bytes(key, &self.command.author.user, value_bytes) + copied;
+        if self.are_distinct && repeats && (newest.is_some() || copied > 0) {
+            return (
+                added(0),
+                newest.filter(|newest| is_repeat(newest)).map_or(0, |repeat| Size::of_record(repeat).bytes()),
+            );
+        }
+        let pushed_out = self.surplus(key, keep - 1).map(|records| self.table.map.measure(&records, u64::MAX).bytes());
+        (added(value_bytes), pushed_out.unwrap_or(0))
+    }
+
+    /// Returns the bytes of versions that deleting the pairs `deleted` would free, or 0 if it would add more than it frees.
+    /// `is_written` selects the keys that the same command writes.
+    pub(in crate::store) fn freed<'a>(
+        &self,
+        prefixes: &Prefixes,
+        deleted: impl Iterator<Item = &'a Stored>,
+        is_written: impl Fn(&[u8]) -> bool,
+    ) -> u64 {
+        let (mut freed, mut by_rule) = (0, BTreeMap::<Bytes, Vec<u64>>::new());
+        for old in deleted.take(DELETED_KEYS_MAX).filter(|old| !is_written(old.key())) {
+            let (key, mut sizes) = (old.key(), self.sizes(old.key()));
+            freed += sizes.iter().sum::<u64>();
+            sizes.extend(sizes.is_empty().then(|| record_bytes(key, "", old.value().len())));
+            sizes.push(record_bytes(key, &self.command.author.user, 0));
+            let first_kept = sizes.len().saturating_sub(prefixes.versions_to_keep(key) as usize);
+            by_rule.entry(prefixes.longest_of(key)).or_default().extend(&sizes[first_kept..]);
+        }
+        let added: u64 = by_rule.values().flatten().sum();
+        for (rule, new) in by_rule {
+            let listed =
+                || self.deleted.get(&rule).into_iter().flat_map(DeletedKeys::iter).filter(|(key, _)| !is_written(key));
+            let total = listed().map(|(_, bytes)| bytes).sum::<u64>() + new.iter().sum::<u64>();
+            let enough = freed + total.saturating_sub(deleted_bytes_max(prefixes, &rule));
+            let mut oldest_first = listed().flat_map(|(key, _)| self.sizes(key)).chain(new);
+            while freed < enough
+                && let Some(evicted) = oldest_first.next()
+            {
+                freed += evicted;
+            }
+        }
+        freed.saturating_sub(added)
+    }
+
+    /// Returns the size of each version of `key`, oldest first. A repeat counts as part of the version before it.
+    fn sizes(&self, key: &[u8]) -> Vec<u64> {
+        let mut sizes = Vec::new();
+        for record in self.table.map.range(&records_of_key(key)) {
+            let repeated = sizes.pop_if(|_| is_repeat(record)).unwrap_or(0);
+            sizes.push(repeated + Size::of_record(record).bytes());
+        }
+        sizes
+    }
+}
