@@ -284,13 +284,7 @@ impl Client {
 
     /// Executes an operation within the client's timeout. A write is never applied twice, even if it is retried.
     pub(crate) async fn operate(&self, mut operation: Operation) -> Result<Answer, Error> {
-        // tonic would break the stream instead, which looks like a write with an unknown outcome.
-        let bytes = operation.encoded_len();
-        if bytes > REQUEST_BYTES_MAX as usize - ENVELOPE_BYTES {
-            return Err(Error::Invalid(format!(
-                "the request has {bytes} bytes, which is more than max-request-bytes allows (4MiB by default, at most 8MiB)"
-            )));
-        }
+        check_request_size(operation.encoded_len())?;
         let (local, limit) = (self.local(), self.limit());
         let nodes = &local.nodes;
         let span = tracing::debug_span!("mokv", operation = operation::name(&operation));
@@ -315,6 +309,17 @@ impl Client {
         }
         Ok(answer)
     }
+}
+
+/// Refuses a request that is too large to send. tonic would break the stream instead, which looks like a write with an
+/// unknown outcome.
+pub(crate) fn check_request_size(bytes: usize) -> Result<(), Error> {
+    if bytes > REQUEST_BYTES_MAX as usize - ENVELOPE_BYTES {
+        return Err(Error::Invalid(format!(
+            "the request has {bytes} bytes, which is more than max-request-bytes allows (4MiB by default, at most 8MiB)"
+        )));
+    }
+    Ok(())
 }
 
 /// The highest revision that a read-your-writes session has seen.

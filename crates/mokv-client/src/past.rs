@@ -7,9 +7,10 @@ use mokv_proto::etcd::etcdserverpb as etcd;
 use mokv_proto::etcd::etcdserverpb::request_op::Request as EtcdOp;
 use mokv_proto::inspect::read_past_request::Moment as WireMoment;
 use mokv_proto::inspect::{self, GetBackupRequest, GetBackupResponse, ReadPastRequest, TryBackupRequest};
+use prost::Message;
 use tonic::{Code, Request};
 
-use crate::client::Client;
+use crate::client::{Client, check_request_size};
 use crate::error::Error;
 use crate::pair::Pair;
 use crate::range::KeyRange;
@@ -215,20 +216,39 @@ impl Client {
     ///
     /// Returns an [`Error`] if the request fails.
     pub async fn replace_binary_key(&self, key: Bytes, mod_revision: u64, value: Option<Bytes>) -> Result<bool, Error> {
-        let compare = etcd::Compare {
-            key: key.clone(),
-            target: etcd::compare::CompareTarget::Mod.into(),
-            target_union: Some(etcd::compare::TargetUnion::ModRevision(mod_revision.cast_signed())),
-            ..etcd::Compare::default()
-        };
-        let write = match value {
-            Some(value) => EtcdOp::RequestPut(etcd::PutRequest { key, value, ..Default::default() }),
-            None => EtcdOp::RequestDeleteRange(etcd::DeleteRangeRequest { key, ..Default::default() }),
-        };
-        let success = vec![etcd::RequestOp { request: Some(write) }];
-        let txn = &etcd::TxnRequest { compare: vec![compare], success, failure: Vec::new() };
+        Ok(self.replace_binary_keys([(key, mod_revision, value)]).await?.is_some())
+    }
+
+    /// Like [`Client::replace_binary_key`], for several keys in one transaction. Returns the new revision, or `None` if any
+    /// condition failed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Invalid`] if the transaction is too large. See [`Error`] for other errors.
+    pub async fn replace_binary_keys(
+        &self,
+        writes: impl IntoIterator<Item = (Bytes, u64, Option<Bytes>)>,
+    ) -> Result<Option<u64>, Error> {
+        let mut txn = etcd::TxnRequest::default();
+        for (key, mod_revision, value) in writes {
+            let compare = etcd::Compare {
+                key: key.clone(),
+                target: etcd::compare::CompareTarget::Mod.into(),
+                target_union: Some(etcd::compare::TargetUnion::ModRevision(mod_revision.cast_signed())),
+                ..etcd::Compare::default()
+            };
+            let write = match value {
+                Some(value) => EtcdOp::RequestPut(etcd::PutRequest { key, value, ..Default::default() }),
+                None => EtcdOp::RequestDeleteRange(etcd::DeleteRangeRequest { key, ..Default::default() }),
+            };
+            txn.compare.push(compare);
+            txn.success.push(etcd::RequestOp { request: Some(write) });
+        }
+        check_request_size(txn.encoded_len())?;
+        let txn = &txn;
         let answer =
             self.ask(Effect::Write, |attempt| async move { attempt.etcd().txn(attempt.request(txn.clone())).await });
-        Ok(answer.await?.succeeded)
+        let done = answer.await?;
+        Ok(done.succeeded.then(|| done.header.map_or(0, |header| header.revision.cast_unsigned())))
     }
 }

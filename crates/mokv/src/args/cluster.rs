@@ -177,6 +177,19 @@ impl ClusterArgs {
         Ok(())
     }
 
+    /// Returns the flags and values with which a printed command reaches the same cluster. A password is left out.
+    pub(crate) fn options(&self) -> Vec<(&'static str, String)> {
+        let TlsArgs { tls_dir, ca, cert, key, user: _, password: _ } = &self.tls;
+        let is_implied = |endpoints: &String| endpoints == ENDPOINTS && env::var_os("MOKV_ENDPOINTS").is_none();
+        let endpoints = Some(self.endpoints.to_string()).filter(|endpoints| !is_implied(endpoints));
+        let files = [("--tls-dir", tls_dir), ("--cacert", ca), ("--cert", cert), ("--key", key)];
+        let files = files.map(|(flag, file)| (flag, file.as_ref().map(|file| file.display().to_string())));
+        let user = self.tls.user().filter(|user| env::var("MOKV_USER").as_deref() != Ok(user));
+        let user = user.and_then(|user| user.split(':').next()).map(str::to_owned);
+        let options = [("--endpoints", endpoints), ("--user", user)].into_iter().chain(files);
+        options.filter_map(|(flag, value)| Some((flag, value?))).collect()
+    }
+
     /// Creates a client that connects only to the node at `address`.
     pub(crate) fn client_of(&self, address: &str) -> Result<Client, Failure> {
         Ok(self.connect(&format!("{address}?routing=single"))?.fail_fast())

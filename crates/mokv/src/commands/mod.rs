@@ -32,6 +32,7 @@ mod man;
 mod member;
 mod prefix;
 mod pull;
+mod reconcile;
 mod recover;
 mod restore;
 mod role;

@@ -1,13 +1,10 @@
 //! The `mokv restore` command, which restores keys in a running cluster from memory or from the continuous backup.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use clap::Args;
-use futures_util::{StreamExt, future, stream};
-use mokv_client::{Client, Compare, Error, KeyRange, Moment, Pair, Past, PastPair, Txn, TxnOp};
+use mokv_client::{Client, Error, Moment, Recalled};
 
+use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
 use crate::args::cluster::ClusterArgs;
 use crate::args::moment::{moment, parse_moment};
 use crate::exit::Failure;
@@ -16,20 +13,19 @@ use crate::output::pair::line_key_of_bytes;
 use crate::output::{self, note};
 use crate::process::signals::until_interrupted;
 
-/// Maximum number of concurrent writes during a restore.
-const CONCURRENT_WRITES_MAX: usize = 64;
-
 /// Number of skipped keys that are named, except in a dry run, which names all.
 const NAMED_MAX: usize = 20;
 
 const EXAMPLES: &str = "\
-A revision that is still in memory needs no backup, and neither does a kept version of a single key. Anything else \
+No backup is needed if the revision is still in the history, or if kept versions cover all of the keys. Anything else \
 requires a continuous backup (--backup-to). You need read and write access to the keys.
 
 With --prefix, only deleted keys are restored. A single key is also reverted if it was modified. With --exact, modified \
 keys are reverted and new keys are deleted. \
-Watchers see the restore as ordinary writes. Keys are skipped if they have a lease or TTL, or if \
-another client modifies them during the restore. Skipped keys are counted and named.
+Keys are skipped and named if they have a lease or TTL, or if their value was purged.
+
+A restore is written in one revision, and fails if another client changes the keys meanwhile. If it is too large for one \
+transaction, it is written in several, and skips the keys that other clients change.
 
 Examples:
   mokv restore --prefix users/ --at 12:02 --dry-run    preview the changes
@@ -73,40 +69,6 @@ pub(crate) struct RestoreArgs {
     cluster: ClusterArgs,
 }
 
-/// The write needed to restore one key to its earlier state.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Change {
-    /// Recreate a deleted key with its old value.
-    Add(Bytes),
-    /// Revert a modified key. Holds the old value and the key's current `mod_revision`.
-    Set(Bytes, u64),
-    /// Delete a key created after the restore point. Holds the key's current `mod_revision`.
-    Delete(u64),
-}
-
-/// A change, and the key that it applies to.
-type Write = (Bytes, Change);
-
-/// The differences between the earlier and the present state.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Differences {
-    writes: Vec<Write>,
-    /// Changes that are not restored, because the key has or had a lease or a TTL.
-    expiring: Vec<Write>,
-}
-
-/// The progress of applying the changes.
-#[derive(Default)]
-struct Applied {
-    /// Number of writes that were sent.
-    begun: usize,
-    written: usize,
-    /// Keys that another client modified after they were listed.
-    skipped: Vec<Bytes>,
-    /// The error of the first write that failed.
-    failed: Option<Error>,
-}
-
 impl RestoreArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
@@ -117,45 +79,63 @@ impl RestoreArgs {
                 return Err(Failure::usage("specify the restore point with --at TIME or --revision NUMBER"));
             }
         };
-        // Read the past first, because a backup can take minutes. The current keys should be listed as late as possible,
-        // since the restore skips any key that changes after it was listed.
-        let past = match self.read_memory(&client, at).await? {
-            Some(past) => past,
-            None => self.read_backup(&client, at).await?,
-        };
-        let present: Vec<Pair> = match &self.key {
-            Some(key) => client.get(key).await?.into_iter().collect(),
-            None => client.list(KeyRange::prefix(self.prefix())).await?.all().await?,
-        };
-        if let Some(key) = self.key.as_ref().filter(|_| past.pairs.is_empty() && present.is_empty()) {
-            return Err(Failure::not_found(format!("{key} did not exist {}, and does not exist now", describe(&past))));
+        // Read the past first, because a backup can take minutes. The current keys should be listed as late as possible.
+        let (prefix, is_key) = (self.key.as_deref().or(self.prefix.as_deref()).unwrap_or_default(), self.key.is_some());
+        let past = recall(&client, prefix, is_key, at).await?;
+        let wanted =
+            past.pairs.iter().map(|pair| (pair.key.clone(), Content { value: pair.value.clone(), expires: pair.ends }));
+        let is_known = |change: &Change| past.purged.binary_search(&change.key).is_err();
+        let selects = &|change: &Change| is_known(change) && self.covers(change) && !change.expires();
+        let goal =
+            Goal { client: &client, prefix, is_key, wanted: wanted.collect(), selects, split: Split::BesideWriters };
+        let mut plan = goal.plan().await?;
+        let (known, purged_but_present): (Vec<_>, Vec<_>) = plan.left_out.drain(..).partition(is_known);
+        plan.left_out = known;
+        self.preview(&past, &plan)?;
+        // Without --exact, a key that exists would not have been restored anyway.
+        let mut purged = past.purged.clone();
+        purged.retain(|key| self.exact || purged_but_present.iter().all(|change| change.key != key));
+        name_skipped(&purged, "whose earlier values were purged", usize::MAX);
+        if self.dry_run {
+            note("dry run: nothing was changed");
+            return Ok(());
         }
-        note(describe(&past));
-        let Differences { writes, expiring } = differences(&past, &present);
-        let (missing, changed, new) = count(&writes);
+        if !plan.changes.is_empty() {
+            self.write(&goal, &plan).await?;
+        }
+        match purged.len() {
+            0 => Ok(()),
+            keys => Err(Failure::refused(format!(
+                "{} could not be restored because of a purge",
+                output::counted(keys, "key")
+            ))),
+        }
+    }
+
+    /// Returns whether the options ask for this kind of change.
+    fn covers(&self, change: &Change) -> bool {
+        self.exact || change.old.is_none() || (self.key.is_some() && change.new.is_some())
+    }
+
+    /// Prints what differs and what will be skipped. Fails if a single key cannot be restored.
+    fn preview(&self, past: &Recalled, plan: &Plan) -> Result<(), Failure> {
+        let all = plan.changes.iter().chain(&plan.left_out);
+        if let Some(key) = self.key.as_ref().filter(|_| past.pairs.is_empty() && all.clone().next().is_none()) {
+            return Err(Failure::not_found(format!("{key} did not exist {}, and does not exist now", describe(past))));
+        }
+        note(describe(past));
+        let [missing, changed, new] = count(all.filter(|change| !change.expires()));
         output::line_for(
             format!("since the restore point: {missing} deleted (+), {changed} modified (~), {new} created (-)"),
             format!("+ {missing} missing   ~ {changed} changed since   - {new} new since"),
         )?;
-        let is_wanted = |(_, change): &Write| match change {
-            Change::Add(_) => true,
-            Change::Set(..) => self.exact || self.key.is_some(),
-            Change::Delete(_) => self.exact,
-        };
-        let wanted: Vec<Write> = writes.into_iter().filter(is_wanted).collect();
-        let expiring: Vec<Bytes> = expiring.into_iter().filter(is_wanted).map(|(key, _)| key).collect();
+        let expiring: Vec<Bytes> =
+            plan.left_out.iter().filter(|change| self.covers(change)).map(|change| change.key.clone()).collect();
         name_skipped(&expiring, "with a lease or a TTL", if self.dry_run { usize::MAX } else { NAMED_MAX });
         if self.dry_run {
-            for (key, change) in &wanted {
-                let sign = match change {
-                    Change::Add(_) => '+',
-                    Change::Set(..) => '~',
-                    Change::Delete(_) => '-',
-                };
-                output::line(format_args!("{sign} {}", line_key_of_bytes(key)))?;
-            }
-            note("dry run: nothing was changed");
-            return Ok(());
+            let print =
+                |change: &Change| output::line(format_args!("{} {}", change.sign(), line_key_of_bytes(&change.key)));
+            return Ok(plan.changes.iter().try_for_each(print)?);
         }
         if self.key.is_some() && !expiring.is_empty() {
             let revision = past.revision;
@@ -166,23 +146,31 @@ impl RestoreArgs {
         if !self.exact && (new > 0 || (changed > 0 && self.key.is_none())) {
             note("keys modified or created after the restore point are left unchanged: use --exact to revert them too");
         }
-        if wanted.is_empty() {
-            return Ok(());
-        }
-        if !self.yes && is_interactive() && !confirm(&format!("Write {}?", output::counted(wanted.len(), "key")))? {
+        Ok(())
+    }
+
+    async fn write(&self, goal: &Goal<'_>, plan: &Plan) -> Result<(), Failure> {
+        let (total, mut progress) = (plan.changes.len(), Progress::default());
+        if !self.yes && is_interactive() && !confirm(&format!("Write {}?", output::counted(total, "key")))? {
             return Err(Failure::error("restore cancelled: nothing was changed"));
         }
-        let total = wanted.len();
-        let applied = RefCell::new(Applied::default());
-        let ended = until_interrupted("interrupted", restore(&client, wanted, &applied)).await;
-        let Applied { begun, written, skipped, .. } = applied.take();
+        let ended = until_interrupted("interrupted", goal.apply(plan, &mut progress)).await;
+        let Progress { revisions, written, uncertain, skipped } = progress;
         name_skipped(&skipped, "that changed during the restore", NAMED_MAX);
-        if let Err(failure) = ended {
-            let unknown = begun - written - skipped.len();
-            return Err(failure.and(format_args!(
-                "{written} of {total} keys were written, and {unknown} more may have been. Run the command again to \
+        let with_counts = |failure: Failure| match written + uncertain {
+            0 => failure,
+            _ => failure.and(format_args!(
+                "{written} of {total} keys were written, and {uncertain} more may have been. Run the command again to \
                  restore the rest"
-            )));
+            )),
+        };
+        if !ended.map_err(with_counts)? {
+            return Err(Failure::error(
+                "another client changed the keys during the restore, so nothing was written: run the command again",
+            ));
+        }
+        if revisions.len() > 1 {
+            note(format_args!("the restore was written in {} revisions", revisions.len()));
         }
         output::line_for(
             format!("restored {}", output::counted(written, "key")),
@@ -195,69 +183,22 @@ impl RestoreArgs {
             ))),
         }
     }
+}
 
-    /// Returns the prefix that all restored keys begin with.
-    fn prefix(&self) -> &str {
-        self.key.as_deref().or(self.prefix.as_deref()).unwrap_or_default()
-    }
-
-    /// Reads the earlier state from the cluster's memory. Returns `None` if it is not there.
-    async fn read_memory(&self, client: &Client, at: Moment) -> Result<Option<Past>, Failure> {
-        let (revision, time_ms) = match (at, &self.key) {
-            (Moment::Revision(revision), _) => (revision, 0),
-            (Moment::TimeMs(time_ms), Some(key)) => {
-                let versions = client.history(key).await?.versions;
-                let Some(found) = versions.iter().rfind(|kept| kept.time_ms.is_some_and(|made| made <= time_ms)) else {
-                    return Ok(None);
-                };
-                (found.revision, found.time_ms.unwrap_or_default())
-            }
-            (Moment::TimeMs(_), None) => return Ok(None),
-        };
-        // A read at revision 0 would return the present, and one at a future revision would wait.
-        let newest = client
-            .list(KeyRange::prefix(self.prefix()).before(format!("{}\0", self.prefix())))
-            .keys_only()
-            .await?
-            .revision();
-        if revision == 0 || newest < Some(revision) {
-            return Ok(None);
+/// Asks the cluster what a prefix or a single key held at a point in time. Fails if a single key was purged.
+pub(super) async fn recall(client: &Client, prefix: &str, is_key: bool, at: Moment) -> Result<Recalled, Failure> {
+    let past = if is_key { client.recall_key(prefix, at).await } else { client.recall(prefix, at).await };
+    let past = past.map_err(|error| match (at, &error) {
+        (Moment::TimeMs(time_ms), Error::Refused(_) | Error::Invalid(_)) => Failure::from(error)
+            .and(format_args!("--at was interpreted as {} local time, which no kept versions cover", moment(time_ms))),
+        (Moment::Revision(revision), Error::Refused(_) | Error::Invalid(_)) => {
+            Failure::from(error).and(format_args!("revision {revision} is not in memory, or does not exist yet"))
         }
-        let pairs = match &self.key {
-            Some(key) => client.get(key).at_revision(revision).await.map(Vec::from_iter),
-            None => {
-                async { client.list(KeyRange::prefix(self.prefix())).at_revision(revision).await?.all().await }.await
-            }
-        };
-        let pairs = match pairs {
-            Err(Error::Compacted { .. }) => return Ok(None),
-            pairs => pairs?,
-        };
-        let mut past = Past { revision, time_ms, ..Past::default() };
-        for pair in pairs {
-            let ends = ends(&pair);
-            match pair.key_bytes.is_empty() {
-                true => past.pairs.push(PastPair { key: pair.key, value: pair.value, ends }),
-                false => past.binary_pairs.push(PastPair { key: pair.key_bytes, value: pair.value, ends }),
-            }
-        }
-        Ok(Some(past))
-    }
-
-    async fn read_backup(&self, client: &Client, at: Moment) -> Result<Past, Failure> {
-        let mut past = client.read_past(self.prefix(), at).await.map_err(|error| match at {
-            Moment::TimeMs(time_ms) => {
-                Failure::from(error).and(format_args!("--at was interpreted as {} local time", moment(time_ms)))
-            }
-            Moment::Revision(revision) => {
-                Failure::from(error).and(format_args!("revision {revision} is not in memory, or does not exist yet"))
-            }
-        })?;
-        if let Some(key) = &self.key {
-            past.pairs.retain(|pair| pair.key == *key);
-            past.binary_pairs.clear();
-        }
-        Ok(past)
+        _ => error.into(),
+    })?;
+    match past.purged.first().filter(|_| is_key) {
+        Some(key) => Err(Failure::not_found(format!("the earlier values of {} were purged", line_key_of_bytes(key)))),
+        None => Ok(past),
     }
 }
 
@@ -273,110 +214,9 @@ fn name_skipped(keys: &[Bytes], kind: &str, named_max: usize) {
     }
 }
 
-fn describe(past: &Past) -> String {
+fn describe(past: &Recalled) -> String {
     match past.time_ms {
         0 => format!("as of revision {}", past.revision),
         time_ms => format!("as of {}, revision {}", moment(time_ms), past.revision),
-    }
-}
-
-/// Computes the writes needed to turn `present` back into `past`.
-fn differences(past: &Past, present: &[Pair]) -> Differences {
-    let mut present: BTreeMap<&[u8], &Pair> = present
-        .iter()
-        .map(|pair| (if pair.key_bytes.is_empty() { pair.key.as_bytes() } else { &pair.key_bytes }, pair))
-        .collect();
-    let mut found = Differences::default();
-    let mut add = |key: &[u8], change, expires: bool| {
-        if expires { &mut found.expiring } else { &mut found.writes }.push((Bytes::copy_from_slice(key), change));
-    };
-    let text = past.pairs.iter().map(|pair| (pair.key.as_bytes(), &pair.value, pair.ends));
-    for (key, value, ended) in text.chain(past.binary_pairs.iter().map(|pair| (&pair.key[..], &pair.value, pair.ends)))
-    {
-        match present.remove(key) {
-            None => add(key, Change::Add(value.clone()), ended),
-            Some(now) if now.value != value || ended != ends(now) => {
-                add(key, Change::Set(value.clone(), now.mod_revision), ended || ends(now));
-            }
-            Some(_) => {}
-        }
-    }
-    present.into_iter().for_each(|(key, pair)| add(key, Change::Delete(pair.mod_revision), ends(pair)));
-    found
-}
-
-fn ends(pair: &Pair) -> bool {
-    pair.lease_id.is_some() || pair.ttl.is_some()
-}
-
-fn count(changes: &[Write]) -> (usize, usize, usize) {
-    let of = |is: fn(&Change) -> bool| changes.iter().filter(|(_, change)| is(change)).count();
-    (
-        of(|change| matches!(change, Change::Add(_))),
-        of(|change| matches!(change, Change::Set(..))),
-        of(|change| matches!(change, Change::Delete(_))),
-    )
-}
-
-/// Applies the changes, skipping keys that were modified after they were listed. After a failure, it starts no new
-/// write, but waits for those in flight so that the count is right.
-async fn restore(client: &Client, changes: Vec<Write>, applied: &RefCell<Applied>) -> Result<(), Failure> {
-    let changes = stream::iter(changes).take_while(|_| future::ready(applied.borrow().failed.is_none()));
-    let apply = async |(key, change): Write| {
-        applied.borrow_mut().begun += 1;
-        let written = write(client, &key, change).await;
-        let mut applied = applied.borrow_mut();
-        match written {
-            Ok(true) => applied.written += 1,
-            Ok(false) => applied.skipped.push(key),
-            Err(error) => applied.failed = applied.failed.take().or(Some(error)),
-        }
-    };
-    changes.for_each_concurrent(CONCURRENT_WRITES_MAX, apply).await;
-    applied.borrow_mut().failed.take().map_or(Ok(()), |error| Err(error.into()))
-}
-
-/// Applies one change. Returns `false` if the key was modified after it was listed.
-async fn write(client: &Client, key: &Bytes, change: Change) -> Result<bool, Error> {
-    let (revision, value) = match change {
-        Change::Add(value) => (0, Some(value)),
-        Change::Set(value, revision) => (revision, Some(value)),
-        Change::Delete(revision) => (revision, None),
-    };
-    let Ok(text) = str::from_utf8(key) else { return client.replace_binary_key(key.clone(), revision, value).await };
-    let op = value.map_or_else(|| TxnOp::from(TxnOp::delete(text)), |value| TxnOp::set(text, value).into());
-    Ok(client.txn(Txn::new().when(Compare::mod_revision(text).equals(revision)).then(op)).await?.succeeded)
-}
-
-#[cfg(test)]
-mod tests {
-    use mokv_client::PastPair;
-
-    use super::*;
-
-    #[test]
-    fn only_changed_keys_are_restored() {
-        let was = |key: &str, value: &'static str, ends| PastPair { key: key.into(), value: value.into(), ends };
-        let is = |key: &str, value: &'static str, lease_id: u64| Pair {
-            key: key.into(),
-            value: Bytes::from(value),
-            mod_revision: 9,
-            lease_id: Some(lease_id).filter(|id| *id != 0),
-            ..Pair::default()
-        };
-        let pairs =
-            vec![was("gone", "1", false), was("other", "1", false), was("same", "1", false), was("lock", "1", true)];
-        let binary_pairs = vec![PastPair { key: Bytes::from_static(b"\xff"), value: "1".into(), ends: false }];
-        let past = Past { revision: 5, time_ms: 0, pairs, binary_pairs };
-        let present = [is("other", "2", 0), is("same", "1", 0), is("new", "1", 0), is("session", "1", 7)];
-        let writes = vec![
-            ("gone".into(), Change::Add("1".into())),
-            ("other".into(), Change::Set("1".into(), 9)),
-            (Bytes::from_static(b"\xff"), Change::Add("1".into())),
-            ("new".into(), Change::Delete(9)),
-        ];
-        assert_eq!(count(&writes), (2, 1, 1));
-        let expiring = vec![("lock".into(), Change::Add("1".into())), ("session".into(), Change::Delete(9))];
-        assert_eq!(differences(&past, &present), Differences { writes, expiring });
     }
 }

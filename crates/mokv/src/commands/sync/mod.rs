@@ -2,28 +2,22 @@
 
 mod files;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use bytes::Bytes;
 use clap::Args;
-use mokv_client::{Client, Compare, Error, KeyRange, Pair, Txn, TxnOp};
 
+use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
 use crate::args::cluster::ClusterArgs;
 use crate::args::range::parse_folder;
 use crate::exit::Failure;
-use crate::output::pair::{line_key, line_key_of};
+use crate::output::pair::{line_key, line_key_of_bytes};
 use crate::output::{self, counted, diff, note};
-
-/// Maximum number of times that the keys are compared, if other clients keep changing them.
-const ATTEMPTS_MAX: usize = 5;
-
-/// A revision that no key has. A transaction on this condition is checked like any other, but changes nothing.
-const NO_REVISION: u64 = i64::MAX.unsigned_abs();
+use crate::process::signals::until_interrupted;
 
 const EXAMPLES: &str = "\
 Each file becomes a key, named as the prefix followed by the file's path in the directory. .git is skipped. Only what \
-differs is written, all in one revision, so watchers never see half a change.
+differs is written, all in one revision, so watchers never see half a change. If another client changes the keys \
+meanwhile, nothing is written and the exit code is 5. Afterwards, mokv prints the command that undoes the sync.
 
 Examples:
   mokv sync ./config config/ --delete --dry-run    print a diff, and exit with code 6 if anything differs
@@ -57,15 +51,6 @@ pub(crate) struct SyncArgs {
     cluster: ClusterArgs,
 }
 
-/// The write that makes one key equal to its file.
-#[derive(Debug)]
-struct Change {
-    key: String,
-    old: Option<Pair>,
-    /// The content of the file, or `None` to delete the key.
-    new: Option<Bytes>,
-}
-
 impl SyncArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         if self.delete && self.prefix.is_empty() {
@@ -82,170 +67,95 @@ impl SyncArgs {
                 line_key(&self.prefix)
             )));
         }
-        let (client, mut parts_written) = (self.cluster.client()?, 0);
-        for _ in 0..ATTEMPTS_MAX {
-            let written = self.attempt(&client, &files, &mut parts_written).await;
-            if written.map_err(|failure| partly(failure, parts_written))? {
-                return Ok(());
-            }
-        }
-        Err(partly(Failure::refused("other clients keep changing these keys: try again later"), parts_written))
-    }
-
-    /// Compares the keys with the files, and writes the differences. Returns `false` if a key changed meanwhile.
-    async fn attempt(
-        &self,
-        client: &Client,
-        files: &BTreeMap<String, Bytes>,
-        parts_written: &mut usize,
-    ) -> Result<bool, Failure> {
-        let (changes, others) = self.compare(files, client.list(KeyRange::prefix(&self.prefix)).await?.all().await?)?;
-        let mut revision = None;
-        if !changes.is_empty() && !self.dry_run {
-            revision = match client.txn(txn(&changes, None)).await {
-                Err(Error::Invalid(_)) => self.write_in_parts(client, &changes, parts_written).await?,
-                answer => answer.map(|done| done.succeeded.then_some(done.revision)).map_err(Failure::of_write)?,
-            };
-            if revision.is_none() {
-                return Ok(false);
-            }
-        }
-        self.report(&changes, others, revision).map(|()| true)
-    }
-
-    /// Returns the changes, and the number of keys that have no file and are kept.
-    fn compare(&self, files: &BTreeMap<String, Bytes>, pairs: Vec<Pair>) -> Result<(Vec<Change>, usize), Failure> {
-        if let Some(binary) = pairs.iter().find(|pair| self.delete && !pair.key_bytes.is_empty()) {
-            let key = line_key_of(binary);
+        let wanted = files
+            .into_iter()
+            .map(|(name, value)| (format!("{}{name}", self.prefix).into(), Content { value, expires: false }));
+        let goal = Goal {
+            client: &self.cluster.client()?,
+            prefix: &self.prefix,
+            is_key: false,
+            wanted: wanted.collect(),
+            selects: &|change| change.new.is_some() || self.delete,
+            split: if self.split { Split::Exclusive } else { Split::Refuse },
+        };
+        let (plan, mut progress) = (goal.plan().await?, Progress::default());
+        if let Some(binary) = plan.changes.iter().find(|change| str::from_utf8(&change.key).is_err()) {
+            let key = line_key_of_bytes(&binary.key);
             return Err(Failure::error(format!("the key {key} is not UTF-8: delete it with etcdctl, then sync again")));
         }
-        let mut others = pairs.len();
-        let mut pairs: BTreeMap<String, Pair> = pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect();
-        let mut changes = Vec::new();
-        for (name, content) in files {
-            let key = format!("{}{name}", self.prefix);
-            let old = pairs.remove(&key);
-            others -= usize::from(old.is_some());
-            // A key that expires would not stay equal to its file.
-            if old.as_ref().is_none_or(|old| old.value != content || expires(old)) {
-                changes.push(Change { key, old, new: Some(content.clone()) });
-            }
-        }
-        if self.delete {
-            changes.extend(pairs.into_iter().map(|(key, old)| Change { key, old: Some(old), new: None }));
-        }
-        Ok((changes, if self.delete { 0 } else { others }))
-    }
-
-    /// Writes changes that the cluster has refused as one transaction. Returns the last revision, or `None` if a key
-    /// changed meanwhile.
-    async fn write_in_parts(
-        &self,
-        client: &Client,
-        changes: &[Change],
-        parts_written: &mut usize,
-    ) -> Result<Option<u64>, Failure> {
-        let parts = self.parts(client, changes).await?;
-        let mut revision = None;
-        for part in &parts {
-            let done = client.txn(txn(part, None)).await?;
-            if !done.succeeded {
-                return Ok(None);
-            }
-            (*parts_written, revision) = (*parts_written + 1, Some(done.revision));
-        }
-        note(format_args!("the change was written in {}", counted(parts.len(), "revision")));
-        Ok(revision)
-    }
-
-    /// Splits `changes` into parts that the cluster accepts. Only the cluster knows its limits, so each part is sent
-    /// as a transaction that cannot take effect. Fails unless the user allows several parts.
-    async fn parts<'a>(&self, client: &Client, changes: &'a [Change]) -> Result<Vec<&'a [Change]>, Failure> {
-        let (mut parts, mut unchecked, mut limit) = (Vec::new(), vec![changes], None);
-        while let Some(part) = unchecked.pop() {
-            match (client.txn(txn(part, Some(NO_REVISION))).await, part) {
-                (Ok(_), _) => parts.push(part),
-                (Err(Error::Invalid(why)), [only]) => {
-                    return Err(Failure::error(format!(
-                        "can't write {}: {why}. Nothing was written",
-                        line_key(&only.key)
-                    )));
-                }
-                (Err(Error::Invalid(why)), _) => {
-                    limit.get_or_insert(why);
-                    let (first, second) = part.split_at(part.len() / 2);
-                    unchecked.extend([second, first]);
-                }
-                (Err(error), _) => return Err(error.into()),
-            }
-        }
-        match limit.filter(|_| !self.split) {
-            None => Ok(parts),
-            Some(limit) => Err(Failure::refused(format!(
-                "the change of {} does not fit into one transaction: {}. Nothing was written. Use --split to write it in \
-                 several revisions, or raise that limit on the nodes",
-                counted(changes.len(), "key"),
-                limit.trim_start_matches("compare: ")
+        let applied = match plan.changes.is_empty() || self.dry_run {
+            true => Ok(true),
+            false => until_interrupted("interrupted", goal.apply(&plan, &mut progress)).await,
+        };
+        let conflict = || {
+            Failure::refused(format!("another client changed keys under {} during the sync", line_key(&self.prefix)))
+        };
+        let done = match (applied, progress.revisions.len()) {
+            (Ok(true), _) => self.report(&plan, &progress.revisions),
+            (Ok(false), 0) => Err(conflict().and("nothing was written: check the keys, and run the command again")),
+            (Err(failure), 0) => Err(failure),
+            (applied, parts) => Err(applied.err().unwrap_or_else(conflict).and(format_args!(
+                "the change is half done, after {}: run the command again",
+                counted(parts, "revision")
             ))),
+        };
+        if let Some(first) = progress.revisions.first() {
+            self.print_undo(&plan, first - 1);
         }
+        done
     }
 
-    /// Prints the changes. `revision` is set if they were written.
-    fn report(&self, changes: &[Change], others: usize, revision: Option<u64>) -> Result<(), Failure> {
-        let printed = changes.iter().try_for_each(|Change { key, old, new }| {
-            let key = line_key(key);
+    /// Prints the changes, which were written in `revisions` unless this is a dry run.
+    fn report(&self, Plan { changes, left_out, .. }: &Plan, revisions: &[u64]) -> Result<(), Failure> {
+        let printed = changes.iter().try_for_each(|change| {
+            let key = line_key_of_bytes(&change.key);
             if !self.dry_run {
-                let sign = if old.is_none() {
-                    '+'
-                } else if new.is_none() {
-                    '-'
-                } else {
-                    '~'
-                };
-                return output::line(format_args!("{sign} {key}"));
+                return output::line(format_args!("{} {key}", change.sign()));
             }
-            output::text(&diff::unified([&key, &key], old.as_ref().map(|old| &old.value[..]), new.as_deref()))?;
-            match old.as_ref().is_some_and(expires) && new.is_some() {
+            let [old, new] =
+                [&change.old, &change.new].map(|content| content.as_ref().map(|content| &content.value[..]));
+            output::text(&diff::unified([&key, &key], old, new))?;
+            match change.expires() && new.is_some() {
                 true => output::line("the key would lose its TTL or lease"),
                 false => Ok(()),
             }
         });
-        let (added, deleted) = (
-            changes.iter().filter(|change| change.old.is_none()).count(),
-            changes.iter().filter(|change| change.new.is_none()).count(),
-        );
-        let counts = format!("{added} added, {} changed, {deleted} deleted", changes.len() - added - deleted);
-        match revision {
+        if revisions.len() > 1 {
+            note(format_args!("the change was written in {} revisions", revisions.len()));
+        }
+        let [added, changed, deleted] = count(changes.iter());
+        let counts = format!("{added} added, {changed} changed, {deleted} deleted");
+        match revisions.last() {
             Some(revision) => note(format_args!("revision {revision}: {counts}")),
             None if changes.is_empty() => note("nothing differs"),
             None => note(format_args!("dry run, nothing was written: {counts}")),
         }
-        if others > 0 {
-            note(format_args!("kept {} without a file: use --delete to remove such keys", counted(others, "key")));
+        if !left_out.is_empty() {
+            note(format_args!(
+                "kept {} without a file: use --delete to remove such keys",
+                counted(left_out.len(), "key")
+            ));
         }
         // A closed pipe must not hide that something differs.
         if self.dry_run && !changes.is_empty() { Err(Failure::of_command(Failure::DIFFERS)) } else { Ok(printed?) }
     }
-}
 
-/// Builds a transaction that makes `changes`, if every key still has the revision that was read, or else `revision`.
-fn txn(changes: &[Change], revision: Option<u64>) -> Txn {
-    changes.iter().fold(Txn::new(), |txn, Change { key, old, new }| {
-        let read = old.as_ref().map_or(0, |old| old.mod_revision);
-        let op: TxnOp = new.clone().map_or_else(|| TxnOp::delete(key).into(), |new| TxnOp::set(key, new).into());
-        txn.when(Compare::mod_revision(key).equals(revision.unwrap_or(read))).then(op)
-    })
-}
-
-fn expires(pair: &Pair) -> bool {
-    pair.ttl.is_some() || pair.lease_id.is_some()
-}
-
-/// Adds to `failure` that some parts of the change have been written.
-fn partly(failure: Failure, parts_written: usize) -> Failure {
-    match parts_written {
-        0 => failure,
-        parts => failure
-            .and(format_args!("the change is half done, after {}: run the command again", counted(parts, "revision"))),
+    /// Prints the command that puts the prefix back to `revision`.
+    fn print_undo(&self, plan: &Plan, revision: u64) {
+        // A separate word that begins with a dash would be taken for an option.
+        let separator = if self.prefix.starts_with('-') { '=' } else { ' ' };
+        let quoted = |word: &str| shlex::try_quote(word).unwrap_or_default().into_owned();
+        let options: String =
+            self.cluster.options().iter().map(|(flag, value)| format!(" {flag} {}", quoted(value))).collect();
+        note(format_args!(
+            "to undo: mokv restore --prefix{separator}{} --revision {revision} --exact{options}",
+            quoted(&self.prefix)
+        ));
+        if self.prefix.is_empty() || !plan.left_out.is_empty() {
+            note("that also reverts any later changes to the other keys under the prefix");
+        }
+        if plan.changes.iter().any(Change::expires) {
+            note("that skips the keys that had a TTL or a lease: use `mokv undo KEY` for those");
+        }
     }
 }

@@ -1,0 +1,274 @@
+//! Makes the keys under a prefix equal to a wanted state, for `mokv sync` and `mokv restore`.
+//!
+//! A change is one transaction if it fits, on the condition that nothing under the prefix was written or deleted since it
+//! was listed. If that fails, the keys are listed again. The write is repeated only if it needs exactly the same changes.
+
+mod plan;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use mokv_client::{Client, Compare, Error, KeyRange, Txn, TxnOp};
+
+pub(super) use self::plan::{Change, Content, count};
+use crate::exit::Failure;
+use crate::output::pair::{line_key, line_key_of_bytes};
+use crate::output::{counted, note};
+
+/// Maximum number of attempts at one transaction, while other clients change keys that it leaves alone.
+const ATTEMPTS_MAX: usize = 10;
+
+/// Number of keys in each transaction of a large restore. It is the nodes' default limit.
+const PART_KEYS: usize = 128;
+
+/// Maximum number of keys that are tried a second time because a limit refused them.
+const POSTPONED_MAX: usize = 1000;
+
+/// A revision that no key has. A transaction on this condition is checked like any other, but changes nothing.
+const NO_REVISION: u64 = i64::MAX.unsigned_abs();
+
+/// The wanted state of a prefix or of a single key.
+pub(super) struct Goal<'a> {
+    pub(super) client: &'a Client,
+    pub(super) prefix: &'a str,
+    /// Whether `prefix` is a whole key.
+    pub(super) is_key: bool,
+    pub(super) wanted: BTreeMap<Bytes, Content>,
+    /// Selects the differences to write.
+    pub(super) selects: &'a dyn Fn(&Change) -> bool,
+    pub(super) split: Split,
+}
+
+/// What to do with a change that does not fit into one transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Split {
+    Refuse,
+    /// Write it in parts, and stop if another client interferes.
+    Exclusive,
+    /// Write it in parts, and skip the keys that other clients change.
+    BesideWriters,
+}
+
+/// The differences between a [`Goal`] and the keys at one revision.
+pub(super) struct Plan {
+    pub(super) changes: Vec<Change>,
+    /// The differences that the goal does not select.
+    pub(super) left_out: Vec<Change>,
+    guard: Guard,
+}
+
+/// The condition of a transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Guard {
+    /// The prefix still has this number of keys, and none is newer than this revision.
+    Prefix { revision: u64, keys: u64 },
+    /// The keys to write are as they were listed.
+    Keys,
+    /// A condition that never holds, to find out whether the cluster accepts a transaction of this size.
+    Probe,
+}
+
+/// What [`Goal::apply`] has done so far. It is also valid after a failure or an interruption.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// The revision of each transaction that took effect.
+    pub(super) revisions: Vec<u64>,
+    pub(super) written: usize,
+    /// Number of keys in a transaction whose outcome is unknown.
+    pub(super) uncertain: usize,
+    /// The keys that another client changed after they were listed.
+    pub(super) skipped: Vec<Bytes>,
+}
+
+impl Goal<'_> {
+    /// Lists the keys, and compares them with the wanted state.
+    pub(super) async fn plan(&self) -> Result<Plan, Error> {
+        let (revision, present) = if self.is_key {
+            (None, Vec::from_iter(self.client.get(self.prefix).await?))
+        } else {
+            let list = self.client.list(KeyRange::prefix(self.prefix)).await?;
+            (list.revision(), list.all().await?)
+        };
+        let guard = revision.map_or(Guard::Keys, |revision| Guard::Prefix { revision, keys: present.len() as u64 });
+        let (changes, left_out) = plan::differences(&self.wanted, present).into_iter().partition(self.selects);
+        Ok(Plan { changes, left_out, guard })
+    }
+
+    /// Writes the changes of `plan`. Returns `false` if it stopped because another client changed the keys.
+    pub(super) async fn apply(&self, plan: &Plan, progress: &mut Progress) -> Result<bool, Failure> {
+        // Write first what frees space, so that no part exceeds a limit that the result fits.
+        let mut changes = plan.changes.clone();
+        changes.sort_by_key(|change| (change.new.is_some(), change.added_bytes() > 0));
+        let mut writer = Writer { goal: self, plan, guard: plan.guard, progress };
+        let limit = match writer.write(&plan.changes).await {
+            Err(Error::Invalid(limit)) => limit,
+            written => return written.map_err(Failure::of_write),
+        };
+        let parts = match self.split {
+            Split::Refuse | Split::Exclusive => self.accepted_parts(&changes).await?,
+            Split::BesideWriters => {
+                writer.guard = Guard::Keys;
+                changes.chunks(PART_KEYS).collect()
+            }
+        };
+        if self.split == Split::Refuse {
+            return Err(Failure::refused(format!(
+                "the change of {} does not fit into one transaction: {}. Nothing was written. Use --split to write it in \
+                 several revisions, or raise that limit on the nodes",
+                counted(changes.len(), "key"),
+                limit.trim_start_matches("compare: ").trim_start_matches("then: ")
+            )));
+        }
+        self.check_limits(&changes).await?;
+        Ok(writer.write_parts(parts).await?)
+    }
+
+    /// Splits `changes` into parts that the cluster accepts. Only the cluster knows its limits, so each part is probed.
+    async fn accepted_parts<'c>(&self, changes: &'c [Change]) -> Result<VecDeque<&'c [Change]>, Failure> {
+        let (mut parts, mut unchecked) = (VecDeque::new(), VecDeque::from([changes]));
+        while let Some(part) = unchecked.pop_front() {
+            match (self.send(part, Guard::Probe).await, part) {
+                (Ok(_), _) => parts.push_back(part),
+                (Err(Error::Invalid(why)), [only]) => {
+                    let key = line_key_of_bytes(&only.key);
+                    return Err(Failure::error(format!("can't write {key}: {why}. Nothing was written")));
+                }
+                (Err(Error::Invalid(_)), _) => halve(part, &mut unchecked),
+                (Err(error), _) => return Err(error.into()),
+            }
+        }
+        Ok(parts)
+    }
+
+    /// Fails if the result cannot fit the limits of a prefix, so that a split change does not stop halfway.
+    async fn check_limits(&self, changes: &[Change]) -> Result<(), Failure> {
+        // The cluster enforces the limits anyway, and an older release cannot list them.
+        for rule in self.client.prefixes().await.unwrap_or_default() {
+            if let Some(flag) = plan::exceeded_limit(&rule, changes) {
+                return Err(Failure::error(format!(
+                    "the result would exceed the {flag} of the prefix {}, so nothing was written: see `mokv prefix list`",
+                    line_key_of_bytes(&rule.prefix)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends `part` as one transaction. Returns its revision, or `None` if `guard` did not hold.
+    async fn send(&self, part: &[Change], guard: Guard) -> Result<Option<u64>, Error> {
+        let expected = |change: &Change| if guard == Guard::Probe { NO_REVISION } else { change.mod_revision };
+        let value = |change: &Change| change.new.as_ref().map(|new| new.value.clone());
+        let (mut txn, guards_prefix) = match guard {
+            Guard::Prefix { revision, keys } => {
+                (Txn::new().when(Compare::prefix_unchanged(self.prefix, revision, keys)), true)
+            }
+            Guard::Keys | Guard::Probe => (Txn::new(), false),
+        };
+        let Ok(keys) = part.iter().map(|change| str::from_utf8(&change.key)).collect::<Result<Vec<_>, _>>() else {
+            // Only etcd's API takes keys that are not UTF-8. It cannot compare a prefix, so do that just before.
+            if guards_prefix && !self.client.txn(txn).await?.succeeded {
+                return Ok(None);
+            }
+            return self
+                .client
+                .replace_binary_keys(part.iter().map(|change| (change.key.clone(), expected(change), value(change))))
+                .await;
+        };
+        for (key, change) in keys.into_iter().zip(part) {
+            if !guards_prefix {
+                txn = txn.when(Compare::mod_revision(key).equals(expected(change)));
+            }
+            txn = txn.then(
+                value(change).map_or_else(|| TxnOp::from(TxnOp::delete(key)), |value| TxnOp::set(key, value).into()),
+            );
+        }
+        let done = self.client.txn(txn).await?;
+        Ok(done.succeeded.then_some(done.revision))
+    }
+}
+
+/// Writes the changes of one plan.
+struct Writer<'a> {
+    goal: &'a Goal<'a>,
+    plan: &'a Plan,
+    guard: Guard,
+    progress: &'a mut Progress,
+}
+
+impl Writer<'_> {
+    /// Writes `part` in one revision. Returns `false` if another client has interfered.
+    async fn write(&mut self, part: &[Change]) -> Result<bool, Error> {
+        for _ in 0..ATTEMPTS_MAX {
+            match self.attempt(part).await {
+                Ok(false) if self.guard != Guard::Keys && self.renew_guard().await? => {}
+                // The prefix may be too large to compare, or a member may run an older release.
+                Err(Error::Invalid(why) | Error::Refused(why))
+                    if self.guard != Guard::Keys && self.goal.send(part, Guard::Probe).await.is_ok() =>
+                {
+                    note(format_args!(
+                        "warning: only the written keys are checked for concurrent changes, not all of {}: {why}",
+                        line_key(self.goal.prefix)
+                    ));
+                    self.guard = Guard::Keys;
+                }
+                done => return done,
+            }
+        }
+        // All those writes were to keys that the goal leaves alone, and they must not hold up a restore.
+        self.guard = Guard::Keys;
+        Ok(self.goal.split == Split::BesideWriters && self.attempt(part).await?)
+    }
+
+    async fn attempt(&mut self, part: &[Change]) -> Result<bool, Error> {
+        self.progress.uncertain = part.len();
+        let sent = self.goal.send(part, self.guard).await;
+        if !matches!(sent, Err(Error::OutcomeUnknown(_) | Error::Unexpected { .. })) {
+            self.progress.uncertain = 0;
+        }
+        let Some(revision) = sent? else { return Ok(false) };
+        if let Guard::Prefix { keys, .. } = self.guard {
+            self.guard =
+                Guard::Prefix { revision, keys: keys.saturating_add_signed(part.iter().map(Change::added_keys).sum()) };
+        }
+        self.progress.revisions.push(revision);
+        self.progress.written += part.len();
+        Ok(true)
+    }
+
+    /// Lists the keys again. Returns whether they need exactly the changes that are still to be written.
+    async fn renew_guard(&mut self) -> Result<bool, Error> {
+        let now = self.goal.plan().await?;
+        let planned: BTreeSet<_> = self.plan.changes.iter().map(|change| (&change.key, change.mod_revision)).collect();
+        self.guard = now.guard;
+        Ok(now.changes.len() + self.progress.written == planned.len()
+            && now.changes.iter().all(|change| planned.contains(&(&change.key, change.mod_revision))))
+    }
+
+    /// Writes `parts` in order, and halves a part that fails. Returns `false` if it stopped because of another client.
+    async fn write_parts(&mut self, mut parts: VecDeque<&[Change]>) -> Result<bool, Error> {
+        let mut postponed = BTreeSet::new();
+        while let Some(part) = parts.pop_front() {
+            match (self.write(part).await, part) {
+                (Ok(true), _) => {}
+                (Ok(false), _) if self.goal.split == Split::Exclusive => return Ok(false),
+                (Ok(false) | Err(Error::Invalid(_) | Error::QuotaExceeded(_)), [_, _, ..]) => halve(part, &mut parts),
+                (Ok(false), _) => self.progress.skipped.extend(part.iter().map(|change| change.key.clone())),
+                // A later write may make room, by pushing out a large kept version.
+                (Err(Error::QuotaExceeded(_)), [only])
+                    if postponed.len() < POSTPONED_MAX && postponed.insert(&only.key) =>
+                {
+                    parts.push_back(part)
+                }
+                (Err(error), _) => return Err(error),
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Puts the two halves of `part` at the front of `queue`.
+fn halve<'a>(part: &'a [Change], queue: &mut VecDeque<&'a [Change]>) {
+    let (first, second) = part.split_at(part.len() / 2);
+    queue.push_front(second);
+    queue.push_front(first);
+}

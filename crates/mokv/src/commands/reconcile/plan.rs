@@ -1,0 +1,113 @@
+//! Compares the wanted state of some keys with their present state. This module does no I/O.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use mokv_client::Pair;
+use mokv_client::messages::LimitedPrefix;
+
+/// The state of an existing key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Content {
+    pub(crate) value: Bytes,
+    /// Whether the key has a TTL or a lease.
+    pub(crate) expires: bool,
+}
+
+/// The write that brings one key into its wanted state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Change {
+    pub(crate) key: Bytes,
+    /// The revision of the key's last write, or 0 if the key is missing.
+    pub(super) mod_revision: u64,
+    pub(crate) old: Option<Content>,
+    pub(crate) new: Option<Content>,
+}
+
+impl Change {
+    /// Returns `+` for a new key, `-` for a deletion, and `~` otherwise.
+    pub(crate) fn sign(&self) -> char {
+        match (&self.old, &self.new) {
+            (None, _) => '+',
+            (_, None) => '-',
+            _ => '~',
+        }
+    }
+
+    /// Returns whether the key has a TTL or a lease in either state.
+    pub(crate) fn expires(&self) -> bool {
+        self.old.iter().chain(&self.new).any(|content| content.expires)
+    }
+
+    pub(super) fn added_keys(&self) -> i64 {
+        i64::from(self.new.is_some()) - i64::from(self.old.is_some())
+    }
+
+    pub(super) fn added_bytes(&self) -> i64 {
+        let bytes = |content: &Option<Content>| {
+            content.as_ref().map_or(0, |content| self.key.len() + content.value.len()) as i64
+        };
+        bytes(&self.new) - bytes(&self.old)
+    }
+}
+
+/// Returns the changes that turn `present` into `wanted`: first the writes and then the deletions, each in key order.
+pub(super) fn differences(wanted: &BTreeMap<Bytes, Content>, present: Vec<Pair>) -> Vec<Change> {
+    let deletion = |pair: Pair| {
+        let key: Bytes = if pair.key_bytes.is_empty() { pair.key.into() } else { pair.key_bytes };
+        let old = Some(Content { value: pair.value, expires: pair.ttl.is_some() || pair.lease_id.is_some() });
+        (key.clone(), Change { key, mod_revision: pair.mod_revision, old, new: None })
+    };
+    let mut deletions: BTreeMap<Bytes, Change> = present.into_iter().map(deletion).collect();
+    let mut changes = Vec::new();
+    for (key, content) in wanted {
+        let (mod_revision, old) = deletions.remove(key).map_or((0, None), |found| (found.mod_revision, found.old));
+        if old.as_ref() != Some(content) {
+            changes.push(Change { key: key.clone(), mod_revision, old, new: Some(content.clone()) });
+        }
+    }
+    changes.extend(deletions.into_values());
+    changes
+}
+
+/// Counts the changes that add, modify and delete a key.
+pub(crate) fn count<'a>(changes: impl Iterator<Item = &'a Change> + Clone) -> [usize; 3] {
+    ['+', '~', '-'].map(|sign| changes.clone().filter(|change| change.sign() == sign).count())
+}
+
+/// Returns the flag of the limit in `rule` that the result of `changes` is certain to exceed.
+pub(super) fn exceeded_limit(rule: &LimitedPrefix, changes: &[Change]) -> Option<&'static str> {
+    let sum = |amount: fn(&Change) -> i64| {
+        changes.iter().filter(|change| change.key.starts_with(&rule.prefix)).map(amount).sum()
+    };
+    let exceeds = |max: u64, used: u64, added: i64| max > 0 && added > 0 && used.saturating_add_signed(added) > max;
+    // Older versions may be pushed out, but each write keeps a copy of its value.
+    let copies: i64 = if rule.keep_versions > 0 {
+        sum(|change| change.new.as_ref().map_or(0, |new| new.value.len() as i64))
+    } else {
+        0
+    };
+    let added_bytes = sum(Change::added_bytes) + copies - rule.version_bytes.cast_signed();
+    let keys = exceeds(rule.max_keys, rule.keys, sum(Change::added_keys)).then_some("--max-keys");
+    keys.or(exceeds(rule.max_bytes, rule.bytes, added_bytes).then_some("--max-size"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_keys_that_differ_are_changed() {
+        let wanted = [(&b"gone"[..], false), (b"lock", true), (b"other", false), (b"same", false), (b"\xff", false)];
+        let wanted = wanted.map(|(key, expires)| (Bytes::from(key), Content { value: "1".into(), expires })).into();
+        let present = [("other", "2", None), ("same", "1", None), ("new", "1", None), ("session", "1", Some(7))];
+        let present = present.map(|(key, value, lease_id)| Pair { mod_revision: 9, lease_id, ..Pair::new(key, value) });
+        let describe = |change: &Change| {
+            format!("{}{} {} {}", change.sign(), change.key.escape_ascii(), change.mod_revision, change.expires())
+        };
+        assert_eq!(
+            differences(&wanted, present.into()).iter().map(describe).collect::<Vec<_>>(),
+            ["+gone 0 false", "+lock 0 true", "~other 9 false", "+\\xff 0 false", "-new 9 false", "-session 9 true"]
+        );
+    }
+}
