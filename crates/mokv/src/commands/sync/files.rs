@@ -1,38 +1,76 @@
 //! Reads all files below a directory.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
 
+use super::filter::Filter;
 use crate::exit::Failure;
 
 /// Maximum size of a file that is read. No node accepts a value this large.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// Returns the content of each file below `dir`, by its relative path. Skips `.git`, and fails at anything else that
-/// cannot become a key.
-pub(super) fn read(dir: &Path) -> Result<BTreeMap<String, Bytes>, Failure> {
-    let root = fs::canonicalize(dir).map_err(|error| unreadable(dir, &error))?;
-    let (mut files, mut folders) = (BTreeMap::new(), vec![String::new()]);
-    while let Some(folder) = folders.pop() {
-        let path = dir.join(&folder);
-        for entry in fs::read_dir(&path).map_err(|error| unreadable(&path, &error))? {
-            let entry = entry.map_err(|error| unreadable(&path, &error))?;
-            let path = entry.path();
-            let name = entry.file_name().into_string().map_err(|_| refused(&path, "its name is not UTF-8"))?;
-            if name == ".git" {
+/// The link through which Kubernetes switches all files of a mounted ConfigMap or Secret at once.
+const VOLUME_LINK: &str = "..data";
+
+/// The contents of a directory. Names are relative paths.
+#[derive(Default)]
+pub(super) struct Files {
+    pub(super) contents: BTreeMap<String, Bytes>,
+    /// The files and folders that the filter left out.
+    pub(super) skipped: Vec<String>,
+}
+
+pub(super) fn canonical(dir: &Path) -> Result<PathBuf, Failure> {
+    fs::canonicalize(dir).map_err(|error| unreadable(dir, &error))
+}
+
+/// Reads the files below the canonical path `root`. Skips `.git`, and fails at anything else that cannot become a key.
+pub(super) fn read(root: &Path, filter: &Filter) -> Result<Files, Failure> {
+    let (mut files, mut folders, mut volumes) = (Files::default(), vec![(String::new(), root.to_owned())], Vec::new());
+    while let Some((folder, dir)) = folders.pop() {
+        let volume = volume_data(&dir);
+        if let Some(data) = &volume {
+            folders.push((folder.clone(), data.clone()));
+            volumes.push((dir.clone(), data.clone()));
+        }
+        for entry in fs::read_dir(&dir).map_err(|error| unreadable(&dir, &error))? {
+            let entry = entry.map_err(|error| unreadable(&dir, &error))?;
+            let (path, own_name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+            let leads_to_data =
+                || fs::read_link(&path).is_ok_and(|target| target == Path::new(VOLUME_LINK).join(&own_name));
+            if own_name == ".git" || (volume.is_some() && (own_name.starts_with("..") || leads_to_data())) {
                 continue;
             }
-            if entry.file_type().map_err(|error| unreadable(&path, &error))?.is_dir() {
-                folders.push(format!("{folder}{name}/"));
+            let name = format!("{folder}{own_name}");
+            if filter.skips(&name, path.is_dir()) {
+                files.skipped.push(name);
+            } else if entry.file_name().to_str().is_none() {
+                return Err(refused(&path, "its name is not UTF-8"));
+            } else if entry.file_type().map_err(|error| unreadable(&path, &error))?.is_dir() {
+                folders.push((format!("{name}/"), path));
             } else {
-                files.insert(format!("{folder}{name}"), read_file(&path, &root)?);
+                files.contents.insert(name, read_file(&path, root)?);
             }
         }
     }
+    // Kubernetes deletes the old files after a switch, so some may have been missed.
+    if let Some((dir, _)) = volumes.iter().find(|(dir, data)| volume_data(dir).as_ref() != Some(data)) {
+        return Err(Failure::error(format!(
+            "{} was updated while it was read. Nothing was written: run the command again",
+            dir.display()
+        )));
+    }
+    files.skipped.sort();
     Ok(files)
+}
+
+/// If `dir` is a Kubernetes volume, returns the hidden folder that has its current files.
+fn volume_data(dir: &Path) -> Option<PathBuf> {
+    let data = fs::canonicalize(dir.join(fs::read_link(dir.join(VOLUME_LINK)).ok()?)).ok()?;
+    (data.parent() == Some(dir) && data.file_name()?.to_str()?.starts_with("..")).then_some(data)
 }
 
 /// Reads a file, or the file that a link points to. A link must stay inside `root`, because a commit could otherwise
@@ -55,5 +93,5 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
 }
 
 fn refused(path: &Path, why: &str) -> Failure {
-    Failure::error(format!("can't sync {}: {why}. Nothing was written", path.display()))
+    Failure::error(format!("can't sync {}: {why}. Nothing was written. To skip it, use --exclude", path.display()))
 }

@@ -1,11 +1,13 @@
 //! Implements the `mokv sync` command.
 
 mod files;
+mod filter;
 
 use std::path::PathBuf;
 
 use clap::Args;
 
+use self::filter::Filter;
 use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
 use crate::args::cluster::ClusterArgs;
 use crate::args::range::parse_folder;
@@ -14,6 +16,9 @@ use crate::output::pair::{line_key, line_key_of_bytes};
 use crate::output::{self, counted, diff, note};
 use crate::process::signals::until_interrupted;
 
+/// Maximum number of skipped or doubtful files that are named.
+const NAMED_MAX: usize = 20;
+
 const EXAMPLES: &str = "\
 Each file becomes a key, named as the prefix followed by the file's path in the directory. .git is skipped. Only what \
 differs is written, all in one revision, so watchers never see half a change. If another client changes the keys \
@@ -21,7 +26,7 @@ meanwhile, nothing is written and the exit code is 5. Afterwards, mokv prints th
 
 Examples:
   mokv sync ./config config/ --delete --dry-run    print a diff, and exit with code 6 if anything differs
-  mokv sync ./config config/ --delete";
+  mokv sync ./config config/ --delete --gitignore --exclude '*.md'";
 
 /// Make the keys under a prefix equal to the files in a directory
 #[derive(Debug, Args)]
@@ -38,6 +43,14 @@ pub(crate) struct SyncArgs {
     /// Also delete the keys that have no file. Refused if the directory or the prefix is empty
     #[arg(long)]
     delete: bool,
+
+    /// Skip the files that match this pattern, written as in .gitignore. Their keys are never deleted. Can be repeated
+    #[arg(long, value_name = "PATTERN")]
+    exclude: Vec<String>,
+
+    /// Skip the files that git ignores, and editors' leftovers such as *~ and *.swp. Their keys are never deleted
+    #[arg(long)]
+    gitignore: bool,
 
     /// Print the differences without writing. The exit code is 6 if there are any
     #[arg(long)]
@@ -56,7 +69,14 @@ impl SyncArgs {
         if self.delete && self.prefix.is_empty() {
             return Err(Failure::usage("--delete with an empty prefix would delete every other key in the store"));
         }
-        let files = files::read(&self.dir)?;
+        let root = files::canonical(&self.dir)?;
+        let filter = Filter::new(&root, &self.exclude, self.gitignore)?;
+        let files::Files { contents: files, skipped } = files::read(&root, &filter)?;
+        note_files(skipped.iter().map(|name| format!("skipped {}", line_key(name))));
+        note_files(files.keys().filter_map(|name| {
+            let doubt = filter.doubt(name, false)?;
+            Some(format!("warning: {} is synced although {doubt}. To skip it, use --gitignore", line_key(name)))
+        }));
         // Git cannot hold an empty directory, so people leave a placeholder in it.
         let is_placeholder =
             |name: &String| [".gitkeep", ".keep", ".gitignore"].iter().any(|own| name.rsplit('/').next() == Some(own));
@@ -70,12 +90,16 @@ impl SyncArgs {
         let wanted = files
             .into_iter()
             .map(|(name, value)| (format!("{}{name}", self.prefix).into(), Content { value, expires: false }));
+        let is_skipped = |change: &Change| {
+            let name = String::from_utf8_lossy(&change.key[self.prefix.len()..]);
+            filter.skips(&name, false)
+        };
         let goal = Goal {
             client: &self.cluster.client()?,
             prefix: &self.prefix,
             is_key: false,
             wanted: wanted.collect(),
-            selects: &|change| change.new.is_some() || self.delete,
+            selects: &|change| change.new.is_some() || (self.delete && !is_skipped(change)),
             split: if self.split { Split::Exclusive } else { Split::Refuse },
         };
         let (plan, mut progress) = (goal.plan().await?, Progress::default());
@@ -131,10 +155,12 @@ impl SyncArgs {
             None => note(format_args!("dry run, nothing was written: {counts}")),
         }
         if !left_out.is_empty() {
-            note(format_args!(
-                "kept {} without a file: use --delete to remove such keys",
-                counted(left_out.len(), "key")
-            ));
+            let why = if self.delete {
+                "of skipped files"
+            } else {
+                "without a synced file: --delete removes such keys, unless the file is skipped"
+            };
+            note(format_args!("kept {} {why}", counted(left_out.len(), "key")));
         }
         // A closed pipe must not hide that something differs.
         if self.dry_run && !changes.is_empty() { Err(Failure::of_command(Failure::DIFFERS)) } else { Ok(printed?) }
@@ -157,5 +183,13 @@ impl SyncArgs {
         if plan.changes.iter().any(Change::expires) {
             note("that skips the keys that had a TTL or a lease: use `mokv undo KEY` for those");
         }
+    }
+}
+
+/// Prints one line for each of the first files, and the number of the others.
+fn note_files(mut lines: impl Iterator<Item = String>) {
+    lines.by_ref().take(NAMED_MAX).for_each(note);
+    if let more @ 1.. = lines.count() {
+        note(format_args!("  and {more} more"));
     }
 }

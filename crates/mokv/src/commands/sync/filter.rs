@@ -1,0 +1,122 @@
+//! Decides which files `mokv sync` skips, and which ones it warns of.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
+
+use crate::exit::Failure;
+use crate::output::note;
+
+/// Patterns of the files that editors, merge tools and file managers leave behind.
+const LEFTOVERS: [&str; 11] =
+    ["*~", "*.swp", "*.swo", ".*.sw?", ".#*", "\\#*#", "*.bak", "*.orig", "*.rej", ".DS_Store", "Thumbs.db"];
+
+/// The rules for the files below one directory. They match names, so they also apply to keys that have no file.
+pub(super) struct Filter {
+    root: PathBuf,
+    excluded: Gitignore,
+    leftovers: Gitignore,
+    /// The top of the git checkout that contains `root`, or else `root`.
+    top: PathBuf,
+    /// The rules from `.git/info/exclude` and from the user's git configuration.
+    general: [Gitignore; 2],
+    /// The `.gitignore` of each folder that has been looked at.
+    by_folder: RefCell<BTreeMap<PathBuf, Gitignore>>,
+    skips_ignored: bool,
+}
+
+impl Filter {
+    /// `root` must be a canonical path, and `excluded` holds patterns in the syntax of `.gitignore`.
+    pub(super) fn new(root: &Path, excluded: &[String], skips_ignored: bool) -> Result<Self, Failure> {
+        let top = root.ancestors().find(|folder| folder.join(".git").exists()).unwrap_or(root);
+        let invalid = |error| Failure::usage(format!("invalid --exclude: {error}"));
+        // Unlike in a file, a leading # is part of the name.
+        let excluded: Vec<String> = excluded
+            .iter()
+            .map(|line| if line.starts_with('#') { format!("\\{line}") } else { line.clone() })
+            .collect();
+        Ok(Self {
+            root: root.to_owned(),
+            excluded: patterns(
+                root,
+                excluded.iter().map(|line| line.strip_prefix('.').filter(|rest| rest.starts_with('/')).unwrap_or(line)),
+            )
+            .map_err(invalid)?,
+            leftovers: patterns(root, LEFTOVERS).map_err(Failure::error)?,
+            top: top.to_owned(),
+            general: [read_rules(top, ".git/info/exclude"), GitignoreBuilder::new(top).build_global().0],
+            by_folder: RefCell::default(),
+            skips_ignored,
+        })
+    }
+
+    /// Returns whether the file or folder `name`, which is relative to the directory, is left out.
+    pub(super) fn skips(&self, name: &str, is_folder: bool) -> bool {
+        self.paths(name, is_folder).any(|(path, is_folder)| self.excluded.matched(path, is_folder).is_ignore())
+            || (self.skips_ignored && self.doubt(name, is_folder).is_some())
+    }
+
+    /// Returns why `name` is probably not meant to be uploaded.
+    pub(super) fn doubt(&self, name: &str, is_folder: bool) -> Option<&'static str> {
+        if self.paths(name, is_folder).any(|(path, is_folder)| self.git_ignores(&path, is_folder)) {
+            return Some("git ignores it");
+        }
+        let (path, _) = self.paths(name, is_folder).last().filter(|_| !is_folder)?;
+        self.leftovers.matched(path, false).is_ignore().then_some("it looks like an editor's leftover")
+    }
+
+    /// Iterates over the folders that lead to `name`, and then `name` itself. Each comes with whether it is a folder.
+    fn paths(&self, name: &str, is_folder: bool) -> impl Iterator<Item = (PathBuf, bool)> {
+        let folders = name.match_indices('/').map(|(end, _)| (&name[..end], true));
+        // The name of a key must not lead out of the directory.
+        let is_plain = name.split('/').all(|part| !matches!(part, "" | "." | ".."));
+        folders
+            .chain([(name, is_folder)])
+            .filter(move |_| is_plain)
+            .map(|(name, is_folder)| (self.root.join(name), is_folder))
+    }
+
+    /// Applies git's rules. The nearest file that has a matching pattern decides.
+    fn git_ignores(&self, path: &Path, is_folder: bool) -> bool {
+        let verdict = |rules: &Gitignore| {
+            Some(rules.matched(path, is_folder)).filter(|found| !found.is_none()).map(|found| found.is_ignore())
+        };
+        let mut by_folder = self.by_folder.borrow_mut();
+        let mut folders = path.ancestors().skip(1).take_while(|folder| folder.starts_with(&self.top));
+        let nearest = folders.find_map(|folder| {
+            verdict(by_folder.entry(folder.to_owned()).or_insert_with(|| read_rules(folder, ".gitignore")))
+        });
+        nearest.or_else(|| self.general.iter().find_map(verdict)).unwrap_or(false)
+    }
+}
+
+fn patterns<'a>(root: &Path, lines: impl IntoIterator<Item = &'a str>) -> Result<Gitignore, ignore::Error> {
+    let mut rules = GitignoreBuilder::new(root);
+    for line in lines {
+        rules.add_line(None, line)?;
+    }
+    rules.build()
+}
+
+/// Reads the patterns in the file `name` in `folder`, if it exists.
+fn read_rules(folder: &Path, name: &str) -> Gitignore {
+    let (mut rules, file) = (GitignoreBuilder::new(folder), folder.join(name));
+    let warn = |error: &dyn std::fmt::Display| {
+        note(format_args!("warning: some patterns in {} do not apply: {error}", file.display()))
+    };
+    let bytes = if file.is_file() {
+        std::fs::read(&file).inspect_err(|error| warn(error)).unwrap_or_default()
+    } else {
+        Vec::new()
+    };
+    if bytes.contains(&0) {
+        warn(&"git does not read UTF-16");
+    }
+    // Like git, read on after a line that is not UTF-8.
+    for line in String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines() {
+        rules.add_line(None, line).err().inspect(|error| warn(error));
+    }
+    rules.build().inspect_err(|error| warn(error)).unwrap_or_else(|_| Gitignore::empty())
+}
