@@ -1,21 +1,28 @@
 //! Implements the `mokv undo` command.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bytes::Bytes;
 use clap::{Args, value_parser};
-use mokv_client::{Client, Error, Pair, Version};
+use mokv_client::{Client, Error, Moment, Pair, Version};
 
 use super::history::describe;
 use crate::args::cluster::ClusterArgs;
 use crate::args::durations::parse_ttl;
+use crate::args::moment::moment;
 use crate::exit::Failure;
-use crate::output::pair::{line_key, millis};
+use crate::output::pair::{line_key, millis, unix_millis};
 use crate::output::{self, diff, note};
 
 /// The TTL that the cluster reports for a value whose time has run out.
 const TTL_OVER: Duration = Duration::from_millis(1);
 
+/// Maximum number of times that the backup is loaded in search of a different value.
+const RECALLS_MAX: usize = 10;
+
 const EXAMPLES: &str = "\
+Writes of the same value are passed over. A version that is no longer in memory comes from the continuous backup.
+
 An undo is a new version, so a second undo brings the change back. To go further back, use --to. Undoing the creation \
 of a key deletes it. The earlier version gets its lease or the rest of its TTL back. If that has ended, choose --ttl or --no-ttl.
 
@@ -25,7 +32,7 @@ Examples:
   mokv undo config/app.yaml --if-revision 42   only if revision 42 is still the last change
   mokv undo config/app.yaml --to 17";
 
-/// Put back the previous version of a key
+/// Put back the previous value of a key
 ///
 /// If the key changes meanwhile, nothing is written and the exit code is 5. If the version is no longer available, the
 /// exit code is 3.
@@ -35,7 +42,7 @@ pub(crate) struct UndoArgs {
     /// Key to change back
     key: String,
 
-    /// Go back to what the key held at this revision, instead of going back one version
+    /// Go back to what the key held at this revision, instead of going back one value
     #[arg(long, value_name = "REVISION", value_parser = value_parser!(u64).range(1..))]
     to: Option<u64>,
 
@@ -59,11 +66,21 @@ pub(crate) struct UndoArgs {
     cluster: ClusterArgs,
 }
 
+/// The value to go back to.
+struct Earlier {
+    value: Bytes,
+    /// The revision that wrote the value.
+    revision: u64,
+    /// `None` if the key had a TTL or a lease whose details are unknown.
+    expiry: Option<Expiry>,
+}
+
 /// When a key expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Expiry {
     Never,
     After(Duration),
+    At(SystemTime),
     WithLease(u64),
 }
 
@@ -88,12 +105,12 @@ impl UndoArgs {
         let current = versions.last().and_then(|last| last.pair.as_ref());
         let earlier = self.earlier(&client, &versions).await?;
         let expiry = earlier.as_ref().map_or(Ok(Expiry::Never), |earlier| self.expiry(earlier))?;
-        let [now, then] = [current, earlier.as_ref()].map(|pair| pair.map(|pair| &pair.value[..]));
+        let (now, then) = (current.map(|pair| &pair.value[..]), earlier.as_ref().map(|earlier| &earlier.value[..]));
         if now == then && current.is_none_or(|current| Expiry::of(current) == expiry) && self.to.is_some() {
             return Ok(output::line(format_args!("{key} is already in that state: nothing was changed"))?);
         }
         let result = match &earlier {
-            Some(earlier) => format!("the value of revision {}{}", earlier.mod_revision, in_words(expiry, current)),
+            Some(earlier) => format!("the value of revision {}{}", earlier.revision, in_words(expiry, current)),
             None => "no value, because it did not exist before".into(),
         };
         if self.dry_run {
@@ -108,47 +125,92 @@ impl UndoArgs {
         Ok(output::line(format_args!("as of revision {revision}, {key} has {result}"))?)
     }
 
-    /// Returns the pair to go back to, or `None` if the key did not exist then.
-    async fn earlier(&self, client: &Client, versions: &[Version]) -> Result<Option<Pair>, Failure> {
-        let key = line_key(&self.key);
-        let gone = |what: &str| {
-            Failure::not_found(format!(
-                "{what} is no longer in memory. If the cluster has a backup, use `mokv restore`. To keep versions from \
-                 now on, use `mokv prefix set PREFIX --keep-versions 20`"
-            ))
-        };
-        let Some(revision) = self.to else {
-            return match versions {
-                [.., before, _] => Ok(aged(before, versions)),
-                [only] if only.pair.as_ref().is_some_and(|pair| pair.version == 1) => Ok(None),
-                [_] => Err(gone(&format!("the previous version of {key}"))),
-                [] => Err(Failure::not_found(format!("{key} does not exist, and no earlier version is in memory"))),
-            };
-        };
+    /// Returns the value to go back to, or `None` if the key did not exist then.
+    async fn earlier(&self, client: &Client, versions: &[Version]) -> Result<Option<Earlier>, Failure> {
+        let Some(revision) = self.to else { return self.last_different(client, versions).await };
+        if let Some(at) = versions.iter().position(|version| version.revision == revision) {
+            return Earlier::listed(client, &versions[at..]).await;
+        }
         let newest = client.get(&self.key).found().await?.revision;
         if revision > newest {
             return Err(Failure::not_found(format!("revision {revision} does not exist: the newest is {newest}")));
         }
-        if let Some(version) = versions.iter().rfind(|version| version.revision <= revision) {
-            return Ok(aged(version, versions));
+        let earlier = self.recall(client, versions, revision).await?;
+        // A mistyped revision must not delete the key.
+        if earlier.is_none() && versions.first().is_none_or(|oldest| oldest.revision > revision) {
+            let key = line_key(&self.key);
+            return Err(Failure::not_found(format!("{key} did not exist at revision {revision}: see `mokv history`")));
         }
-        match client.get(&self.key).at_revision(revision).await {
-            Ok(Some(pair)) => Ok(Some(pair)),
-            // A mistyped revision must not delete the key.
-            Ok(None) => {
-                Err(Failure::not_found(format!("{key} did not exist at revision {revision}: see `mokv history`")))
+        Ok(earlier)
+    }
+
+    /// Returns the key's last value that differs from its current one.
+    async fn last_different(&self, client: &Client, versions: &[Version]) -> Result<Option<Earlier>, Failure> {
+        let key = line_key(&self.key);
+        let (Some(oldest), Some(last)) = (versions.first(), versions.last()) else {
+            return Err(Failure::not_found(format!("{key} does not exist, and no earlier version is in memory")));
+        };
+        let value = |version: &Version| version.pair.as_ref().map(|pair| pair.value.clone());
+        let expires = |version: &Version| version.pair.as_ref().is_some_and(|pair| Expiry::of(pair) != Expiry::Never);
+        let different = versions.iter().rposition(|version| value(version) != value(last));
+        let first_same = different.map_or(0, |at| at + 1);
+        let is_first_value = versions[first_same].pair.as_ref().is_some_and(|pair| pair.version == 1);
+        // If the key never had another value, undo a change of its TTL rather than delete it.
+        let is_ttl_change = matches!(&versions[first_same..], [.., before, _] if expires(before) || expires(last));
+        match different {
+            _ if is_first_value && is_ttl_change => {
+                return Earlier::listed(client, &versions[versions.len() - 2..]).await;
             }
-            Err(Error::Compacted { .. }) => Err(gone(&format!("revision {revision} of {key}"))),
-            Err(error) => Err(error.into()),
+            Some(at) => return Earlier::listed(client, &versions[at..]).await,
+            None if is_first_value => return Ok(None),
+            None => {}
+        }
+        let mut revision = oldest.revision;
+        for _ in 0..RECALLS_MAX {
+            match self.recall(client, versions, revision - 1).await? {
+                Some(earlier) if Some(&earlier.value) == value(last).as_ref() => revision = earlier.revision,
+                earlier => return Ok(earlier),
+            }
+        }
+        Err(Failure::not_found(format!(
+            "{key} has had the same value since revision {revision} or earlier: name a revision with --to"
+        )))
+    }
+
+    /// Asks the cluster what the key held at `revision`.
+    async fn recall(&self, client: &Client, versions: &[Version], revision: u64) -> Result<Option<Earlier>, Failure> {
+        let key = line_key(&self.key);
+        let mut past = client.recall_key(&self.key, Moment::Revision(revision)).await.map_err(|error| match error {
+            Error::Refused(why) | Error::Invalid(why) => Failure::not_found(format!(
+                "the value of {key} at revision {revision} is no longer in memory, and {why}. To keep versions from now on, use \
+                 `mokv prefix set PREFIX --keep-versions 20`"
+            )),
+            error => error.into(),
+        })?;
+        if !past.purged.is_empty() {
+            return Err(Failure::not_found(format!("the earlier values of {key} were purged")));
+        }
+        let Some(pair) = past.pairs.pop() else { return Ok(None) };
+        match versions.iter().position(|version| version.revision == pair.mod_revision) {
+            Some(at) => Earlier::listed(client, &versions[at..]).await,
+            None => Ok(Some(Earlier {
+                value: pair.value,
+                revision: pair.mod_revision,
+                expiry: (!pair.ends).then_some(Expiry::Never),
+            })),
         }
     }
 
-    fn expiry(&self, earlier: &Pair) -> Result<Expiry, Failure> {
-        match (self.ttl, Expiry::of(earlier)) {
+    fn expiry(&self, earlier: &Earlier) -> Result<Expiry, Failure> {
+        match (self.ttl, earlier.expiry) {
             (Some(ttl), _) => Ok(Expiry::After(ttl)),
             _ if self.no_ttl => Ok(Expiry::Never),
-            (None, Expiry::After(ttl)) if ttl <= TTL_OVER => Err(ended("TTL")),
-            (None, expiry) => Ok(expiry),
+            (None, Some(Expiry::After(ttl))) if ttl <= TTL_OVER => Err(ended("TTL")),
+            (None, Some(Expiry::At(time))) if time.elapsed().is_ok() => Err(ended("TTL")),
+            (None, Some(expiry)) => Ok(expiry),
+            (None, None) => Err(Failure::refused(
+                "that version had a TTL or a lease: restore it with --ttl DURATION or with --no-ttl",
+            )),
         }
     }
 
@@ -157,7 +219,7 @@ impl UndoArgs {
         &self,
         client: &Client,
         current: Option<&Pair>,
-        earlier: Option<Pair>,
+        earlier: Option<Earlier>,
         expiry: Expiry,
     ) -> Result<u64, Failure> {
         let revision = current.map_or(0, |current| current.mod_revision);
@@ -169,6 +231,7 @@ impl UndoArgs {
                 let set = match expiry {
                     Expiry::Never => set,
                     Expiry::After(ttl) => set.ttl(ttl),
+                    Expiry::At(time) => set.expires_at(time),
                     Expiry::WithLease(lease_id) => set.lease(lease_id),
                 };
                 set.await.map(|done| done.ok.then_some(done.revision))
@@ -186,15 +249,28 @@ impl UndoArgs {
     }
 }
 
-/// Returns a version's pair with the TTL that it would have left now. A kept version has the TTL that it was written with.
-fn aged(version: &Version, versions: &[Version]) -> Option<Pair> {
-    // A value from before the prefix kept versions has no time. Its TTL was recorded with the next change.
-    let time_ms = versions.iter().filter(|later| later.revision >= version.revision).find_map(|later| later.time_ms);
-    let written = time_ms.map(|time_ms| UNIX_EPOCH + Duration::from_millis(time_ms));
-    let age = written.and_then(|written| written.elapsed().ok()).unwrap_or_default();
-    let mut pair = version.pair.clone()?;
-    pair.ttl = pair.ttl.map(|ttl| ttl.saturating_sub(age));
-    Some(pair)
+impl Earlier {
+    /// Describes the first of `versions`, with the TTL that it would have left now.
+    async fn listed(client: &Client, versions: &[Version]) -> Result<Option<Self>, Failure> {
+        let Some(mut pair) = versions[0].pair.clone() else { return Ok(None) };
+        // A kept version has the TTL that it was written with. If it is from before the prefix kept versions, it has no
+        // time, and its TTL was recorded with the next change.
+        let written =
+            versions.iter().find_map(|later| later.time_ms).map(|time_ms| UNIX_EPOCH + Duration::from_millis(time_ms));
+        let age = written.and_then(|written| written.elapsed().ok()).unwrap_or_default();
+        pair.ttl = pair.ttl.map(|ttl| ttl.saturating_sub(age));
+        let mut expiry = Expiry::of(&pair);
+        if let Expiry::After(_) = expiry {
+            // Only a read says whether the key expired at a fixed time. The history may begin with the next change.
+            let read = |revision| client.get(&pair.key).at_revision(revision).found_with_end();
+            let (_, fixed_time) = match read(pair.mod_revision).await {
+                Err(Error::Compacted { .. }) => read(versions.get(1).map_or(0, |next| next.revision - 1)).await?,
+                found => found?,
+            };
+            expiry = fixed_time.map_or(expiry, Expiry::At);
+        }
+        Ok(Some(Self { value: pair.value, revision: pair.mod_revision, expiry: Some(expiry) }))
+    }
 }
 
 fn ended(what: &str) -> Failure {
@@ -205,9 +281,10 @@ fn ended(what: &str) -> Failure {
 fn in_words(expiry: Expiry, current: Option<&Pair>) -> String {
     match (expiry, current.map_or(Expiry::Never, Expiry::of)) {
         (Expiry::Never, Expiry::Never) => String::new(),
-        (Expiry::Never, Expiry::After(_)) => ", and no longer has a TTL".into(),
+        (Expiry::Never, Expiry::After(_) | Expiry::At(_)) => ", and no longer has a TTL".into(),
         (Expiry::Never, Expiry::WithLease(_)) => ", and no longer has a lease".into(),
         (Expiry::After(ttl), _) => format!(", with a TTL of {}", output::duration(millis(ttl))),
+        (Expiry::At(time), _) => format!(", and expires at {}", moment(unix_millis(time))),
         (Expiry::WithLease(lease_id), _) => format!(", attached to lease {lease_id}"),
     }
 }
