@@ -1,11 +1,12 @@
 //! Implements the `mokv history` command.
 
 use clap::Args;
-use mokv_client::{Client, History, Version};
+use mokv_client::{Client, History, Moment, Pair, Version};
 use serde_json::{Map, Value};
 
+use super::restore::recall;
 use crate::args::cluster::ClusterArgs;
-use crate::args::moment::{moment, rfc3339};
+use crate::args::moment::{moment, parse_moment, rfc3339};
 use crate::exit::Failure;
 use crate::input::confirm::{confirm, is_interactive};
 use crate::output::changes::{self, Lines};
@@ -25,6 +26,7 @@ In a pipe, each line has the revision, event type (put or delete), key and value
 Examples:
   mokv prefix set config/ --keep-versions 20
   mokv history config/app.yaml --diff
+  mokv history config/app.yaml --at '2h ago'
   mokv get config/app.yaml --revision 17    read the value at one of the listed revisions
   mokv history config/password --purge      after replacing a leaked secret";
 
@@ -36,6 +38,14 @@ Examples:
 pub(crate) struct HistoryArgs {
     /// Key to show the history of
     key: String,
+
+    /// Print only the version that was current at this time, even if only the backup has it
+    #[arg(long, value_name = "TIME", value_parser = parse_moment, conflicts_with_all = ["revision", "diff", "purge"])]
+    at: Option<u64>,
+
+    /// Like --at, for a revision
+    #[arg(long, conflicts_with_all = ["diff", "purge"])]
+    revision: Option<u64>,
 
     /// Show what each version changed
     #[arg(long)]
@@ -64,14 +74,10 @@ impl HistoryArgs {
         if self.purge && (!versions.is_empty() || client.backup().await.is_ok()) {
             return self.purge(&client).await;
         }
-        let is_table = self.output.format == TableFormat::Table || output::is_terminal();
-        match self.output.format {
-            _ if versions.is_empty() => {}
-            TableFormat::Json => self.print_json(&versions)?,
-            _ if self.diff => print_diffs(&versions)?,
-            _ if is_table => print_table(&versions)?,
-            _ => versions.iter().try_for_each(|version| self.line(version).and_then(|line| changes::print(&line)))?,
+        if let Some(at) = self.at.map(Moment::TimeMs).or(self.revision.map(Moment::Revision)) {
+            return self.print(&[self.version_at(&client, at, versions).await?]);
         }
+        self.print(&versions)?;
         if let Some(oldest) = compacted_before {
             note(format_args!("changes before revision {oldest} have been compacted"));
         }
@@ -82,6 +88,40 @@ impl HistoryArgs {
             note("to record times and users from now on, run: mokv prefix set PREFIX --keep-versions 20");
         }
         Ok(())
+    }
+
+    fn print(&self, versions: &[Version]) -> Result<(), Failure> {
+        let is_table = self.output.format == TableFormat::Table || output::is_terminal();
+        match self.output.format {
+            _ if versions.is_empty() => {}
+            TableFormat::Json => self.print_json(versions)?,
+            _ if self.diff => print_diffs(versions)?,
+            _ if is_table => print_table(versions)?,
+            _ => versions.iter().try_for_each(|version| self.line(version).and_then(|line| changes::print(&line)))?,
+        }
+        Ok(())
+    }
+
+    /// Returns the version that was current `at` a point in time. It has a time and a user only if it is among `listed`.
+    async fn version_at(&self, client: &Client, at: Moment, listed: Vec<Version>) -> Result<Version, Failure> {
+        let past = recall(client, &self.key, true, at).await?.pairs.pop();
+        let past = past.ok_or_else(|| Failure::not_found(format!("{} did not exist then", line_key(&self.key))))?;
+        let is_same = |pair: &Pair| pair.mod_revision == past.mod_revision && pair.value == past.value;
+        let mut found =
+            listed.into_iter().find(|version| version.pair.as_ref().is_some_and(is_same)).unwrap_or_default();
+        if found.pair.is_none() && past.ends {
+            note("this version had a TTL or a lease");
+        }
+        let (revision, create_revision, version) = (past.mod_revision, past.create_revision, past.version);
+        found.revision = revision;
+        found.pair.get_or_insert(Pair {
+            revision,
+            mod_revision: revision,
+            create_revision,
+            version,
+            ..Pair::new(&self.key, past.value)
+        });
+        Ok(found)
     }
 
     async fn purge(&self, client: &Client) -> Result<(), Failure> {

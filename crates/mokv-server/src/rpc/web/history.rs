@@ -1,12 +1,14 @@
 //! Handles `GET /v1/history/KEY`, which returns a key's versions, newest first.
 //!
 //! If the key has kept versions, these are the answer. Otherwise a watch replays the history that all keys share.
+//! With `revision` or `time_ms`, the answer is the one version that was current then, which may come from the backup.
 
 use std::collections::VecDeque;
 
 use mokv_proto::api::watch_event::Kind;
 use mokv_proto::api::{GetRequest, GetResponse, WatchRequest, WatchResponse};
-use mokv_proto::inspect::{KeyVersion, ListVersionsRequest};
+use mokv_proto::inspect::read_past_request::Moment;
+use mokv_proto::inspect::{KeyVersion, ListVersionsRequest, PastPair, ReadPastRequest, ReadPastResponse};
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::task::yield_now;
@@ -19,6 +21,7 @@ use super::caller::Caller;
 use super::parameters::Parameters;
 use super::problem::Problem;
 use super::{HttpService, Web, json, kv};
+use crate::rpc::call::status;
 
 /// Interval between progress notifications while a key's history is read through a watch. A notification may be the
 /// only sign that the history is complete, so a long interval would delay the response.
@@ -49,7 +52,13 @@ pub(super) async fn of_key<S: HttpService>(
     path: Option<&str>,
     head: &Parts,
 ) -> Result<Response<Body>, Problem> {
-    let parameters = Parameters::parse(head.uri.query(), &["key", "values", "limit"])?;
+    let parameters = Parameters::parse(head.uri.query(), &["key", "values", "limit", "revision", "time_ms"])?;
+    let moment = match ["revision", "time_ms"].map(|name| parameters.bytes(name).is_some()) {
+        [false, false] => None,
+        [true, false] => Some(Moment::Revision(parameters.number("revision")?)),
+        [false, true] => Some(Moment::TimeMs(parameters.number("time_ms")?)),
+        [true, true] => return Err(status::invalid("time_ms", "give either a revision or a time").into()),
+    };
     let with_values = parameters.flag("values")?;
     let limit = match parameters.number("limit")? {
         0 => LIMIT,
@@ -59,6 +68,9 @@ pub(super) async fn of_key<S: HttpService>(
         Some(path) => kv::only_key_of(path, head)?,
         None => parameters.text("key")?.unwrap_or_default().to_owned(),
     };
+    if moment.is_some() {
+        return version_at(caller, ReadPastRequest { prefix: key, single_key: true, moment }, with_values).await;
+    }
     let (bytes_max, newest_first) = (web.node.limits().answer_bytes_max(), VecDeque::new());
     let mut found = Versions { key, with_values, limit, bytes_max, newest_first, value_bytes: 0, more: false };
     // Each value is held up to three times: encoded, decoded, and in the list of versions.
@@ -77,6 +89,42 @@ pub(super) async fn of_key<S: HttpService>(
     let to_json = move || {
         let changes: Vec<Value> = found.newest_first.iter().map(|version| found.to_json(version)).collect();
         json!({ "changes": changes, "more": found.more, "oldest_revision": oldest_revision, "keep_versions": keep_versions })
+    };
+    caller.respond(to_json).await
+}
+
+/// Responds with the version that `request` selects. The list of changes is empty if the key did not exist then.
+async fn version_at<S: HttpService>(
+    caller: &Caller<S>,
+    request: ReadPastRequest,
+    with_value: bool,
+) -> Result<Response<Body>, Problem> {
+    let mut responses = caller.stream("/mokv.inspect.v1.Inspect/Recall", &request).await?;
+    let mut past = ReadPastResponse::default();
+    while past.pairs.is_empty()
+        && let Some(fields) = responses.next().await?
+    {
+        past.merge(fields.data).map_err(|error| Status::internal(error.to_string()))?;
+    }
+    if past.pairs.iter().any(|pair| pair.purged) {
+        return Err(Status::not_found("the earlier values of this key were purged").into());
+    }
+    let to_json = move || {
+        let change = |PastPair { value, create_revision, mod_revision, version, ends, .. }| {
+            let pair = GetResponse {
+                key: request.prefix.clone(),
+                value,
+                create_revision,
+                mod_revision,
+                version,
+                ..Default::default()
+            };
+            let mut fields = json::pair(&pair, with_value);
+            (fields["type"], fields["expires"]) = ("put".into(), ends.into());
+            fields
+        };
+        let changes: Vec<Value> = past.pairs.into_iter().map(change).collect();
+        json!({ "changes": changes, "more": false, "oldest_revision": past.revision })
     };
     caller.respond(to_json).await
 }

@@ -105,7 +105,10 @@ pub(super) const OPENAPI: &str = include_str!("openapi.yaml");
 /// and memory as they are, because it only converts their messages. A route that is missing here is not served.
 pub const ROUTES: &[(&str, &[&str])] = &[
     ("kv", &["api.KV/Get", "api.KV/Set", "api.KV/Delete", "api.KV/Browse", "api.KV/Count", "api.KV/DeleteRange"]),
-    ("history", &["mokv.inspect.v1.Inspect/ListVersions", "api.KV/Get", "api.KV/Watch"]),
+    (
+        "history",
+        &["mokv.inspect.v1.Inspect/ListVersions", "mokv.inspect.v1.Inspect/Recall", "api.KV/Get", "api.KV/Watch"],
+    ),
     ("watch", &["api.KV/Watch"]),
     ("txn", &["api.KV/Txn"]),
     ("sessions", &["api.KV/OpenSession"]),

@@ -309,6 +309,14 @@ paths:
         - $ref: "#/components/parameters/Key"
         - $ref: "#/components/parameters/Values"
         - $ref: "#/components/parameters/Limit"
+        - name: revision
+          in: query
+          description: Return only the version that was current at this revision, even if only the backup has it.
+          schema: { type: integer, format: int64, minimum: 0 }
+        - name: time_ms
+          in: query
+          description: Like revision, for a Unix time in milliseconds.
+          schema: { type: integer, format: int64, minimum: 0 }
       responses:
         "200":
           description: The changes.
@@ -328,6 +336,7 @@ paths:
                         time_ms: { type: integer, description: Unix time of the change. Only kept versions have one. }
                         user: { type: string }
                         expired: { type: boolean }
+                        expires: { type: boolean, description: "With revision or time_ms: whether the key had a TTL or lease." }
                   more: { type: boolean }
                   oldest_revision: { type: integer }
                   keep_versions: { type: integer, description: The number of versions that the key's prefix keeps. }

@@ -5,7 +5,7 @@ import { ask, notice } from "./dialog.js";
 import { showDiff } from "./diff.js";
 import { h, table, update } from "./dom.js";
 import { count, time } from "./format.js";
-import { isConflict, read, write } from "./pair.js";
+import { isConflict, read, recall, write } from "./pair.js";
 import { newest } from "./refresh.js";
 import { ttlField } from "./ttl.js";
 
@@ -33,20 +33,22 @@ export function showHistory(key, { current, mayWrite, restored, signal }) {
     const what = !isSet ? (expired ? "expired" : "deleted") : version === 1 ? "created" : "changed";
     const name = `revision ${count(revision)}`;
     const label = mayWrite ? "Compare or restore" : "Compare";
-    const button = h("button.quiet", { onclick: () => compare(change), "aria-label": `${label} ${name}` }, label);
+    const onclick = () => compare({ revision }, change);
+    const button = h("button.quiet", { onclick, "aria-label": `${label} ${name}` }, label);
     const cells = [count(revision), time_ms ? h("time", time(time_ms)) : "–", user ?? "–", what];
     return { key: String(revision), cells: [...cells, !isSet ? "" : at === 0 ? "current" : button] };
   };
-  const compare = async ({ mod_revision: revision, ttl_ms, lease_id }) => {
+  const compare = async (point, { ttl_ms, lease_id } = {}) => {
     let earlier;
     let now = { revision: 0, text: "" };
     try {
-      earlier = await read(key, revision, signal);
+      earlier = await recall(key, point, signal);
       if (current()) now = await read(key, undefined, signal);
     } catch (problem) {
       if (!signal.aborted) await ask("That value is not available", h("p", problem.message));
       return;
     }
+    const { revision, expires } = earlier;
     const canShow = earlier.text !== null && now.text !== null;
     const name = now.revision === 0 ? "current (deleted)" : `current (revision ${count(now.revision)})`;
     const difference = canShow
@@ -56,7 +58,7 @@ export function showHistory(key, { current, mayWrite, restored, signal }) {
       ? [{ label: `Restore revision ${count(revision)}`, value: "restore", class: "primary" }]
       : [];
     const field = ttlField(ttl_ms > 1 ? ttl_ms : 0);
-    const remark = expiryRemark({ ttl_ms, lease_id }, current());
+    const remark = expiryRemark({ ttl_ms, lease_id, expires }, current());
     const expiry = mayWrite && remark && [h("p", remark), field.label];
     if ((await ask(`Revision ${count(revision)}`, [difference, expiry], buttons)) !== "restore") return;
     try {
@@ -68,8 +70,18 @@ export function showHistory(key, { current, mayWrite, restored, signal }) {
     }
   };
   const reload = () => element.open && load();
-  const element = h("details.history", { ontoggle: reload }, h("summary", "History"), content);
+  const element = h("details.history", { ontoggle: reload }, h("summary", "History"), content, timeForm(compare));
   return { element, reload };
+}
+
+/** Returns a form that looks up the value at any time, which may be older than the listed changes. */
+function timeForm(compare) {
+  const input = h("input", { type: "datetime-local", step: 1, required: true });
+  const onsubmit = (event) => {
+    event.preventDefault();
+    compare({ time_ms: input.valueAsNumber });
+  };
+  return h("form", { onsubmit }, h("label", "Earlier time (UTC) ", input), " ", h("button.quiet", "Look up"));
 }
 
 /** Renders the changes. Only kept versions have a time and a user. */
@@ -87,10 +99,11 @@ function extent({ changes, more, oldest_revision, keep_versions }) {
 }
 
 /** Says what a restore does to the key's TTL or lease. Returns null if neither version expires. */
-function expiryRemark({ ttl_ms, lease_id }, current) {
+function expiryRemark({ ttl_ms, lease_id, expires }, current) {
   if (lease_id) return "This version was attached to a lease, which is not restored. It can have a TTL instead.";
   // The server reports a TTL that has run out as 1 ms.
   if (ttl_ms === 1) return "This version had a TTL, which has run out.";
   if (ttl_ms) return "This version had a TTL.";
+  if (expires) return "This version had a TTL or a lease.";
   return current?.ttl_ms || current?.lease ? "The key expires now, but this version did not." : null;
 }

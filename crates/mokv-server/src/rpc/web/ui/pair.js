@@ -1,6 +1,6 @@
 // Reads and writes single keys. All writes are conditional and fail if the key has changed since it was read.
 
-import { apiUrl, Problem, send } from "./api.js";
+import { apiUrl, getJson, Problem, send } from "./api.js";
 
 /** Maximum size of a displayed value. Larger values would slow down the page, so they can only be downloaded. */
 export const SHOWN_BYTES_MAX = 256 * 1024;
@@ -52,6 +52,18 @@ export async function read(key, revision, signal) {
   const answer = await send("GET", valueUrl(key, revision), { signal });
   const body = await answer.blob();
   return { revision: Number(answer.headers.get("mokv-mod-revision")), body, text: await textOf(body) };
+}
+
+/**
+ * Fetches the value that a key had at an earlier point, from the history, the kept versions or the backup.
+ * @param {{ revision: number } | { time_ms: number }} point
+ * @returns {Promise<{ revision: number, expires: boolean, body: Blob, text: string | null }>}
+ */
+export async function recall(key, point, signal) {
+  const [found] = (await getJson("history", { key, values: 1, ...point }, signal)).changes;
+  if (!found) throw new Error("The key did not exist then.");
+  const body = new Blob([found.value ?? Uint8Array.from(atob(found.value_base64), (byte) => byte.charCodeAt(0))]);
+  return { revision: found.mod_revision, expires: found.expires, body, text: await textOf(body) };
 }
 
 /** Decodes a value as UTF-8, keeping any byte order mark. Returns null if the value is invalid UTF-8 or too large. */
