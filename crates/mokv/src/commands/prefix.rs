@@ -77,8 +77,8 @@ impl PrefixArgs {
         match self.command {
             PrefixCommand::Set { prefix, max_size, max_keys, keep_versions, yes, cluster } => {
                 let client = cluster.client()?;
-                if let Some(count) = keep_versions.filter(|_| !yes) {
-                    confirm_loss(&client, &prefix, count).await?;
+                if let Some(count) = keep_versions {
+                    confirm_loss(&client, &prefix, count, yes).await?;
                 }
                 client.set_prefix_rule(&prefix, PrefixRule { max_keys, max_bytes: max_size, keep_versions }).await?;
                 // The limits are set, so a failure to read them back is not an error.
@@ -94,33 +94,51 @@ impl PrefixArgs {
             PrefixCommand::List { output, cluster } => print(&cluster.client()?.prefixes().await?, output.format),
             PrefixCommand::Remove { prefix, yes, cluster } => {
                 let client = cluster.client()?;
-                if !yes {
-                    confirm_loss(&client, &prefix, 0).await?;
-                }
+                confirm_loss(&client, &prefix, 0, yes).await?;
                 Ok(client.remove_prefix(&prefix).await?)
             }
         }
     }
 }
 
-/// Fails if versions would be dropped once `prefix` keeps only `count` for each key, unless the user agrees.
-async fn confirm_loss(client: &Client, prefix: &str, count: u32) -> Result<(), Failure> {
-    let keeping: Vec<LimitedPrefix> =
-        client.prefixes().await?.into_iter().filter(|rule| rule.keep_versions > 0).collect();
-    // The list is sorted, so the first match is the shortest prefix. If that is another one, it keeps the versions.
-    let outermost = keeping.iter().find(|rule| prefix.as_bytes().starts_with(&rule.prefix));
-    let rule = if count == 0 { outermost } else { keeping.iter().find(|rule| rule.prefix == prefix) };
-    let loses =
-        |rule: &&LimitedPrefix| rule.prefix == prefix && count < rule.keep_versions && rule.versions > count.into();
-    let Some(rule) = rule.filter(loses) else { return Ok(()) };
-    let versions = output::counted(rule.versions - u64::from(count), "kept version");
-    let loss = format!("up to {versions} under {}", readable(&rule.prefix));
-    match is_interactive() && confirm(&format!("Drop {loss} for good?"))? {
-        true => Ok(()),
-        false => {
-            Err(Failure::refused(format!("this would drop {loss}, so nothing was changed. To go ahead, use --yes")))
-        }
+/// Says which versions go once the rule of `prefix` keeps `count` for each key. Fails unless the user agrees.
+async fn confirm_loss(client: &Client, prefix: &str, count: u32, yes: bool) -> Result<(), Failure> {
+    let rules = client.prefixes().await?;
+    let Some(loss) = loss(&rules, prefix, count) else { return Ok(()) };
+    // Scripts of earlier releases add and remove nested rules without --yes. That drops no version at once.
+    let mut around = rules.iter().filter(|rule| rule.keep_versions > 0 && prefix.as_bytes().starts_with(&rule.prefix));
+    let is_nested =
+        if count == 0 { around.any(|rule| rule.prefix != prefix) } else { around.all(|rule| rule.prefix != prefix) };
+    if yes || (is_nested && !is_interactive()) {
+        output::note(format_args!("this drops {loss}"));
+    } else if !(is_interactive() && confirm(&format!("This drops {loss}. Go ahead?"))?) {
+        return Err(Failure::refused(format!("this would drop {loss}. Nothing was changed. To go ahead, use --yes")));
     }
+    Ok(())
+}
+
+/// Describes the versions that go once the rule of `prefix` keeps `count` for each key. `rules` must be sorted.
+fn loss(rules: &[LimitedPrefix], prefix: &str, count: u32) -> Option<String> {
+    let keeping = rules.iter().filter(|rule| rule.keep_versions > 0);
+    let around = keeping.clone().filter(|rule| prefix.as_bytes().starts_with(&rule.prefix));
+    let (deciding, outer) = (around.clone().next_back()?, around.clone().rfind(|rule| rule.prefix != prefix));
+    let keep = if count > 0 { count } else { outer.map_or(0, |outer| outer.keep_versions) };
+    let mut inner: Vec<_> =
+        keeping.filter(|rule| rule.prefix.starts_with(prefix.as_bytes()) && rule.prefix != prefix).collect();
+    inner.dedup_by(|longer, shorter| longer.prefix.starts_with(&shorter.prefix));
+    // Only a prefix that has a rule knows how many versions it has.
+    let own = rules.iter().find(|rule| rule.prefix == prefix).unwrap_or(deciding);
+    let versions = own.versions.saturating_sub(inner.iter().map(|rule| rule.versions).sum());
+    let inner: Vec<String> = inner.iter().map(|rule| readable(&rule.prefix)).collect();
+    let except = if inner.is_empty() { String::new() } else { format!(" (but not under {})", inner.join(", ")) };
+    let place = format!("under {}{except}", readable(prefix.as_bytes()));
+    (keep < deciding.keep_versions && versions > keep.into()).then(|| match keep {
+        0 => format!("{} {place}, with all earlier values and deleted keys", output::counted(versions, "kept version")),
+        _ => format!(
+            "all but the newest {keep} of up to {} kept versions of each key {place}, at the key's next change",
+            deciding.keep_versions
+        ),
+    })
 }
 
 #[derive(Debug, Serialize)]
