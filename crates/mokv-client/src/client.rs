@@ -191,6 +191,11 @@ impl Client {
         Self { shared: Shared::new(self.shared.dialer.start_over()), token: None, ..self.clone() }
     }
 
+    /// Returns the ID of the cluster that this client is bound to, or `None` if no call has reached a cluster yet.
+    pub fn cluster_id(&self) -> Option<&str> {
+        self.shared.dialer.home.id()
+    }
+
     /// Waits for all background cleanup to finish. A cleanup starts when a lock guard or leader guard is dropped, or
     /// when a lock attempt is cancelled.
     ///

@@ -83,6 +83,7 @@ pub struct WatchBuilder {
     silence: Duration,
     /// Longest interval between progress notifications, apart from what `silence` requires.
     progress_max: Duration,
+    lists_on_reconnect: bool,
 }
 
 impl Client {
@@ -124,7 +125,14 @@ impl Client {
 impl WatchBuilder {
     fn new(client: &Client, request: WatchRequest) -> Self {
         let request = WatchRequest { max_response_bytes: ANSWER_BYTES_MAX, ..request };
-        Self { client: client.clone(), request, is_of_key: false, silence: SILENCE, progress_max: Duration::MAX }
+        Self {
+            client: client.clone(),
+            request,
+            is_of_key: false,
+            silence: SILENCE,
+            progress_max: Duration::MAX,
+            lists_on_reconnect: false,
+        }
     }
 
     /// Starts the watch at `revision` (inclusive), which may be in the past. The default of 0 watches only future
@@ -143,6 +151,12 @@ impl WatchBuilder {
     pub fn list_first(mut self) -> Self {
         self.request.list_first = true;
         self
+    }
+
+    /// Like [`WatchBuilder::list_first`], but also lists the pairs again whenever the watch reconnects. This reveals a
+    /// cluster whose disks were rolled back, and which therefore uses the same revisions for other changes.
+    pub fn list_on_reconnect(self) -> Self {
+        Self { lists_on_reconnect: true, ..self.list_first() }
     }
 
     /// Includes the previous key-value pair in each event.
@@ -214,6 +228,7 @@ impl IntoFuture for WatchBuilder {
                 client: self.client,
                 cursor,
                 silence: self.silence.max(interval),
+                lists_on_reconnect: self.lists_on_reconnect,
                 stream: None,
                 failing_since: None,
                 failures: 0,
@@ -236,6 +251,7 @@ pub struct Watch {
     client: Client,
     cursor: Cursor<Source>,
     silence: Duration,
+    lists_on_reconnect: bool,
     stream: Option<Opened<Streaming<WatchResponse>>>,
     /// Time at which the current series of connection attempts started. Reset when a node responds.
     failing_since: Option<Instant>,
@@ -344,6 +360,9 @@ impl Watch {
         // Retry immediately after the first failure, and back off after further failures.
         if let Some(pauses) = self.failures.checked_sub(2) {
             sleep_until(deadline.min(Instant::now() + pause(pauses, self.client.draw()))).await;
+        }
+        if self.lists_on_reconnect {
+            self.cursor.list_again();
         }
         let request = self.cursor.request();
         let opened = self.client.open(Limit { timeout: self.client.timeout, deadline }, |attempt| {

@@ -41,6 +41,10 @@ const KEY_VALUES: &str = "/api.KV/";
 pub(crate) struct HomeCluster(OnceLock<HeaderValue>);
 
 impl HomeCluster {
+    pub(crate) fn id(&self) -> Option<&str> {
+        self.0.get()?.to_str().ok()
+    }
+
     /// Returns an error if a node's cluster ID differs from the client's. The first call sets the client's cluster ID.
     fn check(&self, theirs: &HeaderValue) -> Result<(), Status> {
         let ours = self.0.get_or_init(|| theirs.clone());

@@ -1,18 +1,34 @@
-//! What `mokv pull` and `mokv run` share: a copy of the keys under a prefix that follows their changes.
+//! The loop that `mokv pull` and `mokv run` share. It compares the newest state of a prefix with what is in service.
+//!
+//! A watch only signals that something has changed. The keys are then listed, so the revisions in between are skipped.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::mem::discriminant;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mokv_client::{Client, Error, KeyRange, Pair, Watch, WatchItem};
-use tokio::time::sleep;
+use mokv_client::{Client, Error, KeyRange, WatchItem};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::exit::Failure;
 use crate::output::note;
 use crate::output::pair::line_key_of;
 
-/// Delay before the next attempt to reach the cluster.
-const RETRY: Duration = Duration::from_secs(1);
+/// Delay before the next attempt to reach the cluster, and the shortest interval between comparisons of unchanged keys.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause after a comparison is its duration times this factor, so that a large directory takes little CPU time.
+const REST_PER_COMPARISON: u32 = 50;
+
+/// The pause after a listing is its duration times this factor, so that a busy prefix puts little load on the cluster.
+const REST_PER_LISTING: u32 = 10;
+
+/// Interval at which a lasting problem is reported again.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The keys under a prefix at one revision.
 #[derive(Debug, Default)]
@@ -20,95 +36,150 @@ pub(super) struct Keys {
     /// The values, by their keys without the prefix.
     pub(super) values: BTreeMap<String, Bytes>,
     pub(super) revision: u64,
-    /// Number of keys that were left out because they are not UTF-8.
-    pub(super) skipped: usize,
+    /// The keys that were left out because they are not UTF-8.
+    pub(super) skipped: BTreeSet<Bytes>,
 }
 
 impl Keys {
-    /// Reads the keys once.
-    pub(super) async fn read(client: &Client, prefix: &str) -> Result<Self, Failure> {
-        let list = client.list(KeyRange::prefix(prefix)).await?;
-        Ok(Self::of(list.revision().unwrap_or_default(), list.all().await?, prefix))
-    }
-
-    fn of(revision: u64, pairs: Vec<Pair>, prefix: &str) -> Self {
-        let mut keys = Self { revision, ..Self::default() };
-        pairs.into_iter().for_each(|pair| drop(keys.insert(pair, prefix)));
-        keys
-    }
-
-    /// Adds a pair and returns its name, unless it is skipped.
-    fn insert(&mut self, pair: Pair, prefix: &str) -> Option<String> {
-        let Some(name) = pair.key.strip_prefix(prefix).filter(|_| pair.key_bytes.is_empty()) else {
-            note(format_args!("warning: skipped the key {}, because it is not UTF-8", line_key_of(&pair)));
-            self.skipped += 1;
-            return None;
-        };
-        self.values.insert(name.to_owned(), pair.value);
-        Some(name.to_owned())
+    /// Lists the keys. Warns of each skipped key, unless it was skipped `before`.
+    pub(super) async fn read(client: &Client, prefix: &str, before: &Self) -> Result<Self, Error> {
+        let mut list = client.list(KeyRange::prefix(prefix)).await?;
+        let mut keys = Self { revision: list.revision().unwrap_or_default(), ..Self::default() };
+        while let Some(pair) = list.next().await? {
+            if let Some(name) = pair.key.strip_prefix(prefix).filter(|_| pair.key_bytes.is_empty()) {
+                keys.values.insert(name.to_owned(), pair.value);
+                continue;
+            }
+            if !before.skipped.contains(&pair.key_bytes) {
+                note(format_args!("warning: skipped the key {}, because it is not UTF-8", line_key_of(&pair)));
+            }
+            keys.skipped.insert(pair.key_bytes);
+        }
+        Ok(keys)
     }
 }
 
-/// A copy of the keys under a prefix that is updated one revision at a time.
+/// Follows the keys under a prefix in the background. After the first listing, it retries every error.
 pub(super) struct Follower {
-    pub(super) keys: Keys,
-    prefix: String,
-    watch: Watch,
-    /// Whether the loss of the connection has been reported.
-    is_cut_off: bool,
+    newest: watch::Receiver<Arc<Keys>>,
+    task: JoinHandle<Error>,
 }
 
 impl Follower {
     /// Reads the keys, and waits for as long as the cluster is unreachable.
-    pub(super) async fn start(client: &Client, prefix: &str) -> Result<Self, Failure> {
-        let mut is_cut_off = false;
-        let watch = loop {
-            match client.watch_range(KeyRange::prefix(prefix)).list_first().await {
-                Ok(watch) => break watch,
-                Err(error) => wait_after(error, &mut is_cut_off).await?,
-            }
-        };
-        let mut follower = Self { keys: Keys::default(), prefix: prefix.to_owned(), watch, is_cut_off };
-        follower.next().await?;
-        Ok(follower)
+    pub(super) async fn start(client: Client, prefix: &str) -> Result<Self, Failure> {
+        let (sender, newest) = watch::channel(Arc::default());
+        let source =
+            Source { client, prefix: prefix.to_owned(), newest: sender, lineage: BTreeSet::new(), problem: None };
+        let mut follower = Self { newest, task: tokio::spawn(source.run()) };
+        match follower.newest.changed().await {
+            Ok(()) => Ok(follower),
+            Err(_) => Err((&mut follower.task).await.map_or_else(Failure::error, Failure::from)),
+        }
     }
 
-    /// Waits for the next revision that changes a key, and returns the names that changed. If changes were missed, it
-    /// skips to the newest revision, and the result may be empty. This method is cancel safe.
-    pub(super) async fn next(&mut self) -> Result<BTreeSet<String>, Failure> {
-        let item = loop {
-            match self.watch.next().await {
-                Ok(item) => break item,
-                Err(error) => wait_after(error, &mut self.is_cut_off).await?,
+    pub(super) fn newest(&mut self) -> Arc<Keys> {
+        self.newest.borrow_and_update().clone()
+    }
+
+    /// Passes the newest keys to `compare` until it finds a difference: at once, after each change, and at intervals.
+    /// This method is cancel safe.
+    pub(super) async fn next_difference<T>(&mut self, mut compare: impl FnMut(&Arc<Keys>) -> Option<T>) -> T {
+        loop {
+            let began = Instant::now();
+            if let Some(difference) = compare(&self.newest()) {
+                return difference;
             }
-        };
-        self.is_cut_off = false;
-        match item {
-            WatchItem::Listed { revision, pairs, .. } => {
-                let before = std::mem::replace(&mut self.keys, Keys::of(revision, pairs, &self.prefix)).values;
-                let names = before.keys().chain(self.keys.values.keys());
-                Ok(names.filter(|name| before.get(*name) != self.keys.values.get(*name)).cloned().collect())
-            }
-            WatchItem::Changes(changes) => {
-                self.keys.revision = changes.revision;
-                let changed = changes.events.into_iter().filter_map(|event| match event.pair {
-                    Some(pair) => self.keys.insert(pair, &self.prefix),
-                    None => Some(self.keys.values.remove_entry(event.key.strip_prefix(&self.prefix)?)?.0),
-                });
-                Ok(changed.collect())
+            let pause = (REST_PER_COMPARISON * began.elapsed()).clamp(INTERVAL, REMINDER_INTERVAL);
+            if let Ok(changed) = timeout(pause, self.newest.changed()).await {
+                changed.expect("the task never ends after the first listing");
             }
         }
     }
 }
 
-/// Waits before a retry if the cluster is only unavailable, and reports that once. Any other error is returned.
-async fn wait_after(error: Error, is_reported: &mut bool) -> Result<(), Failure> {
-    if !matches!(error, Error::Unavailable(_)) {
-        return Err(error.into());
+impl Drop for Follower {
+    fn drop(&mut self) {
+        self.task.abort();
     }
-    if !std::mem::replace(is_reported, true) {
-        note(format_args!("{error}; still trying"));
+}
+
+/// The task that keeps a [`Follower`] up to date.
+struct Source {
+    client: Client,
+    prefix: String,
+    newest: watch::Sender<Arc<Keys>>,
+    /// IDs of the followed cluster and of those that it was restored from. Empty before the first listing.
+    lineage: BTreeSet<String>,
+    /// The error that was last reported, and when.
+    problem: Option<(Error, Instant)>,
+}
+
+impl Source {
+    /// Returns only if the first listing fails although the cluster is available.
+    async fn run(mut self) -> Error {
+        loop {
+            let Err(error) = self.follow().await;
+            if self.lineage.is_empty() && !matches!(error, Error::Unavailable(_) | Error::OtherCluster(_)) {
+                return error;
+            }
+            let is_reported = |(last, at): &(Error, Instant)| {
+                discriminant(last) == discriminant(&error) && at.elapsed() < REMINDER_INTERVAL
+            };
+            // The next attempt finds out whether a new cluster is a restored one.
+            if matches!(error, Error::OtherCluster(_)) {
+                self.client = self.client.start_over();
+            } else if !self.problem.as_ref().is_some_and(is_reported) {
+                note(format_args!("warning: cannot follow the keys: {error}; still trying"));
+                self.problem = Some((error, Instant::now()));
+            }
+            sleep(INTERVAL).await;
+        }
     }
-    sleep(RETRY).await;
-    Ok(())
+
+    async fn follow(&mut self) -> Result<Infallible, Error> {
+        let mut watch = self.client.watch_range(KeyRange::prefix(&self.prefix)).keys_only().list_on_reconnect().await?;
+        loop {
+            let before = self.newest.borrow().clone();
+            if matches!(watch.next().await?, WatchItem::Changes(changes) if changes.revision <= before.revision) {
+                continue;
+            }
+            let began = Instant::now();
+            let keys = Keys::read(&self.client, &self.prefix, &before).await?;
+            self.check_cluster().await?;
+            if self.problem.take().is_some() {
+                note("following the keys again");
+            }
+            if keys.revision < before.revision {
+                note(format_args!(
+                    "warning: the cluster went back from revision {} to {}",
+                    before.revision, keys.revision
+                ));
+            }
+            self.newest.send_replace(Arc::new(keys));
+            sleep(INTERVAL.min(REST_PER_LISTING * began.elapsed())).await;
+        }
+    }
+
+    /// Fails unless the client's cluster is the one that was followed so far, or was restored from the same data.
+    async fn check_cluster(&mut self) -> Result<(), Error> {
+        let id = self.client.cluster_id().unwrap_or_default().to_owned();
+        if self.lineage.contains(&id) {
+            return Ok(());
+        }
+        let status = self.client.status().await?;
+        // Any node answers this call, even one of another cluster.
+        let ancestors = if status.cluster_id == id { status.restored_from } else { Vec::new() };
+        if ancestors.iter().any(|ancestor| self.lineage.contains(ancestor)) {
+            note(format_args!("the cluster was restored, and now has the ID {id}"));
+        } else if !self.lineage.is_empty() {
+            self.client = self.client.start_over();
+            return Err(Error::Refused(format!(
+                "another cluster ({id}) now answers at these addresses, so the old values stay in use. Bring the first cluster \
+                 back or restore it, or restart this command to follow the new one"
+            )));
+        }
+        self.lineage.extend(ancestors.into_iter().chain([id]));
+        Ok(())
+    }
 }

@@ -8,7 +8,8 @@
 //! itself is killed or suspended, a separate [`guard`](crate::process::guard) process kills the group.
 
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
+use std::ops::ControlFlow;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::thread;
@@ -19,7 +20,7 @@ use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitOptions, WaitStatus, getpgid, getpgrp, getpid, getppid, getsid,
     kill_process, waitid, waitpid,
 };
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::exit::Failure;
 use crate::process::group::{FORWARDED, GRACE, kill_rest, signal_group, terminate};
@@ -44,8 +45,10 @@ pub(crate) struct ChildSignals {
     forwarded: Signals,
     stops: Signals,
     children: Signals,
-    /// Whether a termination signal has been received.
-    should_exit: bool,
+    /// The termination signal that has been received, and when.
+    ending: Option<(Signal, Instant)>,
+    /// Signals that are passed to a child, but never end this process.
+    harmless: &'static [Signal],
 }
 
 impl ChildSignals {
@@ -55,16 +58,39 @@ impl ChildSignals {
             forwarded: Signals::of(&forwarded)?,
             stops: Signals::of(&[Signal::TSTP])?,
             children: Signals::of(&[Signal::CHILD])?,
-            should_exit: false,
+            ending: None,
+            harmless: &[],
         })
+    }
+
+    /// Like [`ChildSignals::new`], for a command that runs as a service. There, SIGHUP asks for a reload, unless it can
+    /// mean that the terminal was closed.
+    pub(crate) fn of_service() -> Result<Self, Failure> {
+        let harmless: &[Signal] = if io::stderr().is_terminal() {
+            &[Signal::USR1, Signal::USR2]
+        } else {
+            &[Signal::USR1, Signal::USR2, Signal::HUP]
+        };
+        Ok(Self { harmless, ..Self::new()? })
+    }
+
+    /// Returns whether a termination signal has been received.
+    pub(crate) fn should_exit(&self) -> bool {
+        self.ending.is_some()
+    }
+
+    fn receive(&mut self, signal: Signal) {
+        if !self.harmless.contains(&signal) && self.ending.is_none_or(|(earlier, _)| earlier != Signal::TERM) {
+            self.ending = Some((signal, Instant::now()));
+        }
     }
 
     /// Waits for a termination signal, or returns immediately if one was already received. Call this only while no
     /// child process is running.
     pub(crate) async fn end(&mut self) {
-        while !self.should_exit {
+        while !self.should_exit() {
             tokio::select! {
-                _ = self.forwarded.next() => self.should_exit = true,
+                signal = self.forwarded.next() => self.receive(signal),
                 _ = self.stops.next() => stop(),
             }
         }
@@ -150,6 +176,17 @@ impl Run<'_> {
         ended
     }
 
+    /// Runs the command, and terminates it if it takes longer than `limit`.
+    pub(crate) async fn within(self, limit: Duration, signals: &mut ChildSignals) -> Result<(), Failure> {
+        let mut running = self.launch(signals).await?;
+        running.begin(None);
+        if let Some(ended) = running.ended_before(sleep(limit)).await.break_value() {
+            return ended;
+        }
+        drop(running.stop().await);
+        Err(Failure::error(format!("it did not end within {limit:?}, and was stopped")))
+    }
+
     /// Runs the command, and carries out each order that `next_order` returns. That function must be cancel safe.
     ///
     /// Returns `None` if the command was stopped by an order, and no termination signal has been received.
@@ -161,31 +198,24 @@ impl Run<'_> {
         let mut running = self.launch(signals).await?;
         running.begin(None);
         loop {
-            let order = tokio::select! {
-                biased;
-                ended = running.ended() => {
-                    running.end_rest(GRACE).await;
+            let order = match running.ended_before(next_order()).await {
+                ControlFlow::Break(ended) => return ended.map(Some),
+                ControlFlow::Continue(order) => order,
+            };
+            // The command may be shutting down, so give it time. If it outlives the signal, it has handled it.
+            while let Some((_, received)) = running.signals.ending.filter(|(_, received)| received.elapsed() < GRACE) {
+                if let ControlFlow::Break(ended) = running.ended_before(sleep_until(received + GRACE)).await {
                     return ended.map(Some);
                 }
-                order = next_order() => order,
-            };
+            }
+            running.signals.ending.take_if(|(signal, _)| *signal != Signal::TERM);
             match order {
-                // The command is already shutting down, so let it finish.
-                _ if running.signals.should_exit => {}
                 Order::Signal(signal) => kill_process(running.group, signal).unwrap_or_default(),
                 Order::Stop => break,
             }
         }
-        let kill_at = Instant::now() + GRACE;
-        terminate(running.group);
-        let ended = timeout_at(kill_at, running.ended()).await;
-        kill_rest(running.group, kill_at).await;
-        let ended = match ended {
-            Ok(ended) => ended,
-            Err(_) => running.ended().await,
-        };
-        running.guard.end();
-        if running.signals.should_exit { ended.map(Some) } else { Ok(None) }
+        let ended = running.stop().await;
+        if running.signals.should_exit() { ended.map(Some) } else { Ok(None) }
     }
 
     /// Runs the command while this process holds a lock or is the leader of an election.
@@ -289,7 +319,9 @@ impl Running<'_> {
                 biased;
                 _ = self.signals.children.next() => {}
                 signal = self.signals.forwarded.next() => {
-                    self.signals.should_exit |= ![Signal::USR1, Signal::USR2].contains(&signal);
+                    if ![Signal::USR1, Signal::USR2].contains(&signal) {
+                        self.signals.receive(signal);
+                    }
                     signal_group(self.group, signal);
                 }
                 _ = self.signals.stops.next() => if has_shell() {
@@ -301,12 +333,38 @@ impl Running<'_> {
         }
     }
 
+    /// Waits for `event`. If the child exits first, cleans up and breaks with the child's result.
+    async fn ended_before<T>(&mut self, event: impl Future<Output = T>) -> ControlFlow<Result<(), Failure>, T> {
+        tokio::select! {
+            biased;
+            ended = self.ended() => {
+                self.end_rest(GRACE).await;
+                ControlFlow::Break(ended)
+            }
+            happened = event => ControlFlow::Continue(happened),
+        }
+    }
+
+    /// Terminates the child and its process group, and returns the child's result.
+    async fn stop(&mut self) -> Result<(), Failure> {
+        let kill_at = Instant::now() + GRACE;
+        terminate(self.group);
+        let ended = timeout_at(kill_at, self.ended()).await;
+        kill_rest(self.group, kill_at).await;
+        let ended = match ended {
+            Ok(ended) => ended,
+            Err(_) => self.ended().await,
+        };
+        self.guard.end();
+        ended
+    }
+
     /// Cleans up after the child has exited.
     ///
     /// If a termination signal was received, the rest of the child's process group is terminated too. After a normal
     /// exit, background processes keep running, because the child may have started a daemon on purpose.
     async fn end_rest(&mut self, grace: Duration) {
-        if self.signals.should_exit {
+        if self.signals.should_exit() {
             terminate(self.group);
             kill_rest(self.group, Instant::now() + grace).await;
         }

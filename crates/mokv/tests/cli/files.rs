@@ -86,7 +86,7 @@ fn pull_runs_its_command_once_a_revision_and_outlives_failures() {
     let server = Server::start_at(port, &data, &["--bootstrap"], &[]);
     let (path, out) = (write(&source, &[("a", "1"), ("b", "1")]), write(&dir.path().join("out"), &[]));
     server.say(&["sync", &path, "c/"]);
-    let script = format!("echo ran $MOKV_PULL_REVISION $(cat {out}/*); false");
+    let script = format!("echo ran $MOKV_PULL_REVISION $(cat {out}/*); test -e {out}/a");
     let mut pull = server.begin(&["pull", "c/", &out, "--watch", "--", "sh", "-c", &script]);
     let mut next_run =
         || std::iter::repeat_with(|| pull.line()).find(|line| line.is_empty() || line.starts_with("ran"));
@@ -101,6 +101,7 @@ fn pull_runs_its_command_once_a_revision_and_outlives_failures() {
     server.say(&["delete", "c/a"]);
     pull.wait_for("ran 3 2");
     pull.wait_for("the command failed at revision 3: exit code 1");
+    pull.wait_for("ran 3 2");
     pull.signal(Signal::TERM);
     assert_eq!(pull.code(), 0);
     server.stop();

@@ -56,8 +56,7 @@ impl Directory {
         let parent = self.open(&folders, true)?;
         let old = regular_file(&parent, file)?;
         let old_mode = old.as_ref().map(|old| Mode::from_raw_mode(old.st_mode));
-        let has_size = old.as_ref().is_some_and(|old| old.st_size as u64 == value.len() as u64);
-        if has_size && self.mode.is_none_or(|mode| Some(mode) == old_mode) && has_content(&parent, file, value) {
+        if self.is_current(&parent, file, value)? {
             return Ok(false);
         }
         // The leading dot hides the unfinished file from patterns such as `*.conf` and `*`.
@@ -78,6 +77,19 @@ impl Directory {
         };
         finish().inspect_err(|_| unlinkat(&parent, &temporary, AtFlags::empty()).unwrap_or_default())?;
         Ok(true)
+    }
+
+    /// Returns whether the file `name` is missing or differs from `value`. Returns `None` if it cannot be a file.
+    pub(super) fn differs(&self, name: &str, value: &[u8]) -> Option<bool> {
+        let is_current =
+            components(name).and_then(|(folders, file)| self.is_current(&self.open(&folders, false)?, file, value));
+        (!matches!(is_current, Err(FileError::Refused(_)))).then(|| is_current != Ok(true))
+    }
+
+    fn is_current(&self, parent: &OwnedFd, file: &str, value: &[u8]) -> Result<bool, FileError> {
+        let Some(found) = regular_file(parent, file)? else { return Ok(false) };
+        let has_mode = self.mode.is_none_or(|mode| mode == Mode::from_raw_mode(found.st_mode));
+        Ok(has_mode && found.st_size as u64 == value.len() as u64 && has_content(parent, file, value))
     }
 
     /// Removes the file `name`, and the folders that this leaves empty. Returns `false` if there was no such file.

@@ -1,6 +1,8 @@
 //! Implements the `mokv pull` command.
 
 mod directory;
+mod files;
+mod schedule;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -9,30 +11,34 @@ use std::time::Duration;
 
 use clap::Args;
 use rustix::fs::{Mode, RawMode};
-use tokio::time::sleep;
+use tokio::time::timeout;
 
-use self::directory::{Directory, FileError};
+use self::directory::Directory;
+use self::files::Files;
+use self::schedule::{Schedule, Step};
 use super::follow::{Follower, Keys};
 use crate::args::cluster::ClusterArgs;
+use crate::args::durations::parse_timeout;
 use crate::args::range::parse_folder;
 use crate::exit::Failure;
 use crate::output::pair::line_key;
 use crate::output::{counted, note};
 use crate::process::child::{ChildSignals, Run};
 
-/// Delay before files are written again after the file system has failed.
-const RETRY: Duration = Duration::from_secs(1);
+/// A warning is printed if a command runs for this long.
+const SLOW_AFTER: Duration = Duration::from_secs(10);
 
 const EXAMPLES: &str = "\
 Each key becomes a file, named as the key without the prefix. Each file is replaced atomically. A key that would lead \
 outside the directory, through a link or into .git is skipped with a warning.
 
 The command runs after all files of a revision are written, with MOKV_PULL_REVISION in its environment. With --watch, \
-a deleted key's file is removed, and mokv keeps going if the command fails or the cluster is unreachable.
+mokv goes to the newest state, removes the file of a deleted key, repairs a file that was changed locally, and repeats a \
+command that failed. The files stay while the cluster is unreachable or another cluster has its address.
 
 Examples:
   mokv pull config/ ./config
-  mokv pull config/nginx/ /etc/nginx/conf.d --watch -- sh -c 'nginx -t && nginx -s reload'";
+  mokv pull config/app/ /etc/app --watch --check 'jq empty *.json' -- systemctl reload app";
 
 /// Write the keys under a prefix to files in a directory
 #[derive(Debug, Args)]
@@ -46,13 +52,22 @@ pub(crate) struct PullArgs {
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
 
-    /// Command to run once at the start and, with --watch, once for each revision
+    /// Command to run once at the start and, with --watch, after each change of the files
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 
     /// Keep the files in step with the keys until Ctrl-C
     #[arg(long)]
     watch: bool,
+
+    /// Shell command that tests the new files before they replace the old ones. It runs in a temporary directory that has a
+    /// file for each key, and whose path is in MOKV_PULL_DIR
+    #[arg(long, value_name = "COMMAND")]
+    check: Option<OsString>,
+
+    /// With --watch, stop the command or the check after this time, and try again
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_timeout, requires = "watch")]
+    command_timeout: Duration,
 
     /// At the start, remove the files that have no key. Refused if the prefix has no keys
     #[arg(long)]
@@ -71,36 +86,30 @@ fn parse_mode(text: &str) -> Result<Mode, &'static str> {
     mode.map(Mode::from_raw_mode).ok_or("use three octal digits, such as 640")
 }
 
-/// Brings the files of a directory in step with keys.
-struct Files<'a> {
-    directory: Directory,
-    prefix: &'a str,
-    /// The files that still have to be written or removed.
-    pending: BTreeSet<String>,
-    /// The names that cannot be files. They are tried again with each revision, but reported only once.
-    refused: BTreeSet<String>,
-}
-
 impl PullArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        let mut signals = ChildSignals::new()?;
-        if self.watch { self.follow(&mut signals).await } else { self.pull_once(&mut signals).await }
+        if self.watch {
+            self.follow(&mut ChildSignals::of_service()?).await
+        } else {
+            self.pull_once(&mut ChildSignals::new()?).await
+        }
     }
 
     async fn pull_once(&self, signals: &mut ChildSignals) -> Result<(), Failure> {
         let client = self.cluster.client()?;
-        let keys = signals.unless_ended(Keys::read(&client, &self.prefix)).await;
+        let keys = signals.unless_ended(Keys::read(&client, &self.prefix, &Keys::default())).await;
         let keys = keys.ok_or_else(|| Failure::error("interrupted"))??;
-        if keys.values.is_empty() && keys.skipped == 0 {
+        if keys.values.is_empty() && keys.skipped.is_empty() {
             return Err(Failure::not_found(format!(
                 "no key begins with {}, so nothing was written",
                 line_key(&self.prefix)
             )));
         }
         let mut files = self.files(&keys)?;
+        self.check(&files, &keys, signals).await?;
         files.update(&keys)?;
         self.run_command(&keys, signals).await?;
-        match files.refused.len() + keys.skipped {
+        match files.refused.len() + keys.skipped.len() {
             0 => Ok(()),
             skipped => Err(Failure::error(format!("{} could not be written as files", counted(skipped, "key")))),
         }
@@ -108,46 +117,59 @@ impl PullArgs {
 
     async fn follow(&self, signals: &mut ChildSignals) -> Result<(), Failure> {
         let client = self.cluster.patient_client()?;
-        let Some(follower) = signals.unless_ended(Follower::start(&client, &self.prefix)).await else { return Ok(()) };
+        let Some(follower) = signals.unless_ended(Follower::start(client, &self.prefix)).await else { return Ok(()) };
         let mut follower = follower?;
-        if follower.keys.values.is_empty() && !self.delete {
+        let first = follower.newest();
+        if first.values.is_empty() && !self.delete {
             note(format_args!("warning: no key begins with {} yet", line_key(&self.prefix)));
         }
-        let (mut files, mut last_error) = (self.files(&follower.keys)?, String::new());
+        let (mut files, mut schedule) = (self.files(&first)?, Schedule::default());
         loop {
-            // The command must not see half a revision, so it waits until all files are written.
-            let failure = files.update(&follower.keys).err();
-            match &failure {
-                None => {
-                    last_error.clear();
-                    if let Err(failure) = self.run_command(&follower.keys, signals).await {
-                        let (revision, why) = (follower.keys.revision, failure.in_words());
-                        note(format_args!("warning: the command failed at revision {revision}: {why}"));
+            let needs_repair = |keys: &Keys| {
+                let changed = files.first_changed(keys);
+                changed
+                    .inspect(|name| {
+                        note(format_args!(
+                            "warning: the file {} was changed locally, and is written again",
+                            line_key(name)
+                        ))
+                    })
+                    .is_some()
+            };
+            let step = follower.next_difference(|newest| schedule.next(newest, needs_repair));
+            let done = match signals.unless_ended(step).await {
+                None => return Ok(()),
+                Some(Step::Check(keys)) => {
+                    let checked = self.check(&files, &keys, signals).await;
+                    if checked.is_ok() {
+                        schedule.accept(keys)
+                    } else {
+                        schedule.reject(keys)
                     }
+                    checked
                 }
-                Some(failure) if failure.to_string() == last_error => {}
-                Some(failure) => {
-                    last_error = failure.to_string();
-                    note(format_args!("{failure}; still trying"));
-                }
-            }
-            let next = async {
-                loop {
-                    let names = tokio::select! {
-                        names = follower.next() => names?,
-                        () = sleep(RETRY), if failure.is_some() => return Ok::<_, Failure>(BTreeSet::new()),
-                    };
-                    if !names.is_empty() {
-                        return Ok(names);
-                    }
+                Some(Step::Install(keys)) => {
+                    let installed = self.install(&mut files, &keys, signals).await;
+                    schedule.installed(installed.is_ok());
+                    installed
                 }
             };
-            let Some(changed) = signals.unless_ended(next).await else { return Ok(()) };
-            files.pending.extend(changed?);
+            if let Some(failure) = done.err().filter(|_| !signals.should_exit()) {
+                note(format_args!("warning: {failure}; trying again"));
+            }
         }
     }
 
-    /// Plans the first update, which covers all keys.
+    /// Writes all files, and only then runs the command, so that it never sees half a revision.
+    async fn install(&self, files: &mut Files<'_>, keys: &Keys, signals: &mut ChildSignals) -> Result<(), Failure> {
+        files.update(keys)?;
+        let ended = self.run_command(keys, signals).await;
+        ended.map_err(|why| {
+            Failure::error(format!("the command failed at revision {}: {}", keys.revision, why.in_words()))
+        })
+    }
+
+    /// Takes charge of the directory. With --delete, that includes the files that it has now.
     fn files(&self, keys: &Keys) -> Result<Files<'_>, Failure> {
         let (directory, dir) = (Directory { path: self.dir.clone(), mode: self.mode }, self.dir.display());
         if self.delete && !keys.values.keys().any(|name| directory::is_file_name(name)) {
@@ -156,60 +178,56 @@ impl PullArgs {
                 "no key under {prefix} can become a file, so --delete would remove all files in {dir}"
             )));
         }
-        let mut pending: BTreeSet<String> = keys.values.keys().cloned().collect();
+        let mut owned = BTreeSet::new();
         if self.delete {
-            pending.extend(directory.files().map_err(|error| Failure::error(format!("can't list {dir}: {error}")))?);
+            owned.extend(directory.files().map_err(|error| Failure::error(format!("can't list {dir}: {error}")))?);
         }
-        Ok(Files { directory, prefix: &self.prefix, pending, refused: BTreeSet::new() })
+        Ok(Files { directory, prefix: &self.prefix, owned, refused: BTreeSet::new() })
     }
 
     async fn run_command(&self, keys: &Keys, signals: &mut ChildSignals) -> Result<(), Failure> {
         if self.command.is_empty() {
             return Ok(());
         }
-        let variables = vec![("MOKV_PULL_REVISION", keys.revision.to_string().into())];
-        Run { command: &self.command, variables, stdin: None }.until_ended(signals).await
+        self.supervise("command", Run { command: &self.command, variables: Vec::new(), stdin: None }, keys, signals)
+            .await
     }
-}
 
-impl Files<'_> {
-    /// Writes or removes the pending files. Fails if the file system does, and the remaining files then stay pending.
-    fn update(&mut self, keys: &Keys) -> Result<(), Failure> {
-        let (mut written, mut removed) = (0, 0);
-        // If someone has removed the directory, the unchanged keys need their files again.
-        if !self.directory.path.exists() {
-            self.pending.extend(keys.values.keys().cloned());
+    async fn check(&self, files: &Files<'_>, keys: &Keys, signals: &mut ChildSignals) -> Result<(), Failure> {
+        let Some(check) = &self.check else { return Ok(()) };
+        let (staged, mut script) = (files.stage(keys)?, OsString::from("cd \"$MOKV_PULL_DIR\" || exit; "));
+        script.push(check);
+        let variables = vec![("MOKV_PULL_DIR", staged.path().into())];
+        let run = Run { command: &["sh".into(), "-c".into(), script], variables, stdin: None };
+        self.supervise("check", run, keys, signals).await.map_err(|why| {
+            Failure::refused(format!(
+                "the check failed at revision {}, so no file was changed: {}",
+                keys.revision,
+                why.in_words()
+            ))
+        })
+    }
+
+    /// Runs the command or the check, as `name` says. With --watch, warns if it is slow and stops it at the timeout.
+    async fn supervise(
+        &self,
+        name: &str,
+        mut run: Run<'_>,
+        keys: &Keys,
+        signals: &mut ChildSignals,
+    ) -> Result<(), Failure> {
+        run.variables.push(("MOKV_PULL_REVISION", keys.revision.to_string().into()));
+        if !self.watch {
+            return run.until_ended(signals).await;
         }
-        let mut names: Vec<String> = self.pending.union(&self.refused).cloned().collect();
-        // Remove first, because a new folder may take the name of a deleted file, or the other way round.
-        names.sort_by_key(|name| keys.values.contains_key(name));
-        for name in names {
-            let done = match keys.values.get(&name) {
-                // Skip an empty key that ends in a slash, which is how Consul marks a folder.
-                Some(value) if value.is_empty() && (name.is_empty() || name.ends_with('/')) => Ok(()),
-                Some(value) => self.directory.write(&name, value).map(|is_new| written += usize::from(is_new)),
-                None => self.directory.remove(&name).map(|existed| removed += usize::from(existed)),
-            };
-            match done {
-                Ok(()) => drop(self.refused.remove(&name)),
-                Err(FileError::Refused(why)) => {
-                    if self.refused.insert(name.clone()) {
-                        note(format_args!(
-                            "warning: skipped the key {}: {why}",
-                            line_key(&format!("{}{name}", self.prefix))
-                        ));
-                    }
-                }
-                Err(FileError::Failed(error)) => {
-                    return Err(Failure::error(format!(
-                        "can't update {}: {error}",
-                        self.directory.path.join(name).display()
-                    )));
-                }
-            }
-            self.pending.remove(&name);
+        let mut running = std::pin::pin!(run.within(self.command_timeout, signals));
+        if let Ok(ended) = timeout(SLOW_AFTER, &mut running).await {
+            return ended;
         }
-        note(format_args!("revision {}: wrote {}, removed {removed}", keys.revision, counted(written, "file")));
-        Ok(())
+        note(format_args!(
+            "warning: the {name} is still running, which holds up later changes. It is stopped after {:?} (--command-timeout)",
+            self.command_timeout
+        ));
+        running.await
     }
 }

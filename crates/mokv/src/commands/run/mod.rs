@@ -2,12 +2,11 @@
 
 mod variables;
 
+use std::env;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
-use std::{env, future};
 
 use clap::Args;
-use futures_util::FutureExt;
 use rustix::process::Signal;
 
 use self::variables::{Naming, Variables};
@@ -34,7 +33,7 @@ Each key becomes a variable, named as the key without the prefix. Characters oth
 A key is skipped with a warning if its variable is already set, or is one that loaders and interpreters obey, such as \
 PATH, LD_PRELOAD or PYTHONPATH.
 
-The signals HUP, INT, QUIT, TERM, USR1 and USR2 are passed to the command, and its exit code becomes that of mokv. While the cluster is unreachable, the \
+The signals HUP, INT, QUIT, TERM, USR1 and USR2 are passed to the command, and its exit code becomes that of mokv. While the cluster is unreachable or another cluster has its address, the \
 command keeps running.
 
 Examples:
@@ -77,28 +76,30 @@ fn parse_signal(text: &str) -> Result<Signal, String> {
 
 impl RunArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        let mut signals = ChildSignals::new()?;
         let interrupted = || Failure::error("interrupted before the command was started");
         if !self.restart && self.signal.is_none() {
-            let client = self.cluster.client()?;
-            let keys = signals.unless_ended(Keys::read(&client, &self.prefix)).await.ok_or_else(interrupted)??;
+            let (client, mut signals) = (self.cluster.client()?, ChildSignals::new()?);
+            let keys = signals
+                .unless_ended(Keys::read(&client, &self.prefix, &Keys::default()))
+                .await
+                .ok_or_else(interrupted)??;
             return self.command(&self.first_variables(&keys)?).until_ended(&mut signals).await;
         }
-        let start = async { Follower::start(&self.cluster.lasting_client().await?, &self.prefix).await };
-        let follower = signals.unless_ended(start).await.ok_or_else(interrupted)??;
-        let mut variables = self.first_variables(&follower.keys)?;
-        let mut follower = Some(follower);
+        let mut signals = ChildSignals::of_service()?;
+        let start = async { Follower::start(self.cluster.lasting_client().await?, &self.prefix).await };
+        let mut follower = signals.unless_ended(start).await.ok_or_else(interrupted)??;
+        let mut variables = self.first_variables(&follower.newest())?;
         loop {
             let started_with = variables.clone();
             let next_order = async || {
-                self.await_change(&mut follower, &mut variables).await;
+                follower.next_difference(|keys| self.update(&mut variables, keys).then_some(())).await;
                 self.signal.map_or(Order::Stop, Order::Signal)
             };
             if self.command(&started_with).with_orders(next_order, &mut signals).await?.is_some() {
                 return Ok(());
             }
             // Take in the changes that came while the command was stopping, so that they cause no further restart.
-            while self.await_change(&mut follower, &mut variables).now_or_never().is_some() {}
+            self.update(&mut variables, &follower.newest());
         }
     }
 
@@ -116,29 +117,26 @@ impl RunArgs {
         Ok(variables)
     }
 
-    /// Waits until a variable changes, and updates `variables`. This method is cancel safe.
+    /// Brings `variables` up to date with `keys`, and returns whether a value has changed.
     ///
     /// No problem here stops the program, because a program with old values is better than none.
-    async fn await_change(&self, follower: &mut Option<Follower>, variables: &mut Variables) {
-        while let Some(following) = follower {
-            if let Err(failure) = following.next().await {
-                note(format_args!(
-                    "error: cannot watch the keys any longer, so the program keeps running with its old values: {failure}"
-                ));
-                *follower = None;
-                break;
-            }
-            let revision = following.keys.revision;
-            match self.variables(&following.keys, variables) {
-                Err(why) => note(format_args!("warning: revision {revision} is ignored: {why}")),
-                Ok(new) if new.values == variables.values => *variables = new,
-                Ok(new) => {
-                    *variables = new;
-                    return note(format_args!("the variables changed at revision {revision}"));
+    fn update(&self, variables: &mut Variables, keys: &Keys) -> bool {
+        match self.variables(keys, variables) {
+            Ok(new) => {
+                let has_changed = new.values != variables.values;
+                if has_changed {
+                    note(format_args!("the variables changed at revision {}", keys.revision));
                 }
+                *variables = new;
+                has_changed
+            }
+            Err(why) => {
+                if variables.ignored.replace(keys.revision) != Some(keys.revision) {
+                    note(format_args!("warning: revision {} is ignored: {why}", keys.revision));
+                }
+                false
             }
         }
-        future::pending().await
     }
 
     fn command<'a>(&'a self, variables: &'a Variables) -> Run<'a> {

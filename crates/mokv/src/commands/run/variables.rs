@@ -47,6 +47,8 @@ pub(super) struct Variables {
     pub(super) values: BTreeMap<String, Bytes>,
     /// One warning for each key that was left out.
     pub(super) warnings: BTreeSet<String>,
+    /// A later revision whose keys cannot become variables.
+    pub(super) ignored: Option<u64>,
 }
 
 impl Naming {

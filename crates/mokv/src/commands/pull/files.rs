@@ -1,0 +1,90 @@
+//! Compares the files of a directory with keys, and brings them in step.
+
+use std::collections::BTreeSet;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+
+use bytes::Bytes;
+use tempfile::TempDir;
+
+use super::directory::{Directory, FileError};
+use crate::commands::follow::Keys;
+use crate::exit::Failure;
+use crate::output::pair::line_key;
+use crate::output::{counted, note};
+
+/// The files that `mokv pull` is responsible for.
+pub(super) struct Files<'a> {
+    pub(super) directory: Directory,
+    pub(super) prefix: &'a str,
+    /// The files to remove once they have no key.
+    pub(super) owned: BTreeSet<String>,
+    /// The names that cannot be files. They are tried again, but reported only once.
+    pub(super) refused: BTreeSet<String>,
+}
+
+/// Iterates over the keys that stand for files. An empty key that ends in a slash is how Consul marks a folder.
+fn wanted(keys: &Keys) -> impl Iterator<Item = (&String, &Bytes)> {
+    keys.values.iter().filter(|(name, value)| !(value.is_empty() && (name.is_empty() || name.ends_with('/'))))
+}
+
+impl Files<'_> {
+    /// Returns the name of a file that has changed since it was written from `keys`.
+    pub(super) fn first_changed<'k>(&self, keys: &'k Keys) -> Option<&'k String> {
+        let differs =
+            |name: &String, value| self.directory.differs(name, value).unwrap_or_else(|| !self.refused.contains(name));
+        wanted(keys).find(|(name, value)| differs(name, value)).map(|(name, _)| name)
+    }
+
+    /// Makes the files equal to `keys`. Fails if the file system does.
+    pub(super) fn update(&mut self, keys: &Keys) -> Result<(), Failure> {
+        let (mut written, mut removed) = (0, 0);
+        let failed = |name: &str, error| {
+            Failure::error(format!("can't update {}: {error}", self.directory.path.join(name).display()))
+        };
+        // Remove first, because a new folder may take the name of a deleted file, or the other way round.
+        for name in self.owned.iter().filter(|name| !keys.values.contains_key(*name)) {
+            removed += usize::from(self.directory.remove(name).map_err(|error| failed(name, error))?);
+        }
+        self.owned = keys.values.keys().cloned().collect();
+        self.refused.retain(|name| keys.values.contains_key(name));
+        for (name, value) in wanted(keys) {
+            match self.directory.write(name, value) {
+                Ok(is_new) => {
+                    written += usize::from(is_new);
+                    self.refused.remove(name);
+                }
+                Err(FileError::Refused(_)) if self.refused.contains(name) => {}
+                Err(FileError::Refused(why)) => {
+                    note(format_args!(
+                        "warning: skipped the key {}: {why}",
+                        line_key(&format!("{}{name}", self.prefix))
+                    ));
+                    self.refused.insert(name.clone());
+                }
+                Err(error) => return Err(failed(name, error)),
+            }
+        }
+        note(format_args!("revision {}: wrote {}, removed {removed}", keys.revision, counted(written, "file")));
+        Ok(())
+    }
+
+    /// Writes `keys` to a private temporary directory, for a check.
+    pub(super) fn stage(&self, keys: &Keys) -> Result<TempDir, Failure> {
+        let failed = |error| {
+            Failure::error(format!(
+                "can't write a temporary copy of the files: {error}. Set TMPDIR to a writable directory"
+            ))
+        };
+        let staged =
+            tempfile::Builder::new().prefix("mokv-check-").permissions(Permissions::from_mode(0o700)).tempdir();
+        let staged = staged.map_err(|error| failed(error.to_string()))?;
+        let directory = Directory { path: staged.path().to_owned(), mode: self.directory.mode };
+        for (name, value) in wanted(keys) {
+            if let Err(FileError::Failed(error)) = directory.write(name, value) {
+                return Err(failed(error));
+            }
+        }
+        Ok(staged)
+    }
+}
