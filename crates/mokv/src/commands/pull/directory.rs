@@ -10,9 +10,11 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, FileType, Gid, Mode, OFlags, Stat, Uid, fchmod, fchown, mkdirat, openat, renameat, statat, unlinkat,
+    AtFlags, FileType, Gid, Mode, OFlags, Stat, Uid, fchmod, fchown, fstat, mkdirat, openat, renameat, statat, unlinkat,
 };
 use rustix::io::Errno;
+
+use crate::output::note;
 
 /// Why a file was not written or removed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -68,8 +70,7 @@ impl Directory {
         let mut finish = || -> Result<(), FileError> {
             new.write_all(value)?;
             if let Some(old) = &old {
-                // Only root can give a file away. For other users, the file gets a new owner, as with any editor.
-                fchown(&new, Some(Uid::from_raw(old.st_uid)), Some(Gid::from_raw(old.st_gid))).unwrap_or_default();
+                keep_owner(&new, old, &self.path.join(name))?;
             }
             mode.map(|mode| fchmod(&new, mode)).transpose()?;
             new.sync_all()?;
@@ -133,6 +134,21 @@ impl Directory {
             }
         })
     }
+}
+
+/// Gives the `new` file the owner and the group of the `old` one at `path`, or prints a warning.
+fn keep_owner(new: &File, old: &Stat, path: &Path) -> Result<(), Errno> {
+    let (owner, group) = (Some(Uid::from_raw(old.st_uid)), Some(Gid::from_raw(old.st_gid)));
+    // Only root can give a file away, but any member of a group can give it that group.
+    fchown(new, owner, group).or_else(|_| fchown(new, None, group)).unwrap_or_default();
+    let [before, now] = [old, &fstat(new)?].map(|file| format!("{}:{}", file.st_uid, file.st_gid));
+    if now != before {
+        note(format_args!(
+            "warning: {} now belongs to {now} instead of {before}. To keep its owner, run mokv as that user or as root",
+            path.display()
+        ));
+    }
+    Ok(())
 }
 
 /// Maximum number of folders in a name. Deeper trees can exceed the longest path that other programs can open.
