@@ -32,6 +32,10 @@ pub(super) struct Naming {
     #[arg(long)]
     upcase: bool,
 
+    /// Remove the line breaks at the end of each value, which the files of `mokv sync` usually have
+    #[arg(long)]
+    trim: bool,
+
     /// Let keys replace inherited variables, except those that loaders and interpreters obey
     #[arg(long = "override")]
     overrides: bool,
@@ -45,7 +49,7 @@ pub(super) struct Naming {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Variables {
     pub(super) values: BTreeMap<String, Bytes>,
-    /// One warning for each key that was left out.
+    /// One warning for each key that was left out, or whose value ends in a line break.
     pub(super) warnings: BTreeSet<String>,
     /// A later revision whose keys cannot become variables.
     pub(super) ignored: Option<u64>,
@@ -87,7 +91,13 @@ impl Naming {
             } else if let Some(other) = sources.insert(name.clone(), key.clone()) {
                 return Err(format!("the keys {other} and {key} would both set {name}: rename one"));
             } else {
-                variables.values.insert(name, value.clone());
+                let end = value.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
+                if end < value.len() && !self.trim {
+                    variables
+                        .warnings
+                        .insert(format!("the value of {key} ends in a line break. To remove it, use --trim"));
+                }
+                variables.values.insert(name, if self.trim { value.slice(..end) } else { value.clone() });
             }
         }
         Ok(variables)
@@ -129,7 +139,7 @@ mod tests {
     fn keys_set_neither_inherited_nor_protected_variables_unless_allowed() {
         let keys = ["", "LD/PRELOAD", "PATH", "USER", "db/host", "https_proxy", "path", "BASH_FUNC_ls%%", "2fa"];
         assert_eq!(names(&Naming::default(), &keys), Ok(vec!["_2fa".into(), "db_host".into(), "path".into()]));
-        let upcase = Naming { upcase: true, overrides: true, allow: vec!["LD_PRELOAD".into()] };
+        let upcase = Naming { trim: false, upcase: true, overrides: true, allow: vec!["LD_PRELOAD".into()] };
         assert_eq!(names(&upcase, &keys), Ok(["DB_HOST", "LD_PRELOAD", "USER", "_2FA"].map(String::from).into()));
     }
 
