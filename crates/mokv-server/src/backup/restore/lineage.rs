@@ -228,7 +228,18 @@ impl Location {
         };
         let found = earlier().filter(|other| other.existed_at(moment) && !is_abandoned(other)).max_by_key(rank);
         let begin = || earlier().chain([cluster]).filter_map(|other| Some(other.oldest?.0)).min().unwrap_or(0);
-        found.ok_or_else(|| BackupError::TooEarly(begin()))
+        let found = found.ok_or_else(|| BackupError::TooEarly(begin()))?;
+        // If `cluster` descends from neither side of a fork, the revision may mean either.
+        let forks = || self.clusters.iter().filter(|later| later.forked_from(found));
+        let is_decided = forks().any(|fork| fork == cluster || cluster.descends_from(fork));
+        match (moment, forks().find(|fork| !is_decided && fork.existed_at(moment))) {
+            (Moment::Revision(revision), Some(fork)) => Err(BackupError::Local(format!(
+                "revision {revision} may be that of {} or of {}, because the disks were rolled back. Name a time, or restore one of these folders",
+                self.path(found),
+                self.path(fork)
+            ))),
+            _ => Ok(found),
+        }
     }
 
     /// Lists the location that holds `target`, if `target` is the folder of a single cluster.
