@@ -133,10 +133,22 @@ impl Backup {
     }
 
     /// Asks the leader's task for a check, and waits until it is done or this node is no longer the leader.
-    async fn request(&self, upload: bool, suspects: Vec<String>) {
-        let (_done, is_done) = oneshot::channel();
-        if self.inner.requests.send(Request { upload, suspects, _done }).await.is_ok() {
-            drop(is_done.await);
+    async fn request(&self, upload: bool, mut suspects: Vec<String>) {
+        loop {
+            let (line, (_done, is_done)) = (self.line(), oneshot::channel());
+            if self
+                .inner
+                .requests
+                .send(Request { upload, suspects: std::mem::take(&mut suspects), _done })
+                .await
+                .is_ok()
+            {
+                drop(is_done.await);
+            }
+            // If the check found a fork, also wait for the first upload to the new folder.
+            if self.line() == line || !self.node().raft().is_leader() {
+                return;
+            }
         }
     }
 
@@ -162,7 +174,7 @@ impl Backup {
 
     async fn answer(&self, request: BackupRequest) -> BackupResponse {
         let BackupRequest { check_within_ms, upload, damaged } = request;
-        if let Some(folder) = self.folder().filter(|_| check_within_ms > 0 && self.node().raft().is_leader()) {
+        if check_within_ms > 0 && self.node().raft().is_leader() && self.line().is_some() {
             let checked = async {
                 if upload {
                     // Include the writes that followers have acknowledged before the leader applied them. If this fails,
@@ -171,10 +183,7 @@ impl Backup {
                     drop(self.node().state_barrier(Freshness::LINEARIZABLE, deadline).await);
                 }
                 self.request(upload, damaged).await;
-                if self.folder().as_ref() != Some(&folder) {
-                    // The check found a fork, so wait for the first upload to the new folder.
-                    self.request(upload, Vec::new()).await;
-                } else if !upload {
+                if let Some(folder) = self.folder().filter(|_| !upload) {
                     self.refresh_history(&folder).await;
                 }
             };
