@@ -305,7 +305,7 @@ impl Store {
             state.cluster_time = cluster_time;
             state.pairs.history.advance_to(cluster_time);
             if outcomes.is_empty() {
-                state.begin_entry(at, time.wall_ms);
+                state.begin_entry(at, time.wall_ms, commands);
             }
             state.pairs.prefetch(now.iter().filter_map(|(_, op)| match op {
                 Op::Set(set) => Some(&set.key[..]),
@@ -331,7 +331,7 @@ impl Store {
     pub fn apply_membership(&self, at: Position, encoded: Bytes, members: &[NodeId]) {
         let _applying = self.shared.applying();
         let mut state = self.shared.write();
-        state.begin_entry(at, 0);
+        state.begin_entry(at, 0, &[]);
         state.membership = encoded;
         state.starts.retain(members);
         state.settle(at);
@@ -343,7 +343,7 @@ impl Store {
     pub fn apply_blank(&self, at: Position) {
         let _applying = self.shared.applying();
         let mut state = self.shared.write();
-        state.begin_entry(at, 0);
+        state.begin_entry(at, 0, &[]);
         state.settle(at);
         drop(state);
         self.shared.publish();

@@ -205,9 +205,10 @@ impl State {
     }
 
     /// Records the position of the log entry that is about to be applied, and its Unix time or 0.
-    pub(super) fn begin_entry(&mut self, at: Position, wall_ms: u64) {
+    pub(super) fn begin_entry(&mut self, at: Position, wall_ms: u64, commands: &[Command]) {
         if self.feature_level >= EPOCHS {
-            epochs::advance(&mut self.epochs, at, wall_ms, (self.pairs.revision(), self.pairs.timeline.last_ms));
+            let nonce = epochs::nonce(wall_ms, commands);
+            epochs::advance(&mut self.epochs, at, nonce, (self.pairs.revision(), self.pairs.timeline.last_ms));
         }
         self.pairs.timeline.advance(wall_ms);
     }
