@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -20,7 +21,13 @@ fn stored(name: &str) -> (TempDir, PathBuf, Vec<Value>) {
     let expected = pairs(&fs::read_to_string(formats.join(name).with_extension("jsonl")).expect("the export"));
     let dir = directory();
     let data_dir = dir.path().join("data");
-    copy(&formats.join(name), &data_dir);
+    let archive = formats.join(name).with_extension("tar.gz");
+    if archive.exists() {
+        fs::create_dir(&data_dir).expect("a directory");
+        assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(&data_dir).status().expect("tar").success());
+    } else {
+        copy(&formats.join(name), &data_dir);
+    }
     (dir, data_dir, expected)
 }
 
@@ -106,6 +113,27 @@ fn opens_format_1_with_feature_level_5() {
     }
 }
 
+/// The fixture has a data directory and its continuous backup, written by `17572ca`. Kept versions appear in both the
+/// snapshot and the log, which also has a repeated value and a purge.
+#[test]
+fn opens_and_continues_format_4() {
+    let (_dir, fixture, expected) = stored("4");
+    let backups = fixture.join("backups").display().to_string();
+    for (data_dir, flag) in [("new", "--restore-from"), ("data", "--backup-to")] {
+        let server = Server::start_with(&fixture.join(data_dir), &["--bootstrap", flag, &backups], &[]);
+        crate::cli::wait_until("the node is ready", || server.is_ready());
+        assert_eq!(pairs(&server.say(&["export", "-"])), expected);
+        assert_eq!(server.say(&["history", "c/a"]), "2\tput\tc/a\t2\n5\tput\tc/a\t3\n6\tput\tc/a\t3\n");
+        assert_eq!(server.say(&["get", "c/gone", "--revision", "3"]), "x");
+        assert!(server.ask(&["restore", "c/secret", "--revision", "7"]).err.contains("purged"));
+        if flag == "--backup-to" {
+            server.say(&["backup", "verify"]);
+            assert!(!server.say(&["backup", "status"]).contains("new folder"), "an upgrade is no fork");
+        }
+        server.stop();
+    }
+}
+
 /// Parses an export, keeping only the key and value of each line.
 fn pairs(export: &str) -> Vec<Value> {
     let pair = |line| {
@@ -117,7 +145,7 @@ fn pairs(export: &str) -> Vec<Value> {
     export.lines().map(pair).collect()
 }
 
-fn copy(from: &Path, to: &Path) {
+pub(super) fn copy(from: &Path, to: &Path) {
     fs::create_dir(to).expect("a directory");
     for entry in fs::read_dir(from).expect("a directory") {
         let entry = entry.expect("an entry");
