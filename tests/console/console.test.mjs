@@ -217,6 +217,13 @@ test("JSON is shown indented and saved as typed, and the history keeps up", asyn
   await assertAccessible(page, "a comparison with a TTL");
   await page.getByRole("button", { name: /^Restore revision/ }).click();
   await until("the TTL is back", async () => (await ttl()) > 1_700_000);
+  await page.getByLabel("Earlier time (UTC)").fill("2001-01-01T00:00");
+  await button(page, "Look up").click();
+  await page.getByRole("dialog").getByText("keeps no backup").waitFor();
+  await page.keyboard.press("Escape");
+  await page.getByLabel("Earlier time (UTC)").fill("2999-01-01T00:00");
+  await button(page, "Look up").click();
+  await page.getByText("This version had a TTL or a lease.").waitFor();
   await person.close();
 });
 

@@ -12,24 +12,24 @@ use crate::support::dev::directory;
 use crate::support::server::Server;
 
 /// A backup directory, and the data directories of the clusters that use it.
-struct Site {
+pub(super) struct Site {
     dir: TempDir,
-    backups: String,
+    pub(super) backups: String,
 }
 
 impl Site {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let dir = directory();
         let backups = dir.path().join("backups").to_str().expect("UTF-8").to_owned();
         Self { dir, backups }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(super) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
     /// Starts a node that backs up to the site. Does not wait until it is ready.
-    fn start(&self, name: &str, more: &[&str]) -> Server {
+    pub(super) fn start(&self, name: &str, more: &[&str]) -> Server {
         self.start_with(&self.backups, name, more)
     }
 
@@ -38,13 +38,13 @@ impl Site {
         Server::start_named(Some(name), free_ports(3), &self.path(name), &[&keep, more].concat(), &[])
     }
 
-    fn restore(&self, name: &str, more: &[&str]) -> Ended {
+    pub(super) fn restore(&self, name: &str, more: &[&str]) -> Ended {
         let to = self.path(name).display().to_string();
         run(&[&["snapshot", "restore", &self.backups, "--data-dir", &to, "--name", name, "-o", "json"], more].concat())
     }
 }
 
-fn await_safe(server: &Server) {
+pub(super) fn await_safe(server: &Server) {
     wait_until("everything is safe", || server.ask(&["backup", "status"]).out.contains("everything is safe"));
 }
 
@@ -53,7 +53,7 @@ fn await_verified(server: &Server) {
 }
 
 /// Writes `key`, waits until the backup has it, and returns the revision.
-fn store(server: &Server, key: &str) -> u64 {
+pub(super) fn store(server: &Server, key: &str) -> u64 {
     await_safe(server);
     let revision = json(&server.ask(&["set", key, "v", "-o", "json"]))["revision"].as_u64().expect("a revision");
     await_safe(server);

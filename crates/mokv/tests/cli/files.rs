@@ -10,7 +10,7 @@ use crate::cli::{free_ports, run};
 use crate::support::dev::directory;
 use crate::support::server::Server;
 
-fn write(dir: &Path, files: &[(&str, &str)]) -> String {
+pub(super) fn write(dir: &Path, files: &[(&str, &str)]) -> String {
     for (name, content) in files {
         fs::create_dir_all(dir.join(name).parent().expect("a folder")).expect("created");
         fs::write(dir.join(name), content).expect("written");
@@ -144,5 +144,69 @@ fn sync_splits_more_than_a_client_can_send_at_once() {
     let refused = server.ask(&["sync", &files, "c/"]);
     assert!(refused.code == 5 && refused.err.contains("max-request-bytes"), "{}", refused.err);
     assert_eq!(server.say(&["sync", &files, "c/", "--split"]), "+ c/a\n+ c/b\n+ c/c\n");
+    server.stop();
+}
+
+#[test]
+fn sync_reads_a_config_map() {
+    let (server, dir) = (Server::start(), directory());
+    let path = write(dir.path(), &[("..2026_new/a", "1"), ("..2026_new/sub/b", "2"), ("..2026_old/gone", "0")]);
+    for (target, link) in [("..2026_new", "..data"), ("..data/a", "a"), ("..data/sub", "sub"), ("..data/gone", "gone")]
+    {
+        symlink(target, dir.path().join(link)).expect("a link");
+    }
+    assert_eq!(server.say(&["sync", &path, "c/"]), "+ c/a\n+ c/sub/b\n");
+    server.stop();
+}
+
+#[test]
+fn sync_warns_of_ignored_files_and_never_deletes_the_key_of_a_skipped_one() {
+    let (server, dir) = (Server::start(), directory());
+    write(dir.path(), &[(".git/HEAD", ""), (".gitignore", "*.env\n!public.env\nbuild/\n")]);
+    let names = [".env", "a", "a~", "build/x", "docs/x.md", "public.env"];
+    let path = write(&dir.path().join("config"), &names.map(|name| (name, "1")));
+    let warned = server.ask(&["sync", &path, "c/"]).err;
+    assert_eq!(
+        names.map(|name| warned.contains(&format!("warning: {name} "))),
+        [true, false, true, true, false, false]
+    );
+    write(Path::new(&path), &names.map(|name| (name, "2")));
+    for key in ["c/stale", "c/no-file.md"] {
+        server.say(&["set", key, "1"]);
+    }
+    assert_eq!(
+        server.say(&["sync", &path, "c/", "--delete", "--gitignore", "--exclude", "*.md"]),
+        "~ c/a\n~ c/public.env\n- c/stale\n"
+    );
+    server.stop();
+}
+
+#[test]
+fn a_split_sync_and_its_undo_work_in_a_full_prefix() {
+    let (server, dir) = (Server::start(), directory());
+    server.say(&["prefix", "set", "c/", "--max-keys", "150"]);
+    let sync = |name: &str, files: usize| {
+        let paths: Vec<_> =
+            (0..files).map(|number| write(&dir.path().join(name), &[(&format!("{name}{number}"), "v")])).collect();
+        server.ask(&["sync", &paths[0], "c/", "--delete", "--split"]).code
+    };
+    assert_eq!([sync("b", 150), sync("a", 150), sync("c", 151)], [0, 0, 1]);
+    assert_eq!(server.say(&["count", "c/a"]), "150\n", "a result that cannot fit changes nothing");
+    server.say(&["restore", "--prefix", "c/", "--revision", "2", "--exact"]);
+    assert_eq!(server.say(&["count", "c/b"]), "150\n");
+    server.stop();
+}
+
+#[test]
+fn two_syncs_at_once_never_leave_a_mix() {
+    let (server, dir) = (Server::start(), directory());
+    let [base, one, two] = [["0", "0"], ["1", "0"], ["0", "2"]]
+        .map(|[a, b]| write(&dir.path().join([a, b].concat()), &[("a", a), ("b", b)]));
+    for _ in 0..30 {
+        server.say(&["sync", &base, "c/"]);
+        let codes = [&one, &two].map(|path| server.begin(&["sync", path, "c/"])).map(|sync| sync.code());
+        assert!(matches!(codes, [0, 0 | 5] | [5, 0]), "{codes:?}");
+        assert_ne!(server.say(&["list", "c/"]), "c/a\t1\nc/b\t2\n");
+    }
     server.stop();
 }

@@ -19,6 +19,7 @@ mod leave;
 mod locks;
 mod names;
 mod other_cluster;
+mod past;
 mod prefixes;
 mod restore;
 mod run_command;

@@ -1,0 +1,178 @@
+//! Tests answers about the past where features meet: rollbacks, restores, purges, kept versions and the backup.
+
+use std::fs;
+
+use crate::cli::backup_repair::{Site, await_safe, store};
+use crate::cli::files::write;
+use crate::cli::formats::copy;
+use crate::cli::undo::{cluster_folder, json};
+use crate::cli::{free_ports, run, run_with_stdin, wait_until};
+use crate::support::dev::directory;
+use crate::support::server::Server;
+
+/// Empties the history that all keys share.
+fn compact(server: &Server) {
+    server.say(&["set", "other", "v"]);
+    server.say(&["history", "other", "--purge", "--yes"]);
+}
+
+#[test]
+fn after_three_disks_are_rolled_back_both_histories_can_be_restored() {
+    let (site, port) = (Site::new(), free_ports(9));
+    let join = [0, 3, 6].map(|offset| format!("127.0.0.1:{}", port + offset)).join(",");
+    let start = |disks: &str| {
+        let more = [
+            "--retry-join",
+            &join,
+            "--bootstrap-expect",
+            "3",
+            "--backup-to",
+            &site.backups,
+            "--backup-interval",
+            "100ms",
+        ];
+        let nodes = [0, 1, 2].map(|node| {
+            Server::start_named(
+                Some(&format!("n{node}")),
+                port + 3 * node,
+                &site.path(&format!("{disks}/{node}")),
+                &more,
+                &[],
+            )
+        });
+        wait_until("all nodes serve", || nodes.iter().all(Server::is_ready));
+        nodes
+    };
+    for keys in [&["shared"][..], &["lost/1", "lost/2"]] {
+        let nodes = start("disks");
+        keys.iter().for_each(|key| _ = store(&nodes[0], key));
+        assert!(!nodes[0].say(&["backup", "status"]).contains("new folder"), "a restart is no fork");
+        nodes.into_iter().for_each(Server::stop);
+        if !site.path("image").exists() {
+            copy(&site.path("disks"), &site.path("image"));
+        }
+    }
+    let (old, nodes) = (cluster_folder(&site.path("backups")).display().to_string(), start("image"));
+    store(&nodes[0], "new");
+    nodes.iter().for_each(|node| _ = node.say(&["backup", "verify"]));
+    assert!(nodes[0].say(&["backup", "status"]).contains(&format!("after revision 1 are in {old}")));
+    nodes.into_iter().for_each(Server::stop);
+    assert_eq!(json(&site.restore("latest", &[]))["keys"], 2);
+    let lost =
+        run(&["snapshot", "restore", &old, "--data-dir", site.path("lost").to_str().expect("UTF-8"), "-o", "json"]);
+    assert_eq!(json(&lost)["keys"], 3);
+}
+
+#[test]
+fn files_of_other_programs_do_not_hide_a_backup() {
+    let site = Site::new();
+    write(&site.path("backups"), &[("base/dump.tar", "x"), ("notes", "x"), (&"a".repeat(32), "x")]);
+    let server = site.start("a", &[]);
+    store(&server, "k");
+    server.say(&["backup", "verify"]);
+    server.stop();
+    assert_eq!(json(&site.restore("b", &[]))["keys"], 1);
+}
+
+#[test]
+fn verify_fails_if_a_restore_would_choose_another_folder() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    store(&server, "k");
+    let (own, other) = (cluster_folder(&site.path("backups")), site.path("backups").join("b".repeat(32)));
+    copy(&own, &other);
+    let id = own.file_name().expect("an ID").display();
+    write(&other, &[(&format!("notes/origin-1-{id}"), ""), (&format!("notes/fork-0-{id}"), "")]);
+    let verified = server.ask(&["backup", "verify"]);
+    assert!(verified.code == 5 && verified.err.contains("would choose"), "{}", verified.err);
+    server.stop();
+}
+
+#[test]
+fn a_purge_hides_the_backup_is_uploaded_at_once_and_spares_other_keys() {
+    let site = Site::new();
+    let audit = site.path("audit").display().to_string();
+    let more = ["--bootstrap", "--backup-to", &site.backups, "--backup-interval", "60s", "--audit-log", &audit];
+    let mut server = Server::start_with(&site.path("a"), &more, &[]);
+    await_safe(&server);
+    for (key, value) in [("c/secret", "leaked"), ("c/b", "good"), ("c/secret", "new"), ("c/b", "bad")] {
+        server.say(&["set", key, value]);
+    }
+    server.say(&["history", "c/secret", "--purge", "--yes"]);
+    server.child.kill().and_then(|()| server.child.wait()).expect("killed");
+    assert_eq!(json(&site.restore("b", &[]))["keys"], 2);
+    let server = site.start("b", &["--audit-log", &audit]);
+    await_safe(&server);
+    for [command, flag] in [["restore", "--revision"], ["history", "--revision"], ["undo", "--to"]] {
+        let refused = server.ask(&[command, "c/secret", flag, "1"]);
+        assert!(refused.code == 3 && refused.err.contains("purged"), "{}", refused.err);
+    }
+    assert_eq!(server.ask(&["restore", "--prefix", "c/", "--revision", "2", "--exact"]).code, 5);
+    assert_eq!(server.say(&["list", "c/"]), "c/b\tgood\nc/secret\tnew\n");
+    server.stop();
+    assert!(
+        fs::read_to_string(audit)
+            .expect("a log")
+            .lines()
+            .any(|line| line.contains("ReadPast") && line.contains("revision 2"))
+    );
+}
+
+#[test]
+fn kept_versions_do_not_answer_for_revisions_that_a_restore_skipped() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    server.say(&["prefix", "set", "k", "--keep-versions", "5"]);
+    store(&server, "k");
+    server.say(&["set", "k", "lost"]);
+    server.stop();
+    assert_eq!(site.restore("b", &["--revision", "1"]).code, 0);
+    let server = site.start("b", &[]);
+    await_safe(&server);
+    assert_eq!(server.ask(&["get", "k", "--revision", "2"]).code, 3);
+    assert_eq!(server.say(&["history", "k", "--revision", "2"]), "2\tput\tk\tlost\n");
+    server.say(&["undo", "k", "--to", "2"]);
+    assert_eq!(server.say(&["get", "k"]), "lost");
+    server.stop();
+}
+
+#[test]
+fn the_printed_command_undoes_a_sync_in_one_revision_from_kept_versions() {
+    let (server, dir) = (Server::start(), directory());
+    server.say(&["sync", &write(&dir.path().join("good"), &[("a", "1"), ("b", "1")]), "c/"]);
+    server.say(&["prefix", "set", "c/", "--keep-versions", "2"]);
+    let bad = server.ask(&["sync", &write(&dir.path().join("bad"), &[("a", "2"), ("new", "2")]), "c/", "--delete"]);
+    compact(&server);
+    let undo = bad.err.lines().find_map(|line| line.strip_prefix("to undo: mokv ")).expect("a command");
+    assert_eq!(run(&undo.split(' ').collect::<Vec<_>>()).code, 0);
+    assert_eq!(server.say(&["list", "c/"]), "c/a\t1\nc/b\t1\n");
+    assert_eq!(json(&server.ask(&["get", "c/a", "-o", "json"]))["revision"], 4);
+    server.stop();
+}
+
+#[test]
+fn undo_passes_over_repeats_and_keeps_an_absolute_expiry() {
+    let server = Server::start();
+    server.say(&["prefix", "set", "k", "--keep-versions", "2"]);
+    let good = br#"{"key":"k","value":"good","expires_at_ms":4102444800000}"#;
+    assert_eq!(run_with_stdin(&["import", "-", "--endpoints", server.endpoint()], good).code, 0);
+    (0..4).for_each(|_| _ = server.say(&["set", "k", "bad"]));
+    compact(&server);
+    server.say(&["undo", "k"]);
+    let found = json(&server.ask(&["get", "k", "-o", "json"]));
+    assert!(found["value"] == "good" && found["expires_at_ms"] == 4_102_444_800_000_u64, "{found}");
+    server.stop();
+}
+
+#[test]
+fn removing_a_nested_rule_says_which_versions_go() {
+    let server = Server::start();
+    server.say(&["prefix", "set", "c/", "--keep-versions", "2"]);
+    server.say(&["prefix", "set", "c/in/", "--keep-versions", "9"]);
+    for (key, value) in [("c/a", "1"), ("c/in/a", "1"), ("c/in/a", "2"), ("c/in/a", "3")] {
+        server.say(&["set", key, value]);
+    }
+    assert!(server.ask(&["prefix", "remove", "c/"]).err.contains("1 kept version under c/ (but not under c/in/)"));
+    assert!(server.ask(&["prefix", "remove", "c/in/", "--yes"]).err.contains("all but the newest 2 of up to 9"));
+    server.stop();
+}
