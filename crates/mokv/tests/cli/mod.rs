@@ -12,6 +12,7 @@ mod connection;
 mod data;
 mod dev;
 mod files;
+mod following;
 mod formats;
 mod from_etcd;
 mod habits;

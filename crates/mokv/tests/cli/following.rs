@@ -1,0 +1,132 @@
+//! Tests that `mokv pull --watch` and `mokv run` converge, whatever happens to the cluster, the files or the command.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use rustix::process::Signal;
+
+use crate::cli::{free_ports, run, wait_until};
+use crate::support::dev::directory;
+use crate::support::server::Server;
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("UTF-8")
+}
+
+fn await_content(file: &Path, content: &str) {
+    wait_until(content, || fs::read_to_string(file).is_ok_and(|found| found == content));
+}
+
+#[test]
+fn a_restored_cluster_is_followed_and_any_other_is_not() {
+    let (dir, port) = (directory(), free_ports(3));
+    let [out, snapshot, restored, seen] = ["out", "snapshot", "restored", "seen"].map(|name| dir.path().join(name));
+    let start = |name: &str| Server::start_at(port, &dir.path().join(name), &["--bootstrap"], &[]);
+    let server = start("first");
+    server.say(&["set", "c/A", "saved"]);
+    server.say(&["snapshot", "save", text(&snapshot)]);
+    server.say(&["set", "c/A", "later"]);
+    let script = format!("echo $A >>{}; exec sleep 600", text(&seen));
+    let mut followers = [
+        server.begin(&["pull", "c/", text(&out), "--watch"]),
+        server.begin(&["run", "--prefix", "c/", "--restart", "--", "sh", "-c", &script]),
+    ];
+    await_content(&out.join("A"), "later");
+    await_content(&seen, "later\n");
+    server.stop();
+
+    let server = start("other");
+    server.say(&["set", "c/B", "foreign"]);
+    followers.iter_mut().for_each(|follower| follower.wait_for("the old values stay in use"));
+    assert!(out.join("A").exists() && !out.join("B").exists());
+    server.stop();
+
+    assert_eq!(run(&["snapshot", "restore", text(&snapshot), "--data-dir", text(&restored), "--name", "n"]).code, 0);
+    let server = start("restored");
+    await_content(&out.join("A"), "saved");
+    await_content(&seen, "later\nsaved\n");
+    server.stop();
+}
+
+#[test]
+fn pull_skips_undone_values_and_outlives_a_hung_command_and_sighup() {
+    let (server, dir) = (Server::start(), directory());
+    let (out, seen) = (dir.path().join("out"), dir.path().join("seen"));
+    server.say(&["set", "c/a", "hang"]);
+    let script = format!("cd {}; cat out/a >>seen; ! grep -q hang out/a || exec sleep 600", text(dir.path()));
+    let mut pull =
+        server.begin(&["pull", "c/", text(&out), "--watch", "--command-timeout", "1s", "--", "sh", "-c", &script]);
+    pull.wait_for("was stopped");
+    pull.signal(Signal::STOP);
+    for value in ["bad", "good"] {
+        server.say(&["set", "c/a", value]);
+    }
+    pull.signal(Signal::HUP);
+    pull.signal(Signal::CONT);
+    await_content(&out.join("a"), "good");
+    assert!(!fs::read_to_string(seen).expect("a file").contains("bad"));
+    server.stop();
+}
+
+#[test]
+fn files_that_fail_the_check_never_replace_good_ones() {
+    let (server, dir) = (Server::start(), directory());
+    let (file, args) = (dir.path().join("a"), ["pull", "c/", text(dir.path()), "--check", "grep -q good a"]);
+    server.say(&["set", "c/a", "good"]);
+    let mut pull = server.begin(&[&args[..], &["--watch"]].concat());
+    await_content(&file, "good");
+    server.say(&["set", "c/a", "bad"]);
+    pull.wait_for("the check failed at revision 2");
+    assert_eq!((server.ask(&args).code, fs::read_to_string(&file).expect("a file")), (5, "good".into()));
+    fs::write(&file, "local").expect("written");
+    await_content(&file, "good");
+    server.say(&["set", "c/a", "good again"]);
+    await_content(&file, "good again");
+    server.stop();
+}
+
+#[test]
+fn run_follows_after_signals_that_the_program_survives() {
+    let server = Server::start();
+    server.say(&["set", "c/A", "0\n"]);
+    let warned = run(&["run", "--prefix", "c/", "--endpoints", server.endpoint(), "--", "true"]).err;
+    assert!(warned.contains("c/A ends in a line break"), "{warned}");
+    let script = r#"trap 'echo survived' HUP INT; echo "[$A]"; while :; do sleep 0.1; done"#;
+    let mut program = server.begin(&["run", "--prefix", "c/", "--restart", "--trim", "--", "sh", "-c", script]);
+    program.wait_for("[0]");
+    for (signal, value) in [(Signal::HUP, "1"), (Signal::INT, "2")] {
+        program.signal(signal);
+        program.wait_for("survived");
+        server.say(&["set", "c/A", value]);
+        program.wait_for(&format!("[{value}]"));
+    }
+    server.stop();
+}
+
+/// Runs the unit's command line with `echo` in place of `systemctl`. If systemd is installed, it checks the unit too.
+#[test]
+fn the_systemd_unit_of_the_recipes_works() {
+    let (server, dir) = (Server::start(), directory());
+    let recipes = include_str!("../../../../docs/recipes.md");
+    let unit = recipes.split("```").find_map(|block| block.strip_prefix("ini\n")).expect("a unit");
+    let unit = unit
+        .replace("/usr/local/bin/mokv", env!("CARGO_BIN_EXE_mokv"))
+        .replace("/etc/app", text(&dir.path().join("app")));
+    let file = dir.path().join("mokv-pull.service");
+    fs::write(&file, &unit).expect("written");
+    if let Ok(verified) = Command::new("systemd-analyze").arg("verify").arg(file).output() {
+        assert!(!String::from_utf8_lossy(&verified.stderr).contains("mokv-pull.service"), "{verified:?}");
+    }
+    let line = unit.replace("\\\n", "").replace("systemctl", "echo");
+    let words = line.lines().find_map(|line| shlex::split(line.strip_prefix("ExecStart=")?)).expect("a command");
+    server.say(&["set", "config/app.yaml", "workers: 8"]);
+    let mut pull = server.begin(&words[1..].iter().map(String::as_str).collect::<Vec<_>>());
+    pull.wait_for("try-reload-or-restart app");
+    server.say(&["set", "config/app.yaml", ""]);
+    pull.wait_for("the check failed");
+    await_content(&dir.path().join("app/app.yaml"), "workers: 8");
+    pull.signal(Signal::TERM);
+    assert_eq!(pull.code(), 0);
+    server.stop();
+}
