@@ -1,7 +1,7 @@
 # Development commands. `make help` lists them, and `make` alone installs mökv in a local Kubernetes cluster.
 
 .DEFAULT_GOAL := quickstart
-.PHONY: help check fix reference binary verify test lint lint-variants lint-scripts docs oldest-rust deny sim soak mutants \
+.PHONY: help check fix reference binary verify test lint lint-variants lint-scripts docs oldest-rust deny past-model sim soak mutants \
 	faults root-faults interop upgrade fuzz compat readme openapi redis-clients etcd-clients etcd-agreement console \
 	example bench compare compare-all loads failover hostile gray stability histories
 
@@ -92,6 +92,9 @@ deny: ## Check the dependencies against deny.toml and for known vulnerabilities
 	cargo deny --workspace --locked check $(DENY)
 
 ##@ Simulation and faults
+
+past-model: ## Check undo, restore and pull against a model on SEEDS=500 seeds, or repeat one with SEED=7
+	MOKV_MODEL_SEEDS=$(SEEDS) MOKV_MODEL_SEED=$(SEED) cargo test --locked -p mokv --test processes past_model -- --nocapture
 
 sim: ## Run the simulator on SEEDS=500 seeds, or replay one with SEED=7 and print its events
 	$(build_like_tests) --bin mokv-sim

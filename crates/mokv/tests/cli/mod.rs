@@ -21,6 +21,7 @@ mod locks;
 mod names;
 mod other_cluster;
 mod past;
+mod past_model;
 mod prefixes;
 mod restore;
 mod run_command;
