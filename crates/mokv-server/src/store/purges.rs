@@ -2,16 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use mokv_proto::internal::{self, Purge};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Maximum number of listed keys. Beyond it, no backup from before the oldest listed purge can be read.
 const KEYS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
 
+/// Maximum total size of the listed keys.
+const KEY_BYTES_MAX: usize = 1 << 20;
+
 /// The latest purge of each key.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Purges {
-    by_key_hash: BTreeMap<u64, Purge>,
+    by_key: BTreeMap<Bytes, Purge>,
     /// Number of purges so far.
     pub(crate) count: u64,
     /// Unix time in milliseconds of the latest purge that was evicted from the list, or 0.
@@ -20,35 +24,42 @@ pub(crate) struct Purges {
 
 impl Purges {
     pub(crate) fn load(stored: internal::Purges) -> Self {
-        let by_key_hash = stored.purges.into_iter().map(|purge| (purge.key_hash, purge)).collect();
-        Self { by_key_hash, count: stored.count, evicted_ms: stored.evicted_ms }
+        let by_key = stored.purges.into_iter().map(|purge| (purge.key.clone(), purge)).collect();
+        Self { by_key, count: stored.count, evicted_ms: stored.evicted_ms }
     }
 
     pub(crate) fn export(&self) -> internal::Purges {
-        let purges = self.by_key_hash.values().copied().collect();
+        let purges = self.by_key.values().cloned().collect();
         internal::Purges { purges, count: self.count, evicted_ms: self.evicted_ms }
     }
 
     /// Records that all values of `key` other than `current` were purged.
     pub(super) fn add(&mut self, key: &[u8], current: Option<&[u8]>, revision: u64, time_ms: u64) {
-        let purge = Purge { key_hash: xxh3_64(key), value_hash: current.map(xxh3_64), revision, time_ms };
-        self.by_key_hash.insert(purge.key_hash, purge);
+        let purge = Purge { key: Bytes::copy_from_slice(key), value_hash: current.map(xxh3_64), revision, time_ms };
+        self.by_key.insert(purge.key.clone(), purge);
         self.count += 1;
-        if self.by_key_hash.len() > KEYS_MAX
-            && let Some(oldest) = self.by_key_hash.values().min_by_key(|purge| purge.time_ms).copied()
+        while (self.by_key.len() > KEYS_MAX || self.by_key.keys().map(Bytes::len).sum::<usize>() > KEY_BYTES_MAX)
+            && let Some(oldest) = self.by_key.values().min_by_key(|purge| purge.time_ms).cloned()
         {
-            self.by_key_hash.remove(&oldest.key_hash);
+            self.by_key.remove(&oldest.key);
             self.evicted_ms = self.evicted_ms.max(oldest.time_ms);
         }
     }
 
-    /// Returns the purge that removed `value`, which `key` has in a copy of the store that knows the purges `of_copy`.
-    pub(crate) fn hiding(&self, key: &[u8], value: &[u8], of_copy: &Self) -> Option<&Purge> {
-        self.of_key(key).filter(|purge| of_copy.of_key(key) != Some(purge) && purge.value_hash != Some(xxh3_64(value)))
+    /// Returns whether `value` of `key` was purged. The value is from an older copy of the store, whose list is `of_copy`.
+    pub(crate) fn hides(&self, key: &[u8], value: &[u8], of_copy: &Self) -> bool {
+        self.of_key(key)
+            .is_some_and(|purge| of_copy.of_key(key) != Some(purge) && purge.value_hash != Some(xxh3_64(value)))
+    }
+
+    /// Returns the keys that were purged later than `other` knows.
+    pub(crate) fn missing_from(&self, other: &Self) -> impl Iterator<Item = Bytes> {
+        let is_missing = |purge: &&Purge| other.of_key(&purge.key).is_none_or(|known| known.time_ms < purge.time_ms);
+        self.by_key.values().filter(is_missing).map(|purge| purge.key.clone())
     }
 
     pub(super) fn of_key(&self, key: &[u8]) -> Option<&Purge> {
-        self.by_key_hash.get(&xxh3_64(key))
+        self.by_key.get(key)
     }
 }
 
@@ -60,9 +71,9 @@ mod tests {
     fn a_purge_hides_earlier_values_and_its_eviction_is_recorded() {
         let (before, mut purges) = (Purges::default(), Purges::default());
         purges.add(b"k", Some(b"new"), 2, 10);
-        assert!(purges.hiding(b"k", b"leaked", &before).is_some());
-        assert!(purges.hiding(b"k", b"new", &before).is_none());
-        assert!(purges.hiding(b"k", b"later", &purges).is_none());
+        assert!(purges.hides(b"k", b"leaked", &before));
+        assert!(!purges.hides(b"k", b"new", &before));
+        assert!(!purges.hides(b"k", b"later", &purges));
         (0..KEYS_MAX).for_each(|key| purges.add(&key.to_be_bytes(), None, 3, 20));
         let purges = Purges::load(purges.export());
         assert_eq!((purges.of_key(b"k"), purges.evicted_ms), (None, 10));

@@ -176,3 +176,34 @@ fn removing_a_nested_rule_says_which_versions_go() {
     assert!(server.ask(&["prefix", "remove", "c/in/", "--yes"]).err.contains("all but the newest 2 of up to 9"));
     server.stop();
 }
+
+#[test]
+fn a_rollback_neither_undoes_a_purge_nor_mixes_up_revisions() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    server.say(&["prefix", "set", "secret", "--keep-versions", "5"]);
+    server.say(&["set", "secret", "leaked"]);
+    store(&server, "secret");
+    server.stop();
+    copy(&site.path("a"), &site.path("image"));
+    let (old, server) = (cluster_folder(&site.path("backups")), site.start("a", &[]));
+    server.say(&["set", "k", "lost", "--ttl", "1h"]);
+    await_safe(&server);
+    let lost_time = chrono::Utc::now().to_rfc3339();
+    server.say(&["history", "secret", "--purge", "--yes"]);
+    server.stop();
+    fs::remove_dir_all(site.path("a"))
+        .and_then(|()| fs::rename(site.path("image"), site.path("a")))
+        .expect("rolled back");
+
+    let server = site.start("a", &[]);
+    store(&server, "k");
+    // The old folder's list of purges is no longer needed.
+    fs::read_dir(old.join("notes"))
+        .expect("notes")
+        .flatten()
+        .for_each(|note| fs::write(note.path(), "damaged").expect("written"));
+    assert!(!server.say(&["history", "secret"]).contains("leaked"));
+    assert!(server.say(&["history", "k", "--at", &lost_time]).contains("lost"));
+    server.stop();
+}

@@ -5,6 +5,8 @@
 //!
 //! `make past-model SEEDS=2000` runs many seeds, and `make past-model SEED=7` repeats the steps of one.
 
+#![allow(clippy::print_stderr)]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -322,6 +324,8 @@ impl<'a> World<'a> {
 
     /// Syncs a directory, and sometimes runs the printed command that undoes it.
     fn sync(&mut self) {
+        // A purge that is repeated after a rollback must not come between the sync and its undo.
+        wait_until("the backup has begun", || !self.has_backup || self.server().ask(&["backup", "status"]).code == 0);
         let (source, before, missing) = (directory(), self.now.state.clone(), self.pick(KEYS));
         for key in KEYS {
             let value = (key != missing).then(|| self.next_value(key));

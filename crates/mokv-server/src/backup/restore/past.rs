@@ -3,18 +3,17 @@
 use std::time::Duration;
 
 use mokv_proto::inspect::BackupHealth;
-use mokv_proto::internal::{self, BackupRequest};
-use prost::Message;
+use mokv_proto::internal::BackupRequest;
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, sleep};
 
 use crate::backup::format::clock::SKEW_MS;
-use crate::backup::format::names::{Note, is_cluster_id, note_path};
 use crate::backup::restore::lineage::Location;
 use crate::backup::restore::load::{Restored, Restoring};
-use crate::backup::restore::source::fetch;
+use crate::backup::restore::source::fetch_purges;
 use crate::backup::target::listing::Outline;
 use crate::backup::{Backup, BackupError, End, Moment, written};
+use crate::node::Freshness;
 use crate::raft::Leader;
 use crate::store::{Chunk, ChunkLimit, KeyRange, Pair, Purges, Store, Timeline};
 use crate::types::units::millis;
@@ -25,6 +24,9 @@ const STORED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Time allowed for a new leader to check the backup.
 const FIRST_CHECK_WITHIN: Duration = Duration::from_secs(5);
+
+/// Timeout for catching up with the leader.
+const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(2);
 
 const POLL: Duration = Duration::from_millis(200);
 
@@ -39,8 +41,7 @@ pub struct Past<'a> {
     pub time_ms: u64,
     store: Store,
     timeline: Timeline,
-    /// The lists of purges in the backup. They include purges that this cluster lost in a restore or a rollback.
-    uploaded_purges: Vec<Purges>,
+    uploaded_purges: Purges,
     backup: &'a Backup,
     _alone: MutexGuard<'a, ()>,
 }
@@ -53,10 +54,9 @@ impl Past<'_> {
 
     /// Returns whether the value of `pair`, which is from this copy, was purged later. No client may then see it.
     pub(crate) fn is_purged(&self, Pair { key, record }: &Pair) -> bool {
-        let Timeline { last_ms, purges, .. } = &self.timeline;
-        let mut uploaded = self.uploaded_purges.iter().filter_map(|list| list.hiding(key, &record.value, purges));
-        self.backup.node().store().purges().hiding(key, &record.value, purges).is_some()
-            || uploaded.any(|purge| purge.time_ms >= *last_ms)
+        [&*self.backup.node().store().purges(), &self.uploaded_purges]
+            .iter()
+            .any(|list| list.hides(key, &record.value, &self.timeline.purges))
     }
 
     /// Frees the store, and then lets the next read begin.
@@ -150,31 +150,18 @@ impl Backup {
         is_since_restore && writer(live).is_some_and(|own| Some(own) != writer(copy))
     }
 
-    /// Downloads the lists of purges of this cluster and of all related ones.
-    async fn uploaded_purges(&self) -> Result<Vec<Purges>, BackupError> {
-        let (target, own) = (&**self.target(), self.line().unwrap_or_default());
-        let mut related = self.node().restored_from();
-        related.push(own.clone());
-        let is_origin = |note: &Note| matches!(note, Note::Origin { ancestor, .. } if related.contains(ancestor));
-        let mut lists = Vec::new();
-        for line in target.folders().await?.into_iter().filter(|folder| is_cluster_id(folder)) {
-            let folder = format!("{line}/");
-            let outline = Outline::read(target, &folder, u64::MAX).await?;
-            let Some(note) =
-                outline.purges().filter(|_| related.contains(&line) || outline.notes.iter().any(is_origin))
-            else {
-                continue;
-            };
-            let object = note_path(&folder, &note);
-            let fetched = fetch(target, &object).await?;
-            match fetched.and_then(|list| internal::Purges::decode(list.bytes).map_err(|error| error.to_string())) {
-                Ok(list) => lists.push(Purges::load(list)),
-                // The live store has this cluster's own purges too.
-                Err(_) if line == own => {}
-                Err(problem) => return Err(BackupError::Damaged { object, problem, revision: 0 }),
-            }
+    /// Catches up with the cluster's purges. If this node is cut off, returns the list that the leader has uploaded.
+    async fn uploaded_purges(&self) -> Result<Purges, BackupError> {
+        if self.node().state_barrier(Freshness::LINEARIZABLE, Instant::now() + CAUGHT_UP_WITHIN).await.is_ok() {
+            return Ok(Purges::default());
         }
-        Ok(lists)
+        let (target, folder) = (&**self.target(), self.folder().unwrap_or_default());
+        let list = fetch_purges(target, &folder, &Outline::read(target, &folder, u64::MAX).await?).await?;
+        list.map_err(|problem| {
+            BackupError::Local(format!(
+                "this node has no leader, and the backup's list of purges is unreadable: {problem}"
+            ))
+        })
     }
 
     /// Restores the store as of `moment` into memory.
@@ -194,7 +181,7 @@ impl Backup {
             return Err(BackupError::Local("the backup has that revision only from a history that this cluster does not continue: name a time instead".into()));
         }
         let (timeline, live) = (store.timeline(), self.node().store().purges());
-        let evicted_ms = uploaded_purges.iter().map(|list| list.evicted_ms).fold(live.evicted_ms, u64::max);
+        let evicted_ms = uploaded_purges.evicted_ms.max(live.evicted_ms);
         if evicted_ms > 0 && timeline.last_ms <= evicted_ms {
             self.room().free(store).await;
             return Err(BackupError::Local(format!(

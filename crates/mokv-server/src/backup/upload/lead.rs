@@ -220,6 +220,9 @@ impl Shipper<'_> {
         }
         let adds_base = self.ledger().defect.is_some() || self.is_base_due();
         if adds_base {
+            if self.ledger().base.is_none() {
+                self.repeat_lost_purges().await?;
+            }
             self.add_base().await?;
             self.check().await?;
             if self.ledger().defect.is_some() {

@@ -5,5 +5,6 @@ mod fork;
 pub(super) mod history;
 pub(super) mod lead;
 pub(super) mod ledger;
+mod purges;
 pub(super) mod retention;
 pub(super) mod ship;

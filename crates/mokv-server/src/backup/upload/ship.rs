@@ -6,7 +6,6 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, RaftLogReader};
-use prost::Message;
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 
@@ -187,17 +186,6 @@ impl Shipper<'_> {
                 ledger.live_hash = stats.applied.map(|applied| (applied.index, stats.state_hash));
             }
         });
-        Ok(())
-    }
-
-    /// Uploads the list of purged keys if it has changed. `index` is that of the last uploaded entry.
-    async fn put_purges(&mut self, index: u64) -> Result<(), BackupError> {
-        let purges = self.backup.node().store().purges();
-        if purges.count != self.purges {
-            let path = note_path(&self.folder, &Note::Purges(index));
-            self.backup.target().put(&path, purges.export().encode_to_vec().into()).await?;
-            self.purges = purges.count;
-        }
         Ok(())
     }
 
