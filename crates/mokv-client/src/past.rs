@@ -65,6 +65,8 @@ pub struct Recalled {
     pub pairs: Vec<inspect::PastPair>,
     /// The keys whose state is unknown because they were purged, in ascending order.
     pub purged: Vec<Bytes>,
+    /// Whether the cluster lost this state when its disks were rolled back. Its revisions may now stand for other changes.
+    pub rolled_back: bool,
 }
 
 fn request(prefix: &str, single_key: bool, moment: Moment) -> ReadPastRequest {
@@ -200,6 +202,7 @@ impl Client {
         while let Some(message) = messages.message().await.map_err(|status| Error::of_stream(&status))? {
             past.revision = past.revision.max(message.revision);
             past.time_ms = past.time_ms.max(message.time_ms);
+            past.rolled_back |= message.rolled_back;
             for pair in message.pairs {
                 if pair.purged { past.purged.push(pair.key) } else { past.pairs.push(pair) }
             }

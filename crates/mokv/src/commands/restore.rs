@@ -6,7 +6,7 @@ use mokv_client::{Client, Error, Moment, Recalled};
 
 use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
 use crate::args::cluster::ClusterArgs;
-use crate::args::moment::{moment, parse_moment};
+use crate::args::moment::{moment, parse_moment, rfc3339};
 use crate::exit::Failure;
 use crate::input::confirm::{confirm, is_interactive};
 use crate::output::pair::line_key_of_bytes;
@@ -138,9 +138,11 @@ impl RestoreArgs {
             return Ok(plan.changes.iter().try_for_each(print)?);
         }
         if self.key.is_some() && !expiring.is_empty() {
-            let revision = past.revision;
+            let point = self
+                .at
+                .map_or_else(|| format!("--to {}", past.revision), |time_ms| format!("--at {}", rfc3339(time_ms)));
             return Err(Failure::refused(format!(
-                "nothing was restored: use `mokv undo KEY --to {revision}` for a key that expires"
+                "nothing was restored: use `mokv undo KEY {point}` for a key that expires"
             )));
         }
         if !self.exact && (new > 0 || (changed > 0 && self.key.is_none())) {
@@ -196,6 +198,11 @@ pub(super) async fn recall(client: &Client, prefix: &str, is_key: bool, at: Mome
         }
         _ => error.into(),
     })?;
+    if past.rolled_back {
+        note(
+            "the cluster's disks were later rolled back, so the revisions of that time may now stand for other changes",
+        );
+    }
     match past.purged.first().filter(|_| is_key) {
         Some(key) => Err(Failure::not_found(format!("the earlier values of {} were purged", line_key_of_bytes(key)))),
         None => Ok(past),

@@ -9,7 +9,7 @@ use mokv_client::{Client, Error, Moment, Pair, Version};
 use super::history::describe;
 use crate::args::cluster::ClusterArgs;
 use crate::args::durations::parse_ttl;
-use crate::args::moment::moment;
+use crate::args::moment::{moment, parse_moment};
 use crate::exit::Failure;
 use crate::output::pair::{line_key, millis, unix_millis};
 use crate::output::{self, diff, note};
@@ -21,7 +21,8 @@ const TTL_OVER: Duration = Duration::from_millis(1);
 const RECALLS_MAX: usize = 10;
 
 const EXAMPLES: &str = "\
-Writes of the same value are passed over. A version that is no longer in memory comes from the continuous backup.
+Writes of the same value are passed over. A version that is no longer in memory comes from the continuous backup. \
+For a key whose deletion is no longer in memory, use --at or --to.
 
 An undo is a new version, so a second undo brings the change back. To go further back, use --to. Undoing the creation \
 of a key deletes it. The earlier version gets its lease or the rest of its TTL back. If that has ended, choose --ttl or --no-ttl.
@@ -45,6 +46,10 @@ pub(crate) struct UndoArgs {
     /// Go back to what the key held at this revision, instead of going back one value
     #[arg(long, value_name = "REVISION", value_parser = value_parser!(u64).range(1..))]
     to: Option<u64>,
+
+    /// Like --to, for a time such as 12:02 or "10m ago"
+    #[arg(long, value_name = "TIME", value_parser = parse_moment, conflicts_with = "to")]
+    at: Option<u64>,
 
     /// Undo only if the key's last change has this revision
     #[arg(long, value_name = "REVISION")]
@@ -106,7 +111,8 @@ impl UndoArgs {
         let earlier = self.earlier(&client, &versions).await?;
         let expiry = earlier.as_ref().map_or(Ok(Expiry::Never), |earlier| self.expiry(earlier))?;
         let (now, then) = (current.map(|pair| &pair.value[..]), earlier.as_ref().map(|earlier| &earlier.value[..]));
-        if now == then && current.is_none_or(|current| Expiry::of(current) == expiry) && self.to.is_some() {
+        let names_point = self.to.is_some() || self.at.is_some();
+        if now == then && current.is_none_or(|current| Expiry::of(current) == expiry) && names_point {
             return Ok(output::line(format_args!("{key} is already in that state: nothing was changed"))?);
         }
         let result = match &earlier {
@@ -119,7 +125,7 @@ impl UndoArgs {
             return Ok(());
         }
         let revision = self.write(&client, current, earlier, expiry).await?;
-        if let Some(last) = versions.last().filter(|_| self.to.is_none()) {
+        if let Some(last) = versions.last().filter(|_| !names_point) {
             output::line(format_args!("undid {}", describe(last)))?;
         }
         Ok(output::line(format_args!("as of revision {revision}, {key} has {result}"))?)
@@ -127,6 +133,11 @@ impl UndoArgs {
 
     /// Returns the value to go back to, or `None` if the key did not exist then.
     async fn earlier(&self, client: &Client, versions: &[Version]) -> Result<Option<Earlier>, Failure> {
+        if let Some(time_ms) = self.at {
+            let missing =
+                || Failure::not_found(format!("{} did not exist at {}", line_key(&self.key), moment(time_ms)));
+            return self.recall(client, versions, Moment::TimeMs(time_ms)).await?.ok_or_else(missing).map(Some);
+        }
         let Some(revision) = self.to else { return self.last_different(client, versions).await };
         if let Some(at) = versions.iter().position(|version| version.revision == revision) {
             return Earlier::listed(client, &versions[at..]).await;
@@ -135,7 +146,7 @@ impl UndoArgs {
         if revision > newest {
             return Err(Failure::not_found(format!("revision {revision} does not exist: the newest is {newest}")));
         }
-        let earlier = self.recall(client, versions, revision).await?;
+        let earlier = self.recall(client, versions, Moment::Revision(revision)).await?;
         // A mistyped revision must not delete the key.
         if earlier.is_none() && versions.first().is_none_or(|oldest| oldest.revision > revision) {
             let key = line_key(&self.key);
@@ -148,7 +159,9 @@ impl UndoArgs {
     async fn last_different(&self, client: &Client, versions: &[Version]) -> Result<Option<Earlier>, Failure> {
         let key = line_key(&self.key);
         let (Some(oldest), Some(last)) = (versions.first(), versions.last()) else {
-            return Err(Failure::not_found(format!("{key} does not exist, and no earlier version is in memory")));
+            return Err(Failure::not_found(format!(
+                "{key} does not exist, and no earlier version is in memory. To read one from the backup, name a point before the deletion with --at TIME or --to REVISION"
+            )));
         };
         let value = |version: &Version| version.pair.as_ref().map(|pair| pair.value.clone());
         let expires = |version: &Version| version.pair.as_ref().is_some_and(|pair| Expiry::of(pair) != Expiry::Never);
@@ -167,7 +180,7 @@ impl UndoArgs {
         }
         let mut revision = oldest.revision;
         for _ in 0..RECALLS_MAX {
-            match self.recall(client, versions, revision - 1).await? {
+            match self.recall(client, versions, Moment::Revision(revision - 1)).await? {
                 Some(earlier) if Some(&earlier.value) == value(last).as_ref() => revision = earlier.revision,
                 earlier => return Ok(earlier),
             }
@@ -177,12 +190,12 @@ impl UndoArgs {
         )))
     }
 
-    /// Asks the cluster what the key held at `revision`.
-    async fn recall(&self, client: &Client, versions: &[Version], revision: u64) -> Result<Option<Earlier>, Failure> {
+    /// Asks the cluster what the key held `at` a point in time.
+    async fn recall(&self, client: &Client, versions: &[Version], at: Moment) -> Result<Option<Earlier>, Failure> {
         let key = line_key(&self.key);
-        let mut past = client.recall_key(&self.key, Moment::Revision(revision)).await.map_err(|error| match error {
+        let mut past = client.recall_key(&self.key, at).await.map_err(|error| match error {
             Error::Refused(why) | Error::Invalid(why) => Failure::not_found(format!(
-                "the value of {key} at revision {revision} is no longer in memory, and {why}. To keep versions from now on, use \
+                "the earlier value of {key} is no longer in memory, and {why}. To keep versions from now on, use \
                  `mokv prefix set PREFIX --keep-versions 20`"
             )),
             error => error.into(),
@@ -191,7 +204,7 @@ impl UndoArgs {
             return Err(Failure::not_found(format!("the earlier values of {key} were purged")));
         }
         let Some(pair) = past.pairs.pop() else { return Ok(None) };
-        match versions.iter().position(|version| version.revision == pair.mod_revision) {
+        match versions.iter().position(|version| version.revision == pair.mod_revision && !past.rolled_back) {
             Some(at) => Earlier::listed(client, &versions[at..]).await,
             None => Ok(Some(Earlier {
                 value: pair.value,

@@ -205,5 +205,9 @@ fn a_rollback_neither_undoes_a_purge_nor_mixes_up_revisions() {
         .for_each(|note| fs::write(note.path(), "damaged").expect("written"));
     assert!(!server.say(&["history", "secret"]).contains("leaked"));
     assert!(server.say(&["history", "k", "--at", &lost_time]).contains("lost"));
+    let refused = server.ask(&["restore", "k", "--at", &lost_time]).err;
+    assert!(refused.contains("rolled back") && refused.contains("mokv undo KEY --at "), "{refused}");
+    server.say(&["undo", "k", "--at", &lost_time, "--no-ttl"]);
+    assert_eq!(server.say(&["get", "k"]), "lost");
     server.stop();
 }

@@ -59,6 +59,13 @@ impl Past<'_> {
             .any(|list| list.hides(key, &record.value, &self.timeline.purges))
     }
 
+    /// Returns whether `moment` is a time whose writes the cluster lost when its disks were rolled back.
+    pub(crate) fn is_rolled_back(&self, moment: Moment) -> bool {
+        let (Moment::Time(time_ms), access) = (moment, self.backup.node().store().access()) else { return false };
+        let mut forks = access.rules().backup().into_iter().flat_map(|record| &record.forks);
+        forks.any(|fork| self.timeline.last_ms > fork.after_ms && time_ms < fork.until_ms)
+    }
+
     /// Frees the store, and then lets the next read begin.
     pub async fn close(self) {
         self.backup.room().free(self.store).await;

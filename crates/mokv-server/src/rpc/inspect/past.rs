@@ -91,7 +91,7 @@ pub(super) async fn read_past(
 }
 
 fn from_memory(gate: Gate, past: Remembered, range: KeyRange) -> PastStream {
-    let first = ReadPastResponse { revision: past.revision, time_ms: past.time_ms, pairs: Vec::new() };
+    let first = ReadPastResponse { revision: past.revision, time_ms: past.time_ms, ..ReadPastResponse::default() };
     let rest = stream::try_unfold(Some((gate, past, range)), async |state| {
         let Some((gate, past, range)) = state else { return Ok::<_, Status>(None) };
         yield_now().await;
@@ -158,7 +158,13 @@ async fn send(gate: Gate, past: &Past<'_>, query: &Query, responses: &Responses)
         let sent = responses.send_timeout(Ok(response), READER_PATIENCE).await;
         sent.map_err(|_| Status::aborted(format!("the client took no data for {READER_PATIENCE:?}")))
     };
-    send(ReadPastResponse { revision: past.revision, time_ms: past.time_ms, pairs: Vec::new() }).await?;
+    send(ReadPastResponse {
+        revision: past.revision,
+        time_ms: past.time_ms,
+        pairs: Vec::new(),
+        rolled_back: past.is_rolled_back(query.moment),
+    })
+    .await?;
     let state = |pair: Pair| match past.is_purged(&pair) {
         false => Ok((pair.key, PastState::Present(pair.record))),
         true if query.marks_purged => Ok((pair.key, PastState::Purged)),
