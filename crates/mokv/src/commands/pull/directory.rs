@@ -3,7 +3,8 @@
 //! Every step opens one path component relative to the last, and never follows a link. So a name cannot lead outside
 //! the directory, even if links are swapped in meanwhile.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -48,17 +49,35 @@ pub(super) struct Directory {
     pub(super) path: PathBuf,
     /// The permissions of the files. Without them, new files follow the umask and existing files keep theirs.
     pub(super) mode: Option<Mode>,
+    /// The last seen metadata of each file, so that a file that comes back gets its mode and owner again.
+    seen: RefCell<BTreeMap<String, Stat>>,
 }
 
+/// Maximum number of files whose metadata is remembered.
+const SEEN_MAX: usize = 100_000;
+
 impl Directory {
+    pub(super) fn new(path: PathBuf, mode: Option<Mode>) -> Self {
+        Self { path, mode, seen: RefCell::default() }
+    }
+
+    /// Like [`regular_file`] for the last part of `name`, and remembers the result.
+    fn look(&self, parent: &OwnedFd, name: &str) -> Result<Option<Stat>, FileError> {
+        let (found, mut seen) = (regular_file(parent, components(name)?.1)?, self.seen.borrow_mut());
+        if let Some(found) = found.filter(|_| seen.len() < SEEN_MAX || seen.contains_key(name)) {
+            seen.insert(name.to_owned(), found);
+        }
+        Ok(found)
+    }
+
     /// Makes `value` the content of the file `name`, atomically. Returns `false` if it had that content already.
     pub(super) fn write(&self, name: &str, value: &[u8]) -> Result<bool, FileError> {
         let (folders, file) = components(name)?;
         fs::create_dir_all(&self.path)?;
         let parent = self.open(&folders, true)?;
-        let old = regular_file(&parent, file)?;
+        let old = self.look(&parent, name)?.or_else(|| self.seen.borrow().get(name).copied());
         let old_mode = old.as_ref().map(|old| Mode::from_raw_mode(old.st_mode));
-        if self.is_current(&parent, file, value)? {
+        if self.is_current(&parent, name, value)? {
             return Ok(false);
         }
         // The leading dot hides the unfinished file from patterns such as `*.conf` and `*`.
@@ -83,14 +102,14 @@ impl Directory {
     /// Returns whether the file `name` is missing or differs from `value`. Returns `None` if it cannot be a file.
     pub(super) fn differs(&self, name: &str, value: &[u8]) -> Option<bool> {
         let is_current =
-            components(name).and_then(|(folders, file)| self.is_current(&self.open(&folders, false)?, file, value));
+            components(name).and_then(|(folders, _)| self.is_current(&self.open(&folders, false)?, name, value));
         (!matches!(is_current, Err(FileError::Refused(_)))).then(|| is_current != Ok(true))
     }
 
-    fn is_current(&self, parent: &OwnedFd, file: &str, value: &[u8]) -> Result<bool, FileError> {
-        let Some(found) = regular_file(parent, file)? else { return Ok(false) };
+    fn is_current(&self, parent: &OwnedFd, name: &str, value: &[u8]) -> Result<bool, FileError> {
+        let Some(found) = self.look(parent, name)? else { return Ok(false) };
         let has_mode = self.mode.is_none_or(|mode| mode == Mode::from_raw_mode(found.st_mode));
-        Ok(has_mode && found.st_size as u64 == value.len() as u64 && has_content(parent, file, value))
+        Ok(has_mode && found.st_size as u64 == value.len() as u64 && has_content(parent, components(name)?.1, value))
     }
 
     /// Removes the file `name`, and the folders that this leaves empty. Returns `false` if there was no such file.
@@ -100,7 +119,7 @@ impl Directory {
             Err(Errno::NOENT | Errno::LOOP | Errno::NOTDIR | Errno::NAMETOOLONG) => return Ok(false),
             parent => parent?,
         };
-        match regular_file(&parent, file) {
+        match self.look(&parent, name) {
             Ok(None) | Err(FileError::Refused(_)) => return Ok(false),
             found => drop(found?),
         }
@@ -210,7 +229,7 @@ mod tests {
     use super::*;
 
     fn directory(parent: &Path) -> Directory {
-        Directory { path: parent.join("out"), mode: None }
+        Directory::new(parent.join("out"), None)
     }
 
     #[test]
@@ -246,5 +265,7 @@ mod tests {
         assert_eq!(fs::metadata(&file).expect("a file").permissions().mode() & 0o777, 0o640);
         assert_eq!(out.remove("a/b/c"), Ok(true));
         assert_eq!(fs::read_dir(&out.path).expect("listed").count(), 0);
+        assert_eq!(out.write("a/b/c", b"3"), Ok(true));
+        assert_eq!(fs::metadata(&file).expect("a file").permissions().mode() & 0o777, 0o640);
     }
 }

@@ -79,7 +79,7 @@ impl Files<'_> {
         let staged =
             tempfile::Builder::new().prefix("mokv-check-").permissions(Permissions::from_mode(0o700)).tempdir();
         let staged = staged.map_err(|error| failed(error.to_string()))?;
-        let directory = Directory { path: staged.path().to_owned(), mode: self.directory.mode };
+        let directory = Directory::new(staged.path().to_owned(), self.directory.mode);
         for (name, value) in wanted(keys) {
             if let Err(FileError::Failed(error)) = directory.write(name, value) {
                 return Err(failed(error));

@@ -171,7 +171,7 @@ impl PullArgs {
 
     /// Takes charge of the directory. With --delete, that includes the files that it has now.
     fn files(&self, keys: &Keys) -> Result<Files<'_>, Failure> {
-        let (directory, dir) = (Directory { path: self.dir.clone(), mode: self.mode }, self.dir.display());
+        let (directory, dir) = (Directory::new(self.dir.clone(), self.mode), self.dir.display());
         if self.delete && !keys.values.keys().any(|name| directory::is_file_name(name)) {
             let prefix = line_key(&self.prefix);
             return Err(Failure::refused(format!(
