@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::Node;
+use crate::store::features::RECORDED_PURGES;
 
 /// What a node needs from its continuous backup.
 pub(crate) trait BackupSource: Send + Sync {
@@ -84,9 +85,13 @@ impl Node {
         Some(self.inner.backup.source()?.known_state())
     }
 
-    /// Uploads all acknowledged writes, if this node keeps a backup. See [`BackupSource::upload`].
-    pub(crate) async fn upload_backup(&self, timeout: Duration) -> Result<(), String> {
+    /// Uploads a purge, if this node keeps a backup. Returns the reason if the backup may still reveal the purged values.
+    pub(crate) async fn upload_purge(&self, timeout: Duration) -> Result<(), String> {
         match self.inner.backup.source() {
+            Some(source) if self.feature_level() < RECORDED_PURGES => {
+                drop(source.upload(timeout).await);
+                Err("a member runs an older release, so purge again once all members are upgraded".into())
+            }
             Some(source) => source.upload(timeout).await,
             None => Ok(()),
         }

@@ -200,7 +200,7 @@ impl Cluster for ClusterService {
         match gate.write(command::purge_versions(key)).await?.result {
             Some(OutcomeResult::PurgeVersions(done)) => {
                 let timeout = gate.deadline().saturating_duration_since(Instant::now()) / 2;
-                let backup_problem = self.node.upload_backup(timeout).await.err().unwrap_or_default();
+                let backup_problem = self.node.upload_purge(timeout).await.err().unwrap_or_default();
                 Ok(Response::new(PurgeVersionsResponse { purged: done.purged, backup_problem }))
             }
             _ => Err(status::internal("the result type does not match the operation")),

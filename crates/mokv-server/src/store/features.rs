@@ -77,3 +77,6 @@ pub const EPOCHS: u32 = 15;
 
 /// Minimum feature level at which a transaction can require that a whole range is unchanged.
 pub const UNCHANGED_RANGES: u32 = 15;
+
+/// From this feature level on, every member hides purged values when it reads the backup.
+pub const RECORDED_PURGES: u32 = 15;

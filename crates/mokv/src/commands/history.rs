@@ -142,7 +142,7 @@ impl HistoryArgs {
         );
         if !done.backup_problem.is_empty() {
             note(format_args!(
-                "warning: the purge is not in the backup yet, so restoring the cluster would bring the values back: {}. See `mokv backup status`",
+                "warning: the purge does not cover the backup yet, so a restore can bring the values back: {}",
                 done.backup_problem
             ));
         }
