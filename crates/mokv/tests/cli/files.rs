@@ -210,3 +210,14 @@ fn two_syncs_at_once_never_leave_a_mix() {
     }
     server.stop();
 }
+
+#[test]
+fn gitignore_holds_in_a_worktree_and_behind_a_link() {
+    let (server, dir) = (Server::start(), directory());
+    write(dir.path(), &[("git/info/exclude", ".env\n"), ("git/worktrees/w/commondir", "../..\n")]);
+    let path =
+        write(&dir.path().join("w"), &[(".git", "gitdir: ../git/worktrees/w\n"), (".env", "secret"), ("a", "1")]);
+    symlink(".env", dir.path().join("w/link")).expect("a link");
+    assert_eq!(server.say(&["sync", &path, "c/", "--gitignore"]), "+ c/a\n");
+    server.stop();
+}

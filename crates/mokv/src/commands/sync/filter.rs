@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
@@ -46,7 +47,7 @@ impl Filter {
             .map_err(invalid)?,
             leftovers: patterns(root, LEFTOVERS).map_err(Failure::error)?,
             top: top.to_owned(),
-            general: [read_rules(top, ".git/info/exclude"), GitignoreBuilder::new(top).build_global().0],
+            general: [read_rules(top, git_dir(top).join("info/exclude")), GitignoreBuilder::new(top).build_global().0],
             by_folder: RefCell::default(),
             skips_ignored,
         })
@@ -64,6 +65,14 @@ impl Filter {
             return Some("git ignores it");
         }
         let (path, _) = self.paths(name, is_folder).last().filter(|_| !is_folder)?;
+        // The links of a Kubernetes volume lead into a hidden folder, which says nothing about their files.
+        let target = path.canonicalize().ok().filter(|target| *target != path);
+        let target = target.as_ref().and_then(|target| target.strip_prefix(&self.root).ok()?.to_str());
+        if target.is_some_and(|target| {
+            !target.split('/').any(|part| part.starts_with("..")) && self.doubt(target, false).is_some()
+        }) {
+            return Some("it is a link to an ignored file");
+        }
         self.leftovers.matched(path, false).is_ignore().then_some("it looks like an editor's leftover")
     }
 
@@ -92,6 +101,13 @@ impl Filter {
     }
 }
 
+/// Returns git's own directory for the checkout `top`. In a worktree or a submodule, `.git` is a file that names it.
+fn git_dir(top: &Path) -> PathBuf {
+    let link = fs::read_to_string(top.join(".git")).unwrap_or_default();
+    let own = top.join(link.strip_prefix("gitdir:").unwrap_or(".git").trim());
+    own.join(fs::read_to_string(own.join("commondir")).unwrap_or_default().trim())
+}
+
 fn patterns<'a>(root: &Path, lines: impl IntoIterator<Item = &'a str>) -> Result<Gitignore, ignore::Error> {
     let mut rules = GitignoreBuilder::new(root);
     for line in lines {
@@ -101,16 +117,13 @@ fn patterns<'a>(root: &Path, lines: impl IntoIterator<Item = &'a str>) -> Result
 }
 
 /// Reads the patterns in the file `name` in `folder`, if it exists.
-fn read_rules(folder: &Path, name: &str) -> Gitignore {
+fn read_rules(folder: &Path, name: impl AsRef<Path>) -> Gitignore {
     let (mut rules, file) = (GitignoreBuilder::new(folder), folder.join(name));
     let warn = |error: &dyn std::fmt::Display| {
         note(format_args!("warning: some patterns in {} do not apply: {error}", file.display()))
     };
-    let bytes = if file.is_file() {
-        std::fs::read(&file).inspect_err(|error| warn(error)).unwrap_or_default()
-    } else {
-        Vec::new()
-    };
+    let bytes =
+        if file.is_file() { fs::read(&file).inspect_err(|error| warn(error)).unwrap_or_default() } else { Vec::new() };
     if bytes.contains(&0) {
         warn(&"git does not read UTF-16");
     }
