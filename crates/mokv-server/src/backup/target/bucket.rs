@@ -42,6 +42,11 @@ pub(in crate::backup) fn is_provider_variable(url: &str, name: &str) -> bool {
     }
 }
 
+/// Returns whether `name` looks like that of a saved snapshot.
+pub(in crate::backup) fn is_snapshot_file(name: &str) -> bool {
+    [".snap", ".db", ".gz"].iter().any(|suffix| name.ends_with(suffix))
+}
+
 /// A backup target that stores objects under a path prefix in a bucket.
 pub(in crate::backup) struct Bucket {
     url: String,
@@ -216,7 +221,11 @@ impl Target for Bucket {
         Box::pin(async move {
             let root = Some(&self.folder).filter(|folder| !folder.as_ref().is_empty());
             let listed = self.store.list_with_delimiter(root).await.map_err(|error| self.failed("", &error))?;
-            let names = listed.common_prefixes.iter().filter_map(|path| path.filename().map(str::to_owned));
+            // Include saved snapshots, so that a bucket with one does not count as empty.
+            let snapshots =
+                listed.objects.iter().map(|object| &object.location).filter(|path| is_snapshot_file(path.as_ref()));
+            let names =
+                listed.common_prefixes.iter().chain(snapshots).filter_map(|path| path.filename().map(str::to_owned));
             Ok(names.collect())
         })
     }

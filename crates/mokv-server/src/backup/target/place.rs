@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::backup::format::names::is_cluster_id;
-use crate::backup::target::bucket::{Bucket, SCHEMES, is_provider_variable};
+use crate::backup::target::bucket::{Bucket, SCHEMES, is_provider_variable, is_snapshot_file};
 use crate::backup::target::http::is_proxy_variable;
 use crate::backup::target::sealed::{Keys, Sealed};
 use crate::backup::target::{Folder, KeyIds, Listed, Object, Target, TargetError, TargetFuture};
@@ -97,7 +97,7 @@ pub(in crate::backup) fn doubt(url: &str) -> Option<&'static str> {
         (path.contains(['$', '{', '<', '*', '"', '\'', '\\']), "has a placeholder, a quote or a backslash"),
         (parts.iter().any(|part| matches!(*part, "" | "." | "..")), "has an empty or relative folder name"),
         (parts[1..].iter().any(|part| is_cluster_id(part)), "names the folder of one cluster"),
-        ([".snap", ".db", ".gz"].iter().any(|suffix| path.ends_with(suffix)), "names a file"),
+        (is_snapshot_file(path), "names a file"),
     ];
     doubts.into_iter().find_map(|(applies, doubt)| applies.then_some(doubt))
 }

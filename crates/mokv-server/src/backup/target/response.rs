@@ -5,7 +5,8 @@ use quick_xml::Reader;
 use quick_xml::events::Event;
 use reqwest::Url;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
+
+use super::marker::CHECK_FOLDER;
 
 /// An HTTP client that fails a list request unless the response is a listing of `bucket`.
 #[derive(Debug)]
@@ -35,7 +36,13 @@ struct Listing {
     prefix: String,
     is_truncated: Option<bool>,
     next_continuation_token: String,
-    common_prefixes: Vec<IgnoredAny>,
+    common_prefixes: Vec<CommonPrefix>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct CommonPrefix {
+    prefix: String,
 }
 
 #[tonic::async_trait]
@@ -69,8 +76,11 @@ impl ListRequest {
         if listing.is_truncated == Some(true) && listing.next_continuation_token.is_empty() {
             return Err(BadListing("is an incomplete listing without a continuation token"));
         }
-        // Compare names only if no folder was found, because an access point answers with the name of its bucket.
-        if !self.lists_folders || !listing.common_prefixes.is_empty() {
+        // Compare names only if nothing was found, because an access point answers with the name of its bucket.
+        let is_content = |folder: &CommonPrefix| {
+            folder.prefix.strip_prefix(&self.prefix).is_some_and(|name| name.trim_end_matches('/') != CHECK_FOLDER)
+        };
+        if !self.lists_folders || listing.common_prefixes.iter().any(is_content) {
             return Ok(());
         }
         if listing.name != bucket || listing.prefix.trim() != self.prefix.trim() {
@@ -115,6 +125,7 @@ mod tests {
             ("ListBucketResult", "html"),
             ("</ListBucketResult>", ""),
             (">b<", ">other<"),
+            ("b</Name>", "other</Name><CommonPrefixes><Prefix>a b/check/</Prefix></CommonPrefixes>"),
             ("a b/", ""),
             ("false", "true"),
             ("<IsTruncated>false</IsTruncated>", ""),
