@@ -292,7 +292,7 @@ pub(super) fn prefix_full(PrefixFull { prefix, limit }: PrefixFull) -> RequestEr
     RequestError::PrefixFull(format!(
         "the prefix {:?} is full: the write would exceed its limit of {limit}. Delete keys under it, or raise \
          the limit with `mokv prefix set`. Kept versions count too: `mokv prefix list` shows their size, and \
-         `mokv history KEY --purge` drops them",
+         `mokv history KEY --purge` drops them for good, so that no change of that key can be undone",
         String::from_utf8_lossy(&prefix)
     ))
 }

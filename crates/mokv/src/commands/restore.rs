@@ -103,6 +103,11 @@ impl RestoreArgs {
         if !plan.changes.is_empty() {
             self.write(&goal, &plan).await?;
         }
+        if self.exact && !plan.left_out.is_empty() {
+            note(
+                "warning: the skipped keys still differ from the restore point. Use `mokv undo KEY` with --at or --to for each",
+            );
+        }
         match purged.len() {
             0 => Ok(()),
             keys => Err(Failure::refused(format!(

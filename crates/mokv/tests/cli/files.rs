@@ -221,3 +221,14 @@ fn gitignore_holds_in_a_worktree_and_behind_a_link() {
     assert_eq!(server.say(&["sync", &path, "c/", "--gitignore"]), "+ c/a\n");
     server.stop();
 }
+
+#[test]
+fn sync_and_restore_say_what_an_undo_cannot_do() {
+    let (server, dir) = (Server::start(), directory());
+    server.say(&["prefix", "set", "c/", "--max-size", "10KiB", "--keep-versions", "20"]);
+    server.say(&["set", "c/a", &"1".repeat(3000), "--ttl", "1h"]);
+    let synced = server.ask(&["sync", &write(dir.path(), &[("a", &"2".repeat(3000))]), "c/"]).err;
+    assert!(synced.contains("had a TTL") && synced.contains("undo may be refused"), "{synced}");
+    assert!(server.ask(&["restore", "--prefix", "c/", "--revision", "1", "--exact"]).err.contains("still differ"));
+    server.stop();
+}

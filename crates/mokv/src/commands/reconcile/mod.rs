@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use mokv_client::{Client, Compare, Error, KeyRange, Txn, TxnOp};
 
-pub(super) use self::plan::{Change, Content, count};
+pub(super) use self::plan::{Change, Content, count, undo_may_not_fit};
 use crate::exit::Failure;
 use crate::output::pair::{line_key, line_key_of_bytes};
 use crate::output::{counted, note};

@@ -92,6 +92,15 @@ pub(super) fn exceeded_limit(rule: &LimitedPrefix, changes: &[Change]) -> Option
     keys.or(exceeds(rule.max_bytes, rule.bytes, added_bytes).then_some("--max-size"))
 }
 
+/// Returns whether undoing `changes`, which have been written, may exceed the size limit in `rule`.
+pub(crate) fn undo_may_not_fit(rule: &LimitedPrefix, changes: &[Change]) -> bool {
+    let changes = changes.iter().filter(|change| change.key.starts_with(&rule.prefix));
+    // Each value that comes back also adds a kept version.
+    let added =
+        changes.map(|change| change.old.as_ref().map_or(0, |old| old.value.len() as i64) - change.added_bytes());
+    rule.max_bytes > 0 && rule.versions > 0 && rule.bytes.saturating_add_signed(added.sum()) > rule.max_bytes
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

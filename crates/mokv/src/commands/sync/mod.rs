@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use self::filter::Filter;
-use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
+use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count, undo_may_not_fit};
 use crate::args::cluster::ClusterArgs;
 use crate::args::range::parse_folder;
 use crate::exit::Failure;
@@ -125,6 +125,15 @@ impl SyncArgs {
         };
         if let Some(first) = progress.revisions.first() {
             self.print_undo(&plan, first - 1);
+        }
+        if done.is_ok() && progress.written > 0 {
+            let rules = goal.client.prefixes().await.unwrap_or_default();
+            for rule in rules.iter().filter(|rule| undo_may_not_fit(rule, &plan.changes)) {
+                let prefix = line_key_of_bytes(&rule.prefix);
+                note(format_args!(
+                    "warning: {prefix} is so full that the undo may be refused: raise its --max-size with `mokv prefix set`"
+                ));
+            }
         }
         done
     }
