@@ -158,12 +158,21 @@ async fn read(tasks: &Tasks, disk: Arc<dyn Disk>, source: Source<'_>) -> Result<
         }
         Source::File(file) => match load(tasks, disk, file).await? {
             File::Own(backup) => own(restored(backup.state, backup.head.cluster_id), None),
-            File::Etcd(converted, _) => Contents {
-                restored: restored(converted.state, ETCD_CLUSTER.into()),
-                highest_revision: None,
-                labels: converted.members.into_iter().filter(|member| !member.name.is_empty()).map(label_of).collect(),
-                notes: converted.notes,
-            },
+            File::Etcd(converted, _) => {
+                let restored = restored(converted.state, ETCD_CLUSTER.into());
+                restored.store.note_source(&converted.source);
+                Contents {
+                    restored,
+                    highest_revision: None,
+                    labels: converted
+                        .members
+                        .into_iter()
+                        .filter(|member| !member.name.is_empty())
+                        .map(label_of)
+                        .collect(),
+                    notes: converted.notes,
+                }
+            }
         },
     })
 }

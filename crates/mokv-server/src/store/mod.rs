@@ -363,7 +363,7 @@ impl Store {
         skipped
     }
 
-    /// Records the ID of the cluster whose data was just restored with [`Store::skip`].
+    /// Records the ID of the cluster whose data was last restored.
     pub(crate) fn note_source(&self, cluster_id: &str) {
         if let Some(gap) = self.shared.write().pairs.timeline.gaps.last_mut() {
             cluster_id.clone_into(&mut gap.source_cluster_id);

@@ -21,6 +21,9 @@ use crate::store::{Checkpoint, Deadline, Now, Pair, PairsByRevision};
 /// etcd's default for `--quota-backend-bytes`.
 const ETCD_QUOTA_BYTES: u64 = 2 << 30;
 
+/// The bucket that holds the ID of the mökv cluster that wrote the snapshot. etcd ignores it.
+pub(super) const SOURCE_BUCKET: &str = "mokv_source";
+
 /// A snapshot in etcd's format that is ready to be sent. It holds no copy of the keys and values.
 pub(crate) struct EtcdExport {
     checkpoint: Checkpoint,
@@ -30,16 +33,23 @@ pub(crate) struct EtcdExport {
     has_ends: bool,
     access: Access,
     members: Vec<SnapshotMember>,
+    cluster_id: Option<String>,
     layout: Layout,
 }
 
 impl EtcdExport {
     /// Sorts the keys and measures the file, which can take seconds. The TTLs of keys count from `now`.
-    pub(crate) fn prepare(checkpoint: Checkpoint, members: Vec<SnapshotMember>, now: Now) -> Self {
+    pub(crate) fn prepare(
+        checkpoint: Checkpoint,
+        members: Vec<SnapshotMember>,
+        cluster_id: Option<String>,
+        now: Now,
+    ) -> Self {
         let (pairs, access) = (PairsByRevision::of(&checkpoint), checkpoint.access());
         let ttls = TtlLeases::new(&checkpoint, &pairs, now);
         let has_ends = pairs.iter().any(|pair| matches!(pair.record.deadline, Some(Deadline::Absolute(_))));
-        let mut export = Self { checkpoint, pairs, ttls, has_ends, access, members, layout: Layout::default() };
+        let mut export =
+            Self { checkpoint, pairs, ttls, has_ends, access, members, cluster_id, layout: Layout::default() };
         export.layout = export.nodes().measure();
         export
     }
@@ -98,6 +108,9 @@ impl EtcdExport {
         ]);
         if self.has_ends {
             buckets.insert(ends::BUCKET, ends::write(self.keyed_pairs()));
+        }
+        if let Some(id) = &self.cluster_id {
+            buckets.insert(SOURCE_BUCKET, listed(vec![("cluster_id".into(), id.clone().into())]));
         }
         Nodes::new(buckets)
     }

@@ -43,6 +43,8 @@ const CHANGE_KEY_BYTES: usize = 17;
 pub(super) struct Converted {
     pub(super) state: Loaded,
     pub(super) members: Vec<SnapshotMember>,
+    /// ID of the mökv cluster that wrote the snapshot. Empty if etcd wrote it.
+    pub(super) source: String,
     /// What differs from etcd, and what the operator has to do about it.
     pub(super) notes: Vec<String>,
 }
@@ -68,7 +70,14 @@ pub(super) fn convert(file: &[u8]) -> Result<Converted, String> {
     let access =
         internal::Access { version: 1, enforced: rules.mode() == Mode::On, rules: encoded, token_key: Bytes::new() };
     let state = Loaded::of_other_store(revision, pairs.into_values(), &leases, access);
-    Ok(Converted { state: state.ok_or_else(|| damaged("its leases are invalid"))?, members, notes })
+    let source = Bolt::open(database)
+        .and_then(|bolt| String::from_utf8(bolt.bucket(export::SOURCE_BUCKET)?.pop()?.1.to_vec()).ok());
+    Ok(Converted {
+        source: source.unwrap_or_default(),
+        state: state.ok_or_else(|| damaged("its leases are invalid"))?,
+        members,
+        notes,
+    })
 }
 
 /// Fuzzes the conversion of etcd's database. Appends the right checksum, because a fuzzer cannot guess it.

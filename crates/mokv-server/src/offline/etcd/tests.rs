@@ -29,6 +29,7 @@ fn export(store: &Store, members: &[SnapshotMember]) -> EtcdExport {
     EtcdExport::prepare(
         store.checkpoint().expect("a state"),
         members.to_vec(),
+        None,
         Now { cluster_time: ClusterTime::from_millis(NOW_MS), unix_ms: 0 },
     )
 }
@@ -223,4 +224,12 @@ fn reader_warns_of_alarms_and_oversized_pairs() {
     assert!(notes(&with_checksum(&database("alarm", &[(alarm, Vec::new())]))).contains("CORRUPT of member ab"));
     let store = store(1, &[plain_pair(vec![b'k'; 40_000], 1, 1)], &[], &Rules::default());
     assert!(notes(&file(&export(&store, &[]))).contains("size limits"));
+}
+
+#[test]
+fn a_snapshot_names_the_cluster_that_wrote_it() {
+    let store = store_of(Loaded::of_other_store(1, [], &[], internal::Access::default()).expect("an empty state"));
+    let export =
+        EtcdExport::prepare(store.checkpoint().expect("a state"), Vec::new(), Some("abc".into()), Default::default());
+    assert_eq!(convert(&export.pieces().flatten().collect::<Vec<u8>>()).expect("a snapshot").source, "abc");
 }

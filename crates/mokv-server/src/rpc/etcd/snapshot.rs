@@ -18,9 +18,10 @@ pub(super) async fn begin(etcd: &Etcd, gate: Gate) -> Result<Responses<SnapshotR
     let checkpoint = gate.checkpoint().await?;
     let (node, members) = (etcd.node.clone(), etcd.members().into_iter().map(member).collect());
     let now = node.time().now();
+    let cluster_id = node.data_dir().identity().cluster_id;
     // Move the permit into the thread, so that the work counts against the limit even after the client disconnects.
     let prepare = move || {
-        let export = EtcdExport::prepare(checkpoint, members, now);
+        let export = EtcdExport::prepare(checkpoint, members, cluster_id, now);
         export.notes().iter().for_each(|note| tracing::warn!("saving a snapshot in etcd's format: {note}"));
         (export, permit)
     };
