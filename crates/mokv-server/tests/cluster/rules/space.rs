@@ -25,12 +25,18 @@ async fn with_versions(options: fn(&mut NodeOptions)) -> Cluster {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn small_writes_in_flight_cannot_add_versions_past_the_quota() {
-    let cluster = with_versions(|options| options.memory_quota = Some(16 * MIB as u64)).await;
-    let kv = cluster.nodes[0].kv();
-    let renew = SetRequest { key: "big".into(), keep_value: true, ttl_ms: 600_000, ..SetRequest::default() };
-    let results = join_all((0..64).map(|_| async { kv.clone().set(renew.clone()).await })).await;
+    let cluster = with_versions(|options| options.memory_quota = Some(80 * MIB as u64)).await;
+    for key in 0..64 {
+        cluster.nodes[0].set(&format!("a{key}"), &"x".repeat(MIB)).await.expect("a write");
+    }
+    // The values are older than the rule, so the first renewal of each key copies its value.
+    let rule = SetPrefixRequest { prefix: "a".into(), keep_versions: Some(100), ..SetPrefixRequest::default() };
+    cluster.nodes[0].cluster().set_prefix(rule).await.expect("a rule");
+    let kv = &cluster.nodes[0].kv();
+    let renew = |key| SetRequest { key: format!("a{key}"), keep_value: true, ttl_ms: 600_000, ..SetRequest::default() };
+    let results = join_all((0..64).map(|key| async move { kv.clone().set(renew(key)).await })).await;
     let refused: Vec<Code> = results.into_iter().filter_map(Result::err).map(|status| status.code()).collect();
-    // The first value and its version take 2 MiB. The last writes may exceed the quota by 4 MiB.
+    // The values and the version of `big` take 66 MiB. The last writes may exceed the quota by 4 MiB.
     assert!((14..=18).contains(&(64 - refused.len())), "{} were refused", refused.len());
     assert!(refused.iter().all(|code| *code == Code::ResourceExhausted), "{refused:?}");
 }
@@ -38,8 +44,8 @@ async fn small_writes_in_flight_cannot_add_versions_past_the_quota() {
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_of_a_long_history_do_not_block_each_other() {
     let cluster = with_versions(|options| options.account_bytes = 32 * MIB).await;
-    for _ in 0..3 {
-        cluster.nodes[0].set("big", &"y".repeat(MIB)).await.expect("a write");
+    for letter in ["a", "b", "c"] {
+        cluster.nodes[0].set("big", &letter.repeat(MIB)).await.expect("a write");
     }
     let read = |_| async { calls::http(cluster.nodes[0].channel(), "GET", "/v1/history/big?values=1").await.0 };
     let outcomes = timeout(PATIENCE, join_all((0..6).map(read))).await.expect("no deadlock");
