@@ -300,9 +300,14 @@ async fn cluster_survives_certificate_expiry() {
 async fn concurrent_logins_do_not_block_writes() {
     let secure = Secure::with_permissions().await;
     let app = secure.user("app");
+    // A node hashes each user's right password only once, so every login needs a user of its own.
+    for number in 0..30 {
+        let user = AddUser { name: format!("user{number}"), password: "secret".into(), roles: vec!["app".into()] };
+        secure.change(&secure.node(), AccessChange::AddUser(user)).await;
+    }
     let logins: Vec<_> = (0..30)
-        .map(|_| {
-            let client = secure.with_password("app", "secret").with_timeout(PATIENCE);
+        .map(|number| {
+            let client = secure.with_password(&format!("user{number}"), "secret").with_timeout(PATIENCE);
             tokio::spawn(async move { client.get("app/a").await.map(drop) })
         })
         .collect();
