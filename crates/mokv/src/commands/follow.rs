@@ -172,7 +172,10 @@ impl Source {
         let ancestors = if status.cluster_id == id { status.restored_from } else { Vec::new() };
         if ancestors.iter().any(|ancestor| self.lineage.contains(ancestor)) {
             note(format_args!("the cluster was restored, and now has the ID {id}"));
-        } else if !self.lineage.is_empty() {
+        } else if self.newest.borrow().values.is_empty() {
+            // No value is in use, so none can be lost.
+            self.lineage.clear();
+        } else {
             self.client = self.client.start_over();
             return Err(Error::Refused(format!(
                 "another cluster ({id}) now answers at these addresses, so the old values stay in use. Bring the first cluster \
