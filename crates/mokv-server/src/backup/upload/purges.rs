@@ -42,7 +42,14 @@ impl Shipper<'_> {
         let (known, mut keys) = (node.store().purges(), BTreeSet::new());
         for line in target.folders().await?.into_iter().filter(|line| is_cluster_id(line) && *line != self.line) {
             let folder = format!("{line}/");
-            let outline = Outline::read(target, &folder, u64::MAX).await?;
+            let outline = match Outline::read(target, &folder, u64::MAX).await {
+                // The folder of an unrelated cluster may belong to another user.
+                Err(error) if !ancestors.contains(&line) => {
+                    tracing::warn!(%error, "cannot look for purges in the backup of another cluster");
+                    continue;
+                }
+                outline => outline?,
+            };
             if ancestors.contains(&line) || outline.notes.iter().any(is_common_origin) {
                 match fetch_purges(target, &folder, &outline).await? {
                     Ok(list) => keys.extend(list.missing_from(&known)),
