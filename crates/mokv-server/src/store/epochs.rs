@@ -1,8 +1,8 @@
-//! Fingerprints the history of the log, in a form that outlasts the log's compaction.
+//! Divides the log into epochs, so that two copies of the log can be compared even after compaction.
 //!
-//! If all disks are rolled back, the cluster uses terms and indexes a second time. An epoch therefore begins with each
-//! term, and again with the term's first entry that has a nonce: a number that no other history has there. One process writes
-//! all entries of an epoch, so two logs with the same epoch are equal until one of them begins the next.
+//! An epoch is a run of consecutive entries from one leader. A new epoch starts with each term. Terms repeat after a
+//! rollback of all disks, so another epoch starts at the term's first entry that has a timestamp or a random number.
+//! Two logs that contain the same epoch are identical up to the end of that epoch in the shorter log.
 
 use mokv_proto::internal::Epoch;
 use xxhash_rust::xxh3::xxh3_64;
@@ -13,7 +13,8 @@ use super::command::{Command, Op};
 /// Maximum number of epochs that a store remembers.
 const EPOCHS_MAX: usize = 512;
 
-/// Returns the nonce of a log entry: its wall-clock time, or else the random number of a member's start, or else 0.
+/// Returns a number that makes a log entry unique, or 0 if it has none. That is usually the entry's timestamp. A
+/// `RecordStart` entry has no timestamp, so its random number is used.
 pub(super) fn nonce(wall_ms: u64, commands: &[Command]) -> u64 {
     match commands.first().and_then(|command| command.op.as_ref()) {
         Some(Op::RecordStart(start)) if wall_ms == 0 => start.numbers.last().copied().unwrap_or(0),
@@ -21,7 +22,8 @@ pub(super) fn nonce(wall_ms: u64, commands: &[Command]) -> u64 {
     }
 }
 
-/// Adds an epoch if the entry `at` begins one. `before` is the revision and the time before the entry.
+/// Appends a new epoch if the log entry `at` starts one. `before` holds the store's revision and Unix time before that
+/// entry.
 pub(super) fn advance(epochs: &mut Vec<Epoch>, at: Position, nonce: u64, before: (u64, u64)) {
     let (last, has_nonce) = (epochs.last(), nonce > 0);
     if last.is_some_and(|last| last.term == at.term && (last.has_nonce || !has_nonce)) {

@@ -46,13 +46,14 @@ impl Purges {
         }
     }
 
-    /// Returns whether `value` of `key` was purged. The value is from an older copy of the store, whose list is `of_copy`.
+    /// Returns whether `value`, which was read from a backup, has been purged. `of_copy` lists the purges that the
+    /// backup already includes.
     pub(crate) fn hides(&self, key: &[u8], value: &[u8], of_copy: &Self) -> bool {
         self.of_key(key)
             .is_some_and(|purge| of_copy.of_key(key) != Some(purge) && purge.value_hash != Some(xxh3_64(value)))
     }
 
-    /// Returns the keys that were purged later than `other` knows.
+    /// Returns the keys whose latest purge is missing from `other`.
     pub(crate) fn missing_from(&self, other: &Self) -> impl Iterator<Item = Bytes> {
         let is_missing = |purge: &&Purge| other.of_key(&purge.key).is_none_or(|known| known.time_ms < purge.time_ms);
         self.by_key.values().filter(is_missing).map(|purge| purge.key.clone())

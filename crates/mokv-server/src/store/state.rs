@@ -177,7 +177,7 @@ impl State {
         if matches!(op, Op::SetAccess(_) | Op::Install(_) | Op::RaiseLevel(_)) {
             let not_kept = self.pairs.prefixes.not_kept();
             self.load_prefixes();
-            // A restore brings the coverage of its versions along.
+            // Skip this for a restore, because the backup already says since when versions were kept.
             if !matches!(op, Op::Install(_)) {
                 self.pairs.begin_keeping(&not_kept);
             }

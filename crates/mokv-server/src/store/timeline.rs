@@ -20,7 +20,8 @@ pub(crate) struct Timeline {
 }
 
 impl Timeline {
-    /// Loads a stored timeline. Earlier releases stored none, so any revision before `unknown_until` may be in a gap.
+    /// Loads the timeline from a snapshot. Snapshots of earlier releases have none. In that case, assumes that a
+    /// restore may have skipped any revision before `unknown_until`.
     pub(super) fn load(stored: Option<internal::Timeline>, unknown_until: u64) -> Self {
         let Some(internal::Timeline { last_ms, gaps, purges, .. }) = stored else {
             let gap = (unknown_until > 0).then(|| Gap { until_revision: unknown_until, ..Gap::default() });
@@ -29,7 +30,8 @@ impl Timeline {
         Self { last_ms, gaps, purges: Arc::new(Purges::load(purges.unwrap_or_default())) }
     }
 
-    /// Records the time of a log entry, unless it is 0. The first time after a restore ends that restore's gap.
+    /// Records the timestamp of a log entry, unless it is 0. The first timestamp after a restore marks the end of the
+    /// lost period.
     pub(super) fn advance(&mut self, wall_ms: u64) {
         if wall_ms > 0 {
             self.last_ms = wall_ms;

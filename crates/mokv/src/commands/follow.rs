@@ -168,12 +168,12 @@ impl Source {
             return Ok(());
         }
         let status = self.client.status().await?;
-        // Any node answers this call, even one of another cluster.
+        // Ignore the response if it came from a node of a different cluster.
         let ancestors = if status.cluster_id == id { status.restored_from } else { Vec::new() };
         if ancestors.iter().any(|ancestor| self.lineage.contains(ancestor)) {
             note(format_args!("the cluster was restored, and now has the ID {id}"));
         } else if self.newest.borrow().values.is_empty() {
-            // No value is in use, so none can be lost.
+            // Accept any cluster while the prefix is empty, because no file or variable can be lost.
             self.lineage.clear();
         } else {
             self.client = self.client.start_over();

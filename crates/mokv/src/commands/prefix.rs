@@ -105,7 +105,7 @@ impl PrefixArgs {
 async fn confirm_loss(client: &Client, prefix: &str, count: u32, yes: bool) -> Result<(), Failure> {
     let rules = client.prefixes().await?;
     let Some(loss) = loss(&rules, prefix, count) else { return Ok(()) };
-    // Scripts of earlier releases add and remove nested rules without --yes. That drops no version at once.
+    // A change to a nested rule needs no --yes, so that existing scripts keep working.
     let mut around = rules.iter().filter(|rule| rule.keep_versions > 0 && prefix.as_bytes().starts_with(&rule.prefix));
     let is_nested =
         if count == 0 { around.any(|rule| rule.prefix != prefix) } else { around.all(|rule| rule.prefix != prefix) };

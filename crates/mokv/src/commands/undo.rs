@@ -266,15 +266,16 @@ impl Earlier {
     /// Describes the first of `versions`, with the TTL that it would have left now.
     async fn listed(client: &Client, versions: &[Version]) -> Result<Option<Self>, Failure> {
         let Some(mut pair) = versions[0].pair.clone() else { return Ok(None) };
-        // A kept version has the TTL that it was written with. If it is from before the prefix kept versions, it has no
-        // time, and its TTL was recorded with the next change.
+        // Subtract the time since the TTL was recorded. A version without a timestamp was recorded together with the
+        // next version, so use that one's timestamp.
         let written =
             versions.iter().find_map(|later| later.time_ms).map(|time_ms| UNIX_EPOCH + Duration::from_millis(time_ms));
         let age = written.and_then(|written| written.elapsed().ok()).unwrap_or_default();
         pair.ttl = pair.ttl.map(|ttl| ttl.saturating_sub(age));
         let mut expiry = Expiry::of(&pair);
         if let Expiry::After(_) = expiry {
-            // Only a read says whether the key expired at a fixed time. The history may begin with the next change.
+            // Read the old value to get its absolute expiry time, if any. If its own revision is compacted, read just
+            // before the next change.
             let read = |revision| client.get(&pair.key).at_revision(revision).found_with_end();
             let (_, fixed_time) = match read(pair.mod_revision).await {
                 Err(Error::Compacted { .. }) => read(versions.get(1).map_or(0, |next| next.revision - 1)).await?,

@@ -202,7 +202,7 @@ impl Run<'_> {
                 ControlFlow::Break(ended) => return ended.map(Some),
                 ControlFlow::Continue(order) => order,
             };
-            // The command may be shutting down, so give it time. If it outlives the signal, it has handled it.
+            // After a termination signal, wait for the grace period, because the command may be shutting down.
             while let Some((_, received)) = running.signals.ending.filter(|(_, received)| received.elapsed() < GRACE) {
                 if let ControlFlow::Break(ended) = running.ended_before(sleep_until(received + GRACE)).await {
                     return ended.map(Some);

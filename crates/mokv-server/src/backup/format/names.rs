@@ -61,7 +61,7 @@ pub struct ProofName {
     pub index: u64,
 }
 
-/// A fact about a cluster's backup. It is stored as the name of an object, which is empty unless noted.
+/// A fact about a cluster's backup, stored in the name of an object. Only a `Purges` object has contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Note {
     /// The cluster was running, and its backup had every change.
@@ -80,7 +80,8 @@ pub enum Note {
         /// ID of the other cluster.
         ancestor: String,
     },
-    /// The folder has entries of this epoch of the log. A leader writes the note before it uploads the first of them.
+    /// Identifies an epoch (a run of log entries from one leader) that was uploaded to this folder. The note is written
+    /// before the entries.
     Epoch {
         /// Index of the epoch's first entry.
         index: u64,
@@ -89,7 +90,7 @@ pub enum Note {
         /// Fingerprint of the epoch.
         id: u64,
     },
-    /// This folder replaces another one of the same cluster, whose history the cluster no longer continues.
+    /// The cluster moved its backup to this folder after its disks were rolled back.
     Fork {
         /// The last revision that both folders share.
         revision: u64,
@@ -98,8 +99,7 @@ pub enum Note {
     },
     /// A fork has replaced this folder, so no leader may add to it. Contains the name of the new folder.
     Closed(String),
-    /// The object lists the purged keys, for clusters that were restored to a time before the purges. Contains the index
-    /// of the last applied entry.
+    /// The object contains the list of purged keys as of this log index.
     Purges(u64),
     /// A log object cannot be read.
     DamagedLog(LogName),

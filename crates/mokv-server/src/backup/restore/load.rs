@@ -271,7 +271,7 @@ impl<'a> Restoring<'a> {
         })
     }
 
-    /// Returns whether a restore of the latest state begins after the entry `index`.
+    /// Returns whether the newest snapshot has a log index above `index`.
     pub(in crate::backup) fn begins_after(&self, index: u64) -> bool {
         self.source.outline.catalog.newest_base().is_some_and(|base| base.index > index)
     }

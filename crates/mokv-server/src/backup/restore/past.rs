@@ -52,7 +52,7 @@ impl Past<'_> {
         self.store.pin().scan(range, limit)
     }
 
-    /// Returns whether the value of `pair`, which is from this copy, was purged later. No client may then see it.
+    /// Returns whether this value from the backup has since been purged. A purged value must not be sent to a client.
     pub(crate) fn is_purged(&self, Pair { key, record }: &Pair) -> bool {
         [&*self.backup.node().store().purges(), &self.uploaded_purges]
             .iter()
@@ -73,8 +73,8 @@ impl Past<'_> {
 }
 
 impl Backup {
-    /// Waits until the leader has checked that the cluster continues its backup. Until then, a time before this node
-    /// started may belong to a history that was lost in a rollback of the disks.
+    /// Waits for the leader's first check of the backup, which detects a rollback of the disks. Returns at once if this
+    /// node was already running at `time_ms`.
     pub(crate) async fn await_fork_check(&self, time_ms: u64) -> Result<(), BackupError> {
         let is_own_time = time_ms.saturating_add(millis(self.inner.started.elapsed())) >= self.now_ms();
         if is_own_time || self.known_state().checked_ago_ms.is_some() {
@@ -146,8 +146,7 @@ impl Backup {
         Ok(earlier.folder())
     }
 
-    /// Returns whether this cluster has used the revision of `copy` for another state, as it does after a rollback of its
-    /// disks or after a restore that skipped too few revisions.
+    /// Returns whether `copy` belongs to a discarded history whose revision numbers this cluster has reused.
     fn is_of_lost_history(&self, copy: &Store) -> bool {
         let (live, revision) = (self.node().store(), copy.revision());
         let writer = |store: &Store| {
@@ -157,7 +156,8 @@ impl Backup {
         is_since_restore && writer(live).is_some_and(|own| Some(own) != writer(copy))
     }
 
-    /// Catches up with the cluster's purges. If this node is cut off, returns the list that the leader has uploaded.
+    /// Waits until this node has applied all purges, and returns an empty list. If the node has no leader, returns the
+    /// backup's list of purges instead.
     async fn uploaded_purges(&self) -> Result<Purges, BackupError> {
         if self.node().state_barrier(Freshness::LINEARIZABLE, Instant::now() + CAUGHT_UP_WITHIN).await.is_ok() {
             return Ok(Purges::default());

@@ -50,7 +50,7 @@ impl Evidence<'_> {
     pub(super) fn fork_point(self, epochs: &[Epoch]) -> Option<ForkPoint> {
         let own: Vec<Note> = epochs.iter().map(note_of).collect();
         let shared = own.iter().rposition(|note| self.notes.contains(note));
-        // An epoch's ID covers all earlier epochs, so only the notes after the shared one matter.
+        // Check only the notes after the last shared epoch, because its ID is a hash of all earlier epochs.
         let is_foreign = |index: u64| shared.is_none_or(|shared| index > epochs[shared].index);
         let foreign = self.notes.iter().filter_map(|note| match note {
             Note::Epoch { index, after_revision, .. } if is_foreign(*index) => Some(*after_revision),
@@ -94,7 +94,7 @@ impl Shipper<'_> {
                 "the backup has a history that this cluster does not continue, and a new backup folder cannot be started: {error}"
             ))
         };
-        // To a deposed leader, the uploads of its successor look like a fork.
+        // Confirm the leadership first, because a deposed leader would mistake its successor's uploads for a fork.
         node.state_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(failed)?;
         self.check_term()?;
         node.require_level(EPOCHS, "new backup folders", deadline).await.map_err(failed)?;

@@ -45,7 +45,7 @@ pub(in crate::backup) struct Shipper<'a> {
     pub(in crate::backup) backup: &'a Backup,
     pub(in crate::backup) cluster_id: String,
     pub(in crate::backup) term: u64,
-    /// Name of the backup's folder. It is the cluster's ID, unless the backup has forked.
+    /// `folder` without its trailing slash. This is the cluster's ID, or a random ID after a rollback of the disks.
     pub(in crate::backup) line: String,
     pub(in crate::backup) folder: String,
     /// The highest log index that this leader or its predecessors can have uploaded.
@@ -173,7 +173,7 @@ impl Shipper<'_> {
                 continue;
             }
             if wants_upload {
-                // Also upload housekeeping entries, so that the caller can compare log indexes.
+                // Upload every entry, including lease renewals, because the caller waits for a specific log index.
                 self.logged = None;
             }
             let error = self.round(checks, uploads).await.err().map(|error| error.to_string());

@@ -30,8 +30,8 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Repeats the purges that only the folders of related clusters know. Call this before a folder's first snapshot,
-    /// because clients can read the other folders from then on.
+    /// Repeats the purges that this cluster has lost, using the lists in the backups of its predecessors. Must run
+    /// before the first snapshot, after which clients can read those backups.
     pub(super) async fn repeat_lost_purges(&self) -> Result<(), BackupError> {
         let (node, target, ancestors) = (self.backup.node(), &**self.backup.target(), self.record().ancestors);
         if ancestors.is_empty() {

@@ -113,7 +113,7 @@ impl Gate {
         }
     }
 
-    /// Checks the whole range first, so that the caller can still turn to the backup.
+    /// Returns `None` unless the kept versions cover every key in `range`.
     async fn remember_versions(
         &self,
         range: &KeyRange,

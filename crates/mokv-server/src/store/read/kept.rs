@@ -89,7 +89,7 @@ impl Store {
         let pairs = &state.pairs;
         let (traces, rest) = pairs.traces(range, limit);
         let has_revision = |gap: &Gap| gap.after_revision < revision && revision < gap.until_revision;
-        // A version with that very revision proves that it is part of this cluster's history.
+        // Refuse a revision that a restore may have skipped, unless a kept version has exactly that revision.
         let is_own = traces.iter().flat_map(|trace| &trace.versions).any(|version| version.revision == revision);
         if revision > pairs.revision() || (pairs.timeline.gaps.iter().any(has_revision) && !is_own) {
             return None;
@@ -100,7 +100,7 @@ impl Store {
             Some((trace.key, known))
         };
         let is_settled = range.only_key().is_some() && traces.iter().any(|trace| trace.begins_by(revision));
-        // A key that was deleted later may have left no trace.
+        // Refuse if a later deletion has no kept version, because the result could lack the deleted key.
         if !is_settled && pairs.last_lost_deletion(range) > revision {
             return None;
         }
@@ -115,7 +115,7 @@ impl Trace<'_> {
         oldest.is_some_and(|oldest| oldest <= revision)
     }
 
-    /// Returns the state of the key throughout `revisions`, provided that no later deletion is lost.
+    /// Returns the key's state during `revisions`, or `None` if the state is unknown or changed during them.
     fn state(&self, revisions: &RangeInclusive<u64>, now: ClusterTime) -> Option<PastState> {
         let (first, last) = revisions.clone().into_inner();
         if let Some(live) = self.live.filter(|live| live.mod_revision() <= first) {

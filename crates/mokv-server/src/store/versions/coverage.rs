@@ -1,4 +1,5 @@
-//! Tracks the deletions that no kept version records. A key can be shown to have been absent only after the last of them.
+//! Tracks deletions that are missing from the kept versions. Before such a deletion, the set of existing keys is
+//! unknown.
 
 use mokv_proto::internal;
 
@@ -10,9 +11,9 @@ use crate::store::scan::KeyRange;
 pub(in crate::store) struct Coverage {
     /// Deletions whose versions were dropped.
     pub(super) lost_keys: Deletions,
-    /// Deletions that never had a version. They have their own index, so that a lost key does not affect its whole range.
+    /// Deletions that never had a version. They are indexed separately, because the index merges overlapping entries.
     pub(super) lost_ranges: Deletions,
-    /// The revision and the Unix time at which a prefix last began to keep versions. It dates the values from before.
+    /// The revision and the Unix time at which `--keep-versions` was last enabled for a prefix.
     pub(in crate::store) rule_added: (u64, u64),
 }
 
@@ -37,7 +38,8 @@ impl Coverage {
         self.lost_keys.last_in(range).max(self.lost_ranges.last_in(range))
     }
 
-    /// Records that `range` keeps versions from `now` on, given as revision and Unix time.
+    /// Records that versions are now kept for `range`. Deletions up to the revision `last_deletion` have no version.
+    /// `now` holds the current revision and Unix time.
     pub(in crate::store) fn begin(&mut self, range: &KeyRange, last_deletion: u64, now: (u64, u64)) {
         self.lost_ranges.note_range(range, last_deletion);
         self.rule_added = now;

@@ -42,7 +42,7 @@ pub(super) struct Schedule {
     accepted: Option<Arc<Keys>>,
     /// Whether the files of `accepted` were written and the command succeeded.
     is_installed: bool,
-    /// Also delays repairs, because the command itself may change the files each time.
+    /// Delay before the files are written again. It prevents a tight loop if the command fails or edits the files.
     install_backoff: Backoff,
     checks_since_install: u32,
     rejected: Option<Arc<Keys>>,

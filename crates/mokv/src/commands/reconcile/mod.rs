@@ -15,7 +15,7 @@ use crate::exit::Failure;
 use crate::output::pair::{line_key, line_key_of_bytes};
 use crate::output::{counted, note};
 
-/// Maximum number of attempts at one transaction, while other clients change keys that it leaves alone.
+/// Maximum number of attempts for a transaction that conflicts only with writes to keys outside the plan.
 const ATTEMPTS_MAX: usize = 10;
 
 /// Number of keys in each transaction of a large restore. It is the nodes' default limit.
@@ -96,7 +96,7 @@ impl Goal<'_> {
 
     /// Writes the changes of `plan`. Returns `false` if it stopped because another client changed the keys.
     pub(super) async fn apply(&self, plan: &Plan, progress: &mut Progress) -> Result<bool, Failure> {
-        // Write first what frees space, so that no part exceeds a limit that the result fits.
+        // Delete and shrink keys first, so that the prefix stays within its limits between two transactions.
         let mut changes = plan.changes.clone();
         changes.sort_by_key(|change| (change.new.is_some(), change.added_bytes() > 0));
         let mut writer = Writer { goal: self, plan, guard: plan.guard, progress };
@@ -214,7 +214,8 @@ impl Writer<'_> {
                 done => return done,
             }
         }
-        // All those writes were to keys that the goal leaves alone, and they must not hold up a restore.
+        // Every conflict was on a key outside the plan. A restore therefore goes on, and checks only the keys that it
+        // writes.
         self.guard = Guard::Keys;
         Ok(self.goal.split == Split::BesideWriters && self.attempt(part).await?)
     }
@@ -235,7 +236,7 @@ impl Writer<'_> {
         Ok(true)
     }
 
-    /// Lists the keys again. Returns whether they need exactly the changes that are still to be written.
+    /// Lists the keys again and updates the guard. Returns whether the rest of the plan is still correct.
     async fn renew_guard(&mut self) -> Result<bool, Error> {
         let now = self.goal.plan().await?;
         let planned: BTreeSet<_> = self.plan.changes.iter().map(|change| (&change.key, change.mod_revision)).collect();

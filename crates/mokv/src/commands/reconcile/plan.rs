@@ -81,7 +81,8 @@ pub(super) fn exceeded_limit(rule: &LimitedPrefix, changes: &[Change]) -> Option
         changes.iter().filter(|change| change.key.starts_with(&rule.prefix)).map(amount).sum()
     };
     let exceeds = |max: u64, used: u64, added: i64| max > 0 && added > 0 && used.saturating_add_signed(added) > max;
-    // Older versions may be pushed out, but each write keeps a copy of its value.
+    // Use a lower bound for the size: assume that all existing versions are evicted, and that each write adds one
+    // version.
     let copies: i64 = if rule.keep_versions > 0 {
         sum(|change| change.new.as_ref().map_or(0, |new| new.value.len() as i64))
     } else {

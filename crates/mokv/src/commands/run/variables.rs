@@ -51,7 +51,7 @@ pub(super) struct Variables {
     pub(super) values: BTreeMap<String, Bytes>,
     /// One warning for each key that was left out, or whose value ends in a line break.
     pub(super) warnings: BTreeSet<String>,
-    /// A later revision whose keys cannot become variables.
+    /// The last revision that was ignored because its keys are not valid as environment variables.
     pub(super) ignored: Option<u64>,
 }
 

@@ -65,7 +65,8 @@ impl Filter {
             return Some("git ignores it");
         }
         let (path, _) = self.paths(name, is_folder).last().filter(|_| !is_folder)?;
-        // The links of a Kubernetes volume lead into a hidden folder, which says nothing about their files.
+        // Also check a link's target. Skip that for Kubernetes' `..data` links, which a pattern such as `.*` would
+        // match.
         let target = path.canonicalize().ok().filter(|target| *target != path);
         let target = target.as_ref().and_then(|target| target.strip_prefix(&self.root).ok()?.to_str());
         if target.is_some_and(|target| {

@@ -187,10 +187,10 @@ impl SyncArgs {
             quoted(&self.prefix)
         ));
         if self.prefix.is_empty() || !plan.left_out.is_empty() {
-            note("that also reverts any later changes to the other keys under the prefix");
+            note("the undo command also reverts any later changes to the other keys under the prefix");
         }
         if plan.changes.iter().any(Change::expires) {
-            note("that skips the keys that had a TTL or a lease: use `mokv undo KEY` for those");
+            note("the undo command skips the keys that had a TTL or a lease: use `mokv undo KEY` for those");
         }
     }
 }
