@@ -538,11 +538,23 @@ impl Reference {
             let range = KeyRange::key(key.clone());
             let whole = ChunkLimit { entries_max: usize::MAX, bytes_max: usize::MAX };
             let Ok(found) = self.store.changes(Cursor::after(oldest.revision - 1), &range, whole) else { continue };
-            let committed: BTreeMap<_, _> =
+            let mut committed: BTreeMap<_, _> =
                 found.changes.into_iter().map(|one| (one.revision, one.new.map(|new| new.value))).collect();
+            // Of several writes that repeat a value, only the last is kept, and it does not count towards the limit.
+            let mut counted = kept.versions.len();
+            for (repeat, first) in kept
+                .versions
+                .iter()
+                .zip(&kept.versions[1..])
+                .filter(|(newer, older)| newer.is_repeat && !older.is_repeat)
+            {
+                let between = first.revision + 1..repeat.revision;
+                committed.retain(|revision, value| !between.contains(revision) || value.as_ref() != Some(&first.value));
+                counted -= 1;
+            }
             let versions =
                 kept.versions.iter().rev().map(|one| (one.revision, (!one.is_deletion()).then(|| one.value.clone())));
-            if kept.versions.len() > kept.keep as usize || !versions.eq(committed) {
+            if counted > kept.keep as usize || !versions.eq(committed) {
                 return Err(format!("the versions of {key} differ from its committed changes: {kept:?}"));
             }
         }
