@@ -215,7 +215,7 @@ impl<'a> World<'a> {
         let (redis, backups) = ((self.port + 3).to_string(), self.path("backups"));
         let backup: &[&str] =
             if self.has_backup { &["--backup-to", &backups, "--backup-interval", "100ms"] } else { &[] };
-        let args = [&["--bootstrap", "--redis-port", &redis], backup, more].concat();
+        let args = [&["--bootstrap", "--redis-port", &redis, "--log-segment-size", "64KiB"], backup, more].concat();
         self.server = Some(Server::start_at(self.port, &self.dir.join("data"), &args, &[]));
         wait_until("the node is ready", || self.server().is_ready());
         self.client = self.client.start_over();
