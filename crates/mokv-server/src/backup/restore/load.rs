@@ -603,4 +603,25 @@ mod tests {
         apply_until(&store, &entry, &batch, 2).expect("a valid entry");
         assert_eq!((store.revision(), store.get(b"k").record), (2, None));
     }
+
+    #[test]
+    fn a_replay_fails_if_it_differs_from_the_running_cluster() {
+        let entry = |value: &'static str| Entry {
+            log_id: crate::raft::types::log_id(1, 1),
+            payload: EntryPayload::Normal(Batch::new(&[command::set("k", value)], ClusterTime::default())),
+        };
+        let live = Store::new();
+        apply_entry(&live, &entry("live"), false).expect("a known command");
+        for value in ["live", "other"] {
+            let mut replay = Replay {
+                base: BaseName { index: 0, revision: 0, time_ms: 0, random: 0 },
+                restored: Restored { store: Store::new(), cluster_id: String::new(), time_ms: 0 },
+                index: 0,
+                unconfirmed: None,
+                live_hash: Some((1, live.stats().state_hash)),
+            };
+            let object = LogObject { entries: vec![entry(value)], state_hash: None };
+            assert_eq!(replay.apply("log", &object, true, Stop::Never).is_ok(), value == "live");
+        }
+    }
 }
