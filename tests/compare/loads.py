@@ -153,8 +153,10 @@ def with_versions(run: Callable[[Address], None]) -> Callable[[Address], None]:
         with connection.socket, connection.input:
             connection.call("/mokv.cluster.v1.Cluster/SetPrefix", framed(field(1, b"big") + field(4, 100)))
             connection.finish()
-            connection.call("/etcdserverpb.KV/Put", framed(field(1, b"big") + field(5, 1)))
-            connection.finish()
+            # Each value must differ from the last, because a repeated value adds no version.
+            for byte in (b"\2", b"\1") * 2:
+                connection.call("/etcdserverpb.KV/Txn", framed(put(b"big", byte * MIB)))
+                connection.finish()
         run(address)
 
     return run_after
@@ -202,7 +204,7 @@ def of_connections(count: int) -> list[Load]:
         "a script that returns 500 kB, never read": redis(long_reply, count),
     }
     of_versions = {
-        "small writes that each keep a version of 1 MiB": repeated(renew, count, reads=True),
+        "renewals of a value of 1 MiB that has kept versions": repeated(renew, count, reads=True),
         "/v1/history of kept versions": repeated(history, count, reads=True),
         "/v1/history of kept versions, never read": repeated(history, count, reads=False),
     }
