@@ -128,6 +128,9 @@ fn read_rules(folder: &Path, name: impl AsRef<Path>) -> Gitignore {
     if bytes.contains(&0) {
         warn(&"git does not read UTF-16");
     }
+    if bytes.contains(&b'\r') && !bytes.contains(&b'\n') {
+        warn(&"git needs a line feed at the end of each line");
+    }
     // Like git, read on after a line that is not UTF-8.
     for line in String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines() {
         rules.add_line(None, line).err().inspect(|error| warn(error));
