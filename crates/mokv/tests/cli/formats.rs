@@ -113,6 +113,21 @@ fn opens_format_1_with_feature_level_5() {
     }
 }
 
+/// The fixture has a data directory and its continuous backup, written by `15c221b`.
+#[test]
+fn opens_and_continues_format_3() {
+    let (_dir, fixture, expected) = stored("3");
+    let server = Server::start_with(
+        &fixture.join("data"),
+        &["--backup-to", &fixture.join("backups").display().to_string()],
+        &[],
+    );
+    assert_eq!(pairs(&server.say(&["export", "-"])), expected);
+    server.say(&["backup", "verify"]);
+    assert!(!server.say(&["backup", "status"]).contains("new folder"), "an upgrade is no fork");
+    server.stop();
+}
+
 /// The fixture has a data directory and its continuous backup, written by `17572ca`. Kept versions appear in both the
 /// snapshot and the log, which also has a repeated value and a purge.
 #[test]
