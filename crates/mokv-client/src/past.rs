@@ -65,7 +65,8 @@ pub struct Recalled {
     pub pairs: Vec<inspect::PastPair>,
     /// The keys whose state is unknown because they were purged, in ascending order.
     pub purged: Vec<Bytes>,
-    /// Whether the cluster lost this state when its disks were rolled back. Its revisions may now stand for other changes.
+    /// Whether a rollback of the cluster's disks has discarded this state. Its revision numbers may have been reused
+    /// since.
     pub rolled_back: bool,
 }
 

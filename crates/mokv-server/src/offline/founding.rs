@@ -72,7 +72,7 @@ pub(super) struct Founding<'a> {
     /// Directory for the new snapshot. Must be empty or missing.
     pub(super) snapshot_dir: PathBuf,
     pub(super) cluster_id: String,
-    /// ID of the cluster that `store` comes from.
+    /// ID of the old cluster whose data is being restored.
     pub(super) source: &'a str,
     pub(super) node_id: NodeId,
     pub(super) members: FirstMembers<'a>,

@@ -1,4 +1,4 @@
-//! Records the restores and purges in a store's past, so that no answer about the past overlooks them.
+//! Tracks restores and purges, so that reads of old revisions can refuse skipped revisions and purged values.
 
 use std::sync::Arc;
 

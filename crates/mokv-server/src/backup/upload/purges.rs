@@ -30,8 +30,8 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Repeats the purges that this cluster has lost, using the lists in the backups of its predecessors. Must run
-    /// before the first snapshot, after which clients can read those backups.
+    /// Repeats any purge that a rollback or a restore has undone. The purged keys are listed in the older backup
+    /// folders. Call this before the first snapshot, which makes those folders available to `mokv restore`.
     pub(super) async fn repeat_lost_purges(&self) -> Result<(), BackupError> {
         let (node, target, ancestors) = (self.backup.node(), &**self.backup.target(), self.record().ancestors);
         if ancestors.is_empty() {

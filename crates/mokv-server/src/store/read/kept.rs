@@ -100,7 +100,7 @@ impl Store {
             Some((trace.key, known))
         };
         let is_settled = range.only_key().is_some() && traces.iter().any(|trace| trace.begins_by(revision));
-        // Refuse if a later deletion has no kept version, because the result could lack the deleted key.
+        // Refuse if a key may have existed at `revision` and was then deleted without leaving a version.
         if !is_settled && pairs.last_lost_deletion(range) > revision {
             return None;
         }

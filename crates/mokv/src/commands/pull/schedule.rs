@@ -38,7 +38,7 @@ impl Backoff {
 
 #[derive(Default)]
 pub(super) struct Schedule {
-    /// The newest keys that have passed the check. The files should be equal to them.
+    /// The newest key-value pairs that passed `--check`. The files are written from these pairs.
     accepted: Option<Arc<Keys>>,
     /// Whether the files of `accepted` were written and the command succeeded.
     is_installed: bool,

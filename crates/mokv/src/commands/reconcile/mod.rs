@@ -1,7 +1,7 @@
 //! Makes the keys under a prefix equal to a wanted state, for `mokv sync` and `mokv restore`.
 //!
-//! A change is one transaction if it fits, on the condition that nothing under the prefix was written or deleted since it
-//! was listed. If that fails, the keys are listed again. The write is repeated only if it needs exactly the same changes.
+//! All writes go into one transaction, unless they exceed its size limit. The transaction fails if any key under the
+//! prefix has changed since the listing. It is retried only if a new listing leads to the same writes.
 
 mod plan;
 
