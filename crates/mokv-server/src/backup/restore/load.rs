@@ -278,6 +278,17 @@ impl<'a> Restoring<'a> {
 
     /// Restores the state at `moment`.
     pub(in crate::backup) async fn load(&mut self, moment: Moment) -> Result<Restored, BackupError> {
+        let restored = self.locate_and_replay(moment).await?;
+        if !matches!(moment, Moment::Time(time_ms) if restored.time_ms > time_ms) {
+            return Ok(restored);
+        }
+        // The time was at the end of the backup, but the leader uploaded later writes before the replay. A second search
+        // finds the first of those writes, and stops before it.
+        self.room.free(restored.store).await;
+        self.locate_and_replay(moment).await
+    }
+
+    async fn locate_and_replay(&mut self, moment: Moment) -> Result<Restored, BackupError> {
         let (latest_base, stop) = match moment {
             Moment::Newest => (u64::MAX, Stop::Never),
             Moment::Revision(revision) => {
