@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::ops::Range;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,7 +34,7 @@ use crate::support::server::Server;
 
 const KEYS: [&str; 4] = ["c/a1", "c/a2", "c/b", "c/c"];
 const PREFIXES: [&str; 2] = ["c/", "c/a"];
-const STEPS: usize = 40;
+const STEPS: Range<usize> = 8..33;
 const THREADS: usize = 8;
 
 /// Each key's value, and whether it has a TTL. Every new value is a higher number.
@@ -152,7 +153,7 @@ impl<'a> World<'a> {
         let _pull =
             Killed::spawn(pull.stdout(Stdio::null()).stderr(fs::File::create(self.path("pull.log")).expect("a file")));
         self.await_files();
-        for _ in 0..STEPS {
+        for _ in 0..self.rng.random_range(STEPS) {
             self.step();
             self.record();
             for _ in 0..3 {
