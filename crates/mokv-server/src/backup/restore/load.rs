@@ -618,7 +618,7 @@ mod tests {
     #[test]
     fn a_replay_fails_if_it_differs_from_the_running_cluster() {
         let entry = |value: &'static str| Entry {
-            log_id: crate::raft::types::log_id(1, 1),
+            log_id: log_id(1, 1),
             payload: EntryPayload::Normal(Batch::new(&[command::set("k", value)], ClusterTime::default())),
         };
         let live = Store::new();

@@ -7,3 +7,5 @@ pub mod load;
 pub(super) mod past;
 pub mod revive;
 pub(super) mod source;
+#[cfg(test)]
+mod tests;
