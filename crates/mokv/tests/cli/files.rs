@@ -163,7 +163,7 @@ fn sync_reads_a_config_map() {
 fn sync_warns_of_ignored_files_and_never_deletes_the_key_of_a_skipped_one() {
     let (server, dir) = (Server::start(), directory());
     write(dir.path(), &[(".git/HEAD", ""), (".gitignore", "*.env\n!public.env\nbuild/\n")]);
-    let names = [".env", "a", "a~", "build/x", "docs/x.md", "public.env"];
+    let names = [".env", "a", "a~", "build/x", "help/x.md", "public.env"];
     let path = write(&dir.path().join("config"), &names.map(|name| (name, "1")));
     let warned = server.ask(&["sync", &path, "c/"]).err;
     assert_eq!(
