@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::ops::Range;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,7 +33,7 @@ use crate::support::server::Server;
 
 const KEYS: [&str; 4] = ["c/a1", "c/a2", "c/b", "c/c"];
 const PREFIXES: [&str; 2] = ["c/", "c/a"];
-const STEPS: Range<usize> = 8..33;
+const STEPS: usize = 40;
 const THREADS: usize = 8;
 
 /// Each key's value, and whether it has a TTL. Every new value is a higher number.
@@ -153,7 +152,7 @@ impl<'a> World<'a> {
         let _pull =
             Killed::spawn(pull.stdout(Stdio::null()).stderr(fs::File::create(self.path("pull.log")).expect("a file")));
         self.await_files();
-        for _ in 0..self.rng.random_range(STEPS) {
+        for _ in 0..STEPS {
             self.step();
             self.record();
             for _ in 0..3 {
