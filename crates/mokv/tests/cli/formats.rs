@@ -124,7 +124,7 @@ fn opens_and_continues_format_3() {
     );
     assert_eq!(pairs(&server.say(&["export", "-"])), expected);
     server.say(&["backup", "verify"]);
-    assert!(!server.say(&["backup", "status"]).contains("new folder"), "an upgrade is no fork");
+    assert!(!server.say(&["backup", "status"]).contains("new folder"), "an upgrade must not start a new backup folder");
     server.stop();
 }
 
@@ -143,7 +143,10 @@ fn opens_and_continues_format_4() {
         assert!(server.ask(&["restore", "c/secret", "--revision", "7"]).err.contains("purged"));
         if flag == "--backup-to" {
             server.say(&["backup", "verify"]);
-            assert!(!server.say(&["backup", "status"]).contains("new folder"), "an upgrade is no fork");
+            assert!(
+                !server.say(&["backup", "status"]).contains("new folder"),
+                "an upgrade must not start a new backup folder"
+            );
         }
         server.stop();
     }

@@ -46,7 +46,10 @@ fn after_three_disks_are_rolled_back_both_histories_can_be_restored() {
     for keys in [&["shared"][..], &["lost/1", "lost/2"]] {
         let nodes = start("disks");
         keys.iter().for_each(|key| _ = store(&nodes[0], key));
-        assert!(!nodes[0].say(&["backup", "status"]).contains("new folder"), "a restart is no fork");
+        assert!(
+            !nodes[0].say(&["backup", "status"]).contains("new folder"),
+            "a restart must not start a new backup folder"
+        );
         nodes.into_iter().for_each(Server::stop);
         if !site.path("image").exists() {
             copy(&site.path("disks"), &site.path("image"));
