@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use itertools::Itertools;
 use mokv_proto::inspect::{BackupHealth, BackupSpan, GetBackupResponse};
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use tokio::sync::oneshot;
@@ -257,6 +258,19 @@ impl Backup {
         ))
     }
 
+    /// Returns a warning if purges are unknown, for as long as the backup keeps states from before them.
+    fn purge_warning(&self) -> Option<String> {
+        let until_ms = self.purges_unknown_until_ms();
+        let is_kept = self.now_ms().saturating_sub(until_ms) < millis(self.inner.options.keep);
+        (until_ms > 0 && is_kept).then(|| {
+            format!(
+                "the list of purged keys is incomplete before {}, so only `mokv snapshot restore` can read earlier states. \
+                 Repeat any purge that the last restore or rollback has undone",
+                written(until_ms)
+            )
+        })
+    }
+
     fn describe(&self, ledger: &Ledger) -> GetBackupResponse {
         let (content, stats) = Content::of(self.node().store());
         let lag = (ledger.content != Some(content))
@@ -275,7 +289,10 @@ impl Backup {
             lag_ms: lag.map(millis),
             checked_ago_ms: ledger.checked.map(|at| millis(at.elapsed())),
             history_unknown: ledger.history.is_none(),
-            warning: ledger.expiry_error.clone().or_else(|| self.fork_warning()).unwrap_or_default(),
+            warning: [ledger.expiry_error.clone(), self.purge_warning(), self.fork_warning()]
+                .iter()
+                .flatten()
+                .join("; "),
             ..GetBackupResponse::default()
         };
         let (health, problem) = judge(Facts {

@@ -30,7 +30,7 @@ impl Purges {
 
     pub(crate) fn export(&self) -> internal::Purges {
         let purges = self.by_key.values().cloned().collect();
-        internal::Purges { purges, count: self.count, evicted_ms: self.evicted_ms }
+        internal::Purges { purges, count: self.count, evicted_ms: self.evicted_ms, checksum: 0 }
     }
 
     /// Records that all values of `key` other than `current` were purged.

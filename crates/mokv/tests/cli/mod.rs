@@ -18,6 +18,7 @@ mod from_etcd;
 mod habits;
 mod leave;
 mod locks;
+mod lost_purges;
 mod names;
 mod other_cluster;
 mod past;

@@ -4,3 +4,4 @@ pub mod catalog;
 pub(super) mod clock;
 pub mod names;
 pub(super) mod object;
+pub(super) mod purges;

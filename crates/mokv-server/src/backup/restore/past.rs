@@ -10,7 +10,6 @@ use tokio::time::{Instant, sleep};
 use crate::backup::format::clock::SKEW_MS;
 use crate::backup::restore::lineage::Location;
 use crate::backup::restore::load::{Restored, Restoring};
-use crate::backup::restore::source::fetch_purges;
 use crate::backup::target::listing::Outline;
 use crate::backup::{Backup, BackupError, End, Moment, written};
 use crate::node::Freshness;
@@ -156,18 +155,18 @@ impl Backup {
         is_since_restore && writer(live).is_some_and(|own| Some(own) != writer(copy))
     }
 
-    /// Waits until this node has applied all purges, and returns an empty list. If the node has no leader, returns the
-    /// backup's list of purges instead.
+    /// Waits until this node has applied all purges, and returns an empty list. If no leader has checked the backup,
+    /// returns the backup's list of purges instead.
     async fn uploaded_purges(&self) -> Result<Purges, BackupError> {
-        if self.node().state_barrier(Freshness::LINEARIZABLE, Instant::now() + CAUGHT_UP_WITHIN).await.is_ok() {
+        let is_checked = self.ask_leader(BackupRequest::default()).await.index > 0;
+        let deadline = Instant::now() + CAUGHT_UP_WITHIN;
+        if is_checked && self.node().state_barrier(Freshness::LINEARIZABLE, deadline).await.is_ok() {
             return Ok(Purges::default());
         }
-        let (target, folder) = (&**self.target(), self.folder().unwrap_or_default());
-        let list = fetch_purges(target, &folder, &Outline::read(target, &folder, u64::MAX).await?).await?;
-        list.map_err(|problem| {
-            BackupError::Local(format!(
-                "this node has no leader, and the backup's list of purges is unreadable: {problem}"
-            ))
+        let folder = self.folder().unwrap_or_default();
+        let outline = Outline::read(&**self.target(), &folder, u64::MAX).await?;
+        self.purges_in(&folder, &outline).await.map_err(|error| {
+            BackupError::Local(format!("no leader has checked the backup, and its purges cannot be read: {error}"))
         })
     }
 
@@ -188,12 +187,12 @@ impl Backup {
             return Err(BackupError::Local("the backup has that revision only from a history that this cluster does not continue: name a time instead".into()));
         }
         let (timeline, live) = (store.timeline(), self.node().store().purges());
-        let evicted_ms = uploaded_purges.evicted_ms.max(live.evicted_ms);
-        if evicted_ms > 0 && timeline.last_ms <= evicted_ms {
+        let unknown_ms = uploaded_purges.evicted_ms.max(live.evicted_ms).max(self.purges_unknown_until_ms());
+        if unknown_ms > 0 && timeline.last_ms <= unknown_ms {
             self.room().free(store).await;
             return Err(BackupError::Local(format!(
-                "too many keys were purged to tell which values from before {} may be read: use `mokv snapshot restore`",
-                written(evicted_ms)
+                "the list of purged keys is incomplete before {}, so earlier values may not be read: use `mokv snapshot restore`",
+                written(unknown_ms)
             )));
         }
         Ok(Past { revision: store.revision(), time_ms, store, timeline, uploaded_purges, backup: self, _alone })

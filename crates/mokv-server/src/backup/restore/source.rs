@@ -4,17 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use mokv_proto::internal;
 use openraft::EntryPayload;
-use prost::Message;
 
 use crate::backup::BackupError;
 use crate::backup::format::clock::{self, Reading, Stamp};
-use crate::backup::format::names::{BaseName, LogName, log_path, note_path};
+use crate::backup::format::names::{BaseName, LogName, log_path};
 use crate::backup::format::object::decode_log;
 use crate::backup::target::listing::{LogPages, Outline};
 use crate::backup::target::{Object, Target, TargetError};
-use crate::store::Purges;
 
 /// Number of unreadable objects at which the search for a time gives up.
 const UNREADABLE_MAX: usize = 16;
@@ -35,19 +32,6 @@ pub(in crate::backup) async fn fetch(target: &dyn Target, path: &str) -> Result<
         Err(error) if error.is_missing => Err("the object has vanished".to_owned()),
         Err(error) => return Err(error),
     })
-}
-
-/// Downloads the list of purged keys in `folder`, which is empty if there is none. The errors are those of [`fetch`].
-pub(in crate::backup) async fn fetch_purges(
-    target: &dyn Target,
-    folder: &str,
-    outline: &Outline,
-) -> Result<Result<Purges, String>, TargetError> {
-    let Some(note) = outline.purges() else { return Ok(Ok(Purges::default())) };
-    Ok(fetch(target, &note_path(folder, &note)).await?.and_then(|list| match list.is_authentic {
-        true => internal::Purges::decode(list.bytes).map(Purges::load).map_err(|error| error.to_string()),
-        false => Err("it is not encrypted although backup.key is set".into()),
-    }))
 }
 
 /// One cluster's backup.

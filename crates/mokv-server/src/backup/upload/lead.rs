@@ -53,7 +53,7 @@ pub(in crate::backup) struct Shipper<'a> {
     /// The latest [`Note::Epoch`] that this leader has written.
     pub(in crate::backup) epoch: Option<Note>,
     /// The number of purges in the list that this leader last uploaded.
-    pub(in crate::backup) purges: u64,
+    pub(in crate::backup) purges: Option<u64>,
     /// Log index after which the next upload starts. `None` until the first check.
     pub(in crate::backup) shipped: Option<u64>,
     /// ID of the entry at `shipped`, if this leader uploaded it.
@@ -109,7 +109,7 @@ async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>
         line: line.clone(),
         index_max: node.store().stats().applied.map_or(0, |applied| applied.index),
         epoch: None,
-        purges: 0,
+        purges: None,
         folder: folder.clone(),
         shipped: None,
         last: None,

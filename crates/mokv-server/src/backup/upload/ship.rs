@@ -101,7 +101,7 @@ impl Shipper<'_> {
         }
         node.hold_log(self.shipped);
         // Upload the list of purges again, because the snapshot may be due to lost objects or a new key.
-        self.purges = 0;
+        self.purges = None;
         Ok(())
     }
 
@@ -157,6 +157,8 @@ impl Shipper<'_> {
             true => node.log().last().map_or(0, |last| last.index),
             false => stats.applied.map_or(0, |applied| applied.index),
         };
+        // Upload the list first, so that it has every purge in the uploaded log.
+        self.put_purges(last).await?;
         let (mut next, mut reader) =
             (self.shipped.map_or(0, |index| index + 1), node.log().clone().get_log_reader().await);
         let mut entries = std::pin::pin!(reader.entries_stream(next..=last).await);
@@ -176,7 +178,6 @@ impl Shipper<'_> {
             }
             next += 1;
         }
-        self.put_purges(last).await?;
         // Check the directory again, because a network share may have been unmounted during the upload.
         self.confirm_location().await?;
         let is_behind = Content::of(node.store()).0 != content;

@@ -1,0 +1,68 @@
+//! Tests that a purge stays in force when the cluster's disk is rolled back to a time before it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::cli::backup_repair::{Site, await_safe, store};
+use crate::cli::formats::copy;
+use crate::cli::undo::cluster_folder;
+
+/// Purges the value `leaked` of the key `secret`, and rolls the disk of node `a` back. Returns its backup folder.
+fn lose_a_purge(site: &Site) -> PathBuf {
+    let server = site.start("a", &[]);
+    await_safe(&server);
+    server.say(&["prefix", "set", "secret", "--keep-versions", "5"]);
+    server.say(&["set", "secret", "leaked"]);
+    store(&server, "secret");
+    server.stop();
+    copy(&site.path("a"), &site.path("image"));
+    let server = site.start("a", &[]);
+    store(&server, "lost");
+    server.say(&["history", "secret", "--purge", "--yes"]);
+    server.stop();
+    fs::remove_dir_all(site.path("a")).expect("removed");
+    fs::rename(site.path("image"), site.path("a")).expect("rolled back");
+    cluster_folder(&site.path("backups"))
+}
+
+/// Returns the last file in `dir` whose name begins with `prefix`.
+fn newest(dir: &Path, prefix: &str) -> PathBuf {
+    let files = fs::read_dir(dir).expect("a directory").flatten();
+    let files = files.filter(|file| file.file_name().to_string_lossy().starts_with(prefix));
+    files.map(|file| file.path()).max().expect("a file")
+}
+
+#[test]
+fn a_missing_or_damaged_list_of_purges_is_rebuilt_from_the_log() {
+    for contents in [None, Some(""), Some("damaged")] {
+        let site = Site::new();
+        let list = newest(&lose_a_purge(&site).join("notes"), "purges");
+        contents.map_or_else(|| fs::remove_file(&list), |contents| fs::write(&list, contents)).expect("damaged");
+        let server = site.start("a", &[]);
+        await_safe(&server);
+        assert!(!server.say(&["history", "secret"]).contains("leaked"), "{contents:?}");
+        assert!(server.ask(&["history", "secret", "--revision", "1"]).err.contains("were purged"), "{contents:?}");
+        server.stop();
+    }
+}
+
+#[test]
+fn the_old_backup_is_closed_to_clients_if_its_purges_are_unknown() {
+    let site = Site::new();
+    let folder = lose_a_purge(&site);
+    for object in [newest(&folder.join("notes"), "purges"), newest(&folder.join("log"), "")] {
+        fs::write(object, "damaged").expect("written");
+    }
+    let server = site.start("a", &[]);
+    let later = store(&server, "other").to_string();
+    assert!(server.say(&["backup", "status"]).contains("Repeat any purge"));
+    // Drop the kept versions and the history, so that only the backup can answer.
+    server.say(&["prefix", "remove", "secret", "--yes"]);
+    server.say(&["set", "secret", "newest"]);
+    server.say(&["set", "other", "v"]);
+    server.say(&["history", "other", "--purge", "--yes"]);
+    let refused = server.ask(&["history", "secret", "--revision", "1"]);
+    assert!(refused.code == 5 && refused.err.contains("is incomplete"), "{}{}", refused.out, refused.err);
+    assert_eq!(server.say(&["history", "secret", "--revision", &later]), "2\tput\tsecret\tv\n");
+    server.stop();
+}
