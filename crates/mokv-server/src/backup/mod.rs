@@ -14,9 +14,11 @@
 //! | `restore/` | point-in-time and automatic restores, test restores, and reads of past values |
 //! | `upload/` | the leader's checks, repairs and uploads, and the expiry of old objects |
 //! | `health`, `status` | the one verdict on the backup's health, and how each node gets it |
+//! | `purge_wait` | the delay of reads of old values after a start |
 
 mod format;
 mod health;
+mod purge_wait;
 mod restore;
 mod status;
 pub mod target;
@@ -200,6 +202,7 @@ impl Backup {
         inner.node.link_backup(Arc::<Inner>::downgrade(&inner));
         let backup = Self { inner };
         backup.inner.heard.send_replace(backup.unknown("this node has just started".into()).state.unwrap_or_default());
+        purge_wait::begin(&backup);
         backup.node().tasks().spawn(upload::lead::run(backup.clone(), requested));
         backup.node().tasks().spawn(status::follow(backup.clone()));
         backup.node().tasks().spawn(restore::drill::run(backup.clone()));

@@ -200,7 +200,13 @@ impl Backup {
     fn response(&self, ledger: &Ledger) -> BackupResponse {
         let (hashed_index, state_hash) =
             ledger.live_hash.map(|(index, hash)| (index, hash.to_bytes().to_vec().into())).unwrap_or_default();
-        BackupResponse { state: Some(self.describe(ledger)), index: ledger.safe.index, state_hash, hashed_index }
+        BackupResponse {
+            state: Some(self.describe(ledger)),
+            index: ledger.safe.index,
+            state_hash,
+            hashed_index,
+            repeats_purges: ledger.repeats_purges(),
+        }
     }
 
     /// Returns a state whose health is unknown for the given reason.

@@ -9,10 +9,13 @@ use mokv_proto::inspect::GetBackupResponse;
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use mokv_proto::phrases::NEW_CLUSTER;
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::Node;
+use crate::raft::Leader;
 use crate::store::features::RECORDED_PURGES;
+use crate::types::error::RequestError;
 
 /// What a node needs from its continuous backup.
 pub(crate) trait BackupSource: Send + Sync {
@@ -33,6 +36,8 @@ pub(super) struct BackupLink {
     source: Arc<OnceLock<Weak<dyn BackupSource>>>,
     restore_reason: watch::Sender<Option<String>>,
     restore_warning: watch::Sender<Option<String>>,
+    /// Reads of revisions below this one must wait. See `backup/purge_wait.rs`.
+    delayed_before: watch::Sender<u64>,
 }
 
 impl BackupLink {
@@ -52,6 +57,26 @@ impl Node {
     /// Registers the node's continuous backup. Only the first call has an effect.
     pub(crate) fn link_backup(&self, source: Weak<dyn BackupSource>) {
         self.inner.backup.source.get_or_init(|| source);
+    }
+
+    /// Delays all reads of states older than `revision`, because those states may contain purged values.
+    pub(crate) fn delay_reads_before(&self, revision: u64) {
+        self.inner.backup.delayed_before.send_replace(revision);
+    }
+
+    /// Waits until the state at `revision` may be read. A node without a leader does not wait, because it serves only
+    /// stale reads anyway.
+    pub(crate) async fn await_purges(&self, revision: u64, deadline: Instant) -> Result<(), RequestError> {
+        let is_delayed = revision < *self.inner.backup.delayed_before.borrow();
+        if !is_delayed || revision >= self.store().revision() || self.raft().leader() == Leader::Unknown {
+            return Ok(());
+        }
+        let mut delayed_before = self.inner.backup.delayed_before.subscribe();
+        // Boxed, to keep the future of every read small.
+        let released = Box::pin(timeout_at(deadline, delayed_before.wait_for(|before| revision >= *before)));
+        released.await.map(drop).map_err(|_| RequestError::Unavailable {
+            reason: "it serves no old values until the backup has been checked for purges".into(),
+        })
     }
 
     /// Returns the IDs of the clusters that this cluster was restored from.

@@ -1,7 +1,7 @@
 //! Tests that a purge stays in force when the cluster's disk is rolled back to a time before it.
 
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fs, thread};
 
 use crate::cli::backup_repair::{Site, await_safe, store};
 use crate::cli::formats::copy;
@@ -64,5 +64,21 @@ fn the_old_backup_is_closed_to_clients_if_its_purges_are_unknown() {
     let refused = server.ask(&["history", "secret", "--revision", "1"]);
     assert!(refused.code == 5 && refused.err.contains("is incomplete"), "{}{}", refused.out, refused.err);
     assert_eq!(server.say(&["history", "secret", "--revision", &later]), "2\tput\tsecret\tv\n");
+    server.stop();
+}
+
+#[test]
+fn no_read_gets_the_purged_value_before_the_purge_is_repeated() {
+    let site = Site::new();
+    lose_a_purge(&site);
+    // Each of these folders is searched for purges, which gives the reads time to arrive.
+    (0..3000).for_each(|id| fs::create_dir(site.path(&format!("backups/{id:032}"))).expect("created"));
+    let server = site.start("a", &[]);
+    let reads = ["history secret", "history secret --revision 1", "get secret --revision 1", "list s --revision 1"];
+    let read = |line: &str| server.ask(&line.split(' ').chain(["--timeout", "60s"]).collect::<Vec<_>>());
+    let ended = thread::scope(|scope| {
+        reads.map(|line| scope.spawn(move || read(line))).map(|reader| reader.join().expect("a result"))
+    });
+    assert_eq!(ended.map(|read| (read.code, read.out.contains("leaked"))), [0, 3, 3, 3].map(|code| (code, false)));
     server.stop();
 }

@@ -419,8 +419,10 @@ impl<'a> World<'a> {
         self.start(&[]);
     }
 
-    /// Returns to `point`. Values from after it stay purged.
+    /// Returns to `point`. With a backup, values stay purged unless they are current at `point`.
     fn go_back(&mut self, mut point: Point) {
+        let is_current = |value: u64| point.state.values().any(|(current, _)| *current == value);
+        point.purged.extend(self.now.purged.iter().filter(|value| self.has_backup && !is_current(**value)));
         point.purged.extend(self.now.purged.range(point.values..));
         self.now = Point { values: self.now.values, ..point };
     }

@@ -107,7 +107,7 @@ impl Backup {
             // A new snapshot has overtaken the leader's hash, or the leader had none yet.
             uploaded = self.have_leader_check(Vec::new()).await;
         }
-        let BackupResponse { state, index: expected, state_hash, hashed_index } = uploaded;
+        let BackupResponse { state, index: expected, state_hash, hashed_index, .. } = uploaded;
         let live_hash = state_hash.as_ref().try_into().ok().filter(|_| !restoring.begins_after(hashed_index));
         restoring.live_hash = live_hash.map(|hash| (hashed_index, StateHash::from_bytes(hash)));
         // A leader of an earlier release sends no hash.

@@ -222,6 +222,7 @@ impl Shipper<'_> {
         if adds_base {
             if self.ledger().base.is_none() {
                 self.repeat_lost_purges().await?;
+                self.backup.inner.ledger.send_modify(|ledger| ledger.has_repeated_purges = true);
             }
             self.add_base().await?;
             self.check().await?;

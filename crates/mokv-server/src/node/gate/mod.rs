@@ -5,6 +5,7 @@
 //! | state | nothing is read before a restore is complete |
 //! | freshness | a read takes a [`Fresh`], which says how recent the store is |
 //! | expiry | a read of keys says which ones it names, and those that have expired are deleted first |
+//! | purges | after a start, a read of old values waits until any lost purges have been repeated |
 //! | permission | it is checked after each read, so a revoked user sees no later value. The leader checks writes |
 //! | cost | results, views and watches are charged to the call's [`CallBudget`] |
 //! | audit | writes and logins carry the client's address |

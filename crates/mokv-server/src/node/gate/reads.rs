@@ -98,6 +98,7 @@ impl Gate {
 
     /// Reads the record that `key` had at `revision`, which must not be 0.
     pub(crate) async fn get_at(&self, fresh: Fresh, key: &Bytes, revision: u64) -> Result<Option<Record>, CallError> {
+        self.node.await_purges(revision, self.deadline).await?;
         let keys = || KeyRange::key(key.clone());
         match self.checked(|| Needs::read(keys()), |store| store.trace(key, revision))? {
             Some(record) => Ok(record),
@@ -113,6 +114,9 @@ impl Gate {
 
     /// Returns a view of `range` at `revision`, or at the latest revision if that is 0.
     pub(crate) async fn view(&self, _: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
+        if revision > 0 {
+            self.node.await_purges(revision, self.deadline).await?;
+        }
         let view = self.checked(|| Needs::read(range.clone()), |store| store.view(revision))?;
         Ok(sorted(view?).await.restricted_to(range))
     }
@@ -151,7 +155,8 @@ impl Gate {
     }
 
     /// Returns the kept versions of `key`.
-    pub(crate) fn versions(&self, _: Fresh, key: &[u8]) -> Result<KeptVersions, RequestError> {
+    pub(crate) async fn versions(&self, _: Fresh, key: &[u8]) -> Result<KeptVersions, RequestError> {
+        self.node.await_purges(0, self.deadline).await?;
         self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.versions(key))
     }
 

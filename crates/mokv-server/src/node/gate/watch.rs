@@ -27,6 +27,7 @@ impl Gate {
     pub(crate) async fn watch(&self, range: KeyRange, after: u64) -> Result<Watch, CallError> {
         let access = self.node.store().watch_access();
         self.require_watch(&range)?;
+        self.node.await_purges(after, self.deadline).await?;
         let after = self.node.watches().go_on(&range, after).await.map_err(WatchError::Compacted)?;
         let watcher = self.node.watch(&self.principal, range.clone(), after)?;
         Ok(Watch { gate: self.clone(), range, access, watcher })

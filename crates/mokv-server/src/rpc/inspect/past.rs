@@ -64,6 +64,7 @@ pub(super) async fn recall(
 ) -> Result<PastStream, Status> {
     let fresh = gate.latest().await?;
     let query = Query { marks_purged: true, ..Query::new(&gate, request)? };
+    gate.node().await_purges(0, gate.deadline()).await?;
     let remembered = match (query.moment, of.get()) {
         (Moment::Newest, _) => None,
         (Moment::Revision(revision), _) => gate.remember_revision(fresh, &query.range, revision).await?,

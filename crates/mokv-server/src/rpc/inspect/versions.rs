@@ -17,7 +17,7 @@ pub(super) async fn list(gate: &Gate, request: ListVersionsRequest) -> Result<Li
     convert::check_key(&key, gate.node().limits())?;
 
     let fresh = gate.without_expired(gate.latest().await?, Named::Key(key.as_bytes())).await?;
-    let KeptVersions { revision, keep, versions } = gate.versions(fresh, key.as_bytes())?;
+    let KeptVersions { revision, keep, versions } = gate.versions(fresh, key.as_bytes()).await?;
     let mut page = ListVersionsResponse { revision, keep_versions: keep, ..ListVersionsResponse::default() };
     let mut bytes = 0;
     for version in versions.into_iter().filter(|kept| before_revision == 0 || kept.revision < before_revision) {
