@@ -68,6 +68,8 @@ pub struct Recalled {
     /// Whether a rollback of the cluster's disks has discarded this state. Its revision numbers may have been reused
     /// since.
     pub rolled_back: bool,
+    /// If a single key did not exist then: the latest earlier revision at which it may have existed, or 0 if none is known.
+    pub earlier_revision: u64,
 }
 
 fn request(prefix: &str, single_key: bool, moment: Moment) -> ReadPastRequest {
@@ -203,6 +205,7 @@ impl Client {
         while let Some(message) = messages.message().await.map_err(|status| Error::of_stream(&status))? {
             past.revision = past.revision.max(message.revision);
             past.time_ms = past.time_ms.max(message.time_ms);
+            past.earlier_revision = past.earlier_revision.max(message.earlier_revision);
             past.rolled_back |= message.rolled_back;
             for pair in message.pairs {
                 if pair.purged { past.purged.push(pair.key) } else { past.pairs.push(pair) }

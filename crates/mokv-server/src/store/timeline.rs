@@ -39,6 +39,14 @@ impl Timeline {
         }
     }
 
+    /// Returns the revision that the store had just before `revision`.
+    pub(super) fn before(&self, revision: u64) -> u64 {
+        // The first gap of a full list may have been merged, and then includes revisions that did exist.
+        let mut gaps = self.gaps.iter().skip(usize::from(self.gaps.len() == GAPS_MAX));
+        let gap = gaps.find(|gap| gap.after_revision < revision && revision <= gap.until_revision);
+        gap.map_or(revision.saturating_sub(1), |gap| gap.after_revision)
+    }
+
     /// Records that a restore has skipped the revisions between the two given ones.
     pub(super) fn skip(&mut self, after_revision: u64, until_revision: u64) {
         add_gap(&mut self.gaps, Gap { after_revision, until_revision, after_ms: self.last_ms, ..Gap::default() });

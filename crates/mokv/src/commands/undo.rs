@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use clap::{Args, value_parser};
-use mokv_client::{Client, Error, Moment, Pair, Version};
+use mokv_client::{Client, Error, History, Moment, Pair, Recalled, Version};
 
 use super::history::describe;
 use crate::args::cluster::ClusterArgs;
@@ -21,8 +21,7 @@ const TTL_OVER: Duration = Duration::from_millis(1);
 const RECALLS_MAX: usize = 10;
 
 const EXAMPLES: &str = "\
-Writes of the same value are passed over. A version that is no longer in memory comes from the continuous backup. \
-For a key whose deletion is no longer in memory, use --at or --to.
+Writes of the same value are passed over. A version that is no longer in memory comes from the continuous backup.
 
 An undo is a new version, so a second undo brings the change back. To go further back, use --to. Undoing the creation \
 of a key deletes it. The earlier version gets its lease or the rest of its TTL back. If that has ended, choose --ttl or --no-ttl.
@@ -98,7 +97,7 @@ impl Expiry {
 impl UndoArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let (client, key) = (self.cluster.client()?, line_key(&self.key));
-        let versions = client.history(&self.key).await?.versions;
+        let History { versions, compacted_before, .. } = client.history(&self.key).await?;
         if let Some(expected) =
             self.if_revision.filter(|expected| versions.last().is_none_or(|last| last.revision != *expected))
         {
@@ -108,7 +107,7 @@ impl UndoArgs {
             )));
         }
         let current = versions.last().and_then(|last| last.pair.as_ref());
-        let earlier = self.earlier(&client, &versions).await?;
+        let earlier = self.earlier(&client, &versions, compacted_before).await?;
         let expiry = earlier.as_ref().map_or(Ok(Expiry::Never), |earlier| self.expiry(earlier))?;
         let (now, then) = (current.map(|pair| &pair.value[..]), earlier.as_ref().map(|earlier| &earlier.value[..]));
         let names_point = self.to.is_some() || self.at.is_some();
@@ -132,13 +131,18 @@ impl UndoArgs {
     }
 
     /// Returns the value to go back to, or `None` if the key did not exist then.
-    async fn earlier(&self, client: &Client, versions: &[Version]) -> Result<Option<Earlier>, Failure> {
+    async fn earlier(
+        &self,
+        client: &Client,
+        versions: &[Version],
+        compacted_before: Option<u64>,
+    ) -> Result<Option<Earlier>, Failure> {
         if let Some(time_ms) = self.at {
             let missing =
                 || Failure::not_found(format!("{} did not exist at {}", line_key(&self.key), moment(time_ms)));
             return self.recall(client, versions, Moment::TimeMs(time_ms)).await?.ok_or_else(missing).map(Some);
         }
-        let Some(revision) = self.to else { return self.last_different(client, versions).await };
+        let Some(revision) = self.to else { return self.last_different(client, versions, compacted_before).await };
         if let Some(at) = versions.iter().position(|version| version.revision == revision) {
             return Earlier::listed(client, &versions[at..]).await;
         }
@@ -156,12 +160,15 @@ impl UndoArgs {
     }
 
     /// Returns the key's last value that differs from its current one.
-    async fn last_different(&self, client: &Client, versions: &[Version]) -> Result<Option<Earlier>, Failure> {
+    async fn last_different(
+        &self,
+        client: &Client,
+        versions: &[Version],
+        compacted_before: Option<u64>,
+    ) -> Result<Option<Earlier>, Failure> {
         let key = line_key(&self.key);
         let (Some(oldest), Some(last)) = (versions.first(), versions.last()) else {
-            return Err(Failure::not_found(format!(
-                "{key} does not exist, and no earlier version is in memory. To read one from the backup, name a point before the deletion with --at TIME or --to REVISION"
-            )));
+            return self.before_deletion(client, compacted_before.map_or(0, |oldest| oldest - 1)).await.map(Some);
         };
         let value = |version: &Version| version.pair.as_ref().map(|pair| pair.value.clone());
         let expires = |version: &Version| version.pair.as_ref().is_some_and(|pair| Expiry::of(pair) != Expiry::Never);
@@ -190,10 +197,36 @@ impl UndoArgs {
         )))
     }
 
-    /// Asks the cluster what the key held `at` a point in time.
-    async fn recall(&self, client: &Client, versions: &[Version], at: Moment) -> Result<Option<Earlier>, Failure> {
+    /// Returns the last value of the key, which has been missing since `revision` or earlier.
+    ///
+    /// The cluster tracks deletions by key range, so the revision that it suggests may be too late. The search then goes on
+    /// from there.
+    async fn before_deletion(&self, client: &Client, mut revision: u64) -> Result<Earlier, Failure> {
         let key = line_key(&self.key);
-        let mut past = client.recall_key(&self.key, at).await.map_err(|error| match error {
+        for _ in 0..=RECALLS_MAX {
+            if revision == 0 {
+                return Err(Failure::not_found(format!("{key} does not exist, and no earlier version is known")));
+            }
+            let past = self.past(client, Moment::Revision(revision)).await?;
+            revision = past.earlier_revision;
+            if let Some(earlier) = Earlier::recalled(client, &[], past).await? {
+                return Ok(earlier);
+            }
+        }
+        Err(Failure::not_found(format!(
+            "{key} has not existed after revision {revision}. To search further back, name a point before its deletion with --at TIME or --to REVISION"
+        )))
+    }
+
+    /// Returns the value that the key held `at` a point in time.
+    async fn recall(&self, client: &Client, versions: &[Version], at: Moment) -> Result<Option<Earlier>, Failure> {
+        Earlier::recalled(client, versions, self.past(client, at).await?).await
+    }
+
+    /// Asks the cluster about the key `at` a point in time. Fails if its value is unknown or was purged.
+    async fn past(&self, client: &Client, at: Moment) -> Result<Recalled, Failure> {
+        let key = line_key(&self.key);
+        let past = client.recall_key(&self.key, at).await.map_err(|error| match error {
             Error::Refused(why) | Error::Invalid(why) => Failure::not_found(format!(
                 "the earlier value of {key} is no longer in memory, and {why}. To keep versions from now on, use \
                  `mokv prefix set PREFIX --keep-versions 20`"
@@ -203,15 +236,7 @@ impl UndoArgs {
         if !past.purged.is_empty() {
             return Err(Failure::not_found(format!("the earlier values of {key} were purged")));
         }
-        let Some(pair) = past.pairs.pop() else { return Ok(None) };
-        match versions.iter().position(|version| version.revision == pair.mod_revision && !past.rolled_back) {
-            Some(at) => Earlier::listed(client, &versions[at..]).await,
-            None => Ok(Some(Earlier {
-                value: pair.value,
-                revision: pair.mod_revision,
-                expiry: (!pair.ends).then_some(Expiry::Never),
-            })),
-        }
+        Ok(past)
     }
 
     fn expiry(&self, earlier: &Earlier) -> Result<Expiry, Failure> {
@@ -263,6 +288,19 @@ impl UndoArgs {
 }
 
 impl Earlier {
+    /// Describes the key in `past`. Its TTL or lease is known only if that version is among `versions`.
+    async fn recalled(client: &Client, versions: &[Version], mut past: Recalled) -> Result<Option<Self>, Failure> {
+        let Some(pair) = past.pairs.pop() else { return Ok(None) };
+        match versions.iter().position(|version| version.revision == pair.mod_revision && !past.rolled_back) {
+            Some(at) => Self::listed(client, &versions[at..]).await,
+            None => Ok(Some(Self {
+                value: pair.value,
+                revision: pair.mod_revision,
+                expiry: (!pair.ends).then_some(Expiry::Never),
+            })),
+        }
+    }
+
     /// Describes the first of `versions`, with the TTL that it would have left now.
     async fn listed(client: &Client, versions: &[Version]) -> Result<Option<Self>, Failure> {
         let Some(mut pair) = versions[0].pair.clone() else { return Ok(None) };

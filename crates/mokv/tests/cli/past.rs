@@ -214,3 +214,25 @@ fn a_rollback_neither_undoes_a_purge_nor_mixes_up_revisions() {
     assert_eq!(server.say(&["get", "k"]), "lost");
     server.stop();
 }
+
+#[test]
+fn undo_finds_a_deleted_key_in_the_backup_also_after_a_restore() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    // The cluster tracks the deletions of these long keys as one range.
+    let keys = ["1", "2", "3"].map(|end| "k".repeat(70) + end);
+    for key in &keys {
+        store(&server, key);
+        server.say(&["set", key, "last"]);
+        server.say(&["delete", key]);
+    }
+    compact(&server);
+    server.say(&["undo", &keys[0]]);
+    server.stop();
+    let server = site.start("b", &["--restore-from", &site.backups]);
+    await_safe(&server);
+    server.say(&["undo", &keys[1]]);
+    assert_eq!(server.say(&["list", "k"]), format!("{}\tlast\n{}\tlast\n", keys[0], keys[1]));
+    assert_eq!(server.ask(&["undo", "never"]).code, 3);
+    server.stop();
+}

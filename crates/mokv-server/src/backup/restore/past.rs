@@ -51,6 +51,11 @@ impl Past<'_> {
         self.store.pin().scan(range, limit)
     }
 
+    /// See [`Store::before_deletion`].
+    pub(crate) fn before_deletion(&self, keys: &KeyRange) -> u64 {
+        self.store.before_deletion(keys, self.revision)
+    }
+
     /// Returns whether this value from the backup has since been purged. A purged value must not be sent to a client.
     pub(crate) fn is_purged(&self, Pair { key, record }: &Pair) -> bool {
         [&*self.backup.node().store().purges(), &self.uploaded_purges]

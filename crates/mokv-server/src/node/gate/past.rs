@@ -61,6 +61,11 @@ impl Gate {
         self.remember_versions(range, search.revisions(store)?, search.before?.1).await
     }
 
+    /// Returns the latest revision before `past` at which `range` may have had keys, given that it has none in `past`.
+    pub(crate) fn before_deletion(&self, past: &Remembered, range: &KeyRange) -> u64 {
+        self.node.store().before_deletion(range, past.revision)
+    }
+
     /// Returns the next chunk of `range` in the state `past`.
     pub(crate) fn past_chunk(&self, past: &Remembered, range: &KeyRange) -> Result<PastChunk, CallError> {
         self.checked(

@@ -92,7 +92,12 @@ pub(super) async fn read_past(
 }
 
 fn from_memory(gate: Gate, past: Remembered, range: KeyRange) -> PastStream {
-    let first = ReadPastResponse { revision: past.revision, time_ms: past.time_ms, ..ReadPastResponse::default() };
+    let first = ReadPastResponse {
+        revision: past.revision,
+        time_ms: past.time_ms,
+        earlier_revision: gate.before_deletion(&past, &range),
+        ..ReadPastResponse::default()
+    };
     let rest = stream::try_unfold(Some((gate, past, range)), async |state| {
         let Some((gate, past, range)) = state else { return Ok::<_, Status>(None) };
         yield_now().await;
@@ -163,6 +168,7 @@ async fn send(gate: Gate, past: &Past<'_>, query: &Query, responses: &Responses)
         revision: past.revision,
         time_ms: past.time_ms,
         pairs: Vec::new(),
+        earlier_revision: past.before_deletion(&query.range),
         rolled_back: past.is_rolled_back(query.moment),
     })
     .await?;

@@ -77,6 +77,15 @@ impl TimeSearch {
 }
 
 impl Store {
+    /// Returns the latest earlier revision at which `keys` may have existed, given that none exists at `revision`. Returns
+    /// 0 if no such revision is known.
+    pub(crate) fn before_deletion(&self, keys: &KeyRange, revision: u64) -> u64 {
+        let pairs = &self.shared.read().pairs;
+        let is_forgotten = revision <= pairs.history_stats().oldest;
+        let deletions = if is_forgotten { pairs.forgotten_deletions() } else { pairs.deletions() };
+        pairs.timeline.before(deletions.last_in(keys).min(revision))
+    }
+
     /// Returns the next chunk of `range` as it was throughout `revisions`. Returns `None` if that is unknown for any key,
     /// or if a key changed within `revisions`.
     pub(crate) fn kept_chunk(
