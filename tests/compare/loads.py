@@ -153,8 +153,8 @@ def with_versions(run: Callable[[Address], None]) -> Callable[[Address], None]:
         with connection.socket, connection.input:
             connection.call("/mokv.cluster.v1.Cluster/SetPrefix", framed(field(1, b"big") + field(4, 100)))
             connection.finish()
-            # Each value must differ from the last, because a repeated value adds no version.
-            for byte in (b"\2", b"\1") * 2:
+            # The values must differ, because a value that is repeated or put back adds no copy.
+            for byte in (b"\2", b"\3", b"\4", b"\1"):
                 connection.call("/etcdserverpb.KV/Txn", framed(put(b"big", byte * MIB)))
                 connection.finish()
         run(address)

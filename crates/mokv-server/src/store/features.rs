@@ -8,7 +8,7 @@
 
 /// The highest feature level that this release supports. When adding a command or a field, increment this value and add
 /// a named constant for the feature.
-pub const FEATURE_LEVEL: u32 = 15;
+pub const FEATURE_LEVEL: u32 = 16;
 
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
@@ -80,3 +80,6 @@ pub const UNCHANGED_RANGES: u32 = 15;
 
 /// From this feature level on, every member hides purged values when it reads the backup.
 pub const RECORDED_PURGES: u32 = 15;
+
+/// From this feature level on, a write that puts a key's previous value back adds no second copy to its kept versions.
+pub const SHARED_VALUES: u32 = 16;

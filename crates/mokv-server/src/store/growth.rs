@@ -11,7 +11,6 @@ use super::command::Op;
 use super::map::size::Size;
 use super::pairs::Pairs;
 use super::prefixes::Prefix;
-use super::record::Stored;
 use super::scan::KeyRange;
 use super::writes::holds;
 
@@ -45,9 +44,7 @@ impl Pairs {
         for (key, value) in &changes.written {
             let (version_bytes, pushed_out_bytes) = match self.prefixes.versions_to_keep(key) {
                 0 => (0, 0),
-                keep => {
-                    self.versions.growth(key, value.len(), self.get(key), keep, changes.repeats(key, self.get(key)))
-                }
+                keep => self.versions.growth(key, value, self.get(key), keep, changes.is_only_change(key)),
             };
             for prefix in self.prefixes.of_key(key) {
                 let (_, added, replaced) =
@@ -91,7 +88,7 @@ impl Pairs {
             removed += old.filter(|_| !changes.deleted.contains(key)).map(Size::of_record).map_or(0, memory);
             if let keep @ 1.. = self.prefixes.versions_to_keep(key) {
                 let (version_bytes, pushed_out_bytes) =
-                    self.versions.growth(key, value.len(), old, keep, changes.repeats(key, old));
+                    self.versions.growth(key, value, old, keep, changes.is_only_change(key));
                 added += version_bytes;
                 removed += pushed_out_bytes;
             }
@@ -178,10 +175,9 @@ fn larger_branch(txn: &Txn, of_set: &impl Fn(&internal::Set) -> u64) -> u64 {
 }
 
 impl<'a> Changes<'a> {
-    /// Returns whether the command is certain to leave `key` with the value of its `old` record.
-    fn repeats(&self, key: &Bytes, old: Option<&Stored>) -> bool {
-        let is_only_write = !self.rewritten.contains(key) && !self.deleted.contains(key);
-        is_only_write && old.map(Stored::value) == self.written.get(key).map(|value| &value[..])
+    /// Returns whether the command writes only one value to `key`, and does not delete it.
+    fn is_only_change(&self, key: &Bytes) -> bool {
+        !self.rewritten.contains(key) && !self.deleted.contains(key)
     }
 
     fn set(&mut self, set: &'a internal::Set) {

@@ -344,6 +344,7 @@ impl Pairs {
     pub(super) fn commit(&mut self) -> u64 {
         if mem::take(&mut self.is_changed) || mutant!(NothingTakesRevision) {
             self.revision += 1;
+            self.versions.share_reverted(&mut self.prefixes, self.revision);
         }
         self.revision
     }

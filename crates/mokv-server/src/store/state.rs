@@ -15,7 +15,8 @@ use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
 use super::deadline::Now;
 use super::features::{
-    DISTINCT_VERSIONS, EPOCHS, LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, TENANT_LIMITS, TIMELY_EXPIRY,
+    DISTINCT_VERSIONS, EPOCHS, LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, SHARED_VALUES, TENANT_LIMITS,
+    TIMELY_EXPIRY,
 };
 use super::leases::FEW_LEASES_MAX;
 use super::load::Loaded;
@@ -199,6 +200,7 @@ impl State {
     /// Puts the prefix rules into force. They are stored with the access rules.
     fn load_prefixes(&mut self) {
         self.pairs.versions.are_distinct = self.feature_level >= DISTINCT_VERSIONS;
+        self.pairs.versions.share_values = self.feature_level >= SHARED_VALUES;
         if self.feature_level >= TENANT_LIMITS && !self.access.is_restoring() {
             self.pairs.set_prefixes(self.access.prefixes());
         }

@@ -226,9 +226,25 @@ fn gitignore_holds_in_a_worktree_and_behind_a_link() {
 fn sync_and_restore_say_what_an_undo_cannot_do() {
     let (server, dir) = (Server::start(), directory());
     server.say(&["prefix", "set", "c/", "--max-size", "10KiB", "--keep-versions", "20"]);
-    server.say(&["set", "c/a", &"1".repeat(3000), "--ttl", "1h"]);
-    let synced = server.ask(&["sync", &write(dir.path(), &[("a", &"2".repeat(3000))]), "c/"]).err;
+    server.say(&["set", "c/a", &"1".repeat(4500), "--ttl", "1h"]);
+    let synced = server.ask(&["sync", &write(dir.path(), &[("a", &"2".repeat(2000))]), "c/"]).err;
     assert!(synced.contains("had a TTL") && synced.contains("undo may be refused"), "{synced}");
     assert!(server.ask(&["restore", "--prefix", "c/", "--revision", "1", "--exact"]).err.contains("still differ"));
+    server.stop();
+}
+
+#[test]
+fn a_sync_that_nearly_fills_its_prefix_can_be_undone() {
+    let (server, dir) = (Server::start(), directory());
+    let [good, bad] = ["1", "2"].map(|digit| digit.repeat(3000));
+    server.say(&["prefix", "set", "c/", "--max-size", "10KiB", "--keep-versions", "20"]);
+    server.say(&["set", "c/a", &good]);
+    let synced = server.ask(&["sync", &write(dir.path(), &[("a", &bad)]), "c/"]);
+    assert!(synced.code == 0 && !synced.err.contains("warning"), "{}", synced.err);
+    server.say(&["restore", "--prefix", "c/", "--revision", "1", "--exact"]);
+    assert_eq!(
+        server.say(&["history", "c/a"]),
+        format!("1\tput\tc/a\t{good}\n2\tput\tc/a\t{bad}\n3\tput\tc/a\t{good}\n")
+    );
     server.stop();
 }

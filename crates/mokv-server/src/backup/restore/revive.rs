@@ -28,7 +28,7 @@ use crate::peer;
 use crate::raft::Leader;
 use crate::store::access::{Principal, Rules, RulesError};
 use crate::store::command::{self, Command, Group, Op, OutcomeResult};
-use crate::store::features::{DISTINCT_VERSIONS, INSTALL, KEPT_VERSIONS, MANY_LEASES, TIMELY_EXPIRY};
+use crate::store::features::{DISTINCT_VERSIONS, INSTALL, KEPT_VERSIONS, MANY_LEASES, SHARED_VALUES, TIMELY_EXPIRY};
 use crate::store::{
     ChunkLimit, ClusterTime, Deadline, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, Position, REVISIONS_SKIPPED, Store,
 };
@@ -202,7 +202,10 @@ impl Installing<'_> {
         if rules.mode() == Mode::On {
             self.node.check_all_require_tls(Instant::now() + REQUEST_MAX).await?;
         }
-        let versions_level = if copy.feature_level() >= DISTINCT_VERSIONS { DISTINCT_VERSIONS } else { KEPT_VERSIONS };
+        let versions_level = [SHARED_VALUES, DISTINCT_VERSIONS]
+            .into_iter()
+            .find(|level| copy.feature_level() >= *level)
+            .unwrap_or(KEPT_VERSIONS);
         if rules.keeps_versions() && self.node.store().feature_level() < versions_level {
             return Err(ReviveError::Interrupted("the backup has kept versions: upgrade all members to this release"));
         }

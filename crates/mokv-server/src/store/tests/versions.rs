@@ -7,7 +7,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::store::features::{DISTINCT_VERSIONS, KEPT_VERSIONS};
+use crate::store::features::{DISTINCT_VERSIONS, KEPT_VERSIONS, SHARED_VALUES};
 use crate::store::versions::DELETED_KEYS_MAX;
 
 const PREFIXES: [&str; 3] = ["a", "a\0", "b"];
@@ -37,6 +37,16 @@ impl Log {
 
 fn delete_range(start: &'static str, end: &'static str) -> Command {
     command::of(Op::DeleteRange(internal::DeleteRange { start: start.into(), end: end.into(), return_previous: false }))
+}
+
+/// Returns a transaction that sets keys, or deletes those that have no value.
+fn txn_of(writes: impl Iterator<Item = (&'static str, Option<Bytes>)>) -> Command {
+    let then = writes.map(|(key, value)| match value {
+        Some(value) => TxnStep::Set(internal::Set { key: key.into(), value, ..Default::default() }),
+        None => TxnStep::Delete(internal::Delete { key: key.into(), ..Default::default() }),
+    });
+    let then = then.map(|op| internal::TxnOp { op: Some(op) }).collect();
+    command::of(Op::Txn(Txn { then, ..Txn::default() }))
 }
 
 #[derive(Debug, Clone)]
@@ -150,12 +160,7 @@ proptest! {
             match step {
                 Step::Write(writes) => {
                     let writes: Vec<_> = writes.into_iter().map(|(key, value)| (key, value.map(|byte| Bytes::from(vec![byte])))).collect();
-                    let then = writes.iter().cloned().map(|(key, value)| match value {
-                        Some(value) => TxnStep::Set(internal::Set { key: key.into(), value, ..Default::default() }),
-                        None => TxnStep::Delete(internal::Delete { key: key.into(), ..Default::default() }),
-                    });
-                    let then = then.map(|op| internal::TxnOp { op: Some(op) }).collect();
-                    log.one(command::of(Op::Txn(Txn { then, ..Txn::default() })));
+                    log.one(txn_of(writes.iter().cloned()));
                     model.write(writes);
                 }
                 Step::DeleteRange(start, end) => {
@@ -190,7 +195,56 @@ proptest! {
     }
 
     #[test]
-    fn no_write_takes_a_prefix_over_its_limit(writes in vec((0..6usize, 0..120usize, any::<bool>()), 1..60), level in DISTINCT_VERSIONS - 1..=DISTINCT_VERSIONS) {
+    fn shared_values_read_like_copies_and_survive_snapshots(steps in vec(step(), 1..120)) {
+        let mut logs = [SHARED_VALUES - 1, SHARED_VALUES].map(|level| {
+            let mut log = Log::keeping("a", 6);
+            log.one(command::raise_level(level));
+            log
+        });
+        let mut saving = None;
+        for step in steps {
+            for log in &mut logs {
+                match step.clone() {
+                    // Two values are enough to make many writes put an earlier one back.
+                    Step::Write(writes) => {
+                        log.one(txn_of(writes.into_iter().map(|(key, byte)| (key, byte.map(|byte| vec![byte % 2; 50].into())))));
+                    }
+                    Step::DeleteRange(start, end) => drop(log.one(delete_range(start, end))),
+                    Step::Keep(prefix, keep) => log.keep(prefix, 2 + keep, 0),
+                    Step::Purge(key) => drop(log.one(command::purge_versions(key))),
+                    Step::Restart => log.store.replace(reload(&log.checkpoint()).expect("a whole snapshot")),
+                    Step::BeginSnapshot | Step::ContinueSnapshot => {}
+                }
+                check_counters(&log.store);
+            }
+            saving = saving.and_then(Saving::go_on).or_else(|| Some(Saving::begin(&logs[1])));
+            for key in KEYS.map(str::as_bytes) {
+                prop_assert_eq!(logs[0].store.versions(key), logs[1].store.versions(key));
+            }
+        }
+    }
+
+    #[test]
+    fn a_write_of_a_shared_value_is_refused_only_if_it_exceeds_the_limit(sizes in vec(1..4usize, 1..40), keep in 1..6u32) {
+        let [mut limited, mut free] = [900, 0].map(|max_bytes| {
+            let mut log = Log::keeping("a", keep);
+            log.one(command::raise_level(SHARED_VALUES));
+            log.keep("a", keep, max_bytes);
+            log
+        });
+        for size in sizes {
+            let write = command::set("a", vec![1; 100 * size]);
+            free.one(write.clone());
+            let is_refused = limited.refusal(write).is_some();
+            prop_assert_eq!(is_refused, free.store.prefixes()[0].bytes() > 900);
+            if is_refused {
+                break;
+            }
+        }
+    }
+
+    #[test]
+    fn no_write_takes_a_prefix_over_its_limit(writes in vec((0..6usize, 0..120usize, any::<bool>()), 1..60), level in DISTINCT_VERSIONS - 1..=SHARED_VALUES) {
         let mut log = Log::keeping("a", 3);
         log.one(command::raise_level(level));
         log.keep("a", 3, 700);
@@ -250,6 +304,17 @@ fn a_repeated_value_pushes_out_a_version_only_under_the_old_rules() {
         log.apply(&[command::set("a", "1"), command::set("a", "2")]);
         assert_eq!(log.values("a").len(), 2);
         check_counters(&log.store);
+    }
+}
+
+#[test]
+fn an_undo_needs_room_for_a_second_copy_only_under_the_old_rules() {
+    for (level, fits) in [(SHARED_VALUES - 1, false), (SHARED_VALUES, true)] {
+        let mut log = Log::keeping("a", 5);
+        log.one(command::raise_level(level));
+        log.keep("a", 5, 3500);
+        log.apply(&[1, 2].map(|byte| command::set("a", vec![byte; 1000])));
+        assert_eq!(log.refusal(command::set("a", vec![1; 1000])).is_none(), fits);
     }
 }
 

@@ -9,6 +9,7 @@
 //! deletion has `version` 0. `mod_revision` is the revision at which the record was added.
 
 use bytes::{Buf, BufMut, Bytes};
+use itertools::Itertools;
 
 use crate::store::record::Stored;
 use crate::store::record::meta::Meta;
@@ -28,6 +29,8 @@ const REPEAT: u8 = 2;
 const HIDES_EXPIRY_CHANGE: u8 = 4;
 /// Flag: the TTL field holds an absolute deadline. Requires feature level 15.
 const ABSOLUTE: u8 = 8;
+/// Flag: the value is left out, because the next change but one has put it back. Requires feature level 16.
+const SHARED: u8 = 16;
 
 /// One write or deletion of a key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -121,7 +124,14 @@ impl Version {
 
     /// Decodes the records of one key, oldest first. Also fills in the values and TTLs that the records leave out.
     pub(super) fn decode_all<'a>(records: impl Iterator<Item = &'a Stored>) -> Vec<Self> {
-        let mut versions: Vec<Self> = records.filter_map(Self::decode).collect();
+        let decoded = records.filter_map(|record| Some((Self::decode(record)?, record.value()[0] & SHARED != 0)));
+        let (mut versions, are_shared): (Vec<Self>, Vec<bool>) = decoded.unzip();
+        let changes: Vec<usize> = versions.iter().positions(|version| !version.is_repeat).collect();
+        for (later, _, earlier) in changes.into_iter().rev().tuple_windows() {
+            if are_shared[earlier] {
+                versions[earlier].value = versions[later].value.clone();
+            }
+        }
         for at in 0..versions.len() {
             if versions[at].is_repeat && at > 0 {
                 versions[at].value = versions[at - 1].value.clone();
@@ -133,6 +143,13 @@ impl Version {
         }
         versions
     }
+}
+
+/// Returns `record` without its value of `value_bytes`, and marked as shared. It is added at the revision `added`.
+pub(super) fn without_value(record: &Stored, value_bytes: usize, added: u64) -> Stored {
+    let mut head = record.value()[..record.value().len() - value_bytes].to_vec();
+    head[0] |= SHARED;
+    Stored::new(record.key(), &head, Meta { mod_revision: added, ..record.meta() })
 }
 
 pub(super) fn is_repeat(record: &Stored) -> bool {

@@ -12,20 +12,22 @@ use crate::store::prefixes::Prefixes;
 use crate::store::record::Stored;
 
 impl Versions {
-    /// Returns the bytes of versions that a write of `key` would add, and those that it would push out.
+    /// Returns the bytes of versions that a write of `key` would add, and those that it would free.
+    /// `is_only_change` says that the command neither deletes the key nor writes it twice.
     pub(in crate::store) fn growth(
         &self,
         key: &[u8],
-        value_bytes: usize,
+        value: &[u8],
         old: Option<&Stored>,
         keep: u32,
-        repeats: bool,
+        is_only_change: bool,
     ) -> (u64, u64) {
         let records = records_of_key(key);
         let newest = self.table.map.range(&records).next_back();
         let copied =
             old.filter(|_| newest.is_none() && keep > 1).map_or(0, |old| record_bytes(key, "", old.value().len()));
         let added = |value_bytes| record_bytes(key, &self.command.author.user, value_bytes) + copied;
+        let repeats = is_only_change && old.map(Stored::value) == Some(value);
         if self.are_distinct && repeats && (newest.is_some() || copied > 0) {
             return (
                 added(0),
@@ -33,7 +35,9 @@ impl Versions {
             );
         }
         let pushed_out = self.surplus(key, keep - 1).map(|records| self.table.map.measure(&records, u64::MAX).bytes());
-        (added(value_bytes), pushed_out.unwrap_or(0))
+        // With fewer than three versions, the older copy of the value is pushed out anyway.
+        let is_shared = is_only_change && keep > 2 && self.would_revert(key, value);
+        (added(if is_shared { 0 } else { value.len() }), pushed_out.unwrap_or(0))
     }
 
     /// Returns the bytes of versions that deleting the pairs `deleted` would free, or 0 if it would add more than it frees.

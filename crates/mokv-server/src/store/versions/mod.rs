@@ -14,6 +14,7 @@ mod coverage;
 mod deleted;
 mod encoding;
 mod forecast;
+mod sharing;
 mod table;
 
 use std::collections::BTreeMap;
@@ -96,6 +97,10 @@ pub(super) struct Versions {
     pub(super) coverage: Coverage,
     /// Whether the cluster has the feature level [`DISTINCT_VERSIONS`](super::features::DISTINCT_VERSIONS).
     pub(super) are_distinct: bool,
+    /// Whether the cluster has the feature level [`SHARED_VALUES`](super::features::SHARED_VALUES).
+    pub(super) share_values: bool,
+    /// The keys whose previous values the revision in progress may have put back.
+    reverted: Vec<Bytes>,
 }
 
 /// The command that is being applied, and how much work it has caused.
@@ -148,6 +153,9 @@ impl Versions {
             self.make_repeat(prefixes, key, &mut change);
         }
         self.insert(prefixes, key, &change, revision);
+        if self.change_with(key, 2, &change.value).is_some() {
+            self.reverted.push(Bytes::copy_from_slice(key));
+        }
         if !change.is_repeat && !mutant!(VersionsNeverDropped) {
             self.trim(prefixes, key, keep);
         }

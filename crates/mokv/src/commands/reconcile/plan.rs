@@ -6,6 +6,9 @@ use bytes::Bytes;
 use mokv_client::Pair;
 use mokv_client::messages::LimitedPrefix;
 
+/// Estimated size of a kept version with its user name, but without its key and value.
+const VERSION_BYTES: usize = 64;
+
 /// The state of an existing key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Content {
@@ -81,8 +84,7 @@ pub(super) fn exceeded_limit(rule: &LimitedPrefix, changes: &[Change]) -> Option
         changes.iter().filter(|change| change.key.starts_with(&rule.prefix)).map(amount).sum()
     };
     let exceeds = |max: u64, used: u64, added: i64| max > 0 && added > 0 && used.saturating_add_signed(added) > max;
-    // Use a lower bound for the size: assume that all existing versions are evicted, and that each write adds one
-    // version.
+    // Use a lower bound for the size: assume that the only versions left are those of the new values.
     let copies: i64 = if rule.keep_versions > 0 {
         sum(|change| change.new.as_ref().map_or(0, |new| new.value.len() as i64))
     } else {
@@ -96,9 +98,12 @@ pub(super) fn exceeded_limit(rule: &LimitedPrefix, changes: &[Change]) -> Option
 /// Returns whether undoing `changes`, which have been written, may exceed the size limit in `rule`.
 pub(crate) fn undo_may_not_fit(rule: &LimitedPrefix, changes: &[Change]) -> bool {
     let changes = changes.iter().filter(|change| change.key.starts_with(&rule.prefix));
-    // Each value that comes back also adds a kept version.
-    let added =
-        changes.map(|change| change.old.as_ref().map_or(0, |old| old.value.len() as i64) - change.added_bytes());
+    // Each write adds a version. A value that comes back needs a new copy if its version may be gone.
+    let added = changes.map(|change| {
+        let copied = change.old.as_ref().filter(|_| change.new.is_none() || rule.keep_versions < 2);
+        let version_bytes = VERSION_BYTES + change.key.len() + copied.map_or(0, |old| old.value.len());
+        version_bytes as i64 - change.added_bytes()
+    });
     rule.max_bytes > 0 && rule.versions > 0 && rule.bytes.saturating_add_signed(added.sum()) > rule.max_bytes
 }
 

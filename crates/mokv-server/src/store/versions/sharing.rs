@@ -1,0 +1,46 @@
+//! Stores a value only once if a write puts it back, so that an undo fits into a nearly full prefix.
+//!
+//! The older version gives up its copy. That is safe, because the versions of a key are always dropped oldest first.
+
+use std::mem;
+
+use super::encoding::{is_repeat, records_of_key, without_value};
+use super::{Version, Versions};
+use crate::store::map::size::Size;
+use crate::store::prefixes::Prefixes;
+use crate::store::record::Stored;
+use crate::store::scan::KeyRange;
+
+impl Versions {
+    /// Returns whether writing `value` would put back the value that `key` had before its last change.
+    pub(super) fn would_revert(&self, key: &[u8], value: &[u8]) -> bool {
+        self.change_with(key, 1, value).is_some()
+    }
+
+    /// Drops the older copy of each value that `revision` has put back. Call this once the revision is complete, because
+    /// a transaction can replace a version that it has added.
+    pub(in crate::store) fn share_reverted(&mut self, prefixes: &mut Prefixes, revision: u64) {
+        for key in mem::take(&mut self.reverted) {
+            let Some(newest) = self.change(&key, 0).and_then(Version::decode) else { continue };
+            let Some(older) = self.change_with(&key, 2, &newest.value) else { continue };
+            let shared = without_value(older, newest.value.len(), revision);
+            // Remove the record first, so that a snapshot in progress still gets it.
+            let dropped = self.table.remove(&KeyRange::key(shared.key().to_vec()));
+            self.table.insert(&shared);
+            prefixes.note_versions(&key, Size::of_record(&shared), dropped);
+        }
+    }
+
+    /// Returns the record of a change of `key`. `age` is 0 for the newest change. Repeats are not counted.
+    fn change(&self, key: &[u8], age: usize) -> Option<&Stored> {
+        self.table.map.range(&records_of_key(key)).rev().filter(|record| !is_repeat(record)).nth(age)
+    }
+
+    /// Like [`Versions::change`], but only if the record has a copy of `value` that can be shared.
+    pub(super) fn change_with(&self, key: &[u8], age: usize, value: &[u8]) -> Option<&Stored> {
+        if !self.share_values || value.is_empty() {
+            return None;
+        }
+        self.change(key, age).filter(|record| Version::decode(record).is_some_and(|version| version.value == value))
+    }
+}
