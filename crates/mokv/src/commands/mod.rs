@@ -16,6 +16,7 @@ mod edit;
 mod elect;
 pub(crate) mod etcd;
 mod exists;
+mod expiry;
 mod export;
 mod follow;
 mod get;

@@ -1,9 +1,13 @@
 //! The `mokv restore` command, which restores keys in a running cluster from memory or from the continuous backup.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use clap::Args;
+use futures_util::{StreamExt, stream};
 use mokv_client::{Client, Error, Moment, Recalled};
 
+use super::expiry::Expiry;
 use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
 use crate::args::cluster::ClusterArgs;
 use crate::args::moment::{moment, parse_moment, rfc3339};
@@ -16,13 +20,16 @@ use crate::process::signals::until_interrupted;
 /// Number of skipped keys that are named, except in a dry run, which names all.
 const NAMED_MAX: usize = 20;
 
+/// Number of keys whose earlier TTL or lease is looked up at the same time.
+const CONCURRENT_LOOKUPS: usize = 32;
+
 const EXAMPLES: &str = "\
 No backup is needed if the revision is still in the history, or if kept versions cover all of the keys. Anything else \
 requires a continuous backup (--backup-to). You need read and write access to the keys.
 
 With --prefix, only deleted keys are restored. A single key is also reverted if it was modified. With --exact, modified \
 keys are reverted and new keys are deleted. \
-Keys are skipped and named if they have a lease or TTL, or if their value was purged.
+Keys are skipped and named if their value was purged. So are keys that have or had a lease or TTL, unless you use --expiring.
 
 A restore is written in one revision, and fails if another client changes the keys meanwhile. If it is too large for one \
 transaction, it is written in several, and skips the keys that other clients change.
@@ -57,6 +64,10 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     exact: bool,
 
+    /// Also restore keys that had a lease or TTL, with that lease or the rest of that TTL
+    #[arg(long)]
+    expiring: bool,
+
     /// Print the changes without applying them
     #[arg(long)]
     dry_run: bool,
@@ -67,6 +78,42 @@ pub(crate) struct RestoreArgs {
 
     #[command(flatten)]
     cluster: ClusterArgs,
+}
+
+/// The TTLs and leases that keys had at the restore point. A key is missing if they are no longer in memory.
+#[derive(Default)]
+struct Expiries {
+    running: BTreeMap<Bytes, Expiry>,
+    /// The keys that would have expired by now.
+    ended: BTreeSet<Bytes>,
+}
+
+impl Expiries {
+    /// Looks up the keys of `changes` that had a TTL or a lease in `past`.
+    async fn read(client: &Client, past: &Recalled, changes: impl Iterator<Item = &Change>) -> Result<Self, Error> {
+        let keys: BTreeSet<&Bytes> = changes.map(|change| &change.key).collect();
+        let pairs = past.pairs.iter().filter(|pair| pair.ends && !past.rolled_back && keys.contains(&pair.key));
+        let lookups = pairs.filter_map(|pair| {
+            let key = str::from_utf8(&pair.key).ok()?;
+            Some(async move { (pair.key.clone(), Expiry::of_write(client, key, pair.mod_revision).await) })
+        });
+        let found: Vec<_> = stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).collect().await;
+        let mut expiries = Self::default();
+        for (key, expiry) in found {
+            let Some(expiry) = expiry? else { continue };
+            if expiry.has_ended(client).await? {
+                expiries.ended.insert(key);
+            } else {
+                expiries.running.insert(key, expiry);
+            }
+        }
+        Ok(expiries)
+    }
+
+    /// Returns whether the expiry that `change` needs is known and has not ended.
+    fn allow(&self, change: &Change) -> bool {
+        change.new.as_ref().is_none_or(|new| !new.expires) || self.running.contains_key(&change.key)
+    }
 }
 
 impl RestoreArgs {
@@ -85,9 +132,22 @@ impl RestoreArgs {
         let wanted =
             past.pairs.iter().map(|pair| (pair.key.clone(), Content { value: pair.value.clone(), expires: pair.ends }));
         let is_known = |change: &Change| past.purged.binary_search(&change.key).is_err();
-        let selects = &|change: &Change| is_known(change) && self.covers(change) && !change.expires();
-        let goal =
-            Goal { client: &client, prefix, is_key, wanted: wanted.collect(), selects, split: Split::BesideWriters };
+        let is_asked = |change: &Change| is_known(change) && self.covers(change) && !self.skips_expiring(change);
+        let goal = Goal {
+            client: &client,
+            prefix,
+            is_key,
+            wanted: wanted.collect(),
+            expiries: BTreeMap::new(),
+            selects: &is_asked,
+            split: Split::BesideWriters,
+        };
+        let expiries = match self.expiring {
+            true => Expiries::read(&client, &past, goal.plan().await?.changes.iter()).await?,
+            false => Expiries::default(),
+        };
+        let selects = &|change: &Change| is_asked(change) && expiries.allow(change);
+        let goal = Goal { expiries: expiries.running.clone(), selects, ..goal };
         let mut plan = goal.plan().await?;
         let (known, purged_but_present): (Vec<_>, Vec<_>) = plan.left_out.drain(..).partition(is_known);
         plan.left_out = known;
@@ -103,13 +163,8 @@ impl RestoreArgs {
         if !plan.changes.is_empty() {
             self.write(&goal, &plan).await?;
         }
-        if self.exact && !plan.left_out.is_empty() {
-            note(
-                "warning: the skipped keys still differ from the restore point. Use `mokv undo KEY` with --at or --to for each",
-            );
-        }
         match purged.len() {
-            0 => Ok(()),
+            0 => self.check_skipped(&plan, &expiries),
             keys => Err(Failure::refused(format!(
                 "{} could not be restored because of a purge",
                 output::counted(keys, "key")
@@ -122,14 +177,37 @@ impl RestoreArgs {
         self.exact || change.old.is_none() || (self.key.is_some() && change.new.is_some())
     }
 
+    /// Returns whether the key is left alone because of a TTL or a lease. Even `--expiring` leaves a key that expires now
+    /// and was not permanent before, because that may be a lock which another client holds.
+    fn skips_expiring(&self, change: &Change) -> bool {
+        if self.expiring { change.old.is_some() && !change.is_permanent() } else { change.expires() }
+    }
+
+    /// Fails if a skipped key matters: it is or was permanent, or `--expiring` could not find its TTL or lease.
+    fn check_skipped(&self, plan: &Plan, expiries: &Expiries) -> Result<(), Failure> {
+        let is_unknown = |change: &Change| !self.skips_expiring(change) && !expiries.ended.contains(&change.key);
+        let matters = |change: &&Change| self.covers(change) && (change.is_permanent() || is_unknown(change));
+        let advice = match self.expiring {
+            true => {
+                "the earlier TTL or lease has ended, or is no longer in memory. Use `mokv undo KEY` with --ttl or --no-ttl"
+            }
+            false => "use --expiring to restore keys that have or had a TTL or a lease",
+        };
+        match plan.left_out.iter().filter(matters).count() {
+            0 => Ok(()),
+            keys => Err(Failure::refused(format!("{} could not be restored: {advice}", output::counted(keys, "key")))),
+        }
+    }
+
     /// Prints what differs and what will be skipped. Fails if a single key cannot be restored.
     fn preview(&self, past: &Recalled, plan: &Plan) -> Result<(), Failure> {
-        let all = plan.changes.iter().chain(&plan.left_out);
-        if let Some(key) = self.key.as_ref().filter(|_| past.pairs.is_empty() && all.clone().next().is_none()) {
+        let is_same = plan.changes.is_empty() && plan.left_out.is_empty();
+        if let Some(key) = self.key.as_ref().filter(|_| past.pairs.is_empty() && is_same) {
             return Err(Failure::not_found(format!("{key} did not exist {}, and does not exist now", describe(past))));
         }
         note(describe(past));
-        let [missing, changed, new] = count(all.filter(|change| !change.expires()));
+        let permanent = plan.left_out.iter().filter(|change| !change.expires());
+        let [missing, changed, new] = count(plan.changes.iter().chain(permanent));
         output::line_for(
             format!("since the restore point: {missing} deleted (+), {changed} modified (~), {new} created (-)"),
             format!("+ {missing} missing   ~ {changed} changed since   - {new} new since"),

@@ -1,11 +1,12 @@
 //! Implements the `mokv undo` command.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, value_parser};
 use mokv_client::{Client, Error, History, Moment, Pair, Recalled, Version};
 
+use super::expiry::Expiry;
 use super::history::describe;
 use crate::args::cluster::ClusterArgs;
 use crate::args::durations::parse_ttl;
@@ -13,9 +14,6 @@ use crate::args::moment::{moment, parse_moment};
 use crate::exit::Failure;
 use crate::output::pair::{line_key, millis, unix_millis};
 use crate::output::{self, diff, note};
-
-/// The TTL that the cluster reports for a value whose time has run out.
-const TTL_OVER: Duration = Duration::from_millis(1);
 
 /// Maximum number of times that the backup is loaded in search of a different value.
 const RECALLS_MAX: usize = 10;
@@ -77,21 +75,6 @@ struct Earlier {
     revision: u64,
     /// `None` if the key had a TTL or a lease whose details are unknown.
     expiry: Option<Expiry>,
-}
-
-/// When a key expires.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Expiry {
-    Never,
-    After(Duration),
-    At(SystemTime),
-    WithLease(u64),
-}
-
-impl Expiry {
-    fn of(pair: &Pair) -> Self {
-        pair.lease_id.map(Self::WithLease).or(pair.ttl.map(Self::After)).unwrap_or(Self::Never)
-    }
 }
 
 impl UndoArgs {
@@ -243,8 +226,7 @@ impl UndoArgs {
         match (self.ttl, earlier.expiry) {
             (Some(ttl), _) => Ok(Expiry::After(ttl)),
             _ if self.no_ttl => Ok(Expiry::Never),
-            (None, Some(Expiry::After(ttl))) if ttl <= TTL_OVER => Err(ended("TTL")),
-            (None, Some(Expiry::At(time))) if time.elapsed().is_ok() => Err(ended("TTL")),
+            (None, Some(expiry)) if expiry.is_over() => Err(ended("TTL")),
             (None, Some(expiry)) => Ok(expiry),
             (None, None) => Err(Failure::refused(
                 "that version had a TTL or a lease: restore it with --ttl DURATION or with --no-ttl",
@@ -303,24 +285,8 @@ impl Earlier {
 
     /// Describes the first of `versions`, with the TTL that it would have left now.
     async fn listed(client: &Client, versions: &[Version]) -> Result<Option<Self>, Failure> {
-        let Some(mut pair) = versions[0].pair.clone() else { return Ok(None) };
-        // Subtract the time since the TTL was recorded. A version without a timestamp was recorded together with the
-        // next version, so use that one's timestamp.
-        let written =
-            versions.iter().find_map(|later| later.time_ms).map(|time_ms| UNIX_EPOCH + Duration::from_millis(time_ms));
-        let age = written.and_then(|written| written.elapsed().ok()).unwrap_or_default();
-        pair.ttl = pair.ttl.map(|ttl| ttl.saturating_sub(age));
-        let mut expiry = Expiry::of(&pair);
-        if let Expiry::After(_) = expiry {
-            // Read the old value to get its absolute expiry time, if any. If its own revision is compacted, read just
-            // before the next change.
-            let read = |revision| client.get(&pair.key).at_revision(revision).found_with_end();
-            let (_, fixed_time) = match read(pair.mod_revision).await {
-                Err(Error::Compacted { .. }) => read(versions.get(1).map_or(0, |next| next.revision - 1)).await?,
-                found => found?,
-            };
-            expiry = fixed_time.map_or(expiry, Expiry::At);
-        }
+        let Some(pair) = versions[0].pair.clone() else { return Ok(None) };
+        let expiry = Expiry::of_listed(client, pair.clone(), versions).await?;
         Ok(Some(Self { value: pair.value, revision: pair.mod_revision, expiry: Some(expiry) }))
     }
 }

@@ -228,8 +228,9 @@ fn sync_and_restore_say_what_an_undo_cannot_do() {
     server.say(&["prefix", "set", "c/", "--max-size", "10KiB", "--keep-versions", "20"]);
     server.say(&["set", "c/a", &"1".repeat(4500), "--ttl", "1h"]);
     let synced = server.ask(&["sync", &write(dir.path(), &[("a", &"2".repeat(2000))]), "c/"]).err;
-    assert!(synced.contains("had a TTL") && synced.contains("undo may be refused"), "{synced}");
-    assert!(server.ask(&["restore", "--prefix", "c/", "--revision", "1", "--exact"]).err.contains("still differ"));
+    assert!(synced.contains("--expiring") && synced.contains("undo may be refused"), "{synced}");
+    let restored = server.ask(&["restore", "--prefix", "c/", "--revision", "1", "--exact"]);
+    assert!(restored.code == 5 && restored.err.contains("use --expiring"), "{}", restored.err);
     server.stop();
 }
 

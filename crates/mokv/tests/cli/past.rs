@@ -236,3 +236,26 @@ fn undo_finds_a_deleted_key_in_the_backup_also_after_a_restore() {
     assert_eq!(server.ask(&["undo", "never"]).code, 3);
     server.stop();
 }
+
+#[test]
+fn the_undo_of_a_sync_brings_back_ttls_and_leases_and_leaves_new_locks_alone() {
+    for keeps_versions in [false, true] {
+        let (server, dir) = (Server::start(), directory());
+        server.say(&["prefix", "set", if keeps_versions { "c/" } else { "x/" }, "--keep-versions", "5"]);
+        let lease = server.say(&["lease", "grant", "1h"]);
+        server.say(&["set", "c/a", "1", "--ttl", "1h"]);
+        server.say(&["set", "c/b", "1", "--lease", lease.trim()]);
+        let bad = server.ask(&["sync", &write(dir.path(), &[("a", "2")]), "c/", "--delete"]);
+        server.say(&["set", "c/lock", "1", "--ttl", "1h"]);
+        if keeps_versions {
+            compact(&server);
+        }
+        let undo = bad.err.lines().find_map(|line| line.strip_prefix("to undo: mokv ")).expect("a command");
+        assert_eq!(run(&undo.split(' ').collect::<Vec<_>>()).code, 0);
+        assert_eq!(server.say(&["list", "c/"]), "c/a\t1\nc/b\t1\nc/lock\t1\n");
+        let [a, b] = ["c/a", "c/b"].map(|key| json(&server.ask(&["get", key, "-o", "json"])));
+        assert!(a["ttl_ms"].as_u64().is_some_and(|ttl_ms| (3_000_000..3_600_000).contains(&ttl_ms)), "{a}");
+        assert!(b["lease_id"].to_string().contains(lease.trim()) && a["mod_revision"] == b["mod_revision"], "{a} {b}");
+        server.stop();
+    }
+}

@@ -337,7 +337,7 @@ impl<'a> World<'a> {
         if self.rng.random_bool(0.3) && !before.is_empty() && before != self.now.state {
             let undo = synced.err.lines().find_map(|line| line.strip_prefix("to undo: mokv ")).expect("a command");
             assert_eq!(run(&undo.split(' ').collect::<Vec<_>>()).code, 0, "{undo}");
-            self.expect_restored(&before, "");
+            KEYS.into_iter().for_each(|key| self.set(key, before.get(key).copied()));
         }
     }
 
@@ -355,7 +355,7 @@ impl<'a> World<'a> {
     fn restore_prefix(&mut self) {
         let (revision, point) = self.pick(self.by_revision.clone());
         let ended = self.ask(&["restore", "--prefix", "c/", "--exact", "--revision", &revision.to_string()]);
-        if ended.code == 0 || ended.err.contains("because of a purge") {
+        if ended.code == 0 || ended.err.contains("could not be restored") {
             self.expect_restored(&point.state, if ended.code == 0 { "" } else { &ended.err });
         }
     }

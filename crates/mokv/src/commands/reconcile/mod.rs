@@ -11,6 +11,7 @@ use bytes::Bytes;
 use mokv_client::{Client, Compare, Error, KeyRange, Txn, TxnOp};
 
 pub(super) use self::plan::{Change, Content, count, undo_may_not_fit};
+use super::expiry::Expiry;
 use crate::exit::Failure;
 use crate::output::pair::{line_key, line_key_of_bytes};
 use crate::output::{counted, note};
@@ -34,6 +35,8 @@ pub(super) struct Goal<'a> {
     /// Whether `prefix` is a whole key.
     pub(super) is_key: bool,
     pub(super) wanted: BTreeMap<Bytes, Content>,
+    /// The TTL or lease of each wanted key that has one.
+    pub(super) expiries: BTreeMap<Bytes, Expiry>,
     /// Selects the differences to write.
     pub(super) selects: &'a dyn Fn(&Change) -> bool,
     pub(super) split: Split,
@@ -165,6 +168,9 @@ impl Goal<'_> {
             Guard::Keys | Guard::Probe => (Txn::new(), false),
         };
         let Ok(keys) = part.iter().map(|change| str::from_utf8(&change.key)).collect::<Result<Vec<_>, _>>() else {
+            if part.iter().any(|change| self.expiries.contains_key(&change.key)) {
+                return Err(Error::Invalid("a key that expires cannot be written together with a binary key".into()));
+            }
             // Only etcd's API takes keys that are not UTF-8. It cannot compare a prefix, so do that just before.
             if guards_prefix && !self.client.txn(txn).await?.succeeded {
                 return Ok(None);
@@ -178,12 +184,19 @@ impl Goal<'_> {
             if !guards_prefix {
                 txn = txn.when(Compare::mod_revision(key).equals(expected(change)));
             }
-            txn = txn.then(
-                value(change).map_or_else(|| TxnOp::from(TxnOp::delete(key)), |value| TxnOp::set(key, value).into()),
-            );
+            txn = txn.then(value(change).map_or_else(|| TxnOp::from(TxnOp::delete(key)), |value| self.set(key, value)));
         }
         let done = self.client.txn(txn).await?;
         Ok(done.succeeded.then_some(done.revision))
+    }
+
+    fn set(&self, key: &str, value: Bytes) -> TxnOp {
+        let (set, expiry) = (TxnOp::set(key, value), self.expiries.get(key.as_bytes()).unwrap_or(&Expiry::Never));
+        match (expiry, expiry.ttl()) {
+            (Expiry::WithLease(lease_id), _) => set.lease(*lease_id).into(),
+            (_, Some(ttl)) => set.ttl(ttl).into(),
+            (_, None) => set.into(),
+        }
     }
 }
 

@@ -42,6 +42,11 @@ impl Change {
         self.old.iter().chain(&self.new).any(|content| content.expires)
     }
 
+    /// Returns whether the key exists without a TTL or a lease in either state.
+    pub(crate) fn is_permanent(&self) -> bool {
+        self.old.iter().chain(&self.new).any(|content| !content.expires)
+    }
+
     pub(super) fn added_keys(&self) -> i64 {
         i64::from(self.new.is_some()) - i64::from(self.old.is_some())
     }

@@ -3,6 +3,7 @@
 mod files;
 mod filter;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -99,6 +100,7 @@ impl SyncArgs {
             prefix: &self.prefix,
             is_key: false,
             wanted: wanted.collect(),
+            expiries: BTreeMap::new(),
             selects: &|change| change.new.is_some() || (self.delete && !is_skipped(change)),
             split: if self.split { Split::Exclusive } else { Split::Refuse },
         };
@@ -182,15 +184,13 @@ impl SyncArgs {
         let quoted = |word: &str| shlex::try_quote(word).unwrap_or_default().into_owned();
         let options: String =
             self.cluster.options().iter().map(|(flag, value)| format!(" {flag} {}", quoted(value))).collect();
+        let expiring = if plan.changes.iter().any(Change::expires) { " --expiring" } else { "" };
         note(format_args!(
-            "to undo: mokv restore --prefix{separator}{} --revision {revision} --exact{options}",
+            "to undo: mokv restore --prefix{separator}{} --revision {revision} --exact{expiring}{options}",
             quoted(&self.prefix)
         ));
         if self.prefix.is_empty() || !plan.left_out.is_empty() {
             note("the undo command also reverts any later changes to the other keys under the prefix");
-        }
-        if plan.changes.iter().any(Change::expires) {
-            note("the undo command skips the keys that had a TTL or a lease: use `mokv undo KEY` for those");
         }
     }
 }
