@@ -56,11 +56,12 @@ impl Past<'_> {
         self.store.before_deletion(keys, self.revision)
     }
 
-    /// Returns whether this value from the backup has since been purged. A purged value must not be sent to a client.
-    pub(crate) fn is_purged(&self, Pair { key, record }: &Pair) -> bool {
-        [&*self.backup.node().store().purges(), &self.uploaded_purges]
-            .iter()
-            .any(|list| list.hides(key, &record.value, &self.timeline.purges))
+    /// Returns a test for whether a value from the backup has been purged by now. No client may get such a value.
+    pub(crate) fn purge_filter(&self) -> impl Fn(&Pair) -> bool {
+        let live = self.backup.node().store().purges();
+        move |Pair { key, record }| {
+            [&*live, &self.uploaded_purges].iter().any(|list| list.hides(key, &record.value, &self.timeline.purges))
+        }
     }
 
     /// Returns whether `moment` is a time whose writes the cluster lost when its disks were rolled back.

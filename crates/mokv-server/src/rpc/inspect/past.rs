@@ -172,7 +172,7 @@ async fn send(gate: Gate, past: &Past<'_>, query: &Query, responses: &Responses)
         rolled_back: past.is_rolled_back(query.moment),
     })
     .await?;
-    let state = |pair: Pair| match past.is_purged(&pair) {
+    let state = |is_purged: bool, pair: Pair| match is_purged {
         false => Ok((pair.key, PastState::Present(pair.record))),
         true if query.marks_purged => Ok((pair.key, PastState::Purged)),
         true => Err(Status::failed_precondition(format!(
@@ -184,7 +184,9 @@ async fn send(gate: Gate, past: &Past<'_>, query: &Query, responses: &Responses)
     while let Some(range) = rest {
         let chunk = past.scan(&range, MESSAGE);
         if !chunk.pairs.is_empty() {
-            send(response(chunk.pairs.into_iter().map(state).collect::<Result<_, _>>()?)).await?;
+            let is_purged = past.purge_filter();
+            let states = chunk.pairs.into_iter().map(|pair| state(is_purged(&pair), pair));
+            send(response(states.collect::<Result<_, _>>()?)).await?;
         }
         rest = chunk.next.map(|key| range.starting_at(key));
     }
