@@ -95,9 +95,10 @@ impl Gate {
         self.checked(
             || Needs::read(range.clone()),
             |store| {
-                let (mut states, _) = store
-                    .kept_chunk(&range, &(revision..=revision), CHUNK)
-                    .filter(|_| store.keeps_versions_in(&range))?;
+                if !store.keeps_versions_in(&range) {
+                    return None;
+                }
+                let (mut states, _) = store.kept_chunk(&range, &(revision..=revision), CHUNK)?;
                 match states.pop()?.1 {
                     PastState::Present(record) => Some(Some(record)),
                     PastState::Absent => Some(None),
