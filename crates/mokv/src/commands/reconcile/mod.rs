@@ -99,14 +99,14 @@ impl Goal<'_> {
 
     /// Writes the changes of `plan`. Returns `false` if it stopped because another client changed the keys.
     pub(super) async fn apply(&self, plan: &Plan, progress: &mut Progress) -> Result<bool, Failure> {
-        // Delete and shrink keys first, so that the prefix stays within its limits between two transactions.
-        let mut changes = plan.changes.clone();
-        changes.sort_by_key(|change| (change.new.is_some(), change.added_bytes() > 0));
         let mut writer = Writer { goal: self, plan, guard: plan.guard, progress };
         let limit = match writer.write(&plan.changes).await {
             Err(Error::Invalid(limit)) => limit,
             written => return written.map_err(Failure::of_write),
         };
+        // Delete and shrink keys first, so that the prefix stays within its limits between two transactions.
+        let mut changes = plan.changes.clone();
+        changes.sort_by_key(|change| (change.new.is_some(), change.added_bytes() > 0));
         let parts = match self.split {
             Split::Refuse | Split::Exclusive => self.accepted_parts(&changes).await?,
             Split::BesideWriters => {
