@@ -44,9 +44,16 @@ impl Expiry {
     }
 
     /// Returns the expiry that the write of `key` at `revision` would have now, or `None` if that write has left memory.
-    pub(super) async fn of_write(client: &Client, key: &str, revision: u64) -> Result<Option<Self>, Error> {
-        // Try a plain read first, because it is faster. From kept versions, it reports every TTL as over.
-        if let Ok((found, fixed_time)) = client.get(key).at_revision(revision).found_with_end().await
+    /// The write was still current at the revision `current_at`.
+    pub(super) async fn of_write(
+        client: &Client,
+        key: &str,
+        revision: u64,
+        current_at: u64,
+    ) -> Result<Option<Self>, Error> {
+        // Try a plain read first, because kept versions omit repeated values. A read that is answered from kept versions
+        // reports every TTL as over.
+        if let Ok((found, fixed_time)) = client.get(key).at_revision(current_at).found_with_end().await
             && let Some(expiry) = fixed_time.map(Self::At).or(found.pair.as_ref().map(Self::of))
             && !expiry.is_over()
         {

@@ -259,3 +259,16 @@ fn the_undo_of_a_sync_brings_back_ttls_and_leases_and_leaves_new_locks_alone() {
         server.stop();
     }
 }
+
+#[test]
+fn restore_finds_a_ttl_that_the_kept_versions_have_dropped() {
+    let server = Server::start();
+    server.say(&["prefix", "set", "k", "--keep-versions", "5"]);
+    server.say(&["set", "k", "v"]);
+    server.say(&["ttl", "k", "1h"]);
+    compact(&server);
+    server.say(&["set", "k", "v"]);
+    server.say(&["restore", "k", "--revision", "3", "--expiring"]);
+    assert!(json(&server.ask(&["get", "k", "-o", "json"]))["ttl_ms"].as_u64() > Some(3_000_000));
+    server.stop();
+}
