@@ -41,7 +41,7 @@ async fn run(backup: Backup) {
     node.delay_reads_before(0);
 }
 
-/// Returns whether the leader may still repeat a purge, and the time limit for that has not passed.
+/// Returns whether to keep waiting for the leader to repeat lost purges.
 fn is_pending(answer: BackupResponse, waited: Duration) -> bool {
     let state = answer.state.unwrap_or_default();
     let is_checking = state.checked_ago_ms.is_none() && state.health() == BackupHealth::Unknown;

@@ -264,7 +264,7 @@ impl Backup {
         ))
     }
 
-    /// Returns a warning if purges are unknown, for as long as the backup keeps states from before them.
+    /// Returns a warning if the list of purged keys is incomplete. The warning ends when the affected backups expire.
     fn purge_warning(&self) -> Option<String> {
         let until_ms = self.purges_unknown_until_ms();
         let is_kept = self.now_ms().saturating_sub(until_ms) < millis(self.inner.options.keep);

@@ -287,7 +287,8 @@ impl Pairs {
         self.versions.follow_rules(&mut self.prefixes, &changed);
     }
 
-    /// Records which of the ranges that were `not_kept` before a change of the rules keep versions now.
+    /// Records the ranges for which a rule change has enabled kept versions. `not_kept` had no versions before the
+    /// change.
     pub(super) fn begin_keeping(&mut self, not_kept: &[KeyRange]) {
         for range in not_kept.iter().flat_map(|range| self.prefixes.kept_within(range)) {
             let last_deletion = self.history.deletions().last_in(&range);

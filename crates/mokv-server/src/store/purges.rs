@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mokv_proto::internal::{self, Purge};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Maximum number of listed keys. Beyond it, no backup from before the oldest listed purge can be read.
+/// Maximum number of listed keys. Once a purge is evicted from the list, clients cannot read backups older than it.
 const KEYS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
 
 /// Maximum total size of the listed keys.

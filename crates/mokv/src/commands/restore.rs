@@ -80,7 +80,7 @@ pub(crate) struct RestoreArgs {
     cluster: ClusterArgs,
 }
 
-/// The TTLs and leases that keys had at the restore point. A key is missing if they are no longer in memory.
+/// The TTLs and leases that keys had at the restore point. Keys whose old version has left memory are not included.
 #[derive(Default)]
 struct Expiries {
     running: BTreeMap<Bytes, Expiry>,
@@ -186,7 +186,7 @@ impl RestoreArgs {
         if self.expiring { change.old.is_some() && !change.is_permanent() } else { change.expires() }
     }
 
-    /// Fails if a skipped key matters: it is or was permanent, or `--expiring` could not find its TTL or lease.
+    /// Fails if a permanent key was skipped. With `--expiring`, also fails if a key's earlier TTL or lease is unknown.
     fn check_skipped(&self, plan: &Plan, expiries: &Expiries) -> Result<(), Failure> {
         let is_unknown = |change: &Change| !self.skips_expiring(change) && !expiries.ended.contains(&change.key);
         let matters = |change: &&Change| self.covers(change) && (change.is_permanent() || is_unknown(change));

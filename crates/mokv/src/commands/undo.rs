@@ -142,7 +142,7 @@ impl UndoArgs {
         Ok(earlier)
     }
 
-    /// Returns the key's last value that differs from its current one.
+    /// Returns the most recent value that differs from the key's current value.
     async fn last_different(
         &self,
         client: &Client,

@@ -104,7 +104,7 @@ impl Backup {
         let (folder, mut uploaded) = self.upload_and_find().await?;
         let mut restoring = Restoring::open(&**self.target(), &folder, self.room()).await?;
         if restoring.begins_after(uploaded.hashed_index) {
-            // A new snapshot has overtaken the leader's hash, or the leader had none yet.
+            // The leader has no hash yet, or its hash is older than the newest snapshot.
             uploaded = self.have_leader_check(Vec::new()).await;
         }
         let BackupResponse { state, index: expected, state_hash, hashed_index, .. } = uploaded;

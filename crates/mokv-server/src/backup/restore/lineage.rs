@@ -1,7 +1,8 @@
 //! Decides which cluster's backup to restore from a location.
 //!
 //! A restored cluster gets a new ID and a new folder, so a location can hold a line of clusters that succeeded each
-//! other. A cluster whose disks were rolled back gets a new folder too. A location can also hold clusters that have nothing to do with each other. Then only the operator can choose.
+//! other. A cluster whose disks were rolled back gets a new folder too. A location can also hold clusters that
+//! have nothing to do with each other. Then only the operator can choose.
 
 use std::time::Duration;
 
@@ -130,7 +131,7 @@ impl Cluster {
             }
     }
 
-    /// Fails if the cluster had stopped uploading more than `silence_max` before `moment`, so that writes may be missing.
+    /// Fails if `moment` is more than `silence_max` after the cluster's last upload. The backup may lack writes then.
     pub(in crate::backup) fn check_reaches(&self, moment: Moment, silence_max: Duration) -> Result<(), BackupError> {
         match moment {
             Moment::Time(wanted) if self.notes_life && wanted > self.last_ms.saturating_add(millis(silence_max)) => {
@@ -187,7 +188,7 @@ impl Location {
         }
     }
 
-    /// Returns the cluster `id` if a restore would choose it, or would offer it among independent clusters.
+    /// Returns the cluster `id`. Fails if a restore from this location would choose another cluster.
     pub(in crate::backup) fn restorable(&self, id: &str) -> Result<&Cluster, BackupError> {
         let own = self
             .clusters
@@ -219,7 +220,7 @@ impl Location {
             Moment::Time(time_ms) => (cluster.descends_from(other) && time_ms <= other.last_ms, other.began_ms),
             Moment::Newest | Moment::Revision(_) => (false, other.oldest.map_or(0, |(_, revision)| revision)),
         };
-        // Both sides of a fork use the same revisions. They refer to the side that `cluster` descends from.
+        // After a fork, two folders use the same revision numbers. Choose the folder that `cluster` descends from.
         let is_abandoned = |other: &Cluster| {
             let takes_over =
                 |later: &Cluster| later.forked_from(other) && cluster.descends_from(later) && later.existed_at(moment);
@@ -229,7 +230,7 @@ impl Location {
         let found = earlier().filter(|other| other.existed_at(moment) && !is_abandoned(other)).max_by_key(rank);
         let begin = || earlier().chain([cluster]).filter_map(|other| Some(other.oldest?.0)).min().unwrap_or(0);
         let found = found.ok_or_else(|| BackupError::TooEarly(begin()))?;
-        // If `cluster` descends from neither side of a fork, the revision may mean either.
+        // The revision is ambiguous if `cluster` descends from neither folder of a fork.
         let forks = || self.clusters.iter().filter(|later| later.forked_from(found));
         let is_decided = forks().any(|fork| fork == cluster || cluster.descends_from(fork));
         match (moment, forks().find(|fork| !is_decided && fork.existed_at(moment))) {

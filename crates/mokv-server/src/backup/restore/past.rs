@@ -56,7 +56,7 @@ impl Past<'_> {
         self.store.before_deletion(keys, self.revision)
     }
 
-    /// Returns a test for whether a value from the backup has been purged by now. No client may get such a value.
+    /// Returns a predicate that is true for purged values. They must not be sent to a client.
     pub(crate) fn purge_filter(&self) -> impl Fn(&Pair) -> bool {
         let live = self.backup.node().store().purges();
         move |Pair { key, record }| {

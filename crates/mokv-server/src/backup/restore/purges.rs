@@ -27,7 +27,7 @@ impl Backup {
         }
     }
 
-    /// Returns the Unix time in milliseconds up to which a restore or a rollback may have undone unknown purges, or 0.
+    /// Returns the Unix time in milliseconds up to which the list of purged keys is incomplete, or 0 if it is complete.
     pub(in crate::backup) fn purges_unknown_until_ms(&self) -> u64 {
         self.node().store().access().rules().backup().map_or(0, |record| record.purges_unknown_until_ms)
     }

@@ -50,7 +50,7 @@ fn is_marker(folder: &str) -> bool {
 }
 
 /// Returns whether a new cluster may start empty, given the top-level `folders` of a location that has no backup.
-/// If the location `is_doubtful`, as any directory is, `mokv backup init` must have confirmed it.
+/// If `is_doubtful` is set, the location must have the marker that `mokv backup init` writes.
 pub(in crate::backup) fn is_first_installation(folders: &[String], is_doubtful: bool) -> bool {
     let is_ours = |folder: &String| is_marker(folder) || is_cluster_id(folder) || folder == CHECK_FOLDER;
     folders.iter().any(|folder| folder.starts_with(BY_OPERATOR)) || (!is_doubtful && folders.iter().all(is_ours))

@@ -46,7 +46,7 @@ fn note_of(epoch: &Epoch) -> Note {
 }
 
 impl Evidence<'_> {
-    /// Returns `None` if the log with these `epochs` continues the folder.
+    /// Compares the live log's `epochs` with the backup. Returns the point where they diverge, or `None` if they agree.
     pub(super) fn fork_point(self, epochs: &[Epoch]) -> Option<ForkPoint> {
         let own: Vec<Note> = epochs.iter().map(note_of).collect();
         let shared = own.iter().rposition(|note| self.notes.contains(note));
@@ -86,7 +86,7 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Moves the backup to a new folder. Returns only on an error, because the change ends this task.
+    /// Moves the backup to a new folder. Does not return on success, because the move cancels this task.
     pub(super) async fn start_line(&self, shared: ForkPoint) -> Result<(), BackupError> {
         let (node, deadline) = (self.backup.node(), Instant::now() + TIMEOUT);
         let failed = |error| {

@@ -45,7 +45,8 @@ pub(in crate::backup) struct Shipper<'a> {
     pub(in crate::backup) backup: &'a Backup,
     pub(in crate::backup) cluster_id: String,
     pub(in crate::backup) term: u64,
-    /// `folder` without its trailing slash. This is the cluster's ID, or a random ID after a rollback of the disks.
+    /// Name of the backup folder. It is the cluster's ID, or a random ID if the cluster was started from old disk
+    /// images.
     pub(in crate::backup) line: String,
     pub(in crate::backup) folder: String,
     /// The highest log index that this leader or its predecessors can have uploaded.

@@ -37,7 +37,7 @@ impl Shipper<'_> {
             return Ok(());
         }
         target.put(&note_path(&self.folder, &Note::Purges(index)), encode_purges(&purges)).await?;
-        // Delete the older lists, because one of them would be trusted if the new list were lost.
+        // Delete the older lists. Otherwise a reader would use an outdated list if the new one were lost.
         let notes = Outline::read(target, &self.folder, u64::MAX).await?.notes;
         let older = notes.iter().filter(|note| matches!(note, Note::Purges(at) if *at < index));
         let paths: Vec<String> = older.map(|note| note_path(&self.folder, note)).collect();

@@ -47,7 +47,7 @@ impl Gate {
         self.node.write(&self.principal, self.with_address(command), self.deadline).await
     }
 
-    /// Returns the level and the name of a feature that `command` needs, if the cluster may have a member without it.
+    /// Returns the level and the name of a feature that `command` needs and that older members may lack.
     fn missing_feature(&self, command: &Command) -> Option<(u32, &'static str)> {
         let (level, feature) = match command.op.as_ref()? {
             Op::Set(set) if set.deadline_ms > 0 => (TIMELY_EXPIRY, "absolute ends (expires_at_ms)"),

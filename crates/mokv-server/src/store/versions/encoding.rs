@@ -29,7 +29,7 @@ const REPEAT: u8 = 2;
 const HIDES_EXPIRY_CHANGE: u8 = 4;
 /// Flag: the TTL field holds an absolute deadline. Requires feature level 15.
 const ABSOLUTE: u8 = 8;
-/// Flag: the value is left out, because the next change but one has put it back. Requires feature level 16.
+/// Flag: the value is left out, because the version two changes later has the same value. Requires feature level 16.
 const SHARED: u8 = 16;
 
 /// One write or deletion of a key.
@@ -145,7 +145,8 @@ impl Version {
     }
 }
 
-/// Returns `record` without its value of `value_bytes`, and marked as shared. It is added at the revision `added`.
+/// Returns a copy of `record` that omits the value and has the flag `SHARED`. `value_bytes` is the value's length, and
+/// `added` is the current revision.
 pub(super) fn without_value(record: &Stored, value_bytes: usize, added: u64) -> Stored {
     let mut head = record.value()[..record.value().len() - value_bytes].to_vec();
     head[0] |= SHARED;

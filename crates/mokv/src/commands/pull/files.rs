@@ -69,7 +69,7 @@ impl Files<'_> {
         Ok(())
     }
 
-    /// Writes `keys` to a private temporary directory, for a check.
+    /// Writes `keys` to a private temporary directory, in which the `--check` command runs.
     pub(super) fn stage(&self, keys: &Keys) -> Result<TempDir, Failure> {
         let failed = |error| {
             Failure::error(format!(

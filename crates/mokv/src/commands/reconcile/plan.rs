@@ -103,7 +103,8 @@ pub(super) fn exceeded_limit(rule: &LimitedPrefix, changes: &[Change]) -> Option
 /// Returns whether undoing `changes`, which have been written, may exceed the size limit in `rule`.
 pub(crate) fn undo_may_not_fit(rule: &LimitedPrefix, changes: &[Change]) -> bool {
     let changes = changes.iter().filter(|change| change.key.starts_with(&rule.prefix));
-    // Each write adds a version. A value that comes back needs a new copy if its version may be gone.
+    // The undo adds a kept version for each key. It also copies the old value if that value's version may have been
+    // evicted.
     let added = changes.map(|change| {
         let copied = change.old.as_ref().filter(|_| change.new.is_none() || rule.keep_versions < 2);
         let version_bytes = VERSION_BYTES + change.key.len() + copied.map_or(0, |old| old.value.len());

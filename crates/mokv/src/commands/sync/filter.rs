@@ -33,7 +33,7 @@ impl Filter {
     pub(super) fn new(root: &Path, excluded: &[String], skips_ignored: bool) -> Result<Self, Failure> {
         let top = root.ancestors().find(|folder| folder.join(".git").exists()).unwrap_or(root);
         let invalid = |error| Failure::usage(format!("invalid --exclude: {error}"));
-        // Unlike in a file, a leading # is part of the name.
+        // Escape a leading #, which would start a comment in a `.gitignore` file.
         let excluded: Vec<String> = excluded
             .iter()
             .map(|line| if line.starts_with('#') { format!("\\{line}") } else { line.clone() })

@@ -17,7 +17,7 @@ use crate::output::pair::{line_key, line_key_of_bytes};
 use crate::output::{self, counted, diff, note};
 use crate::process::signals::until_interrupted;
 
-/// Maximum number of skipped or doubtful files that are named.
+/// Maximum number of file names in a list of warnings.
 const NAMED_MAX: usize = 20;
 
 const EXAMPLES: &str = "\
