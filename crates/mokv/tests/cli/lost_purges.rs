@@ -82,3 +82,15 @@ fn no_read_gets_the_purged_value_before_the_purge_is_repeated() {
     assert_eq!(ended.map(|read| (read.code, read.out.contains("leaked"))), [0, 3, 3, 3].map(|code| (code, false)));
     server.stop();
 }
+
+#[test]
+fn the_leader_replaces_a_lost_list_of_purges() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    store(&server, "k");
+    let notes = cluster_folder(&site.path("backups")).join("notes");
+    fs::remove_file(newest(&notes, "purges")).expect("removed");
+    server.say(&["backup", "verify"]);
+    assert!(newest(&notes, "purges").is_file());
+    server.stop();
+}

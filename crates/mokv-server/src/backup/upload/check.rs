@@ -81,6 +81,9 @@ impl Shipper<'_> {
         if self.epoch.take_if(|note| !found.outline.notes.contains(note)).is_some() {
             self.announce(0).await?;
         }
+        if self.purges.take_if(|_| found.outline.purges().is_none()).is_some() {
+            self.put_purges(self.index_max).await?;
+        }
         let unreadable = self.read_objects(&mut found, keys).await?;
         self.suspects.clear();
         self.logs_since_base = found.logs.len();

@@ -84,6 +84,9 @@ impl Shipper<'_> {
         let (index, random) = (snapshot.last_log_id.index, node.tasks().rng().next_u32());
         let base = BaseName { index, revision: head.revision, time_ms: self.backup.now_ms(), random };
         self.announce(index).await?;
+        // Upload the list of purges again, because the snapshot may be due to lost objects or a new key.
+        self.purges = None;
+        self.put_purges(index).await?;
         ledger.send_modify(|ledger| ledger.uploading = Some(base));
         let mut parts = Vec::new();
         let uploaded = self.put_parts(&snapshot, base, &mut parts).await;
@@ -100,8 +103,6 @@ impl Shipper<'_> {
             ledger.send_modify(Ledger::forget_history);
         }
         node.hold_log(self.shipped);
-        // Upload the list of purges again, because the snapshot may be due to lost objects or a new key.
-        self.purges = None;
         Ok(())
     }
 
