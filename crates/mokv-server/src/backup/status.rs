@@ -264,17 +264,11 @@ impl Backup {
         ))
     }
 
-    /// Returns a warning if the list of purged keys is incomplete. The warning ends when the affected backups expire.
+    /// Returns the leader's advice on lost purges, for one day after it was given.
     fn purge_warning(&self) -> Option<String> {
-        let until_ms = self.purges_unknown_until_ms();
-        let is_kept = self.now_ms().saturating_sub(until_ms) < millis(self.inner.options.keep);
-        (until_ms > 0 && is_kept).then(|| {
-            format!(
-                "the list of purged keys is incomplete before {}, so only `mokv snapshot restore` can read earlier states. \
-                 Repeat any purge that the last restore or rollback has undone",
-                written(until_ms)
-            )
-        })
+        let access = self.node().store().access();
+        let record = access.rules().backup().filter(|record| !record.purge_advice.is_empty())?;
+        (self.now_ms().abs_diff(record.purge_advice_ms) < DAY_MS).then(|| record.purge_advice.clone())
     }
 
     fn describe(&self, ledger: &Ledger) -> GetBackupResponse {

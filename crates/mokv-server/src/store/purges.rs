@@ -53,10 +53,10 @@ impl Purges {
             .is_some_and(|purge| of_copy.of_key(key) != Some(purge) && purge.value_hash != Some(xxh3_64(value)))
     }
 
-    /// Returns the keys whose latest purge is missing from `other`.
-    pub(crate) fn missing_from(&self, other: &Self) -> impl Iterator<Item = Bytes> {
+    /// Returns the purges that are missing from `other`.
+    pub(crate) fn missing_from(&self, other: &Self) -> impl Iterator<Item = &Purge> {
         let is_missing = |purge: &&Purge| other.of_key(&purge.key).is_none_or(|known| known.time_ms < purge.time_ms);
-        self.by_key.values().filter(is_missing).map(|purge| purge.key.clone())
+        self.by_key.values().filter(is_missing)
     }
 
     pub(super) fn of_key(&self, key: &[u8]) -> Option<&Purge> {

@@ -40,6 +40,7 @@ fn a_missing_or_damaged_list_of_purges_is_rebuilt_from_the_log() {
         contents.map_or_else(|| fs::remove_file(&list), |contents| fs::write(&list, contents)).expect("damaged");
         let server = site.start("a", &[]);
         await_safe(&server);
+        assert!(server.say(&["backup", "status"]).contains("has lost its list"), "{contents:?}");
         assert!(!server.say(&["history", "secret"]).contains("leaked"), "{contents:?}");
         assert!(server.ask(&["history", "secret", "--revision", "1"]).err.contains("were purged"), "{contents:?}");
         server.stop();
@@ -92,5 +93,28 @@ fn the_leader_replaces_a_lost_list_of_purges() {
     fs::remove_file(newest(&notes, "purges")).expect("removed");
     server.say(&["backup", "verify"]);
     assert!(newest(&notes, "purges").is_file());
+    server.stop();
+}
+
+#[test]
+fn the_status_warns_if_a_restore_makes_a_purged_value_current() {
+    let site = Site::new();
+    lose_a_purge(&site);
+    assert_eq!(site.restore("b", &["--revision", "1"]).code, 0);
+    let server = site.start("b", &[]);
+    await_safe(&server);
+    assert!(server.say(&["backup", "status"]).contains("a purged value may be current again"));
+    server.stop();
+}
+
+#[test]
+fn a_folder_that_lost_all_notes_is_not_taken_for_that_of_an_older_release() {
+    let site = Site::new();
+    let folder = lose_a_purge(&site);
+    fs::remove_dir_all(folder.join("notes")).expect("removed");
+    fs::write(newest(&folder.join("log"), ""), "damaged").expect("written");
+    let server = site.start("a", &[]);
+    await_safe(&server);
+    assert!(server.say(&["backup", "status"]).contains("is incomplete"));
     server.stop();
 }

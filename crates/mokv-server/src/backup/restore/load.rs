@@ -254,6 +254,8 @@ pub(in crate::backup) struct Restoring<'a> {
     pub(in crate::backup) damaged: Vec<String>,
     /// A log index and the running cluster's state hash at that index. The replay fails if its own hash differs there.
     pub(in crate::backup) live_hash: Option<(u64, StateHash)>,
+    /// The highest feature level that the restore has seen, even if it failed later.
+    pub(in crate::backup) feature_level: u32,
 }
 
 impl<'a> Restoring<'a> {
@@ -268,6 +270,7 @@ impl<'a> Restoring<'a> {
             measured_at: 0,
             damaged: Vec::new(),
             live_hash: None,
+            feature_level: 0,
         })
     }
 
@@ -466,6 +469,7 @@ impl<'a> Restoring<'a> {
             let applied;
             (applied, *replay, waiting) =
                 self.room.run(move || (next.apply_some(&mut waiting, stop), next, waiting)).await?;
+            self.feature_level = self.feature_level.max(replay.restored.store.feature_level());
             match applied {
                 Ok(()) => self.check_room(replay.restored.store.stats().memory_bytes).await?,
                 Err(Halt::Target(error)) => return Err(error.into()),
@@ -494,6 +498,7 @@ impl<'a> Restoring<'a> {
         }
         let restored = self.room.run(move || loading.finish(base)).await?;
         let restored = restored.map_err(|problem| self.damaged(path.clone(), problem, 0))?;
+        self.feature_level = self.feature_level.max(restored.store.feature_level());
         let replay = Replay { base, restored, index: base.index, unconfirmed, live_hash: self.live_hash };
         replay.check_live_hash().map_err(|problem| self.damaged(path, problem, 0))?;
         Ok(replay)

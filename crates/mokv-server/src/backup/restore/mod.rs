@@ -5,7 +5,7 @@ pub(super) mod drill;
 pub(super) mod lineage;
 pub mod load;
 pub(super) mod past;
-mod purges;
+pub(super) mod purges;
 pub mod revive;
 pub(super) mod source;
 #[cfg(test)]

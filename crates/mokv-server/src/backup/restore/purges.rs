@@ -1,43 +1,124 @@
-//! Finds out which keys the cluster of a backup folder has purged.
+//! Reads the purges that backup folders record, and finds those that a restore or a rollback has undone.
 
-use crate::backup::format::names::{Note, note_path};
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use mokv_proto::internal::Purge;
+
+use crate::backup::format::names::{Note, is_cluster_id, note_path};
 use crate::backup::format::purges::decode_purges;
+use crate::backup::restore::lineage::Cluster;
 use crate::backup::restore::load::{Restored, Restoring};
 use crate::backup::restore::source::fetch;
 use crate::backup::target::listing::Outline;
+use crate::backup::target::{Target, TargetError};
 use crate::backup::{Backup, BackupError, Moment};
 use crate::store::Purges;
+use crate::store::features::RECORDED_PURGES;
+
+/// The purges of one backup folder.
+#[derive(Default)]
+pub(in crate::backup) struct FolderPurges {
+    pub(in crate::backup) list: Purges,
+    /// Whether the stored list was lost. `list` then comes from the log, whose last objects may be lost too.
+    is_rebuilt: bool,
+}
+
+/// The purges that backup folders have and this node's store lacks.
+#[derive(Default)]
+pub(in crate::backup) struct LostPurges {
+    pub(in crate::backup) by_key: BTreeMap<Bytes, Purge>,
+    /// Further keys may have been purged up to this Unix time in milliseconds. 0 if all folders were readable.
+    pub(in crate::backup) unknown_until_ms: u64,
+    /// Whether the list of any folder had to be rebuilt from its log.
+    pub(in crate::backup) is_rebuilt: bool,
+}
+
+/// Downloads the list of purges in `folder`. Returns `None` if it is missing or damaged.
+async fn fetch_list(target: &dyn Target, folder: &str, outline: &Outline) -> Result<Option<Purges>, TargetError> {
+    let Some(note) = outline.purges() else { return Ok(None) };
+    let object = fetch(target, &note_path(folder, &note)).await?.ok();
+    Ok(object.filter(|object| object.is_authentic).and_then(|object| decode_purges(&object.bytes)))
+}
 
 impl Backup {
     /// Reads the list of purges in `folder`. If the list is missing or damaged, takes it from the folder's newest state.
-    pub(in crate::backup) async fn purges_in(&self, folder: &str, outline: &Outline) -> Result<Purges, BackupError> {
-        if let Some(note) = outline.purges()
-            && let Ok(object) = fetch(&**self.target(), &note_path(folder, &note)).await?
-            && object.is_authentic
-            && let Some(list) = decode_purges(&object.bytes)
-        {
-            return Ok(list);
+    pub(in crate::backup) async fn purges_in(
+        &self,
+        folder: &str,
+        outline: &Outline,
+    ) -> Result<FolderPurges, BackupError> {
+        if let Some(list) = fetch_list(&**self.target(), folder, outline).await? {
+            return Ok(FolderPurges { list, is_rebuilt: false });
         }
-        let is_of_older_release =
-            !outline.notes.iter().any(|note| matches!(note, Note::Epoch { .. } | Note::Purges(_)));
-        match self.replay_purges(folder).await {
-            // Older releases kept no list, so none has been lost.
-            Err(_) if is_of_older_release => Ok(Purges::default()),
-            replayed => replayed,
+        let _alone = self.inner.loading.lock().await;
+        let (replayed, feature_level) = match Restoring::open(&**self.target(), folder, self.room()).await {
+            Ok(mut restoring) => (restoring.load(Moment::Newest).await, restoring.feature_level),
+            Err(error) => (Err(error), 0),
+        };
+        let had_list = feature_level >= RECORDED_PURGES
+            || outline.notes.iter().any(|note| matches!(note, Note::Epoch { .. } | Note::Purges(_)));
+        match replayed {
+            Ok(Restored { store, .. }) => {
+                let list = Purges::clone(&store.purges());
+                self.room().free(store).await;
+                Ok(FolderPurges { list, is_rebuilt: had_list })
+            }
+            Err(error) if had_list => Err(error),
+            // Older releases did not record their purges.
+            Err(_) => Ok(FolderPurges::default()),
         }
+    }
+
+    /// Searches the folders `lines` and all their descendants, apart from the folder `except`.
+    pub(in crate::backup) async fn find_lost_purges(
+        &self,
+        lines: &[String],
+        except: &str,
+    ) -> Result<LostPurges, BackupError> {
+        let (target, known, mut lost) = (&**self.target(), self.node().store().purges(), LostPurges::default());
+        if lines.is_empty() {
+            return Ok(lost);
+        }
+        let shows_descent = |note: &Note| matches!(note, Note::Origin { ancestor, .. } if lines.contains(ancestor));
+        for line in target.folders().await?.into_iter().filter(|line| is_cluster_id(line) && line != except) {
+            let folder = format!("{line}/");
+            let outline = match Outline::read(target, &folder, u64::MAX).await {
+                // The folder of an unrelated cluster may belong to another user.
+                Err(error) if !lines.contains(&line) => {
+                    tracing::warn!(%error, "cannot look for purges in the backup of another cluster");
+                    continue;
+                }
+                outline => outline?,
+            };
+            if !lines.contains(&line) && !outline.notes.iter().any(shows_descent) {
+                continue;
+            }
+            // Try twice, and then go on. A folder that stays unreadable must not prevent the new backup.
+            let found = match self.purges_in(&folder, &outline).await {
+                Err(BackupError::Target(_)) => self.purges_in(&folder, &outline).await,
+                found => found,
+            };
+            let unknown_until_ms = match found {
+                Ok(FolderPurges { list, is_rebuilt }) => {
+                    lost.by_key.extend(list.missing_from(&known).map(|purge| (purge.key.clone(), purge.clone())));
+                    lost.is_rebuilt |= is_rebuilt;
+                    if list.evicted_ms > known.evicted_ms { list.evicted_ms } else { 0 }
+                }
+                Err(error) => {
+                    // A cluster that never completed a backup has uploaded no purge.
+                    let Some(cluster) = Cluster::read(target, line).await? else { continue };
+                    tracing::warn!(folder, %error, "cannot read the purges in a backup folder");
+                    cluster.last_ms
+                }
+            };
+            lost.unknown_until_ms = lost.unknown_until_ms.max(unknown_until_ms);
+        }
+        Ok(lost)
     }
 
     /// Returns the Unix time in milliseconds up to which the list of purged keys is incomplete, or 0 if it is complete.
     pub(in crate::backup) fn purges_unknown_until_ms(&self) -> u64 {
         self.node().store().access().rules().backup().map_or(0, |record| record.purges_unknown_until_ms)
-    }
-
-    async fn replay_purges(&self, folder: &str) -> Result<Purges, BackupError> {
-        let _alone = self.inner.loading.lock().await;
-        let mut restoring = Restoring::open(&**self.target(), folder, self.room()).await?;
-        let Restored { store, .. } = restoring.load(Moment::Newest).await?;
-        let purges = Purges::clone(&store.purges());
-        self.room().free(store).await;
-        Ok(purges)
     }
 }

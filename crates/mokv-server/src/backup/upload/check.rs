@@ -52,9 +52,9 @@ impl Shipper<'_> {
             return Ok(());
         }
         let edit = |rules: &mut Rules| {
-            // A deposed leader must not undo its successor's move to a new folder, or its record of unknown purges.
+            // A deposed leader must not undo its successor's move to a new folder, or its record of lost purges.
             let is_current = |current: &BackupRecord| {
-                current.forks == record.forks && current.purges_unknown_until_ms == record.purges_unknown_until_ms
+                current.forks == record.forks && current.purge_advice_ms == record.purge_advice_ms
             };
             if rules.backup().is_none_or(is_current) {
                 rules.set_backup(record.clone());

@@ -1,31 +1,23 @@
 //! Keeps purges in force across a rollback of the disks, or a restore to a time before them.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::Bytes;
+use itertools::Itertools;
 use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
 
-use crate::backup::BackupError;
-use crate::backup::format::names::{Note, is_cluster_id, note_path};
+use crate::backup::format::names::{Note, note_path};
 use crate::backup::format::purges::encode_purges;
-use crate::backup::restore::lineage::Cluster;
+use crate::backup::restore::purges::LostPurges;
 use crate::backup::target::listing::Outline;
 use crate::backup::upload::lead::Shipper;
+use crate::backup::{BackupError, written};
 use crate::store::access::{Principal, Rules};
 use crate::store::features::{KEPT_VERSIONS, RECORDED_PURGES};
 use crate::store::{KeyRange, command};
 
 /// Timeout for repeating one purge.
 const TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The purges that older backup folders have and the cluster lacks.
-#[derive(Default)]
-struct LostPurges {
-    keys: BTreeSet<Bytes>,
-    /// Further keys may have been purged up to this Unix time in milliseconds. 0 if `keys` is complete.
-    unknown_until_ms: u64,
-}
 
 impl Shipper<'_> {
     /// Uploads the list of purged keys if it has changed. `index` is that of the last applied entry.
@@ -50,23 +42,34 @@ impl Shipper<'_> {
     /// Repeats any purge that a rollback or a restore has undone. The purged keys are listed in the older backup
     /// folders. Call this before the first snapshot, which makes those folders available to `mokv restore`.
     pub(super) async fn repeat_lost_purges(&self) -> Result<(), BackupError> {
-        let (node, lost) = (self.backup.node(), self.find_lost_purges().await?);
+        let (node, record) = (self.backup.node(), self.record());
+        let mut lost = self.backup.find_lost_purges(&record.ancestors, &self.line).await?;
+        if lost.unknown_until_ms <= record.purges_unknown_until_ms {
+            lost.unknown_until_ms = 0;
+        }
         let failed = |error| BackupError::Local(format!("failed to repeat a purge that the cluster has lost: {error}"));
-        for key in lost.keys {
+        let mut has_revived_values = false;
+        for (key, purge) in &lost.by_key {
             let deadline = Instant::now() + TIMEOUT;
             node.require_level(KEPT_VERSIONS, "purges", deadline).await.map_err(failed)?;
+            let current = node.store().get(key).record;
             node.write(&Principal::Node, command::purge_versions(key.clone()), deadline).await.map_err(failed)?;
-            let key = KeyRange::key(key).in_words();
-            tracing::warn!(
-                "repeated the purge of {key}, which a restore or a rollback had undone; check that its current value is not the purged one"
-            );
+            let key = KeyRange::key(key.clone()).in_words();
+            tracing::warn!("repeated the purge of {key}, which a restore or a rollback had undone");
+            if current.is_some_and(|current| Some(xxh3_64(&current.value)) != purge.value_hash) {
+                tracing::warn!("the current value of {key} may be the purged one: replace it, and purge the key again");
+                has_revived_values = true;
+            }
         }
-        if lost.unknown_until_ms <= self.record().purges_unknown_until_ms {
+        let (advice, now_ms) = (advice(&lost, has_revived_values), self.backup.now_ms());
+        if advice.is_empty() {
             return Ok(());
         }
+        tracing::warn!("{advice}");
         let edit = |rules: &mut Rules| {
-            let mut record = rules.backup().cloned().unwrap_or_else(|| self.record());
+            let mut record = rules.backup().unwrap_or(&record).clone();
             record.purges_unknown_until_ms = record.purges_unknown_until_ms.max(lost.unknown_until_ms);
+            (record.purge_advice, record.purge_advice_ms) = (advice.clone(), now_ms);
             rules.set_backup(record);
             Ok(())
         };
@@ -74,43 +77,18 @@ impl Shipper<'_> {
         node.require_level(RECORDED_PURGES, "purges", deadline).await.map_err(failed)?;
         node.change_rules(&Principal::Node, edit, deadline).await.map_err(failed)
     }
+}
 
-    async fn find_lost_purges(&self) -> Result<LostPurges, BackupError> {
-        let (target, ancestors) = (&**self.backup.target(), self.record().ancestors);
-        let (known, mut lost) = (self.backup.node().store().purges(), LostPurges::default());
-        if ancestors.is_empty() {
-            return Ok(lost);
-        }
-        let is_common_origin =
-            |note: &Note| matches!(note, Note::Origin { ancestor, .. } if ancestors.contains(ancestor));
-        for line in target.folders().await?.into_iter().filter(|line| is_cluster_id(line) && *line != self.line) {
-            let folder = format!("{line}/");
-            let outline = match Outline::read(target, &folder, u64::MAX).await {
-                // The folder of an unrelated cluster may belong to another user.
-                Err(error) if !ancestors.contains(&line) => {
-                    tracing::warn!(%error, "cannot look for purges in the backup of another cluster");
-                    continue;
-                }
-                outline => outline?,
-            };
-            if !ancestors.contains(&line) && !outline.notes.iter().any(is_common_origin) {
-                continue;
-            }
-            let unknown_until_ms = match self.backup.purges_in(&folder, &outline).await {
-                Ok(list) => {
-                    lost.keys.extend(list.missing_from(&known));
-                    if list.evicted_ms > known.evicted_ms { list.evicted_ms } else { 0 }
-                }
-                Err(error @ BackupError::Target(_)) => return Err(error),
-                Err(error) => {
-                    // A cluster that never completed a backup has uploaded no purge.
-                    let Some(cluster) = Cluster::read(target, line).await? else { continue };
-                    tracing::warn!(folder, %error, "cannot read the purges of an earlier cluster");
-                    cluster.last_ms
-                }
-            };
-            lost.unknown_until_ms = lost.unknown_until_ms.max(unknown_until_ms);
-        }
-        Ok(lost)
-    }
+/// Returns what the operator still has to do after the `lost` purges were repeated. Empty if nothing is left.
+fn advice(lost: &LostPurges, has_revived_values: bool) -> String {
+    const REPEAT: &str = "Repeat any purge that the last restore or rollback has undone";
+    let incomplete = match lost.unknown_until_ms {
+        0 => lost.is_rebuilt.then(|| format!("the old backup has lost its list of purged keys. {REPEAT}")),
+        until_ms => Some(format!(
+            "the list of purged keys is incomplete before {}, so only `mokv snapshot restore` can read earlier states. {REPEAT}",
+            written(until_ms)
+        )),
+    };
+    let revived = "a purged value may be current again. The leader's log names the keys: replace their values, and purge them again";
+    incomplete.as_deref().into_iter().chain(has_revived_values.then_some(revived)).join("; ")
 }
