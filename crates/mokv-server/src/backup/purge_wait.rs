@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use mokv_proto::inspect::BackupHealth;
 use mokv_proto::internal::{BackupRequest, BackupResponse};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Backup;
+use super::restore::lineage::own_record;
 use crate::node::{Freshness, Node};
 
 /// Time allowed for the leader's first check of the backup.
@@ -21,6 +22,9 @@ const REPEATED_WITHIN: Duration = Duration::from_secs(60);
 /// Timeout for one attempt to catch up with the leader.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(2);
 
+/// Time after which a node that has not caught up with a leader reads the backup itself.
+const LEADER_WITHIN: Duration = Duration::from_millis(500);
+
 const POLL: Duration = Duration::from_millis(50);
 
 /// Delays the reads from now on, and spawns the task that releases them.
@@ -31,7 +35,11 @@ pub(super) fn begin(backup: &Backup) {
 
 async fn run(backup: Backup) {
     let node = backup.node();
-    catch_up(node).await;
+    tokio::select! {
+        biased;
+        () = catch_up(node) => {}
+        () = check_without_leader(&backup) => catch_up(node).await,
+    }
     node.delay_reads_before(node.store().revision());
     let began = Instant::now();
     while is_pending(backup.ask_leader(BackupRequest::default()).await, began.elapsed()) {
@@ -39,6 +47,18 @@ async fn run(backup: Backup) {
     }
     catch_up(node).await;
     node.delay_reads_before(0);
+}
+
+/// Releases the reads while there is no leader, unless the backup has a purge that this node lacks.
+async fn check_without_leader(backup: &Backup) {
+    sleep(LEADER_WITHIN).await;
+    let cluster_id = backup.node().data_dir().identity().cluster_id.unwrap_or_default();
+    let mut lines = own_record(backup.node(), &cluster_id).ancestors;
+    lines.extend(backup.line());
+    let found = timeout(CHECKED_WITHIN, backup.find_lost_purges(&lines, "")).await;
+    if !matches!(found, Ok(Ok(lost)) if !lost.by_key.is_empty()) {
+        backup.node().delay_reads_before(0);
+    }
 }
 
 /// Returns whether to keep waiting for the leader to repeat lost purges.

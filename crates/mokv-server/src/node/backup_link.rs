@@ -13,7 +13,6 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::Node;
-use crate::raft::Leader;
 use crate::store::features::RECORDED_PURGES;
 use crate::types::error::RequestError;
 
@@ -64,11 +63,9 @@ impl Node {
         self.inner.backup.delayed_before.send_replace(revision);
     }
 
-    /// Waits until the state at `revision` may be read. A node without a leader does not wait, because it serves only
-    /// stale reads anyway.
+    /// Waits until the state at `revision` may be read.
     pub(crate) async fn await_purges(&self, revision: u64, deadline: Instant) -> Result<(), RequestError> {
-        let is_delayed = revision < *self.inner.backup.delayed_before.borrow();
-        if !is_delayed || revision >= self.store().revision() || self.raft().leader() == Leader::Unknown {
+        if revision >= *self.inner.backup.delayed_before.borrow() {
             return Ok(());
         }
         let mut delayed_before = self.inner.backup.delayed_before.subscribe();

@@ -318,6 +318,18 @@ pub(in crate::backup) fn hand_on(record: &mut BackupRecord, heir: &str) {
     }
 }
 
+/// Returns the cluster's record of its backup. A restored cluster takes over the record of its source.
+pub(in crate::backup) fn own_record(node: &Node, cluster_id: &str) -> BackupRecord {
+    let mut record = node.store().access().rules().backup().cloned().unwrap_or_default();
+    if record.cluster_id != cluster_id {
+        if let Some(origin) = node.data_dir().identity().origin {
+            hand_on(&mut record, &origin.source_cluster_id);
+        }
+        hand_on(&mut record, cluster_id);
+    }
+    record
+}
+
 /// Moves the backup to the folder `line`, and adds the previous folder to the ancestors.
 pub(in crate::backup) fn begin_line(record: &mut BackupRecord, line: &str, shared_revision: u64) {
     let parent = line_of(record).to_owned();

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::backup::format::clock::DAY_MS;
 use crate::backup::format::names::{BaseName, LogName, Note, log_path, note_path, part_path};
 use crate::backup::format::object::is_intact;
-use crate::backup::restore::lineage::{Cluster, hand_on};
+use crate::backup::restore::lineage::{Cluster, own_record};
 use crate::backup::restore::source::fetch;
 use crate::backup::target::listing::{Outline, logs_after};
 use crate::backup::target::{KeyIds, Object, marker};
@@ -29,17 +29,8 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 const OBLIGING_INTERVAL: Duration = Duration::from_secs(3600);
 
 impl Shipper<'_> {
-    /// Returns the cluster's record of its backup. A restored cluster takes over the record of its source.
     pub(super) fn record(&self) -> BackupRecord {
-        let node = self.backup.node();
-        let mut record = node.store().access().rules().backup().cloned().unwrap_or_default();
-        if record.cluster_id != self.cluster_id {
-            if let Some(origin) = node.data_dir().identity().origin {
-                hand_on(&mut record, &origin.source_cluster_id);
-            }
-            hand_on(&mut record, &self.cluster_id);
-        }
-        record
+        own_record(self.backup.node(), &self.cluster_id)
     }
 
     /// Fails if the backup directory is an unmounted share. Also updates the cluster's replicated record of its backup.
