@@ -246,7 +246,11 @@ pub(crate) async fn load_from_location(target: &dyn Target, moment: Moment) -> R
     let cluster = location.at(location.latest()?, moment)?;
     cluster.check_reaches(moment, SILENCE_MAX)?;
     let highest = location.highest_revision().max(Location::around(target).await.highest_revision());
-    Ok((load::load(target, &cluster.folder(), moment).await?, highest))
+    let restored = load::load(target, &cluster.folder(), moment).await?;
+    if matches!(moment, Moment::Newest) {
+        restore::purges::apply_listed(target, &cluster.folder(), &restored.store).await?;
+    }
+    Ok((restored, highest))
 }
 
 /// Returns how many revisions a restored cluster must skip so that it reuses none. The result is the distance from

@@ -152,3 +152,18 @@ fn a_node_without_a_leader_serves_old_values_only_if_it_has_every_purge() {
     assert_eq!(read(&alone).out, "");
     alone.stop();
 }
+
+#[test]
+fn a_restore_of_the_latest_state_has_a_purge_whose_log_object_is_lost() {
+    let site = Site::new();
+    let folder = lose_a_purge(&site);
+    fs::remove_file(newest(&folder.join("log"), "")).expect("removed");
+    assert_eq!(site.restore("b", &[]).code, 0);
+    for name in ["b", "c"] {
+        let more = ["--bootstrap", "--restore-from", &site.backups];
+        let server = Server::start_named(Some(name), free_ports(3), &site.path(name), &more, &[]);
+        wait_until("the node serves", || server.is_ready());
+        assert_eq!(server.say(&["history", "secret"]), "2\tput\tsecret\tv\n", "{name}");
+        server.stop();
+    }
+}

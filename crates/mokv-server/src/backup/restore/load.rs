@@ -23,9 +23,9 @@ use crate::raft::snapshot::codec::{Block, Decoder};
 use crate::raft::snapshot::push_block;
 use crate::raft::state_machine::apply_entry;
 use crate::raft::types::Entry;
-use crate::store::command::{Batch, expire_named};
+use crate::store::command::{Batch, Command, expire_named};
 use crate::store::features::TIMELY_EXPIRY;
-use crate::store::{Loader, Position, StateHash, Store, named_keys};
+use crate::store::{ClusterTime, Loader, Position, StateHash, Store, named_keys};
 
 /// Limits on the log objects that are downloaded together. An object of unknown size fills a group by itself.
 const GROUP_OBJECTS_MAX: usize = 64;
@@ -503,6 +503,13 @@ impl<'a> Restoring<'a> {
         replay.check_live_hash().map_err(|problem| self.damaged(path, problem, 0))?;
         Ok(replay)
     }
+}
+
+/// Applies `command` to a store that was loaded from a backup and is not in service.
+pub(in crate::backup) fn apply_to_copy(copy: &Store, command: Command) {
+    let at = copy.stats().applied.map(|applied| Position { index: applied.index + 1, ..applied });
+    let command = Command { access_version: copy.access().version(), ..command };
+    drop(at.map(|at| copy.apply(at, ClusterTime::default(), &[command]).expect("a command of this release")));
 }
 
 /// Splits `chain` into groups that are small enough to download at once.

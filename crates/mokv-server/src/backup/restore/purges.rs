@@ -8,13 +8,14 @@ use mokv_proto::internal::Purge;
 use crate::backup::format::names::{Note, is_cluster_id, note_path};
 use crate::backup::format::purges::decode_purges;
 use crate::backup::restore::lineage::Cluster;
-use crate::backup::restore::load::{Restored, Restoring};
+use crate::backup::restore::load::{Restored, Restoring, apply_to_copy};
 use crate::backup::restore::source::fetch;
 use crate::backup::target::listing::Outline;
 use crate::backup::target::{Target, TargetError};
 use crate::backup::{Backup, BackupError, Moment};
-use crate::store::Purges;
+use crate::store::command;
 use crate::store::features::RECORDED_PURGES;
+use crate::store::{Purges, Store};
 
 /// The purges of one backup folder.
 #[derive(Default)]
@@ -39,6 +40,20 @@ async fn fetch_list(target: &dyn Target, folder: &str, outline: &Outline) -> Res
     let Some(note) = outline.purges() else { return Ok(None) };
     let object = fetch(target, &note_path(folder, &note)).await?.ok();
     Ok(object.filter(|object| object.is_authentic).and_then(|object| decode_purges(&object.bytes)))
+}
+
+/// Applies the purges in the list of `folder` that `copy` lacks, because the end of the folder's log was lost.
+pub(in crate::backup) async fn apply_listed(
+    target: &dyn Target,
+    folder: &str,
+    copy: &Store,
+) -> Result<(), TargetError> {
+    let outline = Outline::read(target, folder, u64::MAX).await?;
+    let list = fetch_list(target, folder, &outline).await?.unwrap_or_default();
+    for purge in list.missing_from(&copy.purges()) {
+        apply_to_copy(copy, command::purge_versions(purge.key.clone()));
+    }
+    Ok(())
 }
 
 impl Backup {

@@ -20,18 +20,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::backup::restore::choice::{Choice, ChoiceError, choose, rehearse};
 use crate::backup::restore::lineage::hand_on;
-use crate::backup::restore::load::{Restored, Restoring, Room};
+use crate::backup::restore::load::{Restored, Restoring, Room, apply_to_copy};
+use crate::backup::restore::purges::apply_listed;
 use crate::backup::target::Target;
 use crate::backup::{BackupError, Moment, revisions_to_skip};
 use crate::node::Node;
 use crate::peer;
 use crate::raft::Leader;
 use crate::store::access::{Principal, Rules, RulesError};
-use crate::store::command::{self, Command, Group, Op, OutcomeResult};
+use crate::store::command::{self, Group, Op, OutcomeResult};
 use crate::store::features::{DISTINCT_VERSIONS, INSTALL, KEPT_VERSIONS, MANY_LEASES, SHARED_VALUES, TIMELY_EXPIRY};
-use crate::store::{
-    ChunkLimit, ClusterTime, Deadline, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, Position, REVISIONS_SKIPPED, Store,
-};
+use crate::store::{ChunkLimit, Deadline, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, REVISIONS_SKIPPED, Store};
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 
@@ -167,6 +166,7 @@ async fn revive(
     };
     let room = Room { bytes_max: node.options().states_bytes_max, budget: None, tasks: Some(node.tasks()) };
     let Restored { store, cluster_id, .. } = Restoring::open(target, &folder, room).await?.load(Moment::Newest).await?;
+    apply_listed(target, &folder, &store).await.map_err(BackupError::from)?;
     let revision = store.revision();
     let skipped = revisions_to_skip(revision, highest, REVISIONS_SKIPPED);
     let installed = match store.skip(skipped, IDS_SKIPPED) {
@@ -267,13 +267,8 @@ impl Installing<'_> {
     /// Moves the key-value pairs from `copy` into the cluster. Each batch is deleted from `copy` afterwards, to save
     /// memory.
     async fn install_pairs(&self, copy: &Store) -> Result<(), ReviveError> {
-        let apply = |command: Command| {
-            let at = copy.stats().applied.map(|applied| Position { index: applied.index + 1, ..applied });
-            let command = Command { access_version: copy.access().version(), ..command };
-            drop(at.map(|at| copy.apply(at, ClusterTime::default(), &[command]).expect("a command of this release")));
-        };
         // Remove the copy's rules. That frees its versions, and the deletes below add none.
-        apply(command::set_access(copy.access().version(), internal::Access::default()));
+        apply_to_copy(copy, command::set_access(copy.access().version(), internal::Access::default()));
         let now = copy.cluster_time();
         let with_time_left = |pair: internal::Pair| match Deadline::from_wire(pair.deadline_ms) {
             Some(Deadline::Relative(end)) => {
@@ -286,7 +281,7 @@ impl Installing<'_> {
             let pairs = chunk.pairs.into_iter().map(|pair| with_time_left(pair.into())).collect();
             self.step(Step::Items(InstallItems { pairs, ..InstallItems::default() })).await?;
             let Some(end) = chunk.next else { return Ok(()) };
-            apply(command::of(Op::DeleteRange(DeleteRange { end, ..DeleteRange::default() })));
+            apply_to_copy(copy, command::of(Op::DeleteRange(DeleteRange { end, ..DeleteRange::default() })));
         }
     }
 
