@@ -64,6 +64,8 @@ pub(super) struct Pairs {
     pub(super) prefixes: Prefixes,
     pub(super) versions: Versions,
     pub(super) timeline: Timeline,
+    /// A key, and the latest revision at which it may have existed. It is set only while a backup is read.
+    pub(super) tracked: Option<(Bytes, u64)>,
     superseded: Superseded,
     pub(super) history: History,
     revision: u64,
@@ -346,6 +348,11 @@ impl Pairs {
         if mem::take(&mut self.is_changed) || mutant!(NothingTakesRevision) {
             self.revision += 1;
             self.versions.share_reverted(&mut self.prefixes, self.revision);
+            if let Some((key, last_revision)) = &mut self.tracked
+                && self.live.get(key).is_some()
+            {
+                *last_revision = self.revision;
+            }
         }
         self.revision
     }

@@ -18,6 +18,9 @@ use crate::output::{self, diff, note};
 /// Maximum number of times that the backup is loaded in search of a different value.
 const RECALLS_MAX: usize = 10;
 
+/// Maximum number of the backup's snapshots that are searched for a deleted key. There is at least one for each day.
+const SNAPSHOTS_MAX: usize = 64;
+
 const EXAMPLES: &str = "\
 Writes of the same value are passed over. A version that is no longer in memory comes from the continuous backup.
 
@@ -182,11 +185,10 @@ impl UndoArgs {
 
     /// Returns the last value of the key, which has been missing since `revision` or earlier.
     ///
-    /// The cluster tracks deletions by key range, so the revision that it suggests may be too late. The search then goes on
-    /// from there.
+    /// Each read of the backup either locates the deletion, or points to a revision before the snapshot that it loaded.
     async fn before_deletion(&self, client: &Client, mut revision: u64) -> Result<Earlier, Failure> {
         let key = line_key(&self.key);
-        for _ in 0..=RECALLS_MAX {
+        for _ in 0..SNAPSHOTS_MAX {
             if revision == 0 {
                 return Err(Failure::not_found(format!("{key} does not exist, and no earlier version is known")));
             }

@@ -226,6 +226,10 @@ fn undo_finds_a_deleted_key_in_the_backup_also_after_a_restore() {
         server.say(&["set", key, "last"]);
         server.say(&["delete", key]);
     }
+    for _ in 0..70 {
+        server.say(&["set", &keys[2], "v"]);
+        server.say(&["delete", &keys[2]]);
+    }
     compact(&server);
     server.say(&["undo", &keys[0]]);
     server.stop();

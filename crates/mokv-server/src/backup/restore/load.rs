@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use openraft::EntryPayload;
@@ -256,6 +257,8 @@ pub(in crate::backup) struct Restoring<'a> {
     pub(in crate::backup) live_hash: Option<(u64, StateHash)>,
     /// The highest feature level that the restore has seen, even if it failed later.
     pub(in crate::backup) feature_level: u32,
+    /// A key whose deletion the replay should locate. See [`Store::track`].
+    pub(in crate::backup) tracked: Option<Bytes>,
 }
 
 impl<'a> Restoring<'a> {
@@ -271,6 +274,7 @@ impl<'a> Restoring<'a> {
             damaged: Vec::new(),
             live_hash: None,
             feature_level: 0,
+            tracked: None,
         })
     }
 
@@ -499,6 +503,9 @@ impl<'a> Restoring<'a> {
         let restored = self.room.run(move || loading.finish(base)).await?;
         let restored = restored.map_err(|problem| self.damaged(path.clone(), problem, 0))?;
         self.feature_level = self.feature_level.max(restored.store.feature_level());
+        if let Some(key) = &self.tracked {
+            restored.store.track(key.clone());
+        }
         let replay = Replay { base, restored, index: base.index, unconfirmed, live_hash: self.live_hash };
         replay.check_live_hash().map_err(|problem| self.damaged(path, problem, 0))?;
         Ok(replay)

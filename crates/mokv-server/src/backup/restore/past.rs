@@ -182,12 +182,18 @@ impl Backup {
     ///
     /// Fails if the backup is inaccessible or corrupt, does not cover `moment`, or does not fit the memory budget.
     pub async fn open_past(&self, moment: Moment) -> Result<Past<'_>, BackupError> {
+        self.open_past_of(moment, &KeyRange::all()).await
+    }
+
+    /// Like [`Backup::open_past`]. If `keys` is a single key, also locates its deletion for [`Past::before_deletion`].
+    pub(crate) async fn open_past_of(&self, moment: Moment, keys: &KeyRange) -> Result<Past<'_>, BackupError> {
         self.await_stored(moment).await?;
         let folder = self.folder_at(moment).await?;
         let uploaded_purges = self.uploaded_purges().await?;
         let _alone = self.inner.loading.lock().await;
-        let Restored { store, time_ms, .. } =
-            Restoring::open(&**self.target(), &folder, self.room()).await?.load(moment).await?;
+        let mut restoring = Restoring::open(&**self.target(), &folder, self.room()).await?;
+        restoring.tracked = keys.only_key().map(|key| key.to_vec().into());
+        let Restored { store, time_ms, .. } = restoring.load(moment).await?;
         if matches!(moment, Moment::Revision(_)) && self.is_of_lost_history(&store) {
             self.room().free(store).await;
             return Err(BackupError::Local("the backup has that revision only from a history that this cluster does not continue: name a time instead".into()));

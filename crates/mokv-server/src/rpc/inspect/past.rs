@@ -125,7 +125,7 @@ async fn from_backup(gate: Gate, backup: Backup, query: Query) -> Result<PastStr
         let opened = tokio::select! {
             biased;
             () = responses.closed() => return,
-            opened = backup.open_past(query.moment) => opened,
+            opened = backup.open_past_of(query.moment, &query.range) => opened,
         };
         query.audit(&gate, if opened.is_ok() { "ok" } else { "failed" });
         let sent = match opened {

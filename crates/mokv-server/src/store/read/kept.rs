@@ -77,10 +77,23 @@ impl TimeSearch {
 }
 
 impl Store {
+    /// Makes [`Store::before_deletion`] exact for all later deletions of `key`.
+    pub(crate) fn track(&self, key: Bytes) {
+        let last_revision = match self.get(&key).record {
+            Some(_) => self.revision(),
+            None => self.before_deletion(&KeyRange::key(key.clone()), self.revision()),
+        };
+        self.shared.write().pairs.tracked = Some((key, last_revision));
+    }
+
     /// Returns the latest earlier revision at which `keys` may have existed, given that none exists at `revision`. Returns
     /// 0 if no such revision is known.
     pub(crate) fn before_deletion(&self, keys: &KeyRange, revision: u64) -> u64 {
         let pairs = &self.shared.read().pairs;
+        if let Some((_, last_revision)) = pairs.tracked.as_ref().filter(|(key, _)| *keys == KeyRange::key(key.clone()))
+        {
+            return *last_revision;
+        }
         let is_forgotten = revision <= pairs.history_stats().oldest;
         let deletions = if is_forgotten { pairs.forgotten_deletions() } else { pairs.deletions() };
         pairs.timeline.before(deletions.last_in(keys).min(revision))
