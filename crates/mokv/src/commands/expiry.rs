@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mokv_client::{Client, Error, Pair, Version};
+use mokv_client::{Client, Error, KeyRange, Pair, Recalled, Version};
 
 /// The TTL that the cluster reports for a value whose time has run out.
 const TTL_OVER: Duration = Duration::from_millis(1);
@@ -43,25 +43,37 @@ impl Expiry {
         Ok(expiry)
     }
 
-    /// Returns the expiry that the write of `key` at `revision` would have now, or `None` if that write has left memory.
-    /// The write was still current at the revision `current_at`.
-    pub(super) async fn of_write(
+    /// Returns the expiry that `key` would have now, if it had stayed as in `past`. `mod_revision` is the revision of its
+    /// value there. Returns `None` if the nodes' memory does not say.
+    pub(super) async fn recall(
         client: &Client,
         key: &str,
-        revision: u64,
-        current_at: u64,
+        mod_revision: u64,
+        past: &Recalled,
     ) -> Result<Option<Self>, Error> {
-        // Try a plain read first, because kept versions omit repeated values. A read that is answered from kept versions
-        // reports every TTL as over.
-        if let Ok((found, fixed_time)) = client.get(key).at_revision(current_at).found_with_end().await
-            && let Some(expiry) = fixed_time.map(Self::At).or(found.pair.as_ref().map(Self::of))
-            && !expiry.is_over()
+        if past.rolled_back {
+            return Ok(None);
+        }
+        // If kept versions answered for a time, the revision is only a lower bound.
+        let exact_revision = (past.time_ms == 0).then_some(past.revision);
+        // Try the shared history first, because it has every renewal. Unlike a get, a list reads nothing else.
+        if let Some(revision) = exact_revision
+            && let Ok(mut list) =
+                client.list(KeyRange::prefix(key).before(format!("{key}\0"))).at_revision(revision).await
+            && let Ok(Some((pair, fixed_time))) = list.next_with_end().await
         {
-            return Ok(Some(expiry));
+            return Ok(Some(fixed_time.map_or(Self::of(&pair), Self::At)));
         }
         let versions = client.history(key).await?.versions;
-        let versions: Vec<Version> = versions.into_iter().skip_while(|version| version.revision != revision).collect();
+        let versions: Vec<Version> =
+            versions.into_iter().skip_while(|version| version.revision != mod_revision).collect();
         let Some(pair) = versions.first().and_then(|version| version.pair.clone()) else { return Ok(None) };
+        // Only the last renewal of a value is kept. A dropped renewal may have been in force at the requested point.
+        let next = versions.get(1).and_then(|next| next.pair.as_ref());
+        let lacks_renewals = next.is_some_and(|next| next.value == pair.value && next.version > pair.version + 1);
+        if lacks_renewals && exact_revision != Some(mod_revision) {
+            return Ok(None);
+        }
         Self::of_listed(client, pair, &versions).await.map(Some)
     }
 

@@ -92,14 +92,11 @@ impl Expiries {
     /// Looks up the keys of `changes` that had a TTL or a lease in `past`.
     async fn read(client: &Client, past: &Recalled, changes: impl Iterator<Item = &Change>) -> Result<Self, Error> {
         let keys: BTreeSet<&Bytes> = changes.map(|change| &change.key).collect();
-        let pairs = past.pairs.iter().filter(|pair| pair.ends && !past.rolled_back && keys.contains(&pair.key));
-        let lookups =
-            pairs.filter_map(|pair| {
-                let key = str::from_utf8(&pair.key).ok()?;
-                Some(async move {
-                    (pair.key.clone(), Expiry::of_write(client, key, pair.mod_revision, past.revision).await)
-                })
-            });
+        let pairs = past.pairs.iter().filter(|pair| pair.ends && keys.contains(&pair.key));
+        let lookups = pairs.filter_map(|pair| {
+            let key = str::from_utf8(&pair.key).ok()?;
+            Some(async move { (pair.key.clone(), Expiry::recall(client, key, pair.mod_revision, past).await) })
+        });
         let found: Vec<_> = stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).collect().await;
         let mut expiries = Self::default();
         for (key, expiry) in found {

@@ -126,7 +126,7 @@ impl UndoArgs {
         if let Some(time_ms) = self.at {
             let missing =
                 || Failure::not_found(format!("{} did not exist at {}", line_key(&self.key), moment(time_ms)));
-            return self.recall(client, versions, Moment::TimeMs(time_ms)).await?.ok_or_else(missing).map(Some);
+            return self.recall(client, Moment::TimeMs(time_ms)).await?.ok_or_else(missing).map(Some);
         }
         let Some(revision) = self.to else { return self.last_different(client, versions, compacted_before).await };
         if let Some(at) = versions.iter().position(|version| version.revision == revision) {
@@ -136,7 +136,7 @@ impl UndoArgs {
         if revision > newest {
             return Err(Failure::not_found(format!("revision {revision} does not exist: the newest is {newest}")));
         }
-        let earlier = self.recall(client, versions, Moment::Revision(revision)).await?;
+        let earlier = self.recall(client, Moment::Revision(revision)).await?;
         // A mistyped revision must not delete the key.
         if earlier.is_none() && versions.first().is_none_or(|oldest| oldest.revision > revision) {
             let key = line_key(&self.key);
@@ -173,7 +173,7 @@ impl UndoArgs {
         }
         let mut revision = oldest.revision;
         for _ in 0..RECALLS_MAX {
-            match self.recall(client, versions, Moment::Revision(revision - 1)).await? {
+            match self.recall(client, Moment::Revision(revision - 1)).await? {
                 Some(earlier) if Some(&earlier.value) == value(last).as_ref() => revision = earlier.revision,
                 earlier => return Ok(earlier),
             }
@@ -194,7 +194,7 @@ impl UndoArgs {
             }
             let past = self.past(client, Moment::Revision(revision)).await?;
             revision = past.earlier_revision;
-            if let Some(earlier) = Earlier::recalled(client, &[], past).await? {
+            if let Some(earlier) = Earlier::recalled(client, &self.key, past).await? {
                 return Ok(earlier);
             }
         }
@@ -204,8 +204,8 @@ impl UndoArgs {
     }
 
     /// Returns the value that the key held `at` a point in time.
-    async fn recall(&self, client: &Client, versions: &[Version], at: Moment) -> Result<Option<Earlier>, Failure> {
-        Earlier::recalled(client, versions, self.past(client, at).await?).await
+    async fn recall(&self, client: &Client, at: Moment) -> Result<Option<Earlier>, Failure> {
+        Earlier::recalled(client, &self.key, self.past(client, at).await?).await
     }
 
     /// Asks the cluster about the key `at` a point in time. Fails if its value is unknown or was purged.
@@ -272,17 +272,12 @@ impl UndoArgs {
 }
 
 impl Earlier {
-    /// Describes the key in `past`. Its TTL or lease is known only if that version is among `versions`.
-    async fn recalled(client: &Client, versions: &[Version], mut past: Recalled) -> Result<Option<Self>, Failure> {
+    /// Describes `key` as it is in `past`.
+    async fn recalled(client: &Client, key: &str, mut past: Recalled) -> Result<Option<Self>, Failure> {
         let Some(pair) = past.pairs.pop() else { return Ok(None) };
-        match versions.iter().position(|version| version.revision == pair.mod_revision && !past.rolled_back) {
-            Some(at) => Self::listed(client, &versions[at..]).await,
-            None => Ok(Some(Self {
-                value: pair.value,
-                revision: pair.mod_revision,
-                expiry: (!pair.ends).then_some(Expiry::Never),
-            })),
-        }
+        let expiry =
+            if pair.ends { Expiry::recall(client, key, pair.mod_revision, &past).await? } else { Some(Expiry::Never) };
+        Ok(Some(Self { value: pair.value, revision: pair.mod_revision, expiry }))
     }
 
     /// Describes the first of `versions`, with the TTL that it would have left now.

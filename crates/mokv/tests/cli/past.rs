@@ -276,3 +276,19 @@ fn restore_finds_a_ttl_that_the_kept_versions_have_dropped() {
     assert!(json(&server.ask(&["get", "k", "-o", "json"]))["ttl_ms"].as_u64() > Some(3_000_000));
     server.stop();
 }
+
+#[test]
+fn a_ttl_is_not_guessed_if_its_renewal_is_no_longer_kept() {
+    let server = Server::start();
+    server.say(&["prefix", "set", "k", "--keep-versions", "5"]);
+    for ttl in ["700h", "1h", "1h"] {
+        server.say(&["set", "k", "v", "--ttl", ttl]);
+    }
+    server.say(&["delete", "k"]);
+    compact(&server);
+    assert_eq!(server.ask(&["restore", "--prefix", "k", "--revision", "2", "--expiring"]).code, 5);
+    assert_eq!(server.ask(&["undo", "k", "--to", "2"]).code, 5);
+    server.say(&["restore", "--prefix", "k", "--revision", "3", "--expiring"]);
+    assert_eq!(server.say(&["get", "k"]), "v");
+    server.stop();
+}
