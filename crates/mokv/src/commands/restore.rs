@@ -1,6 +1,7 @@
 //! The `mokv restore` command, which restores keys in a running cluster from memory or from the continuous backup.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use clap::Args;
@@ -93,6 +94,7 @@ impl Expiries {
     async fn read(client: &Client, past: &Recalled, changes: impl Iterator<Item = &Change>) -> Result<Self, Error> {
         let keys: BTreeSet<&Bytes> = changes.map(|change| &change.key).collect();
         let pairs = past.pairs.iter().filter(|pair| pair.ends && keys.contains(&pair.key));
+        let began = SystemTime::now();
         let lookups = pairs.filter_map(|pair| {
             let key = str::from_utf8(&pair.key).ok()?;
             Some(async move { (pair.key.clone(), Expiry::recall(client, key, pair.mod_revision, past).await) })
@@ -104,7 +106,8 @@ impl Expiries {
             if expiry.has_ended(client).await? {
                 expiries.ended.insert(key);
             } else {
-                expiries.running.insert(key, expiry);
+                // Fix the end now, so that a prompt or a long restore does not extend the TTL.
+                expiries.running.insert(key, expiry.ttl().map_or(expiry, |ttl| Expiry::At(began + ttl)));
             }
         }
         Ok(expiries)
