@@ -65,7 +65,8 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     exact: bool,
 
-    /// Also restore keys that had a lease or TTL, with that lease or the rest of that TTL
+    /// Also restore keys that had a lease or TTL, with that lease or the rest of that TTL. Expiring keys that were created
+    /// after the restore point, such as locks, are still skipped
     #[arg(long)]
     expiring: bool,
 
@@ -135,7 +136,7 @@ impl RestoreArgs {
         let wanted =
             past.pairs.iter().map(|pair| (pair.key.clone(), Content { value: pair.value.clone(), expires: pair.ends }));
         let is_known = |change: &Change| past.purged.binary_search(&change.key).is_err();
-        let is_asked = |change: &Change| is_known(change) && self.covers(change) && !self.skips_expiring(change);
+        let is_asked = |change: &Change| is_known(change) && self.covers(change) && !self.skips_expiring(change, &past);
         let goal = Goal {
             client: &client,
             prefix,
@@ -167,7 +168,7 @@ impl RestoreArgs {
             self.write(&goal, &plan).await?;
         }
         match purged.len() {
-            0 => self.check_skipped(&plan, &expiries),
+            0 => self.check_skipped(&past, &plan, &expiries),
             keys => Err(Failure::refused(format!(
                 "{} could not be restored because of a purge",
                 output::counted(keys, "key")
@@ -180,16 +181,18 @@ impl RestoreArgs {
         self.exact || change.old.is_none() || (self.key.is_some() && change.new.is_some())
     }
 
-    /// Returns whether the key is left alone because of a TTL or a lease. Even `--expiring` leaves a key that expires now
-    /// and was not permanent before, because that may be a lock which another client holds.
-    fn skips_expiring(&self, change: &Change) -> bool {
-        if self.expiring { change.old.is_some() && !change.is_permanent() } else { change.expires() }
+    /// Returns whether the key is left alone because of a TTL or a lease. Even `--expiring` skips such a key if it was
+    /// created after `past`, because it may be a lock that another client holds now.
+    fn skips_expiring(&self, change: &Change, past: &Recalled) -> bool {
+        if self.expiring { change.create_revision > past.revision && !change.is_permanent() } else { change.expires() }
     }
 
     /// Fails if a permanent key was skipped. With `--expiring`, also fails if a key's earlier TTL or lease is unknown.
-    fn check_skipped(&self, plan: &Plan, expiries: &Expiries) -> Result<(), Failure> {
-        let is_unknown = |change: &Change| !self.skips_expiring(change) && !expiries.ended.contains(&change.key);
-        let matters = |change: &&Change| self.covers(change) && (change.is_permanent() || is_unknown(change));
+    fn check_skipped(&self, past: &Recalled, plan: &Plan, expiries: &Expiries) -> Result<(), Failure> {
+        let has_expired = |change: &Change| change.old.is_none() && expiries.ended.contains(&change.key);
+        let is_harmless =
+            |change: &Change| !change.is_permanent() && (self.skips_expiring(change, past) || has_expired(change));
+        let matters = |change: &&Change| self.covers(change) && !is_harmless(change);
         let advice = match self.expiring {
             true => {
                 "the earlier TTL or lease has ended, or is no longer in memory. Use `mokv undo KEY` with --ttl or --no-ttl"

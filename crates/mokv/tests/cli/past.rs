@@ -292,3 +292,15 @@ fn a_ttl_is_not_guessed_if_its_renewal_is_no_longer_kept() {
     assert_eq!(server.say(&["get", "k"]), "v");
     server.stop();
 }
+
+#[test]
+fn restore_reverts_a_changed_key_that_expires_but_not_one_that_was_created_again() {
+    let server = Server::start();
+    let set_both = |value| ["c/a", "c/lock"].map(|key| server.say(&["set", key, value, "--ttl", "1h"]));
+    set_both("old");
+    server.say(&["delete", "c/lock"]);
+    set_both("new");
+    server.say(&["restore", "--prefix", "c/", "--revision", "2", "--exact", "--expiring"]);
+    assert_eq!(server.say(&["list", "c/"]), "c/a\told\nc/lock\tnew\n");
+    server.stop();
+}

@@ -18,11 +18,13 @@ pub(crate) struct Content {
 }
 
 /// The write that brings one key into its wanted state.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Change {
     pub(crate) key: Bytes,
     /// The revision of the key's last write, or 0 if the key is missing.
     pub(super) mod_revision: u64,
+    /// The revision at which the key was created, or 0 if it is missing.
+    pub(crate) create_revision: u64,
     pub(crate) old: Option<Content>,
     pub(crate) new: Option<Content>,
 }
@@ -64,14 +66,17 @@ pub(super) fn differences(wanted: &BTreeMap<Bytes, Content>, present: Vec<Pair>)
     let deletion = |pair: Pair| {
         let key: Bytes = if pair.key_bytes.is_empty() { pair.key.into() } else { pair.key_bytes };
         let old = Some(Content { value: pair.value, expires: pair.ttl.is_some() || pair.lease_id.is_some() });
-        (key.clone(), Change { key, mod_revision: pair.mod_revision, old, new: None })
+        (
+            key.clone(),
+            Change { key, mod_revision: pair.mod_revision, create_revision: pair.create_revision, old, new: None },
+        )
     };
     let mut deletions: BTreeMap<Bytes, Change> = present.into_iter().map(deletion).collect();
     let mut changes = Vec::new();
     for (key, content) in wanted {
-        let (mod_revision, old) = deletions.remove(key).map_or((0, None), |found| (found.mod_revision, found.old));
-        if old.as_ref() != Some(content) {
-            changes.push(Change { key: key.clone(), mod_revision, old, new: Some(content.clone()) });
+        let found = deletions.remove(key).unwrap_or_default();
+        if found.old.as_ref() != Some(content) {
+            changes.push(Change { key: key.clone(), new: Some(content.clone()), ..found });
         }
     }
     changes.extend(deletions.into_values());
