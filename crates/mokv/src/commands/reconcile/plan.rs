@@ -106,12 +106,13 @@ pub(super) fn exceeded_limit(rule: &LimitedPrefix, changes: &[Change]) -> Option
 }
 
 /// Returns whether undoing `changes`, which have been written, may exceed the size limit in `rule`.
-pub(crate) fn undo_may_not_fit(rule: &LimitedPrefix, changes: &[Change]) -> bool {
+/// `shares_values` is false while a member runs a release that copies every restored value.
+pub(crate) fn undo_may_not_fit(rule: &LimitedPrefix, changes: &[Change], shares_values: bool) -> bool {
     let changes = changes.iter().filter(|change| change.key.starts_with(&rule.prefix));
     // The undo adds a kept version for each key. It also copies the old value if that value's version may have been
     // evicted.
     let added = changes.map(|change| {
-        let copied = change.old.as_ref().filter(|_| change.new.is_none() || rule.keep_versions < 2);
+        let copied = change.old.as_ref().filter(|_| !shares_values || change.new.is_none() || rule.keep_versions < 2);
         let version_bytes = VERSION_BYTES + change.key.len() + copied.map_or(0, |old| old.value.len());
         version_bytes as i64 - change.added_bytes()
     });
@@ -135,5 +136,13 @@ mod tests {
             differences(&wanted, present.into()).iter().map(describe).collect::<Vec<_>>(),
             ["+gone 0 false", "+lock 0 true", "~other 9 false", "+\\xff 0 false", "-new 9 false", "-session 9 true"]
         );
+    }
+
+    #[test]
+    fn an_undo_needs_room_for_a_copy_during_an_upgrade() {
+        let rule = LimitedPrefix { max_bytes: 3500, bytes: 3100, keep_versions: 5, versions: 2, ..Default::default() };
+        let [old, new] = [1, 2].map(|byte| Some(Content { value: vec![byte; 1000].into(), expires: false }));
+        let changes = [Change { old, new, ..Change::default() }];
+        assert_eq!([false, true].map(|shares_values| undo_may_not_fit(&rule, &changes, shares_values)), [true, false]);
     }
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Args;
+use mokv_server::store::features::SHARED_VALUES;
 
 use self::filter::Filter;
 use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count, undo_may_not_fit};
@@ -130,7 +131,8 @@ impl SyncArgs {
         }
         if done.is_ok() && progress.written > 0 {
             let rules = goal.client.prefixes().await.unwrap_or_default();
-            for rule in rules.iter().filter(|rule| undo_may_not_fit(rule, &plan.changes)) {
+            let shares_values = goal.client.status().await.is_ok_and(|status| status.feature_level >= SHARED_VALUES);
+            for rule in rules.iter().filter(|rule| undo_may_not_fit(rule, &plan.changes, shares_values)) {
                 let prefix = line_key_of_bytes(&rule.prefix);
                 note(format_args!(
                     "warning: {prefix} is so full that the undo may be refused: raise its --max-size with `mokv prefix set`"
