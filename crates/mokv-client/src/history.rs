@@ -103,14 +103,14 @@ impl Client {
         let mut history = History::default();
         loop {
             let before_revision = history.versions.last().map_or(0, |oldest| oldest.revision);
-            let answer = self.ask(Effect::Harmless, |attempt| {
+            let answer = self.open(self.limit(), |attempt| {
                 let asked = ListVersionsRequest { key: key.to_owned(), before_revision, keys_only: false };
                 async move { attempt.inspect().list_versions(attempt.request(asked)).await }
             });
             let page = match answer.await {
                 // A release without this call keeps no versions.
                 Err(Error::Unexpected { code: Code::Unimplemented, .. }) => return Ok(History::default()),
-                page => page?,
+                page => page?.stream.into_inner(),
             };
             history.versions.extend(page.versions.into_iter().map(|kept| Version::of_kept(key, kept)));
             if !page.more {

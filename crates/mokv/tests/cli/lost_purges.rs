@@ -1,7 +1,7 @@
 //! Tests that a purge stays in force when the cluster's disk is rolled back to a time before it.
 
 use std::path::{Path, PathBuf};
-use std::{fs, iter, thread};
+use std::{fs, thread};
 
 use crate::cli::backup_repair::{Site, await_safe, store};
 use crate::cli::formats::copy;
@@ -78,11 +78,7 @@ fn no_read_gets_the_purged_value_before_the_purge_is_repeated() {
     (0..3000).for_each(|id| fs::create_dir(site.path(&format!("backups/{id:032}"))).expect("created"));
     let server = site.start("a", &[]);
     let reads = ["history secret", "history secret --revision 1", "get secret --revision 1", "list s --revision 1"];
-    // Exit code 4 means that the node has given up waiting, and that the client should try again.
-    let read = |line: &str| {
-        let attempts = iter::repeat_with(|| server.ask(&line.split(' ').collect::<Vec<_>>()));
-        attempts.take(10).find(|read| read.code != 4 || !read.out.is_empty()).expect("an answer")
-    };
+    let read = |line: &str| server.ask(&line.split(' ').chain(["--timeout", "60s"]).collect::<Vec<_>>());
     let ended = thread::scope(|scope| {
         reads.map(|line| scope.spawn(move || read(line))).map(|reader| reader.join().expect("a result"))
     });
