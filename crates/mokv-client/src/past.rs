@@ -14,7 +14,7 @@ use crate::client::{Client, check_request_size};
 use crate::error::Error;
 use crate::pair::Pair;
 use crate::range::KeyRange;
-use crate::transport::retry::Effect;
+use crate::transport::retry::{Effect, RetryPolicy};
 
 /// Timeout for requests that make a node load an entire copy of the store from the backup.
 const LOADING_MAX: Duration = Duration::from_secs(3600);
@@ -196,7 +196,8 @@ impl Client {
             // Reading from the backup has a very long timeout, so first make a quick request to check that one exists.
             self.backup().await?;
         }
-        let patient = self.clone().with_timeout(LOADING_MAX);
+        let mut patient = self.clone().with_timeout(LOADING_MAX);
+        patient.patience = RetryPolicy::WhileLoading(self.limit().deadline);
         let opened = patient.open(patient.limit(), |attempt| async move {
             let (mut node, request) = (attempt.inspect(), Request::new(request.clone()));
             Ok(if only_backup { node.read_past(request).await? } else { node.recall(request).await? }.into_inner())

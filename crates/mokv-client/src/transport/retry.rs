@@ -52,6 +52,8 @@ pub(crate) enum RetryPolicy {
     UntilDeadline,
     /// Retry until the deadline, but fail immediately if no node accepts a connection.
     UntilNobodyIsThere,
+    /// Retry until this time. After it, retry only while attempts time out, because the nodes may be loading the answer.
+    WhileLoading(Instant),
     /// Try each node at most once.
     OnceEach,
 }
@@ -96,6 +98,8 @@ pub(crate) struct Retry {
     rounds: u32,
     /// Number of attempts that timed out.
     late: u32,
+    /// The value of `late` when the current round began.
+    late_before_round: u32,
     /// Whether an earlier attempt may have taken effect.
     is_unknown: bool,
     /// Whether at least one node has accepted a connection.
@@ -115,6 +119,7 @@ impl Retry {
             tried: Vec::new(),
             rounds: 0,
             late: 0,
+            late_before_round: 0,
             is_unknown: false,
             is_somebody_there: false,
             strangers: 0,
@@ -195,7 +200,9 @@ impl Retry {
             });
         }
         let nobody = self.patience == RetryPolicy::UntilNobodyIsThere && !self.is_somebody_there;
-        if self.patience == RetryPolicy::OnceEach || nobody {
+        let is_overdue = matches!(self.patience, RetryPolicy::WhileLoading(until) if now >= until);
+        let may_be_loading = self.late > self.late_before_round;
+        if self.patience == RetryPolicy::OnceEach || nobody || (is_overdue && !may_be_loading) {
             return Next::GiveUp(self.error());
         }
         let pause = pause(self.rounds, draw);
@@ -203,6 +210,7 @@ impl Retry {
             return Next::GiveUp(self.error());
         }
         self.rounds += 1;
+        self.late_before_round = self.late;
         self.tried.clear();
         self.strangers = 0;
         Next::After(pause)
@@ -286,6 +294,15 @@ mod tests {
 
     fn final_one() -> Failure {
         Failure::Final(Error::DiskFull("full".into()))
+    }
+
+    #[test]
+    fn a_long_call_outlasts_its_short_timeout_only_while_attempts_time_out() {
+        let mut play = Play::new(Effect::Harmless, RetryPolicy::WhileLoading(Instant::now()));
+        play.fail(0, Failure::TimedOut("loading".into()));
+        assert!(matches!(play.round(), Next::After(_)));
+        play.fail(0, Failure::Unavailable("no leader".into()));
+        assert!(matches!(play.round(), Next::GiveUp(Error::Unavailable(_))));
     }
 
     #[test]
