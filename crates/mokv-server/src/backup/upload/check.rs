@@ -73,7 +73,7 @@ impl Shipper<'_> {
             self.announce(0).await?;
         }
         if self.purges.take_if(|_| found.outline.purges().is_none()).is_some() {
-            self.put_purges(self.index_max).await?;
+            self.put_purges().await?;
         }
         let unreadable = self.read_objects(&mut found, keys).await?;
         self.suspects.clear();

@@ -20,14 +20,16 @@ use crate::store::{KeyRange, command};
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Shipper<'_> {
-    /// Uploads the list of purged keys if it has changed. `index` is that of the last applied entry.
+    /// Uploads the list of purged keys if it has changed.
     ///
     /// An empty list is uploaded too, so that a missing list always means "unknown".
-    pub(super) async fn put_purges(&mut self, index: u64) -> Result<(), BackupError> {
+    pub(super) async fn put_purges(&mut self) -> Result<(), BackupError> {
         let (purges, target) = (self.backup.node().store().purges(), &**self.backup.target());
         if Some(purges.count) == self.purges {
             return Ok(());
         }
+        // Readers use the list with the highest index, so a later list must never get a lower one.
+        let index = self.backup.node().store().stats().applied.map_or(0, |applied| applied.index);
         target.put(&note_path(&self.folder, &Note::Purges(index)), encode_purges(&purges)).await?;
         // Delete the older lists. Otherwise a reader would use an outdated list if the new one were lost.
         let notes = Outline::read(target, &self.folder, u64::MAX).await?.notes;

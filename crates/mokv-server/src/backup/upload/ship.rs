@@ -86,7 +86,7 @@ impl Shipper<'_> {
         self.announce(index).await?;
         // Upload the list of purges again, because the snapshot may be due to lost objects or a new key.
         self.purges = None;
-        self.put_purges(index).await?;
+        self.put_purges().await?;
         ledger.send_modify(|ledger| ledger.uploading = Some(base));
         let mut parts = Vec::new();
         let uploaded = self.put_parts(&snapshot, base, &mut parts).await;
@@ -159,7 +159,7 @@ impl Shipper<'_> {
             false => stats.applied.map_or(0, |applied| applied.index),
         };
         // Upload the list first, so that it has every purge in the uploaded log.
-        self.put_purges(last).await?;
+        self.put_purges().await?;
         let (mut next, mut reader) =
             (self.shipped.map_or(0, |index| index + 1), node.log().clone().get_log_reader().await);
         let mut entries = std::pin::pin!(reader.entries_stream(next..=last).await);
