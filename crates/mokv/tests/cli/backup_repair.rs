@@ -38,6 +38,22 @@ impl Site {
         Server::start_named(Some(name), free_ports(3), &self.path(name), &[&keep, more].concat(), &[])
     }
 
+    /// Starts one of three nodes that back up to the site. They use nine ports from `port`, and the directory `disks`.
+    pub(super) fn start_member(&self, port: u16, disks: &str, node: u16) -> Server {
+        let join = [0, 3, 6].map(|offset| format!("127.0.0.1:{}", port + offset)).join(",");
+        let backup = ["--backup-to", &self.backups, "--backup-interval", "100ms"];
+        let more = [["--retry-join", &join, "--bootstrap-expect", "3"], backup].concat();
+        let name = format!("n{node}");
+        Server::start_named(Some(&name), port + 3 * node, &self.path(disks).join(&name), &more, &[])
+    }
+
+    /// Starts all three nodes of [`Site::start_member`], and waits until they are ready.
+    pub(super) fn start_three(&self, port: u16, disks: &str) -> [Server; 3] {
+        let nodes = [0, 1, 2].map(|node| self.start_member(port, disks, node));
+        wait_until("all nodes serve", || nodes.iter().all(Server::is_ready));
+        nodes
+    }
+
     pub(super) fn restore(&self, name: &str, more: &[&str]) -> Ended {
         let to = self.path(name).display().to_string();
         run(&[&["snapshot", "restore", &self.backups, "--data-dir", &to, "--name", name, "-o", "json"], more].concat())

@@ -5,6 +5,7 @@ use std::{fs, thread};
 
 use crate::cli::backup_repair::{Site, await_safe, store};
 use crate::cli::formats::copy;
+use crate::cli::past::compact;
 use crate::cli::undo::cluster_folder;
 use crate::cli::{free_ports, wait_until};
 use crate::support::server::Server;
@@ -62,8 +63,7 @@ fn the_old_backup_is_closed_to_clients_if_its_purges_are_unknown() {
     // Drop the kept versions and the history, so that only the backup can answer.
     server.say(&["prefix", "remove", "secret", "--yes"]);
     server.say(&["set", "secret", "newest"]);
-    server.say(&["set", "other", "v"]);
-    server.say(&["history", "other", "--purge", "--yes"]);
+    compact(&server);
     let refused = server.ask(&["history", "secret", "--revision", "1"]);
     assert!(refused.code == 5 && refused.err.contains("is incomplete"), "{}{}", refused.out, refused.err);
     assert_eq!(server.say(&["history", "secret", "--revision", &later]), "2\tput\tsecret\tv\n");
@@ -124,30 +124,21 @@ fn a_folder_that_lost_all_notes_is_not_taken_for_that_of_an_older_release() {
 #[test]
 fn a_node_without_a_leader_serves_old_values_only_if_it_has_every_purge() {
     let (site, port) = (Site::new(), free_ports(9));
-    let join = [0, 3, 6].map(|offset| format!("127.0.0.1:{}", port + offset)).join(",");
-    let more = ["--retry-join", &join, "--bootstrap-expect", "3", "--backup-to", &site.backups];
-    let start = |node: u16| {
-        let name = format!("n{node}");
-        Server::start_named(Some(&name), port + 3 * node, &site.path(&name), &more, &[])
-    };
     let run_cluster = |commands: &[&[&str]]| {
-        let nodes = [0, 1, 2].map(start);
-        wait_until("all nodes serve", || nodes.iter().all(Server::is_ready));
+        let nodes = site.start_three(port, "disks");
         commands.iter().for_each(|command| _ = nodes[0].say(command));
         nodes[0].say(&["backup", "verify"]);
         nodes.into_iter().for_each(Server::stop);
     };
     let read = |node: &Server| node.ask(&["get", "secret", "--revision", "1", "--local", "--timeout", "3s"]);
     run_cluster(&[&["set", "secret", "leaked"], &["set", "secret", "new"]]);
-    let alone = start(0);
+    let alone = site.start_member(port, "disks", 0);
     wait_until("the old value is served", || read(&alone).out == "leaked");
     alone.stop();
-    copy(&site.path("n0"), &site.path("image"));
+    copy(&site.path("disks"), &site.path("image"));
     run_cluster(&[&["history", "secret", "--purge", "--yes"]]);
-    fs::remove_dir_all(site.path("n0")).expect("removed");
-    fs::rename(site.path("image"), site.path("n0")).expect("rolled back");
 
-    let alone = start(0);
+    let alone = site.start_member(port, "image", 0);
     wait_until("the current value is served", || alone.ask(&["get", "secret", "--local"]).out == "new");
     assert_eq!(read(&alone).out, "");
     alone.stop();

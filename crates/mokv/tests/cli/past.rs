@@ -11,7 +11,7 @@ use crate::support::dev::directory;
 use crate::support::server::Server;
 
 /// Empties the history that all keys share.
-fn compact(server: &Server) {
+pub(super) fn compact(server: &Server) {
     server.say(&["set", "other", "v"]);
     server.say(&["history", "other", "--purge", "--yes"]);
 }
@@ -19,30 +19,7 @@ fn compact(server: &Server) {
 #[test]
 fn after_three_disks_are_rolled_back_both_histories_can_be_restored() {
     let (site, port) = (Site::new(), free_ports(9));
-    let join = [0, 3, 6].map(|offset| format!("127.0.0.1:{}", port + offset)).join(",");
-    let start = |disks: &str| {
-        let more = [
-            "--retry-join",
-            &join,
-            "--bootstrap-expect",
-            "3",
-            "--backup-to",
-            &site.backups,
-            "--backup-interval",
-            "100ms",
-        ];
-        let nodes = [0, 1, 2].map(|node| {
-            Server::start_named(
-                Some(&format!("n{node}")),
-                port + 3 * node,
-                &site.path(&format!("{disks}/{node}")),
-                &more,
-                &[],
-            )
-        });
-        wait_until("all nodes serve", || nodes.iter().all(Server::is_ready));
-        nodes
-    };
+    let start = |disks| site.start_three(port, disks);
     for keys in [&["shared"][..], &["lost/1", "lost/2"]] {
         let nodes = start("disks");
         keys.iter().for_each(|key| _ = store(&nodes[0], key));
