@@ -271,6 +271,13 @@ impl Backup {
         (self.now_ms().abs_diff(record.purge_advice_ms) < DAY_MS).then(|| record.purge_advice.clone())
     }
 
+    /// Returns a warning until the revived values have been replaced, for at most one day.
+    fn revived_warning(&self) -> Option<String> {
+        let (purges, now_ms) = (self.node().store().purges(), self.now_ms());
+        let is_recent = purges.revived().any(|purge| now_ms.abs_diff(purge.time_ms) < DAY_MS);
+        is_recent.then(|| "a purged value may be current again. The leader's log names the keys: replace their values, which also purges them".into())
+    }
+
     fn describe(&self, ledger: &Ledger) -> GetBackupResponse {
         let (content, stats) = Content::of(self.node().store());
         let lag = (ledger.content != Some(content))
@@ -289,7 +296,7 @@ impl Backup {
             lag_ms: lag.map(millis),
             checked_ago_ms: ledger.checked.map(|at| millis(at.elapsed())),
             history_unknown: ledger.history.is_none(),
-            warning: [ledger.expiry_error.clone(), self.purge_warning(), self.fork_warning()]
+            warning: [ledger.expiry_error.clone(), self.purge_warning(), self.revived_warning(), self.fork_warning()]
                 .iter()
                 .flatten()
                 .join("; "),

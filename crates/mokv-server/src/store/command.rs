@@ -264,7 +264,12 @@ pub fn compact(revision: u64) -> Command {
 
 /// Creates a command that makes the earlier values of `key` unreadable.
 pub fn purge_versions(key: impl Into<Bytes>) -> Command {
-    of(Op::PurgeVersions(internal::PurgeVersions { key: key.into() }))
+    repeat_purge(key.into(), false)
+}
+
+/// Like [`purge_versions`]. If the current value is `revived`, it is purged too, as soon as it is replaced.
+pub(crate) fn repeat_purge(key: Bytes, revived: bool) -> Command {
+    of(Op::PurgeVersions(internal::PurgeVersions { key, revived }))
 }
 
 /// Creates a command that advances a new, empty store to revision 1.

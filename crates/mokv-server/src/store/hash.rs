@@ -20,6 +20,7 @@
 //! - `H(11, lease_id, X(owner))` and `H(12, client_id, X(owner))` for each lease and session with an owner.
 //! - `H(14, sum)` if versions are kept, where `sum` adds up the pair term `H(1, ...)` of each version's record.
 //! - `H(15, unix_us, cluster time)` for the latest time that a script has seen, if any.
+//! - `H(16, X(key))` for each key whose current value was purged and has been revived.
 //!
 //! For a cached outcome, `kind, a, b, c` are:
 //!
@@ -109,6 +110,12 @@ pub(super) fn versions(sum: u128) -> u128 {
 /// Returns the part of the state hash that covers the latest answer to Redis' `TIME`.
 pub(super) fn script_time(time: Option<ScriptTime>) -> u128 {
     time.map_or(0, |time| digest([15, time.unix_us, time.log_time_ms]))
+}
+
+/// Returns the contribution of a key with a revived value to the state hash.
+pub(super) fn revived(key: &[u8]) -> u128 {
+    let [low, high] = halves(xxh3_128(key));
+    digest([16, low, high])
 }
 
 /// Returns a lease's contribution to the state hash.

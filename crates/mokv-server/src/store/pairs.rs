@@ -75,6 +75,8 @@ pub(super) struct Pairs {
     pub(super) script_time: Option<internal::ScriptTime>,
     /// Whether the write in progress has changed any key.
     is_changed: bool,
+    /// The keys with a revived value that the write in progress has written or deleted.
+    touched_revived: Vec<Bytes>,
 }
 
 impl Pairs {
@@ -277,6 +279,7 @@ impl Pairs {
     }
 
     fn remove_pages(&mut self, range: &KeyRange) -> Vec<SharedPage> {
+        self.touched_revived.extend(self.timeline.purges.revived_in(range).cloned());
         self.prefixes.remove_range(range, &self.live);
         self.versions.record_range(&mut self.prefixes, self.revision + 1, range, &self.live);
         self.live.remove_range(range)
@@ -299,12 +302,21 @@ impl Pairs {
     }
 
     /// Makes the earlier values of `key` unreadable, and returns the number of kept versions that were dropped.
-    pub(super) fn purge(&mut self, key: &[u8]) -> u64 {
+    pub(super) fn purge(&mut self, key: &[u8], is_revived: bool) -> u64 {
         let last_deletion = || self.deletions().last_in(&KeyRange::key(Bytes::copy_from_slice(key)));
         self.history.forget_until(self.get(key).map_or_else(last_deletion, Stored::mod_revision));
         let current = self.live.get(key).map(Stored::value);
-        Arc::make_mut(&mut self.timeline.purges).add(key, current, self.revision, self.timeline.last_ms);
+        Arc::make_mut(&mut self.timeline.purges).add(key, current, is_revived, self.revision, self.timeline.last_ms);
         self.versions.purge(&mut self.prefixes, key)
+    }
+
+    /// Purges the revived values that the last revision has replaced or deleted.
+    fn purge_replaced(&mut self) {
+        while let Some(key) = self.touched_revived.pop() {
+            if self.timeline.purges.replaces_revived(&key, self.get(&key).map(Stored::value)) {
+                self.purge(&key, false);
+            }
+        }
     }
 
     /// Returns the number of live pairs in `range`.
@@ -348,6 +360,7 @@ impl Pairs {
         if mem::take(&mut self.is_changed) || mutant!(NothingTakesRevision) {
             self.revision += 1;
             self.versions.share_reverted(&mut self.prefixes, self.revision);
+            self.purge_replaced();
             if let Some((key, last_revision)) = &mut self.tracked
                 && self.live.get(key).is_some()
             {
@@ -360,6 +373,7 @@ impl Pairs {
     /// Updates the prefixes, versions, leases, read views and history after a key was written or deleted.
     fn changed(&mut self, new: Option<Stored>, old: Option<Stored>) {
         let entry = Entry { revision: self.revision + 1, new, old };
+        self.touched_revived.extend(self.timeline.purges.revived_key(entry.as_ref().key()));
         self.prefixes.note_change(entry.new.as_ref(), entry.old.as_ref());
         if self.prefixes.keeps_versions() {
             self.versions.record(&mut self.prefixes, entry.revision, entry.new.as_ref(), entry.old.as_ref());

@@ -1,10 +1,16 @@
 //! The list of purged keys. A backup still has their earlier values, so every read of a backup consults this list.
+//!
+//! A restore or a rollback can make a purged value current again. Such a value is called revived. It stays, because
+//! clients may depend on the key, but the write that replaces or deletes it also purges it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use mokv_proto::internal::{self, Purge};
 use xxhash_rust::xxh3::xxh3_64;
+
+use super::scan::KeyRange;
+use super::{Store, hash};
 
 /// Maximum number of listed keys. Once a purge is evicted from the list, clients cannot read backups older than it.
 const KEYS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
@@ -16,6 +22,10 @@ const KEY_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Purges {
     by_key: BTreeMap<Bytes, Purge>,
+    key_bytes: usize,
+    /// The keys whose current value is revived, and their term of the state hash.
+    revived: BTreeSet<Bytes>,
+    pub(super) hash: u128,
     /// Number of purges so far.
     pub(crate) count: u64,
     /// Unix time in milliseconds of the latest purge that was evicted from the list, or 0.
@@ -24,8 +34,9 @@ pub(crate) struct Purges {
 
 impl Purges {
     pub(crate) fn load(stored: internal::Purges) -> Self {
-        let by_key = stored.purges.into_iter().map(|purge| (purge.key.clone(), purge)).collect();
-        Self { by_key, count: stored.count, evicted_ms: stored.evicted_ms }
+        let mut loaded = Self { count: stored.count, evicted_ms: stored.evicted_ms, ..Self::default() };
+        stored.purges.into_iter().for_each(|purge| loaded.insert(purge));
+        loaded
     }
 
     pub(crate) fn export(&self) -> internal::Purges {
@@ -33,24 +44,64 @@ impl Purges {
         internal::Purges { purges, count: self.count, evicted_ms: self.evicted_ms, checksum: 0 }
     }
 
-    /// Records that all values of `key` other than `current` were purged.
-    pub(super) fn add(&mut self, key: &[u8], current: Option<&[u8]>, revision: u64, time_ms: u64) {
-        let purge = Purge { key: Bytes::copy_from_slice(key), value_hash: current.map(xxh3_64), revision, time_ms };
-        self.by_key.insert(purge.key.clone(), purge);
+    /// Records that all values of `key` other than `current` were purged. A revived value stays marked as such.
+    pub(super) fn add(&mut self, key: &[u8], current: Option<&[u8]>, is_revived: bool, revision: u64, time_ms: u64) {
+        let value_hash = current.map(xxh3_64);
+        let was_revived = self.remove(key).is_some_and(|last| last.revived && last.value_hash == value_hash);
+        let revived = current.is_some() && (is_revived || was_revived);
+        self.insert(Purge { key: Bytes::copy_from_slice(key), value_hash, revision, time_ms, revived });
         self.count += 1;
-        while (self.by_key.len() > KEYS_MAX || self.by_key.keys().map(Bytes::len).sum::<usize>() > KEY_BYTES_MAX)
-            && let Some(oldest) = self.by_key.values().min_by_key(|purge| purge.time_ms).cloned()
+        // Evict revived values last. They must be the same on all nodes, whereas a node can lack other, older purges.
+        while (self.by_key.len() > KEYS_MAX || self.key_bytes > KEY_BYTES_MAX)
+            && let Some(oldest) = self.by_key.values().min_by_key(|purge| (purge.revived, purge.time_ms)).cloned()
         {
-            self.by_key.remove(&oldest.key);
+            self.remove(&oldest.key);
             self.evicted_ms = self.evicted_ms.max(oldest.time_ms);
         }
+    }
+
+    fn insert(&mut self, purge: Purge) {
+        self.key_bytes += purge.key.len();
+        if purge.revived {
+            self.revived.insert(purge.key.clone());
+            self.hash = self.hash.wrapping_add(hash::revived(&purge.key));
+        }
+        self.by_key.insert(purge.key.clone(), purge);
+    }
+
+    fn remove(&mut self, key: &[u8]) -> Option<Purge> {
+        let purge = self.by_key.remove(key)?;
+        self.key_bytes -= key.len();
+        if self.revived.remove(key) {
+            self.hash = self.hash.wrapping_sub(hash::revived(key));
+        }
+        Some(purge)
+    }
+
+    /// Returns the purges of all keys whose current value is revived.
+    pub(crate) fn revived(&self) -> impl Iterator<Item = &Purge> {
+        self.revived.iter().filter_map(|key| self.of_key(key))
+    }
+
+    /// Returns the keys in `range` whose current value is revived.
+    pub(super) fn revived_in(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
+        (!range.is_empty()).then(|| self.revived.range::<[u8], _>(range.bounds())).into_iter().flatten()
+    }
+
+    /// Returns `key` if its current value is revived.
+    pub(super) fn revived_key(&self, key: &[u8]) -> Option<Bytes> {
+        self.revived.get(key).cloned()
+    }
+
+    /// Returns whether `key` had a revived value, and `new` differs from it.
+    pub(super) fn replaces_revived(&self, key: &[u8], new: Option<&[u8]>) -> bool {
+        self.of_key(key).is_some_and(|purge| purge.revived && purge.value_hash != new.map(xxh3_64))
     }
 
     /// Returns whether `value`, which was read from a backup, has been purged. `of_copy` lists the purges that the
     /// backup already includes.
     pub(crate) fn hides(&self, key: &[u8], value: &[u8], of_copy: &Self) -> bool {
-        self.of_key(key)
-            .is_some_and(|purge| of_copy.of_key(key) != Some(purge) && purge.value_hash != Some(xxh3_64(value)))
+        self.of_key(key).is_some_and(|purge| of_copy.of_key(key) != Some(purge) && !spares(purge, value))
     }
 
     /// Returns the purges that are missing from `other`.
@@ -64,6 +115,18 @@ impl Purges {
     }
 }
 
+/// Returns whether `value` was current at the time of `purge`.
+fn spares(purge: &Purge, value: &[u8]) -> bool {
+    purge.value_hash == Some(xxh3_64(value))
+}
+
+impl Store {
+    /// Returns whether the key's current value is one that the `lost` purge had removed, or had marked for removal.
+    pub(crate) fn has_revived(&self, lost: &Purge) -> bool {
+        self.get(&lost.key).record.is_some_and(|current| lost.revived || !spares(lost, &current.value))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -71,11 +134,11 @@ mod tests {
     #[test]
     fn a_purge_hides_earlier_values_and_its_eviction_is_recorded() {
         let (before, mut purges) = (Purges::default(), Purges::default());
-        purges.add(b"k", Some(b"new"), 2, 10);
+        purges.add(b"k", Some(b"new"), false, 2, 10);
         assert!(purges.hides(b"k", b"leaked", &before));
         assert!(!purges.hides(b"k", b"new", &before));
         assert!(!purges.hides(b"k", b"later", &purges));
-        (0..KEYS_MAX).for_each(|key| purges.add(&key.to_be_bytes(), None, 3, 20));
+        (0..KEYS_MAX).for_each(|key| purges.add(&key.to_be_bytes(), None, false, 3, 20));
         let purges = Purges::load(purges.export());
         assert_eq!((purges.of_key(b"k"), purges.evicted_ms), (None, 10));
     }

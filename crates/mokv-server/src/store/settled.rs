@@ -32,8 +32,16 @@ impl Settled {
     ) -> Self {
         let versions = hash::versions(pairs.versions.totals().hash);
         let script_time = hash::script_time(pairs.script_time);
-        let parts =
-            [pairs.hash(), pairs.leases.hash(), versions, script_time, sessions.hash(), starts.hash(), access.hash()];
+        let parts = [
+            pairs.hash(),
+            pairs.leases.hash(),
+            versions,
+            script_time,
+            pairs.timeline.purges.hash,
+            sessions.hash(),
+            starts.hash(),
+            access.hash(),
+        ];
         let counters = Counters {
             revision: pairs.revision(),
             next_client_id: sessions.next_client_id(),

@@ -15,8 +15,8 @@ use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
 use super::deadline::Now;
 use super::features::{
-    DISTINCT_VERSIONS, EPOCHS, LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, SHARED_VALUES, TENANT_LIMITS,
-    TIMELY_EXPIRY,
+    DISTINCT_VERSIONS, EPOCHS, LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, REVIVED_VALUES, SHARED_VALUES,
+    TENANT_LIMITS, TIMELY_EXPIRY,
 };
 use super::leases::FEW_LEASES_MAX;
 use super::load::Loaded;
@@ -154,7 +154,8 @@ impl State {
             }
             Op::Compact(compact) => Ok(OutcomeResult::Compact(pairs.compact(compact.revision))),
             Op::PurgeVersions(purge) => {
-                Ok(OutcomeResult::PurgeVersions(PurgeVersionsOutcome { purged: pairs.purge(&purge.key) }))
+                let purged = pairs.purge(&purge.key, purge.revived && self.feature_level >= REVIVED_VALUES);
+                Ok(OutcomeResult::PurgeVersions(PurgeVersionsOutcome { purged }))
             }
             Op::BeginRevisions(begin) => {
                 pairs.begin_revisions(begin.revision);

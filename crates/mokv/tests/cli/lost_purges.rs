@@ -99,13 +99,25 @@ fn the_leader_replaces_a_lost_list_of_purges() {
 }
 
 #[test]
-fn the_status_warns_if_a_restore_makes_a_purged_value_current() {
+fn a_purged_value_that_a_restore_makes_current_is_purged_when_it_is_replaced() {
     let site = Site::new();
     lose_a_purge(&site);
     assert_eq!(site.restore("b", &["--revision", "1"]).code, 0);
     let server = site.start("b", &[]);
     await_safe(&server);
-    assert!(server.say(&["backup", "status"]).contains("a purged value may be current again"));
+    let warns = |server: &Server| server.say(&["backup", "status"]).contains("a purged value may be current again");
+    assert!(warns(&server));
+    server.stop();
+
+    let server = site.start("c", &["--restore-from", &site.backups]);
+    await_safe(&server);
+    assert_eq!(server.say(&["get", "secret"]), "leaked");
+    let before = (store(&server, "secret") - 1).to_string();
+    assert!(!server.say(&["history", "secret"]).contains("leaked"));
+    for read in [["history", "secret", "--revision", "1"], ["get", "secret", "--revision", &before]] {
+        assert_eq!(server.ask(&read).code, 3, "{read:?}");
+    }
+    assert!(!warns(&server));
     server.stop();
 }
 

@@ -46,6 +46,8 @@ struct Point {
     /// Each key's last value that differs from the current one.
     previous: BTreeMap<&'static str, Option<u64>>,
     purged: BTreeSet<u64>,
+    /// The purged values that are current again. They count as purged once they are replaced.
+    revived: BTreeSet<u64>,
     /// The number of values so far.
     values: u64,
 }
@@ -241,6 +243,8 @@ impl<'a> World<'a> {
     fn set(&mut self, key: &'static str, content: Option<(u64, bool)>) {
         if self.value(key) != content.map(|(value, _)| value) {
             self.now.previous.insert(key, self.value(key));
+            let replaced = self.value(key).and_then(|value| self.now.revived.take(&value));
+            self.now.purged.extend(replaced);
         }
         self.now.state.remove(key);
         self.now.state.extend(content.map(|content| (key.to_owned(), content)));
@@ -326,6 +330,8 @@ impl<'a> World<'a> {
     fn sync(&mut self) {
         // A purge that is repeated after a rollback must not come between the sync and its undo.
         wait_until("the backup has begun", || !self.has_backup || self.server().ask(&["backup", "status"]).code == 0);
+        let warns_of_revived = self.server().ask(&["backup", "status"]).out.contains("may be current again");
+        assert!(warns_of_revived || self.now.revived.is_empty(), "no warning of {:?}", self.now.revived);
         let (source, before, missing) = (directory(), self.now.state.clone(), self.pick(KEYS));
         for key in KEYS {
             let value = (key != missing).then(|| self.next_value(key));
@@ -336,8 +342,12 @@ impl<'a> World<'a> {
         self.record();
         if self.rng.random_bool(0.3) && !before.is_empty() && before != self.now.state {
             let undo = synced.err.lines().find_map(|line| line.strip_prefix("to undo: mokv ")).expect("a command");
-            assert_eq!(run(&undo.split(' ').collect::<Vec<_>>()).code, 0, "{undo}");
-            KEYS.into_iter().for_each(|key| self.set(key, before.get(key).copied()));
+            let undone = run(&undo.split(' ').collect::<Vec<_>>());
+            // Only a sync that has purged a revived value may be impossible to undo.
+            let has_purged = warns_of_revived && undone.err.contains("because of a purge");
+            assert_eq!(undone.code, if has_purged { 5 } else { 0 }, "{undo}: {}", undone.err);
+            let is_restored = |key: &&str| !has_purged || !undone.err.contains(&format!("  {key}\n"));
+            KEYS.into_iter().filter(is_restored).for_each(|key| self.set(key, before.get(key).copied()));
         }
     }
 
@@ -419,10 +429,12 @@ impl<'a> World<'a> {
         self.start(&[]);
     }
 
-    /// Returns to `point`. With a backup, values stay purged unless they are current at `point`.
+    /// Returns to `point`. With a backup, values stay purged, or are revived if they are current at `point`.
     fn go_back(&mut self, mut point: Point) {
         let is_current = |value: u64| point.state.values().any(|(current, _)| *current == value);
-        point.purged.extend(self.now.purged.iter().filter(|value| self.has_backup && !is_current(**value)));
+        for value in self.now.purged.union(&self.now.revived).filter(|_| self.has_backup) {
+            if is_current(*value) { &mut point.revived } else { &mut point.purged }.insert(*value);
+        }
         point.purged.extend(self.now.purged.range(point.values..));
         self.now = Point { values: self.now.values, ..point };
     }

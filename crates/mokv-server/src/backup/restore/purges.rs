@@ -28,7 +28,8 @@ pub(in crate::backup) struct FolderPurges {
 /// The purges that backup folders have and this node's store lacks.
 #[derive(Default)]
 pub(in crate::backup) struct LostPurges {
-    pub(in crate::backup) by_key: BTreeMap<Bytes, Purge>,
+    /// Each folder can have its own purge of a key.
+    pub(in crate::backup) by_key: BTreeMap<Bytes, Vec<Purge>>,
     /// Further keys may have been purged up to this Unix time in milliseconds. 0 if all folders were readable.
     pub(in crate::backup) unknown_until_ms: u64,
     /// Whether the list of any folder had to be rebuilt from its log.
@@ -51,7 +52,7 @@ pub(in crate::backup) async fn apply_listed(
     let outline = Outline::read(target, folder, u64::MAX).await?;
     let list = fetch_list(target, folder, &outline).await?.unwrap_or_default();
     for purge in list.missing_from(&copy.purges()) {
-        apply_to_copy(copy, command::purge_versions(purge.key.clone()));
+        apply_to_copy(copy, command::repeat_purge(purge.key.clone(), copy.has_revived(purge)));
     }
     Ok(())
 }
@@ -116,7 +117,9 @@ impl Backup {
             };
             let unknown_until_ms = match found {
                 Ok(FolderPurges { list, is_rebuilt }) => {
-                    lost.by_key.extend(list.missing_from(&known).map(|purge| (purge.key.clone(), purge.clone())));
+                    for purge in list.missing_from(&known) {
+                        lost.by_key.entry(purge.key.clone()).or_default().push(purge.clone());
+                    }
                     lost.is_rebuilt |= is_rebuilt;
                     if list.evicted_ms > known.evicted_ms { list.evicted_ms } else { 0 }
                 }

@@ -29,7 +29,9 @@ use crate::peer;
 use crate::raft::Leader;
 use crate::store::access::{Principal, Rules, RulesError};
 use crate::store::command::{self, Group, Op, OutcomeResult};
-use crate::store::features::{DISTINCT_VERSIONS, INSTALL, KEPT_VERSIONS, MANY_LEASES, SHARED_VALUES, TIMELY_EXPIRY};
+use crate::store::features::{
+    DISTINCT_VERSIONS, INSTALL, KEPT_VERSIONS, MANY_LEASES, REVIVED_VALUES, SHARED_VALUES, TIMELY_EXPIRY,
+};
 use crate::store::{ChunkLimit, Deadline, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, REVISIONS_SKIPPED, Store};
 use crate::types::error::RequestError;
 use crate::types::units::millis;
@@ -208,6 +210,11 @@ impl Installing<'_> {
             .unwrap_or(KEPT_VERSIONS);
         if rules.keeps_versions() && self.node.store().feature_level() < versions_level {
             return Err(ReviveError::Interrupted("the backup has kept versions: upgrade all members to this release"));
+        }
+        if copy.purges().revived().next().is_some() && self.node.store().feature_level() < REVIVED_VALUES {
+            return Err(ReviveError::Interrupted(
+                "the backup has unfinished purges: upgrade all members to this release",
+            ));
         }
         if stats.leases > FEW_LEASES_MAX as u64 && self.node.store().feature_level() < MANY_LEASES {
             return Err(ReviveError::Interrupted(

@@ -1,10 +1,11 @@
 //! Keeps purges in force across a rollback of the disks, or a restore to a time before them.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use itertools::Itertools;
+use mokv_proto::internal::Purge;
 use tokio::time::Instant;
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::backup::format::names::{Note, note_path};
 use crate::backup::format::purges::encode_purges;
@@ -13,8 +14,9 @@ use crate::backup::target::listing::Outline;
 use crate::backup::upload::lead::Shipper;
 use crate::backup::{BackupError, written};
 use crate::store::access::{Principal, Rules};
-use crate::store::features::{KEPT_VERSIONS, RECORDED_PURGES};
+use crate::store::features::{KEPT_VERSIONS, RECORDED_PURGES, REVIVED_VALUES};
 use crate::store::{KeyRange, command};
+use crate::types::error::RequestError;
 
 /// Timeout for repeating one purge.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,40 +51,62 @@ impl Shipper<'_> {
         if lost.unknown_until_ms <= record.purges_unknown_until_ms {
             lost.unknown_until_ms = 0;
         }
-        let failed = |error| BackupError::Local(format!("failed to repeat a purge that the cluster has lost: {error}"));
-        let mut has_revived_values = false;
-        for (key, purge) in &lost.by_key {
+        let is_revived = |purges: &Vec<Purge>| purges.iter().any(|purge| node.store().has_revived(purge));
+        let needs_manual_purge = lost.by_key.values().any(is_revived) && !self.reaches(REVIVED_VALUES).await?;
+        // Record the advice first, because the next leader would not find the purges that have been repeated.
+        self.record_advice(advice(&lost, needs_manual_purge), lost.unknown_until_ms).await?;
+        for (key, purges) in &lost.by_key {
             let deadline = Instant::now() + TIMEOUT;
             node.require_level(KEPT_VERSIONS, "purges", deadline).await.map_err(failed)?;
-            let current = node.store().get(key).record;
-            node.write(&Principal::Node, command::purge_versions(key.clone()), deadline).await.map_err(failed)?;
+            let revived = is_revived(purges);
+            node.write(&Principal::Node, command::repeat_purge(key.clone(), revived), deadline)
+                .await
+                .map_err(failed)?;
             let key = KeyRange::key(key.clone()).in_words();
             tracing::warn!("repeated the purge of {key}, which a restore or a rollback had undone");
-            if current.is_some_and(|current| Some(xxh3_64(&current.value)) != purge.value_hash) {
-                tracing::warn!("the current value of {key} may be the purged one: replace it, and purge the key again");
-                has_revived_values = true;
+            if revived {
+                tracing::warn!("the current value of {key} may be a purged one: replace it");
             }
         }
-        let (advice, now_ms) = (advice(&lost, has_revived_values), self.backup.now_ms());
+        Ok(())
+    }
+
+    /// Waits briefly for the feature `level`, and returns whether the cluster has it.
+    async fn reaches(&self, level: u32) -> Result<bool, BackupError> {
+        match self.backup.node().require_level(level, "purges", Instant::now() + TIMEOUT).await {
+            Err(RequestError::Refused(_)) => Ok(false),
+            reached => reached.map(|()| true).map_err(failed),
+        }
+    }
+
+    /// Logs `advice`, and records it for `mokv backup status`. Does nothing if it is empty.
+    async fn record_advice(&self, advice: String, unknown_until_ms: u64) -> Result<(), BackupError> {
         if advice.is_empty() {
             return Ok(());
         }
         tracing::warn!("{advice}");
+        // A member of an older release cannot store the advice. That must not hold up the backup.
+        if !self.reaches(RECORDED_PURGES).await? {
+            return Ok(());
+        }
+        let (record, now_ms) = (self.record(), self.backup.now_ms());
         let edit = |rules: &mut Rules| {
             let mut record = rules.backup().unwrap_or(&record).clone();
-            record.purges_unknown_until_ms = record.purges_unknown_until_ms.max(lost.unknown_until_ms);
+            record.purges_unknown_until_ms = record.purges_unknown_until_ms.max(unknown_until_ms);
             (record.purge_advice, record.purge_advice_ms) = (advice.clone(), now_ms);
             rules.set_backup(record);
             Ok(())
         };
-        let deadline = Instant::now() + TIMEOUT;
-        node.require_level(RECORDED_PURGES, "purges", deadline).await.map_err(failed)?;
-        node.change_rules(&Principal::Node, edit, deadline).await.map_err(failed)
+        self.backup.node().change_rules(&Principal::Node, edit, Instant::now() + TIMEOUT).await.map_err(failed)
     }
 }
 
+fn failed(error: impl Display) -> BackupError {
+    BackupError::Local(format!("failed to repeat a purge that the cluster has lost: {error}"))
+}
+
 /// Returns what the operator still has to do after the `lost` purges were repeated. Empty if nothing is left.
-fn advice(lost: &LostPurges, has_revived_values: bool) -> String {
+fn advice(lost: &LostPurges, needs_manual_purge: bool) -> String {
     const REPEAT: &str = "Repeat any purge that the last restore or rollback has undone";
     let incomplete = match lost.unknown_until_ms {
         0 => lost.is_rebuilt.then(|| format!("the old backup has lost its list of purged keys. {REPEAT}")),
@@ -92,5 +116,5 @@ fn advice(lost: &LostPurges, has_revived_values: bool) -> String {
         )),
     };
     let revived = "a purged value may be current again. The leader's log names the keys: replace their values, and purge them again";
-    incomplete.as_deref().into_iter().chain(has_revived_values.then_some(revived)).join("; ")
+    incomplete.as_deref().into_iter().chain(needs_manual_purge.then_some(revived)).join("; ")
 }

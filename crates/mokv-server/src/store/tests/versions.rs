@@ -7,7 +7,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::store::features::{DISTINCT_VERSIONS, KEPT_VERSIONS, SHARED_VALUES};
+use crate::store::features::{DISTINCT_VERSIONS, KEPT_VERSIONS, REVIVED_VALUES, SHARED_VALUES};
 use crate::store::versions::DELETED_KEYS_MAX;
 
 const PREFIXES: [&str; 3] = ["a", "a\0", "b"];
@@ -402,4 +402,25 @@ fn a_purged_value_cannot_be_read_from_the_history_or_a_snapshot() {
 fn planted_versions_never_dropped() {
     crate::environment::mutants::activate(Some(crate::environment::mutants::Mutant::VersionsNeverDropped));
     versions_count_as_memory_and_other_keys_pay_nothing();
+}
+
+#[test]
+fn the_write_that_replaces_a_revived_value_purges_it_only_under_the_new_rules() {
+    let writes = [command::set("a", "new"), txn_of([("a", None)].into_iter()), delete_range("a", "b")];
+    for (level, write) in itertools::iproduct!([REVIVED_VALUES - 1, REVIVED_VALUES], writes) {
+        let mut log = Log::keeping("a", 5);
+        log.one(command::raise_level(level));
+        log.one(command::set("a", "leaked"));
+        log.one(command::repeat_purge("a".into(), true));
+        // The mark survives a write of the same value, a plain purge, a full list of purges and a restart.
+        log.one(command::set("a", "leaked"));
+        (b'a'..=b'z').for_each(|key| drop(log.one(command::purge_versions(vec![key]))));
+        log.store.replace(reload(&log.checkpoint()).expect("a whole snapshot"));
+        log.one(write);
+        assert_eq!(log.values("a").contains(&Some("leaked".into())), level < REVIVED_VALUES);
+        let kept = log.values("a").len();
+        log.one(command::set("a", "newer"));
+        assert_eq!(log.values("a").len(), kept + 1, "later writes purge nothing");
+        check_counters(&log.store);
+    }
 }
