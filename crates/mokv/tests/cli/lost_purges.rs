@@ -5,6 +5,7 @@ use std::{fs, thread};
 
 use crate::cli::backup_repair::{Site, await_safe, store};
 use crate::cli::formats::copy;
+use crate::cli::from_etcd::post;
 use crate::cli::past::compact;
 use crate::cli::undo::cluster_folder;
 use crate::cli::{free_ports, wait_until};
@@ -153,6 +154,8 @@ fn a_node_without_a_leader_serves_old_values_only_if_it_has_every_purge() {
     let alone = site.start_member(port, "image", 0);
     wait_until("the current value is served", || alone.ask(&["get", "secret", "--local"]).out == "new");
     assert_eq!(read(&alone).out, "");
+    let watched = post(alone.endpoint(), "/v3/watch", r#"{"create_request":{"key":"c2VjcmV0","start_revision":1}}"#);
+    assert!(watched.contains("checked for purges"), "{watched}");
     alone.stop();
 }
 

@@ -71,6 +71,7 @@ impl Etcd {
             ready: VecDeque::new(),
             progress: None,
             newest_sent: 0,
+            failure: None,
             is_over: false,
         };
         Ok(Response::new(stream::unfold(Box::new(watches), Watches::next).boxed()))
@@ -98,6 +99,8 @@ struct Watches {
     progress: Option<Progress>,
     /// The highest revision in the header of any response so far.
     newest_sent: u64,
+    /// The error that ends the stream.
+    failure: Option<Status>,
     is_over: bool,
 }
 
@@ -122,6 +125,10 @@ enum Woken {
 impl Watches {
     async fn next(mut self: Box<Self>) -> Option<(Result<WatchResponse, Status>, Box<Self>)> {
         while !self.is_over {
+            if let Some(failure) = self.failure.take() {
+                self.is_over = true;
+                return Some((Err(failure), self));
+            }
             // Progress comes last, so that it cannot overtake the cancellation of a watch that has missed events.
             if self.ready.is_empty() {
                 self.tell_progress();
@@ -133,16 +140,10 @@ impl Watches {
             }
             self.sending = None;
             match self.wait().await {
-                Woken::Update(_, Update::Stopping) | Woken::Stopping => {
-                    self.is_over = true;
-                    return Some((Err(CallError::Stopping.into()), self));
-                }
+                Woken::Update(_, Update::Stopping) | Woken::Stopping => self.failure = Some(CallError::Stopping.into()),
                 Woken::Update(id, update) => self.take(id, update),
                 Woken::Request(Some(Ok(request))) => Box::pin(self.answer(request)).await,
-                Woken::Request(Some(Err(refusal))) => {
-                    self.is_over = true;
-                    return Some((Err(refusal), self));
-                }
+                Woken::Request(Some(Err(refusal))) => self.failure = Some(refusal),
                 Woken::Request(None) => self.requests = None,
             }
             // Yield if there is nothing to send, so that thousands of filtered events cannot starve other tasks.
@@ -220,7 +221,7 @@ impl Watches {
         let start = u64::try_from(create.start_revision).unwrap_or(0);
         let opening = async {
             let kept = self.gate.budget().keep(CALL_BYTES / 2 + 3 * (key.len() + create.range_end.len()))?;
-            let watch = self.gate.watch(keys, if start == 0 { newest } else { start - 1 }).await?;
+            let watch = self.gate.renewed().watch(keys, if start == 0 { newest } else { start - 1 }).await?;
             check_not_compacted(&self.gate, start)?;
             Ok((watch, kept))
         };
@@ -228,6 +229,11 @@ impl Watches {
             Ok(opened) => Ok(opened),
             Err(CallError::Watch(WatchError::Compacted(compacted))) => Err(compacted),
             Err(CallError::View(_)) => Err(Compacted { oldest: 0 }),
+            // End the stream, because etcd's clients then reconnect. They never retry a cancelled watch.
+            Err(CallError::Request(error)) if error.is_temporary() => {
+                self.failure = Some(CallError::Request(error).into());
+                return;
+            }
             Err(CallError::Request(refused)) => {
                 Client::of(&self.gate).note_refusal(CALL, &refused.into());
                 let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
