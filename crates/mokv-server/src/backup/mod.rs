@@ -14,7 +14,7 @@
 //! | `restore/` | point-in-time and automatic restores, test restores, and reads of past values |
 //! | `upload/` | the leader's checks, repairs and uploads, and the expiry of old objects |
 //! | `health`, `status` | the one verdict on the backup's health, and how each node gets it |
-//! | `purge_wait` | the delay of reads of old values after a start |
+//! | `purge_wait` | when old values may be served after a start |
 
 mod format;
 mod health;

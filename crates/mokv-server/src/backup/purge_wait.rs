@@ -1,77 +1,137 @@
-//! Delays reads of old values after a node's start, until the leader has repeated any lost purges.
+//! Withholds old values after a node's start, until the node is known to have every purge.
 //!
-//! A node cannot tell a restart from a rollback of all disks. Only the backup can, so the reads wait for its first check.
-//! They go ahead if the backup is unreachable, because watches and undos must not depend on a bucket.
+//! A node cannot tell a restart from a rollback of all disks, which undoes purges. Any of these releases the values:
+//!
+//! - The node is the leader, has checked the backup, and has repeated any lost purges (`upload/lead.rs`).
+//! - Another voter serves them. A rolling restart therefore does not depend on the backup.
+//! - The node finds no purge in the backup that it lacks. This needs neither a leader nor write access.
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::time::Duration;
 
-use mokv_proto::inspect::BackupHealth;
-use mokv_proto::internal::{BackupRequest, BackupResponse};
-use tokio::time::{Instant, sleep, timeout};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use mokv_proto::internal::BackupRequest;
+use tokio::time::{sleep, timeout};
+use tonic::Code;
 
 use super::Backup;
-use super::restore::lineage::own_record;
-use crate::node::{Freshness, Node};
+use crate::node::Node;
+use crate::peer::Target;
+use crate::raft::{Leader, Member};
 
-/// Time allowed for the leader's first check of the backup.
-const CHECKED_WITHIN: Duration = Duration::from_secs(3);
+/// Time for which reads of withheld values wait before they fail. It begins anew when the node has caught up.
+const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 
-/// Time allowed for repeating the lost purges.
-const REPEATED_WITHIN: Duration = Duration::from_secs(60);
+/// Delay before the node reads the backup itself. The leader's check usually makes that unnecessary.
+const FIRST_READ_AFTER: Duration = Duration::from_millis(500);
 
-/// Timeout for one attempt to catch up with the leader.
-const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(2);
+/// Interval between further reads of the backup.
+const READ_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time after which a node that has not caught up with a leader reads the backup itself.
-const LEADER_WITHIN: Duration = Duration::from_millis(500);
+/// Timeout for another voter's answer.
+const ANSWER_WITHIN: Duration = Duration::from_millis(500);
 
+/// Intervals at which the voters are asked before and after the release is overdue.
 const POLL: Duration = Duration::from_millis(50);
+const POLL_OVERDUE: Duration = Duration::from_secs(1);
 
-/// Delays the reads from now on, and spawns the task that releases them.
+/// Withholds the old values from now on, and spawns the task that releases them.
 pub(super) fn begin(backup: &Backup) {
-    backup.node().delay_reads_before(u64::MAX);
+    backup.node().withheld().begin();
     backup.node().tasks().spawn(run(backup.clone()));
 }
 
 async fn run(backup: Backup) {
-    let node = backup.node();
+    let withheld = backup.node().withheld();
     tokio::select! {
         biased;
-        () = catch_up(node) => {}
-        () = check_without_leader(&backup) => catch_up(node).await,
+        () = withheld.released() => {}
+        () = follow_cluster(&backup) => {}
+        () = read_backup(&backup) => withheld.release_from(0),
     }
-    node.delay_reads_before(node.store().revision());
-    let began = Instant::now();
-    while is_pending(backup.ask_leader(BackupRequest::default()).await, began.elapsed()) {
+}
+
+/// Releases the revisions since this node's start, and then all that another voter serves.
+async fn follow_cluster(backup: &Backup) {
+    let (node, withheld) = (backup.node(), backup.node().withheld());
+    tokio::select! {
+        biased;
+        () = catch_up(backup) => {}
+        _ = become_overdue(backup) => {}
+    }
+    withheld.set_overdue(false);
+    withheld.release_from(node.store().revision());
+    tokio::select! {
+        biased;
+        () = follow_voters(backup) => {}
+        _ = become_overdue(backup) => {}
+    }
+}
+
+async fn become_overdue(backup: &Backup) -> Infallible {
+    sleep(OVERDUE_AFTER).await;
+    backup.node().withheld().set_overdue(true);
+    if let Some(warning) = backup.withheld_warning() {
+        tracing::warn!("{warning}");
+    }
+    pending().await
+}
+
+async fn follow_voters(backup: &Backup) {
+    let (node, withheld) = (backup.node(), backup.node().withheld());
+    while withheld.before() > 0 {
+        let voters =
+            node.raft().members().into_iter().filter(|member| member.is_voter && member.node_id != node.node_id());
+        let mut answers: FuturesUnordered<_> = voters.map(|voter| oldest_served(node, voter)).collect();
+        while let Some(answer) = answers.next().await {
+            // Catch up after the answer, to apply the purges that the voter has.
+            if let Some(oldest) = answer.filter(|oldest| *oldest < withheld.before())
+                && backup.try_catch_up().await
+            {
+                withheld.release_from(oldest);
+            }
+        }
+        sleep(if withheld.overdue_before().is_some() { POLL_OVERDUE } else { POLL }).await;
+    }
+}
+
+/// Returns the oldest revision that `voter` does not withhold, or `None` if that is unknown.
+async fn oldest_served(node: &Node, voter: Member) -> Option<u64> {
+    let peer = node.peer(&Target { node_id: Some(voter.node_id), rpc_addr: voter.info.rpc_addr });
+    match timeout(ANSWER_WITHIN, peer.backup(BackupRequest::default())).await.ok()? {
+        Ok(answer) => Some(answer.withheld_before.unwrap_or(0)),
+        // A leader that keeps no backup, or runs release `15c221b`, will never repeat a purge.
+        Err(status) => {
+            let is_leader = matches!(node.raft().leader(), Leader::Other(node_id, _) if node_id == voter.node_id);
+            (is_leader && matches!(status.code(), Code::FailedPrecondition | Code::Unimplemented)).then_some(0)
+        }
+    }
+}
+
+/// Waits until this node has every purge that the backup lists.
+async fn read_backup(backup: &Backup) {
+    sleep(FIRST_READ_AFTER).await;
+    while !backup.has_listed_purges().await.unwrap_or(false) {
+        sleep(READ_INTERVAL).await;
+    }
+}
+
+/// Waits until the node has applied every committed entry, and any restore is complete.
+async fn catch_up(backup: &Backup) {
+    while !backup.try_catch_up().await || backup.node().awaits_restore() {
         sleep(POLL).await;
     }
-    catch_up(node).await;
-    node.delay_reads_before(0);
 }
 
-/// Releases the reads while there is no leader, unless the backup has a purge that this node lacks.
-async fn check_without_leader(backup: &Backup) {
-    sleep(LEADER_WITHIN).await;
-    let cluster_id = backup.node().data_dir().identity().cluster_id.unwrap_or_default();
-    let mut lines = own_record(backup.node(), &cluster_id).ancestors;
-    lines.extend(backup.line());
-    let found = timeout(CHECKED_WITHIN, backup.find_lost_purges(&lines, "")).await;
-    if !matches!(found, Ok(Ok(lost)) if !lost.by_key.is_empty()) {
-        backup.node().delay_reads_before(0);
-    }
-}
-
-/// Returns whether to keep waiting for the leader to repeat lost purges.
-fn is_pending(answer: BackupResponse, waited: Duration) -> bool {
-    let state = answer.state.unwrap_or_default();
-    let is_checking = state.checked_ago_ms.is_none() && state.health() == BackupHealth::Unknown;
-    (is_checking && waited < CHECKED_WITHIN) || (answer.repeats_purges && waited < REPEATED_WITHIN)
-}
-
-/// Waits until `node` has applied every committed entry, and any restore is complete.
-async fn catch_up(node: &Node) {
-    let barrier = || node.state_barrier(Freshness::LINEARIZABLE, Instant::now() + CAUGHT_UP_WITHIN);
-    while barrier().await.is_err() || node.awaits_restore() {
-        sleep(POLL).await;
+impl Backup {
+    /// Returns a warning if this node has been withholding old values for longer than a normal start takes.
+    pub(super) fn withheld_warning(&self) -> Option<String> {
+        let before = self.node().withheld().overdue_before()?;
+        Some(format!(
+            "values from before revision {before} are withheld until the backup has been checked for purges. Repair the \
+             backup, or restart a node without backup-to to read them there"
+        ))
     }
 }

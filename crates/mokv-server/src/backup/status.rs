@@ -103,7 +103,7 @@ impl Backup {
             .borrow()
             .as_ref()
             .map(|error| format!("the last test restore on {name} failed: {error}"));
-        match drill.or_else(|| self.node().restore_warning()) {
+        match self.withheld_warning().or(drill).or_else(|| self.node().restore_warning()) {
             Some(warning) => GetBackupResponse { warning, ..state },
             None => state,
         }
@@ -205,7 +205,7 @@ impl Backup {
             index: ledger.safe.index,
             state_hash,
             hashed_index,
-            repeats_purges: ledger.repeats_purges(),
+            withheld_before: None,
         }
     }
 

@@ -9,12 +9,11 @@ use mokv_proto::inspect::GetBackupResponse;
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use mokv_proto::phrases::NEW_CLUSTER;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::Node;
+use super::withheld::Withheld;
 use crate::store::features::RECORDED_PURGES;
-use crate::types::error::RequestError;
 
 /// What a node needs from its continuous backup.
 pub(crate) trait BackupSource: Send + Sync {
@@ -35,8 +34,7 @@ pub(super) struct BackupLink {
     source: Arc<OnceLock<Weak<dyn BackupSource>>>,
     restore_reason: watch::Sender<Option<String>>,
     restore_warning: watch::Sender<Option<String>>,
-    /// Reads of revisions below this one must wait. See `backup/purge_wait.rs`.
-    delayed_before: watch::Sender<u64>,
+    withheld: Withheld,
 }
 
 impl BackupLink {
@@ -58,22 +56,8 @@ impl Node {
         self.inner.backup.source.get_or_init(|| source);
     }
 
-    /// Delays all reads of states older than `revision`, because those states may contain purged values.
-    pub(crate) fn delay_reads_before(&self, revision: u64) {
-        self.inner.backup.delayed_before.send_replace(revision);
-    }
-
-    /// Waits until the state at `revision` may be read.
-    pub(crate) async fn await_purges(&self, revision: u64, deadline: Instant) -> Result<(), RequestError> {
-        if revision >= *self.inner.backup.delayed_before.borrow() {
-            return Ok(());
-        }
-        let mut delayed_before = self.inner.backup.delayed_before.subscribe();
-        // Boxed, to keep the future of every read small.
-        let released = Box::pin(timeout_at(deadline, delayed_before.wait_for(|before| revision >= *before)));
-        released.await.map(drop).map_err(|_| RequestError::Unavailable {
-            reason: "it serves no old values until the backup has been checked for purges".into(),
-        })
+    pub(crate) fn withheld(&self) -> &Withheld {
+        &self.inner.backup.withheld
     }
 
     /// Returns the IDs of the clusters that this cluster was restored from.
@@ -122,7 +106,10 @@ impl Node {
     /// Answers another node's question about the backup.
     pub(super) async fn answer_about_backup(&self, request: BackupRequest) -> Result<BackupResponse, Status> {
         match self.inner.backup.source() {
-            Some(source) => Ok(source.answer(request).await),
+            Some(source) => {
+                let answer = source.answer(request).await;
+                Ok(BackupResponse { withheld_before: Some(self.withheld().before()), ..answer })
+            }
             None => Err(Status::failed_precondition("it has no backup-to setting: set backup-to on all nodes")),
         }
     }

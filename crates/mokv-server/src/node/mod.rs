@@ -33,6 +33,7 @@ mod start;
 pub mod status;
 mod stop;
 pub mod watches;
+mod withheld;
 mod writes;
 
 use std::collections::BTreeMap;

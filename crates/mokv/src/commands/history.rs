@@ -69,9 +69,12 @@ pub(crate) struct HistoryArgs {
 impl HistoryArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
-        let History { versions, keep_versions, compacted_before, .. } = client.history(&self.key).await?;
         // The backup may have values of a key that has left no trace in memory.
-        if self.purge && (!versions.is_empty() || client.backup().await.is_ok()) {
+        if self.purge && client.backup().await.is_ok() {
+            return self.purge(&client).await;
+        }
+        let History { versions, keep_versions, compacted_before, .. } = client.history(&self.key).await?;
+        if self.purge && !versions.is_empty() {
             return self.purge(&client).await;
         }
         if let Some(at) = self.at.map(Moment::TimeMs).or(self.revision.map(Moment::Revision)) {

@@ -173,3 +173,47 @@ fn a_restore_of_the_latest_state_has_a_purge_whose_log_object_is_lost() {
         server.stop();
     }
 }
+
+#[test]
+fn old_values_are_withheld_while_the_backup_cannot_be_checked() {
+    let site = Site::new();
+    lose_a_purge(&site);
+    fs::rename(&site.backups, site.path("share")).expect("unmounted");
+    let server = site.start("a", &[]);
+    wait_until("the status warns", || server.ask(&["backup", "status"]).out.contains("before revision 2 are withheld"));
+    let ask = |line: &str| server.ask(&line.split(' ').collect::<Vec<_>>());
+    for read in ["history secret", "get secret --revision 1", "list s --revision 1", "restore secret --revision 1"] {
+        let refused = ask(&format!("{read} --timeout 2s"));
+        assert_eq!((refused.code, &refused.out[..]), (4, ""), "{read}: {}", refused.err);
+    }
+    // Changes since the start can be watched and undone.
+    for write in ["set secret/new 1", "set secret/new 2", "undo secret/new", "set secret newer"] {
+        assert_eq!(ask(write).code, 0, "{write}");
+    }
+    assert!(ask("watch secret/new --revision 1 --count 1").out.starts_with("3\tput"));
+    let missed = ask("watch secret --revision 1 --count 1");
+    assert!(missed.out.is_empty() && missed.err.contains("compacted"), "{}{}", missed.out, missed.err);
+
+    fs::rename(site.path("share"), &site.backups).expect("mounted");
+    await_safe(&server);
+    assert_eq!(server.say(&["history", "secret"]), "6\tput\tsecret\tnewer\n");
+    assert!(!server.say(&["backup", "status"]).contains("purge"), "a value from after the start is not a purged one");
+    server.stop();
+}
+
+#[test]
+fn a_rolling_restart_withholds_nothing_although_the_backup_is_gone() {
+    let (site, port) = (Site::new(), free_ports(9));
+    let mut nodes = Vec::from(site.start_three(port, "disks"));
+    nodes[0].say(&["set", "k", "old"]);
+    store(&nodes[0], "k");
+    fs::rename(&site.backups, site.path("share")).expect("unmounted");
+    for node in 0..3 {
+        nodes.remove(0).stop();
+        let restarted = site.start_member(port, "disks", node);
+        let read = || post(restarted.endpoint(), "/v3/kv/range", r#"{"key":"aw==","revision":1}"#);
+        wait_until("the node serves the old value", || read().contains("b2xk"));
+        nodes.push(restarted);
+    }
+    nodes.into_iter().for_each(Server::stop);
+}

@@ -78,11 +78,15 @@ impl Past<'_> {
 }
 
 impl Backup {
+    /// Returns whether this node was already running at `time_ms`.
+    pub(crate) fn was_running_at(&self, time_ms: u64) -> bool {
+        time_ms.saturating_add(millis(self.inner.started.elapsed())) >= self.now_ms()
+    }
+
     /// Waits for the leader's first check of the backup, which detects a rollback of the disks. Returns at once if this
     /// node was already running at `time_ms`.
     pub(crate) async fn await_fork_check(&self, time_ms: u64) -> Result<(), BackupError> {
-        let is_own_time = time_ms.saturating_add(millis(self.inner.started.elapsed())) >= self.now_ms();
-        if is_own_time || self.known_state().checked_ago_ms.is_some() {
+        if self.was_running_at(time_ms) || self.known_state().checked_ago_ms.is_some() {
             return Ok(());
         }
         let request = BackupRequest { check_within_ms: millis(STORED_WITHIN), upload: true, damaged: Vec::new() };
@@ -161,12 +165,16 @@ impl Backup {
         is_since_restore && writer(live).is_some_and(|own| Some(own) != writer(copy))
     }
 
+    /// Waits briefly until this node has applied every committed entry, and returns whether it has.
+    pub(in crate::backup) async fn try_catch_up(&self) -> bool {
+        self.node().state_barrier(Freshness::LINEARIZABLE, Instant::now() + CAUGHT_UP_WITHIN).await.is_ok()
+    }
+
     /// Waits until this node has applied all purges, and returns an empty list. If no leader has checked the backup,
     /// returns the backup's list of purges instead.
     async fn uploaded_purges(&self) -> Result<Purges, BackupError> {
         let is_checked = self.ask_leader(BackupRequest::default()).await.index > 0;
-        let deadline = Instant::now() + CAUGHT_UP_WITHIN;
-        if is_checked && self.node().state_barrier(Freshness::LINEARIZABLE, deadline).await.is_ok() {
+        if is_checked && self.try_catch_up().await {
             return Ok(Purges::default());
         }
         let folder = self.folder().unwrap_or_default();

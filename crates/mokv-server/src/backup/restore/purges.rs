@@ -7,7 +7,7 @@ use mokv_proto::internal::Purge;
 
 use crate::backup::format::names::{Note, is_cluster_id, note_path};
 use crate::backup::format::purges::decode_purges;
-use crate::backup::restore::lineage::Cluster;
+use crate::backup::restore::lineage::{Cluster, own_record};
 use crate::backup::restore::load::{Restored, Restoring, apply_to_copy};
 use crate::backup::restore::source::fetch;
 use crate::backup::target::listing::Outline;
@@ -43,6 +43,12 @@ async fn fetch_list(target: &dyn Target, folder: &str, outline: &Outline) -> Res
     Ok(object.filter(|object| object.is_authentic).and_then(|object| decode_purges(&object.bytes)))
 }
 
+/// Returns whether a folder was written by a release that lists its purges.
+fn had_list(outline: &Outline, feature_level: u32) -> bool {
+    feature_level >= RECORDED_PURGES
+        || outline.notes.iter().any(|note| matches!(note, Note::Epoch { .. } | Note::Purges(_)))
+}
+
 /// Applies the purges in the list of `folder` that `copy` lacks, because the end of the folder's log was lost.
 pub(in crate::backup) async fn apply_listed(
     target: &dyn Target,
@@ -72,8 +78,7 @@ impl Backup {
             Ok(mut restoring) => (restoring.load(Moment::Newest).await, restoring.feature_level),
             Err(error) => (Err(error), 0),
         };
-        let had_list = feature_level >= RECORDED_PURGES
-            || outline.notes.iter().any(|note| matches!(note, Note::Epoch { .. } | Note::Purges(_)));
+        let had_list = had_list(outline, feature_level);
         match replayed {
             Ok(Restored { store, .. }) => {
                 let list = Purges::clone(&store.purges());
@@ -86,20 +91,15 @@ impl Backup {
         }
     }
 
-    /// Searches the folders `lines` and all their descendants, apart from the folder `except`.
-    pub(in crate::backup) async fn find_lost_purges(
-        &self,
-        lines: &[String],
-        except: &str,
-    ) -> Result<LostPurges, BackupError> {
-        let (target, known, mut lost) = (&**self.target(), self.node().store().purges(), LostPurges::default());
+    /// Lists the folders `lines` and all their descendants.
+    async fn related_lines(&self, lines: &[String]) -> Result<BTreeMap<String, Outline>, TargetError> {
+        let (target, mut related) = (&**self.target(), BTreeMap::new());
         if lines.is_empty() {
-            return Ok(lost);
+            return Ok(related);
         }
         let shows_descent = |note: &Note| matches!(note, Note::Origin { ancestor, .. } if lines.contains(ancestor));
-        for line in target.folders().await?.into_iter().filter(|line| is_cluster_id(line) && line != except) {
-            let folder = format!("{line}/");
-            let outline = match Outline::read(target, &folder, u64::MAX).await {
+        for line in target.folders().await?.into_iter().filter(|line| is_cluster_id(line)) {
+            let outline = match Outline::read(target, &format!("{line}/"), u64::MAX).await {
                 // The folder of an unrelated cluster may belong to another user.
                 Err(error) if !lines.contains(&line) => {
                     tracing::warn!(%error, "cannot look for purges in the backup of another cluster");
@@ -107,9 +107,41 @@ impl Backup {
                 }
                 outline => outline?,
             };
-            if !lines.contains(&line) && !outline.notes.iter().any(shows_descent) {
-                continue;
+            if lines.contains(&line) || outline.notes.iter().any(shows_descent) {
+                related.insert(line, outline);
             }
+        }
+        Ok(related)
+    }
+
+    /// Returns whether the backup's lists of purges prove that this node lacks none. Never loads the backup's data.
+    pub(in crate::backup) async fn has_listed_purges(&self) -> Result<bool, TargetError> {
+        let (node, Some(own)) = (self.node(), self.line()) else { return Ok(false) };
+        let mut lines = own_record(node, &node.data_dir().identity().cluster_id.unwrap_or_default()).ancestors;
+        lines.push(own.clone());
+        let (related, known) = (self.related_lines(&lines).await?, node.store().purges());
+        for (line, outline) in &related {
+            let has_all = match fetch_list(&**self.target(), &format!("{line}/"), outline).await? {
+                Some(list) => list.missing_from(&known).next().is_none(),
+                None => !had_list(outline, if *line == own { node.store().feature_level() } else { 0 }),
+            };
+            if !has_all {
+                return Ok(false);
+            }
+        }
+        // A location without this cluster's backup proves nothing. It may be an unmounted share.
+        Ok(related.get(&own).is_some_and(|outline| !outline.notes.is_empty()))
+    }
+
+    /// Searches the folders `lines` and all their descendants, apart from the folder `except`.
+    pub(in crate::backup) async fn find_lost_purges(
+        &self,
+        lines: &[String],
+        except: &str,
+    ) -> Result<LostPurges, BackupError> {
+        let (target, known, mut lost) = (&**self.target(), self.node().store().purges(), LostPurges::default());
+        for (line, outline) in self.related_lines(lines).await?.into_iter().filter(|(line, _)| line != except) {
+            let folder = format!("{line}/");
             // Try twice, and then go on. A folder that stays unreadable must not prevent the new backup.
             let found = match self.purges_in(&folder, &outline).await {
                 Err(BackupError::Target(_)) => self.purges_in(&folder, &outline).await,

@@ -219,12 +219,12 @@ impl Shipper<'_> {
         if checks {
             self.check().await?;
         }
+        if self.ledger().base.is_none() {
+            self.repeat_lost_purges().await?;
+        }
+        self.backup.node().withheld().release_from(0);
         let adds_base = self.ledger().defect.is_some() || self.is_base_due();
         if adds_base {
-            if self.ledger().base.is_none() {
-                self.repeat_lost_purges().await?;
-                self.backup.inner.ledger.send_modify(|ledger| ledger.has_repeated_purges = true);
-            }
             self.add_base().await?;
             self.check().await?;
             if self.ledger().defect.is_some() {

@@ -41,8 +41,6 @@ pub(in crate::backup) struct Ledger {
     pub(in crate::backup) error: Option<String>,
     /// Why the backup needs a new snapshot.
     pub(in crate::backup) defect: Option<String>,
-    /// Whether this leader has repeated the purges that a restore or a rollback had undone.
-    pub(in crate::backup) has_repeated_purges: bool,
     /// The snapshot that is being uploaded.
     pub(in crate::backup) uploading: Option<BaseName>,
     /// Unix time in milliseconds of the last successful test restore, or 0.
@@ -56,11 +54,6 @@ pub(in crate::backup) struct Ledger {
 }
 
 impl Ledger {
-    /// Returns whether the leader is repeating lost purges. It does so before the first snapshot in a folder.
-    pub(in crate::backup) fn repeats_purges(&self) -> bool {
-        self.checked.is_some() && self.base.is_none() && !self.has_repeated_purges && self.error.is_none()
-    }
-
     pub(in crate::backup) fn forget_history(&mut self) {
         (self.history, self.breaks) = (None, self.breaks + 1);
     }

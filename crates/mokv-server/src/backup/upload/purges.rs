@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use bytes::Bytes;
 use itertools::Itertools;
 use mokv_proto::internal::Purge;
 use tokio::time::Instant;
@@ -15,7 +16,7 @@ use crate::backup::upload::lead::Shipper;
 use crate::backup::{BackupError, written};
 use crate::store::access::{Principal, Rules};
 use crate::store::features::{KEPT_VERSIONS, RECORDED_PURGES, REVIVED_VALUES};
-use crate::store::{KeyRange, command};
+use crate::store::{KeyRange, Record, command};
 use crate::types::error::RequestError;
 
 /// Timeout for repeating one purge.
@@ -51,7 +52,9 @@ impl Shipper<'_> {
         if lost.unknown_until_ms <= record.purges_unknown_until_ms {
             lost.unknown_until_ms = 0;
         }
-        let is_revived = |purges: &Vec<Purge>| purges.iter().any(|purge| node.store().has_revived(purge));
+        let is_revived = |purges: &Vec<Purge>| {
+            purges.iter().any(|purge| node.store().has_revived(purge) && !self.is_replaced(&purge.key))
+        };
         let needs_manual_purge = lost.by_key.values().any(is_revived) && !self.reaches(REVIVED_VALUES).await?;
         // Record the advice first, because the next leader would not find the purges that have been repeated.
         self.record_advice(advice(&lost, needs_manual_purge), lost.unknown_until_ms).await?;
@@ -69,6 +72,13 @@ impl Shipper<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether `key` is known to have got a new value since the cluster's start.
+    fn is_replaced(&self, key: &Bytes) -> bool {
+        let (store, start) = (self.backup.node().store(), self.backup.node().withheld().before());
+        let value = |record: Option<Record>| record.map(|record| record.value);
+        start > 0 && store.trace(key, start).is_some_and(|then| value(then) != value(store.get(key).record))
     }
 
     /// Waits briefly for the feature `level`, and returns whether the cluster has it.

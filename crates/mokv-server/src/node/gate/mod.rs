@@ -5,7 +5,7 @@
 //! | state | nothing is read before a restore is complete |
 //! | freshness | a read takes a [`Fresh`], which says how recent the store is |
 //! | expiry | a read of keys says which ones it names, and those that have expired are deleted first |
-//! | purges | after a start, a read of old values waits until any lost purges have been repeated |
+//! | purges | after a start, old values are withheld until any lost purges have been repeated |
 //! | permission | it is checked after each read, so a revoked user sees no later value. The leader checks writes |
 //! | cost | results, views and watches are charged to the call's [`CallBudget`] |
 //! | audit | writes and logins carry the client's address |
@@ -87,6 +87,11 @@ impl Gate {
     pub(crate) fn require(&self, needs: impl FnOnce() -> Needs) -> Result<(), RequestError> {
         self.node.check_has_data()?;
         self.node.authorize(&self.principal, needs).map(drop)
+    }
+
+    /// Waits until the state at `revision` is no longer withheld. Fails if that takes too long.
+    pub(crate) async fn require_served(&self, revision: u64) -> Result<(), RequestError> {
+        self.node.withheld().require(revision, self.deadline).await
     }
 
     /// Reserves memory for a result before it is built, until the response is encoded.

@@ -98,7 +98,7 @@ impl Gate {
 
     /// Reads the record that `key` had at `revision`, which must not be 0.
     pub(crate) async fn get_at(&self, fresh: Fresh, key: &Bytes, revision: u64) -> Result<Option<Record>, CallError> {
-        self.node.await_purges(revision, self.deadline).await?;
+        self.require_served(revision).await?;
         let keys = || KeyRange::key(key.clone());
         match self.checked(|| Needs::read(keys()), |store| store.trace(key, revision))? {
             Some(record) => Ok(record),
@@ -115,7 +115,7 @@ impl Gate {
     /// Returns a view of `range` at `revision`, or at the latest revision if that is 0.
     pub(crate) async fn view(&self, _: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
         if revision > 0 {
-            self.node.await_purges(revision, self.deadline).await?;
+            self.require_served(revision).await?;
         }
         let view = self.checked(|| Needs::read(range.clone()), |store| store.view(revision))?;
         Ok(sorted(view?).await.restricted_to(range))
@@ -156,8 +156,13 @@ impl Gate {
 
     /// Returns the kept versions of `key`.
     pub(crate) async fn versions(&self, _: Fresh, key: &[u8]) -> Result<KeptVersions, RequestError> {
-        self.node.await_purges(0, self.deadline).await?;
-        self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.versions(key))
+        let read = || self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.versions(key));
+        if self.node.withheld().before() > 0 {
+            let kept = read()?;
+            let oldest_held_until = kept.versions.iter().rev().nth(1).map_or(kept.revision, |next| next.revision - 1);
+            self.require_served(oldest_held_until).await?;
+        }
+        read()
     }
 
     /// Returns the next chunk of the history of `range`.

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::sync::watch::Receiver;
+use tokio::task::yield_now;
 
 use super::Gate;
 use crate::node::error::CallError;
 use crate::node::watches::{WatchError, Watcher};
 use crate::store::access::{Access, Needs};
-use crate::store::{Changes, KeyRange, Size};
+use crate::store::{Changes, ChunkLimit, Compacted, Cursor, KeyRange, Size};
 use crate::types::error::RequestError;
 
 /// The changes of one range, for one client.
@@ -27,10 +28,29 @@ impl Gate {
     pub(crate) async fn watch(&self, range: KeyRange, after: u64) -> Result<Watch, CallError> {
         let access = self.node.store().watch_access();
         self.require_watch(&range)?;
-        self.node.await_purges(after, self.deadline).await?;
+        let served_after = match self.require_served(after).await {
+            Ok(()) => after,
+            Err(error) => self.node.withheld().overdue_before().ok_or(error)?,
+        };
         let after = self.node.watches().go_on(&range, after).await.map_err(WatchError::Compacted)?;
+        let after = self.skip_withheld(&range, after, served_after).await.map_err(WatchError::Compacted)?;
         let watcher = self.node.watch(&self.principal, range.clone(), after)?;
         Ok(Watch { gate: self.clone(), range, access, watcher })
+    }
+
+    /// Returns the revision after which a watch begins if the revisions before `oldest` are withheld. They count as
+    /// compacted, so that the client lists its keys again if it would miss a change.
+    async fn skip_withheld(&self, range: &KeyRange, after: u64, oldest: u64) -> Result<u64, Compacted> {
+        let mut cursor = Cursor::after(after);
+        while cursor.revision() < oldest {
+            let found = self.node.store().changes(cursor, range, ChunkLimit::default())?;
+            if found.changes.first().is_some_and(|change| change.revision <= oldest) {
+                return Err(Compacted { oldest });
+            }
+            cursor = found.next;
+            yield_now().await;
+        }
+        Ok(after.max(oldest))
     }
 
     fn require_watch(&self, range: &KeyRange) -> Result<(), RequestError> {

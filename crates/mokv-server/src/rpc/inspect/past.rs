@@ -64,7 +64,13 @@ pub(super) async fn recall(
 ) -> Result<PastStream, Status> {
     let fresh = gate.latest().await?;
     let query = Query { marks_purged: true, ..Query::new(&gate, request)? };
-    gate.node().await_purges(0, gate.deadline()).await?;
+    // A state from after the node's start is served as soon as the current one is.
+    let revision = match (query.moment, of.get()) {
+        (Moment::Revision(revision), _) => revision,
+        (Moment::Time(time_ms), Some(backup)) if backup.was_running_at(time_ms) => gate.node().revision(),
+        _ => 0,
+    };
+    gate.require_served(revision).await?;
     let remembered = match (query.moment, of.get()) {
         (Moment::Newest, _) => None,
         (Moment::Revision(revision), _) => gate.remember_revision(fresh, &query.range, revision).await?,

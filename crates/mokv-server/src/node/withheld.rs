@@ -1,0 +1,72 @@
+//! The old revisions that a node does not serve, because they may contain purged values.
+//!
+//! `backup/purge_wait.rs` decides which revisions these are, and the gate enforces it.
+
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use crate::types::error::RequestError;
+
+/// The boundary until the node has caught up with a leader. Entries that it has yet to replay may contain purged values.
+const ALL: u64 = u64::MAX;
+
+/// Cheap to clone. By default, nothing is withheld.
+#[derive(Clone, Default)]
+pub(crate) struct Withheld(watch::Sender<State>);
+
+#[derive(Clone, Copy, Default)]
+struct State {
+    before: u64,
+    /// Whether reads of withheld revisions fail at once instead of waiting.
+    is_overdue: bool,
+}
+
+impl Withheld {
+    /// Withholds all revisions.
+    pub(crate) fn begin(&self) {
+        self.0.send_replace(State { before: ALL, is_overdue: false });
+    }
+
+    /// Serves `revision` and all later ones from now on.
+    pub(crate) fn release_from(&self, revision: u64) {
+        self.0.send_modify(|state| state.before = state.before.min(revision));
+    }
+
+    /// Sets whether reads of withheld revisions fail at once instead of waiting.
+    pub(crate) fn set_overdue(&self, is_overdue: bool) {
+        self.0.send_modify(|state| state.is_overdue = is_overdue);
+    }
+
+    /// Returns the oldest revision that is served.
+    pub(crate) fn before(&self) -> u64 {
+        self.0.borrow().before
+    }
+
+    /// Like [`Withheld::before`], but only if that revision is known and its release is overdue.
+    pub(crate) fn overdue_before(&self) -> Option<u64> {
+        let State { before, is_overdue } = *self.0.borrow();
+        (is_overdue && (1..ALL).contains(&before)).then_some(before)
+    }
+
+    /// Waits until nothing is withheld.
+    pub(crate) async fn released(&self) {
+        drop(self.0.subscribe().wait_for(|state| state.before == 0).await);
+    }
+
+    /// Waits until the state at `revision` may be read. Fails at `deadline`, or once the release is overdue.
+    pub(crate) async fn require(&self, revision: u64, deadline: Instant) -> Result<(), RequestError> {
+        if revision >= self.before() {
+            return Ok(());
+        }
+        let mut state = self.0.subscribe();
+        // Boxed, to keep the future of every read small.
+        drop(
+            Box::pin(timeout_at(deadline, state.wait_for(|state| revision >= state.before || state.is_overdue))).await,
+        );
+        if revision >= self.before() {
+            return Ok(());
+        }
+        let reason = "old values are withheld until the backup has been checked for purges: see `mokv backup status`";
+        Err(RequestError::Unavailable { reason: reason.into() })
+    }
+}
