@@ -90,12 +90,4 @@ impl Expiry {
     pub(super) fn is_over(self) -> bool {
         self.ttl().is_some_and(|ttl| ttl <= TTL_OVER)
     }
-
-    /// Returns whether the TTL has run out or the lease is gone.
-    pub(super) async fn has_ended(self, client: &Client) -> Result<bool, Error> {
-        match self {
-            Self::WithLease(lease_id) => Ok(client.lease_time(lease_id).await?.is_none()),
-            _ => Ok(self.is_over()),
-        }
-    }
 }

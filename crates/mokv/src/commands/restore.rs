@@ -1,5 +1,6 @@
 //! The `mokv restore` command, which restores keys in a running cluster from memory or from the continuous backup.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
@@ -101,10 +102,17 @@ impl Expiries {
             Some(async move { (pair.key.clone(), Expiry::recall(client, key, pair.mod_revision, past).await) })
         });
         let found: Vec<_> = stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).collect().await;
-        let mut expiries = Self::default();
+        let (mut expiries, mut is_lease_gone) = (Self::default(), BTreeMap::new());
         for (key, expiry) in found {
             let Some(expiry) = expiry? else { continue };
-            if expiry.has_ended(client).await? {
+            let has_ended = match expiry {
+                Expiry::WithLease(lease_id) => match is_lease_gone.entry(lease_id) {
+                    Entry::Occupied(known) => *known.get(),
+                    Entry::Vacant(new) => *new.insert(client.lease_time(lease_id).await?.is_none()),
+                },
+                _ => expiry.is_over(),
+            };
+            if has_ended {
                 expiries.ended.insert(key);
             } else {
                 // Fix the end now, so that a prompt or a long restore does not extend the TTL.
