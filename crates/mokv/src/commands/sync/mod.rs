@@ -130,8 +130,10 @@ impl SyncArgs {
             self.print_undo(&plan, first - 1);
         }
         if done.is_ok() && progress.written > 0 {
-            let rules = goal.client.prefixes().await.unwrap_or_default();
-            let shares_values = goal.client.status().await.is_ok_and(|status| status.feature_level >= SHARED_VALUES);
+            let mut rules = goal.client.prefixes().await.unwrap_or_default();
+            rules.retain(|rule| rule.max_bytes > 0);
+            let shares_values = !rules.is_empty()
+                && goal.client.status().await.is_ok_and(|status| status.feature_level >= SHARED_VALUES);
             for rule in rules.iter().filter(|rule| undo_may_not_fit(rule, &plan.changes, shares_values)) {
                 let prefix = line_key_of_bytes(&rule.prefix);
                 note(format_args!(
