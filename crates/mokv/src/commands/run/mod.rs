@@ -2,9 +2,10 @@
 
 mod variables;
 
-use std::env;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
+use std::sync::Arc;
+use std::{env, mem};
 
 use clap::Args;
 use rustix::process::Signal;
@@ -92,7 +93,12 @@ impl RunArgs {
         loop {
             let started_with = variables.clone();
             let next_order = async || {
-                follower.next_difference(|keys| self.update(&mut variables, keys).then_some(())).await;
+                let mut compared = Arc::default();
+                let differs = |keys: &Arc<Keys>| {
+                    let is_new = !Arc::ptr_eq(&mem::replace(&mut compared, keys.clone()), keys);
+                    (is_new && self.update(&mut variables, keys)).then_some(())
+                };
+                follower.next_difference(differs).await;
                 self.signal.map_or(Order::Stop, Order::Signal)
             };
             if self.command(&started_with).with_orders(next_order, &mut signals).await?.is_some() {
