@@ -22,7 +22,7 @@ const RECALLS_MAX: usize = 10;
 const SNAPSHOTS_MAX: usize = 64;
 
 const EXAMPLES: &str = "\
-Writes of the same value are passed over. A version that is no longer in memory comes from the continuous backup.
+An undo skips writes of the same value. A version that is no longer in memory comes from the continuous backup.
 
 An undo is a new version, so a second undo brings the change back. To go further back, use --to. Undoing the creation \
 of a key deletes it. The earlier version gets its lease or the rest of its TTL back. If that has ended, choose --ttl or --no-ttl.
