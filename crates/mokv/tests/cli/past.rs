@@ -1,12 +1,15 @@
 //! Tests answers about the past where features meet: rollbacks, restores, purges, kept versions and the backup.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
 
 use crate::cli::backup_repair::{Site, await_safe, store};
 use crate::cli::files::write;
 use crate::cli::formats::copy;
+use crate::cli::terminal::terminal;
 use crate::cli::undo::{cluster_folder, json};
-use crate::cli::{free_ports, run, run_with_stdin, wait_until};
+use crate::cli::{free_ports, mokv, run, run_with_stdin, wait_until};
+use crate::support::child::Killed;
 use crate::support::dev::directory;
 use crate::support::server::Server;
 
@@ -279,5 +282,26 @@ fn restore_reverts_a_changed_key_that_expires_but_not_one_that_was_created_again
     set_both("new");
     server.say(&["restore", "--prefix", "c/", "--revision", "2", "--exact", "--expiring"]);
     assert_eq!(server.say(&["list", "c/"]), "c/a\told\nc/lock\tnew\n");
+    server.stop();
+}
+
+#[test]
+fn the_time_at_the_prompt_of_a_restore_does_not_extend_a_ttl() {
+    let server = Server::start();
+    server.say(&["set", "k", "v", "--ttl", "1h"]);
+    server.say(&["set", "clock", "v", "--ttl", "1h"]);
+    server.say(&["delete", "k"]);
+    let (mut keyboard, name) = terminal();
+    let screen = || fs::File::options().read(true).write(true).open(&name).expect("the terminal");
+    let mut restore = mokv(&["restore", "k", "--revision", "1", "--expiring", "--endpoints", server.endpoint()]);
+    let _restore = Killed::spawn(restore.stdin(screen()).stderr(screen()).stdout(screen()));
+    drop(restore);
+    BufReader::new(&keyboard).skip_until(b'?').expect("the prompt");
+    let ttl_ms = |key| json(&server.ask(&["get", key, "-o", "json"]))["ttl_ms"].as_u64().expect("a TTL");
+    let at_prompt = ttl_ms("clock");
+    wait_until("three seconds have passed at the prompt", || ttl_ms("clock") + 3000 < at_prompt);
+    keyboard.write_all(b"y\n").expect("typed");
+    wait_until("the key is restored", || server.ask(&["get", "k"]).code == 0);
+    assert!(ttl_ms("k") + 2000 < at_prompt);
     server.stop();
 }
