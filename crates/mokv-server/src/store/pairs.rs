@@ -154,6 +154,7 @@ impl Pairs {
 
     /// Returns the changes made by the latest revision, or `None` if they were evicted or are too large for a snapshot.
     pub(super) fn last_changes(&self) -> Option<internal::LastChanges> {
+        self.check_not_hidden(self.revision.saturating_sub(1)).ok()?;
         let changes = self.history.of_revision(self.revision, LAST_CHANGES_BYTES_MAX)?;
         let changes = changes.into_iter().map(|entry| internal::LastChange {
             key: Bytes::copy_from_slice(entry.as_ref().key()),
@@ -305,6 +306,11 @@ impl Pairs {
     pub(super) fn purge(&mut self, key: &[u8], is_revived: bool) -> u64 {
         let last_deletion = || self.deletions().last_in(&KeyRange::key(Bytes::copy_from_slice(key)));
         self.history.forget_until(self.get(key).map_or_else(last_deletion, Stored::mod_revision));
+        self.purge_versions(key, is_revived)
+    }
+
+    /// Like [`Pairs::purge`], but leaves the history alone.
+    fn purge_versions(&mut self, key: &[u8], is_revived: bool) -> u64 {
         let current = self.live.get(key).map(Stored::value);
         Arc::make_mut(&mut self.timeline.purges).add(key, current, is_revived, self.revision, self.timeline.last_ms);
         self.versions.purge(&mut self.prefixes, key)
@@ -314,8 +320,18 @@ impl Pairs {
     fn purge_replaced(&mut self) {
         while let Some(key) = self.touched_revived.pop() {
             if self.timeline.purges.replaces_revived(&key, self.get(&key).map(Stored::value)) {
-                self.purge(&key, false);
+                self.purge_versions(&key, false);
+                // Hide the history instead of evicting it, because running watches still need this revision.
+                Arc::make_mut(&mut self.timeline.purges).hidden_before = self.revision;
             }
+        }
+    }
+
+    /// Fails if the state at `revision` may contain a revived value that has since been purged.
+    pub(super) fn check_not_hidden(&self, revision: u64) -> Result<(), Compacted> {
+        match self.timeline.purges.hidden_before {
+            before if revision < before => Err(Compacted { oldest: before.max(self.history.stats().oldest) }),
+            _ => Ok(()),
         }
     }
 
@@ -425,7 +441,7 @@ impl Pairs {
     /// Returns the record that `key` had at `revision`, by undoing the key's changes one by one. Returns `None` if this
     /// method cannot find the answer, or if the revision is not available.
     pub(super) fn trace(&self, key: &Bytes, revision: u64) -> Option<Option<&Stored>> {
-        if revision > self.revision || self.history.check(revision).is_err() {
+        if revision > self.revision || self.history.check(revision).and(self.check_not_hidden(revision)).is_err() {
             return None;
         }
         let mut record = self.get(key);

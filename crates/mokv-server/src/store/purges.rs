@@ -30,18 +30,22 @@ pub(crate) struct Purges {
     pub(crate) count: u64,
     /// Unix time in milliseconds of the latest purge that was evicted from the list, or 0.
     pub(crate) evicted_ms: u64,
+    /// The last revision that replaced a revived value, or 0. New reads and watches treat earlier revisions as compacted.
+    pub(crate) hidden_before: u64,
 }
 
 impl Purges {
     pub(crate) fn load(stored: internal::Purges) -> Self {
-        let mut loaded = Self { count: stored.count, evicted_ms: stored.evicted_ms, ..Self::default() };
-        stored.purges.into_iter().for_each(|purge| loaded.insert(purge));
+        let internal::Purges { purges, count, evicted_ms, hidden_before, .. } = stored;
+        let mut loaded = Self { count, evicted_ms, hidden_before, ..Self::default() };
+        purges.into_iter().for_each(|purge| loaded.insert(purge));
         loaded
     }
 
     pub(crate) fn export(&self) -> internal::Purges {
         let purges = self.by_key.values().cloned().collect();
-        internal::Purges { purges, count: self.count, evicted_ms: self.evicted_ms, checksum: 0 }
+        let Self { count, evicted_ms, hidden_before, .. } = *self;
+        internal::Purges { purges, count, evicted_ms, hidden_before, checksum: 0 }
     }
 
     /// Records that all values of `key` other than `current` were purged. A revived value stays marked as such.

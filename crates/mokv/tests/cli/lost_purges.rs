@@ -8,7 +8,8 @@ use crate::cli::formats::copy;
 use crate::cli::from_etcd::post;
 use crate::cli::past::compact;
 use crate::cli::undo::cluster_folder;
-use crate::cli::{free_ports, wait_until};
+use crate::cli::{free_ports, mokv, wait_until};
+use crate::support::child::Killed;
 use crate::support::server::Server;
 
 /// Purges the value `leaked` of the key `secret`, and rolls the disk of node `a` back. Returns its backup folder.
@@ -178,7 +179,7 @@ fn a_restore_of_the_latest_state_has_a_purge_whose_log_object_is_lost() {
 fn old_values_are_withheld_while_the_backup_cannot_be_checked() {
     let site = Site::new();
     lose_a_purge(&site);
-    fs::rename(&site.backups, site.path("share")).expect("unmounted");
+    unmount(&site);
     let server = site.start("a", &[]);
     wait_until("the status warns", || server.ask(&["backup", "status"]).out.contains("before revision 2 are withheld"));
     let ask = |line: &str| server.ask(&line.split(' ').collect::<Vec<_>>());
@@ -194,8 +195,7 @@ fn old_values_are_withheld_while_the_backup_cannot_be_checked() {
     let missed = ask("watch secret --revision 1 --count 1");
     assert!(missed.out.is_empty() && missed.err.contains("compacted"), "{}{}", missed.out, missed.err);
 
-    fs::rename(site.path("share"), &site.backups).expect("mounted");
-    await_safe(&server);
+    mount(&site, &server);
     assert_eq!(server.say(&["history", "secret"]), "6\tput\tsecret\tnewer\n");
     assert!(!server.say(&["backup", "status"]).contains("purge"), "a value from after the start is not a purged one");
     server.stop();
@@ -207,7 +207,7 @@ fn a_rolling_restart_withholds_nothing_although_the_backup_is_gone() {
     let mut nodes = Vec::from(site.start_three(port, "disks"));
     nodes[0].say(&["set", "k", "old"]);
     store(&nodes[0], "k");
-    fs::rename(&site.backups, site.path("share")).expect("unmounted");
+    unmount(&site);
     for node in 0..3 {
         nodes.remove(0).stop();
         let restarted = site.start_member(port, "disks", node);
@@ -216,4 +216,53 @@ fn a_rolling_restart_withholds_nothing_although_the_backup_is_gone() {
         nodes.push(restarted);
     }
     nodes.into_iter().for_each(Server::stop);
+}
+
+/// Starts node `a` from an image in which `c/1` and `c/2` have the purged value `leaked`. Its backup is unreachable.
+fn revive_without_backup(site: &Site) -> Server {
+    let server = site.start("a", &[]);
+    await_safe(&server);
+    server.say(&["set", "c/1", "leaked"]);
+    server.say(&["set", "c/2", "leaked"]);
+    server.stop();
+    copy(&site.path("a"), &site.path("image"));
+    let server = site.start("a", &[]);
+    for key in ["c/1", "c/2"] {
+        store(&server, key);
+        server.say(&["history", key, "--purge", "--yes"]);
+    }
+    server.stop();
+    fs::remove_dir_all(site.path("a")).expect("removed");
+    fs::rename(site.path("image"), site.path("a")).expect("rolled back");
+    unmount(site);
+    site.start("a", &[])
+}
+
+fn unmount(site: &Site) {
+    fs::rename(&site.backups, site.path("share")).expect("unmounted");
+}
+
+fn mount(site: &Site, server: &Server) {
+    fs::rename(site.path("share"), &site.backups).expect("mounted");
+    await_safe(server);
+}
+
+#[test]
+fn only_running_watches_get_the_write_that_replaces_a_revived_value() {
+    let site = Site::new();
+    let mut server = revive_without_backup(&site);
+    mount(&site, &server);
+    let mut watch = mokv(&["watch", "c/1", "--list-first", "--endpoints", server.endpoint()]);
+    let _watch = Killed::spawn(watch.stdout(fs::File::create(site.path("watched")).expect("a file")));
+    let has_seen = |value| fs::read_to_string(site.path("watched")).is_ok_and(|text| text.contains(value));
+    wait_until("the watch runs", || has_seen("leaked"));
+    server.say(&["set", "c/1", "fresh"]);
+    wait_until("the watch gets the write", || has_seen("3\tput\tc/1\tfresh"));
+    for _ in 0..2 {
+        assert_eq!(server.say(&["history", "c/1"]), "3\tput\tc/1\tfresh\n");
+        assert_eq!(["get", "list"].map(|read| server.ask(&[read, "c/1", "--revision", "2"]).code), [3, 3]);
+        server.stop();
+        server = site.start("a", &[]);
+    }
+    server.stop();
 }

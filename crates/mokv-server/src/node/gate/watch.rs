@@ -33,12 +33,13 @@ impl Gate {
             Err(error) => self.node.withheld().overdue_before().ok_or(error)?,
         };
         let after = self.node.watches().go_on(&range, after).await.map_err(WatchError::Compacted)?;
+        let served_after = served_after.max(self.node.store().purges().hidden_before);
         let after = self.skip_withheld(&range, after, served_after).await.map_err(WatchError::Compacted)?;
         let watcher = self.node.watch(&self.principal, range.clone(), after)?;
         Ok(Watch { gate: self.clone(), range, access, watcher })
     }
 
-    /// Returns the revision after which a watch begins if the revisions before `oldest` are withheld. They count as
+    /// Returns the revision after which a watch begins if the revisions before `oldest` are not served. They count as
     /// compacted, so that the client lists its keys again if it would miss a change.
     async fn skip_withheld(&self, range: &KeyRange, after: u64, oldest: u64) -> Result<u64, Compacted> {
         let mut cursor = Cursor::after(after);

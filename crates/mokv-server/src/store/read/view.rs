@@ -56,7 +56,10 @@ impl View {
             0 => None,
             future if future > newest => return Err(ViewError::Future { newest }),
             present if present == newest => None,
-            old => Some(state.pairs.past(old)?),
+            old => {
+                state.pairs.check_not_hidden(old)?;
+                Some(state.pairs.past(old)?)
+            }
         };
         let revision = if revision == 0 { newest } else { revision };
         Ok(Self { pin: ReadView::locked(shared, &mut state), revision, scope: KeyRange::all(), past })
