@@ -35,6 +35,7 @@ mod known;
 mod lease_table;
 mod leases;
 mod load;
+mod lost_purges;
 mod map;
 mod named_keys;
 mod pairs;

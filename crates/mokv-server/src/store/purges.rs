@@ -9,8 +9,8 @@ use bytes::Bytes;
 use mokv_proto::internal::{self, Purge};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::hash;
 use super::scan::KeyRange;
-use super::{Store, hash};
 
 /// Maximum number of listed keys. Once a purge is evicted from the list, clients cannot read backups older than it.
 const KEYS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
@@ -108,10 +108,8 @@ impl Purges {
         self.of_key(key).is_some_and(|purge| of_copy.of_key(key) != Some(purge) && !spares(purge, value))
     }
 
-    /// Returns the purges that are missing from `other`.
-    pub(crate) fn missing_from(&self, other: &Self) -> impl Iterator<Item = &Purge> {
-        let is_missing = |purge: &&Purge| other.of_key(&purge.key).is_none_or(|known| known.time_ms < purge.time_ms);
-        self.by_key.values().filter(is_missing)
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Purge> {
+        self.by_key.values()
     }
 
     pub(super) fn of_key(&self, key: &[u8]) -> Option<&Purge> {
@@ -120,15 +118,8 @@ impl Purges {
 }
 
 /// Returns whether `value` was current at the time of `purge`.
-fn spares(purge: &Purge, value: &[u8]) -> bool {
+pub(super) fn spares(purge: &Purge, value: &[u8]) -> bool {
     purge.value_hash == Some(xxh3_64(value))
-}
-
-impl Store {
-    /// Returns whether the key's current value is one that the `lost` purge had removed, or had marked for removal.
-    pub(crate) fn has_revived(&self, lost: &Purge) -> bool {
-        self.get(&lost.key).record.is_some_and(|current| lost.revived || !spares(lost, &current.value))
-    }
 }
 
 #[cfg(test)]

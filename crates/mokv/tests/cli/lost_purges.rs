@@ -266,3 +266,34 @@ fn only_running_watches_get_the_write_that_replaces_a_revived_value() {
     }
     server.stop();
 }
+
+#[test]
+fn values_that_were_written_after_the_rollback_are_not_taken_for_purged_ones() {
+    let site = Site::new();
+    let server = revive_without_backup(&site);
+    server.say(&["set", "c/1", "good"]);
+    server.say(&["set", "c/2", "good"]);
+    server.stop();
+    let server = site.start("a", &[]);
+    mount(&site, &server);
+    for key in ["c/1", "c/2"] {
+        server.say(&["set", key, "typo"]);
+        server.say(&["undo", key]);
+        assert_eq!(server.say(&["get", key]), "good");
+    }
+    server.stop();
+}
+
+#[test]
+fn neither_a_purge_nor_a_repeated_write_before_the_check_hides_a_revived_value() {
+    let site = Site::new();
+    let server = revive_without_backup(&site);
+    server.say(&["history", "c/1", "--purge", "--yes"]);
+    server.say(&["set", "c/2", "leaked"]);
+    mount(&site, &server);
+    for key in ["c/1", "c/2"] {
+        server.say(&["set", key, "fresh"]);
+        assert!(!server.say(&["history", key]).contains("leaked"), "{key}");
+    }
+    server.stop();
+}

@@ -57,7 +57,7 @@ pub(in crate::backup) async fn apply_listed(
 ) -> Result<(), TargetError> {
     let outline = Outline::read(target, folder, u64::MAX).await?;
     let list = fetch_list(target, folder, &outline).await?.unwrap_or_default();
-    for purge in list.missing_from(&copy.purges()) {
+    for purge in list.iter().filter(|purge| copy.lacks(purge)) {
         apply_to_copy(copy, command::repeat_purge(purge.key.clone(), copy.has_revived(purge)));
     }
     Ok(())
@@ -119,10 +119,10 @@ impl Backup {
         let (node, Some(own)) = (self.node(), self.line()) else { return Ok(false) };
         let mut lines = own_record(node, &node.data_dir().identity().cluster_id.unwrap_or_default()).ancestors;
         lines.push(own.clone());
-        let (related, known) = (self.related_lines(&lines).await?, node.store().purges());
+        let related = self.related_lines(&lines).await?;
         for (line, outline) in &related {
             let has_all = match fetch_list(&**self.target(), &format!("{line}/"), outline).await? {
-                Some(list) => list.missing_from(&known).next().is_none(),
+                Some(list) => !list.iter().any(|purge| node.store().lacks(purge)),
                 None => !had_list(outline, if *line == own { node.store().feature_level() } else { 0 }),
             };
             if !has_all {
@@ -149,7 +149,7 @@ impl Backup {
             };
             let unknown_until_ms = match found {
                 Ok(FolderPurges { list, is_rebuilt }) => {
-                    for purge in list.missing_from(&known) {
+                    for purge in list.iter().filter(|purge| self.node().store().lacks(purge)) {
                         lost.by_key.entry(purge.key.clone()).or_default().push(purge.clone());
                     }
                     lost.is_rebuilt |= is_rebuilt;

@@ -3,7 +3,6 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use bytes::Bytes;
 use itertools::Itertools;
 use mokv_proto::internal::Purge;
 use tokio::time::Instant;
@@ -16,7 +15,7 @@ use crate::backup::upload::lead::Shipper;
 use crate::backup::{BackupError, written};
 use crate::store::access::{Principal, Rules};
 use crate::store::features::{KEPT_VERSIONS, RECORDED_PURGES, REVIVED_VALUES};
-use crate::store::{KeyRange, Record, command};
+use crate::store::{KeyRange, command};
 use crate::types::error::RequestError;
 
 /// Timeout for repeating one purge.
@@ -52,16 +51,16 @@ impl Shipper<'_> {
         if lost.unknown_until_ms <= record.purges_unknown_until_ms {
             lost.unknown_until_ms = 0;
         }
-        let is_revived = |purges: &Vec<Purge>| {
-            purges.iter().any(|purge| node.store().has_revived(purge) && !self.is_replaced(&purge.key))
-        };
-        let needs_manual_purge = lost.by_key.values().any(is_revived) && !self.reaches(REVIVED_VALUES).await?;
+        let (store, is_after_start) = (node.store(), node.withheld().before() > 0);
+        let is_revived = |purge: &Purge| store.has_revived(purge) && !(is_after_start && store.has_replaced(purge));
+        // Decide for all keys now, because each purge compacts the history.
+        let keys: Vec<_> = lost.by_key.iter().map(|(key, purges)| (key, purges.iter().any(is_revived))).collect();
+        let needs_manual_purge = keys.iter().any(|(_, revived)| *revived) && !self.reaches(REVIVED_VALUES).await?;
         // Record the advice first, because the next leader would not find the purges that have been repeated.
         self.record_advice(advice(&lost, needs_manual_purge), lost.unknown_until_ms).await?;
-        for (key, purges) in &lost.by_key {
+        for (key, revived) in keys {
             let deadline = Instant::now() + TIMEOUT;
             node.require_level(KEPT_VERSIONS, "purges", deadline).await.map_err(failed)?;
-            let revived = is_revived(purges);
             node.write(&Principal::Node, command::repeat_purge(key.clone(), revived), deadline)
                 .await
                 .map_err(failed)?;
@@ -72,13 +71,6 @@ impl Shipper<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Returns whether `key` is known to have got a new value since the cluster's start.
-    fn is_replaced(&self, key: &Bytes) -> bool {
-        let (store, start) = (self.backup.node().store(), self.backup.node().withheld().before());
-        let value = |record: Option<Record>| record.map(|record| record.value);
-        start > 0 && store.trace(key, start).is_some_and(|then| value(then) != value(store.get(key).record))
     }
 
     /// Waits briefly for the feature `level`, and returns whether the cluster has it.

@@ -91,21 +91,7 @@ impl Gate {
         key: &[u8],
         revision: u64,
     ) -> Result<Option<Option<Record>>, RequestError> {
-        let range = KeyRange::key(key.to_vec());
-        self.checked(
-            || Needs::read(range.clone()),
-            |store| {
-                if !store.keeps_versions_in(&range) {
-                    return None;
-                }
-                let (mut states, _) = store.kept_chunk(&range, &(revision..=revision), CHUNK)?;
-                match states.pop()?.1 {
-                    PastState::Present(record) => Some(Some(record)),
-                    PastState::Absent => Some(None),
-                    PastState::Purged => None,
-                }
-            },
-        )
+        self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.kept_record(key, revision))
     }
 
     /// Returns a revision in the history at which `range` was the same as at `revision`, if there is one.

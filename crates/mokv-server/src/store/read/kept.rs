@@ -99,6 +99,17 @@ impl Store {
         pairs.timeline.before(deletions.last_in(keys).min(revision))
     }
 
+    /// Returns the record that `key` had at `revision` according to its kept versions, or `None` if they do not say.
+    pub(crate) fn kept_record(&self, key: &[u8], revision: u64) -> Option<Option<Record>> {
+        let range = Some(KeyRange::key(key.to_vec())).filter(|range| self.keeps_versions_in(range))?;
+        let (mut states, _) = self.kept_chunk(&range, &(revision..=revision), ChunkLimit::default())?;
+        match states.pop()?.1 {
+            PastState::Present(record) => Some(Some(record)),
+            PastState::Absent => Some(None),
+            PastState::Purged => None,
+        }
+    }
+
     /// Returns the next chunk of `range` as it was throughout `revisions`. Returns `None` if that is unknown for any key,
     /// or if a key changed within `revisions`.
     pub(crate) fn kept_chunk(

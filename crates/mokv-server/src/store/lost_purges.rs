@@ -1,0 +1,41 @@
+//! Compares the store with a purge that a backup lists, and that a restore or a rollback may have undone.
+
+use mokv_proto::internal::Purge;
+
+use super::Store;
+use super::purges::spares;
+
+impl Store {
+    /// Returns whether `purge` has to be repeated.
+    pub(crate) fn lacks(&self, purge: &Purge) -> bool {
+        let purges = self.purges();
+        let Some(known) = purges.of_key(&purge.key).filter(|known| known.time_ms >= purge.time_ms) else { return true };
+        // A later purge is not enough if it has spared a value that this one had removed.
+        let is_older =
+            || self.get(&purge.key).record.is_some_and(|current| current.mod_revision <= self.revision_before(purge));
+        !known.revived && self.has_revived(purge) && is_older()
+    }
+
+    /// Returns whether the key's current value may be one that the `lost` purge had removed, or had marked for removal.
+    pub(crate) fn has_revived(&self, lost: &Purge) -> bool {
+        self.get(&lost.key).record.is_some_and(|current| lost.revived || !spares(lost, &current.value))
+    }
+
+    /// Returns whether the key is known to have got a new value after the rollback that undid the `lost` purge. The
+    /// cluster must have been restarted since that rollback.
+    pub(crate) fn has_replaced(&self, lost: &Purge) -> bool {
+        let revision = self.revision_before(lost);
+        let current = self.get(&lost.key).record.map(|record| record.value);
+        let then = self.trace(&lost.key, revision).or_else(|| self.kept_record(&lost.key, revision));
+        revision > 0 && then.is_some_and(|then| then.map(|record| record.value) != current)
+    }
+
+    /// Returns the latest revision that is known to be older than `purge`, or 0. If the purge was undone, the cluster
+    /// went back to that revision.
+    fn revision_before(&self, purge: &Purge) -> u64 {
+        let epochs = self.epochs().into_iter().map(|epoch| (epoch.after_ms, epoch.after_revision));
+        let restores = self.timeline().gaps.into_iter().map(|gap| (gap.after_ms, gap.until_revision));
+        let earlier = epochs.chain(restores).filter(|(time_ms, _)| *time_ms < purge.time_ms);
+        earlier.map(|(_, revision)| revision).max().unwrap_or(0)
+    }
+}
