@@ -297,3 +297,13 @@ fn neither_a_purge_nor_a_repeated_write_before_the_check_hides_a_revived_value()
     }
     server.stop();
 }
+
+#[test]
+fn the_status_warns_if_a_start_finds_no_backup_to_check_for_purges() {
+    let site = Site::new();
+    fs::remove_dir_all(lose_a_purge(&site)).expect("removed");
+    let server = site.start("a", &[]);
+    await_safe(&server);
+    assert!(server.say(&["backup", "status"]).contains("no earlier backup to check for purges"));
+    server.stop();
+}

@@ -34,6 +34,8 @@ pub(in crate::backup) struct LostPurges {
     pub(in crate::backup) unknown_until_ms: u64,
     /// Whether the list of any folder had to be rebuilt from its log.
     pub(in crate::backup) is_rebuilt: bool,
+    /// Whether the location has any of the folders that were searched for.
+    pub(in crate::backup) has_folders: bool,
 }
 
 /// Downloads the list of purges in `folder`. Returns `None` if it is missing or damaged.
@@ -141,6 +143,7 @@ impl Backup {
     ) -> Result<LostPurges, BackupError> {
         let (target, known, mut lost) = (&**self.target(), self.node().store().purges(), LostPurges::default());
         for (line, outline) in self.related_lines(lines).await?.into_iter().filter(|(line, _)| line != except) {
+            lost.has_folders = true;
             let folder = format!("{line}/");
             // Try twice, and then go on. A folder that stays unreadable must not prevent the new backup.
             let found = match self.purges_in(&folder, &outline).await {

@@ -49,6 +49,8 @@ pub(in crate::backup) struct Shipper<'a> {
     /// images.
     pub(in crate::backup) line: String,
     pub(in crate::backup) folder: String,
+    /// Whether the cluster had a record of its backup when this task began.
+    pub(in crate::backup) had_record: bool,
     /// The highest log index that this leader or its predecessors can have uploaded.
     pub(in crate::backup) index_max: u64,
     /// The latest [`Note::Epoch`] that this leader has written.
@@ -109,6 +111,7 @@ async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>
         term,
         line: line.clone(),
         index_max: node.store().stats().applied.map_or(0, |applied| applied.index),
+        had_record: node.store().access().rules().backup().is_some(),
         epoch: None,
         purges: None,
         folder: folder.clone(),

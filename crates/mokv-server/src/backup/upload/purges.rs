@@ -56,8 +56,9 @@ impl Shipper<'_> {
         // Decide for all keys now, because each purge compacts the history.
         let keys: Vec<_> = lost.by_key.iter().map(|(key, purges)| (key, purges.iter().any(is_revived))).collect();
         let needs_manual_purge = keys.iter().any(|(_, revived)| *revived) && !self.reaches(REVIVED_VALUES).await?;
+        let is_unchecked = is_after_start && self.had_record && !lost.has_folders && !self.has_list().await?;
         // Record the advice first, because the next leader would not find the purges that have been repeated.
-        self.record_advice(advice(&lost, needs_manual_purge), lost.unknown_until_ms).await?;
+        self.record_advice(advice(&lost, is_unchecked, needs_manual_purge), lost.unknown_until_ms).await?;
         for (key, revived) in keys {
             let deadline = Instant::now() + TIMEOUT;
             node.require_level(KEPT_VERSIONS, "purges", deadline).await.map_err(failed)?;
@@ -71,6 +72,11 @@ impl Shipper<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether this cluster's folder has a list of purges.
+    async fn has_list(&self) -> Result<bool, BackupError> {
+        Ok(Outline::read(&**self.backup.target(), &self.folder, u64::MAX).await?.purges().is_some())
     }
 
     /// Waits briefly for the feature `level`, and returns whether the cluster has it.
@@ -108,9 +114,10 @@ fn failed(error: impl Display) -> BackupError {
 }
 
 /// Returns what the operator still has to do after the `lost` purges were repeated. Empty if nothing is left.
-fn advice(lost: &LostPurges, needs_manual_purge: bool) -> String {
+fn advice(lost: &LostPurges, is_unchecked: bool, needs_manual_purge: bool) -> String {
     const REPEAT: &str = "Repeat any purge that the last restore or rollback has undone";
     let incomplete = match lost.unknown_until_ms {
+        0 if is_unchecked => Some("the location had no earlier backup to check for purges. If the cluster was restored or rolled back, repeat any purge that this has undone".into()),
         0 => lost.is_rebuilt.then(|| format!("the old backup has lost its list of purged keys. {REPEAT}")),
         until_ms => Some(format!(
             "the list of purged keys is incomplete before {}, so only `mokv snapshot restore` can read earlier states. {REPEAT}",
