@@ -19,7 +19,7 @@ use tonic::Code;
 use super::Backup;
 use crate::node::Node;
 use crate::peer::Target;
-use crate::raft::{Leader, Member};
+use crate::raft::Member;
 
 /// Time for which reads of withheld values wait before they fail. It begins anew when the node has caught up.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
@@ -102,10 +102,11 @@ async fn oldest_served(node: &Node, voter: Member) -> Option<u64> {
     let peer = node.peer(&Target { node_id: Some(voter.node_id), rpc_addr: voter.info.rpc_addr });
     match timeout(ANSWER_WITHIN, peer.backup(BackupRequest::default())).await.ok()? {
         Ok(answer) => Some(answer.withheld_before.unwrap_or(0)),
-        // A leader that keeps no backup, or runs release `15c221b`, will never repeat a purge.
+        // Release `15c221b` lacks the call, and withholds nothing.
+        Err(status) if status.code() == Code::Unimplemented => Some(0),
+        // The voter has no `backup-to`. That proves nothing, unless the cluster is only now getting its first backup.
         Err(status) => {
-            let is_leader = matches!(node.raft().leader(), Leader::Other(node_id, _) if node_id == voter.node_id);
-            (is_leader && matches!(status.code(), Code::FailedPrecondition | Code::Unimplemented)).then_some(0)
+            (status.code() == Code::FailedPrecondition && node.store().access().rules().backup().is_none()).then_some(0)
         }
     }
 }

@@ -307,3 +307,21 @@ fn the_status_warns_if_a_start_finds_no_backup_to_check_for_purges() {
     assert!(server.say(&["backup", "status"]).contains("no earlier backup to check for purges"));
     server.stop();
 }
+
+#[test]
+fn a_leader_without_a_backup_releases_nothing_on_other_nodes() {
+    let (site, port) = (Site::new(), free_ports(9));
+    let nodes = site.start_three(port, "disks");
+    nodes[0].say(&["set", "k", "old"]);
+    store(&nodes[0], "k");
+    nodes.into_iter().for_each(Server::stop);
+    unmount(&site);
+    let leader = Server::start_named(Some("n0"), port, &site.path("disks/n0"), &[], &[]);
+    let second = site.start_member(port, "disks", 1);
+    wait_until("n0 leads", || second.ask(&["member", "transfer-leader", "n0"]).code == 0);
+    let third = site.start_member(port, "disks", 2);
+    wait_until("n2 withholds", || third.ask(&["backup", "status"]).out.contains("are withheld"));
+    let read = |node: &Server| post(node.endpoint(), "/v3/kv/range", r#"{"key":"aw==","revision":1}"#).contains("b2xk");
+    assert_eq!([&leader, &third].map(read), [true, false]);
+    [leader, second, third].into_iter().for_each(Server::stop);
+}
