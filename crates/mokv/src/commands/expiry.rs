@@ -31,12 +31,18 @@ impl Expiry {
         pair.ttl = pair.ttl.map(|ttl| ttl.saturating_sub(age));
         let mut expiry = Self::of(&pair);
         if let Self::After(_) = expiry {
-            // Read the old value to get its absolute expiry time, if any. If its own revision is compacted, read just
-            // before the next change.
+            // Read the old value to get its absolute expiry time, if any. Try just before the next change first, because
+            // the value's own revision may be compacted or withheld.
             let read = |revision| client.get(&pair.key).at_revision(revision).found_with_end();
-            let (_, fixed_time) = match read(pair.mod_revision).await {
-                Err(Error::Compacted { .. }) => read(versions.get(1).map_or(0, |next| next.revision - 1)).await?,
-                found => found?,
+            let latest = read(versions.get(1).map_or(0, |next| next.revision - 1)).await;
+            let is_same =
+                |found: &Option<Pair>| found.as_ref().is_some_and(|found| found.mod_revision == pair.mod_revision);
+            let (_, fixed_time) = match latest {
+                Ok(found) if is_same(&found.0.pair) => found,
+                latest => match read(pair.mod_revision).await {
+                    Err(Error::Compacted { .. }) => latest?,
+                    found => found?,
+                },
             };
             expiry = fixed_time.map_or(expiry, Self::At);
         }
