@@ -26,6 +26,8 @@ pub struct History {
     pub keep_versions: u32,
     /// If changes were compacted, the revision at which the shared history begins. `None` for kept versions.
     pub compacted_before: Option<u64>,
+    /// Whether the changes before `compacted_before` are only withheld, until the cluster has checked its backup.
+    pub is_withheld: bool,
 }
 
 /// One write or deletion of a key.
@@ -55,7 +57,7 @@ impl Client {
     ///
     /// Returns an [`Error`] if a request fails.
     pub async fn history(&self, key: &str) -> Result<History, Error> {
-        let kept = self.kept_versions(key).await?;
+        let (kept, _) = self.kept_versions(key).await?;
         if !kept.versions.is_empty() {
             return Ok(kept);
         }
@@ -71,7 +73,9 @@ impl Client {
             }
         }
         versions.extend(now.pair.filter(|_| versions.is_empty()).map(Version::of_write));
-        Ok(History { versions, compacted_before: (from > 1).then_some(from), ..kept })
+        // Ask after the replay, because the node may have released the values while the watch waited.
+        let is_withheld = from > 1 && self.kept_versions(key).await?.1 == from - 1;
+        Ok(History { versions, is_withheld, compacted_before: (from > 1).then_some(from), ..kept })
     }
 
     /// Makes the earlier values of a key unreadable, and returns the number of kept versions that were dropped. The
@@ -99,7 +103,8 @@ impl Client {
         answer.await
     }
 
-    async fn kept_versions(&self, key: &str) -> Result<History, Error> {
+    /// Returns the kept versions, and the oldest revision that the node does not withhold.
+    async fn kept_versions(&self, key: &str) -> Result<(History, u64), Error> {
         let mut history = History::default();
         loop {
             let before_revision = history.versions.last().map_or(0, |oldest| oldest.revision);
@@ -109,13 +114,13 @@ impl Client {
             });
             let page = match answer.await {
                 // A release without this call keeps no versions.
-                Err(Error::Unexpected { code: Code::Unimplemented, .. }) => return Ok(History::default()),
+                Err(Error::Unexpected { code: Code::Unimplemented, .. }) => return Ok((History::default(), 0)),
                 page => page?.stream.into_inner(),
             };
             history.versions.extend(page.versions.into_iter().map(|kept| Version::of_kept(key, kept)));
             if !page.more {
                 history.versions.reverse();
-                return Ok(History { keep_versions: page.keep_versions, ..history });
+                return Ok((History { keep_versions: page.keep_versions, ..history }, page.withheld_before));
             }
         }
     }

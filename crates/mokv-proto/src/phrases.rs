@@ -32,3 +32,7 @@ pub const ETCD_QUOTA: &str = "mvcc: database space exceeded";
 
 /// Prefix of the text that `mokv doctor` shows for a call that needed a compacted revision.
 pub const COMPACTED: &str = "compacted:";
+
+/// The reason why a node does not serve old values after its start.
+pub const WITHHELD: &str =
+    "old values are withheld until the backup has been checked for purges: see `mokv backup status`";

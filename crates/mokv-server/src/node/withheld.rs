@@ -2,6 +2,7 @@
 //!
 //! `backup/purge_wait.rs` decides which revisions these are, and the gate enforces it.
 
+use mokv_proto::phrases::WITHHELD;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -66,7 +67,6 @@ impl Withheld {
         if revision >= self.before() {
             return Ok(());
         }
-        let reason = "old values are withheld until the backup has been checked for purges: see `mokv backup status`";
-        Err(RequestError::Unavailable { reason: reason.into() })
+        Err(RequestError::Unavailable { reason: WITHHELD.into() })
     }
 }

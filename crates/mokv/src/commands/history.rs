@@ -2,6 +2,7 @@
 
 use clap::Args;
 use mokv_client::{Client, History, Moment, Pair, Version};
+use mokv_proto::phrases::WITHHELD;
 use serde_json::{Map, Value};
 
 use super::restore::recall;
@@ -73,7 +74,7 @@ impl HistoryArgs {
         if self.purge && client.backup().await.is_ok() {
             return self.purge(&client).await;
         }
-        let History { versions, keep_versions, compacted_before, .. } = client.history(&self.key).await?;
+        let History { versions, keep_versions, compacted_before, is_withheld, .. } = client.history(&self.key).await?;
         if self.purge && !versions.is_empty() {
             return self.purge(&client).await;
         }
@@ -81,6 +82,9 @@ impl HistoryArgs {
             return self.print(&[self.version_at(&client, at, versions).await?]);
         }
         self.print(&versions)?;
+        if is_withheld {
+            return Err(Failure::unavailable(WITHHELD));
+        }
         if let Some(oldest) = compacted_before {
             note(format_args!("changes before revision {oldest} have been compacted"));
         }

@@ -325,3 +325,20 @@ fn a_leader_without_a_backup_releases_nothing_on_other_nodes() {
     assert_eq!([&leader, &third].map(read), [true, false]);
     [leader, second, third].into_iter().for_each(Server::stop);
 }
+
+#[test]
+fn withheld_changes_are_not_called_compacted_and_later_ones_can_be_undone() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    server.say(&["set", "k", "v", "--ttl", "1h"]);
+    store(&server, "other");
+    server.stop();
+    unmount(&site);
+    let server = site.start("a", &[]);
+    let listed = server.ask(&["history", "k"]);
+    assert!(listed.code == 4 && listed.err.contains("withheld"), "{}", listed.err);
+    server.say(&["delete", "k"]);
+    server.say(&["undo", "k"]);
+    assert_eq!(server.say(&["get", "k"]), "v");
+    server.stop();
+}

@@ -9,6 +9,7 @@ use mokv_proto::api::watch_event::Kind;
 use mokv_proto::api::{GetRequest, GetResponse, WatchRequest, WatchResponse};
 use mokv_proto::inspect::read_past_request::Moment;
 use mokv_proto::inspect::{KeyVersion, ListVersionsRequest, PastPair, ReadPastRequest, ReadPastResponse};
+use mokv_proto::phrases::WITHHELD;
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::task::yield_now;
@@ -80,7 +81,13 @@ pub(super) async fn of_key<S: HttpService>(
     let keep_versions = found.read_kept(caller).await?;
     let oldest_revision = match found.newest_first.back() {
         Some(oldest) => oldest.revision,
-        None => found.replay(caller).await?,
+        None => {
+            let from = found.replay(caller).await?;
+            if web.node.withheld().overdue_before() == Some(from - 1) {
+                return Err(Status::unavailable(WITHHELD).into());
+            }
+            from
+        }
     };
     caller
         .budget()
