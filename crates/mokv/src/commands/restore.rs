@@ -175,13 +175,12 @@ impl RestoreArgs {
         if !plan.changes.is_empty() {
             self.write(&goal, &plan).await?;
         }
-        match purged.len() {
-            0 => self.check_skipped(&past, &plan, &expiries),
-            keys => Err(Failure::refused(format!(
-                "{} could not be restored because of a purge",
-                output::counted(keys, "key")
-            ))),
+        let skipped = self.check_skipped(&past, &plan, &expiries);
+        if purged.is_empty() {
+            return skipped;
         }
+        let message = format!("{} could not be restored because of a purge", output::counted(purged.len(), "key"));
+        Err(skipped.err().map_or_else(|| Failure::refused(&message), |failure| failure.and(&message)))
     }
 
     /// Returns whether the options ask for this kind of change.

@@ -342,3 +342,17 @@ fn withheld_changes_are_not_called_compacted_and_later_ones_can_be_undone() {
     assert_eq!(server.say(&["get", "k"]), "v");
     server.stop();
 }
+
+#[test]
+fn a_sync_that_purges_a_revived_value_warns_that_its_undo_is_incomplete() {
+    let site = Site::new();
+    let server = revive_without_backup(&site);
+    mount(&site, &server);
+    fs::create_dir(site.path("source")).expect("created");
+    let warns = ["fresh", "later"].map(|value| {
+        fs::write(site.path("source/1"), value).expect("written");
+        server.ask(&["sync", site.path("source").to_str().expect("UTF-8"), "c/"]).err.contains("may be incomplete")
+    });
+    assert_eq!(warns, [true, false]);
+    server.stop();
+}

@@ -345,6 +345,7 @@ impl<'a> World<'a> {
             let undone = run(&undo.split(' ').collect::<Vec<_>>());
             // Only a sync that has purged a revived value may be impossible to undo.
             let has_purged = warns_of_revived && undone.err.contains("because of a purge");
+            assert!(!has_purged || synced.err.contains("the undo may be incomplete"), "{}", synced.err);
             assert_eq!(undone.code, if has_purged { 5 } else { 0 }, "{undo}: {}", undone.err);
             let is_restored = |key: &&str| !has_purged || !undone.err.contains(&format!("  {key}\n"));
             KEYS.into_iter().filter(is_restored).for_each(|key| self.set(key, before.get(key).copied()));

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Args;
+use mokv_client::{Error, KeyRange};
 use mokv_server::store::features::SHARED_VALUES;
 
 use self::filter::Filter;
@@ -128,6 +129,12 @@ impl SyncArgs {
         };
         if let Some(first) = progress.revisions.first() {
             self.print_undo(&plan, first - 1);
+            let before = goal.client.list(KeyRange::prefix(&self.prefix)).keys_only().limit(1).at_revision(first - 1);
+            if done.is_ok() && matches!(before.await, Err(Error::Compacted { .. })) {
+                note(
+                    "warning: the undo may be incomplete, because a purge or a compaction has dropped the history before this sync",
+                );
+            }
         }
         if done.is_ok() && progress.written > 0 {
             let mut rules = goal.client.prefixes().await.unwrap_or_default();
