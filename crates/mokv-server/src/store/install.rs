@@ -30,7 +30,7 @@ impl State {
     fn begin_install(&mut self, begin: &InstallBegin) -> bool {
         let Ok(leases) = Leases::load(begin.next_lease_id, &[]) else { return false };
         drop(self.replace_pairs(Pairs::empty_at(begin.revision.max(self.pairs.revision()), leases)));
-        self.pairs.load_timeline(begin.timeline.clone());
+        self.pairs.load_timeline(begin.timeline.as_deref().cloned());
         self.sessions = Sessions::new(begin.next_client_id);
         true
     }

@@ -231,6 +231,7 @@ impl Installing<'_> {
         copy.note_source(source);
         let checkpoint = copy.checkpoint().ok_or(ReviveError::Interrupted("the backup is empty"))?;
         let SnapshotHead { revision, next_client_id, next_lease_id, timeline, .. } = checkpoint.head(source);
+        let timeline = timeline.map(Box::new);
         self.step(Step::Begin(InstallBegin { revision, next_client_id, next_lease_id, timeline })).await?;
         for leases in checkpoint.leases().batching(next_group) {
             self.step(Step::Items(InstallItems { leases, ..InstallItems::default() })).await?;
