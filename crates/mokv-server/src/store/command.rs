@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use mokv_proto::internal;
 use prost::{Message, length_delimiter_len};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::store::ClusterTime;
 use crate::types::IncarnationHistory;
@@ -264,12 +265,12 @@ pub fn compact(revision: u64) -> Command {
 
 /// Creates a command that makes the earlier values of `key` unreadable.
 pub fn purge_versions(key: impl Into<Bytes>) -> Command {
-    repeat_purge(key.into(), false)
+    repeat_purge(key.into(), None)
 }
 
-/// Like [`purge_versions`]. If the current value is `revived`, it is purged too, as soon as it is replaced.
-pub(crate) fn repeat_purge(key: Bytes, revived: bool) -> Command {
-    of(Op::PurgeVersions(internal::PurgeVersions { key, revived }))
+/// Like [`purge_versions`]. If the value `revived` is still current, it is purged too, as soon as it is replaced.
+pub(crate) fn repeat_purge(key: Bytes, revived: Option<&[u8]>) -> Command {
+    of(Op::PurgeVersions(internal::PurgeVersions { key, revived_hash: revived.map(xxh3_64) }))
 }
 
 /// Creates a command that advances a new, empty store to revision 1.

@@ -1,5 +1,6 @@
 //! Compares the store with a purge that a backup lists, and that a restore or a rollback may have undone.
 
+use bytes::Bytes;
 use mokv_proto::internal::Purge;
 
 use super::Store;
@@ -13,12 +14,12 @@ impl Store {
         // A later purge is not enough if it has spared a value that this one had removed.
         let is_older =
             || self.get(&purge.key).record.is_some_and(|current| current.mod_revision <= self.revision_before(purge));
-        !known.revived && self.has_revived(purge) && is_older()
+        !known.revived && self.suspect_value(purge).is_some() && is_older()
     }
 
-    /// Returns whether the key's current value may be one that the `lost` purge had removed, or had marked for removal.
-    pub(crate) fn has_revived(&self, lost: &Purge) -> bool {
-        self.get(&lost.key).record.is_some_and(|current| lost.revived || !spares(lost, &current.value))
+    /// Returns the key's current value, unless the `lost` purge had allowed that value to stay.
+    pub(crate) fn suspect_value(&self, lost: &Purge) -> Option<Bytes> {
+        self.get(&lost.key).record.map(|record| record.value).filter(|value| lost.revived || !spares(lost, value))
     }
 
     /// Returns whether the key is known to have got a new value after the rollback that undid the `lost` purge. The

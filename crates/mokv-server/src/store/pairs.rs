@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use itertools::Itertools;
-use mokv_proto::internal::{self, CompactOutcome};
+use mokv_proto::internal::{self, CompactOutcome, PurgeVersions};
 
 use super::attached_keys::AttachedKeys;
 use super::deadline::{Deadline, Now};
@@ -302,17 +302,19 @@ impl Pairs {
         }
     }
 
-    /// Makes the earlier values of `key` unreadable, and returns the number of kept versions that were dropped.
-    pub(super) fn purge(&mut self, key: &[u8], is_revived: bool) -> u64 {
-        let last_deletion = || self.deletions().last_in(&KeyRange::key(Bytes::copy_from_slice(key)));
+    /// Makes the earlier values of a key unreadable, and returns the number of kept versions that were dropped.
+    pub(super) fn purge(&mut self, request: &PurgeVersions) -> u64 {
+        let key = &request.key;
+        let last_deletion = || self.deletions().last_in(&KeyRange::key(key.clone()));
         self.history.forget_until(self.get(key).map_or_else(last_deletion, Stored::mod_revision));
-        self.purge_versions(key, is_revived)
+        self.purge_versions(request)
     }
 
     /// Like [`Pairs::purge`], but leaves the history alone.
-    fn purge_versions(&mut self, key: &[u8], is_revived: bool) -> u64 {
+    fn purge_versions(&mut self, request: &PurgeVersions) -> u64 {
+        let key = &request.key;
         let current = self.live.get(key).map(Stored::value);
-        Arc::make_mut(&mut self.timeline.purges).add(key, current, is_revived, self.revision, self.timeline.last_ms);
+        Arc::make_mut(&mut self.timeline.purges).add(request, current, self.revision, self.timeline.last_ms);
         self.versions.purge(&mut self.prefixes, key)
     }
 
@@ -320,7 +322,7 @@ impl Pairs {
     fn purge_replaced(&mut self) {
         while let Some(key) = self.touched_revived.pop() {
             if self.timeline.purges.replaces_revived(&key, self.get(&key).map(Stored::value)) {
-                self.purge_versions(&key, false);
+                self.purge_versions(&PurgeVersions { key, ..PurgeVersions::default() });
                 // Hide the history instead of evicting it, because running watches still need this revision.
                 Arc::make_mut(&mut self.timeline.purges).hidden_before = self.revision;
             }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mokv_proto::internal::{self, Purge};
+use mokv_proto::internal::{self, Purge, PurgeVersions};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::hash;
@@ -48,11 +48,11 @@ impl Purges {
         internal::Purges { purges, count, evicted_ms, hidden_before, checksum: 0 }
     }
 
-    /// Records that all values of `key` other than `current` were purged. A revived value stays marked as such.
-    pub(super) fn add(&mut self, key: &[u8], current: Option<&[u8]>, is_revived: bool, revision: u64, time_ms: u64) {
-        let value_hash = current.map(xxh3_64);
+    /// Records that all values of a key other than `current` were purged. A revived value stays marked as such.
+    pub(super) fn add(&mut self, request: &PurgeVersions, current: Option<&[u8]>, revision: u64, time_ms: u64) {
+        let (key, value_hash) = (&request.key, current.map(xxh3_64));
         let was_revived = self.remove(key).is_some_and(|last| last.revived && last.value_hash == value_hash);
-        let revived = current.is_some() && (is_revived || was_revived);
+        let revived = current.is_some() && (request.revived_hash == value_hash || was_revived);
         self.insert(Purge { key: Bytes::copy_from_slice(key), value_hash, revision, time_ms, revived });
         self.count += 1;
         // Evict revived values last. They must be the same on all nodes, whereas a node can lack other, older purges.
@@ -129,11 +129,12 @@ mod tests {
     #[test]
     fn a_purge_hides_earlier_values_and_its_eviction_is_recorded() {
         let (before, mut purges) = (Purges::default(), Purges::default());
-        purges.add(b"k", Some(b"new"), false, 2, 10);
+        let request = |key: &[u8]| PurgeVersions { key: key.to_vec().into(), ..PurgeVersions::default() };
+        purges.add(&request(b"k"), Some(b"new"), 2, 10);
         assert!(purges.hides(b"k", b"leaked", &before));
         assert!(!purges.hides(b"k", b"new", &before));
         assert!(!purges.hides(b"k", b"later", &purges));
-        (0..KEYS_MAX).for_each(|key| purges.add(&key.to_be_bytes(), None, false, 3, 20));
+        (0..KEYS_MAX).for_each(|key| purges.add(&request(&key.to_be_bytes()), None, 3, 20));
         let purges = Purges::load(purges.export());
         assert_eq!((purges.of_key(b"k"), purges.evicted_ms), (None, 10));
     }

@@ -6,8 +6,8 @@ use std::mem;
 
 use bytes::Bytes;
 use mokv_proto::internal::{
-    BeginRevisionsOutcome, Epoch, InstallOutcome, OpenSessionOutcome, PurgeVersionsOutcome, RaiseLevelOutcome,
-    RecordStartOutcome, SetAccessOutcome,
+    BeginRevisionsOutcome, Epoch, InstallOutcome, OpenSessionOutcome, PurgeVersions, PurgeVersionsOutcome,
+    RaiseLevelOutcome, RecordStartOutcome, SetAccessOutcome,
 };
 
 use super::access::AccessState;
@@ -154,7 +154,8 @@ impl State {
             }
             Op::Compact(compact) => Ok(OutcomeResult::Compact(pairs.compact(compact.revision))),
             Op::PurgeVersions(purge) => {
-                let purged = pairs.purge(&purge.key, purge.revived && self.feature_level >= REVIVED_VALUES);
+                let revived_hash = purge.revived_hash.filter(|_| self.feature_level >= REVIVED_VALUES);
+                let purged = pairs.purge(&PurgeVersions { revived_hash, ..purge.clone() });
                 Ok(OutcomeResult::PurgeVersions(PurgeVersionsOutcome { purged }))
             }
             Op::BeginRevisions(begin) => {

@@ -60,7 +60,7 @@ pub(in crate::backup) async fn apply_listed(
     let outline = Outline::read(target, folder, u64::MAX).await?;
     let list = fetch_list(target, folder, &outline).await?.unwrap_or_default();
     for purge in list.iter().filter(|purge| copy.lacks(purge)) {
-        apply_to_copy(copy, command::repeat_purge(purge.key.clone(), copy.has_revived(purge)));
+        apply_to_copy(copy, command::repeat_purge(purge.key.clone(), copy.suspect_value(purge).as_deref()));
     }
     Ok(())
 }

@@ -52,22 +52,24 @@ impl Shipper<'_> {
             lost.unknown_until_ms = 0;
         }
         let (store, is_after_start) = (node.store(), node.withheld().before() > 0);
-        let is_revived = |purge: &Purge| store.has_revived(purge) && !(is_after_start && store.has_replaced(purge));
+        let revived =
+            |purge: &Purge| store.suspect_value(purge).filter(|_| !(is_after_start && store.has_replaced(purge)));
         // Decide for all keys now, because each purge compacts the history.
-        let keys: Vec<_> = lost.by_key.iter().map(|(key, purges)| (key, purges.iter().any(is_revived))).collect();
-        let needs_manual_purge = keys.iter().any(|(_, revived)| *revived) && !self.reaches(REVIVED_VALUES).await?;
+        let keys: Vec<_> = lost.by_key.iter().map(|(key, purges)| (key, purges.iter().find_map(revived))).collect();
+        let needs_manual_purge =
+            keys.iter().any(|(_, revived)| revived.is_some()) && !self.reaches(REVIVED_VALUES).await?;
         let is_unchecked = is_after_start && self.had_record && !lost.has_folders && !self.has_list().await?;
         // Record the advice first, because the next leader would not find the purges that have been repeated.
         self.record_advice(advice(&lost, is_unchecked, needs_manual_purge), lost.unknown_until_ms).await?;
         for (key, revived) in keys {
             let deadline = Instant::now() + TIMEOUT;
             node.require_level(KEPT_VERSIONS, "purges", deadline).await.map_err(failed)?;
-            node.write(&Principal::Node, command::repeat_purge(key.clone(), revived), deadline)
+            node.write(&Principal::Node, command::repeat_purge(key.clone(), revived.as_deref()), deadline)
                 .await
                 .map_err(failed)?;
             let key = KeyRange::key(key.clone()).in_words();
             tracing::warn!("repeated the purge of {key}, which a restore or a rollback had undone");
-            if revived {
+            if revived.is_some() {
                 tracing::warn!("the current value of {key} may be a purged one: replace it");
             }
         }
