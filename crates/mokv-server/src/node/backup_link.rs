@@ -60,6 +60,11 @@ impl Node {
         &self.inner.backup.withheld
     }
 
+    /// Returns whether this node keeps a backup, and is known to have all purges in it.
+    pub(crate) fn has_checked_purges(&self) -> bool {
+        self.inner.backup.source().is_some() && self.withheld().before() == 0
+    }
+
     /// Returns the IDs of the clusters that this cluster was restored from.
     pub(crate) fn restored_from(&self) -> Vec<String> {
         let sources = self.store().timeline().gaps.into_iter().map(|gap| gap.source_cluster_id);

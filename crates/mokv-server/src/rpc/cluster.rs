@@ -197,7 +197,12 @@ impl Cluster for ClusterService {
             return Err(status::invalid("key", format!("a key must have 1 to {key_bytes_max} bytes")));
         }
         self.node.require_level(VERSIONS.0, VERSIONS.1, gate.deadline()).await?;
-        match gate.write(command::purge_versions(key)).await?.result {
+        let purge = if self.node.has_checked_purges() {
+            command::purge_versions(key)
+        } else {
+            command::purge_before_check(key)
+        };
+        match gate.write(purge).await?.result {
             Some(OutcomeResult::PurgeVersions(done)) => {
                 let timeout = gate.deadline().saturating_duration_since(Instant::now()) / 2;
                 let backup_problem = self.node.upload_purge(timeout).await.err().unwrap_or_default();

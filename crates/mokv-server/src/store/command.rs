@@ -268,9 +268,14 @@ pub fn purge_versions(key: impl Into<Bytes>) -> Command {
     repeat_purge(key.into(), None)
 }
 
+/// Like [`purge_versions`], for a node that has not checked the backup for lost purges.
+pub(crate) fn purge_before_check(key: Bytes) -> Command {
+    of(Op::PurgeVersions(internal::PurgeVersions { key, revived_hash: None, before_check: true }))
+}
+
 /// Like [`purge_versions`]. If the value `revived` is still current, it is purged too, as soon as it is replaced.
 pub(crate) fn repeat_purge(key: Bytes, revived: Option<&[u8]>) -> Command {
-    of(Op::PurgeVersions(internal::PurgeVersions { key, revived_hash: revived.map(xxh3_64) }))
+    of(Op::PurgeVersions(internal::PurgeVersions { key, revived_hash: revived.map(xxh3_64), before_check: false }))
 }
 
 /// Creates a command that advances a new, empty store to revision 1.

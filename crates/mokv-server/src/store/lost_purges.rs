@@ -4,17 +4,14 @@ use bytes::Bytes;
 use mokv_proto::internal::Purge;
 
 use super::Store;
-use super::purges::spares;
+use super::purges::{covers_until_ms, spares};
 
 impl Store {
     /// Returns whether `purge` has to be repeated.
     pub(crate) fn lacks(&self, purge: &Purge) -> bool {
-        let purges = self.purges();
-        let Some(known) = purges.of_key(&purge.key).filter(|known| known.time_ms >= purge.time_ms) else { return true };
-        // A later purge is not enough if it has spared a value that this one had removed.
-        let is_older =
-            || self.get(&purge.key).record.is_some_and(|current| current.mod_revision <= self.revision_before(purge));
-        !known.revived && self.suspect_value(purge).is_some() && is_older()
+        self.purges()
+            .of_key(&purge.key)
+            .is_none_or(|known| known.time_ms != purge.time_ms && covers_until_ms(known) < purge.time_ms)
     }
 
     /// Returns the key's current value, unless the `lost` purge had allowed that value to stay.

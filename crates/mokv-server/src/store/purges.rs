@@ -51,9 +51,18 @@ impl Purges {
     /// Records that all values of a key other than `current` were purged. A revived value stays marked as such.
     pub(super) fn add(&mut self, request: &PurgeVersions, current: Option<&[u8]>, revision: u64, time_ms: u64) {
         let (key, value_hash) = (&request.key, current.map(xxh3_64));
-        let was_revived = self.remove(key).is_some_and(|last| last.revived && last.value_hash == value_hash);
+        let last = self.remove(key);
+        let checked_until_ms = request.before_check.then(|| last.as_ref().map_or(0, covers_until_ms));
+        let was_revived = last.is_some_and(|last| last.revived && last.value_hash == value_hash);
         let revived = current.is_some() && (request.revived_hash == value_hash || was_revived);
-        self.insert(Purge { key: Bytes::copy_from_slice(key), value_hash, revision, time_ms, revived });
+        self.insert(Purge {
+            key: Bytes::copy_from_slice(key),
+            value_hash,
+            revision,
+            time_ms,
+            revived,
+            checked_until_ms,
+        });
         self.count += 1;
         // Evict revived values last. They must be the same on all nodes, whereas a node can lack other, older purges.
         while (self.by_key.len() > KEYS_MAX || self.key_bytes > KEY_BYTES_MAX)
@@ -115,6 +124,11 @@ impl Purges {
     pub(super) fn of_key(&self, key: &[u8]) -> Option<&Purge> {
         self.by_key.get(key)
     }
+}
+
+/// Returns the Unix time in milliseconds up to which `purge` includes all other purges of its key.
+pub(super) fn covers_until_ms(purge: &Purge) -> u64 {
+    purge.checked_until_ms.unwrap_or(purge.time_ms)
 }
 
 /// Returns whether `value` was current at the time of `purge`.

@@ -356,3 +356,19 @@ fn a_sync_that_purges_a_revived_value_warns_that_its_undo_is_incomplete() {
     assert_eq!(warns, [true, false]);
     server.stop();
 }
+
+#[test]
+fn a_purge_before_the_check_does_not_replace_the_lost_one() {
+    let site = Site::new();
+    let server = revive_without_backup(&site);
+    server.say(&["set", "c/2", "leaked"]);
+    server.say(&["history", "c/2", "--purge", "--yes"]);
+    server.say(&["history", "c/1", "--purge", "--yes"]);
+    server.say(&["set", "c/1", "fresh"]);
+    mount(&site, &server);
+    let leaks = |key| server.say(&["history", key]).contains("leaked");
+    assert!(!leaks("c/1"));
+    server.say(&["set", "c/2", "fresh"]);
+    assert!(!leaks("c/2"));
+    server.stop();
+}
