@@ -19,18 +19,9 @@ impl Store {
         self.get(&lost.key).record.map(|record| record.value).filter(|value| lost.revived || !spares(lost, value))
     }
 
-    /// Returns whether the key is known to have got a new value after the rollback that undid the `lost` purge. The
-    /// cluster must have been restarted since that rollback.
-    pub(crate) fn has_replaced(&self, lost: &Purge) -> bool {
-        let revision = self.revision_before(lost);
-        let current = self.get(&lost.key).record.map(|record| record.value);
-        let then = self.trace(&lost.key, revision).or_else(|| self.kept_record(&lost.key, revision));
-        revision > 0 && then.is_some_and(|then| then.map(|record| record.value) != current)
-    }
-
     /// Returns the latest revision that is known to be older than `purge`, or 0. If the purge was undone, the cluster
     /// went back to that revision.
-    fn revision_before(&self, purge: &Purge) -> u64 {
+    pub(crate) fn revision_before(&self, purge: &Purge) -> u64 {
         let epochs = self.epochs().into_iter().map(|epoch| (epoch.after_ms, epoch.after_revision));
         let restores = self.timeline().gaps.into_iter().map(|gap| (gap.after_ms, gap.until_revision));
         let earlier = epochs.chain(restores).filter(|(time_ms, _)| *time_ms < purge.time_ms);

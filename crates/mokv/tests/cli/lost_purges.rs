@@ -269,19 +269,24 @@ fn only_running_watches_get_the_write_that_replaces_a_revived_value() {
 
 #[test]
 fn values_that_were_written_after_the_rollback_are_not_taken_for_purged_ones() {
-    let site = Site::new();
-    let server = revive_without_backup(&site);
-    server.say(&["set", "c/1", "good"]);
-    server.say(&["set", "c/2", "good"]);
-    server.stop();
-    let server = site.start("a", &[]);
-    mount(&site, &server);
-    for key in ["c/1", "c/2"] {
-        server.say(&["set", key, "typo"]);
-        server.say(&["undo", key]);
-        assert_eq!(server.say(&["get", key]), "good");
+    for is_compacted in [false, true] {
+        let site = Site::new();
+        let server = revive_without_backup(&site);
+        server.say(&["set", "c/1", "good"]);
+        server.say(&["set", "c/2", "good"]);
+        if is_compacted {
+            compact(&server);
+        }
+        server.stop();
+        let server = site.start("a", &[]);
+        mount(&site, &server);
+        for key in ["c/1", "c/2"] {
+            server.say(&["set", key, "typo"]);
+            server.say(&["undo", key]);
+            assert_eq!(server.say(&["get", key]), "good");
+        }
+        server.stop();
     }
-    server.stop();
 }
 
 #[test]

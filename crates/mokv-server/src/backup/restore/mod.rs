@@ -7,6 +7,7 @@ pub mod load;
 pub(super) mod past;
 pub(super) mod purges;
 pub mod revive;
+mod revived;
 pub(super) mod source;
 #[cfg(test)]
 mod tests;

@@ -156,7 +156,7 @@ impl Backup {
     }
 
     /// Returns whether `copy` belongs to a discarded history whose revision numbers this cluster has reused.
-    fn is_of_lost_history(&self, copy: &Store) -> bool {
+    pub(super) fn is_of_lost_history(&self, copy: &Store) -> bool {
         let (live, revision) = (self.node().store(), copy.revision());
         let writer = |store: &Store| {
             store.epochs().into_iter().rfind(|epoch| epoch.after_revision < revision).map(|epoch| epoch.id)

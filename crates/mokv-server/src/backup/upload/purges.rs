@@ -4,7 +4,6 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use itertools::Itertools;
-use mokv_proto::internal::Purge;
 use tokio::time::Instant;
 
 use crate::backup::format::names::{Note, note_path};
@@ -51,17 +50,15 @@ impl Shipper<'_> {
         if lost.unknown_until_ms <= record.purges_unknown_until_ms {
             lost.unknown_until_ms = 0;
         }
-        let (store, is_after_start) = (node.store(), node.withheld().before() > 0);
-        let revived =
-            |purge: &Purge| store.suspect_value(purge).filter(|_| !(is_after_start && store.has_replaced(purge)));
         // Decide for all keys now, because each purge compacts the history.
-        let keys: Vec<_> = lost.by_key.iter().map(|(key, purges)| (key, purges.iter().find_map(revived))).collect();
-        let needs_manual_purge =
-            keys.iter().any(|(_, revived)| revived.is_some()) && !self.reaches(REVIVED_VALUES).await?;
+        let revived = self.backup.find_revived(&lost, record.ancestors.first().unwrap_or(&self.line)).await;
+        let needs_manual_purge = !revived.is_empty() && !self.reaches(REVIVED_VALUES).await?;
+        let is_after_start = node.withheld().before() > 0;
         let is_unchecked = is_after_start && self.had_record && !lost.has_folders && !self.has_list().await?;
         // Record the advice first, because the next leader would not find the purges that have been repeated.
         self.record_advice(advice(&lost, is_unchecked, needs_manual_purge), lost.unknown_until_ms).await?;
-        for (key, revived) in keys {
+        for key in lost.by_key.keys() {
+            let revived = revived.get(key).cloned();
             let deadline = Instant::now() + TIMEOUT;
             node.require_level(KEPT_VERSIONS, "purges", deadline).await.map_err(failed)?;
             node.write(&Principal::Node, command::repeat_purge(key.clone(), revived.as_deref()), deadline)

@@ -1,0 +1,58 @@
+//! Finds the purged values that a restore or a rollback has made current again.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::backup::restore::load::Restoring;
+use crate::backup::restore::purges::LostPurges;
+use crate::backup::{Backup, Moment};
+use crate::store::{Record, Store};
+
+impl Backup {
+    /// Returns the revived value of each key that has one. `parent` is the folder from before the restore or rollback.
+    ///
+    /// A value is not revived if the key had another one at the revision that the cluster went back to. If neither the
+    /// memory nor the backup has that revision, the value counts as revived.
+    pub(in crate::backup) async fn find_revived(&self, lost: &LostPurges, parent: &str) -> BTreeMap<Bytes, Bytes> {
+        let store = self.node().store();
+        // The revision is known only after a start. A machine can also be rolled back while the node is running.
+        let is_after_start = self.node().withheld().before() > 0;
+        let differs = |then: Option<Record>, value: &Bytes| then.is_none_or(|then| then.value != value);
+        let (mut revived, mut undecided) = (BTreeMap::new(), BTreeMap::<u64, Vec<(Bytes, Bytes)>>::new());
+        for purge in lost.by_key.values().flatten() {
+            let Some(value) = store.suspect_value(purge) else { continue };
+            let (key, revision) = (purge.key.clone(), store.revision_before(purge));
+            let is_unchanged = store.get(&key).record.is_some_and(|current| current.mod_revision <= revision);
+            if !is_after_start || revision == 0 || is_unchanged {
+                revived.insert(key, value);
+                continue;
+            }
+            match store.trace(&key, revision).or_else(|| store.kept_record(&key, revision)) {
+                Some(then) => revived.extend((!differs(then, &value)).then_some((key, value))),
+                None => undecided.entry(revision).or_default().push((key, value)),
+            }
+        }
+        for (revision, mut pairs) in undecided {
+            let _alone = self.inner.loading.lock().await;
+            if let Some(copy) = self.load_state(parent, revision).await {
+                if !self.is_of_lost_history(&copy) {
+                    pairs.retain(|(key, value)| !differs(copy.get(key).record, value));
+                }
+                self.room().free(copy).await;
+            }
+            revived.extend(pairs);
+        }
+        revived
+    }
+
+    /// Loads the state at `revision` from the folder `line`. Returns `None` if that fails.
+    async fn load_state(&self, line: &str, revision: u64) -> Option<Store> {
+        // A restore skips revisions, so the backup has the same state under an earlier one.
+        let gap = self.node().store().timeline().gaps.into_iter().find(|gap| gap.until_revision == revision);
+        let (folder, moment) = (format!("{line}/"), Moment::Revision(gap.map_or(revision, |gap| gap.after_revision)));
+        let loaded = async { Restoring::open(&**self.target(), &folder, self.room()).await?.load(moment).await }.await;
+        let warn = |error: &_| tracing::warn!(%error, "cannot tell new values from purged ones without the old backup");
+        loaded.inspect_err(warn).ok().map(|restored| restored.store)
+    }
+}
