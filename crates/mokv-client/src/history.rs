@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mokv_proto::cluster::{PurgeVersionsRequest, PurgeVersionsResponse};
 use mokv_proto::inspect::{KeyVersion, ListVersionsRequest};
+use mokv_proto::phrases::WITHHELD;
 use tonic::Code;
 
 use crate::client::Client;
@@ -57,13 +58,13 @@ impl Client {
     ///
     /// Returns an [`Error`] if a request fails.
     pub async fn history(&self, key: &str) -> Result<History, Error> {
-        let (kept, _) = self.kept_versions(key).await?;
+        let kept = self.kept_versions(key).await?;
         if !kept.versions.is_empty() {
             return Ok(kept);
         }
         let now = self.get(key).found().await?;
         let last = now.pair.as_ref().map_or(now.revision, |pair| pair.mod_revision);
-        let (mut watch, from) = self.replay(key).await?;
+        let (mut watch, from, is_withheld) = self.replay(key).await?;
         let mut versions = Vec::new();
         while let Some(item) = watch.next_until(last).await? {
             let WatchItem::Changes(changes) = item else { continue };
@@ -73,8 +74,6 @@ impl Client {
             }
         }
         versions.extend(now.pair.filter(|_| versions.is_empty()).map(Version::of_write));
-        // Ask after the replay, because the node may have released the values while the watch waited.
-        let is_withheld = from > 1 && self.kept_versions(key).await?.1 == from - 1;
         Ok(History { versions, is_withheld, compacted_before: (from > 1).then_some(from), ..kept })
     }
 
@@ -103,8 +102,7 @@ impl Client {
         answer.await
     }
 
-    /// Returns the kept versions, and the oldest revision that the node does not withhold.
-    async fn kept_versions(&self, key: &str) -> Result<(History, u64), Error> {
+    async fn kept_versions(&self, key: &str) -> Result<History, Error> {
         let mut history = History::default();
         loop {
             let before_revision = history.versions.last().map_or(0, |oldest| oldest.revision);
@@ -114,25 +112,28 @@ impl Client {
             });
             let page = match answer.await {
                 // A release without this call keeps no versions.
-                Err(Error::Unexpected { code: Code::Unimplemented, .. }) => return Ok((History::default(), 0)),
+                Err(Error::Unexpected { code: Code::Unimplemented, .. }) => return Ok(History::default()),
                 page => page?.stream.into_inner(),
             };
             history.versions.extend(page.versions.into_iter().map(|kept| Version::of_kept(key, kept)));
             if !page.more {
                 history.versions.reverse();
-                return Ok((History { keep_versions: page.keep_versions, ..history }, page.withheld_before));
+                return Ok(History { keep_versions: page.keep_versions, ..history });
             }
         }
     }
 
-    /// Starts watching `key` from the oldest retained revision. Returns the watch and its start revision.
-    async fn replay(&self, key: &str) -> Result<(Watch, u64), Error> {
-        let mut from = 1;
+    /// Starts watching `key` from the oldest retained revision. Returns the watch, its start revision, and whether
+    /// earlier changes are withheld.
+    async fn replay(&self, key: &str) -> Result<(Watch, u64, bool), Error> {
+        let (mut from, mut is_withheld) = (1, false);
         loop {
             match self.watch(key).from_revision(from).previous().silence(SILENCE).await {
-                Ok(watch) => return Ok((watch, from)),
+                Ok(watch) => return Ok((watch, from, is_withheld)),
                 // Retry from the oldest retained revision. This can repeat if another compaction happens in between.
-                Err(Error::Compacted { oldest, .. }) if oldest > from => from = oldest,
+                Err(Error::Compacted { oldest, message }) if oldest > from => {
+                    (from, is_withheld) = (oldest, message.contains(WITHHELD))
+                }
                 Err(error) => return Err(error),
             }
         }

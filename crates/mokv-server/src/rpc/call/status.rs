@@ -45,6 +45,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mokv_proto::phrases::METRICS_PORT;
+use mokv_proto::phrases::WITHHELD;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, ErrorInfo, StatusExt};
 
@@ -282,6 +283,15 @@ pub(in crate::rpc) fn unknown_operation() -> Status {
 fn compacted(oldest: u64) -> Status {
     let message =
         format!("the requested revision has been compacted on this node: the oldest available revision is {oldest}");
+    begins_at(oldest, message)
+}
+
+/// Returns the error for a watch that would miss withheld changes. Clients handle it like a compaction.
+pub(in crate::rpc) fn withheld(oldest: u64) -> Status {
+    begins_at(oldest, format!("revisions before {oldest} count as compacted, because {WITHHELD}"))
+}
+
+fn begins_at(oldest: u64, message: String) -> Status {
     Status::with_error_details(Code::OutOfRange, message, details("COMPACTED", [("oldest", oldest.to_string())]))
 }
 

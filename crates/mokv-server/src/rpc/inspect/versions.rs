@@ -18,9 +18,7 @@ pub(super) async fn list(gate: &Gate, request: ListVersionsRequest) -> Result<Li
 
     let fresh = gate.without_expired(gate.latest().await?, Named::Key(key.as_bytes())).await?;
     let KeptVersions { revision, keep, versions } = gate.versions(fresh, key.as_bytes()).await?;
-    let withheld_before = gate.node().withheld().overdue_before().unwrap_or(0);
-    let mut page =
-        ListVersionsResponse { revision, withheld_before, keep_versions: keep, ..ListVersionsResponse::default() };
+    let mut page = ListVersionsResponse { revision, keep_versions: keep, ..ListVersionsResponse::default() };
     let mut bytes = 0;
     for version in versions.into_iter().filter(|kept| before_revision == 0 || kept.revision < before_revision) {
         let version = to_proto(version, keys_only);

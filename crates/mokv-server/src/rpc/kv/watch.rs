@@ -61,7 +61,13 @@ pub(in crate::rpc) async fn watch(
         }
         start => start - 1,
     };
-    let watch = gate.watch(range.clone(), after).await?;
+    let watch =
+        gate.watch(range.clone(), after).await.map_err(|error| match (error, node.withheld().overdue_before()) {
+            (CallError::Watch(WatchError::Compacted(compacted)), Some(before)) if compacted.oldest == before => {
+                status::withheld(before + 1)
+            }
+            (error, _) => error.into(),
+        })?;
     let next = if request.list_first { Next::List(range) } else { Next::Begin };
     let progress_at = shape.progress_interval.map(|interval| Instant::now() + interval);
     let answers = Answers {
