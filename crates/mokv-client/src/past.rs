@@ -68,7 +68,7 @@ pub struct Recalled {
     /// Whether a rollback of the cluster's disks has discarded this state. Its revision numbers may have been reused
     /// since.
     pub rolled_back: bool,
-    /// If a single key did not exist then: the latest earlier revision at which it may have existed, or 0 if none is known.
+    /// For a key that was missing: the revision at which to look for it next, or 0 if there is no trace of it.
     pub earlier_revision: u64,
 }
 

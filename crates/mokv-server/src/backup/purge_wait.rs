@@ -1,6 +1,6 @@
 //! Withholds old values after a node's start, until the node is known to have every purge.
 //!
-//! A node cannot tell a restart from a rollback of all disks, which undoes purges. Any of these releases the values:
+//! A node cannot tell a restart from a rollback of all disks, which undoes purges. The values become readable if:
 //!
 //! - The node is the leader, has checked the backup, and has repeated any lost purges (`upload/lead.rs`).
 //! - Another voter serves them. A rolling restart therefore does not depend on the backup.
@@ -33,7 +33,7 @@ const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for another voter's answer.
 const ANSWER_WITHIN: Duration = Duration::from_millis(500);
 
-/// Intervals at which the voters are asked before and after the release is overdue.
+/// Intervals at which the other voters are asked: at first, and once [`OVERDUE_AFTER`] has passed.
 const POLL: Duration = Duration::from_millis(50);
 const POLL_OVERDUE: Duration = Duration::from_secs(1);
 
@@ -53,7 +53,7 @@ async fn run(backup: Backup) {
     }
 }
 
-/// Releases the revisions since this node's start, and then all that another voter serves.
+/// Makes the revisions since this node's start readable. Older ones become readable once another voter serves them.
 async fn follow_cluster(backup: &Backup) {
     let (node, withheld) = (backup.node(), backup.node().withheld());
     tokio::select! {
@@ -86,7 +86,7 @@ async fn follow_voters(backup: &Backup) {
             node.raft().members().into_iter().filter(|member| member.is_voter && member.node_id != node.node_id());
         let mut answers: FuturesUnordered<_> = voters.map(|voter| oldest_served(node, voter)).collect();
         while let Some(answer) = answers.next().await {
-            // Catch up after the answer, to apply the purges that the voter has.
+            // Catch up with the leader first, so that this node has every purge that the voter has.
             if let Some(oldest) = answer.filter(|oldest| *oldest < withheld.before())
                 && backup.try_catch_up().await
             {
@@ -104,7 +104,7 @@ async fn oldest_served(node: &Node, voter: Member) -> Option<u64> {
         Ok(answer) => Some(answer.withheld_before.unwrap_or(0)),
         // Release `15c221b` lacks the call, and withholds nothing.
         Err(status) if status.code() == Code::Unimplemented => Some(0),
-        // The voter has no `backup-to`. That proves nothing, unless the cluster is only now getting its first backup.
+        // A voter without `backup-to` has not checked for lost purges. No check is needed if the cluster never had a backup.
         Err(status) => {
             (status.code() == Code::FailedPrecondition && node.store().access().rules().backup().is_none()).then_some(0)
         }

@@ -8,10 +8,10 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::types::error::RequestError;
 
-/// The boundary until the node has caught up with a leader. Entries that it has yet to replay may contain purged values.
+/// Withholds every revision. This applies until the node has replayed its log, which may contain purged values.
 const ALL: u64 = u64::MAX;
 
-/// Cheap to clone. By default, nothing is withheld.
+/// A node's withheld revisions. Cheap to clone. By default, nothing is withheld.
 #[derive(Clone, Default)]
 pub(crate) struct Withheld(watch::Sender<State>);
 
@@ -43,7 +43,7 @@ impl Withheld {
         self.0.borrow().before
     }
 
-    /// Like [`Withheld::before`], but only if that revision is known and its release is overdue.
+    /// Returns the oldest served revision if the backup's check is overdue. Returns `None` if no revision is served yet.
     pub(crate) fn overdue_before(&self) -> Option<u64> {
         let State { before, is_overdue } = *self.0.borrow();
         (is_overdue && (1..ALL).contains(&before)).then_some(before)
@@ -54,7 +54,7 @@ impl Withheld {
         drop(self.0.subscribe().wait_for(|state| state.before == 0).await);
     }
 
-    /// Waits until the state at `revision` may be read. Fails at `deadline`, or once the release is overdue.
+    /// Waits until the state at `revision` may be read. Fails at `deadline`, or once the backup's check is overdue.
     pub(crate) async fn require(&self, revision: u64, deadline: Instant) -> Result<(), RequestError> {
         if revision >= self.before() {
             return Ok(());

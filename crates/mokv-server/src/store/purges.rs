@@ -23,8 +23,9 @@ const KEY_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct Purges {
     by_key: BTreeMap<Bytes, Purge>,
     key_bytes: usize,
-    /// The keys whose current value is revived, and their term of the state hash.
+    /// The keys whose current value is revived.
     revived: BTreeSet<Bytes>,
+    /// The part of the state hash that covers `revived`.
     pub(super) hash: u128,
     /// Number of purges so far.
     pub(crate) count: u64,

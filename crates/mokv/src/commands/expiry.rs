@@ -60,7 +60,7 @@ impl Expiry {
         if past.rolled_back {
             return Ok(None);
         }
-        // If kept versions answered for a time, the revision is only a lower bound.
+        // If `past` was looked up by timestamp, its revision may be too low.
         let exact_revision = (past.time_ms == 0).then_some(past.revision);
         // Try the shared history first, because it has every renewal. Unlike a get, a list reads nothing else.
         if let Some(revision) = exact_revision
@@ -74,7 +74,7 @@ impl Expiry {
         let versions: Vec<Version> =
             versions.into_iter().skip_while(|version| version.revision != mod_revision).collect();
         let Some(pair) = versions.first().and_then(|version| version.pair.clone()) else { return Ok(None) };
-        // Only the last renewal of a value is kept. A dropped renewal may have been in force at the requested point.
+        // The expiry is unknown if the TTL was changed several times, because only the last change is kept.
         let next = versions.get(1).and_then(|next| next.pair.as_ref());
         let lacks_renewals = next.is_some_and(|next| next.value == pair.value && next.version > pair.version + 1);
         if lacks_renewals && exact_revision != Some(mod_revision) {

@@ -185,7 +185,7 @@ impl UndoArgs {
 
     /// Returns the last value of the key, which has been missing since `revision` or earlier.
     ///
-    /// Each read of the backup either locates the deletion, or points to a revision before the snapshot that it loaded.
+    /// Searches the backup's snapshots from the newest to the oldest, until it finds the deletion.
     async fn before_deletion(&self, client: &Client, mut revision: u64) -> Result<Earlier, Failure> {
         let key = line_key(&self.key);
         for _ in 0..SNAPSHOTS_MAX {

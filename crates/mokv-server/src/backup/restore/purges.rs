@@ -116,7 +116,7 @@ impl Backup {
         Ok(related)
     }
 
-    /// Returns whether the backup's lists of purges prove that this node lacks none. Never loads the backup's data.
+    /// Returns whether this node has applied every purge in the backup. Returns `false` if a list of purges is lost.
     pub(in crate::backup) async fn has_listed_purges(&self) -> Result<bool, TargetError> {
         let (node, Some(own)) = (self.node(), self.line()) else { return Ok(false) };
         let mut lines = own_record(node, &node.data_dir().identity().cluster_id.unwrap_or_default()).ancestors;

@@ -17,14 +17,14 @@ impl Versions {
         self.change_with(key, 1, value).is_some()
     }
 
-    /// Drops the older copy of each value that `revision` has put back. Call this once the revision is complete, because
-    /// a transaction can replace a version that it has added.
+    /// Drops the duplicate value of each key that `revision` has reverted to its previous value. Call this after the
+    /// last operation of a transaction, because that operation can change the key again.
     pub(in crate::store) fn share_reverted(&mut self, prefixes: &mut Prefixes, revision: u64) {
         for key in mem::take(&mut self.reverted) {
             let Some(newest) = self.change(&key, 0).and_then(Version::decode) else { continue };
             let Some(older) = self.change_with(&key, 2, &newest.value) else { continue };
             let shared = without_value(older, newest.value.len(), revision);
-            // Remove the record first, so that a snapshot in progress still gets it.
+            // Do not overwrite the record: only `remove` saves a copy for a snapshot in progress.
             let dropped = self.table.remove(&KeyRange::key(shared.key().to_vec()));
             self.table.insert(&shared);
             prefixes.note_versions(&key, Size::of_record(&shared), dropped);

@@ -109,8 +109,8 @@ pub(super) fn exceeded_limit(rule: &LimitedPrefix, changes: &[Change]) -> Option
 /// `shares_values` is false while a member runs a release that copies every restored value.
 pub(crate) fn undo_may_not_fit(rule: &LimitedPrefix, changes: &[Change], shares_values: bool) -> bool {
     let changes = changes.iter().filter(|change| change.key.starts_with(&rule.prefix));
-    // The undo adds a kept version for each key. It also copies the old value if that value's version may have been
-    // evicted.
+    // The undo adds a kept version for each key. That version stores the old value again, unless it can share an
+    // existing copy.
     let added = changes.map(|change| {
         let copied = change.old.as_ref().filter(|_| !shares_values || change.new.is_none() || rule.keep_versions < 2);
         let version_bytes = VERSION_BYTES + change.key.len() + copied.map_or(0, |old| old.value.len());
