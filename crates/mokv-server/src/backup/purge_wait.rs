@@ -131,8 +131,8 @@ impl Backup {
     pub(super) fn withheld_warning(&self) -> Option<String> {
         let before = self.node().withheld().overdue_before()?;
         Some(format!(
-            "values from before revision {before} are withheld until the backup has been checked for purges. Repair the \
-             backup, or restart a node without backup-to to read them there"
+            "values from before revision {before} are withheld until the backup has been checked for purges. That needs a \
+             working backup-to on all nodes. To read them sooner, restart one node without backup-to and read there"
         ))
     }
 }
