@@ -5,9 +5,9 @@ pub(super) mod drill;
 pub(super) mod lineage;
 pub mod load;
 pub(super) mod past;
+mod purged_values;
 pub(super) mod purges;
 pub mod revive;
-mod revived;
 pub(super) mod source;
 #[cfg(test)]
 mod tests;

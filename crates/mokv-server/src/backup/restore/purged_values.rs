@@ -18,7 +18,7 @@ impl Backup {
         let store = self.node().store();
         // The revision is known only after a start. A machine can also be rolled back while the node is running.
         let is_after_start = self.node().withheld().before() > 0;
-        let differs = |then: Option<Record>, value: &Bytes| then.is_none_or(|then| then.value != value);
+        let holds = |then: Option<Record>, value: &Bytes| then.is_some_and(|then| then.value == value);
         let (mut revived, mut undecided) = (BTreeMap::new(), BTreeMap::<u64, Vec<(Bytes, Bytes)>>::new());
         for purge in lost.by_key.values().flatten() {
             let Some(value) = store.suspect_value(purge) else { continue };
@@ -29,7 +29,7 @@ impl Backup {
                 continue;
             }
             match store.trace(&key, revision).or_else(|| store.kept_record(&key, revision)) {
-                Some(then) => revived.extend((!differs(then, &value)).then_some((key, value))),
+                Some(then) => revived.extend(holds(then, &value).then_some((key, value))),
                 None => undecided.entry(revision).or_default().push((key, value)),
             }
         }
@@ -37,7 +37,7 @@ impl Backup {
             let _alone = self.inner.loading.lock().await;
             if let Some(copy) = self.load_state(parent, revision).await {
                 if !self.is_of_lost_history(&copy) {
-                    pairs.retain(|(key, value)| !differs(copy.get(key).record, value));
+                    pairs.retain(|(key, value)| holds(copy.get(key).record, value));
                 }
                 self.room().free(copy).await;
             }
