@@ -19,15 +19,22 @@ fn lose_a_purge(site: &Site) -> PathBuf {
     server.say(&["prefix", "set", "secret", "--keep-versions", "5"]);
     server.say(&["set", "secret", "leaked"]);
     store(&server, "secret");
+    roll_back(site, server, |server| {
+        store(server, "lost");
+        server.say(&["history", "secret", "--purge", "--yes"]);
+    });
+    cluster_folder(&site.path("backups"))
+}
+
+/// Runs `lost` on node `a`, stops the node, and puts its earlier disk back.
+fn roll_back(site: &Site, server: Server, lost: impl FnOnce(&Server)) {
     server.stop();
     copy(&site.path("a"), &site.path("image"));
     let server = site.start("a", &[]);
-    store(&server, "lost");
-    server.say(&["history", "secret", "--purge", "--yes"]);
+    lost(&server);
     server.stop();
     fs::remove_dir_all(site.path("a")).expect("removed");
     fs::rename(site.path("image"), site.path("a")).expect("rolled back");
-    cluster_folder(&site.path("backups"))
 }
 
 /// Returns the last file in `dir` whose name begins with `prefix`.
@@ -224,16 +231,12 @@ fn revive_without_backup(site: &Site) -> Server {
     await_safe(&server);
     server.say(&["set", "c/1", "leaked"]);
     server.say(&["set", "c/2", "leaked"]);
-    server.stop();
-    copy(&site.path("a"), &site.path("image"));
-    let server = site.start("a", &[]);
-    for key in ["c/1", "c/2"] {
-        store(&server, key);
-        server.say(&["history", key, "--purge", "--yes"]);
-    }
-    server.stop();
-    fs::remove_dir_all(site.path("a")).expect("removed");
-    fs::rename(site.path("image"), site.path("a")).expect("rolled back");
+    roll_back(site, server, |server| {
+        for key in ["c/1", "c/2"] {
+            store(server, key);
+            server.say(&["history", key, "--purge", "--yes"]);
+        }
+    });
     unmount(site);
     site.start("a", &[])
 }
