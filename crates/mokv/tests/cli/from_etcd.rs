@@ -11,6 +11,7 @@ use crate::support::shell::Shell;
 /// Sends a POST request to the etcd JSON API and returns the raw HTTP response.
 pub(crate) fn post(endpoint: &str, path: &str, body: &str) -> String {
     let mut stream = TcpStream::connect(endpoint).expect("a connection");
+    stream.set_read_timeout(Some(std::time::Duration::from_secs(120))).expect("a timeout");
     let length = body.len();
     write!(
         stream,
