@@ -103,10 +103,9 @@ impl Backup {
             .borrow()
             .as_ref()
             .map(|error| format!("the last test restore on {name} failed: {error}"));
-        match self.withheld_warning().or(drill).or_else(|| self.node().restore_warning()) {
-            Some(warning) => GetBackupResponse { warning, ..state },
-            None => state,
-        }
+        let leaders = Some(state.warning).filter(|warning| !warning.is_empty());
+        let warnings = [self.withheld_warning(), drill, self.node().restore_warning(), leaders];
+        GetBackupResponse { warning: warnings.iter().flatten().join("; "), ..state }
     }
 
     /// Returns the time since the last successful test restore. If there was none, counts from the start of the backup

@@ -380,3 +380,17 @@ fn a_purge_before_the_check_does_not_replace_the_lost_one() {
     assert!(!leaks("c/2"));
     server.stop();
 }
+
+#[test]
+fn the_warning_of_withheld_values_hides_no_other_warning() {
+    let site = Site::new();
+    let server = revive_without_backup(&site);
+    mount(&site, &server);
+    server.stop();
+    unmount(&site);
+    let server = site.start("a", &[]);
+    let status = || server.ask(&["backup", "status"]).out;
+    wait_until("the node withholds", || status().contains("are withheld"));
+    assert!(status().contains("a purged value may be current again"), "{}", status());
+    server.stop();
+}
