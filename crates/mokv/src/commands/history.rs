@@ -1,7 +1,7 @@
 //! Implements the `mokv history` command.
 
 use clap::Args;
-use mokv_client::{Client, History, Moment, Pair, Version};
+use mokv_client::{Client, Error, History, Moment, Pair, Version};
 use mokv_proto::phrases::WITHHELD;
 use serde_json::{Map, Value};
 
@@ -70,9 +70,13 @@ pub(crate) struct HistoryArgs {
 impl HistoryArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
-        // The backup may have values of a key that has left no trace in memory.
-        if self.purge && client.backup().await.is_ok() {
-            return self.purge(&client).await;
+        if self.purge {
+            match client.backup().await {
+                // The backup may have values of a key that has left no trace in memory.
+                Ok(_) => return self.purge(&client).await,
+                Err(error @ Error::Unavailable(_)) => return Err(error.into()),
+                Err(_) => {}
+            }
         }
         let History { versions, keep_versions, compacted_before, is_withheld, .. } = client.history(&self.key).await?;
         if self.purge && !versions.is_empty() {
