@@ -675,8 +675,15 @@ impl Store {
     ///
     /// Returns [`Compacted`] if changes after `from` have been evicted from the history.
     pub fn changes(&self, from: Cursor, range: &KeyRange, limit: ChunkLimit) -> Result<Changes, Compacted> {
-        let found = self.shared.read().pairs.changes(from, range, limit);
-        found.map(Changes::from)
+        let state = self.shared.read();
+        let (found, purges) = (state.pairs.changes(from, range, limit)?, &state.pairs.timeline.purges);
+        let purges = (from.revision() < purges.hidden_before).then(|| Arc::clone(purges));
+        drop(state);
+        let mut found = Changes::from(found);
+        if let Some(purges) = purges {
+            found.changes.iter_mut().for_each(|change| purges.redact(change));
+        }
+        Ok(found)
     }
 
     /// Advances a cursor past changes outside `range`. To limit its work, it may skip only some of them.

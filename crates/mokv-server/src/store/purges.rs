@@ -9,8 +9,8 @@ use bytes::Bytes;
 use mokv_proto::internal::{self, Purge, PurgeVersions};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::hash;
 use super::scan::KeyRange;
+use super::{Change, hash};
 
 /// Maximum number of listed keys. Once a purge is evicted from the list, clients cannot read backups older than it.
 const KEYS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
@@ -116,6 +116,13 @@ impl Purges {
     /// backup already includes.
     pub(crate) fn hides(&self, key: &[u8], value: &[u8], of_copy: &Self) -> bool {
         self.of_key(key).is_some_and(|purge| of_copy.of_key(key) != Some(purge) && !spares(purge, value))
+    }
+
+    /// Removes the previous value from `change` if that value has been purged.
+    pub(super) fn redact(&self, change: &mut Change) {
+        if let Some(purge) = self.of_key(&change.key).filter(|purge| change.revision <= purge.revision) {
+            change.old.take_if(|old| !spares(purge, &old.value));
+        }
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Purge> {

@@ -267,6 +267,8 @@ impl Answers {
     /// size.
     fn event(&self, change: Change) -> WatchEvent {
         let Change { key, revision, new, old } = change;
+        let existed = new.as_ref().is_none_or(|new| new.version > 1);
+        let previous_value_omitted = self.shape.previous && existed && old.is_none();
         let previous = old.filter(|_| self.shape.previous).map(|old| self.pair(key.clone(), old, revision - 1));
         let (kind, pair) = match new {
             Some(new) => (watch_event::Kind::Put, self.pair(key, new, revision)),
@@ -276,7 +278,7 @@ impl Answers {
                 (watch_event::Kind::Delete, pair)
             }
         };
-        let mut event = WatchEvent { kind: kind.into(), pair: Some(pair), previous, previous_value_omitted: false };
+        let mut event = WatchEvent { kind: kind.into(), pair: Some(pair), previous, previous_value_omitted };
         if event.previous.is_some() && event.encoded_len() + EVENT_OVERHEAD_BYTES > self.shape.answer_bytes_max {
             event.previous_value_omitted = true;
             event.previous.iter_mut().for_each(|previous| {

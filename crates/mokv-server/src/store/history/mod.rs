@@ -67,7 +67,7 @@ pub struct Change {
     pub revision: u64,
     /// The record after the change, or `None` if the key was deleted.
     pub new: Option<Record>,
-    /// The record before the change, or `None` if the key did not exist.
+    /// The record before the change, or `None` if the key did not exist or its value was purged.
     pub old: Option<Record>,
 }
 
