@@ -396,3 +396,19 @@ fn the_warning_of_withheld_values_hides_no_other_warning() {
     assert!(status().contains("a purged value may be current again"), "{}", status());
     server.stop();
 }
+
+#[test]
+fn purges_that_were_unknown_before_an_upgrade_keep_the_old_backup_closed() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    store(&server, "k");
+    server.say(&["set", "k", "new"]);
+    compact(&server);
+    let now_ms = std::time::UNIX_EPOCH.elapsed().expect("a time").as_millis();
+    fs::write(cluster_folder(&site.path("backups")).join(format!("notes/unknown-purges-{now_ms}")), "")
+        .expect("written");
+    let refused = server.ask(&["history", "k", "--revision", "1"]);
+    assert!(refused.code == 5 && refused.err.contains("is incomplete"), "{}{}", refused.out, refused.err);
+    wait_until("the status warns", || server.ask(&["backup", "status"]).out.contains("Repeat any purge"));
+    server.stop();
+}

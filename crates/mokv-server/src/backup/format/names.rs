@@ -101,6 +101,9 @@ pub enum Note {
     Closed(String),
     /// The object contains the list of purged keys as of this log index.
     Purges(u64),
+    /// The list of purged keys is incomplete up to this Unix time in milliseconds. Written only if a member's release is
+    /// too old to replicate that time.
+    UnknownPurges(u64),
     /// A log object cannot be read.
     DamagedLog(LogName),
     /// A part of a snapshot cannot be read.
@@ -133,6 +136,7 @@ impl Note {
             }
             ("closed", "by") if is_cluster_id(rest) => Some(Self::Closed(rest.to_owned())),
             ("purges", "until") => rest.parse().ok().map(Self::Purges),
+            ("unknown", "purges") => rest.parse().ok().map(Self::UnknownPurges),
             ("damaged", _) => Self::of_damaged(&format!("{first}/{rest}")),
             _ => None,
         }
@@ -166,6 +170,7 @@ impl fmt::Display for Note {
             Self::Fork { revision, parent } => write!(f, "fork-{revision}-{parent}"),
             Self::Closed(line) => write!(f, "closed-by-{line}"),
             Self::Purges(index) => write!(f, "purges-until-{index}"),
+            Self::UnknownPurges(until_ms) => write!(f, "unknown-purges-{until_ms}"),
             Self::DamagedLog(log) => write!(f, "damaged-log-{log}"),
             Self::DamagedPart(part) => write!(f, "damaged-base-{part}"),
         }

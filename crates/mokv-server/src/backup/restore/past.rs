@@ -141,13 +141,11 @@ impl Backup {
     }
 
     /// Returns the folder that holds `moment`: this cluster's own, or that of a cluster which it was restored from.
-    async fn folder_at(&self, moment: Moment) -> Result<String, BackupError> {
-        let target = &**self.target();
-        let own = self.folder().ok_or_else(|| BackupError::Empty(target.name()))?;
-        if !Outline::read(target, &own, 0).await?.catalog.bases_for(moment).is_empty() {
+    async fn folder_at(&self, moment: Moment, own: String, outline: &Outline) -> Result<String, BackupError> {
+        if !outline.catalog.bases_for(moment).is_empty() {
             return Ok(own);
         }
-        let location = Location::read(target).await?;
+        let location = Location::read(&**self.target()).await?;
         let Some(this) = location.clusters.iter().find(|cluster| cluster.folder() == own) else { return Ok(own) };
         let earlier = location.at(this, moment)?;
         // Refuse any time after the last upload, because later writes may be lost or belong to the next cluster.
@@ -196,7 +194,9 @@ impl Backup {
     /// Like [`Backup::open_past`]. If `keys` is a single key, also locates its deletion for [`Past::before_deletion`].
     pub(crate) async fn open_past_of(&self, moment: Moment, keys: &KeyRange) -> Result<Past<'_>, BackupError> {
         self.await_stored(moment).await?;
-        let folder = self.folder_at(moment).await?;
+        let own = self.folder().ok_or_else(|| BackupError::Empty(self.target().name()))?;
+        let outline = Outline::read(&**self.target(), &own, 0).await?;
+        let folder = self.folder_at(moment, own, &outline).await?;
         let uploaded_purges = self.uploaded_purges().await?;
         let _alone = self.inner.loading.lock().await;
         let mut restoring = Restoring::open(&**self.target(), &folder, self.room()).await?;
@@ -207,7 +207,8 @@ impl Backup {
             return Err(BackupError::Local("the backup has that revision only from a history that this cluster does not continue: name a time instead".into()));
         }
         let (timeline, live) = (store.timeline(), self.node().store().purges());
-        let unknown_ms = uploaded_purges.evicted_ms.max(live.evicted_ms).max(self.purges_unknown_until_ms());
+        let unknown_ms =
+            uploaded_purges.evicted_ms.max(live.evicted_ms).max(self.purges_unknown_until_ms(&outline.notes));
         if unknown_ms > 0 && timeline.last_ms <= unknown_ms {
             self.room().free(store).await;
             return Err(BackupError::Local(format!(

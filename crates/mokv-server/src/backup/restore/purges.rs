@@ -171,7 +171,10 @@ impl Backup {
     }
 
     /// Returns the Unix time in milliseconds up to which the list of purged keys is incomplete, or 0 if it is complete.
-    pub(in crate::backup) fn purges_unknown_until_ms(&self) -> u64 {
-        self.node().store().access().rules().backup().map_or(0, |record| record.purges_unknown_until_ms)
+    /// `notes` are those of this cluster's folder.
+    pub(in crate::backup) fn purges_unknown_until_ms(&self, notes: &[Note]) -> u64 {
+        let recorded = self.node().store().access().rules().backup().map_or(0, |record| record.purges_unknown_until_ms);
+        let noted = notes.iter().map(|note| if let Note::UnknownPurges(until_ms) = note { *until_ms } else { 0 });
+        noted.fold(recorded, u64::max)
     }
 }

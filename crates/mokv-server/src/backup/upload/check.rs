@@ -100,6 +100,7 @@ impl Shipper<'_> {
         }
         let has_other_keys = std::mem::replace(&mut self.keys, keys) != keys;
         self.note(base, safe, defect, has_other_keys, &catalog);
+        self.record_unknown_purges(&notes).await?;
         self.link_line(&notes).await?;
         self.write_origins(&notes).await
     }

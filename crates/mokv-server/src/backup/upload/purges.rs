@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use bytes::Bytes;
 use itertools::Itertools;
 use tokio::time::Instant;
 
@@ -19,6 +20,8 @@ use crate::types::error::RequestError;
 
 /// Timeout for repeating one purge.
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+const REPEAT: &str = "Repeat any purge that the last restore or rollback has undone";
 
 impl Shipper<'_> {
     /// Uploads the list of purged keys if it has changed.
@@ -73,6 +76,17 @@ impl Shipper<'_> {
         Ok(())
     }
 
+    /// Copies a [`Note::UnknownPurges`] into the replicated state, once all members have been upgraded.
+    pub(super) async fn record_unknown_purges(&self, notes: &[Note]) -> Result<(), BackupError> {
+        let unknown_until_ms = self.backup.purges_unknown_until_ms(notes);
+        if unknown_until_ms <= self.backup.purges_unknown_until_ms(&[])
+            || self.backup.node().feature_level() < RECORDED_PURGES
+        {
+            return Ok(());
+        }
+        self.record_advice(incomplete_before(unknown_until_ms), unknown_until_ms).await
+    }
+
     /// Returns whether this cluster's folder has a list of purges.
     async fn has_list(&self) -> Result<bool, BackupError> {
         Ok(Outline::read(&**self.backup.target(), &self.folder, u64::MAX).await?.purges().is_some())
@@ -94,6 +108,10 @@ impl Shipper<'_> {
         tracing::warn!("{advice}");
         // A member of an older release cannot store the advice. That must not hold up the backup.
         if !self.reaches(RECORDED_PURGES).await? {
+            if unknown_until_ms > 0 {
+                let note = Note::UnknownPurges(unknown_until_ms);
+                self.backup.target().put(&note_path(&self.folder, &note), Bytes::new()).await?;
+            }
             return Ok(());
         }
         let (record, now_ms) = (self.record(), self.backup.now_ms());
@@ -114,15 +132,18 @@ fn failed(error: impl Display) -> BackupError {
 
 /// Returns what the operator still has to do after the `lost` purges were repeated. Empty if nothing is left.
 fn advice(lost: &LostPurges, is_unchecked: bool, needs_manual_purge: bool) -> String {
-    const REPEAT: &str = "Repeat any purge that the last restore or rollback has undone";
     let incomplete = match lost.unknown_until_ms {
         0 if is_unchecked => Some("the location had no earlier backup to check for purges. If the cluster was restored or rolled back, repeat any purge that this has undone".into()),
         0 => lost.is_rebuilt.then(|| format!("the old backup has lost its list of purged keys. {REPEAT}")),
-        until_ms => Some(format!(
-            "the list of purged keys is incomplete before {}, so only `mokv snapshot restore` can read earlier states. {REPEAT}",
-            written(until_ms)
-        )),
+        until_ms => Some(incomplete_before(until_ms)),
     };
     let revived = "a purged value may be current again. The leader's log names the keys: replace their values, and purge them again";
     incomplete.as_deref().into_iter().chain(needs_manual_purge.then_some(revived)).join("; ")
+}
+
+fn incomplete_before(time_ms: u64) -> String {
+    format!(
+        "the list of purged keys is incomplete before {}, so only `mokv snapshot restore` can read earlier states. {REPEAT}",
+        written(time_ms)
+    )
 }
