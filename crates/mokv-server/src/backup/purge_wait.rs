@@ -5,6 +5,7 @@
 //! - The node is the leader, has checked the backup, and has repeated any lost purges (`upload/lead.rs`).
 //! - Another voter serves them. A rolling restart therefore does not depend on the backup.
 //! - The node finds no purge in the backup that it lacks. This needs neither a leader nor write access.
+//! - The backup is being turned on node by node in a new location, so there is nothing to check.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -12,14 +13,14 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use mokv_proto::internal::BackupRequest;
-use tokio::time::{sleep, timeout};
-use tonic::Code;
+use mokv_proto::internal::{BackupRequest, BackupResponse};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status};
 
 use super::Backup;
 use crate::node::Node;
 use crate::peer::Target;
-use crate::raft::Member;
+use crate::raft::{Leader, Member};
 
 /// Time for which reads of withheld values wait before they fail. It begins anew when the node has caught up.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
@@ -50,6 +51,7 @@ async fn run(backup: Backup) {
         () = withheld.released() => {}
         () = follow_cluster(&backup) => {}
         () = read_backup(&backup) => withheld.release_from(0),
+        _ = waive_for_new_backup(&backup) => {}
     }
 }
 
@@ -81,34 +83,55 @@ async fn become_overdue(backup: &Backup) -> Infallible {
 
 async fn follow_voters(backup: &Backup) {
     let (node, withheld) = (backup.node(), backup.node().withheld());
-    while withheld.before() > 0 {
+    let began = Instant::now();
+    while withheld.is_unchecked() {
         let voters =
             node.raft().members().into_iter().filter(|member| member.is_voter && member.node_id != node.node_id());
         let mut answers: FuturesUnordered<_> = voters.map(|voter| oldest_served(node, voter)).collect();
         while let Some(answer) = answers.next().await {
             // Catch up with the leader first, so that this node has every purge that the voter has.
-            if let Some(oldest) = answer.filter(|oldest| *oldest < withheld.before())
+            if let Some(oldest) = answer.filter(|oldest| *oldest < withheld.unchecked_before())
                 && backup.try_catch_up().await
             {
                 withheld.release_from(oldest);
             }
         }
-        sleep(if withheld.overdue_before().is_some() { POLL_OVERDUE } else { POLL }).await;
+        sleep(if began.elapsed() > OVERDUE_AFTER { POLL_OVERDUE } else { POLL }).await;
     }
 }
 
 /// Returns the oldest revision that `voter` does not withhold, or `None` if that is unknown.
 async fn oldest_served(node: &Node, voter: Member) -> Option<u64> {
-    let peer = node.peer(&Target { node_id: Some(voter.node_id), rpc_addr: voter.info.rpc_addr });
-    match timeout(ANSWER_WITHIN, peer.backup(BackupRequest::default())).await.ok()? {
+    match ask(node, Target { node_id: Some(voter.node_id), rpc_addr: voter.info.rpc_addr }).await? {
         Ok(answer) => Some(answer.withheld_before.unwrap_or(0)),
         // Release `15c221b` lacks the call, and withholds nothing.
         Err(status) if status.code() == Code::Unimplemented => Some(0),
-        // A voter without `backup-to` has not checked for lost purges. No check is needed if the cluster never had a backup.
+        // A voter without `backup-to` cannot check for lost purges. Trust it only if the cluster never had a backup.
         Err(status) => {
             (status.code() == Code::FailedPrecondition && node.store().access().rules().backup().is_none()).then_some(0)
         }
     }
+}
+
+/// Asks another node about its backup. Returns `None` on a timeout.
+async fn ask(node: &Node, other: Target) -> Option<Result<BackupResponse, Status>> {
+    timeout(ANSWER_WITHIN, node.peer(&other).backup(BackupRequest::default())).await.ok()
+}
+
+/// Stops withholding if the leader has no `backup-to` and this node's location is new to the cluster.
+async fn waive_for_new_backup(backup: &Backup) -> Infallible {
+    catch_up(backup).await;
+    while !(leader_lacks_backup(backup.node()).await && backup.is_new_location().await.unwrap_or(false)) {
+        sleep(READ_INTERVAL).await;
+    }
+    backup.node().withheld().waive();
+    pending().await
+}
+
+async fn leader_lacks_backup(node: &Node) -> bool {
+    let Leader::Other(node_id, leader) = node.raft().leader() else { return false };
+    let answer = ask(node, Target { node_id: Some(node_id), rpc_addr: leader.rpc_addr }).await;
+    matches!(answer, Some(Err(status)) if status.code() == Code::FailedPrecondition)
 }
 
 /// Waits until this node has every purge that the backup lists.

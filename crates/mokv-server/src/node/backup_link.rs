@@ -62,7 +62,7 @@ impl Node {
 
     /// Returns whether this node keeps a backup, and is known to have all purges in it.
     pub(crate) fn has_checked_purges(&self) -> bool {
-        self.inner.backup.source().is_some() && self.withheld().before() == 0
+        self.inner.backup.source().is_some() && !self.withheld().is_unchecked()
     }
 
     /// Returns the IDs of the clusters that this cluster was restored from.
@@ -113,7 +113,7 @@ impl Node {
         match self.inner.backup.source() {
             Some(source) => {
                 let answer = source.answer(request).await;
-                Ok(BackupResponse { withheld_before: Some(self.withheld().before()), ..answer })
+                Ok(BackupResponse { withheld_before: Some(self.withheld().unchecked_before()), ..answer })
             }
             None => Err(Status::failed_precondition("it has no backup-to setting: set backup-to on all nodes")),
         }

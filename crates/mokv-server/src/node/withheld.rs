@@ -20,12 +20,20 @@ struct State {
     before: u64,
     /// Whether reads of withheld revisions fail at once instead of waiting.
     is_overdue: bool,
+    /// Whether this node serves all revisions although they are unchecked.
+    is_waived: bool,
+}
+
+impl State {
+    fn oldest_served(self) -> u64 {
+        if self.is_waived { 0 } else { self.before }
+    }
 }
 
 impl Withheld {
     /// Withholds all revisions.
     pub(crate) fn begin(&self) {
-        self.0.send_replace(State { before: ALL, is_overdue: false });
+        self.0.send_replace(State { before: ALL, ..State::default() });
     }
 
     /// Serves `revision` and all later ones from now on.
@@ -38,33 +46,51 @@ impl Withheld {
         self.0.send_modify(|state| state.is_overdue = is_overdue);
     }
 
-    /// Returns the oldest revision that is served.
-    pub(crate) fn before(&self) -> u64 {
+    /// Serves all revisions from now on. They remain unchecked, so other nodes keep withholding them.
+    pub(crate) fn waive(&self) {
+        self.0.send_modify(|state| state.is_waived = true);
+    }
+
+    pub(crate) fn oldest_served(&self) -> u64 {
+        self.0.borrow().oldest_served()
+    }
+
+    /// Returns whether this node may lack a purge from before its start.
+    pub(crate) fn is_unchecked(&self) -> bool {
+        self.unchecked_before() > 0
+    }
+
+    /// Returns the revision before which the history has not been checked for lost purges, or 0.
+    pub(crate) fn unchecked_before(&self) -> u64 {
         self.0.borrow().before
     }
 
     /// Returns the oldest served revision if the backup's check is overdue. Returns `None` if no revision is served yet.
     pub(crate) fn overdue_before(&self) -> Option<u64> {
-        let State { before, is_overdue } = *self.0.borrow();
-        (is_overdue && (1..ALL).contains(&before)).then_some(before)
+        let state = *self.0.borrow();
+        Some(state.oldest_served()).filter(|oldest| state.is_overdue && (1..ALL).contains(oldest))
     }
 
-    /// Waits until nothing is withheld.
+    /// Waits until all revisions have been checked.
     pub(crate) async fn released(&self) {
         drop(self.0.subscribe().wait_for(|state| state.before == 0).await);
     }
 
     /// Waits until the state at `revision` may be read. Fails at `deadline`, or once the backup's check is overdue.
     pub(crate) async fn require(&self, revision: u64, deadline: Instant) -> Result<(), RequestError> {
-        if revision >= self.before() {
+        if revision >= self.oldest_served() {
             return Ok(());
         }
         let mut state = self.0.subscribe();
         // Boxed, to keep the future of every read small.
         drop(
-            Box::pin(timeout_at(deadline, state.wait_for(|state| revision >= state.before || state.is_overdue))).await,
+            Box::pin(timeout_at(
+                deadline,
+                state.wait_for(|state| revision >= state.oldest_served() || state.is_overdue),
+            ))
+            .await,
         );
-        if revision >= self.before() {
+        if revision >= self.oldest_served() {
             return Ok(());
         }
         Err(RequestError::Unavailable { reason: WITHHELD.into() })

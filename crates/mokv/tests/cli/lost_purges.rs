@@ -333,6 +333,16 @@ fn a_leader_without_a_backup_releases_nothing_on_other_nodes() {
     wait_until("n2 withholds", || third.ask(&["backup", "status"]).out.contains("are withheld"));
     let read = |node: &Server| post(node.endpoint(), "/v3/kv/range", r#"{"key":"aw==","revision":1}"#).contains("b2xk");
     assert_eq!([&leader, &third].map(read), [true, false]);
+
+    // A node with a new location has nothing to check. It serves the value, but releases nothing on n2 either.
+    second.stop();
+    let moved = ["--backup-to", &format!("{}-new", site.backups)];
+    let second = Server::start_named(Some("n1"), port + 3, &site.path("disks/n1"), &moved, &[]);
+    wait_until("n1 serves the old value", || read(&second));
+    third.stop();
+    let third = site.start_member(port, "disks", 2);
+    wait_until("n2 withholds again", || third.ask(&["backup", "status"]).out.contains("are withheld"));
+    assert!(!read(&third));
     [leader, second, third].into_iter().for_each(Server::stop);
 }
 

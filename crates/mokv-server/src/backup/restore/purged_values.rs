@@ -17,7 +17,7 @@ impl Backup {
     pub(in crate::backup) async fn find_revived(&self, lost: &LostPurges, parent: &str) -> BTreeMap<Bytes, Bytes> {
         let store = self.node().store();
         // The revision is known only after a start. A machine can also be rolled back while the node is running.
-        let is_after_start = self.node().withheld().before() > 0;
+        let is_after_start = self.node().withheld().is_unchecked();
         let holds = |then: Option<Record>, value: &Bytes| then.is_some_and(|then| then.value == value);
         let (mut revived, mut undecided) = (BTreeMap::new(), BTreeMap::<u64, Vec<(Bytes, Bytes)>>::new());
         for purge in lost.by_key.values().flatten() {

@@ -11,7 +11,7 @@ use crate::backup::restore::lineage::{Cluster, own_record};
 use crate::backup::restore::load::{Restored, Restoring, apply_to_copy};
 use crate::backup::restore::source::fetch;
 use crate::backup::target::listing::Outline;
-use crate::backup::target::{Target, TargetError};
+use crate::backup::target::{Target, TargetError, marker};
 use crate::backup::{Backup, BackupError, Moment};
 use crate::store::command;
 use crate::store::features::RECORDED_PURGES;
@@ -116,12 +116,23 @@ impl Backup {
         Ok(related)
     }
 
+    /// Returns the folders of this cluster and of its ancestors.
+    fn own_lines(&self) -> Vec<String> {
+        let cluster_id = self.node().data_dir().identity().cluster_id.unwrap_or_default();
+        own_record(self.node(), &cluster_id).ancestors.into_iter().chain(self.line()).collect()
+    }
+
+    /// Returns whether there is no sign that this cluster has ever used the backup's location.
+    pub(in crate::backup) async fn is_new_location(&self) -> Result<bool, TargetError> {
+        let (access, path) = (self.node().store().access(), marker::recorded_path(&**self.target()));
+        let was_used = access.rules().backup().is_some_and(|record| record.directories.contains(&path));
+        Ok(!was_used && self.related_lines(&self.own_lines()).await?.is_empty())
+    }
+
     /// Returns whether this node has applied every purge in the backup. Returns `false` if a list of purges is lost.
     pub(in crate::backup) async fn has_listed_purges(&self) -> Result<bool, TargetError> {
         let (node, Some(own)) = (self.node(), self.line()) else { return Ok(false) };
-        let mut lines = own_record(node, &node.data_dir().identity().cluster_id.unwrap_or_default()).ancestors;
-        lines.push(own.clone());
-        let related = self.related_lines(&lines).await?;
+        let related = self.related_lines(&self.own_lines()).await?;
         for (line, outline) in &related {
             let has_all = match fetch_list(&**self.target(), &format!("{line}/"), outline).await? {
                 Some(list) => !list.iter().any(|purge| node.store().lacks(purge)),

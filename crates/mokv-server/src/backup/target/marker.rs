@@ -56,6 +56,11 @@ pub(in crate::backup) fn is_first_installation(folders: &[String], is_doubtful: 
     folders.iter().any(|folder| folder.starts_with(BY_OPERATOR)) || (!is_doubtful && folders.iter().all(is_ours))
 }
 
+/// Returns the path of the directory `target` in a normalized form, for example without a trailing slash.
+pub(in crate::backup) fn recorded_path(target: &dyn Target) -> String {
+    Path::new(&target.name()).components().collect::<PathBuf>().display().to_string()
+}
+
 /// Checks that the directory `target` has an acceptable marker, and adds the marker to `record`. A directory that the
 /// cluster has never used gets a new marker.
 pub(in crate::backup) async fn confirm(
@@ -63,8 +68,7 @@ pub(in crate::backup) async fn confirm(
     target: &dyn Target,
     record: &mut BackupRecord,
 ) -> Result<(), BackupError> {
-    // Ignore differences in spelling, such as a trailing slash.
-    let path = Path::new(&target.name()).components().collect::<PathBuf>().display().to_string();
+    let path = recorded_path(target);
     if adopt(record, &path, target.folders().await?) {
         return Ok(());
     }

@@ -56,7 +56,7 @@ impl Shipper<'_> {
         // Decide for all keys now, because each purge compacts the history.
         let revived = self.backup.find_revived(&lost, record.ancestors.first().unwrap_or(&self.line)).await;
         let needs_manual_purge = !revived.is_empty() && !self.reaches(REVIVED_VALUES).await?;
-        let is_after_start = node.withheld().before() > 0;
+        let is_after_start = node.withheld().is_unchecked();
         let is_unchecked = is_after_start && self.had_record && !lost.has_folders && !self.has_list().await?;
         // Record the advice first, because the next leader would not find the purges that have been repeated.
         self.record_advice(advice(&lost, is_unchecked, needs_manual_purge), lost.unknown_until_ms).await?;

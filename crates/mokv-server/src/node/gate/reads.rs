@@ -157,7 +157,7 @@ impl Gate {
     /// Returns the kept versions of `key`.
     pub(crate) async fn versions(&self, _: Fresh, key: &[u8]) -> Result<KeptVersions, RequestError> {
         let read = || self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.versions(key));
-        if self.node.withheld().before() > 0 {
+        if self.node.withheld().oldest_served() > 0 {
             let kept = read()?;
             let oldest_held_until = kept.versions.iter().rev().nth(1).map_or(kept.revision, |next| next.revision - 1);
             self.require_served(oldest_held_until).await?;
