@@ -1,8 +1,10 @@
 //! The errors of a client's call. They stay typed until an API puts them into its own words.
 
+use mokv_proto::phrases::WITHHELD;
+
 use super::limits::TooLong;
 use super::watches::{TooManyWatchers, WatchError};
-use crate::store::ViewError;
+use crate::store::{Compacted, ViewError};
 use crate::types::error::RequestError;
 
 /// Why a client's call failed.
@@ -17,6 +19,12 @@ pub enum CallError {
     /// A watch cannot go on.
     #[error(transparent)]
     Watch(#[from] WatchError),
+    /// The read needs a replaced value that may have been purged.
+    #[error("{WITHHELD}")]
+    ReadWithheld,
+    /// The watch needs changes that may contain purged values. Clients handle this like a compaction.
+    #[error("revisions before {} count as compacted, because {WITHHELD}", .0.oldest + 1)]
+    WatchWithheld(Compacted),
     /// The node or the user has no watches left.
     #[error(transparent)]
     TooManyWatches(#[from] TooManyWatchers),

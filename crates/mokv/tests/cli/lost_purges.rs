@@ -357,7 +357,13 @@ fn withheld_changes_are_not_called_compacted_and_later_ones_can_be_undone() {
     let server = site.start("a", &[]);
     let listed = server.ask(&["history", "k"]);
     assert!(listed.code == 4 && listed.err.contains("withheld"), "{}", listed.err);
+    server.say(&["set", "k", "v"]);
+    assert!(server.say(&["undo", "k"]).contains("with a TTL"));
+    // A deleted value from before the start may be a purged one, so it comes back only after the check.
     server.say(&["delete", "k"]);
+    let refused = server.ask(&["undo", "k", "--timeout", "2s"]);
+    assert!(refused.code == 4 && refused.err.contains("withheld"), "{}", refused.err);
+    mount(&site, &server);
     server.say(&["undo", "k"]);
     assert_eq!(server.say(&["get", "k"]), "v");
     server.stop();
@@ -421,4 +427,33 @@ fn purges_that_were_unknown_before_an_upgrade_keep_the_old_backup_closed() {
     assert!(refused.code == 5 && refused.err.contains("is incomplete"), "{}{}", refused.out, refused.err);
     wait_until("the status warns", || server.ask(&["backup", "status"]).out.contains("Repeat any purge"));
     server.stop();
+}
+
+#[test]
+fn a_value_that_is_replaced_before_the_check_is_withheld() {
+    for keeps_versions in [false, true] {
+        let site = Site::new();
+        let server = revive_without_backup(&site);
+        wait_until("the node withholds", || server.ask(&["backup", "status"]).out.contains("are withheld"));
+        let ask = |line: &str| server.ask(&line.split(' ').chain(["--timeout", "2s"]).collect::<Vec<_>>());
+        if keeps_versions {
+            server.say(&["prefix", "set", "c/", "--keep-versions", "5"]);
+        }
+        for [key, value] in [["c/2", "leaked"], ["c/1", "fresh"], ["c/2", "fresh"]] {
+            server.say(&["set", key, value]);
+        }
+        assert_eq!(ask("watch c/1 --revision 3 --count 1").out, "4\tput\tc/1\tfresh\n");
+        for watch in ["watch c/1 --revision 3 --count 1 --previous", "watch c/2 --revision 3 --count 1"] {
+            assert!(ask(watch).err.contains("withheld"), "{watch}");
+        }
+        assert!(post(server.endpoint(), "/v3/kv/range", r#"{"key":"Yy8x","revision":2}"#).contains("compacted"));
+        if keeps_versions {
+            compact(&server);
+        }
+        for read in ["history c/1", "undo c/1", "get c/2 --revision 3", "restore --prefix c/ --revision 4 --exact"] {
+            let refused = ask(read);
+            assert_eq!((refused.code, refused.out.contains("leaked")), (4, false), "{read}: {}", refused.err);
+        }
+        server.stop();
+    }
 }

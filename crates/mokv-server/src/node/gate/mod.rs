@@ -17,6 +17,7 @@ mod held_view;
 mod leases;
 mod login;
 mod past;
+mod purges;
 mod reads;
 mod watch;
 mod writes;
@@ -87,11 +88,6 @@ impl Gate {
     pub(crate) fn require(&self, needs: impl FnOnce() -> Needs) -> Result<(), RequestError> {
         self.node.check_has_data()?;
         self.node.authorize(&self.principal, needs).map(drop)
-    }
-
-    /// Waits until the state at `revision` is no longer withheld. Fails if that takes too long.
-    pub(crate) async fn require_served(&self, revision: u64) -> Result<(), RequestError> {
-        self.node.withheld().require(revision, self.deadline).await
     }
 
     /// Reserves memory for a result before it is built, until the response is encoded.

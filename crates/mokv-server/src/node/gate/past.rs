@@ -8,7 +8,6 @@ use super::{CHUNK, Fresh, Gate, HeldView};
 use crate::node::error::CallError;
 use crate::store::access::Needs;
 use crate::store::{KeyRange, PastChunk, PastState, Record, TimeSearch};
-use crate::types::error::RequestError;
 
 /// An earlier state of a range that is still in memory. Read it with [`Gate::past_chunk`].
 #[derive(Debug)]
@@ -44,21 +43,29 @@ impl Gate {
                 view.guard();
                 Ok(Some(Remembered { revision, time_ms: 0, source: Source::History(view) }))
             }
-            Err(CallError::View(_)) => Ok(self.remember_versions(range, revision..=revision, 0).await),
+            Err(CallError::View(_)) => self.remember_versions(range, revision..=revision, 0).await,
             Err(error) => Err(error),
         }
     }
 
     /// Like [`Gate::remember_revision`], for a Unix time in milliseconds. Only kept versions have times.
-    pub(crate) async fn remember_time(&self, _: Fresh, range: &KeyRange, time_ms: u64) -> Option<Remembered> {
+    pub(crate) async fn remember_time(
+        &self,
+        _: Fresh,
+        range: &KeyRange,
+        time_ms: u64,
+    ) -> Result<Option<Remembered>, CallError> {
         let store = self.node.store();
-        let (mut search, mut rest) =
-            (TimeSearch::new(store, time_ms), store.keeps_versions_in(range).then(|| range.clone())?);
+        if !store.keeps_versions_in(range) {
+            return Ok(None);
+        }
+        let (mut search, mut rest) = (TimeSearch::new(store, time_ms), range.clone());
         while let Some(next) = search.step(store, &rest) {
             rest = next;
             yield_now().await;
         }
-        self.remember_versions(range, search.revisions(store)?, search.before?.1).await
+        let Some((revisions, (_, time_ms))) = search.revisions(store).zip(search.before) else { return Ok(None) };
+        self.remember_versions(range, revisions, time_ms).await
     }
 
     /// Returns the latest revision before `past` at which `range` may have had keys, given that it has none in `past`.
@@ -85,13 +92,13 @@ impl Gate {
     }
 
     /// Returns the record that `key` had at `revision` according to its kept versions, or `None` if they do not say.
-    pub(crate) fn version_at(
-        &self,
-        _: Fresh,
-        key: &[u8],
-        revision: u64,
-    ) -> Result<Option<Option<Record>>, RequestError> {
-        self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.kept_record(key, revision))
+    pub(crate) fn version_at(&self, _: Fresh, key: &[u8], revision: u64) -> Result<Option<Option<Record>>, CallError> {
+        match self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.kept_record(key, revision))? {
+            Some(Some(kept)) if self.withholds_version(key, kept.create_revision, &kept.value) => {
+                Err(CallError::ReadWithheld)
+            }
+            kept => Ok(kept),
+        }
     }
 
     /// Returns a revision in the history at which `range` was the same as at `revision`, if there is one.
@@ -111,12 +118,19 @@ impl Gate {
         range: &KeyRange,
         revisions: RangeInclusive<u64>,
         time_ms: u64,
-    ) -> Option<Remembered> {
-        let mut rest = range.clone();
-        while let (_, Some(next)) = self.node.store().kept_chunk(&rest, &revisions, CHUNK)? {
+    ) -> Result<Option<Remembered>, CallError> {
+        let mut rest = Some(range.clone());
+        while let Some(range) = rest {
+            let Some((states, next)) = self.node.store().kept_chunk(&range, &revisions, CHUNK) else { return Ok(None) };
+            for (key, state) in states {
+                if matches!(state, PastState::Present(kept) if self.withholds_version(&key, kept.create_revision, &kept.value))
+                {
+                    return Err(CallError::ReadWithheld);
+                }
+            }
             rest = next;
             yield_now().await;
         }
-        Some(Remembered { revision: *revisions.start(), time_ms, source: Source::Versions(revisions) })
+        Ok(Some(Remembered { revision: *revisions.start(), time_ms, source: Source::Versions(revisions) }))
     }
 }

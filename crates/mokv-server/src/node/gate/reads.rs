@@ -15,7 +15,7 @@ use crate::store::access::{Access, BACKUP, Needs};
 use crate::store::command::Command;
 use crate::store::{
     Change, Changes, Checkpoint, ChunkLimit, Compacted, Cost, Cursor, KeptVersions, KeyCount, KeyRange, Lookup, Prefix,
-    ReadView, Record, Store, View,
+    ReadView, Record, Store, Version, View,
 };
 use crate::types::error::RequestError;
 
@@ -98,11 +98,11 @@ impl Gate {
 
     /// Reads the record that `key` had at `revision`, which must not be 0.
     pub(crate) async fn get_at(&self, fresh: Fresh, key: &Bytes, revision: u64) -> Result<Option<Record>, CallError> {
-        self.require_served(revision).await?;
-        let keys = || KeyRange::key(key.clone());
-        match self.checked(|| Needs::read(keys()), |store| store.trace(key, revision))? {
+        let keys = KeyRange::key(key.clone());
+        self.require_range_served(&keys, revision).await?;
+        match self.checked(|| Needs::read(keys.clone()), |store| store.trace(key, revision))? {
             Some(record) => Ok(record),
-            None => Ok(Box::pin(self.view(fresh, &keys(), revision)).await?.get(key)),
+            None => Ok(Box::pin(self.view_again(fresh, &keys, revision)).await?.get(key)),
         }
     }
 
@@ -113,7 +113,13 @@ impl Gate {
     }
 
     /// Returns a view of `range` at `revision`, or at the latest revision if that is 0.
-    pub(crate) async fn view(&self, _: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
+    pub(crate) async fn view(&self, fresh: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
+        self.require_range_served(range, revision).await?;
+        self.view_again(fresh, range, revision).await
+    }
+
+    /// Like [`Gate::view`], for a read that has already begun. Later writes do not make its values withheld.
+    pub(crate) async fn view_again(&self, _: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
         if revision > 0 {
             self.require_served(revision).await?;
         }
@@ -157,10 +163,10 @@ impl Gate {
     /// Returns the kept versions of `key`.
     pub(crate) async fn versions(&self, _: Fresh, key: &[u8]) -> Result<KeptVersions, RequestError> {
         let read = || self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.versions(key));
-        if self.node.withheld().oldest_served() > 0 {
-            let kept = read()?;
-            let oldest_held_until = kept.versions.iter().rev().nth(1).map_or(kept.revision, |next| next.revision - 1);
-            self.require_served(oldest_held_until).await?;
+        let is_withheld =
+            |kept: &Version| !kept.is_deletion() && self.withholds_version(key, kept.create_revision, &kept.value);
+        if self.node.withheld().oldest_served() > 0 && read()?.versions.iter().any(is_withheld) {
+            self.require_served(0).await?;
         }
         read()
     }

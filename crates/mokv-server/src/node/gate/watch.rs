@@ -24,17 +24,21 @@ pub(crate) struct Watch {
 }
 
 impl Gate {
-    /// Starts to watch `range` for the changes after revision `after`.
-    pub(crate) async fn watch(&self, range: KeyRange, after: u64) -> Result<Watch, CallError> {
+    /// Starts to watch `range` for the changes after revision `after`. Set `replays_previous` if the client has chosen that
+    /// revision and asks for previous values.
+    pub(crate) async fn watch(&self, range: KeyRange, after: u64, replays_previous: bool) -> Result<Watch, CallError> {
         let access = self.node.store().watch_access();
         self.require_watch(&range)?;
-        let served_after = match self.require_served(after).await {
-            Ok(()) => after,
-            Err(error) => self.node.withheld().overdue_before().ok_or(error)?,
-        };
+        if let Err(error) = self.require_served(after).await
+            && self.node.withheld().overdue_before().is_none()
+        {
+            return Err(error.into());
+        }
+        let withheld_before = self.withheld_before(&range, after, replays_previous).await.unwrap_or(0);
         let after = self.node.watches().go_on(&range, after).await.map_err(WatchError::Compacted)?;
-        let served_after = served_after.max(self.node.store().purges().hidden_before);
-        let after = self.skip_withheld(&range, after, served_after).await.map_err(WatchError::Compacted)?;
+        let hidden_before = self.node.store().purges().hidden_before;
+        let after = self.skip_withheld(&range, after, hidden_before).await.map_err(WatchError::Compacted)?;
+        let after = self.skip_withheld(&range, after, withheld_before).await.map_err(CallError::WatchWithheld)?;
         let watcher = self.node.watch(&self.principal, range.clone(), after)?;
         Ok(Watch { gate: self.clone(), range, access, watcher })
     }

@@ -45,7 +45,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mokv_proto::phrases::METRICS_PORT;
-use mokv_proto::phrases::WITHHELD;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, ErrorInfo, StatusExt};
 
@@ -93,7 +92,9 @@ impl From<CallError> for Status {
             }
             // Only the changes after `oldest` are kept, so a watch can start at the next revision.
             CallError::Watch(WatchError::Compacted(Compacted { oldest })) => compacted(oldest + 1),
+            CallError::WatchWithheld(Compacted { oldest }) => begins_at(oldest + 1, message),
             CallError::Watch(WatchError::Stopping)
+            | CallError::ReadWithheld
             | CallError::TooManyCalls
             | CallError::TooManyRequests
             | CallError::Stopping => from_error(&RequestError::Unavailable { reason: message }),
@@ -284,11 +285,6 @@ fn compacted(oldest: u64) -> Status {
     let message =
         format!("the requested revision has been compacted on this node: the oldest available revision is {oldest}");
     begins_at(oldest, message)
-}
-
-/// Returns the error for a watch that would miss withheld changes. Clients handle it like a compaction.
-pub(in crate::rpc) fn withheld(oldest: u64) -> Status {
-    begins_at(oldest, format!("revisions before {oldest} count as compacted, because {WITHHELD}"))
 }
 
 fn begins_at(oldest: u64, message: String) -> Status {

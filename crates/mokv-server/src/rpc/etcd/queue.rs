@@ -128,12 +128,12 @@ impl Etcd {
 /// Waits until `key` may have been deleted after `revision`.
 async fn until_deleted(gate: &Gate, key: Bytes, revision: u64) -> Result<(), CallError> {
     let deleted = async {
-        let mut watch = gate.watch(KeyRange::key(key), revision).await?;
+        let mut watch = gate.watch(KeyRange::key(key), revision, false).await?;
         while watch.changes().await?.changes.iter().all(|change| change.new.is_some()) {}
         Ok(())
     };
     match deleted.await {
-        Err(CallError::Watch(WatchError::Compacted(_))) => Ok(()),
+        Err(CallError::Watch(WatchError::Compacted(_)) | CallError::WatchWithheld(_)) => Ok(()),
         ended => ended,
     }
 }

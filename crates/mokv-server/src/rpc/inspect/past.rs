@@ -78,7 +78,7 @@ pub(super) async fn recall(
             if let Some(backup) = backup {
                 backup.await_fork_check(time_ms).await.map_err(|error| failed(&error))?;
             }
-            gate.remember_time(gate.renewed().latest().await?, &query.range, time_ms).await
+            gate.remember_time(gate.renewed().latest().await?, &query.range, time_ms).await?
         }
     };
     match remembered {

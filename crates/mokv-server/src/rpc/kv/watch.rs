@@ -61,13 +61,7 @@ pub(in crate::rpc) async fn watch(
         }
         start => start - 1,
     };
-    let watch =
-        gate.watch(range.clone(), after).await.map_err(|error| match (error, node.withheld().overdue_before()) {
-            (CallError::Watch(WatchError::Compacted(compacted)), Some(before)) if compacted.oldest == before => {
-                status::withheld(before + 1)
-            }
-            (error, _) => error.into(),
-        })?;
+    let watch = gate.watch(range.clone(), after, request.previous && request.start_revision > 0).await?;
     let next = if request.list_first { Next::List(range) } else { Next::Begin };
     let progress_at = shape.progress_interval.map(|interval| Instant::now() + interval);
     let answers = Answers {
@@ -206,7 +200,7 @@ impl Answers {
         if self.begin == 0 {
             return Ok(answer);
         }
-        let view = self.watch.gate().view(Fresh::LOCAL, range, self.begin).await;
+        let view = self.watch.gate().view_again(Fresh::LOCAL, range, self.begin).await;
         let chunk = view.map(|view| view.scan(range, CHUNK)).map_err(|error| match error {
             CallError::View(ViewError::Compacted(compacted)) => WatchError::Compacted(compacted).into(),
             error => error,

@@ -81,13 +81,7 @@ pub(super) async fn of_key<S: HttpService>(
     let keep_versions = found.read_kept(caller).await?;
     let oldest_revision = match found.newest_first.back() {
         Some(oldest) => oldest.revision,
-        None => {
-            let from = found.replay(caller).await?;
-            if web.node.withheld().overdue_before() == Some(from - 1) {
-                return Err(Status::unavailable(WITHHELD).into());
-            }
-            from
-        }
+        None => found.replay(caller).await?,
     };
     caller
         .budget()
@@ -167,6 +161,7 @@ impl Versions {
             };
             match caller.stream("/api.KV/Watch", &asked).await {
                 Ok(watch) => break watch,
+                Err(problem) if problem.detail().contains(WITHHELD) => return Err(Status::unavailable(WITHHELD).into()),
                 // If the start revision has been compacted, retry from the oldest available one. This can happen
                 // repeatedly, because compaction continues between attempts.
                 Err(problem) => from = oldest(&problem).filter(|oldest| *oldest > from).ok_or(problem)?,

@@ -221,13 +221,16 @@ impl Watches {
         let start = u64::try_from(create.start_revision).unwrap_or(0);
         let opening = async {
             let kept = self.gate.budget().keep(CALL_BYTES / 2 + 3 * (key.len() + create.range_end.len()))?;
-            let watch = self.gate.renewed().watch(keys, if start == 0 { newest } else { start - 1 }).await?;
+            let after = if start == 0 { newest } else { start - 1 };
+            let watch = self.gate.renewed().watch(keys, after, create.prev_kv && start > 0).await?;
             check_not_compacted(&self.gate, start)?;
             Ok((watch, kept))
         };
         let opened = match opening.await {
             Ok(opened) => Ok(opened),
-            Err(CallError::Watch(WatchError::Compacted(compacted))) => Err(compacted),
+            Err(CallError::Watch(WatchError::Compacted(compacted)) | CallError::WatchWithheld(compacted)) => {
+                Err(compacted)
+            }
             Err(CallError::View(_)) => Err(Compacted { oldest: 0 }),
             // End the stream, because etcd's clients then reconnect. They never retry a cancelled watch.
             Err(CallError::Request(error)) if error.is_temporary() => {

@@ -1,0 +1,81 @@
+//! Keeps old values from clients until the backup has been checked for lost purges.
+//!
+//! Any value from before the node's start may be a purged one, so it is served only while it is current.
+
+use std::collections::BTreeSet;
+
+use tokio::task::yield_now;
+
+use super::Gate;
+use crate::node::error::CallError;
+use crate::store::access::Needs;
+use crate::store::{Change, ChunkLimit, Cursor, KeyRange};
+use crate::types::error::RequestError;
+
+impl Gate {
+    /// Waits until `revision` is no longer withheld as a whole. Fails if that takes too long.
+    pub(crate) async fn require_served(&self, revision: u64) -> Result<(), RequestError> {
+        self.node.withheld().require(revision, self.deadline).await
+    }
+
+    /// Like [`Gate::require_served`], but also fails if `range` had a value at `revision` that is withheld.
+    pub(crate) async fn require_range_served(&self, range: &KeyRange, revision: u64) -> Result<(), CallError> {
+        if revision == 0 || self.node.withheld().oldest_served() == 0 {
+            return Ok(());
+        }
+        self.require(|| Needs::read(range.clone()))?;
+        self.require_served(revision).await?;
+        // Boxed, to keep the future of every read small.
+        Box::pin(self.withheld_before(range, revision, true)).await.map_or(Ok(()), |_| Err(CallError::ReadWithheld))
+    }
+
+    /// Returns whether a kept version of `key` is withheld. That includes later values of a key that was created before
+    /// the start, because they may repeat an old value.
+    pub(super) fn withholds_version(&self, key: &[u8], create_revision: u64, value: &[u8]) -> bool {
+        (1..=self.node.withheld().oldest_served()).contains(&create_revision)
+            && self.node.store().get(key).record.is_none_or(|current| current.value != value)
+    }
+
+    /// Returns the revision from which `range` is served, or `None` if the client may have all changes after `revision`.
+    /// Set `with_previous` if the client would also get the values that these changes have replaced.
+    pub(super) async fn withheld_before(&self, range: &KeyRange, revision: u64, with_previous: bool) -> Option<u64> {
+        let start = Some(self.node.withheld().oldest_served()).filter(|start| *start > 0)?;
+        let mut oldest = start;
+        if revision < self.node.store().revision() {
+            oldest = self.last_replacement(range, start, if with_previous { 0 } else { revision }).await;
+        }
+        (revision < oldest && self.require_served(0).await.is_err()).then_some(oldest)
+    }
+
+    /// Returns the last revision that replaced a value which `range` had at revision `start`, or `start` if none did.
+    /// Ignores values whose last write is no newer than `written_after`.
+    async fn last_replacement(&self, range: &KeyRange, start: u64, written_after: u64) -> u64 {
+        let (store, newest) = (self.node.store(), self.node.store().revision());
+        let (mut cursor, mut last) = (Cursor::after(start), start);
+        // A write of the same value, such as a TTL renewal, keeps the value old. A compacted write may have been one.
+        let (mut rewritten, mut compacted) = (BTreeSet::new(), start);
+        while cursor.revision() < newest {
+            let found = match store.changes(cursor, range, ChunkLimit::default()) {
+                Ok(found) => found,
+                Err(error) => {
+                    (cursor, compacted) = (Cursor::after(error.oldest), error.oldest);
+                    continue;
+                }
+            };
+            for Change { key, revision, new, old } in found.changes {
+                let old = old.filter(|old| old.create_revision <= start);
+                let Some(old) = old.filter(|old| rewritten.remove(&key) || old.mod_revision <= compacted) else {
+                    continue;
+                };
+                if new.is_some_and(|new| new.value == old.value) {
+                    rewritten.insert(key);
+                } else if old.mod_revision > written_after {
+                    last = revision;
+                }
+            }
+            cursor = store.skip_unrelated(found.next, range);
+            yield_now().await;
+        }
+        last
+    }
+}
