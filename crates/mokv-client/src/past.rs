@@ -68,7 +68,7 @@ pub struct Recalled {
     /// Whether a rollback of the cluster's disks has discarded this state. Its revision numbers may have been reused
     /// since.
     pub rolled_back: bool,
-    /// For a key that was missing: the revision at which to look for it next, or 0 if there is no trace of it.
+    /// The next older revision to search if the requested key was missing. 0 means that there is none to search.
     pub earlier_revision: u64,
 }
 

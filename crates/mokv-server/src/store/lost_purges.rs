@@ -1,4 +1,4 @@
-//! Compares the store with a purge that a backup lists, and that a restore or a rollback may have undone.
+//! Checks whether a restore or a rollback has undone a purge.
 
 use bytes::Bytes;
 use mokv_proto::internal::Purge;

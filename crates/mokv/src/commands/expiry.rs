@@ -31,8 +31,8 @@ impl Expiry {
         pair.ttl = pair.ttl.map(|ttl| ttl.saturating_sub(age));
         let mut expiry = Self::of(&pair);
         if let Self::After(_) = expiry {
-            // Read the old value to get its absolute expiry time, if any. Try just before the next change first, because
-            // the value's own revision may be compacted or withheld.
+            // Look up whether the old value had an absolute expiry time. Read it at the last revision at which it was
+            // current, because older revisions may be unavailable.
             let read = |revision| client.get(&pair.key).at_revision(revision).found_with_end();
             let latest = read(versions.get(1).map_or(0, |next| next.revision - 1)).await;
             let is_same =
@@ -49,8 +49,8 @@ impl Expiry {
         Ok(expiry)
     }
 
-    /// Returns the expiry that `key` would have now, if it had stayed as in `past`. `mod_revision` is the revision of its
-    /// value there. Returns `None` if the nodes' memory does not say.
+    /// Returns the lease or remaining TTL of the value that was written to `key` at `mod_revision`. Returns `None` if
+    /// the cluster no longer has that information.
     pub(super) async fn recall(
         client: &Client,
         key: &str,
@@ -62,7 +62,8 @@ impl Expiry {
         }
         // If `past` was looked up by timestamp, its revision may be too low.
         let exact_revision = (past.time_ms == 0).then_some(past.revision);
-        // Try the shared history first, because it has every renewal. Unlike a get, a list reads nothing else.
+        // Try the shared history first, because it has every TTL renewal. Use a list, because a get would fall back to
+        // the kept versions.
         if let Some(revision) = exact_revision
             && let Ok(mut list) =
                 client.list(KeyRange::prefix(key).before(format!("{key}\0"))).at_revision(revision).await

@@ -30,7 +30,7 @@ pub(in crate::backup) struct FolderPurges {
 pub(in crate::backup) struct LostPurges {
     /// Each folder can have its own purge of a key.
     pub(in crate::backup) by_key: BTreeMap<Bytes, Vec<Purge>>,
-    /// Further keys may have been purged up to this Unix time in milliseconds. 0 if all folders were readable.
+    /// `by_key` may lack purges from before this Unix time in milliseconds. 0 if it is complete.
     pub(in crate::backup) unknown_until_ms: u64,
     /// Whether the list of any folder had to be rebuilt from its log.
     pub(in crate::backup) is_rebuilt: bool,

@@ -12,8 +12,8 @@ use crate::store::prefixes::Prefixes;
 use crate::store::record::Stored;
 
 impl Versions {
-    /// Returns the bytes of versions that a write of `key` would add, and those that it would free.
-    /// `is_only_change` says that the command neither deletes the key nor writes it twice.
+    /// Returns how many bytes a write of `key` would add to its kept versions, and how many it would free.
+    /// Set `is_only_change` if the command changes the key only once.
     pub(in crate::store) fn growth(
         &self,
         key: &[u8],

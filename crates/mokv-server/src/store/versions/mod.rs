@@ -169,8 +169,7 @@ impl Versions {
     fn make_repeat(&mut self, prefixes: &mut Prefixes, key: &[u8], change: &mut Version) {
         let last_two: Vec<Stored> = self.table.map.range(&records_of_key(key)).rev().take(2).cloned().collect();
         let mut versions = last_two.iter().filter_map(Version::decode);
-        // If this transaction also wrote the newest version, `change` will replace it, and so must store the full
-        // value.
+        // Keep the full value in `change` if it overwrites a version from the same transaction.
         let Some(newest) = versions.next().filter(|newest| newest.is_repeat || newest.revision < change.revision)
         else {
             return;
