@@ -255,14 +255,17 @@ fn only_running_watches_get_the_write_that_replaces_a_revived_value() {
     let site = Site::new();
     let mut server = revive_without_backup(&site);
     mount(&site, &server);
-    let mut watch = mokv(&["watch", "c/1", "--list-first", "--previous", "--endpoints", server.endpoint()]);
+    let mut watch = mokv(&["watch", "c/1", "--list-first", "--endpoints", server.endpoint()]);
     let _watch = Killed::spawn(watch.stdout(fs::File::create(site.path("watched")).expect("a file")));
     let has_seen = |value| fs::read_to_string(site.path("watched")).is_ok_and(|text| text.contains(value));
-    wait_until("the watch runs", || has_seen("leaked"));
+    let mut with_previous =
+        mokv(&["watch", "c/1", "--list-first", "--previous", "-ojson", "--endpoints", server.endpoint()]);
+    let _with_previous = Killed::spawn(with_previous.stdout(fs::File::create(site.path("json")).expect("a file")));
+    let json = || fs::read_to_string(site.path("json")).expect("the output");
+    wait_until("the watches run", || has_seen("leaked") && json().contains("leaked"));
     server.say(&["set", "c/1", "fresh"]);
-    wait_until("the watch gets the write", || has_seen("3\tput\tc/1\tfresh"));
-    let watched = fs::read_to_string(site.path("watched")).expect("the output");
-    assert_eq!(watched.matches("leaked").count(), 1, "only the first listing has the value: {watched}");
+    wait_until("the watch gets the write", || has_seen("3\tput\tc/1\tfresh") && json().contains("fresh"));
+    assert_eq!(json().matches("leaked").count(), 1, "only the first listing has the value: {}", json());
     for _ in 0..2 {
         assert_eq!(server.say(&["history", "c/1"]), "3\tput\tc/1\tfresh\n");
         assert_eq!(["get", "list"].map(|read| server.ask(&[read, "c/1", "--revision", "2"]).code), [3, 3]);
