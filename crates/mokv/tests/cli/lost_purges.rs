@@ -457,6 +457,10 @@ fn a_value_that_is_replaced_before_the_check_is_withheld() {
             let refused = ask(read);
             assert_eq!((refused.code, refused.out.contains("leaked")), (4, false), "{read}: {}", refused.err);
         }
+        // Without the history, the value would come from the backup.
+        server.say(&["history", "c/2", "--purge", "--yes"]);
+        let refused = ask("restore c/1 --revision 3");
+        assert!(refused.code == 4 && refused.err.contains("withheld"), "{}", refused.err);
         server.stop();
     }
 }

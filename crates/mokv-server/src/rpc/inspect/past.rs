@@ -126,6 +126,8 @@ fn response(states: Vec<(Bytes, PastState)>) -> ReadPastResponse {
 }
 
 async fn from_backup(gate: Gate, backup: Backup, query: Query) -> Result<PastStream, Status> {
+    // The backup may hold purged values until it has been checked.
+    gate.require_served(0).await?;
     let (responses, mut received) = mpsc::channel(1);
     gate.node().tasks().clone().spawn(async move {
         let opened = tokio::select! {
