@@ -3,24 +3,26 @@
 //! A node cannot tell a restart from a rollback of all disks, which undoes purges. The values become readable if:
 //!
 //! - The node is the leader, has checked the backup, and has repeated any lost purges (`upload/lead.rs`).
-//! - Another voter serves them. A rolling restart therefore does not depend on the backup.
+//! - Another voter has passed the check. A rolling restart therefore does not depend on the backup.
 //! - The node finds no purge in the backup that it lacks. This needs neither a leader nor write access.
+//! - The node finds no sign of a lost purge during a rolling upgrade, or while the first backup is turned on.
 //! - The backup is being turned on node by node in a new location, so there is nothing to check.
 
 use std::convert::Infallible;
-use std::future::pending;
+use std::future::{pending, ready};
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{Stream, StreamExt};
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::Backup;
+use super::restore::purges::PurgeCheck;
 use crate::node::Node;
 use crate::peer::Target;
-use crate::raft::{Leader, Member};
+use crate::raft::Leader;
 
 /// Time for which reads of withheld values wait before they fail. It begins anew when the node has caught up.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
@@ -51,7 +53,6 @@ async fn run(backup: Backup) {
         () = withheld.released() => {}
         () = follow_cluster(&backup) => {}
         () = read_backup(&backup) => withheld.release_from(0),
-        _ = waive_for_new_backup(&backup) => {}
     }
 }
 
@@ -85,12 +86,11 @@ async fn follow_voters(backup: &Backup) {
     let (node, withheld) = (backup.node(), backup.node().withheld());
     let began = Instant::now();
     while withheld.is_unchecked() {
-        let voters =
-            node.raft().members().into_iter().filter(|member| member.is_voter && member.node_id != node.node_id());
-        let mut answers: FuturesUnordered<_> = voters.map(|voter| oldest_served(node, voter)).collect();
+        let mut answers = ask_voters(node);
         while let Some(answer) = answers.next().await {
             // Catch up with the leader first, so that this node has every purge that the voter has.
-            if let Some(oldest) = answer.filter(|oldest| *oldest < withheld.unchecked_before())
+            if let Some(oldest) = answer.ok().and_then(|answer| answer.withheld_before)
+                && oldest < withheld.unchecked_before()
                 && backup.try_catch_up().await
             {
                 withheld.release_from(oldest);
@@ -100,17 +100,11 @@ async fn follow_voters(backup: &Backup) {
     }
 }
 
-/// Returns the oldest revision that `voter` does not withhold, or `None` if that is unknown.
-async fn oldest_served(node: &Node, voter: Member) -> Option<u64> {
-    match ask(node, Target { node_id: Some(voter.node_id), rpc_addr: voter.info.rpc_addr }).await? {
-        Ok(answer) => Some(answer.withheld_before.unwrap_or(0)),
-        // Release `15c221b` lacks the call, and withholds nothing.
-        Err(status) if status.code() == Code::Unimplemented => Some(0),
-        // A voter without `backup-to` cannot check for lost purges. Trust it only if the cluster never had a backup.
-        Err(status) => {
-            (status.code() == Code::FailedPrecondition && node.store().access().rules().backup().is_none()).then_some(0)
-        }
-    }
+/// Asks all other voters about their backup, and yields the answers that arrive in time.
+fn ask_voters(node: &Node) -> impl Stream<Item = Result<BackupResponse, Status>> {
+    let voters = node.raft().members().into_iter().filter(|member| member.is_voter && member.node_id != node.node_id());
+    let calls = voters.map(|voter| ask(node, Target { node_id: Some(voter.node_id), rpc_addr: voter.info.rpc_addr }));
+    calls.collect::<FuturesUnordered<_>>().filter_map(ready)
 }
 
 /// Asks another node about its backup. Returns `None` on a timeout.
@@ -118,14 +112,16 @@ async fn ask(node: &Node, other: Target) -> Option<Result<BackupResponse, Status
     timeout(ANSWER_WITHIN, node.peer(&other).backup(BackupRequest::default())).await.ok()
 }
 
-/// Stops withholding if the leader has no `backup-to` and this node's location is new to the cluster.
-async fn waive_for_new_backup(backup: &Backup) -> Infallible {
-    catch_up(backup).await;
-    while !(leader_lacks_backup(backup.node()).await && backup.is_new_location().await.unwrap_or(false)) {
-        sleep(READ_INTERVAL).await;
-    }
-    backup.node().withheld().waive();
-    pending().await
+/// Returns whether a voter runs an older release, or has no `backup-to` in a cluster that never had a backup.
+async fn predates_purge_lists(node: &Node) -> bool {
+    let never_had_backup = node.store().access().rules().backup().is_none();
+    let answers: Vec<_> = ask_voters(node).collect().await;
+    answers.into_iter().any(|answer| match answer {
+        Ok(answer) => answer.withheld_before.is_none(),
+        Err(status) => {
+            status.code() == Code::Unimplemented || (status.code() == Code::FailedPrecondition && never_had_backup)
+        }
+    })
 }
 
 async fn leader_lacks_backup(node: &Node) -> bool {
@@ -134,10 +130,26 @@ async fn leader_lacks_backup(node: &Node) -> bool {
     matches!(answer, Some(Err(status)) if status.code() == Code::FailedPrecondition)
 }
 
-/// Waits until this node has every purge that the backup lists.
+/// Checks the backup for lost purges repeatedly. Returns once the old values may be released.
 async fn read_backup(backup: &Backup) {
+    let (node, mut is_caught_up) = (backup.node(), false);
     sleep(FIRST_READ_AFTER).await;
-    while !backup.has_listed_purges().await.unwrap_or(false) {
+    loop {
+        let check = backup.check_purges().await.unwrap_or(PurgeCheck::Unknown);
+        if check == PurgeCheck::Passed {
+            return;
+        }
+        // Check again after catching up, because the log may add purges and earlier backup locations.
+        if !is_caught_up {
+            is_caught_up = timeout(READ_INTERVAL, catch_up(backup)).await.is_ok();
+            continue;
+        }
+        if check != PurgeCheck::Failed && predates_purge_lists(node).await {
+            return;
+        }
+        if check == PurgeCheck::NewLocation && leader_lacks_backup(node).await {
+            node.withheld().waive();
+        }
         sleep(READ_INTERVAL).await;
     }
 }
@@ -155,7 +167,7 @@ impl Backup {
         let before = self.node().withheld().overdue_before()?;
         Some(format!(
             "values from before revision {before} are withheld until the backup has been checked for purges. That needs a \
-             working backup-to on all nodes. To read them sooner, restart one node without backup-to and read there"
+             working backup-to and this release on all nodes. A node that is restarted without backup-to serves them to all clients"
         ))
     }
 }

@@ -464,3 +464,30 @@ fn a_value_that_is_replaced_before_the_check_is_withheld() {
         server.stop();
     }
 }
+
+#[test]
+fn voters_that_cannot_check_the_backup_do_not_overrule_a_listed_purge() {
+    let (site, port) = (Site::new(), free_ports(9));
+    let join = format!("127.0.0.1:{port}");
+    let without_backup = |disks: &str, node: u16| {
+        let (name, more) = (format!("n{node}"), ["--retry-join", &join, "--bootstrap-expect", "3"]);
+        Server::start_named(Some(&name), port + 3 * node, &site.path(disks).join(&name), &more, &[])
+    };
+    let nodes = [0, 1, 2].map(|node| without_backup("disks", node));
+    wait_until("all nodes serve", || nodes.iter().all(Server::is_ready));
+    nodes[0].say(&["set", "k", "old"]);
+    nodes[0].say(&["set", "k", "new"]);
+    nodes.into_iter().for_each(Server::stop);
+    copy(&site.path("disks"), &site.path("image"));
+    let nodes = site.start_three(port, "disks");
+    nodes[0].say(&["history", "k", "--purge", "--yes"]);
+    await_safe(&nodes[0]);
+    nodes.into_iter().for_each(Server::stop);
+
+    let others = [0, 1].map(|node| without_backup("image", node));
+    wait_until("two nodes serve", || others.iter().all(Server::is_ready));
+    let third = site.start_member(port, "image", 2);
+    let read = || post(third.endpoint(), "/v3/kv/range", r#"{"key":"aw==","revision":1}"#);
+    wait_until("n2 withholds", || third.is_ready() && read().contains("withheld"));
+    others.into_iter().chain([third]).for_each(Server::stop);
+}

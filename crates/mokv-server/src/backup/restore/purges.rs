@@ -38,6 +38,19 @@ pub(in crate::backup) struct LostPurges {
     pub(in crate::backup) has_folders: bool,
 }
 
+/// The result of [`Backup::check_purges`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::backup) enum PurgeCheck {
+    /// The node has applied every purge in the backup.
+    Passed,
+    /// The node lacks a purge, or the backup has lost its list of purges.
+    Failed,
+    /// The cluster has never used this location.
+    NewLocation,
+    /// The backup was not found, for example because its share is not mounted.
+    Unknown,
+}
+
 /// Downloads the list of purges in `folder`. Returns `None` if it is missing or damaged.
 async fn fetch_list(target: &dyn Target, folder: &str, outline: &Outline) -> Result<Option<Purges>, TargetError> {
     let Some(note) = outline.purges() else { return Ok(None) };
@@ -116,34 +129,28 @@ impl Backup {
         Ok(related)
     }
 
-    /// Returns the folders of this cluster and of its ancestors.
-    fn own_lines(&self) -> Vec<String> {
-        let cluster_id = self.node().data_dir().identity().cluster_id.unwrap_or_default();
-        own_record(self.node(), &cluster_id).ancestors.into_iter().chain(self.line()).collect()
-    }
-
-    /// Returns whether there is no sign that this cluster has ever used the backup's location.
-    pub(in crate::backup) async fn is_new_location(&self) -> Result<bool, TargetError> {
-        let (access, path) = (self.node().store().access(), marker::recorded_path(&**self.target()));
-        let was_used = access.rules().backup().is_some_and(|record| record.directories.contains(&path));
-        Ok(!was_used && self.related_lines(&self.own_lines()).await?.is_empty())
-    }
-
-    /// Returns whether this node has applied every purge in the backup. Returns `false` if a list of purges is lost.
-    pub(in crate::backup) async fn has_listed_purges(&self) -> Result<bool, TargetError> {
-        let (node, Some(own)) = (self.node(), self.line()) else { return Ok(false) };
-        let related = self.related_lines(&self.own_lines()).await?;
+    /// Compares this node's purges with the lists in the backup.
+    pub(in crate::backup) async fn check_purges(&self) -> Result<PurgeCheck, TargetError> {
+        let (node, Some(own)) = (self.node(), self.line()) else { return Ok(PurgeCheck::Unknown) };
+        let record = own_record(node, &node.data_dir().identity().cluster_id.unwrap_or_default());
+        let mut lines = record.ancestors;
+        lines.push(own.clone());
+        let related = self.related_lines(&lines).await?;
         for (line, outline) in &related {
             let has_all = match fetch_list(&**self.target(), &format!("{line}/"), outline).await? {
                 Some(list) => !list.iter().any(|purge| node.store().lacks(purge)),
                 None => !had_list(outline, if *line == own { node.store().feature_level() } else { 0 }),
             };
             if !has_all {
-                return Ok(false);
+                return Ok(PurgeCheck::Failed);
             }
         }
-        // A location without this cluster's backup proves nothing. It may be an unmounted share.
-        Ok(related.get(&own).is_some_and(|outline| !outline.notes.is_empty()))
+        let was_used = !related.is_empty() || record.directories.contains(&marker::recorded_path(&**self.target()));
+        Ok(match related.get(&own) {
+            Some(outline) if !outline.notes.is_empty() => PurgeCheck::Passed,
+            _ if was_used => PurgeCheck::Unknown,
+            _ => PurgeCheck::NewLocation,
+        })
     }
 
     /// Searches the folders `lines` and all their descendants, apart from the folder `except`.
