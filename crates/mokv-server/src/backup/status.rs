@@ -295,10 +295,15 @@ impl Backup {
             lag_ms: lag.map(millis),
             checked_ago_ms: ledger.checked.map(|at| millis(at.elapsed())),
             history_unknown: ledger.history.is_none(),
-            warning: [ledger.expiry_error.clone(), self.purge_warning(), self.revived_warning(), self.fork_warning()]
-                .iter()
-                .flatten()
-                .join("; "),
+            warning: [
+                ledger.expiry_error.clone(),
+                self.purge_warning().or_else(|| ledger.purge_advice.clone()),
+                self.revived_warning(),
+                self.fork_warning(),
+            ]
+            .iter()
+            .flatten()
+            .join("; "),
             ..GetBackupResponse::default()
         };
         let (health, problem) = judge(Facts {

@@ -79,12 +79,20 @@ impl Shipper<'_> {
     /// Copies a [`Note::UnknownPurges`] into the replicated state, once all members have been upgraded.
     pub(super) async fn record_unknown_purges(&self, notes: &[Note]) -> Result<(), BackupError> {
         let unknown_until_ms = self.backup.purges_unknown_until_ms(notes);
-        if unknown_until_ms <= self.backup.purges_unknown_until_ms(&[])
-            || self.backup.node().feature_level() < RECORDED_PURGES
-        {
+        if unknown_until_ms <= self.backup.purges_unknown_until_ms(&[]) {
             return Ok(());
         }
+        if self.backup.node().feature_level() < RECORDED_PURGES {
+            self.show_advice(Some(incomplete_before(unknown_until_ms)));
+            return Ok(());
+        }
+        self.show_advice(None);
         self.record_advice(incomplete_before(unknown_until_ms), unknown_until_ms).await
+    }
+
+    /// Shows `advice` in the backup's status while this node is the leader.
+    fn show_advice(&self, advice: Option<String>) {
+        self.backup.inner.ledger.send_modify(|ledger| ledger.purge_advice = advice);
     }
 
     /// Returns whether this cluster's folder has a list of purges.
@@ -108,6 +116,7 @@ impl Shipper<'_> {
         tracing::warn!("{advice}");
         // A member of an older release cannot store the advice. That must not hold up the backup.
         if !self.reaches(RECORDED_PURGES).await? {
+            self.show_advice(Some(advice));
             if unknown_until_ms > 0 {
                 let note = Note::UnknownPurges(unknown_until_ms);
                 self.backup.target().put(&note_path(&self.folder, &note), Bytes::new()).await?;
