@@ -6,7 +6,7 @@
 use std::error::Error as StdError;
 use std::{io, iter};
 
-use mokv_proto::phrases::{CANNOT_CONNECT, CONNECTION_LOST};
+use mokv_proto::phrases::{CANNOT_CONNECT, CONNECTION_LOST, WITHHELD};
 use tonic::{Code, ConnectError, Status};
 use tonic_types::StatusExt;
 
@@ -100,6 +100,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns whether the request needs old values that the cluster withholds until it has checked its backup.
+    pub fn is_withheld(&self) -> bool {
+        matches!(self, Self::Compacted { message, .. } | Self::Unavailable(message) if message.contains(WITHHELD))
+    }
+
     /// Converts the status of a failed stream into an `Error`. Streams don't modify data, so all transient failures map
     /// to `Unavailable`.
     pub(crate) fn of_stream(status: &Status) -> Self {

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use mokv_proto::cluster::{PurgeVersionsRequest, PurgeVersionsResponse};
 use mokv_proto::inspect::{KeyVersion, ListVersionsRequest};
-use mokv_proto::phrases::WITHHELD;
 use tonic::Code;
 
 use crate::client::Client;
@@ -131,8 +130,8 @@ impl Client {
             match self.watch(key).from_revision(from).previous().silence(SILENCE).await {
                 Ok(watch) => return Ok((watch, from, is_withheld)),
                 // Retry from the oldest retained revision. This can repeat if another compaction happens in between.
-                Err(Error::Compacted { oldest, message }) if oldest > from => {
-                    (from, is_withheld) = (oldest, message.contains(WITHHELD))
+                Err(error @ Error::Compacted { oldest, .. }) if oldest > from => {
+                    (from, is_withheld) = (oldest, error.is_withheld())
                 }
                 Err(error) => return Err(error),
             }

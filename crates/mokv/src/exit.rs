@@ -74,6 +74,11 @@ impl Failure {
         Self { code: 4, message, hint: Some(hint) }
     }
 
+    /// Creates a failure for a read of withheld values (exit code 4).
+    pub(crate) fn withheld(message: impl Display) -> Self {
+        Self { code: 4, message: message.to_string(), hint: None }
+    }
+
     /// Adapts the hint for diagnostic commands such as `mokv status`. The usual advice to run `mokv status` would not
     /// help there, so the hint suggests listing more nodes in `--endpoints`.
     pub(crate) fn of_status(self) -> Self {
@@ -162,6 +167,7 @@ impl Display for Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         match &error {
+            _ if error.is_withheld() => Self::withheld(error),
             Error::Unavailable(_) => Self::unavailable(error),
             Error::OutcomeUnknown(_) => Self {
                 code: 4,

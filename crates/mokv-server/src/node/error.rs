@@ -4,7 +4,7 @@ use mokv_proto::phrases::WITHHELD;
 
 use super::limits::TooLong;
 use super::watches::{TooManyWatchers, WatchError};
-use crate::store::{Compacted, ViewError};
+use crate::store::ViewError;
 use crate::types::error::RequestError;
 
 /// Why a client's call failed.
@@ -19,12 +19,12 @@ pub enum CallError {
     /// A watch cannot go on.
     #[error(transparent)]
     Watch(#[from] WatchError),
-    /// The read needs a replaced value that may have been purged.
-    #[error("{WITHHELD}")]
-    ReadWithheld,
-    /// The watch needs changes that may contain purged values. Clients handle this like a compaction.
-    #[error("revisions before {} count as compacted, because {WITHHELD}", .0.oldest + 1)]
-    WatchWithheld(Compacted),
+    /// A read or a watch needs values that may have been purged. Clients handle this like a compaction.
+    #[error("revisions before {oldest} count as compacted, because {WITHHELD}")]
+    Withheld {
+        /// The oldest revision that the client can request instead.
+        oldest: u64,
+    },
     /// The node or the user has no watches left.
     #[error(transparent)]
     TooManyWatches(#[from] TooManyWatchers),

@@ -87,7 +87,7 @@ impl HistoryArgs {
         }
         self.print(&versions)?;
         if is_withheld {
-            return Err(Failure::unavailable(WITHHELD));
+            return Err(Failure::withheld(WITHHELD));
         }
         if let Some(oldest) = compacted_before {
             note(format_args!("changes before revision {oldest} have been compacted"));

@@ -491,3 +491,17 @@ fn voters_that_cannot_check_the_backup_do_not_overrule_a_listed_purge() {
     wait_until("n2 withholds", || third.is_ready() && read().contains("withheld"));
     others.into_iter().chain([third]).for_each(Server::stop);
 }
+
+#[test]
+fn work_on_current_values_neither_stalls_nor_loses_results_before_the_check() {
+    let site = Site::new();
+    let server = revive_without_backup(&site);
+    wait_until("the node withholds", || server.ask(&["backup", "status"]).out.contains("are withheld"));
+    fs::create_dir(site.path("source")).expect("created");
+    for file in ["source/1", "source/3", "source/4"] {
+        fs::write(site.path(file), "x".repeat(600_000)).expect("written");
+    }
+    let synced = server.ask(&["sync", site.path("source").to_str().expect("UTF-8"), "c/"]);
+    assert!(synced.err.contains("the undo works only once"), "{}", synced.err);
+    server.stop();
+}

@@ -95,7 +95,7 @@ impl Gate {
     pub(crate) fn version_at(&self, _: Fresh, key: &[u8], revision: u64) -> Result<Option<Option<Record>>, CallError> {
         match self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.kept_record(key, revision))? {
             Some(Some(kept)) if self.withholds_version(key, kept.create_revision, &kept.value) => {
-                Err(CallError::ReadWithheld)
+                Err(CallError::Withheld { oldest: self.node.revision() })
             }
             kept => Ok(kept),
         }
@@ -125,7 +125,7 @@ impl Gate {
             for (key, state) in states {
                 if matches!(state, PastState::Present(kept) if self.withholds_version(&key, kept.create_revision, &kept.value))
                 {
-                    return Err(CallError::ReadWithheld);
+                    return Err(CallError::Withheld { oldest: self.node.revision() });
                 }
             }
             rest = next;

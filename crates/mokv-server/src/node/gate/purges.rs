@@ -26,7 +26,9 @@ impl Gate {
         self.require(|| Needs::read(range.clone()))?;
         self.require_served(revision).await?;
         // Boxed, to keep the future of every read small.
-        Box::pin(self.withheld_before(range, revision, true)).await.map_or(Ok(()), |_| Err(CallError::ReadWithheld))
+        Box::pin(self.withheld_before(range, revision, true))
+            .await
+            .map_or(Ok(()), |oldest| Err(CallError::Withheld { oldest }))
     }
 
     /// Returns whether a kept version of `key` is withheld. That includes later values of a key that was created before

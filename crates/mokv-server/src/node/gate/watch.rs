@@ -38,7 +38,8 @@ impl Gate {
         let after = self.node.watches().go_on(&range, after).await.map_err(WatchError::Compacted)?;
         let hidden_before = self.node.store().purges().hidden_before;
         let after = self.skip_withheld(&range, after, hidden_before).await.map_err(WatchError::Compacted)?;
-        let after = self.skip_withheld(&range, after, withheld_before).await.map_err(CallError::WatchWithheld)?;
+        let withheld = |Compacted { oldest }| CallError::Withheld { oldest: oldest + 1 };
+        let after = self.skip_withheld(&range, after, withheld_before).await.map_err(withheld)?;
         let watcher = self.node.watch(&self.principal, range.clone(), after)?;
         Ok(Watch { gate: self.clone(), range, access, watcher })
     }

@@ -92,9 +92,8 @@ impl From<CallError> for Status {
             }
             // Only the changes after `oldest` are kept, so a watch can start at the next revision.
             CallError::Watch(WatchError::Compacted(Compacted { oldest })) => compacted(oldest + 1),
-            CallError::WatchWithheld(Compacted { oldest }) => begins_at(oldest + 1, message),
+            CallError::Withheld { oldest } => begins_at(*oldest, message),
             CallError::Watch(WatchError::Stopping)
-            | CallError::ReadWithheld
             | CallError::TooManyCalls
             | CallError::TooManyRequests
             | CallError::Stopping => from_error(&RequestError::Unavailable { reason: message }),

@@ -116,9 +116,9 @@ pub(in crate::rpc) fn translated(refusal: Status) -> Status {
 fn of_cause(cause: &CallError, code: Code) -> Status {
     match cause {
         CallError::Request(failure) => status(failure),
-        CallError::View(ViewError::Compacted(_)) | CallError::Watch(WatchError::Compacted(_)) => compacted(),
-        // Report a compaction, because etcd's clients then restart a paged list instead of retrying the page.
-        CallError::ReadWithheld | CallError::WatchWithheld(_) => compacted(),
+        CallError::View(ViewError::Compacted(_))
+        | CallError::Watch(WatchError::Compacted(_))
+        | CallError::Withheld { .. } => compacted(),
         CallError::View(ViewError::Future { .. }) => future(),
         CallError::Watch(WatchError::Stopping) | CallError::Stopping => error(Code::Unavailable, "server stopped"),
         CallError::TooManyWatches(_) => error(Code::ResourceExhausted, "too many requests"),

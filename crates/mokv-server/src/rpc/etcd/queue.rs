@@ -133,7 +133,7 @@ async fn until_deleted(gate: &Gate, key: Bytes, revision: u64) -> Result<(), Cal
         Ok(())
     };
     match deleted.await {
-        Err(CallError::Watch(WatchError::Compacted(_)) | CallError::WatchWithheld(_)) => Ok(()),
+        Err(CallError::Watch(WatchError::Compacted(_)) | CallError::Withheld { .. }) => Ok(()),
         ended => ended,
     }
 }

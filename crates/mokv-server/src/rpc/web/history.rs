@@ -23,6 +23,7 @@ use super::parameters::Parameters;
 use super::problem::Problem;
 use super::{HttpService, Web, json, kv};
 use crate::rpc::call::status;
+use crate::types::error::RequestError;
 
 /// Interval between progress notifications while a key's history is read through a watch. A notification may be the
 /// only sign that the history is complete, so a long interval would delay the response.
@@ -161,7 +162,9 @@ impl Versions {
             };
             match caller.stream("/api.KV/Watch", &asked).await {
                 Ok(watch) => break watch,
-                Err(problem) if problem.detail().contains(WITHHELD) => return Err(Status::unavailable(WITHHELD).into()),
+                Err(problem) if problem.detail().contains(WITHHELD) => {
+                    return Err(Status::from(RequestError::Unavailable { reason: WITHHELD.into() }).into());
+                }
                 // If the start revision has been compacted, retry from the oldest available one. This can happen
                 // repeatedly, because compaction continues between attempts.
                 Err(problem) => from = oldest(&problem).filter(|oldest| *oldest > from).ok_or(problem)?,

@@ -129,11 +129,16 @@ impl SyncArgs {
         };
         if let Some(first) = progress.revisions.first() {
             self.print_undo(&plan, first - 1);
-            let before = goal.client.list(KeyRange::prefix(&self.prefix)).keys_only().limit(1).at_revision(first - 1);
-            if done.is_ok() && matches!(before.await, Err(Error::Compacted { .. })) {
-                note(
-                    "warning: the undo may be incomplete, because a purge or a compaction has dropped the history before this sync",
-                );
+            let before = goal.client.list(KeyRange::prefix(&self.prefix)).limit(1).at_revision(first - 1);
+            if done.is_ok()
+                && let Err(error @ Error::Compacted { .. }) = before.await
+            {
+                note(match error.is_withheld() {
+                    true => "warning: the undo works only once the backup has been checked: see `mokv backup status`",
+                    false => {
+                        "warning: the undo may be incomplete, because a purge or a compaction has dropped the history before this sync"
+                    }
+                });
             }
         }
         if done.is_ok() && progress.written > 0 {

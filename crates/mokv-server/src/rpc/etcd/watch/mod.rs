@@ -228,9 +228,8 @@ impl Watches {
         };
         let opened = match opening.await {
             Ok(opened) => Ok(opened),
-            Err(CallError::Watch(WatchError::Compacted(compacted)) | CallError::WatchWithheld(compacted)) => {
-                Err(compacted)
-            }
+            Err(CallError::Watch(WatchError::Compacted(compacted))) => Err(compacted),
+            Err(CallError::Withheld { oldest }) => Err(Compacted { oldest: oldest - 1 }),
             Err(CallError::View(_)) => Err(Compacted { oldest: 0 }),
             // End the stream, because etcd's clients then reconnect. They never retry a cancelled watch.
             Err(CallError::Request(error)) if error.is_temporary() => {
