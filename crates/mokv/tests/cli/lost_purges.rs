@@ -503,5 +503,6 @@ fn work_on_current_values_neither_stalls_nor_loses_results_before_the_check() {
     }
     let synced = server.ask(&["sync", site.path("source").to_str().expect("UTF-8"), "c/"]);
     assert!(synced.err.contains("the undo works only once"), "{}", synced.err);
+    assert_eq!(server.say(&["list", "c/", "--keys-only", "--revision", "2"]), "c/1\nc/2\n");
     server.stop();
 }

@@ -102,7 +102,7 @@ impl Gate {
         self.require_range_served(&keys, revision).await?;
         match self.checked(|| Needs::read(keys.clone()), |store| store.trace(key, revision))? {
             Some(record) => Ok(record),
-            None => Ok(Box::pin(self.view_again(fresh, &keys, revision)).await?.get(key)),
+            None => Ok(Box::pin(self.view_with_replaced(fresh, &keys, revision)).await?.get(key)),
         }
     }
 
@@ -115,11 +115,16 @@ impl Gate {
     /// Returns a view of `range` at `revision`, or at the latest revision if that is 0.
     pub(crate) async fn view(&self, fresh: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
         self.require_range_served(range, revision).await?;
-        self.view_again(fresh, range, revision).await
+        self.view_with_replaced(fresh, range, revision).await
     }
 
-    /// Like [`Gate::view`], for a read that has already begun. Later writes do not make its values withheld.
-    pub(crate) async fn view_again(&self, _: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
+    /// Like [`Gate::view`], but does not withhold replaced values. Use it to continue a read, or to read only keys.
+    pub(crate) async fn view_with_replaced(
+        &self,
+        _: Fresh,
+        range: &KeyRange,
+        revision: u64,
+    ) -> Result<View, CallError> {
         if revision > 0 {
             self.require_served(revision).await?;
         }

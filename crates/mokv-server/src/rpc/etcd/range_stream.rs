@@ -42,7 +42,7 @@ pub(super) async fn begin(
         let Some((gate, mut walk, keys)) = state else { return Ok(None) };
         while !walk.is_over() {
             check_not_compacted(&gate, revision)?;
-            let kvs = walk.step(&gate.view_again(fresh, &keys, revision).await?);
+            let kvs = walk.step(&gate.view_with_replaced(fresh, &keys, revision).await?);
             if !kvs.is_empty() {
                 return Ok(Some((part(piece(kvs)), Some((gate, walk, keys)))));
             }

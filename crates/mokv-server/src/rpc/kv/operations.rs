@@ -173,7 +173,7 @@ impl Operations {
         let freshness = convert::freshness(consistency, min_revision, max_staleness_ms)?;
         let freshness = convert::freshness_at(revision, freshness);
         let fresh = self.gate.fresh_keys(freshness, Named::Range(&range).at(revision)).await?;
-        let view = self.gate.view(fresh, &range, revision).await?;
+        let view = self.gate.view_with_replaced(fresh, &range, revision).await?;
         let mut count = 0;
         while let Some(rest) = count_chunk(&view, range, &mut count) {
             range = rest;

@@ -200,7 +200,7 @@ impl Answers {
         if self.begin == 0 {
             return Ok(answer);
         }
-        let view = self.watch.gate().view_again(Fresh::LOCAL, range, self.begin).await;
+        let view = self.watch.gate().view_with_replaced(Fresh::LOCAL, range, self.begin).await;
         let chunk = view.map(|view| view.scan(range, CHUNK)).map_err(|error| match error {
             CallError::View(ViewError::Compacted(compacted)) => WatchError::Compacted(compacted).into(),
             error => error,
