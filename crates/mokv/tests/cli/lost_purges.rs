@@ -504,5 +504,10 @@ fn work_on_current_values_neither_stalls_nor_loses_results_before_the_check() {
     let synced = server.ask(&["sync", site.path("source").to_str().expect("UTF-8"), "c/"]);
     assert!(synced.err.contains("the undo works only once"), "{}", synced.err);
     assert_eq!(server.say(&["list", "c/", "--keys-only", "--revision", "2"]), "c/1\nc/2\n");
+    let deletes = ["delete c/1 --previous", "delete c/3 --previous", "delete c/4 --previous"];
+    let take: Vec<_> = ["txn"].into_iter().chain(deletes.into_iter().flat_map(|delete| ["--then", delete])).collect();
+    assert!(server.ask(&take).err.contains("Split the transaction"));
+    mount(&site, &server);
+    assert!(server.ask(&take).out.len() > 1_800_000);
     server.stop();
 }

@@ -9,6 +9,7 @@ use tokio::task::yield_now;
 use super::Gate;
 use crate::node::error::CallError;
 use crate::store::access::Needs;
+use crate::store::command::{Command, Op};
 use crate::store::{Change, ChunkLimit, Cursor, KeyRange};
 use crate::types::error::RequestError;
 
@@ -29,6 +30,24 @@ impl Gate {
         Box::pin(self.withheld_before(range, revision, true))
             .await
             .map_or(Ok(()), |oldest| Err(CallError::Withheld { oldest }))
+    }
+
+    /// Refuses a transaction with a large result if the values that it replaces would become unreadable. The response
+    /// omits some values, and the client has to read them from the history afterwards.
+    pub(super) async fn require_whole_result(&self, command: &Command) -> Result<(), RequestError> {
+        let (store, written) = (self.node.store(), Needs::of_command(command).write);
+        let is_native_txn = matches!(&command.op, Some(Op::Txn(txn)) if !txn.planned);
+        if !is_native_txn || written.is_empty() || store.cost(command).is_ok_and(|cost| cost.result.keys <= 1) {
+            return Ok(());
+        }
+        let purges = store.purges().revived().any(|purge| written.iter().any(|range| range.contains(&purge.key)));
+        if purges || self.require_served(0).await.is_err() {
+            return Err(RequestError::Refused(
+                "the result may exceed 1 MiB, and the replaced values could not be read afterwards. Split the transaction, \
+                 or follow the warning of `mokv backup status`".into(),
+            ));
+        }
+        Ok(())
     }
 
     /// Returns whether a kept version of `key` is withheld. That includes later values of a key that was created before
