@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::SystemTime;
 
 use clap::Args;
-use mokv_client::{Client, GetResult, KeyRange};
+use mokv_client::{Client, Error, GetResult, KeyRange};
 
 use crate::args::cluster::ClusterArgs;
 use crate::args::read::{ReadArgs, with_read_args};
@@ -75,15 +75,31 @@ impl GetArgs {
         Ok(out.flush()?)
     }
 
-    async fn print_pairs(&self, client: &Client) -> Result<(), Failure> {
-        let mut revision = self.read.revision;
-        let mut absent = Vec::new();
-        for key in &self.keys {
+    /// Reads all keys at the revision of the first response, so that the results are consistent.
+    async fn read_pairs(&self, client: &Client) -> Result<Vec<(GetResult, Option<SystemTime>)>, Failure> {
+        let (mut revision, mut pairs, mut restarts) = (self.read.revision, Vec::new(), 0);
+        while let Some(key) = self.keys.get(pairs.len()) {
             let get = with_read_args!(client.get(key), self.read);
-            // Read all keys at the revision of the first response, so that the results are consistent.
             let get = if revision > 0 { get.at_revision(revision) } else { get };
-            let (found, end) = get.found_with_end().await?;
-            revision = revision.max(found.revision);
+            match get.found_with_end().await {
+                Ok((found, end)) => {
+                    revision = revision.max(found.revision);
+                    pairs.push((found, end));
+                }
+                // Start again at the latest revision, unless the user has chosen a revision.
+                Err(Error::Compacted { .. }) if self.read.revision == 0 && restarts < self.keys.len() => {
+                    (revision, restarts) = (0, restarts + 1);
+                    pairs.clear();
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(pairs)
+    }
+
+    async fn print_pairs(&self, client: &Client) -> Result<(), Failure> {
+        let mut absent = Vec::new();
+        for (key, (found, end)) in self.keys.iter().zip(self.read_pairs(client).await?) {
             if !self.print_pair(found, end)? {
                 absent.push(key.as_str());
             }
