@@ -55,7 +55,7 @@ impl Withheld {
         self.0.borrow().oldest_served()
     }
 
-    /// Returns whether this node may lack a purge from before its start.
+    /// Returns whether the backup has yet to be checked for lost purges.
     pub(crate) fn is_unchecked(&self) -> bool {
         self.unchecked_before() > 0
     }

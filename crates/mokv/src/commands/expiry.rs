@@ -62,8 +62,8 @@ impl Expiry {
         }
         // If `past` was looked up by timestamp, its revision may be too low.
         let exact_revision = (past.time_ms == 0).then_some(past.revision);
-        // Try the shared history first, because it has every TTL renewal. Use a list, because a get would fall back to
-        // the kept versions.
+        // Try the shared history first, because it has every TTL renewal. Call `list`, because `get` would fall back
+        // to the kept versions, which may have an outdated TTL.
         if let Some(revision) = exact_revision
             && let Ok(mut list) =
                 client.list(KeyRange::prefix(key).before(format!("{key}\0"))).at_revision(revision).await

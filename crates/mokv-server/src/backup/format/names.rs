@@ -101,8 +101,8 @@ pub enum Note {
     Closed(String),
     /// The object contains the list of purged keys as of this log index.
     Purges(u64),
-    /// The list of purged keys is incomplete up to this Unix time in milliseconds. Written only if a member's release is
-    /// too old to replicate that time.
+    /// The list of purged keys is incomplete up to this Unix time in milliseconds. This note is needed only during an
+    /// upgrade, because older releases cannot store the time in the replicated state.
     UnknownPurges(u64),
     /// A log object cannot be read.
     DamagedLog(LogName),

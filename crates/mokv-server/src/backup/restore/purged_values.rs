@@ -10,13 +10,13 @@ use crate::backup::{Backup, Moment};
 use crate::store::{Record, Store};
 
 impl Backup {
-    /// Returns the revived value of each key that has one. `parent` is the folder from before the restore or rollback.
+    /// Returns the keys whose current value may be a purged one, with that value. `parent` is the backup folder from
+    /// before the restore or rollback.
     ///
-    /// A value is not revived if the key had another one at the revision that the cluster went back to. If neither the
-    /// memory nor the backup has that revision, the value counts as revived.
+    /// A key is left out only if its value is known to have changed since the rollback.
     pub(in crate::backup) async fn find_revived(&self, lost: &LostPurges, parent: &str) -> BTreeMap<Bytes, Bytes> {
         let store = self.node().store();
-        // The revision is known only after a start. A machine can also be rolled back while the node is running.
+        // If a running machine was rolled back, the revision that it went back to is unknown.
         let is_after_start = self.node().withheld().is_unchecked();
         let holds = |then: Option<Record>, value: &Bytes| then.is_some_and(|then| then.value == value);
         let (mut revived, mut undecided) = (BTreeMap::new(), BTreeMap::<u64, Vec<(Bytes, Bytes)>>::new());

@@ -14,12 +14,12 @@ use crate::store::{Change, ChunkLimit, Cursor, KeyRange};
 use crate::types::error::RequestError;
 
 impl Gate {
-    /// Waits until `revision` is no longer withheld as a whole. Fails if that takes too long.
+    /// Waits for the check of the backup if `revision` is older than the start of this node. Fails on a timeout.
     pub(crate) async fn require_served(&self, revision: u64) -> Result<(), RequestError> {
         self.node.withheld().require(revision, self.deadline).await
     }
 
-    /// Like [`Gate::require_served`], but also fails if `range` had a value at `revision` that is withheld.
+    /// Fails if a read of `range` at `revision` would return a withheld value.
     pub(crate) async fn require_range_served(&self, range: &KeyRange, revision: u64) -> Result<(), CallError> {
         if revision == 0 || self.node.withheld().oldest_served() == 0 {
             return Ok(());
@@ -32,8 +32,10 @@ impl Gate {
             .map_or(Ok(()), |oldest| Err(CallError::Withheld { oldest }))
     }
 
-    /// Refuses a transaction with a large result if the values that it replaces would become unreadable. The response
-    /// omits some values, and the client has to read them from the history afterwards.
+    /// Refuses a large transaction if its client could not get the whole result.
+    ///
+    /// A large response omits values, which the client then reads from the history. That read fails if the values are
+    /// withheld or purged.
     pub(super) async fn require_whole_result(&self, command: &Command) -> Result<(), RequestError> {
         let (store, written) = (self.node.store(), Needs::of_command(command).write);
         let is_native_txn = matches!(&command.op, Some(Op::Txn(txn)) if !txn.planned);
@@ -57,8 +59,8 @@ impl Gate {
             && self.node.store().get(key).record.is_none_or(|current| current.value != value)
     }
 
-    /// Returns the revision from which `range` is served, or `None` if the client may have all changes after `revision`.
-    /// Set `with_previous` if the client would also get the values that these changes have replaced.
+    /// Checks whether the changes to `range` after `revision` contain a withheld value. If so, returns the oldest
+    /// revision that is safe to read. `with_previous` includes the previous value of each change in the check.
     pub(super) async fn withheld_before(&self, range: &KeyRange, revision: u64, with_previous: bool) -> Option<u64> {
         let start = Some(self.node.withheld().oldest_served()).filter(|start| *start > 0)?;
         let mut oldest = start;
@@ -68,8 +70,8 @@ impl Gate {
         (revision < oldest && self.require_served(0).await.is_err()).then_some(oldest)
     }
 
-    /// Returns the last revision that replaced a value which `range` had at revision `start`, or `start` if none did.
-    /// Ignores values whose last write is no newer than `written_after`.
+    /// Finds the last change in `range` that replaced a value from revision `start`. Returns its revision, or `start`.
+    /// Only values with a `mod_revision` above `written_after` count.
     async fn last_replacement(&self, range: &KeyRange, start: u64, written_after: u64) -> u64 {
         let (store, newest) = (self.node.store(), self.node.store().revision());
         let (mut cursor, mut last) = (Cursor::after(start), start);
