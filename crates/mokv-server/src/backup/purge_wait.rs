@@ -5,8 +5,9 @@
 //! - The node is the leader, has checked the backup, and has repeated any lost purges (`upload/lead.rs`).
 //! - Another voter has passed the check. A rolling restart therefore does not depend on the backup.
 //! - The node finds no purge in the backup that it lacks. This needs neither a leader nor write access.
-//! - The node finds no sign of a lost purge during a rolling upgrade, or while the first backup is turned on.
-//! - The backup is being turned on node by node in a new location, so there is nothing to check.
+//!
+//! During a rolling upgrade, or while a new backup is turned on, other nodes serve all old values anyway. This node then
+//! serves them too, until it finds a lost purge.
 
 use std::convert::Infallible;
 use std::future::{pending, ready};
@@ -132,7 +133,7 @@ async fn leader_lacks_backup(node: &Node) -> bool {
 
 /// Checks the backup for lost purges repeatedly. Returns once the old values may be released.
 async fn read_backup(backup: &Backup) {
-    let (node, mut is_caught_up) = (backup.node(), false);
+    let (node, mut is_caught_up, mut has_failed) = (backup.node(), false, false);
     sleep(FIRST_READ_AFTER).await;
     loop {
         let check = backup.check_purges().await.unwrap_or(PurgeCheck::Unknown);
@@ -144,11 +145,13 @@ async fn read_backup(backup: &Backup) {
             is_caught_up = timeout(READ_INTERVAL, catch_up(backup)).await.is_ok();
             continue;
         }
-        if check != PurgeCheck::Failed && predates_purge_lists(node).await {
-            return;
-        }
-        if check == PurgeCheck::NewLocation && leader_lacks_backup(node).await {
-            node.withheld().waive();
+        has_failed |= check == PurgeCheck::Failed;
+        if has_failed {
+            node.withheld().set_waived(false);
+        } else if predates_purge_lists(node).await
+            || (check == PurgeCheck::NewLocation && leader_lacks_backup(node).await)
+        {
+            node.withheld().set_waived(true);
         }
         sleep(READ_INTERVAL).await;
     }

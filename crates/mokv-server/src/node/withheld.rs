@@ -46,9 +46,9 @@ impl Withheld {
         self.0.send_modify(|state| state.is_overdue = is_overdue);
     }
 
-    /// Serves all revisions from now on. They remain unchecked, so other nodes keep withholding them.
-    pub(crate) fn waive(&self) {
-        self.0.send_modify(|state| state.is_waived = true);
+    /// Sets whether this node serves unchecked revisions. Other nodes keep withholding them.
+    pub(crate) fn set_waived(&self, is_waived: bool) {
+        self.0.send_modify(|state| state.is_waived = is_waived);
     }
 
     pub(crate) fn oldest_served(&self) -> u64 {

@@ -486,8 +486,11 @@ fn voters_that_cannot_check_the_backup_do_not_overrule_a_listed_purge() {
 
     let others = [0, 1].map(|node| without_backup("image", node));
     wait_until("two nodes serve", || others.iter().all(Server::is_ready));
+    unmount(&site);
     let third = site.start_member(port, "image", 2);
     let read = || post(third.endpoint(), "/v3/kv/range", r#"{"key":"aw==","revision":1}"#);
+    wait_until("n2 sees no backup, and serves what the others serve", || read().contains("b2xk"));
+    fs::rename(site.path("share"), &site.backups).expect("mounted");
     wait_until("n2 withholds", || third.is_ready() && read().contains("withheld"));
     others.into_iter().chain([third]).for_each(Server::stop);
 }
