@@ -5,6 +5,7 @@
 
 use mokv_proto::internal::{self, Compare, Txn, TxnOp, compare, txn_op};
 
+use super::Store;
 use super::command::{Op, Rejection};
 use super::map::size::Size;
 use super::pairs::Pairs;
@@ -90,6 +91,36 @@ fn listed_keys(op: &Op) -> u64 {
     let Op::Txn(txn) = op else { return 0 };
     let length = |op: &TxnOp| if let Some(txn_op::Op::DeleteKeys(list)) = &op.op { list.keys.len() as u64 } else { 0 };
     txn.then.iter().map(length).sum()
+}
+
+/// Returns the operations of all branches of `txn`, including those of nested transactions.
+fn all_operations(txn: &Txn) -> Vec<&txn_op::Op> {
+    let ops = txn.then.iter().chain(&txn.otherwise).filter_map(|op| op.op.as_ref());
+    ops.flat_map(|op| if let txn_op::Op::Txn(nested) = op { all_operations(nested) } else { vec![op] }).collect()
+}
+
+impl Store {
+    /// Returns whether the result of an `api.KV` transaction may exceed its size limit and omit values.
+    pub(crate) fn may_omit_values(&self, txn: &Txn) -> bool {
+        let mut size = self.shared.read().pairs.cost_of_txn(txn).unwrap_or_default().result;
+        // Add the pairs that the transaction writes and then reads, because the cost covers only stored pairs.
+        let mut sets = Vec::new();
+        for op in all_operations(txn) {
+            let read = match op {
+                txn_op::Op::Get(get) => KeyRange::key(get.key.clone()),
+                txn_op::Op::Scan(scan) => KeyRange::of_bounds(&scan.start, &scan.end),
+                txn_op::Op::Set(set) => {
+                    sets.push(set);
+                    continue;
+                }
+                _ => continue,
+            };
+            for set in sets.iter().filter(|set| read.contains(&set.key)) {
+                size += Size::of_pair(&set.key, set.value.len());
+            }
+        }
+        size.keys > 1 && size.bytes() + size.keys * outcome_pair_bytes(&[], &[]) as u64 >= TXN_RESULT_BYTES_MAX as u64
+    }
 }
 
 impl Pairs {

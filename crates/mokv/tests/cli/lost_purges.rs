@@ -510,6 +510,9 @@ fn work_on_current_values_neither_stalls_nor_loses_results_before_the_check() {
     let deletes = ["delete c/1 --previous", "delete c/3 --previous", "delete c/4 --previous"];
     let take: Vec<_> = ["txn"].into_iter().chain(deletes.into_iter().flat_map(|delete| ["--then", delete])).collect();
     assert!(server.ask(&take).err.contains("Split the transaction"));
+    let set = format!("set new @{}", site.path("source/1").display());
+    let reads_own_write = [&set, "get new", "get new", "delete c/2 --previous"].map(|op| ["--then", op]);
+    assert!(server.ask(&[&["txn"], reads_own_write.as_flattened()].concat()).err.contains("Split the transaction"));
     mount(&site, &server);
     assert!(server.ask(&take).out.len() > 1_800_000);
     server.stop();

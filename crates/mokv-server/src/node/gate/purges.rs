@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use mokv_proto::internal::Txn;
+use mokv_proto::phrases::WITHHELD;
 use tokio::task::yield_now;
 
 use super::Gate;
@@ -36,20 +38,26 @@ impl Gate {
     ///
     /// A large response omits values, which the client then reads from the history. That read fails if the values are
     /// withheld or purged.
-    pub(super) async fn require_whole_result(&self, command: &Command) -> Result<(), RequestError> {
-        let (store, written) = (self.node.store(), Needs::of_command(command).write);
-        let is_native_txn = matches!(&command.op, Some(Op::Txn(txn)) if !txn.planned);
-        if !is_native_txn || written.is_empty() || store.cost(command).is_ok_and(|cost| cost.result.keys <= 1) {
+    pub(super) fn require_whole_result(&self, command: &Command) -> Result<(), RequestError> {
+        let Some(Op::Txn(txn @ Txn { planned: false, .. })) = &command.op else { return Ok(()) };
+        let (store, withheld) = (self.node.store(), self.node.withheld());
+        let (purges, withholds) = (store.purges(), withheld.oldest_served() > 0);
+        if !withholds && purges.revived().next().is_none() {
             return Ok(());
         }
-        let purges = store.purges().revived().any(|purge| written.iter().any(|range| range.contains(&purge.key)));
-        if purges || self.require_served(0).await.is_err() {
+        let needs = Needs::of_command(command);
+        if needs.write.is_empty() || !self.node.may(&self.principal, &needs) || !store.may_omit_values(txn) {
+            return Ok(());
+        }
+        let replaces_revived = purges.revived().any(|purge| needs.write.iter().any(|range| range.contains(&purge.key)));
+        if replaces_revived || withheld.overdue_before().is_some() {
             return Err(RequestError::Refused(
                 "the result may exceed 1 MiB, and the replaced values could not be read afterwards. Split the transaction, \
                  or follow the warning of `mokv backup status`".into(),
             ));
         }
-        Ok(())
+        // The check usually ends within a moment, so let the client retry.
+        if withholds { Err(RequestError::Unavailable { reason: WITHHELD.into() }) } else { Ok(()) }
     }
 
     /// Returns whether a kept version of `key` is withheld. That includes later values of a key that was created before

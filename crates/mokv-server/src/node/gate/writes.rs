@@ -12,10 +12,10 @@ use crate::node::Freshness;
 use crate::node::account::SMALL_RESULT_BYTES;
 use crate::node::error::CallError;
 use crate::node::writes::prefix_full;
+use crate::store::VISITS_MAX;
 use crate::store::access::{Needs, Principal, Rules, RulesError};
 use crate::store::command::{self, Command, Op};
 use crate::store::features::{ETCD, TIMELY_EXPIRY, UNCHANGED_RANGES};
-use crate::store::{TXN_RESULT_BYTES_MAX, VISITS_MAX};
 use crate::types::error::RequestError;
 
 /// A command that visits this many keys is reported as very expensive.
@@ -27,12 +27,7 @@ const ETCD_TIMEOUT: Duration = Duration::from_secs(3);
 impl Gate {
     /// Reserves memory for the result of `command`, and then replicates and applies it.
     pub(crate) async fn write(&self, command: Command) -> Result<Outcome, CallError> {
-        let result_bytes = self.result_bytes(&command)?;
-        if result_bytes > TXN_RESULT_BYTES_MAX {
-            // Boxed, to keep the future of every write small.
-            Box::pin(self.require_whole_result(&command)).await?;
-        }
-        self.reserve_result(result_bytes).await?;
+        self.reserve_result(self.result_bytes(&command)?).await?;
         Ok(self.replicate(command).await?)
     }
 
@@ -72,6 +67,7 @@ impl Gate {
     /// Returns the memory to reserve for the result of `command`, or 0 if it needs none. Fails if the command is too
     /// expensive. The leader checks that again, but this spares it a flood of such commands.
     pub(crate) fn result_bytes(&self, command: &Command) -> Result<usize, RequestError> {
+        self.require_whole_result(command)?;
         let cost = self.node.store().cost(command);
         if cost.is_ok_and(|cost| cost.result_bytes() <= SMALL_RESULT_BYTES && cost.visits < EXPENSIVE_VISITS) {
             return Ok(0);
