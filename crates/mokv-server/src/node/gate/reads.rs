@@ -126,6 +126,7 @@ impl Gate {
         revision: u64,
     ) -> Result<View, CallError> {
         if revision > 0 {
+            self.require(|| Needs::read(range.clone()))?;
             self.require_served(revision).await?;
         }
         let view = self.checked(|| Needs::read(range.clone()), |store| store.view(revision))?;
