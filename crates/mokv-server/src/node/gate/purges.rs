@@ -71,31 +71,33 @@ impl Gate {
     /// revision that is safe to read. `with_previous` includes the previous value of each change in the check.
     pub(super) async fn withheld_before(&self, range: &KeyRange, revision: u64, with_previous: bool) -> Option<u64> {
         let start = Some(self.node.withheld().oldest_served()).filter(|start| *start > 0)?;
-        let mut oldest = start;
-        if revision < self.node.store().revision() {
-            oldest = self.last_replacement(range, start, if with_previous { 0 } else { revision }).await;
+        let written_after = if with_previous { 0 } else { revision };
+        // Search the recent changes first. That is faster, but can take a new value for an old one.
+        let mut oldest = self.last_replacement(range, start, revision.max(start), written_after).await;
+        if revision > start && revision < oldest {
+            oldest = self.last_replacement(range, start, start, written_after).await;
         }
         (revision < oldest && self.require_served(0).await.is_err()).then_some(oldest)
     }
 
     /// Finds the last change in `range` that replaced a value from revision `start`. Returns its revision, or `start`.
-    /// Only values with a `mod_revision` above `written_after` count.
-    async fn last_replacement(&self, range: &KeyRange, start: u64, written_after: u64) -> u64 {
+    /// The search begins after `from`. Only values with a `mod_revision` above `written_after` count.
+    async fn last_replacement(&self, range: &KeyRange, start: u64, from: u64, written_after: u64) -> u64 {
         let (store, newest) = (self.node.store(), self.node.store().revision());
-        let (mut cursor, mut last) = (Cursor::after(start), start);
-        // A write of the same value, such as a TTL renewal, keeps the value old. A compacted write may have been one.
-        let (mut rewritten, mut compacted) = (BTreeSet::new(), start);
+        let (mut cursor, mut last) = (Cursor::after(from), start);
+        // A write of the same value, such as a TTL renewal, keeps the value old. A skipped write may have been one.
+        let (mut rewritten, mut skipped) = (BTreeSet::new(), from);
         while cursor.revision() < newest {
             let found = match store.changes(cursor, range, ChunkLimit::default()) {
                 Ok(found) => found,
                 Err(error) => {
-                    (cursor, compacted) = (Cursor::after(error.oldest), error.oldest);
+                    (cursor, skipped) = (Cursor::after(error.oldest), error.oldest);
                     continue;
                 }
             };
             for Change { key, revision, new, old } in found.changes {
                 let old = old.filter(|old| old.create_revision <= start);
-                let Some(old) = old.filter(|old| rewritten.remove(&key) || old.mod_revision <= compacted) else {
+                let Some(old) = old.filter(|old| rewritten.remove(&key) || old.mod_revision <= skipped) else {
                     continue;
                 };
                 if new.is_some_and(|new| new.value == old.value) {
