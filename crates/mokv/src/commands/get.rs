@@ -4,6 +4,7 @@ use std::io::Write;
 use std::time::SystemTime;
 
 use clap::Args;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use mokv_client::{Client, Error, GetResult, KeyRange};
 
 use crate::args::cluster::ClusterArgs;
@@ -12,6 +13,9 @@ use crate::commands::list;
 use crate::exit::Failure;
 use crate::output::pair::{Found, for_stdout, line_key_of};
 use crate::output::{self, ResultOutput, TableFormat};
+
+/// Number of keys that are read at the same time.
+const CONCURRENT_READS: usize = 256;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -77,24 +81,19 @@ impl GetArgs {
 
     /// Reads all keys at the revision of the first response, so that the results are consistent.
     async fn read_pairs(&self, client: &Client) -> Result<Vec<(GetResult, Option<SystemTime>)>, Failure> {
-        let (mut revision, mut pairs, mut restarts) = (self.read.revision, Vec::new(), 0);
-        while let Some(key) = self.keys.get(pairs.len()) {
-            let get = with_read_args!(client.get(key), self.read);
-            let get = if revision > 0 { get.at_revision(revision) } else { get };
-            match get.found_with_end().await {
-                Ok((found, end)) => {
-                    revision = revision.max(found.revision);
-                    pairs.push((found, end));
-                }
+        let mut restarts = 0;
+        loop {
+            let first = with_read_args!(client.get(&self.keys[0]), self.read).found_with_end().await?;
+            let (revision, mut reads) = (self.read.revision.max(first.0.revision), Vec::new());
+            for key in &self.keys[1..] {
+                reads.push(with_read_args!(client.get(key), self.read).at_revision(revision).found_with_end());
+            }
+            match stream::iter(reads).buffered(CONCURRENT_READS).try_collect::<Vec<_>>().await {
                 // Start again at the latest revision, unless the user has chosen a revision.
-                Err(Error::Compacted { .. }) if self.read.revision == 0 && restarts < self.keys.len() => {
-                    (revision, restarts) = (0, restarts + 1);
-                    pairs.clear();
-                }
-                Err(error) => return Err(error.into()),
+                Err(Error::Compacted { .. }) if self.read.revision == 0 && restarts < self.keys.len() => restarts += 1,
+                rest => return Ok([first].into_iter().chain(rest?).collect()),
             }
         }
-        Ok(pairs)
     }
 
     async fn print_pairs(&self, client: &Client) -> Result<(), Failure> {
