@@ -517,3 +517,19 @@ fn work_on_current_values_neither_stalls_nor_loses_results_before_the_check() {
     assert!(server.ask(&take).out.len() > 1_800_000);
     server.stop();
 }
+
+#[test]
+fn kept_versions_answer_for_a_time_between_the_rollback_and_the_check() {
+    let site = Site::new();
+    let server = revive_without_backup(&site);
+    server.say(&["prefix", "set", "k", "--keep-versions", "5"]);
+    server.say(&["set", "k", "then"]);
+    let now_ms = || std::time::UNIX_EPOCH.elapsed().expect("a time").as_millis();
+    let then_ms = now_ms() + 10;
+    wait_until("that time has passed", || now_ms() > then_ms + 10);
+    server.say(&["set", "k", "later"]);
+    mount(&site, &server);
+    let at = chrono::DateTime::from_timestamp_millis(then_ms as i64).expect("a time").to_rfc3339();
+    assert_eq!(server.say(&["history", "k", "--at", &at]), "3\tput\tk\tthen\n");
+    server.stop();
+}

@@ -18,6 +18,7 @@ use crate::node::Freshness;
 use crate::store::access::{Principal, Rules};
 use crate::store::add_gap;
 use crate::store::features::EPOCHS;
+use crate::types::units::millis;
 
 /// Timeout for confirming the leadership, and for recording a new line.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -98,8 +99,10 @@ impl Shipper<'_> {
         node.state_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(failed)?;
         self.check_term()?;
         node.require_level(EPOCHS, "new backup folders", deadline).await.map_err(failed)?;
+        // The lost writes ended before this node started, unless its machine was rolled back while it was running.
+        let running_ms = if node.withheld().is_unchecked() { millis(self.backup.inner.started.elapsed()) } else { 0 };
         let (line, revision, until_ms) =
-            (fresh_cluster_id(node.tasks()), node.store().revision(), self.backup.now_ms());
+            (fresh_cluster_id(node.tasks()), node.store().revision(), self.backup.now_ms().saturating_sub(running_ms));
         tracing::warn!(
             old_folder = self.line,
             new_folder = line,
