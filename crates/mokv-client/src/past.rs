@@ -156,8 +156,7 @@ impl Client {
 
     async fn recall_as(&self, request: &ReadPastRequest) -> Result<Recalled, Error> {
         // The call has a very long timeout, so first check with a quick read that the cluster answers.
-        let first_key = KeyRange::prefix(&request.prefix).before(format!("{}\0", request.prefix));
-        let newest = self.list(first_key).keys_only().await?.revision().unwrap_or(0);
+        let newest = self.list(KeyRange::key(&request.prefix)).keys_only().await?.revision().unwrap_or(0);
         match self.stream_past(request, false).await {
             Err(Error::Unexpected { code: Code::Unimplemented, .. }) => {
                 self.recall_from_older_node(request, newest).await

@@ -30,6 +30,11 @@ impl KeyRange {
         Self { prefix: prefix.into(), ..Self::default() }
     }
 
+    /// Returns the range that contains only `key`.
+    pub fn key(key: &str) -> Self {
+        Self::all().from(key).before(format!("{key}\0"))
+    }
+
     /// Restricts the range to keys greater than or equal to `start`.
     #[must_use]
     pub fn from(self, start: impl Into<String>) -> Self {

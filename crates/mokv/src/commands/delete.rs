@@ -152,7 +152,7 @@ impl DeleteArgs {
     }
 
     async fn show(&self, client: &Client) -> Result<(), Failure> {
-        let only = |key: &String| KeyRange::all().from(key).before(format!("{key}\0"));
+        let only = |key: &String| KeyRange::key(key);
         let ranges = if self.keys.is_empty() { vec![self.range.range()] } else { self.keys.iter().map(only).collect() };
         let mut count = 0_u64;
         for range in ranges {

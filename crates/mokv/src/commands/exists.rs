@@ -45,8 +45,7 @@ impl ExistsArgs {
             return Err(Failure::usage("the key must not be empty"));
         }
         // Use a count request to avoid transferring a potentially large value.
-        let only = KeyRange::all().from(&self.key).before(format!("{}\0", self.key));
-        let found = with_read_args!(self.cluster.client()?.count(only), self.read).await?;
+        let found = with_read_args!(self.cluster.client()?.count(KeyRange::key(&self.key)), self.read).await?;
         let answer = Answer { exists: found.count > 0, revision: found.revision };
         output::answer(self.output.format, format_args!("{}", answer.exists), &answer)?;
         if answer.exists { Ok(()) } else { Err(Failure::of_command(Failure::NOT_FOUND)) }

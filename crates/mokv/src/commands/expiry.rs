@@ -65,8 +65,7 @@ impl Expiry {
         // Try the shared history first, because it has every TTL renewal. Call `list`, because `get` would fall back
         // to the kept versions, which may have an outdated TTL.
         if let Some(revision) = exact_revision
-            && let Ok(mut list) =
-                client.list(KeyRange::prefix(key).before(format!("{key}\0"))).at_revision(revision).await
+            && let Ok(mut list) = client.list(KeyRange::key(key)).at_revision(revision).await
             && let Ok(Some((pair, fixed_time))) = list.next_with_end().await
         {
             return Ok(Some(fixed_time.map_or(Self::of(&pair), Self::At)));
