@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use clap::Args;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use mokv_client::{Client, Error, GetResult, KeyRange};
+use mokv_client::{Client, Error, Get, GetResult, KeyRange, Pair};
 
 use crate::args::cluster::ClusterArgs;
 use crate::args::read::{ReadArgs, with_read_args};
@@ -16,6 +16,12 @@ use crate::output::{self, ResultOutput, TableFormat};
 
 /// Number of keys that are read at the same time.
 const CONCURRENT_READS: usize = 256;
+
+/// Maximum number of times that a read of several keys starts again at a newer revision.
+const RESTARTS_MAX: usize = 10;
+
+/// The result for one key, and its absolute expiry time if it has one.
+type Read = (GetResult, Option<SystemTime>);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -80,19 +86,23 @@ impl GetArgs {
     }
 
     /// Reads all keys at the revision of the first response, so that the results are consistent.
-    async fn read_pairs(&self, client: &Client) -> Result<Vec<(GetResult, Option<SystemTime>)>, Failure> {
-        let mut restarts = 0;
+    async fn read_pairs(&self, client: &Client) -> Result<Vec<Read>, Failure> {
+        let mut gets = Vec::new();
+        for key in &self.keys {
+            gets.push(with_read_args!(client.get(key), self.read));
+        }
+        let (mut earlier, mut restarts) = (Vec::new(), 0);
         loop {
-            let first = with_read_args!(client.get(&self.keys[0]), self.read).found_with_end().await?;
-            let (revision, mut reads) = (self.read.revision.max(first.0.revision), Vec::new());
-            for key in &self.keys[1..] {
-                reads.push(with_read_args!(client.get(key), self.read).at_revision(revision).found_with_end());
-            }
-            match stream::iter(reads).buffered(CONCURRENT_READS).try_collect::<Vec<_>>().await {
+            let first = gets[0].clone().found_with_end().await?;
+            let revision = self.read.revision.max(first.0.revision);
+            let rest = (1..gets.len()).map(|at| read_at(client, gets[at].clone(), revision, earlier.get(at)));
+            match concurrently(rest).await {
                 // Start again at the latest revision, unless the user has chosen a revision.
-                Err(Error::Compacted { .. }) if self.read.revision == 0 && restarts < self.keys.len() => restarts += 1,
+                Err(Error::Compacted { .. }) if self.read.revision == 0 && restarts < RESTARTS_MAX => restarts += 1,
                 rest => return Ok([first].into_iter().chain(rest?).collect()),
             }
+            // Fetch the values while they are current, because a node may withhold them once they are replaced.
+            earlier = concurrently(gets.iter().cloned().map(Get::found_with_end)).await?;
         }
     }
 
@@ -125,6 +135,22 @@ impl GetArgs {
         let list = with_read_args!(client.list(KeyRange::prefix(prefix)), self.read).await?;
         list::print(list, self.output.format, list::Shown::default()).await
     }
+}
+
+async fn concurrently(reads: impl Iterator<Item: Future<Output = Result<Read, Error>>>) -> Result<Vec<Read>, Error> {
+    stream::iter(reads).buffered(CONCURRENT_READS).try_collect().await
+}
+
+/// Reads a key at `revision`. If that version is withheld, returns the `earlier` read, provided it has the same version.
+async fn read_at(client: &Client, get: Get, revision: u64, earlier: Option<&Read>) -> Result<Read, Error> {
+    let read = get.at_revision(revision).found_with_end().await;
+    let earlier = earlier.filter(|_| read.as_ref().is_err_and(Error::is_withheld));
+    let Some((found @ GetResult { pair: Some(pair), .. }, end)) = earlier else { return read };
+    let listed = client.list(KeyRange::key(&pair.key)).keys_only().at_revision(revision).await?.all().await?;
+    if listed.first().is_none_or(|listed| listed.mod_revision != pair.mod_revision) {
+        return read;
+    }
+    Ok((GetResult { pair: Some(Pair { revision, ..pair.clone() }), revision, ..*found }, *end))
 }
 
 fn missing(key: &str) -> Failure {

@@ -519,6 +519,31 @@ fn work_on_current_values_neither_stalls_nor_loses_results_before_the_check() {
 }
 
 #[test]
+fn a_get_of_many_keys_reads_one_state_while_they_are_replaced_before_the_check() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    let keys: Vec<_> = (0..2000).map(|key| format!("k{key:04}")).collect();
+    let lines: Vec<_> = keys.iter().map(|key| format!(r#"{{"key":"{key}","value":"old"}}"#)).collect();
+    fs::write(site.path("keys.jsonl"), lines.join("\n")).expect("written");
+    await_safe(&server);
+    server.say(&["import", site.path("keys.jsonl").to_str().expect("UTF-8")]);
+    server.stop();
+    unmount(&site);
+    let server = site.start("a", &[]);
+    wait_until("the node withholds", || server.ask(&["backup", "status"]).out.contains("are withheld"));
+    let get: Vec<_> = ["get"].into_iter().chain(keys.iter().map(String::as_str)).collect();
+    let read = thread::scope(|scope| {
+        let reader = scope.spawn(|| server.say(&get));
+        // The keys are replaced from the last to the first, so a consistent state has the old values first.
+        keys.iter().rev().take_while(|_| !reader.is_finished()).for_each(|key| _ = server.say(&["set", key, "new"]));
+        reader.join().expect("the output")
+    });
+    assert_eq!(read.lines().count(), keys.len());
+    assert!(read.lines().is_sorted_by_key(|line| line.ends_with("new")), "{read}");
+    server.stop();
+}
+
+#[test]
 fn kept_versions_answer_for_a_time_between_the_rollback_and_the_check() {
     let site = Site::new();
     let server = revive_without_backup(&site);
