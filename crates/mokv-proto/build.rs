@@ -37,7 +37,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let others = protox::compile(PUBLIC.iter().chain(INTERNAL).filter(|file| !KV.contains(file)), [ROOT])?;
     tonic_prost_build::configure()
         .bytes(".")
-        // Otherwise this rare field would set the size of every command.
+        // Box this large, rarely used field to keep `Command` small.
         .boxed(".mokv.internal.v1.InstallBegin.timeline")
         .message_attribute(".mokv.internal.v1.BackupRecord", "#[derive(Eq)]")
         .compile_fds(others)?;

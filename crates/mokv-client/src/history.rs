@@ -26,7 +26,8 @@ pub struct History {
     pub keep_versions: u32,
     /// If changes were compacted, the revision at which the shared history begins. `None` for kept versions.
     pub compacted_before: Option<u64>,
-    /// Whether the changes before `compacted_before` are only withheld, until the cluster has checked its backup.
+    /// Whether older changes still exist but are withheld. They become readable once the cluster has checked its
+    /// backup.
     pub is_withheld: bool,
 }
 

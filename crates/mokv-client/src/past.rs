@@ -68,7 +68,7 @@ pub struct Recalled {
     /// Whether a rollback of the cluster's disks has discarded this state. Its revision numbers may have been reused
     /// since.
     pub rolled_back: bool,
-    /// The next older revision to search if the requested key was missing. 0 means that there is none to search.
+    /// If the requested key was missing, this is an older revision at which to look for it. 0 if there is none.
     pub earlier_revision: u64,
 }
 

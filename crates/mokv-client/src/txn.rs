@@ -108,7 +108,8 @@ impl Compare {
         Self::version(key).equals(0)
     }
 
-    /// Holds if no key under `prefix` was written or deleted since a listing at `revision` returned `keys` keys.
+    /// Checks that no key under `prefix` was written or deleted since it was listed. Pass the revision of that listing,
+    /// and the number of keys in it.
     pub fn prefix_unchanged(prefix: impl Into<String>, revision: u64, keys: u64) -> Self {
         CompareBuilder::new(prefix, Target::PrefixUnchanged)
             .compare(Operator::Equal, api::PrefixUnchanged { revision, keys })

@@ -52,7 +52,8 @@ pub(crate) enum RetryPolicy {
     UntilDeadline,
     /// Retry until the deadline, but fail immediately if no node accepts a connection.
     UntilNobodyIsThere,
-    /// Retry until this time. After it, retry only while attempts time out, because the nodes may be loading the answer.
+    /// Retry every error until this time. Afterwards, retry only timeouts, because a node may still be loading the
+    /// backup.
     WhileLoading(Instant),
     /// Try each node at most once.
     OnceEach,

@@ -25,7 +25,7 @@ use crate::node::Node;
 use crate::peer::Target;
 use crate::raft::Leader;
 
-/// Time for which reads of withheld values wait before they fail. It begins anew when the node has caught up.
+/// Time after which reads of withheld values fail instead of waiting. The timer restarts when the node has caught up.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 
 /// Delay before the node reads the backup itself. The leader's check usually makes that unnecessary.
@@ -37,7 +37,7 @@ const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for another voter's answer.
 const ANSWER_WITHIN: Duration = Duration::from_millis(500);
 
-/// Intervals at which the other voters are asked: at first, and once [`OVERDUE_AFTER`] has passed.
+/// Intervals for polling the other voters, before and after [`OVERDUE_AFTER`] has passed.
 const POLL: Duration = Duration::from_millis(50);
 const POLL_OVERDUE: Duration = Duration::from_secs(1);
 
@@ -57,7 +57,7 @@ async fn run(backup: Backup) {
     }
 }
 
-/// Makes the revisions since this node's start readable. Older ones become readable once another voter serves them.
+/// Releases the revisions since this node's start. Releases older revisions too, once another voter serves them.
 async fn follow_cluster(backup: &Backup) {
     let (node, withheld) = (backup.node(), backup.node().withheld());
     tokio::select! {

@@ -23,7 +23,7 @@ pub(crate) trait BackupSource: Send + Sync {
     /// Handles a follower's request for the backup's state.
     fn answer(self: Arc<Self>, request: BackupRequest) -> BoxFuture<'static, BackupResponse>;
 
-    /// Has the leader upload all acknowledged writes. Returns the reason if that fails or takes longer than `timeout`.
+    /// Asks the leader to upload all acknowledged writes. Returns an error message if that fails or exceeds `timeout`.
     fn upload(self: Arc<Self>, timeout: Duration) -> BoxFuture<'static, Result<(), String>>;
 }
 
@@ -60,7 +60,7 @@ impl Node {
         &self.inner.backup.withheld
     }
 
-    /// Returns whether this node keeps a backup, and is known to have all purges in it.
+    /// Returns whether this node has a backup, and has checked that it is not missing any of the backup's purges.
     pub(crate) fn has_checked_purges(&self) -> bool {
         self.inner.backup.source().is_some() && !self.withheld().is_unchecked()
     }
@@ -68,7 +68,7 @@ impl Node {
     /// Returns the IDs of the clusters that this cluster was restored from.
     pub(crate) fn restored_from(&self) -> Vec<String> {
         let sources = self.store().timeline().gaps.into_iter().map(|gap| gap.source_cluster_id);
-        // Only the backup's record knows of the restores that earlier releases made.
+        // Include the backup's ancestors, because earlier releases recorded restores only there.
         let ancestors = self.store().access().rules().backup().map(|record| record.ancestors.clone());
         let is_id = |id: &String| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
         sources.chain(ancestors.unwrap_or_default()).filter(is_id).sorted().dedup().collect()

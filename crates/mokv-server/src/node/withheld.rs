@@ -60,7 +60,7 @@ impl Withheld {
         self.unchecked_before() > 0
     }
 
-    /// Returns the revision before which the history has not been checked for lost purges, or 0.
+    /// Returns the oldest revision that is known to be free of purged values. 0 means that all revisions are.
     pub(crate) fn unchecked_before(&self) -> u64 {
         self.0.borrow().before
     }

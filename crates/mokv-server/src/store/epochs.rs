@@ -1,8 +1,9 @@
 //! Divides the log into epochs, so that two copies of the log can be compared even after compaction.
 //!
-//! An epoch is a run of consecutive entries from one leader. A new epoch starts with each term. Terms repeat after a
-//! rollback of all disks, so another epoch starts at the term's first entry that has a timestamp or a random number.
-//! Two logs that contain the same epoch are identical up to the end of that epoch in the shorter log.
+//! An epoch is a run of consecutive entries from one leader. Each term starts a new epoch. So does the term's first
+//! entry with a timestamp or a random number, because term numbers are reused after a rollback of all disks.
+//!
+//! If two logs contain the same epoch, they agree on that epoch and on everything before it, as far as both logs reach.
 
 use mokv_proto::internal::Epoch;
 use xxhash_rust::xxh3::xxh3_64;

@@ -68,8 +68,8 @@ pub const TIMELY_EXPIRY: u32 = 14;
 /// Minimum feature level at which one operation of a transaction can delete a list of keys.
 pub const KEY_LISTS: u32 = 14;
 
-/// From this feature level on, writing the same value again pushes out no kept version, and a kept version stores an
-/// absolute deadline. The versions that a transaction's deletes push out make room for its writes.
+/// From this feature level on, rewriting a value evicts no kept version, and kept versions store absolute deadlines.
+/// Also, a transaction can use the space that its own deletes free.
 pub const DISTINCT_VERSIONS: u32 = 15;
 
 /// From this feature level on, the store records the epochs of its log, and a backup can start a new line.
@@ -81,7 +81,7 @@ pub const UNCHANGED_RANGES: u32 = 15;
 /// From this feature level on, every member hides purged values when it reads the backup.
 pub const RECORDED_PURGES: u32 = 15;
 
-/// From this feature level on, a write that puts a key's previous value back adds no second copy to its kept versions.
+/// From this feature level on, a key's kept versions store a value only once if a write reverts to that value.
 pub const SHARED_VALUES: u32 = 16;
 
 /// From this feature level on, a purged value that a rollback has made current is purged again when it is replaced.

@@ -65,7 +65,7 @@ impl Purges {
             checked_until_ms,
         });
         self.count += 1;
-        // Evict revived values last. They must be the same on all nodes, whereas a node can lack other, older purges.
+        // Evict revived values last, because all nodes must agree on them. Nodes may differ in their other old purges.
         while (self.by_key.len() > KEYS_MAX || self.key_bytes > KEY_BYTES_MAX)
             && let Some(oldest) = self.by_key.values().min_by_key(|purge| (purge.revived, purge.time_ms)).cloned()
         {
@@ -112,8 +112,8 @@ impl Purges {
         self.of_key(key).is_some_and(|purge| purge.revived && purge.value_hash != new.map(xxh3_64))
     }
 
-    /// Returns whether `value`, which was read from a backup, has been purged. `of_copy` lists the purges that the
-    /// backup already includes.
+    /// Returns whether `value`, which was read from a backup, was purged later. `of_copy` holds the purges that had
+    /// already happened at the time of the backup.
     pub(crate) fn hides(&self, key: &[u8], value: &[u8], of_copy: &Self) -> bool {
         self.of_key(key).is_some_and(|purge| of_copy.of_key(key) != Some(purge) && !spares(purge, value))
     }
@@ -134,7 +134,7 @@ impl Purges {
     }
 }
 
-/// Returns the Unix time in milliseconds up to which `purge` includes all other purges of its key.
+/// Returns the Unix time in milliseconds until which older purges of the same key are covered by `purge`.
 pub(super) fn covers_until_ms(purge: &Purge) -> u64 {
     purge.checked_until_ms.unwrap_or(purge.time_ms)
 }

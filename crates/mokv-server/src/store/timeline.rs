@@ -41,7 +41,7 @@ impl Timeline {
 
     /// Returns the revision that the store had just before `revision`.
     pub(super) fn before(&self, revision: u64) -> u64 {
-        // The first gap of a full list may have been merged, and then includes revisions that did exist.
+        // Skip the first gap if the list is full. That gap may be a merged one, which also spans real revisions.
         let mut gaps = self.gaps.iter().skip(usize::from(self.gaps.len() == GAPS_MAX));
         let gap = gaps.find(|gap| gap.after_revision < revision && revision <= gap.until_revision);
         gap.map_or(revision.saturating_sub(1), |gap| gap.after_revision)

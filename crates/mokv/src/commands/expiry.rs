@@ -31,8 +31,8 @@ impl Expiry {
         pair.ttl = pair.ttl.map(|ttl| ttl.saturating_sub(age));
         let mut expiry = Self::of(&pair);
         if let Self::After(_) = expiry {
-            // Look up whether the old value had an absolute expiry time. Read it at the last revision at which it was
-            // current, because older revisions may be unavailable.
+            // Check whether the old value had an absolute expiry time. Try its last revision first, because older
+            // revisions may have been compacted.
             let read = |revision| client.get(&pair.key).at_revision(revision).found_with_end();
             let latest = read(versions.get(1).map_or(0, |next| next.revision - 1)).await;
             let is_same =

@@ -21,10 +21,10 @@ use crate::output::pair::line_key_of;
 /// Delay before the next attempt to reach the cluster, and the shortest interval between comparisons of unchanged keys.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause after a comparison is its duration times this factor, so that a large directory takes little CPU time.
+/// Ratio of idle time to the time spent comparing files. It limits the CPU use for a large directory.
 const REST_PER_COMPARISON: u32 = 50;
 
-/// The pause after a listing is its duration times this factor, so that a busy prefix puts little load on the cluster.
+/// Ratio of idle time to the time spent listing keys. It limits the load on the cluster for a busy prefix.
 const REST_PER_LISTING: u32 = 10;
 
 /// Interval at which a lasting problem is reported again.
@@ -82,8 +82,8 @@ impl Follower {
         self.newest.borrow_and_update().clone()
     }
 
-    /// Passes the newest keys to `compare` until it finds a difference: at once, after each change, and at intervals.
-    /// This method is cancel safe.
+    /// Calls `compare` with the newest keys until it returns a difference. It is called immediately, after each change,
+    /// and periodically. This method is cancel safe.
     pub(super) async fn next_difference<T>(&mut self, mut compare: impl FnMut(&Arc<Keys>) -> Option<T>) -> T {
         loop {
             let began = Instant::now();

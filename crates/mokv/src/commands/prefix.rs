@@ -101,7 +101,7 @@ impl PrefixArgs {
     }
 }
 
-/// Says which versions go once the rule of `prefix` keeps `count` for each key. Fails unless the user agrees.
+/// Prints which versions would be dropped if `prefix` kept only `count` for each key. Fails unless the user confirms.
 async fn confirm_loss(client: &Client, prefix: &str, count: u32, yes: bool) -> Result<(), Failure> {
     let rules = client.prefixes().await?;
     let Some(loss) = loss(&rules, prefix, count) else { return Ok(()) };
@@ -117,7 +117,7 @@ async fn confirm_loss(client: &Client, prefix: &str, count: u32, yes: bool) -> R
     Ok(())
 }
 
-/// Describes the versions that go once the rule of `prefix` keeps `count` for each key. `rules` must be sorted.
+/// Describes the versions that would be dropped if `prefix` kept only `count` for each key. `rules` must be sorted.
 fn loss(rules: &[LimitedPrefix], prefix: &str, count: u32) -> Option<String> {
     let keeping = rules.iter().filter(|rule| rule.keep_versions > 0);
     let around = keeping.clone().filter(|rule| prefix.as_bytes().starts_with(&rule.prefix));

@@ -115,7 +115,7 @@ impl Expiries {
             if has_ended {
                 expiries.ended.insert(key);
             } else {
-                // Fix the end now, so that a prompt or a long restore does not extend the TTL.
+                // Convert the TTL to a deadline now, so that a prompt or a long restore does not extend it.
                 expiries.running.insert(key, expiry.ttl().map_or(expiry, |ttl| Expiry::At(began + ttl)));
             }
         }

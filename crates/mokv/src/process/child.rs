@@ -63,8 +63,8 @@ impl ChildSignals {
         })
     }
 
-    /// Like [`ChildSignals::new`], for a command that runs as a service. There, SIGHUP asks for a reload, unless it can
-    /// mean that the terminal was closed.
+    /// Like [`ChildSignals::new`], for a command that runs as a service. SIGHUP is treated as a reload request, unless
+    /// the process has a terminal.
     pub(crate) fn of_service() -> Result<Self, Failure> {
         let harmless: &[Signal] = if io::stderr().is_terminal() {
             &[Signal::USR1, Signal::USR2]

@@ -83,7 +83,7 @@ impl Backup {
         self.ask_leader(BackupRequest { check_within_ms: LEADER_WITHIN_MS, upload: true, damaged }).await
     }
 
-    /// Has the leader upload all changes, and finds this cluster's folder in the way that a restore does.
+    /// Asks the leader to upload all changes, then looks up this cluster's folder as a restore would.
     async fn upload_and_find(&self) -> Result<(String, BackupResponse), BackupError> {
         let uploaded = self.have_leader_check(Vec::new()).await;
         let state = uploaded.state.clone().unwrap_or_default();

@@ -104,7 +104,7 @@ impl Cluster {
             && (earlier.last_ms <= took_over_ms || self.forked_from(earlier))
     }
 
-    /// Returns whether both clusters go back to the same data.
+    /// Returns whether the two clusters have a common origin.
     fn is_related(&self, earlier: &Self) -> bool {
         self.descends_from(earlier) || self.ancestors.iter().any(|id| earlier.ancestors.contains(id))
     }
@@ -158,7 +158,8 @@ impl Location {
         let clusters = stream::iter(ids).map(|id| Cluster::read(target, id)).buffered(CONCURRENT_FOLDERS);
         let clusters: Vec<Option<Cluster>> = clusters.try_collect().await?;
         let mut clusters: Vec<Cluster> = clusters.into_iter().flatten().collect();
-        // The location may be the folder of one cluster. Check that last, because other programs use these names too.
+        // The location may point at a single cluster's folder. Check this last, because other programs also name
+        // folders `base`.
         if clusters.is_empty() && folders.iter().any(|folder| ["base", "notes"].contains(&folder.as_str())) {
             clusters.extend(Cluster::read(target, String::new()).await?);
         }
@@ -220,7 +221,7 @@ impl Location {
             Moment::Time(time_ms) => (cluster.descends_from(other) && time_ms <= other.last_ms, other.began_ms),
             Moment::Newest | Moment::Revision(_) => (false, other.oldest.map_or(0, |(_, revision)| revision)),
         };
-        // After a fork, two folders use the same revision numbers. Choose the folder that `cluster` descends from.
+        // Both branches of a fork use the same revision numbers, so choose the branch that `cluster` descends from.
         let is_abandoned = |other: &Cluster| {
             let takes_over =
                 |later: &Cluster| later.forked_from(other) && cluster.descends_from(later) && later.existed_at(moment);

@@ -253,7 +253,7 @@ pub(in crate::backup) struct Restoring<'a> {
     measured_at: u64,
     /// The unusable objects met so far, as paths within the cluster's folder. The restore may succeed without them.
     pub(in crate::backup) damaged: Vec<String>,
-    /// A log index and the running cluster's state hash at that index. The replay fails if its own hash differs there.
+    /// The running cluster's state hash, and the log index at which it was taken. The replay must reach the same hash.
     pub(in crate::backup) live_hash: Option<(u64, StateHash)>,
     /// The highest feature level that the restore has seen, even if it failed later.
     pub(in crate::backup) feature_level: u32,
@@ -289,8 +289,8 @@ impl<'a> Restoring<'a> {
         if !matches!(moment, Moment::Time(time_ms) if restored.time_ms > time_ms) {
             return Ok(restored);
         }
-        // The time was at the end of the backup, but the leader uploaded later writes before the replay. A second search
-        // finds the first of those writes, and stops before it.
+        // The leader uploaded newer writes in the meantime, and the replay went past the requested time. Search again,
+        // so that the replay stops before those writes.
         self.room.free(restored.store).await;
         self.locate_and_replay(moment).await
     }

@@ -64,7 +64,7 @@ impl Past<'_> {
         }
     }
 
-    /// Returns whether `moment` is a time whose writes the cluster lost when its disks were rolled back.
+    /// Returns whether the writes at `moment` were lost in a rollback of the cluster's disks.
     pub(crate) fn is_rolled_back(&self, moment: Moment) -> bool {
         let (Moment::Time(time_ms), access) = (moment, self.backup.node().store().access()) else { return false };
         let mut forks = access.rules().backup().into_iter().flat_map(|record| &record.forks);
@@ -110,7 +110,7 @@ impl Backup {
             // moment.
             let last = match state.spans.last() {
                 Some(span) => End { index: 0, revision: span.revision, time_ms: span.until_ms },
-                // A new leader has yet to find out whether the folder holds this cluster's history.
+                // Wait, because the new leader has not yet checked that the backup belongs to this cluster's history.
                 None if self.node().raft().leader() != Leader::Unknown
                     && state.health() == BackupHealth::Unknown
                     && began.elapsed() < FIRST_CHECK_WITHIN =>
@@ -168,8 +168,8 @@ impl Backup {
         self.node().state_barrier(Freshness::LINEARIZABLE, Instant::now() + CAUGHT_UP_WITHIN).await.is_ok()
     }
 
-    /// Waits until this node has applied all purges, and returns an empty list. If no leader has checked the backup,
-    /// returns the backup's list of purges instead.
+    /// Returns the purges that this node may be missing. That is the backup's own list if no leader has checked the
+    /// backup yet. Otherwise the node catches up with the leader, and the list is empty.
     async fn uploaded_purges(&self) -> Result<Purges, BackupError> {
         let is_checked = self.ask_leader(BackupRequest::default()).await.index > 0;
         if is_checked && self.try_catch_up().await {

@@ -10,13 +10,14 @@ use crate::backup::{Backup, Moment};
 use crate::store::{Record, Store};
 
 impl Backup {
-    /// Returns the keys whose current value may be a purged one, with that value. `parent` is the backup folder from
-    /// before the restore or rollback.
+    /// Returns the keys and values that may have been purged but are current again. `parent` is the backup folder that
+    /// was in use before the restore or rollback.
     ///
-    /// A key is left out only if its value is known to have changed since the rollback.
+    /// When in doubt, a key is included.
     pub(in crate::backup) async fn find_revived(&self, lost: &LostPurges, parent: &str) -> BTreeMap<Bytes, Bytes> {
         let store = self.node().store();
-        // If a running machine was rolled back, the revision that it went back to is unknown.
+        // A rollback normally needs a restart. If a running VM was rolled back instead, the revision of the rollback is
+        // unknown.
         let is_after_start = self.node().withheld().is_unchecked();
         let holds = |then: Option<Record>, value: &Bytes| then.is_some_and(|then| then.value == value);
         let (mut revived, mut undecided) = (BTreeMap::new(), BTreeMap::<u64, Vec<(Bytes, Bytes)>>::new());
@@ -48,7 +49,7 @@ impl Backup {
 
     /// Loads the state at `revision` from the folder `line`. Returns `None` if that fails.
     async fn load_state(&self, line: &str, revision: u64) -> Option<Store> {
-        // A restore skips revisions, so the backup has the same state under an earlier one.
+        // A restore makes the revision jump ahead, so look up the revision from before the jump.
         let gap = self.node().store().timeline().gaps.into_iter().find(|gap| gap.until_revision == revision);
         let (folder, moment) = (format!("{line}/"), Moment::Revision(gap.map_or(revision, |gap| gap.after_revision)));
         let loaded = async { Restoring::open(&**self.target(), &folder, self.room()).await?.load(moment).await }.await;

@@ -21,16 +21,16 @@ use crate::store::{Purges, Store};
 #[derive(Default)]
 pub(in crate::backup) struct FolderPurges {
     pub(in crate::backup) list: Purges,
-    /// Whether the stored list was lost. `list` then comes from the log, whose last objects may be lost too.
+    /// Whether `list` was rebuilt from the log because the stored list was lost. A rebuilt list may be incomplete.
     is_rebuilt: bool,
 }
 
-/// The purges that backup folders have and this node's store lacks.
+/// Purges that are recorded in the backup but missing from this node's store.
 #[derive(Default)]
 pub(in crate::backup) struct LostPurges {
-    /// Each folder can have its own purge of a key.
+    /// The lost purges of each key. A key has several if it was purged in several backup folders.
     pub(in crate::backup) by_key: BTreeMap<Bytes, Vec<Purge>>,
-    /// `by_key` may lack purges from before this Unix time in milliseconds. 0 if it is complete.
+    /// Purges older than this Unix time in milliseconds may be missing from `by_key`. 0 if none is missing.
     pub(in crate::backup) unknown_until_ms: u64,
     /// Whether the list of any folder had to be rebuilt from its log.
     pub(in crate::backup) is_rebuilt: bool,
@@ -64,7 +64,8 @@ fn had_list(outline: &Outline, feature_level: u32) -> bool {
         || outline.notes.iter().any(|note| matches!(note, Note::Epoch { .. } | Note::Purges(_)))
 }
 
-/// Applies the purges in the list of `folder` that `copy` lacks, because the end of the folder's log was lost.
+/// Applies to `copy` any purge that it is missing from the list in `folder`. That happens if the last log objects were
+/// lost.
 pub(in crate::backup) async fn apply_listed(
     target: &dyn Target,
     folder: &str,

@@ -51,7 +51,7 @@ impl Evidence<'_> {
     pub(super) fn fork_point(self, epochs: &[Epoch]) -> Option<ForkPoint> {
         let own: Vec<Note> = epochs.iter().map(note_of).collect();
         let shared = own.iter().rposition(|note| self.notes.contains(note));
-        // Check only the notes after the last shared epoch, because its ID is a hash of all earlier epochs.
+        // An epoch's ID is a hash of all earlier epochs, so only the epochs after the last shared one can differ.
         let is_foreign = |index: u64| shared.is_none_or(|shared| index > epochs[shared].index);
         let foreign = self.notes.iter().filter_map(|note| match note {
             Note::Epoch { index, after_revision, .. } if is_foreign(*index) => Some(*after_revision),
@@ -75,7 +75,7 @@ impl Shipper<'_> {
         is_current.then_some(()).ok_or_else(|| BackupError::Local("another node has become the leader".into()))
     }
 
-    /// Notes the current epoch in the backup. Call this before uploading the applied entries up to `index`.
+    /// Records the current epoch in the backup. Call this before uploading the log entries up to `index`.
     pub(super) async fn announce(&mut self, index: u64) -> Result<(), BackupError> {
         let epoch = self.backup.node().store().epochs().last().map(note_of);
         self.check_term()?;
@@ -99,7 +99,7 @@ impl Shipper<'_> {
         node.state_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(failed)?;
         self.check_term()?;
         node.require_level(EPOCHS, "new backup folders", deadline).await.map_err(failed)?;
-        // The lost writes ended before this node started, unless its machine was rolled back while it was running.
+        // The lost period ends when this node started. If a running VM was rolled back, it ends now.
         let running_ms = if node.withheld().is_unchecked() { millis(self.backup.inner.started.elapsed()) } else { 0 };
         let (line, revision, until_ms) =
             (fresh_cluster_id(node.tasks()), node.store().revision(), self.backup.now_ms().saturating_sub(running_ms));

@@ -32,7 +32,7 @@ impl Shipper<'_> {
         if Some(purges.count) == self.purges {
             return Ok(());
         }
-        // Readers use the list with the highest index, so a later list must never get a lower one.
+        // Name the list after the applied index, because readers take the list with the highest index for the newest.
         let index = self.backup.node().store().stats().applied.map_or(0, |applied| applied.index);
         target.put(&note_path(&self.folder, &Note::Purges(index)), encode_purges(&purges)).await?;
         // Delete the older lists. Otherwise a reader would use an outdated list if the new one were lost.
@@ -45,20 +45,21 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Repeats any purge that a rollback or a restore has undone. The purged keys are listed in the older backup
-    /// folders. Call this before the first snapshot, which makes those folders available to `mokv restore`.
+    /// Repeats the purges that a rollback or a restore has undone, as listed in the older backup folders.
+    ///
+    /// Call this before uploading the first snapshot. From then on, `mokv restore` can read those folders.
     pub(super) async fn repeat_lost_purges(&self) -> Result<(), BackupError> {
         let (node, record) = (self.backup.node(), self.record());
         let mut lost = self.backup.find_lost_purges(&record.ancestors, &self.line).await?;
         if lost.unknown_until_ms <= record.purges_unknown_until_ms {
             lost.unknown_until_ms = 0;
         }
-        // Decide for all keys now, because each purge compacts the history.
+        // Find all revived values before the first purge, because a purge compacts the history that this search needs.
         let revived = self.backup.find_revived(&lost, record.ancestors.first().unwrap_or(&self.line)).await;
         let needs_manual_purge = !revived.is_empty() && !self.reaches(REVIVED_VALUES).await?;
         let is_after_start = node.withheld().is_unchecked();
         let is_unchecked = is_after_start && self.had_record && !lost.has_folders && !self.has_list().await?;
-        // Record the advice first, because the next leader would not find the purges that have been repeated.
+        // Record the advice before repeating the purges. If the leader changed in between, the advice would be lost.
         self.record_advice(advice(&lost, is_unchecked, needs_manual_purge), lost.unknown_until_ms).await?;
         for key in lost.by_key.keys() {
             let revived = revived.get(key).cloned();

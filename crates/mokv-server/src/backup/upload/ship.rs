@@ -84,7 +84,7 @@ impl Shipper<'_> {
         let (index, random) = (snapshot.last_log_id.index, node.tasks().rng().next_u32());
         let base = BaseName { index, revision: head.revision, time_ms: self.backup.now_ms(), random };
         self.announce(index).await?;
-        // Upload the list of purges again, because the snapshot may be due to lost objects or a new key.
+        // Upload the list of purges again. Lost objects or a new encryption key may have triggered this snapshot.
         self.purges = None;
         self.put_purges().await?;
         ledger.send_modify(|ledger| ledger.uploading = Some(base));

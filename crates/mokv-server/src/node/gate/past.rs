@@ -68,7 +68,7 @@ impl Gate {
         self.remember_versions(range, revisions, time_ms).await
     }
 
-    /// Returns the latest revision before `past` at which `range` may have had keys, given that it has none in `past`.
+    /// Returns the last revision before `past` at which `range` may have had keys. `range` must be empty in `past`.
     pub(crate) fn before_deletion(&self, past: &Remembered, range: &KeyRange) -> u64 {
         self.node.store().before_deletion(range, past.revision)
     }

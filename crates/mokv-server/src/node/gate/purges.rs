@@ -60,19 +60,20 @@ impl Gate {
         if withholds { Err(RequestError::Unavailable { reason: WITHHELD.into() }) } else { Ok(()) }
     }
 
-    /// Returns whether a kept version of `key` is withheld. That includes later values of a key that was created before
-    /// the start, because they may repeat an old value.
+    /// Returns whether a kept version of `key` is withheld. If the key existed when the node started, all its values
+    /// except the current one are withheld, because a later write may have repeated a purged value.
     pub(super) fn withholds_version(&self, key: &[u8], create_revision: u64, value: &[u8]) -> bool {
         (1..=self.node.withheld().oldest_served()).contains(&create_revision)
             && self.node.store().get(key).record.is_none_or(|current| current.value != value)
     }
 
-    /// Checks whether the changes to `range` after `revision` contain a withheld value. If so, returns the oldest
-    /// revision that is safe to read. `with_previous` includes the previous value of each change in the check.
+    /// Returns the oldest readable revision if a read of `range` from `revision` on could reveal a withheld value.
+    ///
+    /// Set `with_previous` if the read also returns the values that were current at `revision`.
     pub(super) async fn withheld_before(&self, range: &KeyRange, revision: u64, with_previous: bool) -> Option<u64> {
         let start = Some(self.node.withheld().oldest_served()).filter(|start| *start > 0)?;
         let written_after = if with_previous { 0 } else { revision };
-        // Search the recent changes first. That is faster, but can take a new value for an old one.
+        // Search only the changes after `revision` first. This is fast, but can give a false positive.
         let mut oldest = self.last_replacement(range, start, revision.max(start), written_after).await;
         if revision > start && revision < oldest {
             oldest = self.last_replacement(range, start, start, written_after).await;
@@ -80,12 +81,15 @@ impl Gate {
         (revision < oldest && self.require_served(0).await.is_err()).then_some(oldest)
     }
 
-    /// Finds the last change in `range` that replaced a value from revision `start`. Returns its revision, or `start`.
-    /// The search begins after `from`. Only values with a `mod_revision` above `written_after` count.
+    /// Returns the last revision that replaced a withheld value in `range`, or `start` if none did.
+    ///
+    /// `start` is the revision at which the node started. The search begins after `from`, and ignores values that were
+    /// written at or before `written_after`.
     async fn last_replacement(&self, range: &KeyRange, start: u64, from: u64, written_after: u64) -> u64 {
         let (store, newest) = (self.node.store(), self.node.store().revision());
         let (mut cursor, mut last) = (Cursor::after(from), start);
-        // A write of the same value, such as a TTL renewal, keeps the value old. A skipped write may have been one.
+        // Track rewrites of the same value, such as TTL renewals, because the value stays withheld. Any write up to
+        // `skipped` may be such a rewrite.
         let (mut rewritten, mut skipped) = (BTreeSet::new(), from);
         while cursor.revision() < newest {
             let found = match store.changes(cursor, range, ChunkLimit::default()) {

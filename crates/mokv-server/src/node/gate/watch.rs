@@ -44,8 +44,8 @@ impl Gate {
         Ok(Watch { gate: self.clone(), range, access, watcher })
     }
 
-    /// Returns the revision after which a watch begins if the revisions before `oldest` are not served. They count as
-    /// compacted, so that the client lists its keys again if it would miss a change.
+    /// Moves the start of a watch forward to `oldest`, the oldest revision that is served. Fails as compacted if the
+    /// watch would miss a change, so that the client lists its keys again.
     async fn skip_withheld(&self, range: &KeyRange, after: u64, oldest: u64) -> Result<u64, Compacted> {
         let mut cursor = Cursor::after(after);
         while cursor.revision() < oldest {

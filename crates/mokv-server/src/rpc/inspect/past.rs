@@ -64,7 +64,7 @@ pub(super) async fn recall(
 ) -> Result<PastStream, Status> {
     let fresh = gate.latest().await?;
     let query = Query { marks_purged: true, ..Query::new(&gate, request)? };
-    // A state from after the node's start is served as soon as the current one is.
+    // Find the revision that must be readable. A time after the node's start needs only the current revision.
     let revision = match (query.moment, of.get()) {
         (Moment::Revision(revision), _) => revision,
         (Moment::Time(time_ms), Some(backup)) if backup.was_running_at(time_ms) => gate.node().revision(),

@@ -24,13 +24,13 @@ pub(crate) enum PastState {
 /// Consecutive keys at an earlier revision, and the part of the range that is left.
 pub(crate) type PastChunk = (Vec<(Bytes, PastState)>, Option<KeyRange>);
 
-/// Narrows down the revision that was current at a time, using the times of the kept versions in a range.
+/// Finds the revision that was current at a given time, from the timestamps of kept versions.
 #[derive(Debug)]
 pub(crate) struct TimeSearch {
     time_ms: u64,
-    /// The revision and the time of the last change that is known to be no later than `time_ms`.
+    /// The revision and timestamp of the latest known change at or before `time_ms`.
     pub(crate) before: Option<(u64, u64)>,
-    /// The highest revision that can have been current.
+    /// Upper bound for the revision that was current at `time_ms`.
     last_revision: u64,
 }
 
@@ -86,8 +86,8 @@ impl Store {
         self.shared.write().pairs.tracked = Some((key, last_revision));
     }
 
-    /// Returns the latest earlier revision at which `keys` may have existed, given that none exists at `revision`. Returns
-    /// 0 if no such revision is known.
+    /// Returns the last revision before `revision` at which one of `keys` may have existed, or 0 if none is known. All
+    /// of `keys` must be missing at `revision`.
     pub(crate) fn before_deletion(&self, keys: &KeyRange, revision: u64) -> u64 {
         let pairs = &self.shared.read().pairs;
         if let Some((_, last_revision)) = pairs.tracked.as_ref().filter(|(key, _)| *keys == KeyRange::key(key.clone()))
@@ -142,7 +142,7 @@ impl Store {
 }
 
 impl Trace<'_> {
-    /// Returns whether a known change of the key is no later than `revision`.
+    /// Returns whether the oldest known change of the key is at or before `revision`.
     fn begins_by(&self, revision: u64) -> bool {
         let oldest = self.versions.last().map(|oldest| oldest.revision).or(self.live.map(Stored::mod_revision));
         oldest.is_some_and(|oldest| oldest <= revision)

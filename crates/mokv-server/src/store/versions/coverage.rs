@@ -1,12 +1,12 @@
-//! Tracks deletions that are missing from the kept versions. Before such a deletion, the set of existing keys is
-//! unknown.
+//! Tracks the deletions that left no kept version. The kept versions cannot tell which keys existed before such a
+//! deletion.
 
 use mokv_proto::internal;
 
 use crate::store::history::deletions::Deletions;
 use crate::store::scan::KeyRange;
 
-/// The limits of what the kept versions say about the past.
+/// Records which parts of the past the kept versions do not cover.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Coverage {
     /// Deletions whose versions were dropped.
@@ -18,7 +18,7 @@ pub(in crate::store) struct Coverage {
 }
 
 impl Coverage {
-    /// Loads the coverage. Earlier releases stored none, so `all` deletions then count as lost.
+    /// Loads the coverage. Earlier releases did not store it, so for their data every deletion in `all` counts as lost.
     pub(in crate::store) fn load(stored: Option<&internal::Timeline>, all: &Deletions) -> Self {
         let Some(stored) = stored else { return Self { lost_ranges: all.clone(), ..Self::default() } };
         let [lost_keys, lost_ranges] =

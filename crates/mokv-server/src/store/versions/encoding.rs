@@ -25,7 +25,8 @@ const HEAD_BYTES: usize = 1 + 3 * 8 + 2;
 const EXPIRY: u8 = 1;
 /// Flag: the write repeated the value of the previous record, so the value is left out. Requires feature level 15.
 const REPEAT: u8 = 2;
-/// Flag: a write that is no longer kept added or removed the key's TTL or lease. Requires feature level 15.
+/// Flag: an earlier write added or removed the key's TTL or lease, and its version was dropped. Requires feature level
+/// 15.
 const HIDES_EXPIRY_CHANGE: u8 = 4;
 /// Flag: the TTL field holds an absolute deadline. Requires feature level 15.
 const ABSOLUTE: u8 = 8;

@@ -99,7 +99,7 @@ pub(super) struct Versions {
     pub(super) are_distinct: bool,
     /// Whether the cluster has the feature level [`SHARED_VALUES`](super::features::SHARED_VALUES).
     pub(super) share_values: bool,
-    /// The keys whose previous values the revision in progress may have put back.
+    /// The keys that the current revision may have reverted to their previous values.
     reverted: Vec<Bytes>,
 }
 

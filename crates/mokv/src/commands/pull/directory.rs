@@ -49,7 +49,7 @@ pub(super) struct Directory {
     pub(super) path: PathBuf,
     /// The permissions of the files. Without them, new files follow the umask and existing files keep theirs.
     pub(super) mode: Option<Mode>,
-    /// The last seen metadata of each file, so that a file that comes back gets its mode and owner again.
+    /// The last known metadata of each file. It restores the mode and owner if a removed file is written again.
     seen: RefCell<BTreeMap<String, Stat>>,
 }
 
@@ -158,7 +158,7 @@ impl Directory {
 /// Gives the `new` file the owner and the group of the `old` one at `path`, or prints a warning.
 fn keep_owner(new: &File, old: &Stat, path: &Path) -> Result<(), Errno> {
     let (owner, group) = (Some(Uid::from_raw(old.st_uid)), Some(Gid::from_raw(old.st_gid)));
-    // Only root can give a file away, but any member of a group can give it that group.
+    // Fall back to changing only the group, because only root may change the owner.
     fchown(new, owner, group).or_else(|_| fchown(new, None, group)).unwrap_or_default();
     let [before, now] = [old, &fstat(new)?].map(|file| format!("{}:{}", file.st_uid, file.st_gid));
     if now != before {

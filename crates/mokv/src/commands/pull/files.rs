@@ -19,7 +19,7 @@ pub(super) struct Files<'a> {
     pub(super) prefix: &'a str,
     /// The files to remove once they have no key.
     pub(super) owned: BTreeSet<String>,
-    /// The names that cannot be files. They are tried again, but reported only once.
+    /// Key names that are not usable as file names. Each is reported only once.
     pub(super) refused: BTreeSet<String>,
 }
 

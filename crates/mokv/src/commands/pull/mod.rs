@@ -169,7 +169,7 @@ impl PullArgs {
         })
     }
 
-    /// Takes charge of the directory. With --delete, that includes the files that it has now.
+    /// Creates the set of managed files. With --delete, it includes the files that are already in the directory.
     fn files(&self, keys: &Keys) -> Result<Files<'_>, Failure> {
         let (directory, dir) = (Directory::new(self.dir.clone(), self.mode), self.dir.display());
         if self.delete && !keys.values.keys().any(|name| directory::is_file_name(name)) {

@@ -11,8 +11,8 @@ use crate::commands::follow::Keys;
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// Number of checks in a row after which the checked keys are installed even if newer ones exist. Otherwise, keys that change
-/// during every check would never be installed.
+/// Maximum number of consecutive checks without an install. Without this limit, keys that change during every check
+/// would never be installed.
 const CHECKS_MAX: u32 = 3;
 
 pub(super) enum Step {

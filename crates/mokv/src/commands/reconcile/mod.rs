@@ -25,7 +25,7 @@ const PART_KEYS: usize = 128;
 /// Maximum number of keys that are tried a second time because a limit refused them.
 const POSTPONED_MAX: usize = 1000;
 
-/// A revision that no key has. A transaction on this condition is checked like any other, but changes nothing.
+/// A revision that no key can have. A transaction with this condition is validated as usual, but writes nothing.
 const NO_REVISION: u64 = i64::MAX.unsigned_abs();
 
 /// The wanted state of a prefix or of a single key.
@@ -171,7 +171,8 @@ impl Goal<'_> {
             if part.iter().any(|change| self.expiries.contains_key(&change.key)) {
                 return Err(Error::Invalid("a key that expires cannot be written together with a binary key".into()));
             }
-            // Only etcd's API takes keys that are not UTF-8. It cannot compare a prefix, so do that just before.
+            // Binary keys need etcd's API, which cannot check a whole prefix. Check the prefix in a separate call
+            // first.
             if guards_prefix && !self.client.txn(txn).await?.succeeded {
                 return Ok(None);
             }

@@ -88,7 +88,7 @@ pub(crate) fn count<'a>(changes: impl Iterator<Item = &'a Change> + Clone) -> [u
     ['+', '~', '-'].map(|sign| changes.clone().filter(|change| change.sign() == sign).count())
 }
 
-/// Returns the flag of the limit in `rule` that the result of `changes` is certain to exceed.
+/// Returns the name of a flag, such as `--max-keys`, whose limit in `rule` would certainly be exceeded by `changes`.
 pub(super) fn exceeded_limit(rule: &LimitedPrefix, changes: &[Change]) -> Option<&'static str> {
     let sum = |amount: fn(&Change) -> i64| {
         changes.iter().filter(|change| change.key.starts_with(&rule.prefix)).map(amount).sum()
