@@ -90,15 +90,8 @@ impl ClusterChannel {
         let token = login.token(&self.channel).await?;
         request.headers_mut().insert(AUTHORIZATION, token.clone());
         let response = self.channel.call(request).await?;
-        let is_unauthenticated =
-            Status::from_header_map(response.headers()).is_some_and(|status| status.code() == Code::Unauthenticated);
-        if is_unauthenticated && login.refused(&token) {
-            return Err(refusal(
-                Code::Unavailable,
-                "UNAVAILABLE",
-                "the auth token has expired; logging in again".into(),
-            )
-            .into());
+        if let Some(status) = Status::from_header_map(response.headers()) {
+            check_token(&login, &token, &status)?;
         }
         Ok(response)
     }
@@ -106,9 +99,11 @@ impl ClusterChannel {
     /// Fetches the node's cluster ID and checks that it matches the client's.
     async fn look(&self, path: &str) -> Result<(), Status> {
         let mut request = tonic::Request::new(StatusRequest {});
+        let mut sent = None;
         if let Some(login) = &self.login {
             let token = login.token(&self.channel).await?;
-            request.metadata_mut().as_mut().insert(AUTHORIZATION, token);
+            request.metadata_mut().as_mut().insert(AUTHORIZATION, token.clone());
+            sent = Some((login, token));
         }
         let status = match ClusterClient::new(self.channel.clone()).status(request).await {
             Ok(status) => status,
@@ -117,7 +112,12 @@ impl ClusterChannel {
                 self.names_cluster.store(true, Ordering::Relaxed);
                 return Ok(());
             }
-            Err(status) => return Err(without_effect(status)),
+            Err(status) => {
+                if let Some((login, token)) = sent {
+                    check_token(login, &token, &status)?;
+                }
+                return Err(without_effect(status));
+            }
         };
         let names_cluster = status.metadata().contains_key(CLUSTER);
         let cluster_id = status.into_inner().cluster_id;
@@ -140,6 +140,14 @@ impl ClusterChannel {
             None => Ok(()),
         }
     }
+}
+
+/// Discards `token` if `status` rejects it. Returns a temporary error if a new login may help, so that the call is retried.
+fn check_token(login: &Login, token: &HeaderValue, status: &Status) -> Result<(), Status> {
+    if status.code() == Code::Unauthenticated && login.refused(token) {
+        return Err(refusal(Code::Unavailable, "UNAVAILABLE", "the auth token has expired; logging in again".into()));
+    }
+    Ok(())
 }
 
 fn is_other_cluster(status: &Status) -> bool {

@@ -56,6 +56,21 @@ impl Secured {
 }
 
 #[test]
+fn pull_logs_in_again_when_its_token_is_no_longer_valid() {
+    let secured = Secured::start();
+    let out = secured.dir.path().join("out");
+    let login = ["--user", "boss:pw", "--cacert", &secured.ca];
+    let _pull = secured.server.begin(&[&["pull", "", out.to_str().expect("UTF-8"), "--watch"], &login[..]].concat());
+    let await_value = |value| wait_until(value, || fs::read_to_string(out.join("k")).is_ok_and(|found| found == value));
+    await_value("v");
+    for change in [["user", "passwd", "boss"], ["set", "k", "new"]] {
+        let ended = secured.run(&[&change[..], &["--tls-dir", &secured.node_dir]].concat(), &[], "pw");
+        assert_eq!(ended.code, 0, "{}", ended.err);
+    }
+    await_value("new");
+}
+
+#[test]
 fn shell_commands_use_the_certificate_and_user_of_the_shell() {
     let secured = Secured::start();
     let Secured { node_dir, ca, .. } = &secured;
