@@ -2,9 +2,9 @@
 //!
 //! A watch only signals that something has changed. The keys are then listed, so the revisions in between are skipped.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::convert::Infallible;
-use std::mem::discriminant;
+use std::mem::{self, Discriminant};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,8 +69,13 @@ impl Follower {
     /// Reads the keys, and waits for as long as the cluster is unreachable.
     pub(super) async fn start(client: Client, prefix: &str) -> Result<Self, Failure> {
         let (sender, newest) = watch::channel(Arc::default());
-        let source =
-            Source { client, prefix: prefix.to_owned(), newest: sender, lineage: BTreeSet::new(), problem: None };
+        let source = Source {
+            client,
+            prefix: prefix.to_owned(),
+            newest: sender,
+            lineage: BTreeSet::new(),
+            problems: HashMap::new(),
+        };
         let mut follower = Self { newest, task: tokio::spawn(source.run()) };
         match follower.newest.changed().await {
             Ok(()) => Ok(follower),
@@ -106,48 +111,56 @@ impl Drop for Follower {
 
 /// The task that keeps a [`Follower`] up to date.
 struct Source {
+    /// The client of the cluster that was last followed.
     client: Client,
     prefix: String,
     newest: watch::Sender<Arc<Keys>>,
     /// IDs of the followed cluster and of those that it was restored from. Empty before the first listing.
     lineage: BTreeSet<String>,
-    /// The error that was last reported, and when.
-    problem: Option<(Error, Instant)>,
+    /// The time at which each kind of error was last reported.
+    problems: HashMap<Discriminant<Error>, Instant>,
 }
 
 impl Source {
     /// Returns only if the first listing fails although the cluster is available.
     async fn run(mut self) -> Error {
+        let mut client = self.client.clone();
         loop {
-            let Err(error) = self.follow().await;
-            if self.lineage.is_empty() && !matches!(error, Error::Unavailable(_) | Error::OtherCluster(_)) {
+            let Err(error) = self.follow(&client).await;
+            let is_gone = matches!(error, Error::Unavailable(_) | Error::OtherCluster(_));
+            if self.lineage.is_empty() && !is_gone {
                 return error;
             }
-            let is_reported = |(last, at): &(Error, Instant)| {
-                discriminant(last) == discriminant(&error) && at.elapsed() < REMINDER_INTERVAL
-            };
-            // The next attempt finds out whether a new cluster is a restored one.
-            if matches!(error, Error::OtherCluster(_)) {
-                self.client = self.client.start_over();
-            } else if !self.problem.as_ref().is_some_and(is_reported) {
-                note(format_args!("warning: cannot follow the keys: {error}; still trying"));
-                self.problem = Some((error, Instant::now()));
-            }
+            self.report(&error);
+            // Alternate between the followed cluster and whichever cluster answers now, which may be a restored one.
+            let was_followed = client.cluster_id() == self.client.cluster_id();
+            client = if is_gone && was_followed { self.client.start_over() } else { self.client.clone() };
             sleep(INTERVAL).await;
         }
     }
 
-    async fn follow(&mut self) -> Result<Infallible, Error> {
-        let mut watch = self.client.watch_range(KeyRange::prefix(&self.prefix)).keys_only().list_on_reconnect().await?;
+    fn report(&mut self, error: &Error) {
+        let kind = mem::discriminant(error);
+        let is_due = self.problems.get(&kind).is_none_or(|reported| reported.elapsed() >= REMINDER_INTERVAL);
+        // Another cluster is reported by the next attempt, unless it is a restored one.
+        if is_due && !matches!(error, Error::OtherCluster(_)) {
+            note(format_args!("warning: cannot follow the keys: {error}; still trying"));
+            self.problems.insert(kind, Instant::now());
+        }
+    }
+
+    async fn follow(&mut self, client: &Client) -> Result<Infallible, Error> {
+        let mut watch = client.watch_range(KeyRange::prefix(&self.prefix)).keys_only().list_on_reconnect().await?;
         loop {
             let before = self.newest.borrow().clone();
             if matches!(watch.next().await?, WatchItem::Changes(changes) if changes.revision <= before.revision) {
                 continue;
             }
             let began = Instant::now();
-            let keys = Keys::read(&self.client, &self.prefix, &before).await?;
-            self.check_cluster().await?;
-            if self.problem.take().is_some() {
+            let keys = Keys::read(client, &self.prefix, &before).await?;
+            self.check_cluster(client).await?;
+            self.client = client.clone();
+            if !mem::take(&mut self.problems).is_empty() {
                 note("following the keys again");
             }
             if keys.revision < before.revision {
@@ -162,12 +175,12 @@ impl Source {
     }
 
     /// Fails unless the client's cluster is the one that was followed so far, or was restored from the same data.
-    async fn check_cluster(&mut self) -> Result<(), Error> {
-        let id = self.client.cluster_id().unwrap_or_default().to_owned();
+    async fn check_cluster(&mut self, client: &Client) -> Result<(), Error> {
+        let id = client.cluster_id().unwrap_or_default().to_owned();
         if self.lineage.contains(&id) {
             return Ok(());
         }
-        let status = self.client.status().await?;
+        let status = client.status().await?;
         // Ignore the response if it came from a node of a different cluster.
         let ancestors = if status.cluster_id == id { status.restored_from } else { Vec::new() };
         if ancestors.iter().any(|ancestor| self.lineage.contains(ancestor)) {
@@ -176,7 +189,6 @@ impl Source {
             // Accept any cluster while the prefix is empty, because no file or variable can be lost.
             self.lineage.clear();
         } else {
-            self.client = self.client.start_over();
             return Err(Error::Refused(format!(
                 "another cluster ({id}) now answers at these addresses, so the old values stay in use. Bring the first cluster \
                  back or restore it, or restart this command to follow the new one"

@@ -50,6 +50,24 @@ fn a_restored_cluster_is_followed_and_any_other_is_not() {
 }
 
 #[test]
+fn a_restored_cluster_is_followed_although_another_endpoint_stays_dead() {
+    let (dir, port) = (directory(), free_ports(4));
+    let [out, snapshot, restored] = ["out", "snapshot", "restored"].map(|name| dir.path().join(name));
+    let server = Server::start_at(port, &dir.path().join("first"), &["--bootstrap"], &[]);
+    server.say(&["set", "c/a", "saved"]);
+    server.say(&["snapshot", "save", text(&snapshot)]);
+    server.say(&["set", "c/a", "later"]);
+    let endpoints = format!("{},127.0.0.1:{}", server.endpoint(), port + 3);
+    let _pull = server.begin(&["pull", "c/", text(&out), "--watch", "--endpoints", &endpoints]);
+    await_content(&out.join("a"), "later");
+    server.stop();
+    assert_eq!(run(&["snapshot", "restore", text(&snapshot), "--data-dir", text(&restored), "--name", "n"]).code, 0);
+    let server = Server::start_at(port, &restored, &[], &[]);
+    await_content(&out.join("a"), "saved");
+    server.stop();
+}
+
+#[test]
 fn pull_skips_undone_values_and_outlives_a_hung_command_and_sighup() {
     let (server, dir) = (Server::start(), directory());
     let (out, seen) = (dir.path().join("out"), dir.path().join("seen"));
