@@ -105,6 +105,21 @@ fn files_that_fail_the_check_never_replace_good_ones() {
 }
 
 #[test]
+fn a_key_that_is_deleted_before_the_first_check_passes_loses_its_file() {
+    let (server, dir) = (Server::start(), directory());
+    server.say(&["set", "c/a", "bad"]);
+    server.say(&["set", "c/gone", "old"]);
+    server.say(&["pull", "c/", text(dir.path())]);
+    let mut pull = server.begin(&["pull", "c/", text(dir.path()), "--watch", "--check", "grep -q good a"]);
+    pull.wait_for("the check failed");
+    server.say(&["delete", "c/gone"]);
+    server.say(&["set", "c/a", "good"]);
+    await_content(&dir.path().join("a"), "good");
+    assert!(!dir.path().join("gone").exists());
+    server.stop();
+}
+
+#[test]
 fn run_follows_after_signals_that_the_program_survives() {
     let server = Server::start();
     server.say(&["set", "c/A", "0\n"]);

@@ -178,7 +178,8 @@ impl PullArgs {
                 "no key under {prefix} can become a file, so --delete would remove all files in {dir}"
             )));
         }
-        let mut owned = BTreeSet::new();
+        // Begin with the first keys, because one may be deleted before any check has passed.
+        let mut owned: BTreeSet<String> = keys.values.keys().cloned().collect();
         if self.delete {
             owned.extend(directory.files().map_err(|error| Failure::error(format!("can't list {dir}: {error}")))?);
         }
