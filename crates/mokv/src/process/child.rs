@@ -79,6 +79,16 @@ impl ChildSignals {
         self.ending.is_some()
     }
 
+    /// Fails if the termination signal was SIGHUP, which means that the terminal was closed.
+    pub(crate) fn check_terminal(&self) -> Result<(), Failure> {
+        match self.ending {
+            Some((Signal::HUP, _)) => {
+                Err(Failure::interrupted(Signal::HUP, "stopped, because the terminal was closed"))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn receive(&mut self, signal: Signal) {
         if !self.harmless.contains(&signal) && self.ending.is_none_or(|(earlier, _)| earlier != Signal::TERM) {
             self.ending = Some((signal, Instant::now()));

@@ -6,7 +6,9 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
-use crate::cli::{free_ports, run, wait_until};
+use crate::cli::terminal::terminal;
+use crate::cli::{free_ports, mokv, run, wait_until};
+use crate::support::child::Killed;
 use crate::support::dev::directory;
 use crate::support::server::Server;
 
@@ -116,6 +118,19 @@ fn a_key_that_is_deleted_before_the_first_check_passes_loses_its_file() {
     server.say(&["set", "c/a", "good"]);
     await_content(&dir.path().join("a"), "good");
     assert!(!dir.path().join("gone").exists());
+    server.stop();
+}
+
+#[test]
+fn pull_fails_if_its_terminal_is_closed() {
+    let (server, dir) = (Server::start(), directory());
+    server.say(&["set", "c/a", "1"]);
+    let (_keyboard, name) = terminal();
+    let mut pull = mokv(&["pull", "c/", text(dir.path()), "--watch", "--endpoints", server.endpoint()]);
+    let mut pull = Killed::spawn(pull.stderr(fs::File::options().write(true).open(name).expect("the terminal")));
+    await_content(&dir.path().join("a"), "1");
+    pull.signal(Signal::HUP);
+    assert_eq!(pull.wait().expect("an exit").code(), Some(129));
     server.stop();
 }
 

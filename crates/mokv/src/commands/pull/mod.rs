@@ -89,7 +89,9 @@ fn parse_mode(text: &str) -> Result<Mode, &'static str> {
 impl PullArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         if self.watch {
-            self.follow(&mut ChildSignals::of_service()?).await
+            let mut signals = ChildSignals::of_service()?;
+            self.follow(&mut signals).await?;
+            signals.check_terminal()
         } else {
             self.pull_once(&mut ChildSignals::new()?).await
         }
