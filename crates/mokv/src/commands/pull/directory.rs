@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
@@ -49,11 +49,12 @@ pub(super) struct Directory {
     pub(super) path: PathBuf,
     /// The permissions of the files. Without them, new files follow the umask and existing files keep theirs.
     pub(super) mode: Option<Mode>,
-    /// The last known metadata of each file. It restores the mode and owner if a removed file is written again.
+    /// The last known metadata of each file and folder, which gets its mode and owner back if it is created again. The
+    /// name of a folder ends in a slash, and that of the directory itself is empty.
     seen: RefCell<BTreeMap<String, Stat>>,
 }
 
-/// Maximum number of files whose metadata is remembered.
+/// Maximum number of files and folders whose metadata is remembered.
 const SEEN_MAX: usize = 100_000;
 
 impl Directory {
@@ -63,17 +64,23 @@ impl Directory {
 
     /// Like [`regular_file`] for the last part of `name`, and remembers the result.
     fn look(&self, parent: &OwnedFd, name: &str) -> Result<Option<Stat>, FileError> {
-        let (found, mut seen) = (regular_file(parent, components(name)?.1)?, self.seen.borrow_mut());
-        if let Some(found) = found.filter(|_| seen.len() < SEEN_MAX || seen.contains_key(name)) {
+        Ok(regular_file(parent, components(name)?.1)?.inspect(|found| self.remember(name, *found)))
+    }
+
+    fn remember(&self, name: &str, found: Stat) {
+        let mut seen = self.seen.borrow_mut();
+        if seen.len() < SEEN_MAX || seen.contains_key(name) {
             seen.insert(name.to_owned(), found);
         }
-        Ok(found)
     }
 
     /// Makes `value` the content of the file `name`, atomically. Returns `false` if it had that content already.
     pub(super) fn write(&self, name: &str, value: &[u8]) -> Result<bool, FileError> {
         let (folders, file) = components(name)?;
-        fs::create_dir_all(&self.path)?;
+        if !self.path.is_dir() {
+            fs::create_dir_all(&self.path)?;
+            self.restore_folder(&File::open(&self.path)?.into(), "")?;
+        }
         let parent = self.open(&folders, true)?;
         let old = self.look(&parent, name)?.or_else(|| self.seen.borrow().get(name).copied());
         let old_mode = old.as_ref().map(|old| Mode::from_raw_mode(old.st_mode));
@@ -143,20 +150,34 @@ impl Directory {
     /// Opens the folder at the end of `folders`. If `creates`, missing folders are created.
     fn open(&self, folders: &[&str], creates: bool) -> Result<OwnedFd, Errno> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        folders.iter().try_fold(rustix::fs::open(&self.path, flags, Mode::empty())?, |parent, folder| {
-            match openat(&parent, *folder, flags | OFlags::NOFOLLOW, Mode::empty()) {
+        let (mut opened, mut name) = (rustix::fs::open(&self.path, flags, Mode::empty())?, String::new());
+        self.remember(&name, fstat(&opened)?);
+        for folder in folders {
+            name.extend([folder, "/"]);
+            opened = match openat(&opened, *folder, flags | OFlags::NOFOLLOW, Mode::empty()) {
                 Err(Errno::NOENT) if creates => {
-                    mkdirat(&parent, *folder, Mode::from_raw_mode(0o777))?;
-                    openat(&parent, *folder, flags | OFlags::NOFOLLOW, Mode::empty())
+                    mkdirat(&opened, *folder, Mode::from_raw_mode(0o777))?;
+                    let created = openat(&opened, *folder, flags | OFlags::NOFOLLOW, Mode::empty())?;
+                    self.restore_folder(&created, &name)?;
+                    created
                 }
-                opened => opened,
-            }
-        })
+                found => found?,
+            };
+            self.remember(&name, fstat(&opened)?);
+        }
+        Ok(opened)
+    }
+
+    /// Gives a new folder the mode and owner that it had before it was removed, if they are known.
+    fn restore_folder(&self, created: &OwnedFd, name: &str) -> Result<(), Errno> {
+        let Some(old) = self.seen.borrow().get(name).copied() else { return Ok(()) };
+        keep_owner(created, &old, &self.path.join(name))?;
+        fchmod(created, Mode::from_raw_mode(old.st_mode))
     }
 }
 
-/// Gives the `new` file the owner and the group of the `old` one at `path`, or prints a warning.
-fn keep_owner(new: &File, old: &Stat, path: &Path) -> Result<(), Errno> {
+/// Gives the `new` file or folder the owner and the group of the `old` one at `path`, or prints a warning.
+fn keep_owner(new: &impl AsFd, old: &Stat, path: &Path) -> Result<(), Errno> {
     let (owner, group) = (Some(Uid::from_raw(old.st_uid)), Some(Gid::from_raw(old.st_gid)));
     // Fall back to changing only the group, because only root may change the owner.
     fchown(new, owner, group).or_else(|_| fchown(new, None, group)).unwrap_or_default();
@@ -267,5 +288,23 @@ mod tests {
         assert_eq!(fs::read_dir(&out.path).expect("listed").count(), 0);
         assert_eq!(out.write("a/b/c", b"3"), Ok(true));
         assert_eq!(fs::metadata(&file).expect("a file").permissions().mode() & 0o777, 0o640);
+    }
+
+    #[test]
+    fn a_folder_that_is_created_again_gets_its_permissions_back() {
+        let parent = tempfile::tempdir().expect("a directory");
+        let out = directory(parent.path());
+        let folders = [out.path.clone(), out.path.join("certs")];
+        let modes =
+            || folders.each_ref().map(|path| fs::metadata(path).expect("a folder").permissions().mode() & 0o777);
+        assert_eq!(out.write("certs/old", b"1"), Ok(true));
+        for folder in &folders {
+            fs::set_permissions(folder, PermissionsExt::from_mode(0o710)).expect("changed");
+        }
+        assert_eq!((out.remove("certs/old"), out.write("certs/new", b"2")), (Ok(true), Ok(true)));
+        assert_eq!(modes(), [0o710; 2]);
+        fs::remove_dir_all(&out.path).expect("removed");
+        assert_eq!(out.write("certs/new", b"2"), Ok(true));
+        assert_eq!(modes(), [0o710; 2]);
     }
 }
