@@ -171,7 +171,7 @@ fn sync_warns_of_ignored_files_and_never_deletes_the_key_of_a_skipped_one() {
         [true, false, true, true, false, false]
     );
     write(Path::new(&path), &names.map(|name| (name, "2")));
-    for key in ["c/stale", "c/no-file.md"] {
+    for key in ["c/stale", "c/no-file.md", "c/sub/.git"] {
         server.say(&["set", key, "1"]);
     }
     assert_eq!(

@@ -95,7 +95,7 @@ impl SyncArgs {
             .map(|(name, value)| (format!("{}{name}", self.prefix).into(), Content { value, expires: false }));
         let is_skipped = |change: &Change| {
             let name = String::from_utf8_lossy(&change.key[self.prefix.len()..]);
-            filter.skips(&name, false)
+            name.split('/').any(|part| part == ".git") || filter.skips(&name, false)
         };
         let goal = Goal {
             client: &self.cluster.client()?,
