@@ -62,7 +62,7 @@ impl Filter {
     /// Returns why `name` is probably not meant to be uploaded.
     pub(super) fn doubt(&self, name: &str, is_folder: bool) -> Option<&'static str> {
         if self.paths(name, is_folder).any(|(path, is_folder)| self.git_ignores(&path, is_folder)) {
-            return Some("git ignores it");
+            return Some("it matches git's ignore rules");
         }
         let (path, _) = self.paths(name, is_folder).last().filter(|_| !is_folder)?;
         // Also check a link's target. Skip that for Kubernetes' `..data` links, which a pattern such as `.*` would

@@ -51,7 +51,8 @@ pub(crate) struct SyncArgs {
     #[arg(long, value_name = "PATTERN")]
     exclude: Vec<String>,
 
-    /// Skip the files that git ignores, and editors' leftovers such as *~ and *.swp. Their keys are never deleted
+    /// Skip the files that match git's ignore rules, even committed ones, and editors' leftovers such as *~ and *.swp. Their
+    /// keys are never deleted
     #[arg(long)]
     gitignore: bool,
 
