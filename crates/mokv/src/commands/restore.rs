@@ -277,7 +277,8 @@ impl RestoreArgs {
         match skipped.len() {
             0 => Ok(()),
             left => Err(Failure::error(format!(
-                "{left} keys were skipped because they changed during the restore: run the command again to review them"
+                "skipped {} that changed during the restore: run the command again to review the changes",
+                output::counted(left, "key")
             ))),
         }
     }
