@@ -198,6 +198,25 @@ fn a_split_sync_and_its_undo_work_in_a_full_prefix() {
 }
 
 #[test]
+fn a_split_sync_writes_all_or_nothing_beside_kept_versions() {
+    let dir = directory();
+    // The keys have 500 bytes each. The limit leaves room for one version of each, but not for two.
+    let source = |name: &str, keys: usize| {
+        let (value, files) = (name.repeat(500), Vec::from_iter((0..keys).map(|key| key.to_string())));
+        write(&dir.path().join(name), &Vec::from_iter(files.iter().map(|file| (&file[..], &value[..]))))
+    };
+    let sources = [source("a", 200), source("b", 200), source("c", 195)];
+    for (keep, codes, last) in [("20", [0, 1, 1], 0), ("1", [0, 0, 0], 2)] {
+        let server = Server::start();
+        server.say(&["prefix", "set", "c/", "--max-size", "300000", "--keep-versions", keep]);
+        let sync = |path: &String| server.ask(&["sync", path, "c/", "--delete", "--split"]).code;
+        assert_eq!(sources.each_ref().map(sync), codes);
+        server.say(&["sync", &sources[last], "c/", "--delete", "--dry-run"]);
+        server.stop();
+    }
+}
+
+#[test]
 fn two_syncs_at_once_never_leave_a_mix() {
     let (server, dir) = (Server::start(), directory());
     let [base, one, two] = [["0", "0"], ["1", "0"], ["0", "2"]]

@@ -8,8 +8,10 @@ mod plan;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use mokv_client::{Client, Compare, Error, KeyRange, Txn, TxnOp};
 
+use self::plan::VersionGrowth;
 pub(super) use self::plan::{Change, Content, count, undo_may_not_fit};
 use super::expiry::Expiry;
 use crate::exit::Failure;
@@ -24,6 +26,9 @@ const PART_KEYS: usize = 128;
 
 /// Maximum number of keys that are tried a second time because a limit refused them.
 const POSTPONED_MAX: usize = 1000;
+
+/// Number of keys whose history is read at the same time.
+pub(super) const CONCURRENT_LOOKUPS: usize = 32;
 
 /// A revision that no key can have. A transaction with this condition is validated as usual, but writes nothing.
 const NO_REVISION: u64 = i64::MAX.unsigned_abs();
@@ -147,7 +152,13 @@ impl Goal<'_> {
     async fn check_limits(&self, changes: &[Change]) -> Result<(), Failure> {
         // The cluster enforces the limits anyway, and an older release cannot list them.
         for rule in self.client.prefixes().await.unwrap_or_default() {
-            if let Some(flag) = plan::exceeded_limit(&rule, changes) {
+            let changes: Vec<&Change> = changes.iter().filter(|change| change.key.starts_with(&rule.prefix)).collect();
+            let keeps_versions = rule.keep_versions > 0 || rule.versions > 0;
+            let growths = match keeps_versions && plan::may_exceed_size(&rule, &changes) {
+                true => self.version_growths(&changes).await,
+                false => None,
+            };
+            if let Some(flag) = plan::exceeded_limit(&rule, &changes, growths.as_deref()) {
                 return Err(Failure::error(format!(
                     "the result would exceed the {flag} of the prefix {}, so nothing was written: see `mokv prefix list`",
                     line_key_of_bytes(&rule.prefix)
@@ -155,6 +166,17 @@ impl Goal<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Reads the kept versions of each key that `changes` writes. Returns `None` if that fails for any key.
+    async fn version_growths(&self, changes: &[&Change]) -> Option<Vec<VersionGrowth>> {
+        let writes = changes.iter().filter_map(|change| Some((&change.key, &change.new.as_ref()?.value)));
+        let growths = writes.map(async |(key, value)| {
+            let history = self.client.history(str::from_utf8(key).ok()?).await.ok()?;
+            Some(VersionGrowth::of(key, value, &history))
+        });
+        let growths = stream::iter(growths).buffered(CONCURRENT_LOOKUPS);
+        growths.map(|growth| growth.ok_or(())).try_collect().await.ok()
     }
 
     /// Sends `part` as one transaction. Returns its revision, or `None` if `guard` did not hold.

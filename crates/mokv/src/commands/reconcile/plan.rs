@@ -1,13 +1,16 @@
 //! Compares the wanted state of some keys with their present state. This module does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mokv_client::Pair;
 use mokv_client::messages::LimitedPrefix;
+use mokv_client::{History, Pair, Version};
 
 /// Estimated size of a kept version with its user name, but without its key and value.
 const VERSION_BYTES: usize = 64;
+
+/// Minimum size of a kept version, without its key and value.
+const VERSION_BYTES_MIN: usize = 37;
 
 /// The state of an existing key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,19 +91,64 @@ pub(crate) fn count<'a>(changes: impl Iterator<Item = &'a Change> + Clone) -> [u
     ['+', '~', '-'].map(|sign| changes.clone().filter(|change| change.sign() == sign).count())
 }
 
+/// Bounds for the effect of one write on the kept versions of its key, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct VersionGrowth {
+    added_min: u64,
+    dropped_max: u64,
+    staying_min: u64,
+}
+
+impl VersionGrowth {
+    /// Works out the bounds for writing `value` to `key`, which has the given `history`.
+    pub(super) fn of(key: &[u8], value: &[u8], history: &History) -> Self {
+        // Only kept versions have times. The others come from the shared history.
+        let is_kept = history.versions.iter().any(|version| version.time_ms.is_some());
+        let versions = if is_kept { &history.versions[..] } else { &[] };
+        let staying_count = history.keep_versions.saturating_sub(1) as usize;
+        let (dropped, staying) = versions.split_at(versions.len().saturating_sub(staying_count));
+        let size_max = |version: &Version| {
+            let value_bytes = version.pair.as_ref().map_or(0, |pair| pair.value.len());
+            2 * key.len() + VERSION_BYTES + version.user.as_ref().map_or(0, String::len) + value_bytes
+        };
+        // Versions with the same value may share one copy.
+        let values: BTreeSet<&[u8]> =
+            staying.iter().flat_map(|version| &version.pair).map(|pair| &pair.value[..]).collect();
+        let adds_copy = history.keep_versions > 0 && !values.contains(value);
+        Self {
+            added_min: if adds_copy { (key.len() + VERSION_BYTES_MIN + value.len()) as u64 } else { 0 },
+            dropped_max: dropped.iter().map(size_max).sum::<usize>() as u64,
+            staying_min: values.iter().map(|value| key.len() + VERSION_BYTES_MIN + value.len()).sum::<usize>() as u64,
+        }
+    }
+}
+
+/// Returns whether `changes` could exceed the size limit in `rule` if no kept version made room for them.
+pub(super) fn may_exceed_size(rule: &LimitedPrefix, changes: &[&Change]) -> bool {
+    let added = changes.iter().map(|change| {
+        let value_bytes = change.new.as_ref().map_or(0, |new| new.value.len());
+        change.added_bytes() + (change.key.len() + VERSION_BYTES + value_bytes) as i64
+    });
+    rule.max_bytes > 0 && rule.bytes.saturating_add_signed(added.sum()) > rule.max_bytes
+}
+
 /// Returns the name of a flag, such as `--max-keys`, whose limit in `rule` would certainly be exceeded by `changes`.
-pub(super) fn exceeded_limit(rule: &LimitedPrefix, changes: &[Change]) -> Option<&'static str> {
-    let sum = |amount: fn(&Change) -> i64| {
-        changes.iter().filter(|change| change.key.starts_with(&rule.prefix)).map(amount).sum()
+/// `growths` has an entry for each write, or is `None` if the kept versions are unknown.
+pub(super) fn exceeded_limit(
+    rule: &LimitedPrefix,
+    changes: &[&Change],
+    growths: Option<&[VersionGrowth]>,
+) -> Option<&'static str> {
+    let sum = |amount: fn(&Change) -> i64| changes.iter().copied().map(amount).sum::<i64>();
+    let total = |bytes: fn(&VersionGrowth) -> u64| growths.unwrap_or_default().iter().map(bytes).sum::<u64>();
+    // A deletion can also push out the versions of other deleted keys.
+    let freed_max = match growths.is_some() && changes.iter().all(|change| change.new.is_some()) {
+        true => total(|growth| growth.dropped_max),
+        false => rule.version_bytes.saturating_sub(total(|growth| growth.staying_min)),
     };
+    let added_bytes =
+        sum(Change::added_bytes) + total(|growth| growth.added_min).cast_signed() - freed_max.cast_signed();
     let exceeds = |max: u64, used: u64, added: i64| max > 0 && added > 0 && used.saturating_add_signed(added) > max;
-    // Use a lower bound for the size: assume that the only versions left are those of the new values.
-    let copies: i64 = if rule.keep_versions > 0 {
-        sum(|change| change.new.as_ref().map_or(0, |new| new.value.len() as i64))
-    } else {
-        0
-    };
-    let added_bytes = sum(Change::added_bytes) + copies - rule.version_bytes.cast_signed();
     let keys = exceeds(rule.max_keys, rule.keys, sum(Change::added_keys)).then_some("--max-keys");
     keys.or(exceeds(rule.max_bytes, rule.bytes, added_bytes).then_some("--max-size"))
 }

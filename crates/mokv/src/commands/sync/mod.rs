@@ -142,7 +142,7 @@ impl SyncArgs {
                 });
             }
         }
-        if done.is_ok() && progress.written > 0 {
+        if progress.written > 0 {
             let mut rules = goal.client.prefixes().await.unwrap_or_default();
             rules.retain(|rule| rule.max_bytes > 0);
             let shares_values = !rules.is_empty()
