@@ -171,10 +171,18 @@ impl UndoArgs {
             None if is_first_value => return Ok(None),
             None => {}
         }
-        let mut revision = oldest.revision;
+        // `previous` is the version just before `last`.
+        let (mut revision, mut previous) = (oldest.revision, None);
+        if versions.len() > 1 {
+            previous = Earlier::listed(client, &versions[versions.len() - 2..]).await?;
+        }
         for _ in 0..RECALLS_MAX {
             match self.recall(client, Moment::Revision(revision - 1)).await? {
-                Some(earlier) if Some(&earlier.value) == value(last).as_ref() => revision = earlier.revision,
+                Some(earlier) if Some(&earlier.value) == value(last).as_ref() => {
+                    revision = earlier.revision;
+                    previous.get_or_insert(earlier);
+                }
+                None => return Ok(previous.filter(|previous| previous.expiry != Some(Expiry::Never) || expires(last))),
                 earlier => return Ok(earlier),
             }
         }

@@ -148,6 +148,18 @@ fn undo_passes_over_repeats_and_keeps_an_absolute_expiry() {
 }
 
 #[test]
+fn undo_of_a_new_ttl_keeps_the_key_when_the_backup_answers() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    store(&server, "k");
+    server.say(&["ttl", "k", "1h"]);
+    compact(&server);
+    assert!(server.say(&["undo", "k"]).contains("no longer has a TTL"));
+    assert_eq!(server.say(&["get", "k"]), "v");
+    server.stop();
+}
+
+#[test]
 fn removing_a_nested_rule_says_which_versions_go() {
     let server = Server::start();
     server.say(&["prefix", "set", "c/", "--keep-versions", "2"]);
