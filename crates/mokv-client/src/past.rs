@@ -70,6 +70,8 @@ pub struct Recalled {
     pub rolled_back: bool,
     /// If the requested key was missing, this is an older revision at which to look for it. 0 if there is none.
     pub earlier_revision: u64,
+    /// The requested key has had the same value since this revision or earlier. 0 if that is unknown.
+    pub value_since: u64,
 }
 
 fn request(prefix: &str, single_key: bool, moment: Moment) -> ReadPastRequest {
@@ -206,6 +208,7 @@ impl Client {
             past.revision = past.revision.max(message.revision);
             past.time_ms = past.time_ms.max(message.time_ms);
             past.earlier_revision = past.earlier_revision.max(message.earlier_revision);
+            past.value_since = past.value_since.max(message.value_since);
             past.rolled_back |= message.rolled_back;
             for pair in message.pairs {
                 if pair.purged { past.purged.push(pair.key) } else { past.pairs.push(pair) }

@@ -52,6 +52,7 @@ mod starts;
 mod state;
 mod superseded;
 mod timeline;
+mod tracked;
 mod txn;
 mod versions;
 mod writes;

@@ -29,6 +29,7 @@ use super::record::meta::{Ends, Meta};
 use super::scan::{ChunkLimit, Found, KeyRange, Order};
 use super::superseded::{Collected, Superseded, Version};
 use super::timeline::Timeline;
+use super::tracked::Tracked;
 use super::versions::{Coverage, Versions};
 use crate::environment::mutants::mutant;
 
@@ -64,8 +65,8 @@ pub(super) struct Pairs {
     pub(super) prefixes: Prefixes,
     pub(super) versions: Versions,
     pub(super) timeline: Timeline,
-    /// A key, and the latest revision at which it may have existed. It is set only while a backup is read.
-    pub(super) tracked: Option<(Bytes, u64)>,
+    /// Set only while a backup is read.
+    pub(super) tracked: Option<Tracked>,
     superseded: Superseded,
     pub(super) history: History,
     revision: u64,
@@ -379,10 +380,8 @@ impl Pairs {
             self.revision += 1;
             self.versions.share_reverted(&mut self.prefixes, self.revision);
             self.purge_replaced();
-            if let Some((key, last_revision)) = &mut self.tracked
-                && self.live.get(key).is_some()
-            {
-                *last_revision = self.revision;
+            if let Some(tracked) = &mut self.tracked {
+                tracked.note(self.live.get(&tracked.key), self.revision);
             }
         }
         self.revision

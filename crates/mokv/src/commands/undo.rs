@@ -15,10 +15,7 @@ use crate::exit::Failure;
 use crate::output::pair::{line_key, millis, unix_millis};
 use crate::output::{self, diff, note};
 
-/// Maximum number of times that the backup is loaded in search of a different value.
-const RECALLS_MAX: usize = 10;
-
-/// Maximum number of the backup's snapshots that are searched for a deleted key. There is at least one for each day.
+/// Maximum number of the backup's snapshots that are searched for an earlier value. There is at least one for each day.
 const SNAPSHOTS_MAX: usize = 64;
 
 const EXAMPLES: &str = "\
@@ -176,10 +173,12 @@ impl UndoArgs {
         if versions.len() > 1 {
             previous = Earlier::listed(client, &versions[versions.len() - 2..]).await?;
         }
-        for _ in 0..RECALLS_MAX {
-            match self.recall(client, Moment::Revision(revision - 1)).await? {
+        for _ in 0..SNAPSHOTS_MAX {
+            let past = self.past(client, Moment::Revision(revision - 1)).await?;
+            let value_since = past.value_since;
+            match Earlier::recalled(client, &self.key, past).await? {
                 Some(earlier) if Some(&earlier.value) == value(last).as_ref() => {
-                    revision = earlier.revision;
+                    revision = if value_since > 0 { value_since } else { earlier.revision };
                     previous.get_or_insert(earlier);
                 }
                 None => return Ok(previous.filter(|previous| previous.expiry != Some(Expiry::Never) || expires(last))),

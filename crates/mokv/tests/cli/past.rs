@@ -160,6 +160,20 @@ fn undo_of_a_new_ttl_keeps_the_key_when_the_backup_answers() {
 }
 
 #[test]
+fn undo_finds_the_last_different_value_in_the_backup_behind_many_repeats() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    await_safe(&server);
+    for value in ["bad", "good"].into_iter().chain(["bad"; 80]) {
+        server.say(&["set", "k", value]);
+    }
+    compact(&server);
+    server.say(&["undo", "k"]);
+    assert_eq!(server.say(&["get", "k"]), "good");
+    server.stop();
+}
+
+#[test]
 fn removing_a_nested_rule_says_which_versions_go() {
     let server = Server::start();
     server.say(&["prefix", "set", "c/", "--keep-versions", "2"]);

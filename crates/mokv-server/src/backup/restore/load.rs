@@ -257,7 +257,7 @@ pub(in crate::backup) struct Restoring<'a> {
     pub(in crate::backup) live_hash: Option<(u64, StateHash)>,
     /// The highest feature level that the restore has seen, even if it failed later.
     pub(in crate::backup) feature_level: u32,
-    /// A key whose deletion the replay should locate. See [`Store::track`].
+    /// A key whose last change the replay should locate. See [`Store::track`].
     pub(in crate::backup) tracked: Option<Bytes>,
 }
 

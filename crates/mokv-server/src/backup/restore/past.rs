@@ -56,6 +56,11 @@ impl Past<'_> {
         self.store.before_deletion(keys, self.revision)
     }
 
+    /// See [`Store::tracked_value_since`].
+    pub(crate) fn value_since(&self) -> u64 {
+        self.store.tracked_value_since()
+    }
+
     /// Returns a predicate that is true for purged values. They must not be sent to a client.
     pub(crate) fn purge_filter(&self) -> impl Fn(&Pair) -> bool {
         let live = self.backup.node().store().purges();
@@ -191,7 +196,8 @@ impl Backup {
         self.open_past_of(moment, &KeyRange::all()).await
     }
 
-    /// Like [`Backup::open_past`]. If `keys` is a single key, also locates its deletion for [`Past::before_deletion`].
+    /// Like [`Backup::open_past`]. If `keys` is a single key, also tracks it for [`Past::before_deletion`] and
+    /// [`Past::value_since`].
     pub(crate) async fn open_past_of(&self, moment: Moment, keys: &KeyRange) -> Result<Past<'_>, BackupError> {
         self.await_stored(moment).await?;
         let own = self.folder().ok_or_else(|| BackupError::Empty(self.target().name()))?;

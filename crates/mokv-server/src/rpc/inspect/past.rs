@@ -177,6 +177,7 @@ async fn send(gate: Gate, past: &Past<'_>, query: &Query, responses: &Responses)
         time_ms: past.time_ms,
         pairs: Vec::new(),
         earlier_revision: past.before_deletion(&query.range),
+        value_since: past.value_since(),
         rolled_back: past.is_rolled_back(query.moment),
     })
     .await?;

@@ -10,6 +10,7 @@ use mokv_proto::internal::Gap;
 use crate::store::pairs::Pairs;
 use crate::store::record::{Record, Stored};
 use crate::store::scan::{ChunkLimit, KeyRange};
+use crate::store::tracked::Tracked;
 use crate::store::versions::Version;
 use crate::store::{ClusterTime, Store};
 
@@ -77,22 +78,25 @@ impl TimeSearch {
 }
 
 impl Store {
-    /// Makes [`Store::before_deletion`] exact for all later deletions of `key`.
+    /// Makes [`Store::before_deletion`] and [`Store::tracked_value_since`] exact for all later changes of `key`.
     pub(crate) fn track(&self, key: Bytes) {
-        let last_revision = match self.get(&key).record {
-            Some(_) => self.revision(),
-            None => self.before_deletion(&KeyRange::key(key.clone()), self.revision()),
-        };
-        self.shared.write().pairs.tracked = Some((key, last_revision));
+        let last_revision = self.before_deletion(&KeyRange::key(key.clone()), self.revision());
+        let (mut tracked, pairs) = (Tracked::new(key, last_revision), &mut self.shared.write().pairs);
+        tracked.note(pairs.get(&tracked.key), pairs.revision());
+        pairs.tracked = Some(tracked);
+    }
+
+    /// Returns the oldest revision since which the tracked key is known to have its value, or 0 if it has no value.
+    pub(crate) fn tracked_value_since(&self) -> u64 {
+        self.shared.read().pairs.tracked.as_ref().and_then(Tracked::value_since).unwrap_or(0)
     }
 
     /// Returns the last revision before `revision` at which one of `keys` may have existed, or 0 if none is known. All
     /// of `keys` must be missing at `revision`.
     pub(crate) fn before_deletion(&self, keys: &KeyRange, revision: u64) -> u64 {
         let pairs = &self.shared.read().pairs;
-        if let Some((_, last_revision)) = pairs.tracked.as_ref().filter(|(key, _)| *keys == KeyRange::key(key.clone()))
-        {
-            return *last_revision;
+        if let Some(tracked) = pairs.tracked.as_ref().filter(|tracked| *keys == KeyRange::key(tracked.key.clone())) {
+            return tracked.last_revision;
         }
         let is_forgotten = revision <= pairs.history_stats().oldest;
         let deletions = if is_forgotten { pairs.forgotten_deletions() } else { pairs.deletions() };

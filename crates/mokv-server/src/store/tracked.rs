@@ -1,0 +1,38 @@
+//! Follows one key while a backup is replayed, so that an undo finds the key's last change with a single replay.
+
+use bytes::Bytes;
+
+use super::record::Stored;
+
+/// What is known about the past of one key.
+#[derive(Debug)]
+pub(super) struct Tracked {
+    pub(super) key: Bytes,
+    /// The last revision at which the key may have existed.
+    pub(super) last_revision: u64,
+    /// The key's value, and the oldest revision since which it is known to have that value.
+    value: Option<(Bytes, u64)>,
+}
+
+impl Tracked {
+    pub(super) fn new(key: Bytes, last_revision: u64) -> Self {
+        Self { key, last_revision, value: None }
+    }
+
+    /// Notes the key's `record` at `revision`.
+    pub(super) fn note(&mut self, record: Option<&Stored>, revision: u64) {
+        let Some(record) = record else {
+            self.value = None;
+            return;
+        };
+        self.last_revision = revision;
+        let is_written = record.mod_revision() == revision;
+        if self.value.as_ref().is_none_or(|(value, _)| is_written && value != record.value()) {
+            self.value = Some((Bytes::copy_from_slice(record.value()), record.mod_revision()));
+        }
+    }
+
+    pub(super) fn value_since(&self) -> Option<u64> {
+        self.value.as_ref().map(|(_, since)| *since)
+    }
+}
