@@ -94,7 +94,11 @@ pub(in crate::backup) fn doubt(url: &str) -> Option<&'static str> {
         (path.contains(['?', '#']), "has a query or a fragment, which counts as part of the folder's name"),
         (parts.iter().any(|part| part.trim() != *part), "has a name that begins or ends with white space"),
         (path.contains(is_invisible), "has an invisible character"),
-        (path.contains(['$', '{', '<', '*', '"', '\'', '\\']), "has a placeholder, a quote or a backslash"),
+        (
+            path.contains(['$', '{', '<', '*', '%', '"', '\'', '\\']),
+            "has a placeholder, a percent sign, a quote or a backslash",
+        ),
+        (path.ends_with([',', ';']), "ends in a comma or a semicolon"),
         (parts.iter().any(|part| matches!(*part, "" | "." | "..")), "has an empty or relative folder name"),
         (parts[1..].iter().any(|part| is_cluster_id(part)), "names the folder of one cluster"),
         (is_snapshot_file(path), "names a file"),
@@ -241,6 +245,9 @@ mod tests {
         let cluster = "0".repeat(32);
         for folder in ["prod?region=eu", "prod ", "prod\r", "prod/ ", "${ENV}", "/prod", "../prod", "a.snap", &cluster]
         {
+            assert!(doubt(&format!("s3://b/{folder}")).is_some(), "{folder:?}");
+        }
+        for folder in ["prod%20", "%i", "prod,"] {
             assert!(doubt(&format!("s3://b/{folder}")).is_some(), "{folder:?}");
         }
         for url in ["s3://b", "s3://b/prod/", "gs://b/my m\u{f6}kv/v1.2", "/mnt/a?b"] {
