@@ -255,7 +255,8 @@ impl Backup {
         let fork = record.forks.last().filter(|fork| self.now_ms().abs_diff(fork.until_ms) < DAY_MS)?;
         Some(format!(
             "the backup moved to a new folder at {}, probably because the cluster's disks were rolled back or copied. Any \
-             writes that the cluster lost after revision {} are in {}/{}",
+             writes that the cluster lost after revision {} are in {}/{}, or in a later folder if this is not the first \
+             rollback. --at TIME finds the right folder",
             written(fork.until_ms),
             record.shared_revision,
             self.target().name().trim_end_matches('/'),
