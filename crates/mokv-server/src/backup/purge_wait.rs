@@ -167,7 +167,11 @@ async fn catch_up(backup: &Backup) {
 impl Backup {
     /// Returns a warning if this node has been withholding old values for longer than a normal start takes.
     pub(super) fn withheld_warning(&self) -> Option<String> {
-        let before = self.node().withheld().overdue_before()?;
+        let node = self.node();
+        if node.withheld().is_all_overdue() && node.store().revision() > 0 && !node.awaits_restore() {
+            return Some("all old values are withheld until this node has reached a leader, or has checked the backup for purges".into());
+        }
+        let before = node.withheld().overdue_before()?;
         Some(format!(
             "values from before revision {before} are withheld until the backup has been checked for purges. That needs a \
              working backup-to and this release on all nodes. A node that is restarted without backup-to serves them to all clients"

@@ -71,6 +71,12 @@ impl Withheld {
         Some(state.oldest_served()).filter(|oldest| state.is_overdue && (1..ALL).contains(oldest))
     }
 
+    /// Returns whether the check is overdue although the node has not even caught up with a leader.
+    pub(crate) fn is_all_overdue(&self) -> bool {
+        let state = *self.0.borrow();
+        state.is_overdue && state.oldest_served() == ALL
+    }
+
     /// Waits until all revisions have been checked.
     pub(crate) async fn released(&self) {
         drop(self.0.subscribe().wait_for(|state| state.before == 0).await);

@@ -162,6 +162,8 @@ fn a_node_without_a_leader_serves_old_values_only_if_it_has_every_purge() {
     let alone = site.start_member(port, "image", 0);
     wait_until("the current value is served", || alone.ask(&["get", "secret", "--local"]).out == "new");
     assert_eq!(read(&alone).out, "");
+    assert_eq!(alone.say(&["get", "secret", "secret", "--local"]), "secret\tnew\nsecret\tnew\n");
+    wait_until("the status warns", || alone.ask(&["backup", "status"]).out.contains("all old values are withheld"));
     let watched = post(alone.endpoint(), "/v3/watch", r#"{"create_request":{"key":"c2VjcmV0","start_revision":1}}"#);
     assert!(watched.contains("checked for purges"), "{watched}");
     alone.stop();

@@ -21,9 +21,14 @@ impl Gate {
         self.node.withheld().require(revision, self.deadline).await
     }
 
+    /// Returns whether a read at `revision` can meet a withheld value. A read of the current state never does.
+    pub(super) fn may_withhold(&self, revision: u64) -> bool {
+        self.node.withheld().oldest_served() > 0 && (1..self.node.revision()).contains(&revision)
+    }
+
     /// Fails if a read of `range` at `revision` would return a withheld value.
     pub(crate) async fn require_range_served(&self, range: &KeyRange, revision: u64) -> Result<(), CallError> {
-        if revision == 0 || self.node.withheld().oldest_served() == 0 {
+        if !self.may_withhold(revision) {
             return Ok(());
         }
         self.require(|| Needs::read(range.clone()))?;

@@ -125,7 +125,7 @@ impl Gate {
         range: &KeyRange,
         revision: u64,
     ) -> Result<View, CallError> {
-        if revision > 0 {
+        if self.may_withhold(revision) {
             self.require(|| Needs::read(range.clone()))?;
             self.require_served(revision).await?;
         }
