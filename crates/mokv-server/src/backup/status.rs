@@ -56,18 +56,8 @@ impl BackupSource for Inner {
         Box::pin(async move { Backup { inner: self }.answer(request).await })
     }
 
-    fn upload(self: Arc<Self>, limit: Duration) -> BoxFuture<'static, Result<(), String>> {
-        Box::pin(async move {
-            let (backup, deadline) = (Backup { inner: self }, Instant::now() + limit);
-            backup.node().state_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(|error| error.to_string())?;
-            let wanted = backup.node().store().stats().applied.map_or(0, |applied| applied.index);
-            let check_within_ms = millis(deadline.saturating_duration_since(Instant::now())).max(1);
-            let answer = backup.ask_leader(BackupRequest { check_within_ms, upload: true, damaged: Vec::new() }).await;
-            let problem = answer.state.map(|state| state.problem).filter(|problem| !problem.is_empty());
-            (answer.index >= wanted)
-                .then_some(())
-                .ok_or_else(|| problem.unwrap_or_else(|| "the upload has not finished".into()))
-        })
+    fn ask_leader(self: Arc<Self>, request: BackupRequest) -> BoxFuture<'static, BackupResponse> {
+        Box::pin(async move { Backup { inner: self }.ask_leader(request).await })
     }
 }
 

@@ -9,11 +9,17 @@ use mokv_proto::inspect::GetBackupResponse;
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use mokv_proto::phrases::NEW_CLUSTER;
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::Node;
 use super::withheld::Withheld;
+use super::{Freshness, Node};
+use crate::peer::Target;
+use crate::raft::Leader;
 use crate::store::features::RECORDED_PURGES;
+use crate::types::units::millis;
+
+const NOT_UPLOADED: &str = "the upload has not finished";
 
 /// What a node needs from its continuous backup.
 pub(crate) trait BackupSource: Send + Sync {
@@ -23,8 +29,8 @@ pub(crate) trait BackupSource: Send + Sync {
     /// Handles a follower's request for the backup's state.
     fn answer(self: Arc<Self>, request: BackupRequest) -> BoxFuture<'static, BackupResponse>;
 
-    /// Asks the leader to upload all acknowledged writes. Returns an error message if that fails or exceeds `timeout`.
-    fn upload(self: Arc<Self>, timeout: Duration) -> BoxFuture<'static, Result<(), String>>;
+    /// Sends `request` to the leader, which may be this node.
+    fn ask_leader(self: Arc<Self>, request: BackupRequest) -> BoxFuture<'static, BackupResponse>;
 }
 
 /// A node's link to its continuous backup and to the restore of a new cluster. Cheap to clone.
@@ -96,16 +102,35 @@ impl Node {
         Some(self.inner.backup.source()?.known_state())
     }
 
-    /// Uploads a purge, if this node keeps a backup. Returns the reason if the backup may still reveal the purged values.
+    /// Uploads a purge, if the cluster has a backup. Returns the reason if the backup may still reveal the purged values.
     pub(crate) async fn upload_purge(&self, timeout: Duration) -> Result<(), String> {
-        match self.inner.backup.source() {
-            Some(source) if self.feature_level() < RECORDED_PURGES => {
-                drop(source.upload(timeout).await);
-                Err("a member runs an older release, so purge again once all members are upgraded".into())
-            }
-            Some(source) => source.upload(timeout).await,
-            None => Ok(()),
+        if self.inner.backup.source().is_none() && self.store().access().rules().backup().is_none() {
+            return Ok(());
         }
+        let uploaded = self.upload_writes(Instant::now() + timeout).await;
+        if self.feature_level() < RECORDED_PURGES {
+            return Err("a member runs an older release, so purge again once all members are upgraded".into());
+        }
+        uploaded
+    }
+
+    /// Asks the leader to upload all acknowledged writes. Returns an error message if that is not done by `deadline`.
+    async fn upload_writes(&self, deadline: Instant) -> Result<(), String> {
+        self.state_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(|error| error.to_string())?;
+        let wanted = self.store().stats().applied.map_or(0, |applied| applied.index);
+        let check_within_ms = millis(deadline.saturating_duration_since(Instant::now())).max(1);
+        let request = BackupRequest { check_within_ms, upload: true, damaged: Vec::new() };
+        let answer = match (self.inner.backup.source(), self.raft().leader()) {
+            (Some(source), _) => source.ask_leader(request).await,
+            (None, Leader::Other(node_id, leader)) => {
+                let peer = self.peer(&Target { node_id: Some(node_id), rpc_addr: leader.rpc_addr });
+                let answer = timeout_at(deadline, peer.backup(request)).await.map_err(|_| NOT_UPLOADED)?;
+                answer.map_err(|status| format!("the leader {} cannot upload it: {}", leader.name, status.message()))?
+            }
+            (None, _) => return Err("this node has no backup-to setting: set backup-to on all nodes".into()),
+        };
+        let problem = answer.state.map(|state| state.problem).filter(|problem| !problem.is_empty());
+        (answer.index >= wanted).then_some(()).ok_or_else(|| problem.unwrap_or_else(|| NOT_UPLOADED.into()))
     }
 
     /// Answers another node's question about the backup.

@@ -102,6 +102,24 @@ fn a_purge_hides_the_backup_is_uploaded_at_once_and_spares_other_keys() {
 }
 
 #[test]
+fn a_purge_through_a_replica_without_a_backup_is_uploaded_at_once() {
+    let (site, port) = (Site::new(), free_ports(6));
+    let more = ["--bootstrap", "--backup-to", &site.backups, "--backup-interval", "60s"];
+    let mut voter = Server::start_named(Some("a"), port, &site.path("a"), &more, &[]);
+    let more = ["--voter=false", "--retry-join", &format!("127.0.0.1:{port}")];
+    let replica = Server::start_named(Some("r"), port + 3, &site.path("r"), &more, &[]);
+    wait_until("the replica serves", || replica.is_ready());
+    await_safe(&voter);
+    voter.say(&["set", "secret", "leaked"]);
+    voter.say(&["set", "secret", "new"]);
+    let only_replica = format!("{}?routing=single", replica.endpoint());
+    let purged = run(&["history", "secret", "--purge", "--yes", "--endpoints", &only_replica]);
+    assert!(purged.code == 0 && !purged.err.contains("warning"), "{}", purged.err);
+    voter.child.kill().and_then(|()| voter.child.wait()).expect("killed");
+    assert_eq!(json(&site.restore("b", &["--bump-revision", "0"]))["revision"], 2);
+}
+
+#[test]
 fn kept_versions_do_not_answer_for_revisions_that_a_restore_skipped() {
     let site = Site::new();
     let server = site.start("a", &[]);
