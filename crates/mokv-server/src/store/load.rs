@@ -15,6 +15,7 @@ use super::history::deletions::Deletions;
 use super::leases::Leases;
 use super::map::record_map::RecordMapBuilder;
 use super::pairs::Pairs;
+use super::purges::Purges;
 use super::record::Stored;
 use super::record::pair_ref::PairRef;
 use super::sessions::Sessions;
@@ -280,6 +281,12 @@ impl Loaded {
             cluster_time: ClusterTime::default(),
             feature_level: FEATURE_LEVEL,
         })
+    }
+
+    /// Replaces the list of purged keys.
+    pub(crate) fn with_purges(mut self, purges: internal::Purges) -> Self {
+        self.pairs.timeline.purges = Purges::load(purges).into();
+        self
     }
 
     /// Returns the position of the last log entry included in the snapshot.

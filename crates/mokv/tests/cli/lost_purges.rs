@@ -3,12 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::{fs, thread};
 
+use mokv_proto::etcd::etcdserverpb::SnapshotRequest;
+use mokv_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
+use tokio::runtime::Runtime;
+
 use crate::cli::backup_repair::{Site, await_safe, store};
 use crate::cli::formats::copy;
 use crate::cli::from_etcd::post;
 use crate::cli::past::compact;
 use crate::cli::undo::cluster_folder;
-use crate::cli::{free_ports, mokv, wait_until};
+use crate::cli::{free_ports, mokv, run, wait_until};
 use crate::support::child::Killed;
 use crate::support::server::Server;
 
@@ -128,6 +132,41 @@ fn a_purged_value_that_a_restore_makes_current_is_purged_when_it_is_replaced() {
     }
     assert!(!warns(&server));
     server.stop();
+}
+
+#[test]
+fn a_restore_from_a_snapshot_in_etcds_format_repeats_only_later_purges() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    let replace_and_purge = |key| {
+        store(&server, key);
+        server.say(&["history", key, "--purge", "--yes"]);
+    };
+    replace_and_purge("earlier");
+    server.say(&["set", "earlier", "good"]);
+    server.say(&["set", "secret", "leaked"]);
+    let file = site.path("snapshot.db").display().to_string();
+    fs::write(&file, Runtime::new().expect("a runtime").block_on(etcd_snapshot(&server))).expect("written");
+    replace_and_purge("secret");
+    server.stop();
+    let data_dir = site.path("b").display().to_string();
+    assert_eq!(run(&["snapshot", "restore", &file, "--data-dir", &data_dir, "--name", "b"]).code, 0);
+    let server = site.start("b", &[]);
+    store(&server, "earlier");
+    assert!(server.say(&["history", "earlier"]).contains("good"));
+    store(&server, "secret");
+    assert!(!server.say(&["history", "secret"]).contains("leaked"));
+    server.stop();
+}
+
+async fn etcd_snapshot(server: &Server) -> Vec<u8> {
+    let mut client = MaintenanceClient::connect(format!("http://{}", server.endpoint())).await.expect("a node");
+    let (mut pieces, mut file) =
+        (client.snapshot(SnapshotRequest {}).await.expect("a stream").into_inner(), Vec::new());
+    while let Some(piece) = pieces.message().await.expect("a piece") {
+        file.extend(piece.blob);
+    }
+    file
 }
 
 #[test]

@@ -323,8 +323,12 @@ pub(in crate::backup) fn hand_on(record: &mut BackupRecord, heir: &str) {
 pub(in crate::backup) fn own_record(node: &Node, cluster_id: &str) -> BackupRecord {
     let mut record = node.store().access().rules().backup().cloned().unwrap_or_default();
     if record.cluster_id != cluster_id {
-        if let Some(origin) = node.data_dir().identity().origin {
-            hand_on(&mut record, &origin.source_cluster_id);
+        let origin = node.data_dir().identity().origin.map(|origin| origin.source_cluster_id);
+        // A snapshot in etcd's format has no record, and only the store knows which cluster wrote it.
+        let gaps = if record.cluster_id.is_empty() { node.store().timeline().gaps } else { Vec::new() };
+        let sources = gaps.into_iter().map(|gap| gap.source_cluster_id).chain(origin);
+        if let Some(source) = sources.rev().find(|id| is_cluster_id(id)) {
+            hand_on(&mut record, &source);
         }
         hand_on(&mut record, cluster_id);
     }

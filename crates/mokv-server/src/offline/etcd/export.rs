@@ -24,6 +24,9 @@ const ETCD_QUOTA_BYTES: u64 = 2 << 30;
 /// The bucket that holds the ID of the mökv cluster that wrote the snapshot. etcd ignores it.
 pub(super) const SOURCE_BUCKET: &str = "mokv_source";
 
+/// The bucket that holds the list of purged keys, as one `Purges` message. etcd ignores it.
+pub(super) const PURGES_BUCKET: &str = "mokv_purges";
+
 /// A snapshot in etcd's format that is ready to be sent. It holds no copy of the keys and values.
 pub(crate) struct EtcdExport {
     checkpoint: Checkpoint,
@@ -111,6 +114,9 @@ impl EtcdExport {
         }
         if let Some(id) = &self.cluster_id {
             buckets.insert(SOURCE_BUCKET, listed(vec![("cluster_id".into(), id.clone().into())]));
+        }
+        if let Some(purges) = self.checkpoint.purges().filter(|purges| purges.count > 0) {
+            buckets.insert(PURGES_BUCKET, listed(vec![("purges".into(), purges.encode_to_vec())]));
         }
         Nodes::new(buckets)
     }

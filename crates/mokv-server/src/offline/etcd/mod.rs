@@ -70,11 +70,12 @@ pub(super) fn convert(file: &[u8]) -> Result<Converted, String> {
     let access =
         internal::Access { version: 1, enforced: rules.mode() == Mode::On, rules: encoded, token_key: Bytes::new() };
     let state = Loaded::of_other_store(revision, pairs.into_values(), &leases, access);
-    let source = Bolt::open(database)
-        .and_then(|bolt| String::from_utf8(bolt.bucket(export::SOURCE_BUCKET)?.pop()?.1.to_vec()).ok());
+    let entry = |bucket| Bolt::open(database).and_then(|bolt| Some(bolt.bucket(bucket)?.pop()?.1)).unwrap_or_default();
+    let purges = internal::Purges::decode(entry(export::PURGES_BUCKET));
+    let purges = purges.map_err(|_| damaged("its list of purged keys is invalid"))?;
     Ok(Converted {
-        source: source.unwrap_or_default(),
-        state: state.ok_or_else(|| damaged("its leases are invalid"))?,
+        source: String::from_utf8_lossy(entry(export::SOURCE_BUCKET)).into_owned(),
+        state: state.ok_or_else(|| damaged("its leases are invalid"))?.with_purges(purges),
         members,
         notes,
     })

@@ -169,6 +169,11 @@ impl Checkpoint {
         Access::new(&AccessState::load(self.access.clone()))
     }
 
+    /// Returns the list of purged keys at the time of the checkpoint.
+    pub(crate) fn purges(&self) -> Option<&internal::Purges> {
+        self.timeline.purges.as_ref()
+    }
+
     /// Builds the snapshot header for this checkpoint.
     pub fn head(&self, cluster_id: impl Into<String>) -> internal::SnapshotHead {
         let last_log_id = internal::LogId { term: self.applied.term, index: self.applied.index };
