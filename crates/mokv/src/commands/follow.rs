@@ -124,10 +124,11 @@ struct Source {
 impl Source {
     /// Returns only if the first listing fails although the cluster is available.
     async fn run(mut self) -> Error {
-        let mut client = self.client.clone();
+        let (mut client, mut is_replaced) = (self.client.clone(), false);
         loop {
-            let Err(error) = self.follow(&client).await;
-            let is_gone = matches!(error, Error::Unavailable(_) | Error::OtherCluster(_));
+            let Err(error) = self.follow(&client, is_replaced).await;
+            is_replaced = matches!(error, Error::OtherCluster(_));
+            let is_gone = is_replaced || matches!(error, Error::Unavailable(_));
             if self.lineage.is_empty() && !is_gone {
                 return error;
             }
@@ -149,7 +150,7 @@ impl Source {
         }
     }
 
-    async fn follow(&mut self, client: &Client) -> Result<Infallible, Error> {
+    async fn follow(&mut self, client: &Client, is_replaced: bool) -> Result<Infallible, Error> {
         let mut watch = client.watch_range(KeyRange::prefix(&self.prefix)).keys_only().list_on_reconnect().await?;
         loop {
             let before = self.newest.borrow().clone();
@@ -158,7 +159,7 @@ impl Source {
             }
             let began = Instant::now();
             let keys = Keys::read(client, &self.prefix, &before).await?;
-            self.check_cluster(client).await?;
+            self.check_cluster(client, is_replaced).await?;
             self.client = client.clone();
             if !mem::take(&mut self.problems).is_empty() {
                 note("following the keys again");
@@ -175,17 +176,21 @@ impl Source {
     }
 
     /// Fails unless the client's cluster is the one that was followed so far, or was restored from the same data.
-    async fn check_cluster(&mut self, client: &Client) -> Result<(), Error> {
+    ///
+    /// Set `is_replaced` if every address now belongs to another cluster. Otherwise the followed cluster may only be down,
+    /// and is not given up for an older or an unrelated one.
+    async fn check_cluster(&mut self, client: &Client, is_replaced: bool) -> Result<(), Error> {
         let id = client.cluster_id().unwrap_or_default().to_owned();
-        if self.lineage.contains(&id) {
+        let is_known = self.lineage.contains(&id);
+        if is_known && (is_replaced || self.client.cluster_id() == Some(&id)) {
             return Ok(());
         }
         let status = client.status().await?;
         // Ignore the response if it came from a node of a different cluster.
         let ancestors = if status.cluster_id == id { status.restored_from } else { Vec::new() };
-        if ancestors.iter().any(|ancestor| self.lineage.contains(ancestor)) {
+        if !is_known && ancestors.iter().any(|ancestor| self.lineage.contains(ancestor)) {
             note(format_args!("the cluster was restored, and now has the ID {id}"));
-        } else if self.newest.borrow().values.is_empty() {
+        } else if self.lineage.is_empty() || (is_replaced && self.newest.borrow().values.is_empty()) {
             // Accept any cluster while the prefix is empty, because no file or variable can be lost.
             self.lineage.clear();
         } else {

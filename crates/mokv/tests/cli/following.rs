@@ -70,6 +70,31 @@ fn a_restored_cluster_is_followed_although_another_endpoint_stays_dead() {
 }
 
 #[test]
+fn an_outage_does_not_lead_back_to_the_cluster_that_was_replaced() {
+    let (dir, port) = (directory(), free_ports(6));
+    let [out, snapshot, old, new] = ["out", "snapshot", "old", "new"].map(|name| dir.path().join(name));
+    let server = Server::start_at(port, &old, &["--bootstrap"], &[]);
+    server.say(&["set", "c/a", "old"]);
+    server.say(&["snapshot", "save", text(&snapshot)]);
+    let old_endpoint = server.endpoint().to_owned();
+    server.stop();
+    assert_eq!(run(&["snapshot", "restore", text(&snapshot), "--data-dir", text(&new), "--name", "n"]).code, 0);
+    let restored = Server::start_at(port + 3, &new, &[], &[]);
+    restored.say(&["set", "c/a", "new"]);
+    let endpoints = format!("{old_endpoint},{}", restored.endpoint());
+    let mut pulls = ["c/", "empty/"]
+        .map(|prefix| restored.begin(&["pull", prefix, text(&out), "--watch", "--endpoints", &endpoints]));
+    pulls.iter_mut().for_each(|pull| pull.wait_for("removed 0"));
+    let replaced = Server::start_at(port, &old, &[], &[]);
+    restored.stop();
+    pulls.iter_mut().for_each(|pull| pull.wait_for("the old values stay in use"));
+    let restored = Server::start_at(port + 3, &new, &[], &[]);
+    restored.say(&["set", "c/a", "newest"]);
+    await_content(&out.join("a"), "newest");
+    [replaced, restored].into_iter().for_each(Server::stop);
+}
+
+#[test]
 fn pull_skips_undone_values_and_outlives_a_hung_command_and_sighup() {
     let (server, dir) = (Server::start(), directory());
     let (out, seen) = (dir.path().join("out"), dir.path().join("seen"));
