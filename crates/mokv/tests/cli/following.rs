@@ -137,12 +137,15 @@ fn a_key_that_is_deleted_before_the_first_check_passes_loses_its_file() {
     server.say(&["set", "c/a", "bad"]);
     server.say(&["set", "c/gone", "old"]);
     server.say(&["pull", "c/", text(dir.path())]);
+    server.say(&["set", "c/local", "never pulled"]);
+    fs::write(dir.path().join("local"), "by hand").expect("written");
     let mut pull = server.begin(&["pull", "c/", text(dir.path()), "--watch", "--check", "grep -q good a"]);
     pull.wait_for("the check failed");
-    server.say(&["delete", "c/gone"]);
+    server.say(&["delete", "c/gone", "c/local"]);
     server.say(&["set", "c/a", "good"]);
     await_content(&dir.path().join("a"), "good");
-    assert!(!dir.path().join("gone").exists());
+    assert_eq!(["gone", "local"].map(|name| dir.path().join(name).exists()), [false, true]);
+    pull.wait_for("kept the file local");
     server.stop();
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::Permissions;
+use std::mem;
 use std::os::unix::fs::PermissionsExt;
 
 use bytes::Bytes;
@@ -19,6 +20,8 @@ pub(super) struct Files<'a> {
     pub(super) prefix: &'a str,
     /// The files to remove once they have no key.
     pub(super) owned: BTreeSet<String>,
+    /// The files that differed from their keys at the start, and have not been written since. They may be local files.
+    pub(super) unproven: BTreeSet<String>,
     /// Key names that are not usable as file names. Each is reported only once.
     pub(super) refused: BTreeSet<String>,
 }
@@ -45,6 +48,14 @@ impl Files<'_> {
         // Remove first, because a new folder may take the name of a deleted file, or the other way round.
         for name in self.owned.iter().filter(|name| !keys.values.contains_key(*name)) {
             removed += usize::from(self.directory.remove(name).map_err(|error| failed(name, error))?);
+        }
+        for name in mem::take(&mut self.unproven) {
+            if !keys.values.contains_key(&name) && self.directory.path.join(&name).is_file() {
+                let name = line_key(&name);
+                note(format_args!(
+                    "warning: kept the file {name} although its key was deleted, because it has other contents"
+                ));
+            }
         }
         self.owned = keys.values.keys().cloned().collect();
         self.refused.retain(|name| keys.values.contains_key(name));

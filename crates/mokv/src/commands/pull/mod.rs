@@ -180,12 +180,19 @@ impl PullArgs {
                 "no key under {prefix} can become a file, so --delete would remove all files in {dir}"
             )));
         }
-        // Begin with the first keys, because one may be deleted before any check has passed.
-        let mut owned: BTreeSet<String> = keys.values.keys().cloned().collect();
+        // A key may be deleted before any check has passed. Its file is removed then only if it has the key's value.
+        let (mut owned, mut unproven) = (BTreeSet::new(), BTreeSet::new());
+        for (name, value) in keys.values.iter().filter(|_| self.watch && self.check.is_some()) {
+            match directory.differs(name, value) {
+                Some(false) => owned.insert(name.clone()),
+                Some(true) if !self.delete => unproven.insert(name.clone()),
+                _ => continue,
+            };
+        }
         if self.delete {
             owned.extend(directory.files().map_err(|error| Failure::error(format!("can't list {dir}: {error}")))?);
         }
-        Ok(Files { directory, prefix: &self.prefix, owned, refused: BTreeSet::new() })
+        Ok(Files { directory, prefix: &self.prefix, owned, unproven, refused: BTreeSet::new() })
     }
 
     async fn run_command(&self, keys: &Keys, signals: &mut ChildSignals) -> Result<(), Failure> {
