@@ -115,10 +115,13 @@ impl VersionGrowth {
         let values: BTreeSet<&[u8]> =
             staying.iter().flat_map(|version| &version.pair).map(|pair| &pair.value[..]).collect();
         let adds_copy = history.keep_versions > 0 && !values.contains(value);
+        let staying_min = values.iter().map(|value| key.len() + VERSION_BYTES_MIN + value.len()).sum::<usize>() as u64;
+        // The deletion of another key can push out all versions of a deleted key.
+        let exists = versions.last().is_some_and(|newest| newest.pair.is_some());
         Self {
             added_min: if adds_copy { (key.len() + VERSION_BYTES_MIN + value.len()) as u64 } else { 0 },
             dropped_max: dropped.iter().map(size_max).sum::<usize>() as u64,
-            staying_min: values.iter().map(|value| key.len() + VERSION_BYTES_MIN + value.len()).sum::<usize>() as u64,
+            staying_min: if exists { staying_min } else { 0 },
         }
     }
 }
@@ -184,6 +187,19 @@ mod tests {
             differences(&wanted, present.into()).iter().map(describe).collect::<Vec<_>>(),
             ["+gone 0 false", "+lock 0 true", "~other 9 false", "+\\xff 0 false", "-new 9 false", "-session 9 true"]
         );
+    }
+
+    #[test]
+    fn only_the_versions_of_an_existing_key_are_certain_to_stay() {
+        let mut history = History::default();
+        history.keep_versions = 5;
+        let staying = [Some(Pair::new("k", "old")), None].map(|pair| {
+            let mut version = Version::default();
+            (version.pair, version.time_ms) = (pair, Some(1));
+            history.versions.push(version);
+            VersionGrowth::of(b"k", b"new", &history).staying_min
+        });
+        assert_eq!(staying, [41, 0]);
     }
 
     #[test]
