@@ -21,7 +21,8 @@ use crate::store::{Checkpoint, Deadline, Now, Pair, PairsByRevision};
 /// etcd's default for `--quota-backend-bytes`.
 const ETCD_QUOTA_BYTES: u64 = 2 << 30;
 
-/// The bucket that holds the ID of the mökv cluster that wrote the snapshot. etcd ignores it.
+/// The bucket that holds the ID of the mökv cluster that wrote the snapshot, and then its revision. etcd ignores the
+/// bucket, but copies it into its own snapshots.
 pub(super) const SOURCE_BUCKET: &str = "mokv_source";
 
 /// The bucket that holds the list of purged keys, as one `Purges` message. etcd ignores it.
@@ -113,7 +114,8 @@ impl EtcdExport {
             buckets.insert(ends::BUCKET, ends::write(self.keyed_pairs()));
         }
         if let Some(id) = &self.cluster_id {
-            buckets.insert(SOURCE_BUCKET, listed(vec![("cluster_id".into(), id.clone().into())]));
+            let source = [("cluster_id", id.clone()), ("revision", self.revision().to_string())];
+            buckets.insert(SOURCE_BUCKET, listed(source.map(|(name, value)| (name.into(), value.into())).into()));
         }
         if let Some(purges) = self.checkpoint.purges().filter(|purges| purges.count > 0) {
             buckets.insert(PURGES_BUCKET, listed(vec![("purges".into(), purges.encode_to_vec())]));

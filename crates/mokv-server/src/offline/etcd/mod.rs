@@ -70,15 +70,23 @@ pub(super) fn convert(file: &[u8]) -> Result<Converted, String> {
     let access =
         internal::Access { version: 1, enforced: rules.mode() == Mode::On, rules: encoded, token_key: Bytes::new() };
     let state = Loaded::of_other_store(revision, pairs.into_values(), &leases, access);
-    let entry = |bucket| Bolt::open(database).and_then(|bolt| Some(bolt.bucket(bucket)?.pop()?.1)).unwrap_or_default();
-    let purges = internal::Purges::decode(entry(export::PURGES_BUCKET));
-    let purges = purges.map_err(|_| damaged("its list of purged keys is invalid"))?;
+    let (source, purges) = read_source(database, revision).unwrap_or_default();
+    let purges = internal::Purges::decode(purges).map_err(|_| damaged("its list of purged keys is invalid"))?;
     Ok(Converted {
-        source: String::from_utf8_lossy(entry(export::SOURCE_BUCKET)).into_owned(),
+        source: String::from_utf8_lossy(source).into_owned(),
         state: state.ok_or_else(|| damaged("its leases are invalid"))?.with_purges(purges),
         members,
         notes,
     })
+}
+
+/// Returns the ID of the mökv cluster that wrote `database`, and its encoded list of purges. Returns `None` if etcd wrote
+/// the database, or has added revisions since. The cluster's backup would not match those revisions.
+fn read_source(database: &[u8], revision: u64) -> Option<(&[u8], &[u8])> {
+    let bolt = Bolt::open(database)?;
+    let [(_, cluster_id), (_, written_at)] = bolt.bucket(export::SOURCE_BUCKET)?[..] else { return None };
+    let purges = bolt.bucket(export::PURGES_BUCKET)?.pop().map_or(&[][..], |(_, purges)| purges);
+    (written_at == revision.to_string().as_bytes()).then_some((cluster_id, purges))
 }
 
 /// Fuzzes the conversion of etcd's database. Appends the right checksum, because a fuzzer cannot guess it.

@@ -233,3 +233,10 @@ fn a_snapshot_names_the_cluster_that_wrote_it() {
         EtcdExport::prepare(store.checkpoint().expect("a state"), Vec::new(), Some("abc".into()), Default::default());
     assert_eq!(convert(&export.pieces().flatten().collect::<Vec<u8>>()).expect("a snapshot").source, "abc");
 }
+
+#[test]
+fn a_snapshot_that_etcd_has_continued_names_no_cluster() {
+    let entries: [Entry; 2] = [("cluster_id".into(), "abc".into()), ("revision".into(), "5".into())];
+    let database = database(export::SOURCE_BUCKET, &entries);
+    assert_eq!([5, 6].map(|revision| read_source(&database, revision).is_some()), [true, false]);
+}
