@@ -104,7 +104,9 @@ impl Node {
 
     /// Uploads a purge, if the cluster has a backup. Returns the reason if the backup may still reveal the purged values.
     pub(crate) async fn upload_purge(&self, timeout: Duration) -> Result<(), String> {
-        if self.inner.backup.source().is_none() && self.store().access().rules().backup().is_none() {
+        let (access, cluster_id) = (self.store().access(), self.data_dir().identity().cluster_id);
+        let has_backup = access.rules().backup().is_some_and(|record| Some(&record.cluster_id) == cluster_id.as_ref());
+        if !has_backup && self.inner.backup.source().is_none() {
             return Ok(());
         }
         let uploaded = self.upload_writes(Instant::now() + timeout).await;
@@ -127,7 +129,11 @@ impl Node {
                 let answer = timeout_at(deadline, peer.backup(request)).await.map_err(|_| NOT_UPLOADED)?;
                 answer.map_err(|status| format!("the leader {} cannot upload it: {}", leader.name, status.message()))?
             }
-            (None, _) => return Err("this node has no backup-to setting: set backup-to on all nodes".into()),
+            (None, _) => {
+                return Err(
+                    "this node has no backup-to setting. Ignore this if the backup was turned off and deleted".into()
+                );
+            }
         };
         let problem = answer.state.map(|state| state.problem).filter(|problem| !problem.is_empty());
         (answer.index >= wanted).then_some(()).ok_or_else(|| problem.unwrap_or_else(|| NOT_UPLOADED.into()))
