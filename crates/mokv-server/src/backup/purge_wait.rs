@@ -57,7 +57,8 @@ async fn run(backup: Backup) {
     }
 }
 
-/// Releases the revisions since this node's start. Releases older revisions too, once another voter serves them.
+/// Stops withholding new revisions once this node has caught up. Stops withholding older revisions once another voter
+/// serves them.
 async fn follow_cluster(backup: &Backup) {
     let (node, withheld) = (backup.node(), backup.node().withheld());
     tokio::select! {

@@ -261,7 +261,7 @@ impl Backup {
         (self.now_ms().abs_diff(record.purge_advice_ms) < DAY_MS).then(|| record.purge_advice.clone())
     }
 
-    /// Returns a warning until the revived values have been replaced, for at most one day.
+    /// Returns a warning if a rollback or a restore made a purged value current within the last day.
     fn revived_warning(&self) -> Option<String> {
         let (purges, now_ms) = (self.node().store().purges(), self.now_ms());
         let is_recent = purges.revived().any(|purge| now_ms.abs_diff(purge.time_ms) < DAY_MS);

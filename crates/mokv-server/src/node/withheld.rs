@@ -20,7 +20,7 @@ struct State {
     before: u64,
     /// Whether reads of withheld revisions fail at once instead of waiting.
     is_overdue: bool,
-    /// Whether this node serves all revisions although they are unchecked.
+    /// Whether this node serves old revisions without waiting until the backup has been checked for purges.
     is_waived: bool,
 }
 

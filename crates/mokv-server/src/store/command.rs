@@ -268,7 +268,8 @@ pub fn purge_versions(key: impl Into<Bytes>) -> Command {
     repeat_purge(key.into(), None)
 }
 
-/// Like [`purge_versions`], for a node that has not checked the backup for lost purges.
+/// Like [`purge_versions`], but notes that the backup has not been checked yet. If a rollback has undone an older purge
+/// of `key`, the leader will still repeat that purge.
 pub(crate) fn purge_before_check(key: Bytes) -> Command {
     of(Op::PurgeVersions(internal::PurgeVersions { key, revived_hash: None, before_check: true }))
 }

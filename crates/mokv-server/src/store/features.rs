@@ -68,8 +68,11 @@ pub const TIMELY_EXPIRY: u32 = 14;
 /// Minimum feature level at which one operation of a transaction can delete a list of keys.
 pub const KEY_LISTS: u32 = 14;
 
-/// From this feature level on, rewriting a value evicts no kept version, and kept versions store absolute deadlines.
-/// Also, a transaction can use the space that its own deletes free.
+/// This feature level changes three rules for kept versions:
+///
+/// - Writing the same value again does not evict an older version.
+/// - A version includes the key's absolute deadline.
+/// - A transaction's writes may use the space of the versions that it evicts by deleting keys.
 pub const DISTINCT_VERSIONS: u32 = 15;
 
 /// From this feature level on, the store records the epochs of its log, and a backup can start a new line.

@@ -24,7 +24,7 @@ impl Versions {
             let Some(newest) = self.change(&key, 0).and_then(Version::decode) else { continue };
             let Some(older) = self.change_with(&key, 2, &newest.value) else { continue };
             let shared = without_value(older, newest.value.len(), revision);
-            // Do not overwrite the record: only `remove` saves a copy for a snapshot in progress.
+            // Remove the record and insert a new one. An overwrite would not save a copy for a snapshot in progress.
             let dropped = self.table.remove(&KeyRange::key(shared.key().to_vec()));
             self.table.insert(&shared);
             prefixes.note_versions(&key, Size::of_record(&shared), dropped);

@@ -42,12 +42,12 @@ impl Change {
         }
     }
 
-    /// Returns whether the key has a TTL or a lease in either state.
+    /// Returns whether the old value or the new value has a TTL or a lease.
     pub(crate) fn expires(&self) -> bool {
         self.old.iter().chain(&self.new).any(|content| content.expires)
     }
 
-    /// Returns whether the key exists without a TTL or a lease in either state.
+    /// Returns whether the old value or the new value is permanent, meaning that it has no TTL or lease.
     pub(crate) fn is_permanent(&self) -> bool {
         self.old.iter().chain(&self.new).any(|content| !content.expires)
     }

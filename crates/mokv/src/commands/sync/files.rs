@@ -56,7 +56,7 @@ pub(super) fn read(root: &Path, filter: &Filter) -> Result<Files, Failure> {
             }
         }
     }
-    // Kubernetes deletes the old files after a switch, so some may have been missed.
+    // If Kubernetes updated the volume during the read, it deleted the old files, and the loop may have missed some.
     if let Some((dir, _)) = volumes.iter().find(|(dir, data)| volume_data(dir).as_ref() != Some(data)) {
         return Err(Failure::error(format!(
             "{} was updated while it was read. Nothing was written: run the command again",
