@@ -2,13 +2,16 @@
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::child::Killed;
 use super::command::{Ended, run_with_stdin};
 use super::dev::{Dev, cluster_ports, directory};
+use super::wait::WAIT_MAX;
 
 /// A test cluster with helpers for running CLI commands against it.
 pub(crate) struct Shell {
@@ -99,10 +102,19 @@ impl Running {
         line.trim_end_matches('\n').to_owned()
     }
 
-    /// Reads the command's output until a line contains `text`. Panics if the output ends first.
+    /// Reads the command's output until a line contains `text`. Panics if the output ends first, or on a timeout.
     pub(crate) fn wait_for(&mut self, text: &str) {
+        let (reading, ended) = mpsc::channel::<()>();
+        let pid = Pid::from_child(&self.child);
+        // A read from a pipe has no timeout, so stop the command instead.
+        thread::spawn(move || {
+            if ended.recv_timeout(2 * WAIT_MAX) == Err(RecvTimeoutError::Timeout) {
+                kill_process(pid, Signal::TERM).expect("a signal");
+            }
+        });
         let has_come = self.lines.by_ref().lines().any(|line| line.expect("text").contains(text));
-        assert!(has_come, "the command exited without printing {text:?}");
+        drop(reading);
+        assert!(has_come, "the command exited or timed out without printing {text:?}");
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
