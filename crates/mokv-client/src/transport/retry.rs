@@ -52,8 +52,8 @@ pub(crate) enum RetryPolicy {
     UntilDeadline,
     /// Retry until the deadline, but fail immediately if no node accepts a connection.
     UntilNobodyIsThere,
-    /// Retry every error until this time. Afterwards, retry only timeouts, because a node may still be loading the
-    /// backup.
+    /// Retry every error until the given instant. After that, retry only timeouts: they can mean that a node is still
+    /// loading the backup.
     WhileLoading(Instant),
     /// Try each node at most once.
     OnceEach,

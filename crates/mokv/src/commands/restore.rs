@@ -209,7 +209,8 @@ impl RestoreArgs {
         }
     }
 
-    /// Prints what differs and what will be skipped. Fails if a single key cannot be restored.
+    /// Prints what differs and what will be skipped. If the command names one key, fails unless that key can be
+    /// restored.
     fn preview(&self, past: &Recalled, plan: &Plan) -> Result<(), Failure> {
         let is_same = plan.changes.is_empty() && plan.left_out.is_empty();
         if let Some(key) = self.key.as_ref().filter(|_| past.pairs.is_empty() && is_same) {

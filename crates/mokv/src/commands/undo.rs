@@ -15,7 +15,7 @@ use crate::exit::Failure;
 use crate::output::pair::{line_key, millis, unix_millis};
 use crate::output::{self, diff, note};
 
-/// Maximum number of the backup's snapshots that are searched for an earlier value. There is at least one for each day.
+/// Maximum number of backup snapshots that are searched for an earlier value. A backup has at least one snapshot a day.
 const SNAPSHOTS_MAX: usize = 64;
 
 const EXAMPLES: &str = "\

@@ -64,8 +64,8 @@ fn had_list(outline: &Outline, feature_level: u32) -> bool {
         || outline.notes.iter().any(|note| matches!(note, Note::Epoch { .. } | Note::Purges(_)))
 }
 
-/// Applies to `copy` any purge that it is missing from the list in `folder`. That happens if the last log objects were
-/// lost.
+/// Reads the list of purges in `folder`, and applies those that `copy` lacks. It lacks some if the last log objects
+/// were lost.
 pub(in crate::backup) async fn apply_listed(
     target: &dyn Target,
     folder: &str,

@@ -49,7 +49,7 @@ pub(in crate::backup) struct Ledger {
     pub(in crate::backup) history: Option<Vec<Span>>,
     /// Incremented whenever `history` is invalidated. A listing is discarded if this counter changed while it ran.
     pub(in crate::backup) breaks: u64,
-    /// Advice on lost purges that cannot be replicated, because a member runs an older release.
+    /// Advice for the operator about lost purges. It is kept here while an older member prevents its replication.
     pub(in crate::backup) purge_advice: Option<String>,
     /// Why expired objects could not be deleted.
     pub(in crate::backup) expiry_error: Option<String>,

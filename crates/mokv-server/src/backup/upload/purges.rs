@@ -32,7 +32,7 @@ impl Shipper<'_> {
         if Some(purges.count) == self.purges {
             return Ok(());
         }
-        // Name the list after the applied index, because readers take the list with the highest index for the newest.
+        // Use the applied index as the list's name, because readers choose the list with the highest index.
         let index = self.backup.node().store().stats().applied.map_or(0, |applied| applied.index);
         target.put(&note_path(&self.folder, &Note::Purges(index)), encode_purges(&purges)).await?;
         // Delete the older lists. Otherwise a reader would use an outdated list if the new one were lost.

@@ -78,7 +78,8 @@ impl TimeSearch {
 }
 
 impl Store {
-    /// Makes [`Store::before_deletion`] and [`Store::tracked_value_since`] exact for all later changes of `key`.
+    /// Starts recording when `key` changes or is deleted. [`Store::before_deletion`] and [`Store::tracked_value_since`]
+    /// use that record.
     pub(crate) fn track(&self, key: Bytes) {
         let last_revision = self.before_deletion(&KeyRange::key(key.clone()), self.revision());
         let (mut tracked, pairs) = (Tracked::new(key, last_revision), &mut self.shared.write().pairs);
@@ -198,7 +199,7 @@ impl Pairs {
         (traces, None)
     }
 
-    /// Returns the last revision that may have deleted a key in `range` without leaving a kept version.
+    /// Returns the revision of the last deletion in `range` that the kept versions may not show.
     fn last_lost_deletion(&self, range: &KeyRange) -> u64 {
         let not_kept =
             self.prefixes.not_kept().into_iter().map(|keys| keys.within(range)).filter(|keys| !keys.is_empty());

@@ -60,7 +60,7 @@ pub(super) enum Split {
 /// The differences between a [`Goal`] and the keys at one revision.
 pub(super) struct Plan {
     pub(super) changes: Vec<Change>,
-    /// The differences that the goal does not select.
+    /// The differences that are not written, because [`Goal::selects`] rejects them.
     pub(super) left_out: Vec<Change>,
     guard: Guard,
 }

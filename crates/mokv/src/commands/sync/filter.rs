@@ -14,7 +14,7 @@ use crate::output::note;
 const LEFTOVERS: [&str; 11] =
     ["*~", "*.swp", "*.swo", ".*.sw?", ".#*", "\\#*#", "*.bak", "*.orig", "*.rej", ".DS_Store", "Thumbs.db"];
 
-/// The rules for the files below one directory. They match names, so they also apply to keys that have no file.
+/// The rules for skipping files below one directory. They also work for a key whose file does not exist.
 pub(super) struct Filter {
     root: PathBuf,
     excluded: Gitignore,
