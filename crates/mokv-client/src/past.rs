@@ -68,7 +68,7 @@ pub struct Recalled {
     /// Whether a rollback of the cluster's disks has discarded this state. Its revision numbers may have been reused
     /// since.
     pub rolled_back: bool,
-    /// If the requested key was missing, this is an older revision at which to look for it. 0 if there is none.
+    /// An older revision at which the requested key may have existed, or 0. Use it only if `pairs` is empty.
     pub earlier_revision: u64,
     /// The requested key has had the same value since this revision or earlier. 0 if that is unknown.
     pub value_since: u64,
