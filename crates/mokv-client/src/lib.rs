@@ -139,6 +139,7 @@ mod duration;
 mod election;
 mod error;
 mod exactly_once;
+mod forecast;
 mod history;
 mod keeper;
 mod lease;
@@ -196,7 +197,7 @@ pub mod messages {
     pub use mokv_proto::cluster::{ListMembersResponse, Member, Peer, PeerState, Role, StatusResponse};
     pub use mokv_proto::inspect::finding::Severity;
     pub use mokv_proto::inspect::{
-        BackupHealth, BackupSpan, DiagnoseResponse, Event, Finding, GetBackupResponse, LimitedPrefix, NodeReport,
-        Offender, PrefixUsage,
+        BackupHealth, BackupSpan, DiagnoseResponse, Event, ExceededLimit, Finding, ForecastResponse, GetBackupResponse,
+        LimitedPrefix, NodeReport, Offender, PlannedWrite, PrefixUsage,
     };
 }

@@ -16,7 +16,6 @@ use mokv_proto::etcd::etcdserverpb::cluster_server::Cluster as EtcdCluster;
 use mokv_proto::etcd::etcdserverpb::maintenance_server::Maintenance;
 use mokv_proto::etcd::v3electionpb::election_server::Election;
 use mokv_proto::etcd::v3lockpb::lock_server::Lock;
-use mokv_proto::inspect::inspect_server::Inspect;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::request::Parts;
@@ -242,15 +241,16 @@ routes! {
     "/mokv.cluster.v1.Cluster/SetPrefix": Role(ROOT), Rules, only => Cluster::set_prefix(cluster) => one;
     "/mokv.cluster.v1.Cluster/RemovePrefix": Role(ROOT), Rules, only => Cluster::remove_prefix(cluster) => one;
     "/mokv.cluster.v1.Cluster/PurgeVersions": Role(ROOT), Small, only => Cluster::purge_versions(cluster) => one;
-    "/mokv.inspect.v1.Inspect/ListLocks": Known, Report(6), only => Inspect::list_locks(inspect) => one;
-    "/mokv.inspect.v1.Inspect/Diagnose": Known, Report(1), only => Inspect::diagnose(inspect) => one;
-    "/mokv.inspect.v1.Inspect/GetUsage": Known, Report(6), only => Inspect::get_usage(inspect) => one;
-    "/mokv.inspect.v1.Inspect/ListPrefixes": Known, Report(1), only => Inspect::list_prefixes(inspect) => one;
-    "/mokv.inspect.v1.Inspect/ListVersions": Known, Small, only => Inspect::list_versions(inspect) => one;
-    "/mokv.inspect.v1.Inspect/GetBackup": Known, Report(1), only => Inspect::get_backup(inspect) => one;
-    "/mokv.inspect.v1.Inspect/TryBackup": Role(BACKUP), Backup, only => Inspect::try_backup(inspect) => one;
-    "/mokv.inspect.v1.Inspect/ReadPast": Known, Backup, only => Inspect::read_past(inspect) => stream;
-    "/mokv.inspect.v1.Inspect/Recall": Known, Backup, only => Inspect::recall(inspect) => stream;
+    "/mokv.inspect.v1.Inspect/ListLocks": Known, Report(6), only => InspectService::list_locks(inspect) => one;
+    "/mokv.inspect.v1.Inspect/Diagnose": Known, Report(1), only => InspectService::diagnose(inspect) => one;
+    "/mokv.inspect.v1.Inspect/GetUsage": Known, Report(6), only => InspectService::get_usage(inspect) => one;
+    "/mokv.inspect.v1.Inspect/ListPrefixes": Known, Report(1), only => InspectService::list_prefixes(inspect) => one;
+    "/mokv.inspect.v1.Inspect/Forecast": Known, Stream, all => InspectService::forecast(inspect) => stream;
+    "/mokv.inspect.v1.Inspect/ListVersions": Known, Small, only => InspectService::list_versions(inspect) => one;
+    "/mokv.inspect.v1.Inspect/GetBackup": Known, Report(1), only => InspectService::get_backup(inspect) => one;
+    "/mokv.inspect.v1.Inspect/TryBackup": Role(BACKUP), Backup, only => InspectService::try_backup(inspect) => one;
+    "/mokv.inspect.v1.Inspect/ReadPast": Known, Backup, only => InspectService::read_past(inspect) => stream;
+    "/mokv.inspect.v1.Inspect/Recall": Known, Backup, only => InspectService::recall(inspect) => stream;
 }
 
 #[cfg(test)]

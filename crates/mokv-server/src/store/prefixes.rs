@@ -34,6 +34,11 @@ impl Prefix {
         self.used.bytes() + self.versions.bytes()
     }
 
+    /// Returns whether the number or the size of the keys is limited.
+    pub fn has_limit(&self) -> bool {
+        self.rule.max_keys > 0 || self.rule.max_bytes > 0
+    }
+
     /// Returns how full the prefix is, in percent of the limit that it is closest to.
     pub fn percent(&self) -> u64 {
         let of = |used: u64, max: u64| (used * 100).checked_div(max).unwrap_or(0);

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use mokv_client::{Client, Error, Moment, Recalled};
 
 use super::expiry::Expiry;
-use super::reconcile::{CONCURRENT_LOOKUPS, Change, Content, Goal, Plan, Progress, Split, count};
+use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
 use crate::args::cluster::ClusterArgs;
 use crate::args::moment::{moment, parse_moment, rfc3339};
 use crate::exit::Failure;
@@ -21,6 +21,9 @@ use crate::process::signals::until_interrupted;
 
 /// Number of skipped keys that are named, except in a dry run, which names all.
 const NAMED_MAX: usize = 20;
+
+/// Number of keys whose history is read at the same time.
+const CONCURRENT_LOOKUPS: usize = 32;
 
 const EXAMPLES: &str = "\
 No backup is needed if the revision is still in the history, or if kept versions cover all of the keys. Anything else \

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use rustix::process::Signal;
 
+use crate::cli::undo::json;
 use crate::cli::{free_ports, run};
 use crate::support::dev::directory;
 use crate::support::server::Server;
@@ -214,6 +215,31 @@ fn a_split_sync_writes_all_or_nothing_beside_kept_versions() {
         server.say(&["sync", &sources[last], "c/", "--delete", "--dry-run"]);
         server.stop();
     }
+}
+
+#[test]
+fn a_split_sync_fits_its_limit_to_the_byte() {
+    let dir = directory();
+    let source = |name: &str, keys: std::ops::Range<usize>| {
+        let files = Vec::from_iter(keys.map(|key| (key.to_string(), name.repeat(100 + key))));
+        write(&dir.path().join(name), &Vec::from_iter(files.iter().map(|(file, value)| (&file[..], &value[..]))))
+    };
+    let sources = [source("a", 0..200), source("b", 20..220), source("c", 10..215)];
+    // Returns the exit code of the last sync, the size of the prefix, and the number of keys that the last sync has written.
+    let sync_all = |max_size: u64| {
+        let server = Server::start();
+        server.say(&["prefix", "set", "c/", "--keep-versions", "3"]);
+        sources[..2].iter().for_each(|path| _ = server.say(&["sync", path, "c/", "--delete", "--split"]));
+        server.say(&["prefix", "set", "c/", "--max-size", &max_size.to_string()]);
+        let code = server.ask(&["sync", &sources[2], "c/", "--delete", "--split"]).code;
+        let size = json(&server.ask(&["prefix", "list", "-o", "json"]))[0]["bytes"].as_u64().expect("a size");
+        let changed = server.say(&["list", "c/"]).matches("\tc").count();
+        server.stop();
+        (code, size, changed)
+    };
+    let (_, size, _) = sync_all(1 << 30);
+    assert_eq!(sync_all(size), (0, size, 205));
+    assert!(matches!(sync_all(size - 1), (1, _, 0)));
 }
 
 #[test]

@@ -7,15 +7,15 @@ use futures_util::future::join_all;
 use mokv_proto::internal::{Outcome, Txn, compare, txn_op};
 use tokio::time::{Instant, timeout_at};
 
-use super::Gate;
+use super::{Fresh, Gate};
 use crate::node::Freshness;
 use crate::node::account::SMALL_RESULT_BYTES;
 use crate::node::error::CallError;
 use crate::node::writes::prefix_full;
-use crate::store::VISITS_MAX;
 use crate::store::access::{Needs, Principal, Rules, RulesError};
 use crate::store::command::{self, Command, Op};
 use crate::store::features::{ETCD, TIMELY_EXPIRY, UNCHANGED_RANGES};
+use crate::store::{Prefix, SplitChange, VISITS_MAX};
 use crate::types::error::RequestError;
 
 /// A command that visits this many keys is reported as very expensive.
@@ -90,8 +90,12 @@ impl Gate {
 
     /// Returns the prefixes that have a limit, in ascending order. They must not be shown to the client.
     pub(crate) fn limited_prefixes(&self) -> Vec<Bytes> {
-        let rules = self.node.store().prefixes().into_iter().map(|prefix| prefix.rule);
-        rules.filter(|rule| rule.max_keys > 0 || rule.max_bytes > 0).map(|rule| rule.prefix).collect()
+        self.node.store().prefixes().into_iter().filter(Prefix::has_limit).map(|prefix| prefix.rule.prefix).collect()
+    }
+
+    /// Starts the forecast of a change by this client. Check the client's permission for each key that is added to it.
+    pub(crate) fn split_change(&self, _: Fresh) -> Result<SplitChange, RequestError> {
+        self.checked(Needs::nothing, |store| SplitChange::new(store, self.principal.to_string()))
     }
 
     /// Fails if `command` would exceed the limit of a prefix, as this node knows the store.

@@ -2,6 +2,7 @@
 //! versions, backups and cluster health.
 
 mod backup;
+mod forecast;
 mod locks;
 mod past;
 mod usage;
@@ -9,11 +10,10 @@ mod versions;
 
 use std::sync::{Arc, OnceLock};
 
-use mokv_proto::inspect::inspect_server::Inspect;
 use mokv_proto::inspect::{
-    DiagnoseRequest, DiagnoseResponse, GetBackupRequest, GetBackupResponse, GetUsageRequest, GetUsageResponse,
-    ListLocksRequest, ListLocksResponse, ListPrefixesRequest, ListPrefixesResponse, ListVersionsRequest,
-    ListVersionsResponse, ReadPastRequest, TryBackupRequest, TryBackupResponse,
+    DiagnoseRequest, DiagnoseResponse, ForecastRequest, GetBackupRequest, GetBackupResponse, GetUsageRequest,
+    GetUsageResponse, ListLocksRequest, ListLocksResponse, ListPrefixesRequest, ListPrefixesResponse,
+    ListVersionsRequest, ListVersionsResponse, ReadPastRequest, TryBackupRequest, TryBackupResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -21,6 +21,7 @@ use crate::backup::Backup;
 use crate::node::Node;
 use crate::node::diagnosis::Diagnosis;
 use crate::rpc::call::caller::gate_of;
+use crate::rpc::call::incoming::Requests;
 use crate::store::KeyRange;
 
 /// Implementation of the `Inspect` gRPC service.
@@ -35,15 +36,25 @@ impl InspectService {
     pub(super) fn new(node: Node, backup: Arc<OnceLock<Backup>>) -> Self {
         Self { node, backup }
     }
-}
 
-#[tonic::async_trait]
-impl Inspect for InspectService {
-    async fn list_locks(&self, request: Request<ListLocksRequest>) -> Result<Response<ListLocksResponse>, Status> {
+    pub(super) async fn forecast(
+        &self,
+        request: Request<Requests<ForecastRequest>>,
+    ) -> Result<Response<forecast::Forecasts>, Status> {
+        forecast::forecast(gate_of(&self.node, &request), request.into_inner()).await.map(Response::new)
+    }
+
+    pub(super) async fn list_locks(
+        &self,
+        request: Request<ListLocksRequest>,
+    ) -> Result<Response<ListLocksResponse>, Status> {
         locks::locks(&gate_of(&self.node, &request), &request.into_inner().prefix).await.map(Response::new)
     }
 
-    async fn diagnose(&self, request: Request<DiagnoseRequest>) -> Result<Response<DiagnoseResponse>, Status> {
+    pub(super) async fn diagnose(
+        &self,
+        request: Request<DiagnoseRequest>,
+    ) -> Result<Response<DiagnoseResponse>, Status> {
         let gate = gate_of(&self.node, &request);
         let Diagnosis { findings, mut nodes, events, voters, tolerates } = self.node.diagnose(gate.principal()).await;
         if !self.node.may_see_fingerprints(gate.principal()) {
@@ -54,11 +65,14 @@ impl Inspect for InspectService {
         Ok(Response::new(DiagnoseResponse { findings, nodes, events, voters, tolerates }))
     }
 
-    async fn get_usage(&self, request: Request<GetUsageRequest>) -> Result<Response<GetUsageResponse>, Status> {
+    pub(super) async fn get_usage(
+        &self,
+        request: Request<GetUsageRequest>,
+    ) -> Result<Response<GetUsageResponse>, Status> {
         usage::usage(&gate_of(&self.node, &request), request.into_inner()).await.map(Response::new)
     }
 
-    async fn list_prefixes(
+    pub(super) async fn list_prefixes(
         &self,
         request: Request<ListPrefixesRequest>,
     ) -> Result<Response<ListPrefixesResponse>, Status> {
@@ -67,29 +81,29 @@ impl Inspect for InspectService {
         Ok(Response::new(ListPrefixesResponse { prefixes }))
     }
 
-    async fn list_versions(
+    pub(super) async fn list_versions(
         &self,
         request: Request<ListVersionsRequest>,
     ) -> Result<Response<ListVersionsResponse>, Status> {
         versions::list(&gate_of(&self.node, &request), request.into_inner()).await.map(Response::new)
     }
 
-    async fn get_backup(&self, _: Request<GetBackupRequest>) -> Result<Response<GetBackupResponse>, Status> {
+    pub(super) async fn get_backup(&self, _: Request<GetBackupRequest>) -> Result<Response<GetBackupResponse>, Status> {
         backup::report(&self.backup).await.map(Response::new)
     }
 
-    async fn try_backup(&self, _: Request<TryBackupRequest>) -> Result<Response<TryBackupResponse>, Status> {
+    pub(super) async fn try_backup(&self, _: Request<TryBackupRequest>) -> Result<Response<TryBackupResponse>, Status> {
         backup::attempt(&self.backup).await.map(Response::new)
     }
 
-    type ReadPastStream = past::PastStream;
-    type RecallStream = past::PastStream;
-
-    async fn recall(&self, request: Request<ReadPastRequest>) -> Result<Response<Self::RecallStream>, Status> {
+    pub(super) async fn recall(&self, request: Request<ReadPastRequest>) -> Result<Response<past::PastStream>, Status> {
         past::recall(gate_of(&self.node, &request), &self.backup, request.into_inner()).await.map(Response::new)
     }
 
-    async fn read_past(&self, request: Request<ReadPastRequest>) -> Result<Response<Self::ReadPastStream>, Status> {
+    pub(super) async fn read_past(
+        &self,
+        request: Request<ReadPastRequest>,
+    ) -> Result<Response<past::PastStream>, Status> {
         past::read_past(gate_of(&self.node, &request), &self.backup, request.into_inner()).await.map(Response::new)
     }
 }

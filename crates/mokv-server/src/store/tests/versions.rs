@@ -426,3 +426,56 @@ fn the_write_that_replaces_a_revived_value_purges_it_only_under_the_new_rules() 
         check_counters(&log.store);
     }
 }
+
+/// Returns changes of distinct keys. There are more keys than can keep their versions after a deletion.
+fn changes() -> impl Strategy<Value = Vec<(String, Option<Bytes>)>> {
+    let key = (proptest::sample::select(&["a", "ab"][..]), 0..2 * DELETED_KEYS_MAX);
+    let value = (0..3usize).prop_map(|kind| Bytes::from(vec![7; kind * 150]));
+    proptest::collection::btree_map(key, proptest::option::of(value), 0..4 * DELETED_KEYS_MAX).prop_map(|changes| {
+        changes.into_iter().map(|((prefix, number), value)| (format!("{prefix}{number}"), value)).collect()
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(200))]
+
+    #[test]
+    fn a_split_change_is_predicted_exactly(
+        earlier in vec(changes(), 1..5),
+        mut last in changes(),
+        keeps in [0..5u32, 0..5u32],
+        is_kept_from_start: bool,
+        percent in 60..160u64,
+    ) {
+        let command = |key: &String, value: &Option<Bytes>| {
+            let key = Bytes::from(key.clone());
+            let op = match value.clone() {
+                Some(value) => Op::Set(internal::Set { key, value, ..Default::default() }),
+                None => Op::Delete(internal::Delete { key, ..Default::default() }),
+            };
+            Command { user: "ada".into(), ..command::of(op) }
+        };
+        let mut log = Log::new();
+        log.one(command::raise_level(SHARED_VALUES));
+        log.keep("a", if is_kept_from_start { 4 } else { 0 }, 0);
+        earlier.iter().flatten().for_each(|(key, value)| drop(log.one(command(key, value))));
+        let used = log.store.prefixes().first().map_or(10_000, Prefix::bytes);
+        log.keep("a", keeps[0], 1 + used * percent / 100);
+        log.keep("ab", keeps[1], 0);
+
+        last.sort_by_key(|(_, value)| value.is_some());
+        let mut change = SplitChange::new(&log.store, "ada".into());
+        let (growing, others): (Vec<_>, Vec<_>) =
+            last.iter().partition(|(key, value)| change.add(key.as_bytes(), value.as_deref()));
+        let mut refusal = None;
+        for (grows, (key, value)) in others.iter().map(|one| (false, one)).chain(growing.iter().map(|one| (true, one))) {
+            let before = log.store.prefixes()[0].bytes();
+            refusal = refusal.or(log.store.full_prefix(&command(key, value)));
+            log.one(command(key, value));
+            if refusal.is_none() && value.is_some() {
+                prop_assert_eq!(log.store.prefixes()[0].bytes() > before, grows, "{}", key);
+            }
+        }
+        prop_assert_eq!(change.full_prefix(), refusal);
+    }
+}

@@ -14,6 +14,7 @@ mod coverage;
 mod deleted;
 mod encoding;
 mod forecast;
+mod rehearsal;
 mod sharing;
 mod table;
 
@@ -26,6 +27,7 @@ pub(super) use self::coverage::Coverage;
 use self::deleted::DeletedKeys;
 pub use self::encoding::Version;
 use self::encoding::{is_deletion, is_repeat, key_of, records_before, records_of_key, records_of_range, revision_of};
+pub(super) use self::rehearsal::Rehearsal;
 pub(super) use self::table::Cursor;
 use self::table::Table;
 use super::cluster_time::ClusterTime;

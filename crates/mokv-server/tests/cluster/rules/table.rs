@@ -107,6 +107,7 @@ pub(super) const GRPC: &[Row] = &[
     (Status, AnyUser, "mokv.inspect.v1.Inspect/Diagnose", "{}"),
     (Read, App, "mokv.inspect.v1.Inspect/GetUsage", r#"{"prefix":"$OLD"}"#),
     (Read, AnyUser, "mokv.inspect.v1.Inspect/ListPrefixes", "{}"),
+    (Read, App, "mokv.inspect.v1.Inspect/Forecast", r#"{"prefix":"$OLD","writes":[{"key":"%OLD"}]}"#),
     (Read, App, "mokv.inspect.v1.Inspect/ListVersions", r#"{"key":"$OLD"}"#),
     (Status, AnyUser, "mokv.inspect.v1.Inspect/GetBackup", "{}"),
     (Operator, OnlyRoot, "mokv.inspect.v1.Inspect/TryBackup", "{}"),

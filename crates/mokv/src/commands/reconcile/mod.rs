@@ -8,11 +8,10 @@ mod plan;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
-use mokv_client::{Client, Compare, Error, KeyRange, Txn, TxnOp};
+use mokv_client::messages::{ExceededLimit, ForecastResponse, PlannedWrite};
+use mokv_client::{Client, Code, Compare, Error, KeyRange, Txn, TxnOp};
 
-use self::plan::VersionGrowth;
-pub(super) use self::plan::{Change, Content, count, undo_may_not_fit};
+pub(super) use self::plan::{Change, Content, count};
 use super::expiry::Expiry;
 use crate::exit::Failure;
 use crate::output::pair::{line_key, line_key_of_bytes};
@@ -23,12 +22,6 @@ const ATTEMPTS_MAX: usize = 10;
 
 /// Number of keys in each transaction of a large restore. It is the nodes' default limit.
 const PART_KEYS: usize = 128;
-
-/// Maximum number of keys that are tried a second time because a limit refused them.
-const POSTPONED_MAX: usize = 1000;
-
-/// Number of keys whose history is read at the same time.
-pub(super) const CONCURRENT_LOOKUPS: usize = 32;
 
 /// A revision that no key can have. A transaction with this condition is validated as usual, but writes nothing.
 const NO_REVISION: u64 = i64::MAX.unsigned_abs();
@@ -109,9 +102,10 @@ impl Goal<'_> {
             Err(Error::Invalid(limit)) => limit,
             written => return written.map_err(Failure::of_write),
         };
-        // Delete and shrink keys first, so that the prefix stays within its limits between two transactions.
         let mut changes = plan.changes.clone();
-        changes.sort_by_key(|change| (change.new.is_some(), change.added_bytes() > 0));
+        if self.split != Split::Refuse {
+            changes = self.order_within_limits(changes).await?;
+        }
         let parts = match self.split {
             Split::Refuse | Split::Exclusive => self.accepted_parts(&changes).await?,
             Split::BesideWriters => {
@@ -127,7 +121,6 @@ impl Goal<'_> {
                 limit.trim_start_matches("compare: ").trim_start_matches("then: ")
             )));
         }
-        self.check_limits(&changes).await?;
         Ok(writer.write_parts(parts).await?)
     }
 
@@ -148,35 +141,51 @@ impl Goal<'_> {
         Ok(parts)
     }
 
-    /// Fails if the result cannot fit the limits of a prefix, so that a split change does not stop halfway.
-    async fn check_limits(&self, changes: &[Change]) -> Result<(), Failure> {
-        // The cluster enforces the limits anyway, and an older release cannot list them.
-        for rule in self.client.prefixes().await.unwrap_or_default() {
-            let changes: Vec<&Change> = changes.iter().filter(|change| change.key.starts_with(&rule.prefix)).collect();
-            let keeps_versions = rule.keep_versions > 0 || rule.versions > 0;
-            let growths = match keeps_versions && plan::may_exceed_size(&rule, &changes) {
-                true => self.version_growths(&changes).await,
-                false => None,
-            };
-            if let Some(flag) = plan::exceeded_limit(&rule, &changes, growths.as_deref()) {
+    /// Sorts `changes` so that the prefixes stay within their limits after each part. Fails if the result does not fit.
+    async fn order_within_limits(&self, mut changes: Vec<Change>) -> Result<Vec<Change>, Failure> {
+        changes.sort_by_key(|change| (change.new.is_some(), change.added_bytes() > 0));
+        let grows = match self.forecast(changes.iter().map(|change| (&change.key, &change.new))).await {
+            Ok(ForecastResponse { exceeded: None, grows, .. }) => grows,
+            Ok(ForecastResponse { exceeded: Some(limit), .. }) => {
                 return Err(Failure::error(format!(
-                    "the result would exceed the {flag} of the prefix {}, so nothing was written: see `mokv prefix list`",
-                    line_key_of_bytes(&rule.prefix)
+                    "the result would exceed {}, so nothing was written: see `mokv prefix list`",
+                    in_words(&limit)
                 )));
             }
-        }
-        Ok(())
+            Err(Error::Unexpected { code: Code::Unimplemented, .. }) => {
+                note("warning: a node runs an older release, so a limit of the prefix could stop this change halfway");
+                Vec::new()
+            }
+            Err(error) => return Err(Failure::from(error).and("nothing was written")),
+        };
+        let mut grows = grows.into_iter();
+        let (last, first): (Vec<_>, Vec<_>) = changes.into_iter().partition(|_| grows.next().unwrap_or(false));
+        Ok([first, last].concat())
     }
 
-    /// Reads the kept versions of each key that `changes` writes. Returns `None` if that fails for any key.
-    async fn version_growths(&self, changes: &[&Change]) -> Option<Vec<VersionGrowth>> {
-        let writes = changes.iter().filter_map(|change| Some((&change.key, &change.new.as_ref()?.value)));
-        let growths = writes.map(async |(key, value)| {
-            let history = self.client.history(str::from_utf8(key).ok()?).await.ok()?;
-            Some(VersionGrowth::of(key, value, &history))
+    /// Warns if undoing `plan`, which has been written, would exceed a limit.
+    pub(super) async fn check_undo(&self, plan: &Plan) {
+        let mut undo = Vec::from_iter(plan.changes.iter().map(|change| (&change.key, &change.old)));
+        undo.sort_by_key(|(_, old)| old.is_some());
+        match self.forecast(undo.into_iter()).await {
+            Ok(ForecastResponse { exceeded: Some(limit), .. }) => note(format_args!(
+                "warning: the undo may be refused, because it would exceed {}: raise it with `mokv prefix set`",
+                in_words(&limit)
+            )),
+            Ok(_) | Err(Error::Unexpected { code: Code::Unimplemented, .. }) => {}
+            Err(error) => note(format_args!("warning: cannot tell whether the undo fits the prefix's limits: {error}")),
+        }
+    }
+
+    async fn forecast(
+        &self,
+        writes: impl Iterator<Item = (&Bytes, &Option<Content>)>,
+    ) -> Result<ForecastResponse, Error> {
+        let writes = writes.map(|(key, content)| PlannedWrite {
+            key: key.clone(),
+            value: content.as_ref().map(|content| content.value.clone()),
         });
-        let growths = stream::iter(growths).buffered(CONCURRENT_LOOKUPS);
-        growths.map(|growth| growth.ok_or(())).try_collect().await.ok()
+        self.client.forecast(self.prefix, writes).await
     }
 
     /// Sends `part` as one transaction. Returns its revision, or `None` if `guard` did not hold.
@@ -283,24 +292,22 @@ impl Writer<'_> {
 
     /// Writes `parts` in order, and halves a part that fails. Returns `false` if it stopped because of another client.
     async fn write_parts(&mut self, mut parts: VecDeque<&[Change]>) -> Result<bool, Error> {
-        let mut postponed = BTreeSet::new();
         while let Some(part) = parts.pop_front() {
             match (self.write(part).await, part) {
                 (Ok(true), _) => {}
                 (Ok(false), _) if self.goal.split == Split::Exclusive => return Ok(false),
                 (Ok(false) | Err(Error::Invalid(_) | Error::QuotaExceeded(_)), [_, _, ..]) => halve(part, &mut parts),
                 (Ok(false), _) => self.progress.skipped.extend(part.iter().map(|change| change.key.clone())),
-                // A later write may make room, by pushing out a large kept version.
-                (Err(Error::QuotaExceeded(_)), [only])
-                    if postponed.len() < POSTPONED_MAX && postponed.insert(&only.key) =>
-                {
-                    parts.push_back(part)
-                }
                 (Err(error), _) => return Err(error),
             }
         }
         Ok(true)
     }
+}
+
+fn in_words(limit: &ExceededLimit) -> String {
+    let flag = if limit.is_key_count { "--max-keys" } else { "--max-size" };
+    format!("the {flag} of the prefix {}", line_key_of_bytes(&limit.prefix))
 }
 
 /// Puts the two halves of `part` at the front of `queue`.

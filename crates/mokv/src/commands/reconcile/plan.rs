@@ -1,16 +1,9 @@
 //! Compares the wanted state of some keys with their present state. This module does no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mokv_client::messages::LimitedPrefix;
-use mokv_client::{History, Pair, Version};
-
-/// Estimated size of a kept version with its user name, but without its key and value.
-const VERSION_BYTES: usize = 64;
-
-/// Minimum size of a kept version, without its key and value.
-const VERSION_BYTES_MIN: usize = 37;
+use mokv_client::Pair;
 
 /// The state of an existing key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,85 +84,6 @@ pub(crate) fn count<'a>(changes: impl Iterator<Item = &'a Change> + Clone) -> [u
     ['+', '~', '-'].map(|sign| changes.clone().filter(|change| change.sign() == sign).count())
 }
 
-/// Bounds for the effect of one write on the kept versions of its key, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct VersionGrowth {
-    added_min: u64,
-    dropped_max: u64,
-    staying_min: u64,
-}
-
-impl VersionGrowth {
-    /// Works out the bounds for writing `value` to `key`, which has the given `history`.
-    pub(super) fn of(key: &[u8], value: &[u8], history: &History) -> Self {
-        // Only kept versions have times. The others come from the shared history.
-        let is_kept = history.versions.iter().any(|version| version.time_ms.is_some());
-        let versions = if is_kept { &history.versions[..] } else { &[] };
-        let staying_count = history.keep_versions.saturating_sub(1) as usize;
-        let (dropped, staying) = versions.split_at(versions.len().saturating_sub(staying_count));
-        let size_max = |version: &Version| {
-            let value_bytes = version.pair.as_ref().map_or(0, |pair| pair.value.len());
-            2 * key.len() + VERSION_BYTES + version.user.as_ref().map_or(0, String::len) + value_bytes
-        };
-        // Versions with the same value may share one copy.
-        let values: BTreeSet<&[u8]> =
-            staying.iter().flat_map(|version| &version.pair).map(|pair| &pair.value[..]).collect();
-        let adds_copy = history.keep_versions > 0 && !values.contains(value);
-        let staying_min = values.iter().map(|value| key.len() + VERSION_BYTES_MIN + value.len()).sum::<usize>() as u64;
-        // The deletion of another key can push out all versions of a deleted key.
-        let exists = versions.last().is_some_and(|newest| newest.pair.is_some());
-        Self {
-            added_min: if adds_copy { (key.len() + VERSION_BYTES_MIN + value.len()) as u64 } else { 0 },
-            dropped_max: dropped.iter().map(size_max).sum::<usize>() as u64,
-            staying_min: if exists { staying_min } else { 0 },
-        }
-    }
-}
-
-/// Returns whether `changes` could exceed the size limit in `rule` if no kept version made room for them.
-pub(super) fn may_exceed_size(rule: &LimitedPrefix, changes: &[&Change]) -> bool {
-    let added = changes.iter().map(|change| {
-        let value_bytes = change.new.as_ref().map_or(0, |new| new.value.len());
-        change.added_bytes() + (change.key.len() + VERSION_BYTES + value_bytes) as i64
-    });
-    rule.max_bytes > 0 && rule.bytes.saturating_add_signed(added.sum()) > rule.max_bytes
-}
-
-/// Returns the name of a flag, such as `--max-keys`, whose limit in `rule` would certainly be exceeded by `changes`.
-/// `growths` has an entry for each write, or is `None` if the kept versions are unknown.
-pub(super) fn exceeded_limit(
-    rule: &LimitedPrefix,
-    changes: &[&Change],
-    growths: Option<&[VersionGrowth]>,
-) -> Option<&'static str> {
-    let sum = |amount: fn(&Change) -> i64| changes.iter().copied().map(amount).sum::<i64>();
-    let total = |bytes: fn(&VersionGrowth) -> u64| growths.unwrap_or_default().iter().map(bytes).sum::<u64>();
-    // A deletion can also push out the versions of other deleted keys.
-    let freed_max = match growths.is_some() && changes.iter().all(|change| change.new.is_some()) {
-        true => total(|growth| growth.dropped_max),
-        false => rule.version_bytes.saturating_sub(total(|growth| growth.staying_min)),
-    };
-    let added_bytes =
-        sum(Change::added_bytes) + total(|growth| growth.added_min).cast_signed() - freed_max.cast_signed();
-    let exceeds = |max: u64, used: u64, added: i64| max > 0 && added > 0 && used.saturating_add_signed(added) > max;
-    let keys = exceeds(rule.max_keys, rule.keys, sum(Change::added_keys)).then_some("--max-keys");
-    keys.or(exceeds(rule.max_bytes, rule.bytes, added_bytes).then_some("--max-size"))
-}
-
-/// Returns whether undoing `changes`, which have been written, may exceed the size limit in `rule`.
-/// `shares_values` is false while a member runs a release that copies every restored value.
-pub(crate) fn undo_may_not_fit(rule: &LimitedPrefix, changes: &[Change], shares_values: bool) -> bool {
-    let changes = changes.iter().filter(|change| change.key.starts_with(&rule.prefix));
-    // The undo adds a kept version for each key. That version stores the old value again, unless it can share an
-    // existing copy.
-    let added = changes.map(|change| {
-        let copied = change.old.as_ref().filter(|_| !shares_values || change.new.is_none() || rule.keep_versions < 2);
-        let version_bytes = VERSION_BYTES + change.key.len() + copied.map_or(0, |old| old.value.len());
-        version_bytes as i64 - change.added_bytes()
-    });
-    rule.max_bytes > 0 && rule.versions > 0 && rule.bytes.saturating_add_signed(added.sum()) > rule.max_bytes
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -187,26 +101,5 @@ mod tests {
             differences(&wanted, present.into()).iter().map(describe).collect::<Vec<_>>(),
             ["+gone 0 false", "+lock 0 true", "~other 9 false", "+\\xff 0 false", "-new 9 false", "-session 9 true"]
         );
-    }
-
-    #[test]
-    fn only_the_versions_of_an_existing_key_are_certain_to_stay() {
-        let mut history = History::default();
-        history.keep_versions = 5;
-        let staying = [Some(Pair::new("k", "old")), None].map(|pair| {
-            let mut version = Version::default();
-            (version.pair, version.time_ms) = (pair, Some(1));
-            history.versions.push(version);
-            VersionGrowth::of(b"k", b"new", &history).staying_min
-        });
-        assert_eq!(staying, [41, 0]);
-    }
-
-    #[test]
-    fn an_undo_needs_room_for_a_copy_during_an_upgrade() {
-        let rule = LimitedPrefix { max_bytes: 3500, bytes: 3100, keep_versions: 5, versions: 2, ..Default::default() };
-        let [old, new] = [1, 2].map(|byte| Some(Content { value: vec![byte; 1000].into(), expires: false }));
-        let changes = [Change { old, new, ..Change::default() }];
-        assert_eq!([false, true].map(|shares_values| undo_may_not_fit(&rule, &changes, shares_values)), [true, false]);
     }
 }

@@ -8,10 +8,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mokv_client::{Error, KeyRange};
-use mokv_server::store::features::SHARED_VALUES;
 
 use self::filter::Filter;
-use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count, undo_may_not_fit};
+use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
 use crate::args::cluster::ClusterArgs;
 use crate::args::range::parse_folder;
 use crate::exit::Failure;
@@ -143,16 +142,7 @@ impl SyncArgs {
             }
         }
         if progress.written > 0 {
-            let mut rules = goal.client.prefixes().await.unwrap_or_default();
-            rules.retain(|rule| rule.max_bytes > 0);
-            let shares_values = !rules.is_empty()
-                && goal.client.status().await.is_ok_and(|status| status.feature_level >= SHARED_VALUES);
-            for rule in rules.iter().filter(|rule| undo_may_not_fit(rule, &plan.changes, shares_values)) {
-                let prefix = line_key_of_bytes(&rule.prefix);
-                note(format_args!(
-                    "warning: {prefix} is so full that the undo may be refused: raise its --max-size with `mokv prefix set`"
-                ));
-            }
+            goal.check_undo(&plan).await;
         }
         done
     }

@@ -1,0 +1,64 @@
+//! The `Forecast` call, which says whether a large change would fit the limits of its prefixes.
+
+use futures_util::stream::{self, BoxStream, StreamExt};
+use mokv_proto::inspect::{ExceededLimit, ForecastRequest, ForecastResponse};
+use mokv_proto::internal::PrefixFull;
+use mokv_proto::internal::prefix_full::Limit;
+use tokio::time::timeout_at;
+use tonic::Status;
+
+use crate::node::account::Reservation;
+use crate::node::{CallError, Gate};
+use crate::rpc::call::incoming::Requests;
+use crate::store::access::Needs;
+use crate::store::{KeyRange, SplitChange};
+
+pub(super) type Forecasts = BoxStream<'static, Result<ForecastResponse, Status>>;
+
+/// One open call.
+struct Call {
+    gate: Gate,
+    requests: Requests<ForecastRequest>,
+    change: SplitChange,
+    /// The memory of `change`.
+    reserved: Reservation,
+}
+
+pub(super) async fn forecast(gate: Gate, requests: Requests<ForecastRequest>) -> Result<Forecasts, Status> {
+    let change = gate.split_change(gate.latest().await?)?;
+    let reserved = gate.budget().keep(change.memory_bytes())?;
+    Ok(stream::try_unfold(Call { gate, requests, change, reserved }, Call::answer_next).boxed())
+}
+
+impl Call {
+    /// Answers the next request. Returns `None` after the last one.
+    async fn answer_next(mut self) -> Result<Option<(ForecastResponse, Self)>, Status> {
+        // End an idle call, because it keeps the versions in memory that the store drops meanwhile.
+        let request = timeout_at(self.gate.renewed().deadline(), self.requests.next()).await;
+        let Some(request) = request.map_err(|_| CallError::DeadlineExceeded)?.transpose()? else { return Ok(None) };
+        self.gate.require(|| needs_of(&request))?;
+
+        let mut change = self.change;
+        let has_limits = change.has_limits(request.prefix.as_bytes());
+        // Always use another thread, because even one deletion can depend on thousands of versions.
+        let added = self.gate.budget().compute(usize::MAX, move || {
+            let grows = request.writes.iter().map(|write| change.add(&write.key, write.value.as_deref())).collect();
+            (grows, change)
+        });
+        let (grows, change) = added.await?;
+        drop(self.reserved);
+        let reserved = self.gate.budget().keep(change.memory_bytes())?;
+        let response = ForecastResponse { has_limits, grows, exceeded: change.full_prefix().map(to_proto) };
+        Ok(Some((response, Self { change, reserved, ..self })))
+    }
+}
+
+fn needs_of(request: &ForecastRequest) -> Needs {
+    let write: Vec<KeyRange> = request.writes.iter().map(|write| KeyRange::key(write.key.clone())).collect();
+    let read = write.iter().cloned().chain([KeyRange::prefix(request.prefix.clone())]).collect();
+    Needs { read, write, ..Needs::default() }
+}
+
+fn to_proto(PrefixFull { prefix, limit }: PrefixFull) -> ExceededLimit {
+    ExceededLimit { prefix, is_key_count: matches!(limit, Some(Limit::MaxKeys(_))) }
+}

@@ -1,0 +1,107 @@
+//! Applies changes to a private copy of some keys' versions, to measure exactly how much they would add or free.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use mokv_proto::internal::PrefixRule;
+
+use super::deleted::DeletedKeys;
+use super::encoding::{key_of, records_of_key};
+use super::{Author, Versions};
+use crate::store::deadline::Now;
+use crate::store::map::size::Size;
+use crate::store::prefixes::Prefixes;
+use crate::store::record::Stored;
+use crate::store::record::meta::Meta;
+
+/// Memory for one record of the copy, apart from the value, which it usually shares with the store.
+const RECORD_BYTES: usize = 64;
+
+/// A copy of the versions that a series of changes depends on. It keeps only those of deleted keys, because a deletion can
+/// push out the versions of other deleted keys. A write affects only its own key.
+pub(in crate::store) struct Rehearsal {
+    versions: Versions,
+    prefixes: Prefixes,
+    author: Author,
+    revision: u64,
+    /// The rules whose deleted keys have been copied.
+    copied_rules: BTreeSet<Bytes>,
+    /// Total size of the versions that deletions have created. Only these are not shared with the store.
+    created_bytes: usize,
+}
+
+impl Rehearsal {
+    /// Starts with no versions. `user` is the author of all changes.
+    pub(in crate::store) fn new(real: &Versions, rules: Vec<PrefixRule>, user: String) -> Self {
+        let mut prefixes = Prefixes::default();
+        prefixes.replace(rules, |_| Default::default());
+        Self {
+            versions: Versions {
+                are_distinct: real.are_distinct,
+                share_values: real.share_values,
+                ..Versions::default()
+            },
+            prefixes,
+            author: Author { user, ..Author::default() },
+            revision: 0,
+            copied_rules: BTreeSet::new(),
+            created_bytes: 0,
+        }
+    }
+
+    /// Returns the records of `real` that the next change of `key` depends on, unless they have been copied before.
+    pub(in crate::store) fn missing_records(&mut self, real: &Versions, key: &[u8], is_deletion: bool) -> Vec<Stored> {
+        let rule = self.prefixes.longest_of(key);
+        let mut keys = Vec::new();
+        if is_deletion && self.copied_rules.insert(rule.clone()) {
+            keys.extend(real.deleted.get(&rule).into_iter().flat_map(DeletedKeys::iter).map(|(key, _)| &key[..]));
+        }
+        let is_copied = self.copied_rules.contains(&rule) && matches!(real.newest(key), Some((_, true)));
+        keys.extend((!is_copied).then_some(key));
+        keys.into_iter().flat_map(|key| Vec::from_iter(real.table.map.range(&records_of_key(key)).cloned())).collect()
+    }
+
+    /// Adds the result of [`Rehearsal::missing_records`] to the copy. `revision` is the store's current revision.
+    pub(in crate::store) fn copy(&mut self, records: &[Stored], revision: u64) {
+        self.revision = self.revision.max(revision);
+        for of_key in records.chunk_by(|one, next| key_of(one) == key_of(next)) {
+            let key = key_of(&of_key[0]);
+            self.versions.unlist(&self.prefixes, &key);
+            for record in of_key {
+                let replaced = self.versions.table.insert(record);
+                self.prefixes.note_versions(&key, Size::of_record(record), replaced);
+            }
+            self.versions.list(&self.prefixes, &key);
+        }
+    }
+
+    /// Writes `value` to `key`, or deletes the key. Returns by how many bytes the versions of all keys have grown.
+    pub(in crate::store) fn change(&mut self, key: &[u8], value: Option<&[u8]>, old: Option<&Stored>) -> i64 {
+        let before = self.bytes();
+        if let Some(old) = old.filter(|_| value.is_none() && self.versions.newest(key).is_none()) {
+            self.created_bytes += old.value().len();
+        }
+        self.revision += 1;
+        let meta = Meta { create_revision: self.revision, mod_revision: self.revision, version: 1, ..Meta::default() };
+        let new = value.map(|value| Stored::new(key, value, meta));
+        self.versions.begin(self.author.clone(), Now::default());
+        self.versions.record(&mut self.prefixes, self.revision, new.as_ref(), old);
+        self.versions.share_reverted(&mut self.prefixes, self.revision);
+        let growth = self.bytes() - before;
+        if new.is_some() {
+            self.versions.remove(&mut self.prefixes, key, &records_of_key(key));
+        }
+        drop(self.versions.take_discarded());
+        growth
+    }
+
+    fn bytes(&self) -> i64 {
+        Size::of_totals(&self.versions.totals()).bytes().cast_signed()
+    }
+
+    /// Estimates the memory that the copy takes in addition to the store.
+    pub(in crate::store) fn memory_bytes(&self) -> usize {
+        let totals = self.versions.totals();
+        RECORD_BYTES * totals.records + totals.key_bytes + totals.value_bytes.min(self.created_bytes)
+    }
+}
