@@ -256,6 +256,11 @@ impl Nodes {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// See [`Routes::home_endpoints`].
+    pub(crate) fn home_endpoints(&self) -> Vec<String> {
+        self.lock().routes.home_endpoints()
+    }
+
     /// Returns a random number between 0 and 1.
     pub(crate) fn draw(&self) -> f64 {
         self.lock().rng.random()

@@ -104,6 +104,8 @@ struct Node {
     is_given: bool,
     /// Whether this address appears in the latest server list.
     is_listed: bool,
+    /// Whether the client's cluster has answered at this address or has listed it. A removed member no longer counts.
+    is_home: bool,
     /// ID of the node at this address, or 0 if it isn't known yet.
     node_id: u64,
     leads: bool,
@@ -159,6 +161,7 @@ impl Routes {
             address,
             is_given,
             is_listed: !is_given,
+            is_home: !is_given,
             node_id: 0,
             leads: false,
             in_flight: 0,
@@ -314,6 +317,13 @@ impl Routes {
         }
     }
 
+    /// Returns the configured endpoints that are known to have led to the client's cluster, or all if none is known.
+    pub(crate) fn home_endpoints(&self) -> Vec<String> {
+        let given = || self.nodes.values().filter(|node| node.is_given);
+        let is_any_known = given().any(|node| node.is_home);
+        given().filter(|node| node.is_home || !is_any_known).map(|node| node.address.clone()).collect()
+    }
+
     /// Returns `true` if more than one endpoint is configured.
     pub(crate) fn has_choice(&self) -> bool {
         self.nodes.values().filter(|node| node.is_given).count() > 1
@@ -334,8 +344,9 @@ impl Routes {
         }
         self.has_list = true;
         self.leader_id = list.iter().find(|listed| listed.is_leader).map_or(0, |leader| leader.node_id);
-        for node in self.nodes.values_mut() {
+        for (each, node) in &mut self.nodes {
             let listed = list.iter().find(|listed| listed.address == node.address);
+            node.is_home = *each == at || listed.is_some() || (node.is_home && !node.is_listed);
             node.is_listed = listed.is_some();
             if let Some(listed) = listed {
                 node.node_id = listed.node_id;

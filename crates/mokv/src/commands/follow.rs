@@ -121,22 +121,39 @@ struct Source {
     problems: HashMap<Discriminant<Error>, Instant>,
 }
 
+/// Where a cluster answers, compared with the followed one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    /// At an endpoint that the followed cluster never had. That cluster may only be down, and this one a test copy.
+    Beside,
+    /// At one of the followed cluster's endpoints. Its other nodes may only be down.
+    AtEndpoint,
+    /// At one of the followed cluster's endpoints, and every other address has been taken over, too.
+    Everywhere,
+}
+
 impl Source {
     /// Returns only if the first listing fails although the cluster is available.
     async fn run(mut self) -> Error {
-        let (mut client, mut is_replaced) = (self.client.clone(), false);
+        let (mut client, mut place) = (self.client.clone(), Place::AtEndpoint);
         loop {
-            let Err(error) = self.follow(&client, is_replaced).await;
-            is_replaced = matches!(error, Error::OtherCluster(_));
+            let Err(error) = self.follow(&client, place).await;
+            let is_replaced = matches!(error, Error::OtherCluster(_));
             let is_gone = is_replaced || matches!(error, Error::Unavailable(_));
             if self.lineage.is_empty() && !is_gone {
                 return error;
             }
             self.report(&error);
-            // Alternate between the followed cluster and whichever cluster answers now, which may be a restored one.
-            let was_followed = client.cluster_id() == self.client.cluster_id();
-            client = if is_gone && was_followed { self.client.start_over() } else { self.client.clone() };
             sleep(INTERVAL).await;
+            // Alternate between the followed cluster and whichever cluster answers now, which may be a restored one.
+            if !is_gone || client.cluster_id() != self.client.cluster_id() {
+                (client, place) = (self.client.clone(), Place::AtEndpoint);
+                continue;
+            }
+            (client, place) = match self.client.successor().await {
+                Ok(successor) => (successor, if is_replaced { Place::Everywhere } else { Place::AtEndpoint }),
+                Err(_) => (self.client.start_over(), Place::Beside),
+            };
         }
     }
 
@@ -150,7 +167,7 @@ impl Source {
         }
     }
 
-    async fn follow(&mut self, client: &Client, is_replaced: bool) -> Result<Infallible, Error> {
+    async fn follow(&mut self, client: &Client, place: Place) -> Result<Infallible, Error> {
         let mut watch = client.watch_range(KeyRange::prefix(&self.prefix)).keys_only().list_on_reconnect().await?;
         loop {
             let before = self.newest.borrow().clone();
@@ -159,7 +176,7 @@ impl Source {
             }
             let began = Instant::now();
             let keys = Keys::read(client, &self.prefix, &before).await?;
-            self.check_cluster(client, is_replaced).await?;
+            self.check_cluster(client, place).await?;
             self.client = client.clone();
             if !mem::take(&mut self.problems).is_empty() {
                 note("following the keys again");
@@ -175,15 +192,19 @@ impl Source {
         }
     }
 
-    /// Fails unless the client's cluster is the one that was followed so far, or was restored from the same data.
-    ///
-    /// Set `is_replaced` if every address now belongs to another cluster. Otherwise the followed cluster may only be down,
-    /// and is not given up for an older or an unrelated one.
-    async fn check_cluster(&mut self, client: &Client, is_replaced: bool) -> Result<(), Error> {
+    /// Fails unless the client's cluster is the one that was followed so far, or was restored from the same data and has
+    /// taken its place.
+    async fn check_cluster(&mut self, client: &Client, place: Place) -> Result<(), Error> {
         let id = client.cluster_id().unwrap_or_default().to_owned();
-        let is_known = self.lineage.contains(&id);
+        let (is_known, is_replaced) = (self.lineage.contains(&id), place == Place::Everywhere);
         if is_known && (is_replaced || self.client.cluster_id() == Some(&id)) {
             return Ok(());
+        }
+        if place == Place::Beside && !self.lineage.is_empty() {
+            return Err(Error::Refused(format!(
+                "the cluster does not answer, so the old values stay in use. Another cluster ({id}) answers at an endpoint \
+                 that the first one never had. To follow that one, restart this command"
+            )));
         }
         let status = client.status().await?;
         // Ignore the response if it came from a node of a different cluster.

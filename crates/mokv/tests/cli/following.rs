@@ -91,7 +91,40 @@ fn an_outage_does_not_lead_back_to_the_cluster_that_was_replaced() {
     let restored = Server::start_at(port + 3, &new, &[], &[]);
     restored.say(&["set", "c/a", "newest"]);
     await_content(&out.join("a"), "newest");
+
+    // The same holds if the older cluster takes the address of the restored one.
     [replaced, restored].into_iter().for_each(Server::stop);
+    let replaced = Server::start_at(port + 3, &old, &[], &[]);
+    pulls[0].wait_for("now answers at these addresses");
+    assert_eq!(fs::read_to_string(out.join("a")).expect("a file"), "newest");
+    replaced.stop();
+}
+
+#[test]
+fn an_outage_does_not_lead_to_a_test_copy_among_the_endpoints() {
+    let (dir, port) = (directory(), free_ports(6));
+    let [out, snapshot, first, copy, new] =
+        ["out", "snapshot", "first", "copy", "new"].map(|name| dir.path().join(name));
+    let restore = |to: &Path, port| {
+        assert_eq!(run(&["snapshot", "restore", text(&snapshot), "--data-dir", text(to), "--name", "n"]).code, 0);
+        Server::start_at(port, to, &[], &[])
+    };
+    let server = Server::start_at(port, &first, &["--bootstrap"], &[]);
+    server.say(&["set", "c/a", "saved"]);
+    server.say(&["snapshot", "save", text(&snapshot)]);
+    server.say(&["set", "c/a", "later"]);
+    let endpoints = format!("127.0.0.1:{},{}", port + 3, server.endpoint());
+    let mut pull = server.begin(&["pull", "c/", text(&out), "--watch", "--endpoints", &endpoints]);
+    await_content(&out.join("a"), "later");
+    let copy = restore(&copy, port + 3);
+    copy.say(&["set", "c/a", "test"]);
+    server.stop();
+    pull.wait_for("an endpoint that the first one never had");
+    assert_eq!(fs::read_to_string(out.join("a")).expect("a file"), "later");
+
+    let restored = restore(&new, port);
+    await_content(&out.join("a"), "saved");
+    [copy, restored].into_iter().for_each(Server::stop);
 }
 
 #[test]
