@@ -238,19 +238,27 @@ impl Backup {
         })
     }
 
-    /// Returns a warning for one day after the backup has moved to a new folder.
-    fn fork_warning(&self) -> Option<String> {
+    /// Returns the Unix time in milliseconds at which the backup moved to a new folder, if that was within the last day.
+    pub(super) fn recent_fork_ms(&self) -> Option<u64> {
         let access = self.node().store().access();
         let record = access.rules().backup().filter(|record| self.line().as_ref() == Some(&record.line))?;
-        let fork = record.forks.last().filter(|fork| self.now_ms().abs_diff(fork.until_ms) < DAY_MS)?;
+        Some(record.forks.last()?.until_ms).filter(|fork_ms| self.now_ms().abs_diff(*fork_ms) < DAY_MS)
+    }
+
+    /// Returns a warning for one day after the backup has moved to a new folder.
+    fn fork_warning(&self, ledger: &Ledger) -> Option<String> {
+        let (fork_ms, access, target) = (self.recent_fork_ms()?, self.node().store().access(), self.target().name());
+        let path = |line: &String| format!("{}/{line}", target.trim_end_matches('/'));
+        let folders = match &ledger.abandoned_lines[..] {
+            [] => "an older folder".into(),
+            [only] => path(only),
+            several => format!("{} (newest first)", several.iter().map(path).join(" or ")),
+        };
         Some(format!(
             "the backup moved to a new folder at {}, probably because the cluster's disks were rolled back or copied. Any \
-             writes that the cluster lost after revision {} are in {}/{}, or in a later folder if this is not the first \
-             rollback. --at TIME finds the right folder",
-            written(fork.until_ms),
-            record.shared_revision,
-            self.target().name().trim_end_matches('/'),
-            record.ancestors.first()?
+             writes that the cluster lost after revision {} are in {folders}. --at TIME finds the right folder",
+            written(fork_ms),
+            access.rules().backup()?.shared_revision,
         ))
     }
 
@@ -290,7 +298,7 @@ impl Backup {
                 ledger.expiry_error.clone(),
                 self.purge_warning().or_else(|| ledger.purge_advice.clone()),
                 self.revived_warning(),
-                self.fork_warning(),
+                self.fork_warning(ledger),
             ]
             .iter()
             .flatten()

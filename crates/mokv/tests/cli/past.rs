@@ -47,6 +47,32 @@ fn after_three_disks_are_rolled_back_both_histories_can_be_restored() {
 }
 
 #[test]
+fn after_a_repeated_rollback_the_status_names_the_folder_of_the_last_lost_writes_first() {
+    let site = Site::new();
+    for (disk, key) in [("disk", "shared"), ("monday", "lost first"), ("tuesday", "lost last")] {
+        let server = site.start(disk, &[]);
+        store(&server, key);
+        server.stop();
+        if disk == "disk" {
+            ["monday", "tuesday", "today"].iter().for_each(|image| copy(&site.path(disk), &site.path(image)));
+        }
+    }
+    let server = site.start("today", &[]);
+    server.say(&["backup", "verify"]);
+    let status = server.say(&["backup", "status"]);
+    server.stop();
+    let folder = status.split(" are in ").nth(1).and_then(|rest| rest.split([' ', ',']).next()).expect(&status);
+    let restored = site.path("lost");
+    assert_eq!(
+        run(&["snapshot", "restore", folder, "--data-dir", restored.to_str().expect("UTF-8"), "--name", "n"]).code,
+        0
+    );
+    let server = Server::start_at(free_ports(3), &restored, &[], &[]);
+    assert_eq!(server.say(&["count", "lost last"]), "1\n");
+    server.stop();
+}
+
+#[test]
 fn files_of_other_programs_do_not_hide_a_backup() {
     let site = Site::new();
     write(&site.path("backups"), &[("base/dump.tar", "x"), ("notes", "x"), (&"a".repeat(32), "x")]);

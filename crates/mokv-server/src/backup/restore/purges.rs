@@ -108,7 +108,10 @@ impl Backup {
     }
 
     /// Lists the folders `lines` and all their descendants.
-    async fn related_lines(&self, lines: &[String]) -> Result<BTreeMap<String, Outline>, TargetError> {
+    pub(in crate::backup) async fn related_lines(
+        &self,
+        lines: &[String],
+    ) -> Result<BTreeMap<String, Outline>, TargetError> {
         let (target, mut related) = (&**self.target(), BTreeMap::new());
         if lines.is_empty() {
             return Ok(related);

@@ -3,6 +3,7 @@
 //! After all disks were rolled back, the backup has entries that the cluster has lost. The cluster then backs up to a new
 //! folder, called a line, just as a restored cluster does. The old folder stays readable until it expires.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -138,7 +139,30 @@ impl Shipper<'_> {
             target.put(&note_path(&format!("{parent}/"), &Note::Closed(self.line.clone())), Bytes::new()).await?;
             target.put(&note_path(&self.folder, &fork), Bytes::new()).await?;
         }
+        if self.ledger().abandoned_lines.is_empty() && self.backup.recent_fork_ms().is_some() {
+            self.list_abandoned(parent).await;
+        }
         Ok(())
+    }
+
+    /// Finds the folders that may have lost writes, for the status. Those are `parent` and its other descendants, which
+    /// exist if the same image was put back before. After a failure, the next check tries again.
+    async fn list_abandoned(&self, parent: &String) {
+        let Ok(related) = self.backup.related_lines(std::slice::from_ref(parent)).await else { return };
+        let mut abandoned = Vec::new();
+        for (line, outline) in related {
+            let origins = outline.notes.iter().filter_map(|note| match note {
+                Note::Origin { time_ms, ancestor } => Some((*time_ms, ancestor)),
+                _ => None,
+            });
+            if line != self.line && origins.clone().all(|(_, ancestor)| *ancestor != self.line) {
+                let began_ms = origins.map(|(time_ms, _)| time_ms).min().filter(|_| line != *parent);
+                abandoned.push((Reverse(began_ms), line));
+            }
+        }
+        abandoned.sort();
+        let abandoned = abandoned.into_iter().map(|(_, line)| line).collect();
+        self.backup.inner.ledger.send_modify(|ledger| ledger.abandoned_lines = abandoned);
     }
 }
 
