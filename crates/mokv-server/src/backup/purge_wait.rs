@@ -22,8 +22,8 @@ use tonic::{Code, Status};
 use super::Backup;
 use super::restore::purges::PurgeCheck;
 use crate::node::Node;
-use crate::peer::Target;
 use crate::raft::Leader;
+use crate::types::NodeId;
 
 /// Time after which reads of withheld values fail instead of waiting. The timer restarts when the node has caught up.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
@@ -105,13 +105,13 @@ async fn follow_voters(backup: &Backup) {
 /// Asks all other voters about their backup, and yields the answers that arrive in time.
 fn ask_voters(node: &Node) -> impl Stream<Item = Result<BackupResponse, Status>> {
     let voters = node.raft().members().into_iter().filter(|member| member.is_voter && member.node_id != node.node_id());
-    let calls = voters.map(|voter| ask(node, Target { node_id: Some(voter.node_id), rpc_addr: voter.info.rpc_addr }));
+    let calls = voters.map(|voter| ask(node, voter.node_id, voter.info.rpc_addr));
     calls.collect::<FuturesUnordered<_>>().filter_map(ready)
 }
 
 /// Asks another node about its backup. Returns `None` on a timeout.
-async fn ask(node: &Node, other: Target) -> Option<Result<BackupResponse, Status>> {
-    timeout(ANSWER_WITHIN, node.peer(&other).backup(BackupRequest::default())).await.ok()
+async fn ask(node: &Node, node_id: NodeId, rpc_addr: String) -> Option<Result<BackupResponse, Status>> {
+    node.ask_about_backup(node_id, rpc_addr, BackupRequest::default(), Instant::now() + ANSWER_WITHIN).await
 }
 
 /// Returns whether a voter runs an older release, or has no `backup-to` in a cluster that never had a backup.
@@ -128,7 +128,7 @@ async fn predates_purge_lists(node: &Node) -> bool {
 
 async fn leader_lacks_backup(node: &Node) -> bool {
     let Leader::Other(node_id, leader) = node.raft().leader() else { return false };
-    let answer = ask(node, Target { node_id: Some(node_id), rpc_addr: leader.rpc_addr }).await;
+    let answer = ask(node, node_id, leader.rpc_addr).await;
     matches!(answer, Some(Err(status)) if status.code() == Code::FailedPrecondition)
 }
 

@@ -19,7 +19,6 @@ use super::upload::ledger::{Content, Ledger};
 use super::{Backup, BackupError, Inner, written};
 use crate::node::Freshness;
 use crate::node::backup_link::BackupSource;
-use crate::peer;
 use crate::raft::Leader;
 use crate::types::units::millis;
 
@@ -152,13 +151,12 @@ impl Backup {
             Leader::Other(node_id, leader) => (node_id, leader),
             Leader::Unknown => return self.unknown("the cluster has no leader".into()),
         };
-        let peer = self.node().peer(&peer::Target { node_id: Some(node_id), rpc_addr: leader.rpc_addr });
-        let limit = Duration::from_millis(request.check_within_ms) + ANSWER_WITHIN;
-        match timeout(limit, peer.backup(request)).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(status)) if status.code() == Code::Unimplemented => self.judge_older_leader().await,
-            Ok(Err(status)) => self.unknown(format!("the leader {} cannot tell: {}", leader.name, status.message())),
-            Err(_) => self.unknown(format!("the leader {} does not answer", leader.name)),
+        let deadline = Instant::now() + Duration::from_millis(request.check_within_ms) + ANSWER_WITHIN;
+        match self.node().ask_about_backup(node_id, leader.rpc_addr, request, deadline).await {
+            Some(Ok(answer)) => answer,
+            Some(Err(status)) if status.code() == Code::Unimplemented => self.judge_older_leader().await,
+            Some(Err(status)) => self.unknown(format!("the leader {} cannot tell: {}", leader.name, status.message())),
+            None => self.unknown(format!("the leader {} does not answer", leader.name)),
         }
     }
 

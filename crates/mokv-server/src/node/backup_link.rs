@@ -17,6 +17,7 @@ use super::{Freshness, Node};
 use crate::peer::Target;
 use crate::raft::Leader;
 use crate::store::features::RECORDED_PURGES;
+use crate::types::NodeId;
 use crate::types::units::millis;
 
 const NOT_UPLOADED: &str = "the upload has not finished";
@@ -125,8 +126,8 @@ impl Node {
         let answer = match (self.inner.backup.source(), self.raft().leader()) {
             (Some(source), _) => source.ask_leader(request).await,
             (None, Leader::Other(node_id, leader)) => {
-                let peer = self.peer(&Target { node_id: Some(node_id), rpc_addr: leader.rpc_addr });
-                let answer = timeout_at(deadline, peer.backup(request)).await.map_err(|_| NOT_UPLOADED)?;
+                let answer =
+                    self.ask_about_backup(node_id, leader.rpc_addr, request, deadline).await.ok_or(NOT_UPLOADED)?;
                 answer.map_err(|status| format!("the leader {} cannot upload it: {}", leader.name, status.message()))?
             }
             (None, _) => {
@@ -137,6 +138,17 @@ impl Node {
         };
         let problem = answer.state.map(|state| state.problem).filter(|problem| !problem.is_empty());
         (answer.index >= wanted).then_some(()).ok_or_else(|| problem.unwrap_or_else(|| NOT_UPLOADED.into()))
+    }
+
+    /// Asks the member `node_id` about the backup. Returns `None` if it has not answered by `deadline`.
+    pub(crate) async fn ask_about_backup(
+        &self,
+        node_id: NodeId,
+        rpc_addr: String,
+        request: BackupRequest,
+        deadline: Instant,
+    ) -> Option<Result<BackupResponse, Status>> {
+        timeout_at(deadline, self.peer(&Target { node_id: Some(node_id), rpc_addr }).backup(request)).await.ok()
     }
 
     /// Answers another node's question about the backup.
