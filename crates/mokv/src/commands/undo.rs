@@ -154,25 +154,28 @@ impl UndoArgs {
             return self.before_deletion(client, compacted_before.map_or(0, |oldest| oldest - 1)).await.map(Some);
         };
         let value = |version: &Version| version.pair.as_ref().map(|pair| pair.value.clone());
-        let expires = |version: &Version| version.pair.as_ref().is_some_and(|pair| Expiry::of(pair) != Expiry::Never);
+        let expires = last.pair.as_ref().is_some_and(|pair| Expiry::of(pair) != Expiry::Never);
         let different = versions.iter().rposition(|version| value(version) != value(last));
         let first_same = different.map_or(0, |at| at + 1);
         let is_first_value = versions[first_same].pair.as_ref().is_some_and(|pair| pair.version == 1);
         // If the key never had another value, undo a change of its TTL rather than delete it.
-        let is_ttl_change = matches!(&versions[first_same..], [.., before, _] if expires(before) || expires(last));
+        // `recalled` is the write before `last`, which is needed only if `versions` lacks it.
+        let before_ttl_change = async |recalled: Option<Earlier>| -> Result<_, Failure> {
+            let previous = match versions[first_same..] {
+                [_] => recalled,
+                _ => Earlier::listed(client, &versions[versions.len() - 2..]).await?,
+            };
+            Ok(previous.filter(|previous| previous.expiry != Some(Expiry::Never) || expires))
+        };
+        if is_first_value && let Some(previous) = before_ttl_change(None).await? {
+            return Ok(Some(previous));
+        }
         match different {
-            _ if is_first_value && is_ttl_change => {
-                return Earlier::listed(client, &versions[versions.len() - 2..]).await;
-            }
             Some(at) => return Earlier::listed(client, &versions[at..]).await,
             None if is_first_value => return Ok(None),
             None => {}
         }
-        // `previous` is the version just before `last`.
         let (mut revision, mut previous) = (oldest.revision, None);
-        if versions.len() > 1 {
-            previous = Earlier::listed(client, &versions[versions.len() - 2..]).await?;
-        }
         for _ in 0..SNAPSHOTS_MAX {
             let past = self.past(client, Moment::Revision(revision - 1)).await?;
             let value_since = past.value_since;
@@ -181,7 +184,7 @@ impl UndoArgs {
                     revision = if value_since > 0 { value_since } else { earlier.revision };
                     previous.get_or_insert(earlier);
                 }
-                None => return Ok(previous.filter(|previous| previous.expiry != Some(Expiry::Never) || expires(last))),
+                None => return before_ttl_change(previous).await,
                 earlier => return Ok(earlier),
             }
         }
