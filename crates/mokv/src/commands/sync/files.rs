@@ -41,7 +41,7 @@ pub(super) fn read(root: &Path, filter: &Filter) -> Result<Files, Failure> {
             let (path, own_name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
             let leads_to_data =
                 || fs::read_link(&path).is_ok_and(|target| target == Path::new(VOLUME_LINK).join(&own_name));
-            if own_name == ".git" || (volume.is_some() && (own_name.starts_with("..") || leads_to_data())) {
+            if volume.is_some() && (own_name.starts_with("..") || leads_to_data()) {
                 continue;
             }
             let name = format!("{folder}{own_name}");

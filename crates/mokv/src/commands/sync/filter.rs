@@ -55,7 +55,8 @@ impl Filter {
 
     /// Returns whether the file or folder `name`, which is relative to the directory, is left out.
     pub(super) fn skips(&self, name: &str, is_folder: bool) -> bool {
-        self.paths(name, is_folder).any(|(path, is_folder)| self.excluded.matched(path, is_folder).is_ignore())
+        name.split('/').any(|part| part == ".git")
+            || self.paths(name, is_folder).any(|(path, is_folder)| self.excluded.matched(path, is_folder).is_ignore())
             || (self.skips_ignored && self.doubt(name, is_folder).is_some())
     }
 

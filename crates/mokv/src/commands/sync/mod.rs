@@ -93,10 +93,8 @@ impl SyncArgs {
         let wanted = files
             .into_iter()
             .map(|(name, value)| (format!("{}{name}", self.prefix).into(), Content { value, expires: false }));
-        let is_skipped = |change: &Change| {
-            let name = String::from_utf8_lossy(&change.key[self.prefix.len()..]);
-            name.split('/').any(|part| part == ".git") || filter.skips(&name, false)
-        };
+        let is_skipped =
+            |change: &Change| filter.skips(&String::from_utf8_lossy(&change.key[self.prefix.len()..]), false);
         let goal = Goal {
             client: &self.cluster.client()?,
             prefix: &self.prefix,
