@@ -7,6 +7,7 @@ use std::path::Path;
 
 use tempfile::TempDir;
 
+use crate::cli::following::await_content;
 use crate::cli::tls::Certs;
 use crate::cli::{Ended, WAIT_MAX, free_ports, mokv, run, run_with_stdin, wait_until};
 use crate::support::dev::directory;
@@ -61,13 +62,12 @@ fn pull_logs_in_again_when_its_token_is_no_longer_valid() {
     let out = secured.dir.path().join("out");
     let login = ["--user", "boss:pw", "--cacert", &secured.ca];
     let _pull = secured.server.begin(&[&["pull", "", out.to_str().expect("UTF-8"), "--watch"], &login[..]].concat());
-    let await_value = |value| wait_until(value, || fs::read_to_string(out.join("k")).is_ok_and(|found| found == value));
-    await_value("v");
+    await_content(&out.join("k"), "v");
     for change in [["user", "passwd", "boss"], ["set", "k", "new"]] {
         let ended = secured.run(&[&change[..], &["--tls-dir", &secured.node_dir]].concat(), &[], "pw");
         assert_eq!(ended.code, 0, "{}", ended.err);
     }
-    await_value("new");
+    await_content(&out.join("k"), "new");
 }
 
 #[test]

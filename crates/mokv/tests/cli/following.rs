@@ -16,7 +16,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
-fn await_content(file: &Path, content: &str) {
+pub(super) fn await_content(file: &Path, content: &str) {
     wait_until(content, || fs::read_to_string(file).is_ok_and(|found| found == content));
 }
 
