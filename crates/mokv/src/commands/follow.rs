@@ -124,7 +124,7 @@ struct Source {
 /// Where a cluster answers, compared with the followed one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Place {
-    /// At an endpoint that the followed cluster never had. That cluster may only be down, and this one a test copy.
+    /// Probably at an endpoint that the followed cluster never had. That cluster may only be down, and this one a test copy.
     Beside,
     /// At one of the followed cluster's endpoints. Its other nodes may only be down.
     AtEndpoint,
@@ -200,7 +200,10 @@ impl Source {
         if is_known && (is_replaced || self.client.cluster_id() == Some(&id)) {
             return Ok(());
         }
-        if place == Place::Beside && !self.lineage.is_empty() {
+        // Check the place again, because the cluster may have started a moment after the first check.
+        let is_successor = |successor: Client| successor.cluster_id() == Some(&id);
+        if place == Place::Beside && !self.lineage.is_empty() && !self.client.successor().await.is_ok_and(is_successor)
+        {
             return Err(Error::Refused(format!(
                 "the cluster does not answer, so the old values stay in use. Another cluster ({id}) answers at an endpoint \
                  that the first one never had. To follow that one, restart this command"
