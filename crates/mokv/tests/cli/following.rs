@@ -113,10 +113,11 @@ fn an_outage_does_not_lead_to_a_test_copy_among_the_endpoints() {
     server.say(&["set", "c/a", "saved"]);
     server.say(&["snapshot", "save", text(&snapshot)]);
     server.say(&["set", "c/a", "later"]);
-    let endpoints = format!("127.0.0.1:{},{}", port + 3, server.endpoint());
+    let endpoints = format!("127.0.0.1:{},{}", port + 4, server.endpoint());
     let mut pull = server.begin(&["pull", "c/", text(&out), "--watch", "--endpoints", &endpoints]);
     await_content(&out.join("a"), "later");
     let copy = restore(&copy, port + 3);
+    assert!(endpoints.starts_with(copy.endpoint()));
     copy.say(&["set", "c/a", "test"]);
     server.stop();
     pull.wait_for("an endpoint that the first one never had");
