@@ -170,7 +170,12 @@ impl Backup {
                     let deadline = Instant::now() + Duration::from_millis(check_within_ms) / 2;
                     drop(self.node().state_barrier(Freshness::LINEARIZABLE, deadline).await);
                 }
+                let line = self.line();
                 self.request(upload, damaged).await;
+                // A move to a new folder cancels the request.
+                if self.line() != line {
+                    self.request(upload, Vec::new()).await;
+                }
                 if let Some(folder) = self.folder().filter(|_| !upload) {
                     self.refresh_history(&folder).await;
                 }

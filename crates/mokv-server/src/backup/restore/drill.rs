@@ -85,9 +85,13 @@ impl Backup {
 
     /// Asks the leader to upload all changes, then looks up this cluster's folder as a restore would.
     async fn upload_and_find(&self) -> Result<(String, BackupResponse), BackupError> {
+        // Wait for a leader, in case this node has just started.
+        self.try_catch_up().await;
         let uploaded = self.have_leader_check(Vec::new()).await;
         let state = uploaded.state.clone().unwrap_or_default();
-        if state.health() == BackupHealth::Failing {
+        // Before the leader's first check, the cluster's folder may be one that it is about to leave after a rollback.
+        let is_unchecked = state.checked_ago_ms.is_none() && self.node().feature_level() >= EPOCHS;
+        if state.health() == BackupHealth::Failing || is_unchecked {
             return Err(BackupError::Unhealthy(state.problem));
         }
         // Catch up with the leader, which may just have moved the backup to a new folder.
