@@ -73,6 +73,31 @@ fn after_a_repeated_rollback_the_status_names_the_folder_of_the_last_lost_writes
 }
 
 #[test]
+fn going_back_to_the_image_of_an_earlier_rollback_starts_a_new_folder_too() {
+    let site = Site::new();
+    let run_on = |disk: &str, work: &dyn Fn(&Server)| {
+        let server = site.start(disk, &[]);
+        work(&server);
+        server.say(&["backup", "verify"]);
+        server.stop();
+    };
+    run_on("disk", &|server| {
+        server.say(&["prefix", "set", "pw", "--keep-versions", "5"]);
+        ["leaked", "new"].iter().for_each(|value| _ = server.say(&["set", "pw", value]));
+    });
+    ["first", "second"].iter().for_each(|image| copy(&site.path("disk"), &site.path(image)));
+    run_on("disk", &|server| _ = store(server, "lost"));
+    run_on("first", &|server| _ = store(server, "kept"));
+    run_on("second", &|server| _ = server.say(&["history", "pw", "--purge", "--yes"]));
+    run_on("first", &|server| {
+        server.say(&["backup", "verify"]);
+        assert!(!server.say(&["history", "pw"]).contains("leaked"));
+        assert!(server.say(&["backup", "status"]).contains("newest first"));
+    });
+    assert_eq!(json(&site.restore("latest", &[]))["keys"], 2);
+}
+
+#[test]
 fn files_of_other_programs_do_not_hide_a_backup() {
     let site = Site::new();
     write(&site.path("backups"), &[("base/dump.tar", "x"), ("notes", "x"), (&"a".repeat(32), "x")]);

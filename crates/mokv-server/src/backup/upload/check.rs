@@ -67,7 +67,7 @@ impl Shipper<'_> {
             found = self.list(0).await?;
         }
         if let Some(shared) = found.fork {
-            return self.start_line(shared).await;
+            return self.start_line(shared, &found.outline.notes).await;
         }
         if self.epoch.take_if(|note| !found.outline.notes.contains(note)).is_some() {
             self.announce(0).await?;

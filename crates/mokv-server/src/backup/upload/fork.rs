@@ -4,15 +4,19 @@
 //! folder, called a line, just as a restored cluster does. The old folder stays readable until it expires.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use itertools::Itertools;
 use mokv_proto::internal::{Epoch, Gap};
 use tokio::time::Instant;
 
 use crate::backup::BackupError;
 use crate::backup::format::names::{Note, note_path};
 use crate::backup::restore::lineage::{begin_line, line_of};
+use crate::backup::target::TargetError;
+use crate::backup::target::listing::Outline;
 use crate::backup::upload::lead::Shipper;
 use crate::identity::fresh_cluster_id;
 use crate::node::Freshness;
@@ -47,6 +51,23 @@ fn note_of(epoch: &Epoch) -> Note {
     Note::Epoch { index: epoch.index, after_revision: epoch.after_revision, id: epoch.id }
 }
 
+fn is_closed(notes: &[Note]) -> bool {
+    notes.iter().any(|note| matches!(note, Note::Closed(_)))
+}
+
+fn is_fork(folder: &Outline) -> bool {
+    folder.notes.iter().any(|note| matches!(note, Note::Fork { .. }))
+}
+
+/// Returns the Unix time in milliseconds at which a folder was started from another, or `None` for a first folder.
+fn began_ms(folder: &Outline) -> Option<u64> {
+    folder
+        .notes
+        .iter()
+        .filter_map(|note| if let Note::Origin { time_ms, .. } = note { Some(*time_ms) } else { None })
+        .min()
+}
+
 impl Evidence<'_> {
     /// Compares the live log's `epochs` with the backup. Returns the point where they diverge, or `None` if they agree.
     pub(super) fn fork_point(self, epochs: &[Epoch]) -> Option<ForkPoint> {
@@ -61,8 +82,7 @@ impl Evidence<'_> {
         let (foreign_after, next) = (foreign.min(), epochs.get(shared.map_or(0, |shared| shared + 1)));
         let has_lost_entries =
             self.reached > self.index_max || (self.is_unproven && next.is_some_and(|next| self.reached >= next.index));
-        let is_closed = self.notes.iter().any(|note| matches!(note, Note::Closed(_)));
-        if foreign_after.is_none() && !has_lost_entries && !is_closed {
+        if foreign_after.is_none() && !has_lost_entries && !is_closed(self.notes) {
             return None;
         }
         let Some(end) = shared.map(|shared| next.unwrap_or(&epochs[shared])) else { return Some(ForkPoint::default()) };
@@ -88,8 +108,9 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Moves the backup to a new folder. Does not return on success, because the move cancels this task.
-    pub(super) async fn start_line(&self, shared: ForkPoint) -> Result<(), BackupError> {
+    /// Moves the backup to a new folder. Does not return on success, because the move cancels this task. `notes` are
+    /// those of the old folder.
+    pub(super) async fn start_line(&self, shared: ForkPoint, notes: &[Note]) -> Result<(), BackupError> {
         let (node, deadline) = (self.backup.node(), Instant::now() + TIMEOUT);
         let failed = |error| {
             BackupError::Local(format!(
@@ -126,6 +147,10 @@ impl Shipper<'_> {
             Ok(())
         };
         self.confirm_location().await?;
+        // A running leader that finds its folder closed has a running copy. They must not close each other's folders for ever.
+        if self.shipped.is_none() || !is_closed(notes) {
+            self.close_other_lines(&line).await?;
+        }
         node.change_rules(&Principal::Node, edit, deadline).await.map_err(failed)?;
         std::future::pending().await
     }
@@ -145,23 +170,35 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Finds the folders that may have lost writes, for the status. Those are `parent` and its other descendants, which
-    /// exist if the same image was put back before. After a failure, the next check tries again.
-    async fn list_abandoned(&self, parent: &String) {
-        let Ok(related) = self.backup.related_lines(std::slice::from_ref(parent)).await else { return };
-        let mut abandoned = Vec::new();
-        for (line, outline) in related {
-            let origins = outline.notes.iter().filter_map(|note| match note {
-                Note::Origin { time_ms, ancestor } => Some((*time_ms, ancestor)),
-                _ => None,
-            });
-            if line != self.line && origins.clone().all(|(_, ancestor)| *ancestor != self.line) {
-                let began_ms = origins.map(|(time_ms, _)| time_ms).min().filter(|_| line != *parent);
-                abandoned.push((Reverse(began_ms), line));
+    /// Lists this cluster's folder, its ancestors, and the folders that rollbacks have started from any of them.
+    async fn lines_of_cluster(&self) -> Result<BTreeMap<String, Outline>, TargetError> {
+        let mut own = self.record().ancestors;
+        own.push(self.line.clone());
+        let mut related = self.backup.related_lines(&own).await?;
+        related.retain(|line, outline| own.contains(line) || is_fork(outline));
+        Ok(related)
+    }
+
+    /// Closes the folders of earlier rollbacks. Otherwise an image from their time would continue such a folder, and
+    /// never learn of what happened in the new `line`, such as a purge.
+    async fn close_other_lines(&self, line: &str) -> Result<(), BackupError> {
+        for (other, outline) in self.lines_of_cluster().await? {
+            if other != self.line && is_fork(&outline) && !is_closed(&outline.notes) {
+                let closed = note_path(&format!("{other}/"), &Note::Closed(line.to_owned()));
+                self.backup.target().put(&closed, Bytes::new()).await?;
             }
         }
-        abandoned.sort();
-        let abandoned = abandoned.into_iter().map(|(_, line)| line).collect();
+        Ok(())
+    }
+
+    /// Finds the folders that may have lost writes, for the status. Those are `parent` and the folders of other
+    /// rollbacks. After a failure, the next check tries again.
+    async fn list_abandoned(&self, parent: &String) {
+        let Ok(mut lines) = self.lines_of_cluster().await else { return };
+        let ancestors = self.record().ancestors;
+        lines.retain(|line, _| line == parent || (*line != self.line && !ancestors.contains(line)));
+        let newest_first = lines.into_iter().sorted_by_key(|(_, outline)| Reverse(began_ms(outline)));
+        let abandoned = newest_first.map(|(line, _)| line).collect();
         self.backup.inner.ledger.send_modify(|ledger| ledger.abandoned_lines = abandoned);
     }
 }
