@@ -45,6 +45,13 @@ impl HomeCluster {
         self.0.get()?.to_str().ok()
     }
 
+    /// Adds the cluster's ID to the headers of a request, if it is known.
+    pub(crate) fn name_in(&self, headers: &mut HeaderMap) {
+        if let Some(id) = self.0.get() {
+            headers.insert(CLUSTER, id.clone());
+        }
+    }
+
     /// Returns an error if a node's cluster ID differs from the client's. The first call sets the client's cluster ID.
     fn check(&self, theirs: &HeaderValue) -> Result<(), Status> {
         let ours = self.0.get_or_init(|| theirs.clone());
@@ -87,11 +94,11 @@ impl ClusterChannel {
     /// Sends a request, attaching an auth token if the client authenticates with a password.
     async fn send(&mut self, mut request: Request<Body>) -> Result<Response<Body>, BoxError> {
         let Some(login) = self.login.clone() else { return Ok(self.channel.call(request).await?) };
-        let token = login.token(&self.channel).await?;
+        let token = login.token(&self.channel, &self.home).await?;
         request.headers_mut().insert(AUTHORIZATION, token.clone());
         let response = self.channel.call(request).await?;
         if let Some(status) = Status::from_header_map(response.headers()) {
-            check_token(&login, &token, &status)?;
+            self.check_token(&login, &token, &status)?;
         }
         Ok(response)
     }
@@ -101,7 +108,7 @@ impl ClusterChannel {
         let mut request = tonic::Request::new(StatusRequest {});
         let mut sent = None;
         if let Some(login) = &self.login {
-            let token = login.token(&self.channel).await?;
+            let token = login.token(&self.channel, &self.home).await?;
             request.metadata_mut().as_mut().insert(AUTHORIZATION, token.clone());
             sent = Some((login, token));
         }
@@ -114,7 +121,7 @@ impl ClusterChannel {
             }
             Err(status) => {
                 if let Some((login, token)) = sent {
-                    check_token(login, &token, &status)?;
+                    self.check_token(login, &token, &status)?;
                 }
                 return Err(without_effect(status));
             }
@@ -140,14 +147,24 @@ impl ClusterChannel {
             None => Ok(()),
         }
     }
-}
 
-/// Discards `token` if `status` rejects it. Returns a temporary error if a new login may help, so that the call is retried.
-fn check_token(login: &Login, token: &HeaderValue, status: &Status) -> Result<(), Status> {
-    if status.code() == Code::Unauthenticated && login.refused(token) {
-        return Err(refusal(Code::Unavailable, "UNAVAILABLE", "the auth token has expired; logging in again".into()));
+    /// Discards `token` if `status` rejects it. Returns a temporary error if a new login or another node may help, so
+    /// that the call is retried.
+    fn check_token(&self, login: &Login, token: &HeaderValue, status: &Status) -> Result<(), Status> {
+        if status.code() != Code::Unauthenticated {
+            return Ok(());
+        }
+        // Another cluster rejects a token that is valid in ours.
+        if self.home.id().is_some() {
+            self.check(status.metadata().as_ref())?;
+        }
+        match login.refused(token) {
+            true => {
+                Err(refusal(Code::Unavailable, "UNAVAILABLE", "the auth token has expired; logging in again".into()))
+            }
+            false => Ok(()),
+        }
     }
-    Ok(())
 }
 
 fn is_other_cluster(status: &Status) -> bool {
@@ -189,7 +206,7 @@ impl Service<Request<Body>> for ClusterChannel {
                 return this.send(request).await;
             }
             let names_cluster = this.names_cluster.load(Ordering::Relaxed);
-            let Some(home) = this.home.0.get() else {
+            if this.home.0.get().is_none() {
                 // The client isn't bound to a cluster yet, so any cluster is acceptable. Fetch the cluster ID
                 // concurrently with the request.
                 let (looker, path) = (this.clone(), path.to_owned());
@@ -202,11 +219,11 @@ impl Service<Request<Body>> for ClusterChannel {
                 let response = response?;
                 this.check(response.headers())?;
                 return Ok(response);
-            };
+            }
             if !names_cluster {
                 this.look(path).await?;
             }
-            request.headers_mut().insert(CLUSTER, home.clone());
+            this.home.name_in(request.headers_mut());
             let response = this.send(request).await?;
             this.check(response.headers())?;
             Ok(response)

@@ -43,7 +43,8 @@ impl Dialer {
 
     /// Returns a dialer with the same addresses and credentials that isn't bound to a cluster ID yet.
     pub(crate) fn start_over(&self) -> Self {
-        let (target, connect, account) = (self.target.clone(), self.connect.clone(), self.account.clone());
+        let (target, connect) = (self.target.clone(), self.connect.clone());
+        let account = self.account.as_ref().map(|account| Arc::new(account.logged_out()));
         Self { target, connect, account, home: Arc::default(), rng: Mutex::new(self.new_rng()) }
     }
 

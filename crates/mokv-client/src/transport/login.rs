@@ -7,9 +7,11 @@ use std::time::Duration;
 use mokv_proto::auth::LogInRequest;
 use mokv_proto::auth::auth_client::AuthClient;
 use tokio::time::Instant;
-use tonic::Status;
 use tonic::codegen::http::HeaderValue;
 use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+use crate::transport::cluster_channel::HomeCluster;
 
 /// If the server rejects a token younger than this, the client doesn't retry the request. Such a token can't have
 /// expired yet, so logging in again wouldn't help.
@@ -41,6 +43,11 @@ impl Account {
         Self { user, password, token: Mutex::default() }
     }
 
+    /// Returns the same credentials without the token, which is valid in only one cluster.
+    pub(crate) fn logged_out(&self) -> Self {
+        Self::new(self.user.clone(), self.password.clone())
+    }
+
     fn lock(&self) -> MutexGuard<'_, Option<Token>> {
         self.token.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -66,7 +73,8 @@ impl Login {
     }
 
     /// Returns the `Authorization` header value, logging in first if necessary. Concurrent callers share one login.
-    pub(crate) async fn token(&self, node: &Channel) -> Result<HeaderValue, Status> {
+    /// A node refuses the login if it is not in the cluster `home`.
+    pub(crate) async fn token(&self, node: &Channel, home: &HomeCluster) -> Result<HeaderValue, Status> {
         if let Some(token) = self.account.valid_token() {
             return Ok(token);
         }
@@ -76,7 +84,8 @@ impl Login {
         }
         let since = Instant::now();
         let Account { user, password, .. } = &*self.account;
-        let request = LogInRequest { user: user.clone(), password: password.clone() };
+        let mut request = Request::new(LogInRequest { user: user.clone(), password: password.clone() });
+        home.name_in(request.metadata_mut().as_mut());
         let answer = AuthClient::new(node.clone()).log_in(request).await?.into_inner();
         let mut header = HeaderValue::try_from(format!("Bearer {}", answer.token))
             .map_err(|_| Status::internal("the server's auth token is not a valid header value"))?;

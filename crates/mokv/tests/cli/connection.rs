@@ -71,6 +71,25 @@ fn pull_logs_in_again_when_its_token_is_no_longer_valid() {
 }
 
 #[test]
+fn another_cluster_at_the_address_is_not_reported_as_a_wrong_password() {
+    let secured = Secured::start();
+    let (out, port) = (secured.dir.path().join("out"), secured.server.endpoint().rsplit(':').next().expect("a port"));
+    let port = port.parse::<u16>().expect("a number") - 1;
+    let login = ["--user", "boss:pw", "--cacert", &secured.ca, "--timeout", "2s"];
+    let mut pull = secured.server.begin(&[&["pull", "", out.to_str().expect("UTF-8"), "--watch"], &login[..]].concat());
+    await_content(&out.join("k"), "v");
+    secured.server.stop();
+    let other = Server::start_at(
+        port,
+        &secured.dir.path().join("other"),
+        &["--bootstrap", "--tls-dir", &secured.node_dir],
+        &[],
+    );
+    pull.wait_for("but this client first connected to cluster");
+    other.stop();
+}
+
+#[test]
 fn shell_commands_use_the_certificate_and_user_of_the_shell() {
     let secured = Secured::start();
     let Secured { node_dir, ca, .. } = &secured;
