@@ -188,25 +188,16 @@ impl Client {
     /// state.
     #[must_use]
     pub fn start_over(&self) -> Self {
-        Self { shared: Shared::new(self.shared.dialer.start_over()), token: None, ..self.clone() }
+        self.with_dialer(self.dialer().start_over())
     }
 
-    /// Like [`Client::start_over`], but for the cluster that now answers at the endpoints where this client's cluster was.
-    /// That may be the same cluster. One that has only ever run at other endpoints, such as a test copy, is ignored.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`Error`] if no cluster answers there.
-    pub async fn successor(&self) -> Result<Self, Error> {
-        let with = |dialer| Self { shared: Shared::new(dialer), token: None, ..self.clone() };
-        let (mut narrow, mut whole) = (self.shared.dialer.start_over(), self.shared.dialer.start_over());
-        narrow.target.addresses = self.local().nodes.home_endpoints();
-        whole.home = narrow.home.clone();
-        with(narrow).servers().await?;
-        match whole.home.id() {
-            Some(_) => Ok(with(whole)),
-            None => Err(Error::Unavailable("the node has not joined a cluster yet".into())),
-        }
+    /// Returns a client with the same settings that connects through `dialer`.
+    pub(crate) fn with_dialer(&self, dialer: Dialer) -> Self {
+        Self { shared: Shared::new(dialer), token: None, ..self.clone() }
+    }
+
+    pub(crate) fn dialer(&self) -> &Dialer {
+        &self.shared.dialer
     }
 
     /// Returns the ID of the cluster that this client is bound to, or `None` if no call has reached a cluster yet.

@@ -146,6 +146,7 @@ mod lease;
 mod list;
 mod lock;
 mod old_names;
+mod other_clusters;
 mod own_writes;
 mod pair;
 mod past;
@@ -175,6 +176,7 @@ pub use mokv_proto::api::{Consistency, Server};
 #[cfg(feature = "tls")]
 pub use mokv_tls::{ClientTls, Files as TlsFiles, TlsError};
 pub use old_names::*;
+pub use other_clusters::OtherCluster;
 pub use pair::{CountResult, DeleteRangeResult, DeleteResult, GetResult, IncrementResult, Pair, SetResult};
 pub use past::{Moment, Past, PastPair, Recalled};
 pub use range::KeyRange;

@@ -256,9 +256,9 @@ impl Nodes {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// See [`Routes::home_endpoints`].
-    pub(crate) fn home_endpoints(&self) -> Vec<String> {
-        self.lock().routes.home_endpoints()
+    /// See [`Routes::had_node_at`].
+    pub(crate) fn had_node_at(&self, endpoint: &str, advertised: &str) -> bool {
+        self.lock().routes.had_node_at(endpoint, advertised)
     }
 
     /// Returns a random number between 0 and 1.

@@ -53,7 +53,7 @@ impl HomeCluster {
     }
 
     /// Returns an error if a node's cluster ID differs from the client's. The first call sets the client's cluster ID.
-    fn check(&self, theirs: &HeaderValue) -> Result<(), Status> {
+    pub(crate) fn check(&self, theirs: &HeaderValue) -> Result<(), Status> {
         let ours = self.0.get_or_init(|| theirs.clone());
         match ours == theirs {
             true => Ok(()),

@@ -317,11 +317,15 @@ impl Routes {
         }
     }
 
-    /// Returns the configured endpoints that are known to have led to the client's cluster, or all if none is known.
-    pub(crate) fn home_endpoints(&self) -> Vec<String> {
+    /// Returns whether the client's cluster had a node at `endpoint`, where a node with the address `advertised` answers
+    /// now. Returns `true` if nothing is known about any endpoint.
+    pub(crate) fn had_node_at(&self, endpoint: &str, advertised: &str) -> bool {
         let given = || self.nodes.values().filter(|node| node.is_given);
-        let is_any_known = given().any(|node| node.is_home);
-        given().filter(|node| node.is_home || !is_any_known).map(|node| node.address.clone()).collect()
+        // An endpoint may be another name of a member that has never answered there.
+        let lacks_endpoint = |member: &Node| member.is_listed && given().all(|node| node.node_id != member.node_id);
+        given().all(|node| !node.is_home)
+            || given().any(|node| node.is_home && node.address == endpoint)
+            || self.nodes.values().any(|member| member.address == advertised && lacks_endpoint(member))
     }
 
     /// Returns `true` if more than one endpoint is configured.

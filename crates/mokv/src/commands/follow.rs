@@ -2,6 +2,7 @@
 //!
 //! A watch only signals that something has changed. The keys are then listed, so the revisions in between are skipped.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::mem::{self, Discriminant};
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mokv_client::{Client, Error, KeyRange, WatchItem};
+use mokv_client::{Client, Error, KeyRange, OtherCluster, WatchItem};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -121,53 +122,33 @@ struct Source {
     problems: HashMap<Discriminant<Error>, Instant>,
 }
 
-/// Where a cluster answers, compared with the followed one.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
-    /// Probably at an endpoint that the followed cluster never had. That cluster may only be down, and this one a test copy.
-    Beside,
-    /// At one of the followed cluster's endpoints. Its other nodes may only be down.
-    AtEndpoint,
-    /// At one of the followed cluster's endpoints, and every other address has been taken over, too.
-    Everywhere,
-}
-
 impl Source {
     /// Returns only if the first listing fails although the cluster is available.
     async fn run(mut self) -> Error {
-        let (mut client, mut place) = (self.client.clone(), Place::AtEndpoint);
         loop {
-            let Err(error) = self.follow(&client, place).await;
-            let is_replaced = matches!(error, Error::OtherCluster(_));
-            let is_gone = is_replaced || matches!(error, Error::Unavailable(_));
+            let Err(error) = self.follow().await;
+            let is_gone = matches!(error, Error::OtherCluster(_) | Error::Unavailable(_));
             if self.lineage.is_empty() && !is_gone {
                 return error;
             }
-            self.report(&error);
-            sleep(INTERVAL).await;
-            // Alternate between the followed cluster and whichever cluster answers now, which may be a restored one.
-            if !is_gone || client.cluster_id() != self.client.cluster_id() {
-                (client, place) = (self.client.clone(), Place::AtEndpoint);
-                continue;
+            let others = if is_gone { self.client.other_clusters().await } else { Vec::new() };
+            if let Err(error) = self.switch(others, error) {
+                self.report(&error);
+                sleep(INTERVAL).await;
             }
-            (client, place) = match self.client.successor().await {
-                Ok(successor) => (successor, if is_replaced { Place::Everywhere } else { Place::AtEndpoint }),
-                Err(_) => (self.client.start_over(), Place::Beside),
-            };
         }
     }
 
     fn report(&mut self, error: &Error) {
         let kind = mem::discriminant(error);
-        let is_due = self.problems.get(&kind).is_none_or(|reported| reported.elapsed() >= REMINDER_INTERVAL);
-        // Another cluster is reported by the next attempt, unless it is a restored one.
-        if is_due && !matches!(error, Error::OtherCluster(_)) {
+        if self.problems.get(&kind).is_none_or(|reported| reported.elapsed() >= REMINDER_INTERVAL) {
             note(format_args!("warning: cannot follow the keys: {error}; still trying"));
             self.problems.insert(kind, Instant::now());
         }
     }
 
-    async fn follow(&mut self, client: &Client, place: Place) -> Result<Infallible, Error> {
+    async fn follow(&mut self) -> Result<Infallible, Error> {
+        let client = self.client.clone();
         let mut watch = client.watch_range(KeyRange::prefix(&self.prefix)).keys_only().list_on_reconnect().await?;
         loop {
             let before = self.newest.borrow().clone();
@@ -175,9 +156,13 @@ impl Source {
                 continue;
             }
             let began = Instant::now();
-            let keys = Keys::read(client, &self.prefix, &before).await?;
-            self.check_cluster(client, place).await?;
-            self.client = client.clone();
+            let keys = Keys::read(&client, &self.prefix, &before).await?;
+            if self.lineage.is_empty() {
+                let (status, id) = (client.status().await?, client.cluster_id().unwrap_or_default().to_owned());
+                // Ignore the response if it came from a node of a different cluster.
+                let ancestors = if status.cluster_id == id { status.restored_from } else { Vec::new() };
+                self.lineage.extend(ancestors.into_iter().chain([id]));
+            }
             if !mem::take(&mut self.problems).is_empty() {
                 note("following the keys again");
             }
@@ -192,38 +177,38 @@ impl Source {
         }
     }
 
-    /// Fails unless the client's cluster is the one that was followed so far, or was restored from the same data and has
-    /// taken its place.
-    async fn check_cluster(&mut self, client: &Client, place: Place) -> Result<(), Error> {
-        let id = client.cluster_id().unwrap_or_default().to_owned();
-        let (is_known, is_replaced) = (self.lineage.contains(&id), place == Place::Everywhere);
-        if is_known && (is_replaced || self.client.cluster_id() == Some(&id)) {
-            return Ok(());
-        }
-        // Check the place again, because the cluster may have started a moment after the first check.
-        let is_successor = |successor: Client| successor.cluster_id() == Some(&id);
-        if place == Place::Beside && !self.lineage.is_empty() && !self.client.successor().await.is_ok_and(is_successor)
-        {
+    /// Moves to the one of `others` that succeeds the followed cluster, which has failed with `error`. If there is none,
+    /// returns the error to report.
+    fn switch(&mut self, mut others: Vec<OtherCluster>, error: Error) -> Result<(), Error> {
+        others.retain(|other| other.status.ready);
+        others.sort_by_key(|other| Reverse((other.is_in_place, self.is_restored(other))));
+        let Some(other) = others.into_iter().next() else { return Err(error) };
+        let id = &other.status.cluster_id;
+        // Any cluster may take over all addresses while the prefix is empty, because no file or variable can be lost.
+        let is_harmless = matches!(error, Error::OtherCluster(_)) && self.newest.borrow().values.is_empty();
+        if other.is_in_place && self.is_restored(&other) {
+            note(format_args!("the cluster was restored, and now has the ID {id}"));
+            self.lineage.extend(other.status.restored_from.iter().chain([id]).cloned());
+        } else if self.lineage.is_empty() || (other.is_in_place && is_harmless) {
+            self.lineage = other.status.restored_from.iter().chain([id]).cloned().collect();
+        } else if other.is_in_place {
+            return Err(Error::Refused(format!(
+                "another cluster ({id}) now answers at these addresses, so the old values stay in use. Bring the first cluster \
+                 back or restore it, or restart this command to follow the new one"
+            )));
+        } else {
             return Err(Error::Refused(format!(
                 "the cluster does not answer, so the old values stay in use. Another cluster ({id}) answers at an endpoint \
                  that the first one never had. To follow that one, restart this command"
             )));
         }
-        let status = client.status().await?;
-        // Ignore the response if it came from a node of a different cluster.
-        let ancestors = if status.cluster_id == id { status.restored_from } else { Vec::new() };
-        if !is_known && ancestors.iter().any(|ancestor| self.lineage.contains(ancestor)) {
-            note(format_args!("the cluster was restored, and now has the ID {id}"));
-        } else if self.lineage.is_empty() || (is_replaced && self.newest.borrow().values.is_empty()) {
-            // Accept any cluster while the prefix is empty, because no file or variable can be lost.
-            self.lineage.clear();
-        } else {
-            return Err(Error::Refused(format!(
-                "another cluster ({id}) now answers at these addresses, so the old values stay in use. Bring the first cluster \
-                 back or restore it, or restart this command to follow the new one"
-            )));
-        }
-        self.lineage.extend(ancestors.into_iter().chain([id]));
+        self.client = other.client;
         Ok(())
+    }
+
+    /// Returns whether `other` is new, and was restored from the followed cluster or from the same data.
+    fn is_restored(&self, OtherCluster { status, .. }: &OtherCluster) -> bool {
+        !self.lineage.contains(&status.cluster_id)
+            && status.restored_from.iter().any(|ancestor| self.lineage.contains(ancestor))
     }
 }

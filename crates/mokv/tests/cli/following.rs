@@ -6,6 +6,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
+use crate::cli::backup_repair::{Site, store};
 use crate::cli::terminal::terminal;
 use crate::cli::{free_ports, mokv, run, wait_until};
 use crate::support::child::Killed;
@@ -48,6 +49,12 @@ fn a_restored_cluster_is_followed_and_any_other_is_not() {
     let server = start("restored");
     await_content(&out.join("A"), "saved");
     await_content(&seen, "later\nsaved\n");
+    server.stop();
+
+    // The cluster that was replaced counts as any other.
+    let server = start("first");
+    followers.iter_mut().for_each(|follower| follower.wait_for("the old values stay in use"));
+    assert_eq!(fs::read_to_string(out.join("A")).expect("a file"), "saved");
     server.stop();
 }
 
@@ -126,6 +133,28 @@ fn an_outage_does_not_lead_to_a_test_copy_among_the_endpoints() {
     let restored = restore(&new, port);
     await_content(&out.join("a"), "saved");
     [copy, restored].into_iter().for_each(Server::stop);
+}
+
+#[test]
+fn a_restored_cluster_is_followed_under_another_name_and_beside_a_stranger() {
+    let (site, port) = (Site::new(), free_ports(9));
+    let [out, snapshot, restored] = ["out", "snapshot", "restored"].map(|name| site.path(name));
+    let [first, second, third] = site.start_three(port, "disks");
+    store(&first, "c/a");
+    first.say(&["set", "c/a", "saved"]);
+    first.say(&["snapshot", "save", text(&snapshot)]);
+    let endpoints = [&first, &second, &third].map(|node| node.endpoint().replace("127.0.0.1", "localhost")).join(",");
+    third.stop();
+    store(&first, "c/lost");
+    let _pull = first.begin(&["pull", "c/", text(&out), "--watch", "--timeout", "3s", "--endpoints", &endpoints]);
+    wait_until("the first pull", || out.join("lost").exists());
+    [first, second].into_iter().for_each(Server::stop);
+    let stranger = Server::start_at(port, &site.path("stranger"), &["--bootstrap"], &[]);
+    assert_eq!(run(&["snapshot", "restore", text(&snapshot), "--data-dir", text(&restored), "--name", "n"]).code, 0);
+    let restored = Server::start_at(port + 6, &restored, &[], &[]);
+    restored.say(&["set", "c/a", "restored"]);
+    await_content(&out.join("a"), "restored");
+    [stranger, restored].into_iter().for_each(Server::stop);
 }
 
 #[test]

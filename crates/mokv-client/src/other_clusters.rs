@@ -1,0 +1,43 @@
+//! Finds the clusters that answer at a client's endpoints instead of its own, for example after a restore.
+
+use mokv_proto::cluster::StatusResponse;
+use tokio::task::JoinSet;
+
+use crate::client::Client;
+use crate::transport::address::Target;
+
+/// A node of another cluster at one of a client's endpoints. See [`Client::other_clusters`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct OtherCluster {
+    /// A client with the same settings and endpoints, which is bound to the other cluster.
+    pub client: Client,
+    /// The node's status.
+    pub status: StatusResponse,
+    /// Whether the first cluster had a node at this address. If not, the other one may run beside it, as a test copy does.
+    pub is_in_place: bool,
+}
+
+impl Client {
+    /// Asks every endpoint for its cluster, and returns the nodes that do not belong to this client's cluster.
+    /// Endpoints that do not answer or that refuse the credentials are left out.
+    pub async fn other_clusters(&self) -> Vec<OtherCluster> {
+        let mut asked = JoinSet::new();
+        for endpoint in self.dialer().target.addresses.clone() {
+            let mut dialer = self.dialer().start_over();
+            dialer.target = Target { addresses: vec![endpoint.clone()], is_single: true, timeout: None };
+            let single = self.with_dialer(dialer);
+            asked.spawn(async move { Some((endpoint, single.status().await.ok()?)) });
+        }
+        let other = |(endpoint, status): (String, StatusResponse)| {
+            if status.cluster_id.is_empty() || self.cluster_id() == Some(&status.cluster_id) {
+                return None;
+            }
+            let client = self.start_over();
+            client.dialer().home.check(&status.cluster_id.parse().ok()?).ok()?;
+            let is_in_place = self.local().nodes.had_node_at(&endpoint, &status.rpc_addr);
+            Some(OtherCluster { client, status, is_in_place })
+        };
+        asked.join_all().await.into_iter().flatten().filter_map(other).collect()
+    }
+}
