@@ -199,15 +199,17 @@ fn a_key_that_is_deleted_before_the_first_check_passes_loses_its_file() {
     let (server, dir) = (Server::start(), directory());
     server.say(&["set", "c/a", "bad"]);
     server.say(&["set", "c/gone", "old"]);
+    server.say(&["set", "c/edited", "old"]);
     server.say(&["pull", "c/", text(dir.path())]);
     server.say(&["set", "c/local", "never pulled"]);
     fs::write(dir.path().join("local"), "by hand").expect("written");
     let mut pull = server.begin(&["pull", "c/", text(dir.path()), "--watch", "--check", "grep -q good a"]);
     pull.wait_for("the check failed");
-    server.say(&["delete", "c/gone", "c/local"]);
+    fs::write(dir.path().join("edited"), "by hand").expect("written");
+    server.say(&["delete", "c/gone", "c/local", "c/edited"]);
     server.say(&["set", "c/a", "good"]);
     await_content(&dir.path().join("a"), "good");
-    assert_eq!(["gone", "local"].map(|name| dir.path().join(name).exists()), [false, true]);
+    assert_eq!(["gone", "local", "edited"].map(|name| dir.path().join(name).exists()), [false, true, true]);
     pull.wait_for("kept the file local");
     server.stop();
 }

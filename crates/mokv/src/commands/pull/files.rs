@@ -1,6 +1,6 @@
 //! Compares the files of a directory with keys, and brings them in step.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;
 use std::mem;
 use std::os::unix::fs::PermissionsExt;
@@ -20,8 +20,8 @@ pub(super) struct Files<'a> {
     pub(super) prefix: &'a str,
     /// The files to remove once they have no key.
     pub(super) owned: BTreeSet<String>,
-    /// The files that differed from their keys at the start, and have not been written since. They may be local files.
-    pub(super) unproven: BTreeSet<String>,
+    /// The keys at the start, until the first update. Their files may be local ones.
+    pub(super) unproven: BTreeMap<String, Bytes>,
     /// Key names that are not usable as file names. Each is reported only once.
     pub(super) refused: BTreeSet<String>,
 }
@@ -39,8 +39,25 @@ impl Files<'_> {
         wanted(keys).find(|(name, value)| differs(name, value)).map(|(name, _)| name)
     }
 
+    /// Takes over the file of each key that was deleted before the first update, if it has that key's value.
+    fn claim_deleted(&mut self, keys: &Keys) {
+        for (name, value) in
+            mem::take(&mut self.unproven).into_iter().filter(|(name, _)| !keys.values.contains_key(name))
+        {
+            if self.directory.differs(&name, &value) == Some(false) {
+                self.owned.insert(name);
+            } else if self.directory.path.join(&name).is_file() {
+                let name = line_key(&name);
+                note(format_args!(
+                    "warning: kept the file {name} although its key was deleted, because it has other contents"
+                ));
+            }
+        }
+    }
+
     /// Makes the files equal to `keys`. Fails if the file system does.
     pub(super) fn update(&mut self, keys: &Keys) -> Result<(), Failure> {
+        self.claim_deleted(keys);
         let (mut written, mut removed) = (0, 0);
         let failed = |name: &str, error| {
             Failure::error(format!("can't update {}: {error}", self.directory.path.join(name).display()))
@@ -48,14 +65,6 @@ impl Files<'_> {
         // Remove first, because a new folder may take the name of a deleted file, or the other way round.
         for name in self.owned.iter().filter(|name| !keys.values.contains_key(*name)) {
             removed += usize::from(self.directory.remove(name).map_err(|error| failed(name, error))?);
-        }
-        for name in mem::take(&mut self.unproven) {
-            if !keys.values.contains_key(&name) && self.directory.path.join(&name).is_file() {
-                let name = line_key(&name);
-                note(format_args!(
-                    "warning: kept the file {name} although its key was deleted, because it has other contents"
-                ));
-            }
         }
         self.owned = keys.values.keys().cloned().collect();
         self.refused.retain(|name| keys.values.contains_key(name));

@@ -4,7 +4,7 @@ mod directory;
 mod files;
 mod schedule;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -180,18 +180,13 @@ impl PullArgs {
                 "no key under {prefix} can become a file, so --delete would remove all files in {dir}"
             )));
         }
-        // A key may be deleted before any check has passed. Its file is removed then only if it has the key's value.
-        let (mut owned, mut unproven) = (BTreeSet::new(), BTreeSet::new());
-        for (name, value) in keys.values.iter().filter(|_| self.watch && self.check.is_some()) {
-            match directory.differs(name, value) {
-                Some(false) => owned.insert(name.clone()),
-                Some(true) if !self.delete => unproven.insert(name.clone()),
-                _ => continue,
-            };
-        }
-        if self.delete {
-            owned.extend(directory.files().map_err(|error| Failure::error(format!("can't list {dir}: {error}")))?);
-        }
+        let (owned, unproven) = match self.delete {
+            true => (
+                directory.files().map_err(|error| Failure::error(format!("can't list {dir}: {error}")))?,
+                BTreeMap::new(),
+            ),
+            false => (BTreeSet::new(), keys.values.clone()),
+        };
         Ok(Files { directory, prefix: &self.prefix, owned, unproven, refused: BTreeSet::new() })
     }
 
