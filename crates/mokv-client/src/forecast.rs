@@ -7,11 +7,9 @@ use tokio::time::timeout;
 use crate::client::Client;
 use crate::error::Error;
 
-/// Maximum size of the writes in one request. A larger write gets a request of its own.
-const REQUEST_BYTES_MAX: usize = 32 << 10;
-
-/// Maximum number of writes in one request.
-const REQUEST_WRITES_MAX: usize = 128;
+/// Maximum size of the writes in one request, which is far below any usual `max-request-bytes`. A larger write gets a
+/// request of its own.
+const REQUEST_BYTES_MAX: usize = 4 << 10;
 
 impl Client {
     /// Predicts whether `writes`, whose keys begin with `prefix`, would fit the limits of all prefixes. Nothing is written.
@@ -37,7 +35,7 @@ impl Client {
         let (mut requests, mut last, mut bytes) = (Vec::new(), empty.clone(), 0);
         for write in writes {
             bytes += write.encoded_len();
-            if bytes > REQUEST_BYTES_MAX || last.writes.len() == REQUEST_WRITES_MAX {
+            if bytes > REQUEST_BYTES_MAX {
                 requests.push(std::mem::replace(&mut last, empty.clone()));
                 bytes = write.encoded_len();
             }

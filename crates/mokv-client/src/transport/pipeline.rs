@@ -25,6 +25,9 @@ const OPERATIONS_MAX: usize = 512;
 /// Maximum size of a batch in bytes. Larger operations are sent as unary RPCs, because an oversized message would make
 /// the server close the stream for all callers.
 const MESSAGE_BYTES: usize = 256 << 10;
+/// Maximum size of a transaction in a batch. A larger one may have too many parts for the server, which would also
+/// close the stream.
+const TXN_BYTES: usize = 8 << 10;
 /// Maximum number of times to yield before sending a batch, so that other tasks can add operations to it.
 const YIELDS_MAX: usize = 8;
 /// Idle time after which the stream is closed to free server resources.
@@ -144,8 +147,9 @@ impl Pipeline {
         let (reply, answer) = oneshot::channel();
         let stage = Arc::<Stage>::default();
         let bytes = operation.encoded_len();
+        let bytes_max = if matches!(operation, Operation::Txn(_)) { TXN_BYTES } else { MESSAGE_BYTES };
         let job = Job { operation, bytes, deadline, stage: stage.clone(), reply };
-        let is_supported = bytes <= MESSAGE_BYTES && self.hand_over(kv, heard, job);
+        let is_supported = bytes <= bytes_max && self.hand_over(kv, heard, job);
         async move {
             if !is_supported {
                 return Err(Failed::NotSupported);

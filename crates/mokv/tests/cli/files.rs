@@ -218,6 +218,21 @@ fn a_split_sync_writes_all_or_nothing_beside_kept_versions() {
 }
 
 #[test]
+fn a_change_of_many_small_keys_is_split() {
+    let dir = directory();
+    let names = Vec::from_iter((0..12_000).map(|key| key.to_string()));
+    let path = write(&dir.path().join("files"), &Vec::from_iter(names.iter().map(|name| (&name[..], "v"))));
+    for (name, more) in [("default", &["--bootstrap"][..]), ("small", &["--bootstrap", "--max-request-bytes", "16KiB"])]
+    {
+        let server = Server::start_at(free_ports(3), &dir.path().join(name), more, &[]);
+        server.say(&["prefix", "set", "c/", "--max-keys", "12000"]);
+        server.say(&["sync", &path, "c/", "--split"]);
+        assert_eq!(server.say(&["count", "c/"]), "12000\n");
+        server.stop();
+    }
+}
+
+#[test]
 fn a_split_sync_fits_its_limit_to_the_byte() {
     let dir = directory();
     let source = |name: &str, keys: std::ops::Range<usize>| {
