@@ -155,6 +155,7 @@ impl UndoArgs {
         };
         let value = |version: &Version| version.pair.as_ref().map(|pair| pair.value.clone());
         let expires = last.pair.as_ref().is_some_and(|pair| Expiry::of(pair) != Expiry::Never);
+        let number = |version: &Version| version.pair.as_ref().map_or(0, |pair| pair.version);
         let different = versions.iter().rposition(|version| value(version) != value(last));
         let first_same = different.map_or(0, |at| at + 1);
         let is_first_value = versions[first_same].pair.as_ref().is_some_and(|pair| pair.version == 1);
@@ -163,6 +164,10 @@ impl UndoArgs {
         let before_ttl_change = async |recalled: Option<Earlier>| -> Result<_, Failure> {
             let previous = match versions[first_same..] {
                 [_] => recalled,
+                // Of several writes of one value, only the first and the last are kept.
+                [.., ref kept, _] if number(kept) + 1 < number(last) => {
+                    self.recall(client, Moment::Revision(last.revision - 1)).await?
+                }
                 _ => Earlier::listed(client, &versions[versions.len() - 2..]).await?,
             };
             Ok(previous.filter(|previous| previous.expiry != Some(Expiry::Never) || expires))

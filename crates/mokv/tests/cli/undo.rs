@@ -276,3 +276,16 @@ fn a_local_time_that_occurs_twice_or_never_is_refused_with_both_readings() {
         assert!(refused.code == 2 && refused.err.contains(&readings), "{}", refused.err);
     }
 }
+
+#[test]
+fn undo_reverts_the_last_of_several_ttl_changes_under_kept_versions() {
+    let server = Server::start();
+    server.say(&["prefix", "set", "c/", "--keep-versions", "10"]);
+    for (key, last) in [("c/a", "none"), ("c/b", "9h")] {
+        server.say(&["set", key, "v"]);
+        ["5h", last].iter().for_each(|ttl| _ = server.say(&["ttl", key, ttl]));
+        let undone = server.say(&["undo", key]);
+        assert!(["TTL of 4h", "TTL of 5h"].iter().any(|ttl| undone.contains(ttl)), "{undone}");
+    }
+    server.stop();
+}
