@@ -233,6 +233,20 @@ fn a_change_of_many_small_keys_is_split() {
 }
 
 #[test]
+fn a_split_sync_goes_on_with_a_warning_if_the_node_has_no_memory_for_the_forecast() {
+    let dir = directory();
+    let (names, value) = (Vec::from_iter((0..200).map(|key| key.to_string())), "v".repeat(100_000));
+    let large = write(&dir.path().join("large"), &Vec::from_iter(names.iter().map(|name| (&name[..], &value[..]))));
+    let server =
+        Server::start_at(free_ports(3), &dir.path().join("data"), &["--bootstrap", "--memory-budget", "128MiB"], &[]);
+    server.say(&["sync", &large, "c/", "--split"]);
+    server.say(&["prefix", "set", "c/", "--keep-versions", "5", "--max-size", "1GiB"]);
+    let synced = server.ask(&["sync", &write(&dir.path().join("small"), &[("a", "v")]), "c/", "--split", "--delete"]);
+    assert!(synced.code == 0 && synced.err.contains("memory-budget"), "{}", synced.err);
+    server.stop();
+}
+
+#[test]
 fn a_split_sync_fits_its_limit_to_the_byte() {
     let dir = directory();
     let source = |name: &str, keys: std::ops::Range<usize>| {

@@ -12,6 +12,7 @@ use crate::node::{CallError, Gate};
 use crate::rpc::call::incoming::Requests;
 use crate::store::access::Needs;
 use crate::store::{KeyRange, SplitChange};
+use crate::types::error::RequestError;
 
 pub(super) type Forecasts = BoxStream<'static, Result<ForecastResponse, Status>>;
 
@@ -26,7 +27,7 @@ struct Call {
 
 pub(super) async fn forecast(gate: Gate, requests: Requests<ForecastRequest>) -> Result<Forecasts, Status> {
     let change = gate.split_change(gate.latest().await?)?;
-    let reserved = gate.budget().keep(change.memory_bytes())?;
+    let reserved = reserve(&gate, &change)?;
     Ok(stream::try_unfold(Call { gate, requests, change, reserved }, Call::answer_next).boxed())
 }
 
@@ -47,10 +48,15 @@ impl Call {
         });
         let (grows, change) = added.await?;
         drop(self.reserved);
-        let reserved = self.gate.budget().keep(change.memory_bytes())?;
+        let reserved = reserve(&self.gate, &change)?;
         let response = ForecastResponse { has_limits, grows, exceeded: change.full_prefix().map(to_proto) };
         Ok(Some((response, Self { change, reserved, ..self })))
     }
+}
+
+fn reserve(gate: &Gate, change: &SplitChange) -> Result<Reservation, RequestError> {
+    let refusal = "the node's memory-budget has no room to check the limits of so large a change";
+    gate.budget().keep(change.memory_bytes()).map_err(|_| RequestError::Refused(refusal.into()))
 }
 
 fn needs_of(request: &ForecastRequest) -> Needs {

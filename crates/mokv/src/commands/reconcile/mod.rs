@@ -156,6 +156,10 @@ impl Goal<'_> {
                 note("warning: a node runs an older release, so a limit of the prefix could stop this change halfway");
                 Vec::new()
             }
+            Err(Error::Refused(why)) => {
+                note(format_args!("warning: {why}, so a limit of the prefix could stop this change halfway"));
+                Vec::new()
+            }
             Err(error) => return Err(Failure::from(error).and("nothing was written")),
         };
         let mut grows = grows.into_iter();
