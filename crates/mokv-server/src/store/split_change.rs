@@ -93,6 +93,11 @@ impl SplitChange {
         })
     }
 
+    /// Returns whether the whole change makes `prefix` larger. `prefix` must have a limit.
+    pub(crate) fn grows(&self, prefix: &[u8]) -> bool {
+        self.limited.get(prefix).is_some_and(|usage| usage.added.bytes().cast_signed() + usage.other_bytes > 0)
+    }
+
     /// Estimates the memory that this value takes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let rules: usize = self.limited.keys().map(|prefix| prefix.len() + size_of::<Usage>()).sum();

@@ -247,6 +247,17 @@ fn a_split_sync_goes_on_with_a_warning_if_the_node_has_no_memory_for_the_forecas
 }
 
 #[test]
+fn a_sync_does_not_count_on_the_space_of_deleted_keys_whose_versions_are_kept() {
+    let (server, dir) = (Server::start(), directory());
+    server.say(&["set", "c/old", &"1".repeat(4000)]);
+    server.say(&["prefix", "set", "c/", "--keep-versions", "5", "--max-size", "9000"]);
+    let synced = server.ask(&["sync", &write(dir.path(), &[("new", &"2".repeat(4000))]), "c/", "--delete"]);
+    assert!(synced.code == 1 && synced.err.contains("--max-size"), "{}", synced.err);
+    assert_eq!(server.say(&["count", "c/old"]), "1\n");
+    server.stop();
+}
+
+#[test]
 fn a_split_sync_fits_its_limit_to_the_byte() {
     let dir = directory();
     let source = |name: &str, keys: std::ops::Range<usize>| {

@@ -49,7 +49,7 @@ impl Call {
         let (grows, change) = added.await?;
         drop(self.reserved);
         let reserved = reserve(&self.gate, &change)?;
-        let response = ForecastResponse { has_limits, grows, exceeded: change.full_prefix().map(to_proto) };
+        let response = ForecastResponse { has_limits, grows, exceeded: exceeded_limit(&change) };
         Ok(Some((response, Self { change, reserved, ..self })))
     }
 }
@@ -65,6 +65,8 @@ fn needs_of(request: &ForecastRequest) -> Needs {
     Needs { read, write, ..Needs::default() }
 }
 
-fn to_proto(PrefixFull { prefix, limit }: PrefixFull) -> ExceededLimit {
-    ExceededLimit { prefix, is_key_count: matches!(limit, Some(Limit::MaxKeys(_))) }
+fn exceeded_limit(change: &SplitChange) -> Option<ExceededLimit> {
+    let PrefixFull { prefix, limit } = change.full_prefix()?;
+    let is_key_count = matches!(limit, Some(Limit::MaxKeys(_)));
+    Some(ExceededLimit { prefix_grows: change.grows(&prefix), prefix, is_key_count })
 }

@@ -97,6 +97,10 @@ impl Goal<'_> {
 
     /// Writes the changes of `plan`. Returns `false` if it stopped because another client changed the keys.
     pub(super) async fn apply(&self, plan: &Plan, progress: &mut Progress) -> Result<bool, Failure> {
+        // A restore skips this check, so that an undo works whenever the cluster accepts it.
+        if self.split != Split::BesideWriters {
+            self.check_size_after_deletions(&plan.changes).await?;
+        }
         let mut writer = Writer { goal: self, plan, guard: plan.guard, progress };
         let limit = match writer.write(&plan.changes).await {
             Err(Error::Invalid(limit)) => limit,
@@ -141,17 +145,27 @@ impl Goal<'_> {
         Ok(parts)
     }
 
+    /// Fails if `changes` would make a prefix exceed its size limit. A transaction is not refused for that if it also
+    /// deletes keys: its writes may use their space, although their kept versions still take it.
+    async fn check_size_after_deletions(&self, changes: &[Change]) -> Result<(), Failure> {
+        let (deletions, writes): (Vec<_>, Vec<_>) = changes.iter().partition(|change| change.new.is_none());
+        if deletions.is_empty() || writes.is_empty() {
+            return Ok(());
+        }
+        let forecast = self.forecast(deletions.iter().chain(&writes).map(|change| (&change.key, &change.new))).await;
+        // Without a forecast, the transaction's own check must do.
+        match forecast.ok().and_then(|forecast| forecast.exceeded) {
+            Some(limit) if limit.prefix_grows && !limit.is_key_count => Err(too_large(&limit)),
+            _ => Ok(()),
+        }
+    }
+
     /// Sorts `changes` so that the prefixes stay within their limits after each part. Fails if the result does not fit.
     async fn order_within_limits(&self, mut changes: Vec<Change>) -> Result<Vec<Change>, Failure> {
         changes.sort_by_key(|change| (change.new.is_some(), change.added_bytes() > 0));
         let grows = match self.forecast(changes.iter().map(|change| (&change.key, &change.new))).await {
             Ok(ForecastResponse { exceeded: None, grows, .. }) => grows,
-            Ok(ForecastResponse { exceeded: Some(limit), .. }) => {
-                return Err(Failure::error(format!(
-                    "the result would exceed {}, so nothing was written: see `mokv prefix list`",
-                    in_words(&limit)
-                )));
-            }
+            Ok(ForecastResponse { exceeded: Some(limit), .. }) => return Err(too_large(&limit)),
             Err(Error::Unexpected { code: Code::Unimplemented, .. }) => {
                 note("warning: a node runs an older release, so a limit of the prefix could stop this change halfway");
                 Vec::new()
@@ -307,6 +321,12 @@ impl Writer<'_> {
         }
         Ok(true)
     }
+}
+
+fn too_large(limit: &ExceededLimit) -> Failure {
+    let message =
+        format!("the result would exceed {}, so nothing was written: see `mokv prefix list`", in_words(limit));
+    Failure::of_write(Error::QuotaExceeded(message))
 }
 
 fn in_words(limit: &ExceededLimit) -> String {
