@@ -195,7 +195,9 @@ impl Source {
         if other.is_in_place && self.is_restored(&other) {
             note(format_args!("the cluster was restored, and now has the ID {id}"));
             self.lineage.extend(other.status.restored_from.iter().chain([id]).cloned());
-        } else if self.lineage.is_empty() || (other.is_in_place && is_harmless) {
+        } else if self.lineage.is_empty() {
+            // Nothing has been followed yet. The first listing fills in the lineage.
+        } else if other.is_in_place && is_harmless {
             self.lineage = other.status.restored_from.iter().chain([id]).cloned().collect();
         } else if other.is_in_place {
             return Err(Error::Refused(format!(
