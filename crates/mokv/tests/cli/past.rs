@@ -98,6 +98,29 @@ fn going_back_to_the_image_of_an_earlier_rollback_starts_a_new_folder_too() {
 }
 
 #[test]
+fn the_rollback_of_a_test_copy_leaves_the_folder_of_the_real_cluster_open() {
+    let site = Site::new();
+    let run_on = |disk: &str| {
+        let server = site.start(disk, &[]);
+        store(&server, disk);
+        server.say(&["backup", "verify"]);
+        server.stop();
+    };
+    run_on("disk");
+    copy(&site.path("disk"), &site.path("real"));
+    ["disk", "real"].into_iter().for_each(run_on);
+    assert_eq!(site.restore("test", &["--name", "n"]).code, 0);
+    run_on("test");
+    copy(&site.path("test"), &site.path("test image"));
+    ["test", "test image"].into_iter().for_each(run_on);
+    let folders = || fs::read_dir(site.path("backups")).expect("a directory").count();
+    let (before, server) = (folders(), site.start("real", &[]));
+    store(&server, "later");
+    server.stop();
+    assert_eq!(folders(), before);
+}
+
+#[test]
 fn files_of_other_programs_do_not_hide_a_backup() {
     let site = Site::new();
     write(&site.path("backups"), &[("base/dump.tar", "x"), ("notes", "x"), (&"a".repeat(32), "x")]);

@@ -170,12 +170,16 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Lists this cluster's folder, its ancestors, and the folders that rollbacks have started from any of them.
+    /// Lists the folders of this cluster, including those that rollbacks have left behind. A cluster that was restored
+    /// from it, or that it was restored from, has its own.
     async fn lines_of_cluster(&self) -> Result<BTreeMap<String, Outline>, TargetError> {
-        let mut own = self.record().ancestors;
-        own.push(self.line.clone());
+        let lines = [self.line.clone()].into_iter().chain(self.record().ancestors);
+        let own: Vec<String> = lines.take_while_inclusive(|line| *line != self.cluster_id).collect();
         let mut related = self.backup.related_lines(&own).await?;
-        related.retain(|line, outline| own.contains(line) || is_fork(outline));
+        let restored = related.iter().filter(|(line, outline)| !own.contains(line) && !is_fork(outline));
+        let restored: Vec<String> = restored.map(|(line, _)| line.clone()).collect();
+        let is_restored = |note: &Note| matches!(note, Note::Origin { ancestor, .. } if restored.contains(ancestor));
+        related.retain(|line, outline| !restored.contains(line) && !outline.notes.iter().any(is_restored));
         Ok(related)
     }
 
