@@ -189,7 +189,10 @@ impl Shipper<'_> {
         for (other, outline) in self.lines_of_cluster().await? {
             if other != self.line && is_fork(&outline) && !is_closed(&outline.notes) {
                 let closed = note_path(&format!("{other}/"), &Note::Closed(line.to_owned()));
-                self.backup.target().put(&closed, Bytes::new()).await?;
+                // An operator may have made the folder read-only. That must not prevent the new backup.
+                if let Err(error) = self.backup.target().put(&closed, Bytes::new()).await {
+                    tracing::warn!(folder = other, %error, "cannot close an old backup folder: do not use disk images from its time");
+                }
             }
         }
         Ok(())
