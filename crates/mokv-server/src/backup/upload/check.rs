@@ -165,7 +165,9 @@ impl Shipper<'_> {
             logs = logs_after(target, &self.folder, base).await?;
             reached = logs.iter().map(|log| log.last).fold(reached, u64::max);
         }
-        let evidence = Evidence { notes: &notes, reached, index_max: self.index_max, is_unproven };
+        let End { revision, time_ms, .. } = self.ledger().safe;
+        let uploaded = self.ledger().base.map(|_| ForkPoint { revision, time_ms });
+        let evidence = Evidence { notes: &notes, reached, index_max: self.index_max, is_unproven, uploaded };
         let fork = evidence.fork_point(&self.backup.node().store().epochs());
         Ok(Found { outline: Outline { catalog, notes }, base, logs, fork })
     }

@@ -38,13 +38,15 @@ pub(super) struct Evidence<'a> {
     pub(super) index_max: u64,
     /// Whether the folder has a snapshot that this leader has not checked yet.
     pub(super) is_unproven: bool,
+    /// The last point that this leader has uploaded, if any.
+    pub(super) uploaded: Option<ForkPoint>,
 }
 
 /// The last point that the backup and the live log are known to share.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct ForkPoint {
-    revision: u64,
-    time_ms: u64,
+    pub(super) revision: u64,
+    pub(super) time_ms: u64,
 }
 
 fn note_of(epoch: &Epoch) -> Note {
@@ -82,8 +84,13 @@ impl Evidence<'_> {
         let (foreign_after, next) = (foreign.min(), epochs.get(shared.map_or(0, |shared| shared + 1)));
         let has_lost_entries =
             self.reached > self.index_max || (self.is_unproven && next.is_some_and(|next| self.reached >= next.index));
-        if foreign_after.is_none() && !has_lost_entries && !is_closed(self.notes) {
+        let is_continued = foreign_after.is_none() && !has_lost_entries;
+        if is_continued && !is_closed(self.notes) {
             return None;
+        }
+        // A copy of the cluster has only closed the folder, so everything in it is shared.
+        if is_continued && self.uploaded.is_some() {
+            return self.uploaded;
         }
         let Some(end) = shared.map(|shared| next.unwrap_or(&epochs[shared])) else { return Some(ForkPoint::default()) };
         Some(ForkPoint { revision: end.after_revision.min(foreign_after.unwrap_or(u64::MAX)), time_ms: end.after_ms })
@@ -220,8 +227,18 @@ mod tests {
 
     /// Returns the shared revision if a new leader at index 100 finds a fork. Its epochs begin at 10 and at 20.
     fn fork(notes: &[Note], reached: u64) -> Option<u64> {
-        let evidence = Evidence { notes, reached, index_max: 100, is_unproven: true };
+        let evidence = Evidence { notes, reached, index_max: 100, is_unproven: true, uploaded: None };
         evidence.fork_point(&[epoch(10, 1), epoch(20, 2)]).map(|shared| shared.revision)
+    }
+
+    #[test]
+    fn a_running_leader_shares_all_its_uploads_with_a_folder_that_a_copy_has_closed() {
+        let (epochs, uploaded) = ([epoch(10, 1)], Some(ForkPoint { revision: 49, time_ms: 7 }));
+        let notes = &[note_of(&epochs[0]), Note::Closed(String::new())];
+        let shared =
+            |reached| Evidence { notes, reached, index_max: 50, is_unproven: false, uploaded }.fork_point(&epochs);
+        assert_eq!(shared(50), uploaded);
+        assert_eq!(shared(51).map(|shared| shared.revision), Some(9), "a running VM was rolled back");
     }
 
     #[test]
