@@ -201,8 +201,9 @@ impl Source {
             self.lineage = other.status.restored_from.iter().chain([id]).cloned().collect();
         } else if other.is_in_place {
             return Err(Error::Refused(format!(
-                "another cluster ({id}) now answers at these addresses, so the old values stay in use. Bring the first cluster \
-                 back or restore it, or restart this command to follow the new one"
+                "another cluster ({id}) now answers at these addresses, so the old values stay in use. Bring the cluster \
+                 {} back or restore it, or restart this command to follow the one that answers",
+                self.client.cluster_id().unwrap_or_default()
             )));
         } else {
             return Err(Error::Refused(format!(
