@@ -166,7 +166,11 @@ impl UndoArgs {
                 [_] => recalled,
                 // Of several writes of one value, only the first and the last are kept.
                 [.., ref kept, _] if number(kept) + 1 < number(last) => {
-                    self.recall(client, Moment::Revision(last.revision - 1)).await?
+                    let recalled = match client.recall_key(&self.key, Moment::Revision(last.revision - 1)).await {
+                        Err(Error::Refused(_) | Error::Invalid(_)) => None,
+                        past => Earlier::recalled(client, &self.key, past?).await?,
+                    };
+                    recalled.or(value(kept).map(|value| Earlier { value, revision: kept.revision, expiry: None }))
                 }
                 _ => Earlier::listed(client, &versions[versions.len() - 2..]).await?,
             };

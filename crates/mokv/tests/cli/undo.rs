@@ -287,5 +287,8 @@ fn undo_reverts_the_last_of_several_ttl_changes_under_kept_versions() {
         let undone = server.say(&["undo", key]);
         assert!(["TTL of 4h", "TTL of 5h"].iter().any(|ttl| undone.contains(ttl)), "{undone}");
     }
+    crate::cli::past::compact(&server);
+    let refused = server.ask(&["undo", "c/a"]);
+    assert!(refused.code == 5 && refused.err.contains("--ttl"), "{}", refused.err);
     server.stop();
 }
