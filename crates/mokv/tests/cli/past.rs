@@ -109,10 +109,10 @@ fn the_rollback_of_a_test_copy_leaves_the_folder_of_the_real_cluster_open() {
     run_on("disk");
     copy(&site.path("disk"), &site.path("real"));
     ["disk", "real"].into_iter().for_each(run_on);
-    assert_eq!(site.restore("test", &["--name", "n"]).code, 0);
+    assert_eq!(site.restore("test", &[]).code, 0);
     run_on("test");
-    copy(&site.path("test"), &site.path("test image"));
-    ["test", "test image"].into_iter().for_each(run_on);
+    copy(&site.path("test"), &site.path("image"));
+    ["test", "image"].into_iter().for_each(run_on);
     let folders = || fs::read_dir(site.path("backups")).expect("a directory").count();
     let (before, server) = (folders(), site.start("real", &[]));
     store(&server, "later");
