@@ -1,4 +1,4 @@
-//! Asks the cluster whether a change that needs several transactions would fit the limits of its prefixes.
+//! Checks in advance whether a large change fits the prefix limits.
 
 use mokv_proto::inspect::{ForecastRequest, ForecastResponse, PlannedWrite};
 use prost::Message;

@@ -133,7 +133,7 @@ impl Backup {
         Ok(related)
     }
 
-    /// Compares this node's purges with the lists in the backup.
+    /// Checks that this node has applied every purge that the backup records.
     pub(in crate::backup) async fn check_purges(&self) -> Result<PurgeCheck, TargetError> {
         let (node, Some(own)) = (self.node(), self.line()) else { return Ok(PurgeCheck::Unknown) };
         let record = own_record(node, &node.data_dir().identity().cluster_id.unwrap_or_default());

@@ -25,7 +25,7 @@ use crate::store::add_gap;
 use crate::store::features::EPOCHS;
 use crate::types::units::millis;
 
-/// Timeout for confirming the leadership, and for recording a new line.
+/// Timeout for moving the backup to a new folder.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a leader knows about a backup's folder.

@@ -35,7 +35,7 @@ impl Versions {
             );
         }
         let pushed_out = self.surplus(key, keep - 1).map(|records| self.table.map.measure(&records, u64::MAX).bytes());
-        // With fewer than three versions, the older copy of the value is pushed out anyway.
+        // Sharing needs at least three versions. With fewer, this write drops the version that has the same value.
         let is_shared = is_only_change && keep > 2 && self.would_revert(key, value);
         (added(if is_shared { 0 } else { value.len() }), pushed_out.unwrap_or(0))
     }

@@ -61,7 +61,7 @@ pub(super) struct Plan {
 /// The condition of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Guard {
-    /// The prefix still has this number of keys, and none is newer than this revision.
+    /// The prefix is unchanged: it has `keys` keys, and none was written after `revision`.
     Prefix { revision: u64, keys: u64 },
     /// The keys to write are as they were listed.
     Keys,
