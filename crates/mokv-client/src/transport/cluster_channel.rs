@@ -46,7 +46,7 @@ impl HomeCluster {
     }
 
     /// Adds the cluster's ID to the headers of a request, if it is known.
-    pub(crate) fn name_in(&self, headers: &mut HeaderMap) {
+    fn name_in(&self, headers: &mut HeaderMap) {
         if let Some(id) = self.0.get() {
             headers.insert(CLUSTER, id.clone());
         }
@@ -94,7 +94,7 @@ impl ClusterChannel {
     /// Sends a request, attaching an auth token if the client authenticates with a password.
     async fn send(&mut self, mut request: Request<Body>) -> Result<Response<Body>, BoxError> {
         let Some(login) = self.login.clone() else { return Ok(self.channel.call(request).await?) };
-        let token = login.token(&self.channel, &self.home).await?;
+        let token = login.token(&self.channel, |headers| self.home.name_in(headers)).await?;
         request.headers_mut().insert(AUTHORIZATION, token.clone());
         let response = self.channel.call(request).await?;
         if let Some(status) = Status::from_header_map(response.headers()) {
@@ -108,7 +108,7 @@ impl ClusterChannel {
         let mut request = tonic::Request::new(StatusRequest {});
         let mut sent = None;
         if let Some(login) = &self.login {
-            let token = login.token(&self.channel, &self.home).await?;
+            let token = login.token(&self.channel, |headers| self.home.name_in(headers)).await?;
             request.metadata_mut().as_mut().insert(AUTHORIZATION, token.clone());
             sent = Some((login, token));
         }

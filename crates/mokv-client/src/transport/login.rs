@@ -7,11 +7,9 @@ use std::time::Duration;
 use mokv_proto::auth::LogInRequest;
 use mokv_proto::auth::auth_client::AuthClient;
 use tokio::time::Instant;
-use tonic::codegen::http::HeaderValue;
+use tonic::codegen::http::{HeaderMap, HeaderValue};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
-
-use crate::transport::cluster_channel::HomeCluster;
 
 /// If the server rejects a token younger than this, the client doesn't retry the request. Such a token can't have
 /// expired yet, so logging in again wouldn't help.
@@ -73,8 +71,12 @@ impl Login {
     }
 
     /// Returns the `Authorization` header value, logging in first if necessary. Concurrent callers share one login.
-    /// A node refuses the login if it is not in the cluster `home`.
-    pub(crate) async fn token(&self, node: &Channel, home: &HomeCluster) -> Result<HeaderValue, Status> {
+    /// `name_cluster` adds the cluster's ID to the login, so that a node of another cluster refuses it.
+    pub(crate) async fn token(
+        &self,
+        node: &Channel,
+        name_cluster: impl FnOnce(&mut HeaderMap),
+    ) -> Result<HeaderValue, Status> {
         if let Some(token) = self.account.valid_token() {
             return Ok(token);
         }
@@ -85,7 +87,7 @@ impl Login {
         let since = Instant::now();
         let Account { user, password, .. } = &*self.account;
         let mut request = Request::new(LogInRequest { user: user.clone(), password: password.clone() });
-        home.name_in(request.metadata_mut().as_mut());
+        name_cluster(request.metadata_mut().as_mut());
         let answer = AuthClient::new(node.clone()).log_in(request).await?.into_inner();
         let mut header = HeaderValue::try_from(format!("Bearer {}", answer.token))
             .map_err(|_| Status::internal("the server's auth token is not a valid header value"))?;
