@@ -1,6 +1,6 @@
 //! Reads the objects of one cluster's backup, and turns a time into a position in its log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -54,6 +54,23 @@ pub(in crate::backup) enum Position {
     Either(u64, u64),
 }
 
+/// The log objects that the search for a time has downloaded.
+#[derive(Default)]
+struct Opened {
+    stamps: BTreeMap<LogName, Vec<Stamp>>,
+    /// The objects that hold no command, such as one with only a new leader's first entry.
+    without_commands: BTreeSet<LogName>,
+}
+
+impl Opened {
+    /// Returns the next object of `path` to download, or `None` if `time_ms` can be located now.
+    fn next_needed(&self, path: &[LogName], time_ms: u64) -> Option<LogName> {
+        // An object without commands is named after its upload time, which may be later than the next object's writes.
+        let dated: Vec<LogName> = path.iter().filter(|log| !self.without_commands.contains(log)).copied().collect();
+        clock::worth_opening(&dated, time_ms).into_iter().find(|log| !self.stamps.contains_key(log))
+    }
+}
+
 impl<'a> Source<'a> {
     pub(in crate::backup) async fn open(target: &'a dyn Target, folder: &'a str) -> Result<Self, BackupError> {
         let outline = Outline::read(target, folder, 0).await?;
@@ -81,28 +98,26 @@ impl<'a> Source<'a> {
         let listed = try_join_all(pages).await?.into_iter().flatten();
         let mut logs: Vec<LogName> = listed.map(|(log, _)| log).collect();
         let start = bases[first];
-        let mut opened = BTreeMap::new();
+        let mut opened = Opened::default();
         for _ in 0..UNREADABLE_MAX {
             let path = self.outline.catalog.clone().with_logs(logs.iter().copied()).across_gaps(start.index);
-            match self.open_all(clock::worth_opening(&path, time_ms), &mut opened).await? {
+            match self.open_near(&path, time_ms, &mut opened).await? {
                 Some(unreadable) => logs.retain(|log| *log != unreadable),
-                None => return Ok(position(start, &bases[..=last], &path, &opened, time_ms)),
+                None => return Ok(position(start, &bases[..=last], &path, &opened.stamps, time_ms)),
             }
         }
         // Treat the unreadable object as a gap. The replay then fails at that object and reports it.
         Ok(Position::BeforeGap(bases[last].index))
     }
 
-    /// Adds the timestamps in `logs` to `opened`. Stops at the first unreadable object and returns it.
-    async fn open_all(
+    /// Opens the objects of `path` that are needed to find `time_ms`. Stops at the first unreadable one and returns it.
+    async fn open_near(
         &self,
-        logs: Vec<LogName>,
-        opened: &mut BTreeMap<LogName, Vec<Stamp>>,
+        path: &[LogName],
+        time_ms: u64,
+        opened: &mut Opened,
     ) -> Result<Option<LogName>, TargetError> {
-        for log in logs {
-            if opened.contains_key(&log) {
-                continue;
-            }
+        while let Some(log) = opened.next_needed(path, time_ms) {
             let fetched = fetch(self.target, &log_path(self.folder, &log)).await?;
             let Ok(object) = fetched.and_then(|fetched| decode_log(&fetched.bytes)) else { return Ok(Some(log)) };
             let stamps = object.entries.iter().filter_map(|entry| match &entry.payload {
@@ -113,7 +128,10 @@ impl<'a> Source<'a> {
                 }),
                 _ => None,
             });
-            opened.insert(log, stamps.collect());
+            opened.stamps.insert(log, stamps.collect());
+            if !object.entries.iter().any(|entry| matches!(entry.payload, EntryPayload::Normal(_))) {
+                opened.without_commands.insert(log);
+            }
         }
         Ok(None)
     }
@@ -158,5 +176,26 @@ fn position(
         (Some(next), None) if reached >= next => Position::After(next - 1),
         (None, None) if reached >= end => Position::End,
         (_, None) => Position::BeforeGap(reached),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_upload_of_a_blank_entry_hides_no_write() {
+        let log = |first, last, time_ms| LogName { first, last, time_ms, revision: 0, random: 0 };
+        // Entry 3 is blank. Its object was uploaded at 35, after entry 4 was written at 20.
+        let (path, times) = ([log(2, 2, 10), log(3, 3, 35), log(4, 5, 40)], [(2, 10), (4, 20), (5, 40)]);
+        let mut opened = Opened::default();
+        while let Some(log) = opened.next_needed(&path, 30) {
+            let own = times.iter().filter(|(index, _)| (log.first..=log.last).contains(index));
+            opened.stamps.insert(log, own.map(|&(index, wall_ms)| Stamp { index, wall_ms, cluster_ms: 0 }).collect());
+            opened.without_commands.extend(Some(log).filter(|log| log.first == 3));
+        }
+        let base = BaseName { index: 1, revision: 0, time_ms: 5, random: 0 };
+        let found = position(base, &[base], &path, &opened.stamps, 30);
+        assert!(matches!(found, Position::After(4)), "{found:?}");
     }
 }
