@@ -187,7 +187,8 @@ mod tests {
     fn a_late_upload_of_a_blank_entry_hides_no_write() {
         let log = |first, last, time_ms| LogName { first, last, time_ms, revision: 0, random: 0 };
         // Entry 3 is blank. Its object was uploaded at 35, after entry 4 was written at 20.
-        let (path, times) = ([log(2, 2, 10), log(3, 3, 35), log(4, 5, 40)], [(2, 10), (4, 20), (5, 40)]);
+        let path = [log(2, 2, 10), log(3, 3, 35), log(4, 5, 40), log(6, 6, 50)];
+        let times = [(2, 10), (4, 20), (5, 40), (6, 50)];
         let mut opened = Opened::default();
         while let Some(log) = opened.next_needed(&path, 30) {
             let own = times.iter().filter(|(index, _)| (log.first..=log.last).contains(index));
