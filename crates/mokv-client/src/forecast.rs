@@ -14,8 +14,8 @@ const REQUEST_BYTES_MAX: usize = 4 << 10;
 impl Client {
     /// Predicts whether `writes`, whose keys begin with `prefix`, would fit the limits of all prefixes. Nothing is written.
     ///
-    /// List each key only once, and the deletions first. To keep within the limits at every step, write the keys whose
-    /// entry in `grows` is true last. `grows` is empty if there are no limits.
+    /// List each key only once, and the deletions first. In the response, `grows` marks each write that makes its prefix
+    /// larger. Send those writes last, so that no step exceeds a limit. `grows` is empty if there are no limits.
     ///
     /// # Errors
     ///

@@ -183,8 +183,8 @@ impl Source {
         }
     }
 
-    /// Moves to the one of `others` that succeeds the followed cluster, which has failed with `error`. If there is none,
-    /// returns the error to report.
+    /// Switches to a cluster in `others` if it may replace the followed one. Otherwise returns the error to report.
+    /// `error` says why the followed cluster could not be read.
     fn switch(&mut self, mut others: Vec<OtherCluster>, error: Error) -> Result<(), Error> {
         others.retain(|other| other.status.ready);
         others.sort_by_key(|other| Reverse((other.is_in_place, self.is_restored(other))));
