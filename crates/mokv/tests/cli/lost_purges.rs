@@ -1,5 +1,6 @@
 //! Tests that a purge stays in force when the cluster's disk is rolled back to a time before it.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, thread};
 
@@ -598,4 +599,45 @@ fn kept_versions_answer_for_a_time_between_the_rollback_and_the_check() {
     let at = chrono::DateTime::from_timestamp_millis(then_ms as i64).expect("a time").to_rfc3339();
     assert_eq!(server.say(&["history", "k", "--at", &at]), "3\tput\tk\tthen\n");
     server.stop();
+}
+
+/// Purges the value `leaked` after a rollback. The disk `older` has an image from before both. Returns the first folder.
+fn purge_after_a_rollback(site: &Site) -> PathBuf {
+    let server = site.start("a", &[]);
+    server.say(&["set", "secret", "leaked"]);
+    store(&server, "secret");
+    roll_back(site, server, |server| _ = store(server, "lost"));
+    let first = cluster_folder(&site.path("backups"));
+    copy(&site.path("a"), &site.path("older"));
+    let server = site.start("a", &[]);
+    await_safe(&server);
+    server.say(&["history", "secret", "--purge", "--yes"]);
+    server.stop();
+    first
+}
+
+#[test]
+fn an_image_whose_folder_has_expired_learns_of_later_purges() {
+    let site = Site::new();
+    fs::remove_dir_all(purge_after_a_rollback(&site)).expect("removed");
+    let server = site.start("older", &[]);
+    await_safe(&server);
+    assert_eq!(server.say(&["history", "secret"]), "2\tput\tsecret\tv\n");
+    server.say(&["backup", "verify"]);
+    server.stop();
+}
+
+/// An operator may make the old folders read-only, to protect the lost writes.
+#[test]
+fn a_rollback_writes_nothing_into_the_old_folders() {
+    let site = Site::new();
+    purge_after_a_rollback(&site);
+    let paths_in =
+        |dir: &Path| Vec::from_iter(fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()));
+    let old_folders = paths_in(&site.path("backups"));
+    let notes = || BTreeSet::from_iter(old_folders.iter().flat_map(|folder| paths_in(&folder.join("notes"))));
+    let (before, server) = (notes(), site.start("older", &[]));
+    await_safe(&server);
+    server.stop();
+    assert!(notes().is_subset(&before), "{:?}", notes());
 }

@@ -6,6 +6,7 @@
 //!            proof/MS-INDEX                            marker for a successful test restore
 //!            notes/KIND-...                            see `Note`
 //! .mokv-init-RANDOM/, .mokv-backup-RANDOM/             markers that identify the location, see `marker.rs`
+//! .mokv-closed-FOLDER/SUCCESSOR                        marker for a folder that a rollback has replaced, see `closed.rs`
 //! ```
 //!
 //! The first number is zero-padded to 20 digits, so that names sort by log index or time. `MS` is a Unix time in
@@ -97,8 +98,6 @@ pub enum Note {
         /// Name of the other folder.
         parent: String,
     },
-    /// A fork has replaced this folder, so no leader may add to it. Contains the name of the new folder.
-    Closed(String),
     /// The object contains the list of purged keys as of this log index.
     Purges(u64),
     /// The list of purged keys is incomplete up to this Unix time in milliseconds. This note is needed only during an
@@ -134,7 +133,6 @@ impl Note {
             ("fork", _) if is_cluster_id(rest) => {
                 Some(Self::Fork { revision: first.parse().ok()?, parent: rest.to_owned() })
             }
-            ("closed", "by") if is_cluster_id(rest) => Some(Self::Closed(rest.to_owned())),
             ("purges", "until") => rest.parse().ok().map(Self::Purges),
             ("unknown", "purges") => rest.parse().ok().map(Self::UnknownPurges),
             ("damaged", _) => Self::of_damaged(&format!("{first}/{rest}")),
@@ -168,7 +166,6 @@ impl fmt::Display for Note {
             Self::Origin { time_ms, ancestor } => write!(f, "origin-{time_ms}-{ancestor}"),
             Self::Epoch { index, after_revision, id } => write!(f, "epoch-{index}-{after_revision}-{id}"),
             Self::Fork { revision, parent } => write!(f, "fork-{revision}-{parent}"),
-            Self::Closed(line) => write!(f, "closed-by-{line}"),
             Self::Purges(index) => write!(f, "purges-until-{index}"),
             Self::UnknownPurges(until_ms) => write!(f, "unknown-purges-{until_ms}"),
             Self::DamagedLog(log) => write!(f, "damaged-log-{log}"),

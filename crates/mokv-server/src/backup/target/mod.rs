@@ -1,6 +1,7 @@
 //! The storage interface for backups. A backup consists of named objects that are written once and never modified.
 
 pub(super) mod bucket;
+pub(super) mod closed;
 pub(super) mod http;
 pub(super) mod listing;
 pub(super) mod marker;

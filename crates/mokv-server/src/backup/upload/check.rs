@@ -12,7 +12,7 @@ use crate::backup::format::object::is_intact;
 use crate::backup::restore::lineage::{Cluster, own_record};
 use crate::backup::restore::source::fetch;
 use crate::backup::target::listing::{Outline, logs_after};
-use crate::backup::target::{KeyIds, Object, marker};
+use crate::backup::target::{KeyIds, Object, closed, marker};
 use crate::backup::upload::fork::{Evidence, ForkPoint};
 use crate::backup::upload::lead::Shipper;
 use crate::backup::upload::ledger::Ledger;
@@ -67,7 +67,7 @@ impl Shipper<'_> {
             found = self.list(0).await?;
         }
         if let Some(shared) = found.fork {
-            return self.start_line(shared, &found.outline.notes).await;
+            return self.start_line(shared).await;
         }
         if self.epoch.take_if(|note| !found.outline.notes.contains(note)).is_some() {
             self.announce(0).await?;
@@ -167,7 +167,8 @@ impl Shipper<'_> {
         }
         let End { revision, time_ms, .. } = self.ledger().safe;
         let uploaded = self.ledger().base.map(|_| ForkPoint { revision, time_ms });
-        let evidence = Evidence { notes: &notes, reached, index_max: self.index_max, is_unproven, uploaded };
+        let is_closed = closed::is_closed(target, &self.line).await?;
+        let evidence = Evidence { notes: &notes, is_closed, reached, index_max: self.index_max, is_unproven, uploaded };
         let fork = evidence.fork_point(&self.backup.node().store().epochs());
         Ok(Found { outline: Outline { catalog, notes }, base, logs, fork })
     }

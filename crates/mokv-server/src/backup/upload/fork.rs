@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use crate::backup::BackupError;
 use crate::backup::format::names::{Note, note_path};
 use crate::backup::restore::lineage::{begin_line, line_of};
-use crate::backup::target::TargetError;
 use crate::backup::target::listing::Outline;
+use crate::backup::target::{TargetError, closed};
 use crate::backup::upload::lead::Shipper;
 use crate::identity::fresh_cluster_id;
 use crate::node::Freshness;
@@ -32,6 +32,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy)]
 pub(super) struct Evidence<'a> {
     pub(super) notes: &'a [Note],
+    /// Whether another folder has replaced this folder.
+    pub(super) is_closed: bool,
     /// The highest log index in the folder.
     pub(super) reached: u64,
     /// The highest log index that this leader or its predecessors can have uploaded.
@@ -51,10 +53,6 @@ pub(super) struct ForkPoint {
 
 fn note_of(epoch: &Epoch) -> Note {
     Note::Epoch { index: epoch.index, after_revision: epoch.after_revision, id: epoch.id }
-}
-
-fn is_closed(notes: &[Note]) -> bool {
-    notes.iter().any(|note| matches!(note, Note::Closed(_)))
 }
 
 fn is_fork(folder: &Outline) -> bool {
@@ -85,7 +83,7 @@ impl Evidence<'_> {
         let has_lost_entries =
             self.reached > self.index_max || (self.is_unproven && next.is_some_and(|next| self.reached >= next.index));
         let is_continued = foreign_after.is_none() && !has_lost_entries;
-        if is_continued && !is_closed(self.notes) {
+        if is_continued && !self.is_closed {
             return None;
         }
         // A copy of the cluster has only closed the folder, so everything in it is shared.
@@ -115,9 +113,8 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Moves the backup to a new folder. Does not return on success, because the move cancels this task. `notes` are
-    /// those of the old folder.
-    pub(super) async fn start_line(&self, shared: ForkPoint, notes: &[Note]) -> Result<(), BackupError> {
+    /// Moves the backup to a new folder. Does not return on success, because the move cancels this task.
+    pub(super) async fn start_line(&self, shared: ForkPoint) -> Result<(), BackupError> {
         let (node, deadline) = (self.backup.node(), Instant::now() + TIMEOUT);
         let failed = |error| {
             BackupError::Local(format!(
@@ -154,21 +151,24 @@ impl Shipper<'_> {
             Ok(())
         };
         self.confirm_location().await?;
-        // A running leader that finds its folder closed has a running copy. They must not close each other's folders for ever.
-        if self.shipped.is_none() || !is_closed(notes) {
+        // If the folder was closed while this leader used it, a copy of the cluster is running. Leave the copy's folder
+        // open, or the two clusters would close each other's folders in an endless loop.
+        if self.shipped.is_none() || !closed::is_closed(&**self.backup.target(), &self.line).await? {
             self.close_other_lines(&line).await?;
         }
         node.change_rules(&Principal::Node, edit, deadline).await.map_err(failed)?;
         std::future::pending().await
     }
 
-    /// Writes the notes that link a new line to the old one, unless `notes` has them.
+    /// Closes the previous folder, and links the current folder to it. Skips a marker or note that already exists.
     pub(super) async fn link_line(&self, notes: &[Note]) -> Result<(), BackupError> {
-        let (record, target) = (self.record(), self.backup.target());
+        let (record, target) = (self.record(), &**self.backup.target());
         let Some(parent) = record.ancestors.first().filter(|_| record.line == self.line) else { return Ok(()) };
         let fork = Note::Fork { revision: record.shared_revision, parent: parent.clone() };
+        if !closed::successors(target, parent).await?.contains(&self.line) {
+            closed::close(target, parent, &self.line).await?;
+        }
         if !notes.contains(&fork) {
-            target.put(&note_path(&format!("{parent}/"), &Note::Closed(self.line.clone())), Bytes::new()).await?;
             target.put(&note_path(&self.folder, &fork), Bytes::new()).await?;
         }
         if self.ledger().abandoned_lines.is_empty() && self.backup.recent_fork_ms().is_some() {
@@ -193,13 +193,10 @@ impl Shipper<'_> {
     /// Closes the folders of earlier rollbacks. Otherwise an image from their time would continue such a folder, and
     /// never learn of what happened in the new `line`, such as a purge.
     async fn close_other_lines(&self, line: &str) -> Result<(), BackupError> {
+        let target = &**self.backup.target();
         for (other, outline) in self.lines_of_cluster().await? {
-            if other != self.line && is_fork(&outline) && !is_closed(&outline.notes) {
-                let closed = note_path(&format!("{other}/"), &Note::Closed(line.to_owned()));
-                // An operator may have made the folder read-only. That must not prevent the new backup.
-                if let Err(error) = self.backup.target().put(&closed, Bytes::new()).await {
-                    tracing::warn!(folder = other, %error, "cannot close an old backup folder: do not use disk images from its time");
-                }
+            if other != self.line && is_fork(&outline) && !closed::is_closed(target, &other).await? {
+                closed::close(target, &other, line).await?;
             }
         }
         Ok(())
@@ -227,16 +224,27 @@ mod tests {
 
     /// Returns the shared revision if a new leader at index 100 finds a fork. Its epochs begin at 10 and at 20.
     fn fork(notes: &[Note], reached: u64) -> Option<u64> {
-        let evidence = Evidence { notes, reached, index_max: 100, is_unproven: true, uploaded: None };
+        let evidence = Evidence { notes, is_closed: false, reached, index_max: 100, is_unproven: true, uploaded: None };
         evidence.fork_point(&[epoch(10, 1), epoch(20, 2)]).map(|shared| shared.revision)
+    }
+
+    #[test]
+    fn a_new_leader_does_not_continue_a_closed_folder() {
+        let epochs = [epoch(10, 1), epoch(20, 2)];
+        let notes = &[note_of(&epochs[0])];
+        let evidence =
+            Evidence { notes, is_closed: true, reached: 19, index_max: 100, is_unproven: true, uploaded: None };
+        assert_eq!(evidence.fork_point(&epochs).map(|shared| shared.revision), Some(19));
     }
 
     #[test]
     fn a_running_leader_shares_all_its_uploads_with_a_folder_that_a_copy_has_closed() {
         let (epochs, uploaded) = ([epoch(10, 1)], Some(ForkPoint { revision: 49, time_ms: 7 }));
-        let notes = &[note_of(&epochs[0]), Note::Closed(String::new())];
-        let shared =
-            |reached| Evidence { notes, reached, index_max: 50, is_unproven: false, uploaded }.fork_point(&epochs);
+        let notes = &[note_of(&epochs[0])];
+        let shared = |reached| {
+            Evidence { notes, is_closed: true, reached, index_max: 50, is_unproven: false, uploaded }
+                .fork_point(&epochs)
+        };
         assert_eq!(shared(50), uploaded);
         assert_eq!(shared(51).map(|shared| shared.revision), Some(9), "a running VM was rolled back");
     }
@@ -250,7 +258,6 @@ mod tests {
         assert_eq!(fork(&[note(10, 1)], 20), Some(19), "an image of a running node");
         assert_eq!(fork(&[note(10, 1), note(20, 3)], 19), Some(19), "an image of a stopped node");
         assert_eq!(fork(&[note(10, 1), note(15, 3)], 16), Some(14), "an older image ran in between");
-        assert_eq!(fork(&[note(10, 1), Note::Closed(String::new())], 19), Some(19));
         assert_eq!(fork(&[note(20, 2)], 101), Some(19));
         assert_eq!(fork(&[], 10), Some(0), "nothing is proven");
     }

@@ -1,0 +1,27 @@
+//! Marks a backup folder as closed after a rollback of the disks. No leader uploads to a closed folder.
+//!
+//! The marker is stored outside the folder, so it also works if the folder is read-only, has expired or was moved away.
+
+use bytes::Bytes;
+
+use crate::backup::format::names::is_cluster_id;
+use crate::backup::target::{Target, TargetError};
+
+fn marker_folder(line: &str) -> String {
+    format!(".mokv-closed-{line}")
+}
+
+/// Records that the folder `successor` has replaced the folder `line`.
+pub(in crate::backup) async fn close(target: &dyn Target, line: &str, successor: &str) -> Result<(), TargetError> {
+    target.put(&format!("{}/{successor}", marker_folder(line)), Bytes::new()).await
+}
+
+/// Lists the folders that have replaced the folder `line`. Each rollback to an image of that folder's time adds one.
+pub(in crate::backup) async fn successors(target: &dyn Target, line: &str) -> Result<Vec<String>, TargetError> {
+    let names = target.list(&marker_folder(line), "").await?;
+    Ok(names.into_iter().filter(|name| is_cluster_id(name)).collect())
+}
+
+pub(in crate::backup) async fn is_closed(target: &dyn Target, line: &str) -> Result<bool, TargetError> {
+    Ok(!successors(target, line).await?.is_empty())
+}
