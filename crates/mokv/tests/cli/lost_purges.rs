@@ -1,6 +1,7 @@
 //! Tests that a purge stays in force when the cluster's disk is rolled back to a time before it.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::{fs, thread};
 
@@ -640,4 +641,23 @@ fn a_rollback_writes_nothing_into_the_old_folders() {
     await_safe(&server);
     server.stop();
     assert!(notes().is_subset(&before), "{:?}", notes());
+}
+
+#[test]
+fn an_unreadable_folder_of_an_earlier_rollback_is_not_taken_for_another_clusters() {
+    let site = Site::new();
+    let first = purge_after_a_rollback(&site);
+    let mut folders = fs::read_dir(&site.backups).expect("a directory").flatten().map(|entry| entry.path());
+    let notes =
+        folders.find(|folder| *folder != first && folder.join("base").exists()).expect("a folder").join("notes");
+    // Not even root can list a link that points to itself.
+    fs::rename(&notes, site.path("notes")).and_then(|()| symlink(&notes, &notes)).expect("replaced");
+    let server = site.start("older", &[]);
+    assert_eq!(server.ask(&["history", "secret", "--timeout", "5s"]).out, "");
+    let path = notes.display().to_string();
+    wait_until("the status names the folder", || server.ask(&["backup", "status"]).err.contains(&path));
+    fs::remove_file(&notes).and_then(|()| fs::rename(site.path("notes"), &notes)).expect("repaired");
+    await_safe(&server);
+    assert_eq!(server.say(&["history", "secret"]), "2\tput\tsecret\tv\n");
+    server.stop();
 }

@@ -11,7 +11,7 @@ use crate::backup::restore::lineage::{Cluster, own_record};
 use crate::backup::restore::load::{Restored, Restoring, apply_to_copy};
 use crate::backup::restore::source::fetch;
 use crate::backup::target::listing::Outline;
-use crate::backup::target::{Target, TargetError, marker};
+use crate::backup::target::{Target, TargetError, closed, marker};
 use crate::backup::{Backup, BackupError, Moment};
 use crate::store::command;
 use crate::store::features::RECORDED_PURGES;
@@ -120,7 +120,7 @@ impl Backup {
         for line in target.folders().await?.into_iter().filter(|line| is_cluster_id(line)) {
             let outline = match Outline::read(target, &format!("{line}/"), u64::MAX).await {
                 // The folder of an unrelated cluster may belong to another user.
-                Err(error) if !lines.contains(&line) => {
+                Err(error) if !lines.contains(&line) && !closed::replaces(target, &line, lines).await? => {
                     tracing::warn!(%error, "cannot look for purges in the backup of another cluster");
                     continue;
                 }

@@ -2,6 +2,8 @@
 //!
 //! The marker is stored outside the folder, so it also works if the folder is read-only, has expired or was moved away.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use crate::backup::format::names::is_cluster_id;
@@ -24,4 +26,19 @@ pub(in crate::backup) async fn successors(target: &dyn Target, line: &str) -> Re
 
 pub(in crate::backup) async fn is_closed(target: &dyn Target, line: &str) -> Result<bool, TargetError> {
     Ok(!successors(target, line).await?.is_empty())
+}
+
+/// Returns whether the folder `line` has replaced one of the folders `earlier`, directly or through further rollbacks.
+pub(in crate::backup) async fn replaces(
+    target: &dyn Target,
+    line: &str,
+    earlier: &[String],
+) -> Result<bool, TargetError> {
+    let (mut visited, mut pending) = (BTreeSet::new(), earlier.to_vec());
+    while let Some(next) = pending.pop() {
+        if visited.insert(next.clone()) {
+            pending.extend(successors(target, &next).await?);
+        }
+    }
+    Ok(visited.contains(line))
 }
