@@ -155,6 +155,8 @@ impl WatchBuilder {
 
     /// Like [`WatchBuilder::list_first`], but also lists the pairs again whenever the watch reconnects. This reveals a
     /// cluster whose disks were rolled back, and which therefore uses the same revisions for other changes.
+    ///
+    /// The watch never switches to another cluster. It fails with [`Error::OtherCluster`] instead.
     pub fn list_on_reconnect(self) -> Self {
         Self { lists_on_reconnect: true, ..self.list_first() }
     }
@@ -380,7 +382,7 @@ impl Watch {
                 self.failed(source, Error::of_stream(&status))
             }
             // The cluster was replaced. Switch to the new cluster and list the keys again.
-            Err(Error::OtherCluster(_)) if self.cursor.asked.list_first => {
+            Err(Error::OtherCluster(_)) if self.cursor.asked.list_first && !self.lists_on_reconnect => {
                 self.client = self.client.start_over();
                 self.cursor.list_again();
                 Ok(())

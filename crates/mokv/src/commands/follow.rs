@@ -126,13 +126,7 @@ impl Source {
     /// Returns only if the first listing fails although the cluster is available.
     async fn run(mut self) -> Error {
         loop {
-            let Err(mut error) = self.follow().await;
-            // The watch reconnects to any cluster that has taken all addresses, so the refusal may come from there.
-            if matches!(error, Error::Unauthenticated(_) | Error::PermissionDenied(_))
-                && let Err(other @ Error::OtherCluster(_)) = self.client.servers().await
-            {
-                error = other;
-            }
+            let Err(error) = self.follow().await;
             let is_gone = matches!(error, Error::OtherCluster(_) | Error::Unavailable(_));
             if self.lineage.is_empty() && !is_gone {
                 return error;
