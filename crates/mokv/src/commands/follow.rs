@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mokv_client::messages::StatusResponse;
 use mokv_client::{Client, Error, KeyRange, OtherCluster, WatchItem};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -148,7 +149,7 @@ impl Source {
     }
 
     async fn follow(&mut self) -> Result<Infallible, Error> {
-        let client = self.client.clone();
+        let client = &self.client;
         let mut watch = client.watch_range(KeyRange::prefix(&self.prefix)).keys_only().list_on_reconnect().await?;
         loop {
             let before = self.newest.borrow().clone();
@@ -156,12 +157,11 @@ impl Source {
                 continue;
             }
             let began = Instant::now();
-            let keys = Keys::read(&client, &self.prefix, &before).await?;
+            let keys = Keys::read(client, &self.prefix, &before).await?;
             if self.lineage.is_empty() {
                 let (status, id) = (client.status().await?, client.cluster_id().unwrap_or_default().to_owned());
                 // Ignore the response if it came from a node of a different cluster.
-                let ancestors = if status.cluster_id == id { status.restored_from } else { Vec::new() };
-                self.lineage.extend(ancestors.into_iter().chain([id]));
+                self.lineage = if status.cluster_id == id { lineage_of(&status) } else { BTreeSet::from([id]) };
             }
             if !mem::take(&mut self.problems).is_empty() {
                 note("following the keys again");
@@ -188,11 +188,11 @@ impl Source {
         let is_harmless = matches!(error, Error::OtherCluster(_)) && self.newest.borrow().values.is_empty();
         if other.is_in_place && self.is_restored(&other) {
             note(format_args!("the cluster was restored, and now has the ID {id}"));
-            self.lineage.extend(other.status.restored_from.iter().chain([id]).cloned());
+            self.lineage.extend(lineage_of(&other.status));
         } else if self.lineage.is_empty() {
             // Nothing has been followed yet. The first listing fills in the lineage.
         } else if other.is_in_place && is_harmless {
-            self.lineage = other.status.restored_from.iter().chain([id]).cloned().collect();
+            self.lineage = lineage_of(&other.status);
         } else if other.is_in_place {
             return Err(Error::Refused(format!(
                 "another cluster ({id}) now answers at these addresses, so the old values stay in use. Bring the cluster \
@@ -214,4 +214,9 @@ impl Source {
         !self.lineage.contains(&status.cluster_id)
             && status.restored_from.iter().any(|ancestor| self.lineage.contains(ancestor))
     }
+}
+
+/// Returns the ID of a node's cluster, and the IDs of the clusters that it was restored from.
+fn lineage_of(status: &StatusResponse) -> BTreeSet<String> {
+    status.restored_from.iter().chain([&status.cluster_id]).cloned().collect()
 }
