@@ -4,6 +4,7 @@ use mokv_proto::cluster::StatusResponse;
 use tokio::task::JoinSet;
 
 use crate::client::Client;
+use crate::error::Error;
 use crate::transport::address::Target;
 
 /// A node of another cluster at one of a client's endpoints. See [`Client::other_clusters`].
@@ -20,24 +21,41 @@ pub struct OtherCluster {
 
 impl Client {
     /// Asks every endpoint for its cluster, and returns the nodes that do not belong to this client's cluster.
-    /// Endpoints that do not answer or that refuse the credentials are left out.
-    pub async fn other_clusters(&self) -> Vec<OtherCluster> {
+    /// Endpoints that do not answer are left out.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Unauthenticated`] if an endpoint refuses the credentials and no other cluster was found.
+    pub async fn other_clusters(&self) -> Result<Vec<OtherCluster>, Error> {
         let mut asked = JoinSet::new();
         for endpoint in self.dialer().target.addresses.clone() {
             let mut dialer = self.dialer().start_over();
             dialer.target = Target { addresses: vec![endpoint.clone()], is_single: true, timeout: None };
             let single = self.with_dialer(dialer);
-            asked.spawn(async move { Some((endpoint, single.status().await.ok()?)) });
+            asked.spawn(async move { (endpoint, single.status().await) });
         }
-        let other = |(endpoint, status): (String, StatusResponse)| {
+        let other = |endpoint: &str, status: StatusResponse| {
             if status.cluster_id.is_empty() || self.cluster_id() == Some(&status.cluster_id) {
                 return None;
             }
             let client = self.start_over();
             client.dialer().home.check(&status.cluster_id.parse().ok()?).ok()?;
-            let is_in_place = self.local().nodes.had_node_at(&endpoint, &status.rpc_addr);
+            let is_in_place = self.local().nodes.had_node_at(endpoint, &status.rpc_addr);
             Some(OtherCluster { client, status, is_in_place })
         };
-        asked.join_all().await.into_iter().flatten().filter_map(other).collect()
+        let (mut others, mut refusal) = (Vec::new(), None);
+        for (endpoint, status) in asked.join_all().await {
+            match status {
+                Ok(status) => others.extend(other(&endpoint, status)),
+                Err(Error::Unauthenticated(why)) => {
+                    refusal = Some(format!("{endpoint} refuses the credentials: {why}"))
+                }
+                Err(_) => {}
+            }
+        }
+        match refusal {
+            Some(refusal) if others.is_empty() => Err(Error::Unauthenticated(refusal)),
+            _ => Ok(others),
+        }
     }
 }

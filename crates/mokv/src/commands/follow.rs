@@ -132,8 +132,8 @@ impl Source {
             if self.lineage.is_empty() && !is_gone {
                 return error;
             }
-            let others = if is_gone { self.client.other_clusters().await } else { Vec::new() };
-            if let Err(error) = self.switch(others, error) {
+            let switched = if is_gone { self.switch(error).await } else { Err(error) };
+            if let Err(error) = switched {
                 self.report(&error);
                 sleep(INTERVAL).await;
             }
@@ -177,9 +177,12 @@ impl Source {
         }
     }
 
-    /// Switches to a cluster in `others` if it may replace the followed one. Otherwise returns the error to report.
-    /// `error` says why the followed cluster could not be read.
-    fn switch(&mut self, mut others: Vec<OtherCluster>, error: Error) -> Result<(), Error> {
+    /// Switches to another cluster at the endpoints if it may replace the followed one. Otherwise returns the error to
+    /// report. `error` says why the followed cluster could not be read.
+    async fn switch(&mut self, error: Error) -> Result<(), Error> {
+        let mut others = self.client.other_clusters().await.map_err(|refusal| {
+            Error::Unauthenticated(format!("{error}. The cluster may have been restored, but {refusal}"))
+        })?;
         others.retain(|other| other.status.ready);
         others.sort_by_key(|other| Reverse((other.is_in_place, self.is_restored(other))));
         let Some(other) = others.into_iter().next() else { return Err(error) };

@@ -19,6 +19,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 /// A node with TLS and permissions. The user `boss` is root, and `weak` has no role. Both have the password `pw`.
 struct Secured {
     server: Server,
+    port: u16,
     certs: Certs,
     node_dir: String,
     ca: String,
@@ -31,7 +32,8 @@ impl Secured {
         let certs = Certs::new(dir.path(), "ca");
         let node_dir = certs.make(&["create-node", "node", "127.0.0.1"]);
         let more = ["--bootstrap", "--tls-dir", &node_dir];
-        let server = Server::start_at(free_ports(3), &dir.path().join("data"), &more, &[]);
+        let port = free_ports(3);
+        let server = Server::start_at(port, &dir.path().join("data"), &more, &[]);
         wait_until("the node is ready", || server.is_ready());
         for change in ["user add boss --role root", "user add weak", "auth enable", "set k v"] {
             let args: Vec<_> =
@@ -42,7 +44,7 @@ impl Secured {
                 ended.code == 0
             });
         }
-        Self { server, certs, ca: format!("{node_dir}/ca.crt"), node_dir, dir }
+        Self { server, port, certs, ca: format!("{node_dir}/ca.crt"), node_dir, dir }
     }
 
     /// Runs `mokv ARGS` with the given variables and standard input.
@@ -73,8 +75,7 @@ fn pull_logs_in_again_when_its_token_is_no_longer_valid() {
 #[test]
 fn another_cluster_at_the_address_is_not_reported_as_a_wrong_password() {
     let secured = Secured::start();
-    let (out, port) = (secured.dir.path().join("out"), secured.server.endpoint().rsplit(':').next().expect("a port"));
-    let port = port.parse::<u16>().expect("a number") - 1;
+    let (out, port) = (secured.dir.path().join("out"), secured.port);
     let login = ["--user", "boss:pw", "--cacert", &secured.ca, "--timeout", "2s"];
     let mut pull = secured.server.begin(&[&["pull", "", out.to_str().expect("UTF-8"), "--watch"], &login[..]].concat());
     await_content(&out.join("k"), "v");
@@ -87,6 +88,29 @@ fn another_cluster_at_the_address_is_not_reported_as_a_wrong_password() {
     );
     pull.wait_for("but this client first connected to cluster");
     other.stop();
+}
+
+#[test]
+fn pull_says_that_a_restored_cluster_refuses_its_password() {
+    let mut secured = Secured::start();
+    let [out, snapshot, restored] =
+        ["out", "snapshot", "restored"].map(|name| secured.dir.path().join(name).display().to_string());
+    let as_node = |secured: &Secured, args: &[&str]| {
+        let ended = secured.run(&[args, &["--tls-dir", &secured.node_dir]].concat(), &[], "newer");
+        assert_eq!(ended.code, 0, "{}", ended.err);
+    };
+    for args in [["snapshot", "save", &snapshot], ["user", "passwd", "boss"], ["set", "k", "lost"]] {
+        as_node(&secured, &args);
+    }
+    let login = ["--user", "boss:newer", "--cacert", &secured.ca, "--timeout", "2s"];
+    let mut pull = secured.server.begin(&[&["pull", "", &out, "--watch"], &login[..]].concat());
+    await_content(&Path::new(&out).join("k"), "lost");
+    secured.server.stop();
+    assert_eq!(run(&["snapshot", "restore", &snapshot, "--data-dir", &restored, "--name", "n"]).code, 0);
+    secured.server = Server::start_at(secured.port, Path::new(&restored), &["--tls-dir", &secured.node_dir], &[]);
+    pull.wait_for("refuses the credentials");
+    as_node(&secured, &["user", "passwd", "boss"]);
+    await_content(&Path::new(&out).join("k"), "v");
 }
 
 #[test]
