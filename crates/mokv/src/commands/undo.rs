@@ -153,30 +153,11 @@ impl UndoArgs {
         let (Some(oldest), Some(last)) = (versions.first(), versions.last()) else {
             return self.before_deletion(client, compacted_before.map_or(0, |oldest| oldest - 1)).await.map(Some);
         };
-        let value = |version: &Version| version.pair.as_ref().map(|pair| pair.value.clone());
-        let expires = last.pair.as_ref().is_some_and(|pair| Expiry::of(pair) != Expiry::Never);
-        let number = |version: &Version| version.pair.as_ref().map_or(0, |pair| pair.version);
         let different = versions.iter().rposition(|version| value(version) != value(last));
-        let first_same = different.map_or(0, |at| at + 1);
-        let is_first_value = versions[first_same].pair.as_ref().is_some_and(|pair| pair.version == 1);
+        let repeats = &versions[different.map_or(0, |at| at + 1)..];
+        let is_first_value = number(&repeats[0]) == 1;
         // If the key never had another value, undo a change of its TTL rather than delete it.
-        // `recalled` is the write before `last`, which is needed only if `versions` lacks it.
-        let before_ttl_change = async |recalled: Option<Earlier>| -> Result<_, Failure> {
-            let previous = match versions[first_same..] {
-                [_] => recalled,
-                // Of several writes of one value, only the first and the last are kept.
-                [.., ref kept, _] if number(kept) + 1 < number(last) => {
-                    let recalled = match client.recall_key(&self.key, Moment::Revision(last.revision - 1)).await {
-                        Err(Error::Refused(_) | Error::Invalid(_)) => None,
-                        past => Earlier::recalled(client, &self.key, past?).await?,
-                    };
-                    recalled.or(value(kept).map(|value| Earlier { value, revision: kept.revision, expiry: None }))
-                }
-                _ => Earlier::listed(client, &versions[versions.len() - 2..]).await?,
-            };
-            Ok(previous.filter(|previous| previous.expiry != Some(Expiry::Never) || expires))
-        };
-        if is_first_value && let Some(previous) = before_ttl_change(None).await? {
+        if is_first_value && let Some(previous) = self.before_ttl_change(client, repeats, None).await? {
             return Ok(Some(previous));
         }
         match different {
@@ -193,13 +174,39 @@ impl UndoArgs {
                     revision = if value_since > 0 { value_since } else { earlier.revision };
                     previous.get_or_insert(earlier);
                 }
-                None => return before_ttl_change(previous).await,
+                None => return self.before_ttl_change(client, repeats, previous).await,
                 earlier => return Ok(earlier),
             }
         }
         Err(Failure::not_found(format!(
             "{key} has had the same value since revision {revision} or earlier: name a revision with --to"
         )))
+    }
+
+    /// Returns the key's second-to-last write, if that write or the last write has a TTL or a lease.
+    ///
+    /// `repeats` lists the known writes of the current value. If it has only one, `recalled` must be the write before.
+    async fn before_ttl_change(
+        &self,
+        client: &Client,
+        repeats: &[Version],
+        recalled: Option<Earlier>,
+    ) -> Result<Option<Earlier>, Failure> {
+        let previous = match repeats {
+            [] | [_] => recalled,
+            // Of several writes of one value, only the first and the last are kept.
+            [.., kept, last] if number(kept) + 1 < number(last) => {
+                let recalled = match client.recall_key(&self.key, Moment::Revision(last.revision - 1)).await {
+                    Err(Error::Refused(_) | Error::Invalid(_)) => None,
+                    past => Earlier::recalled(client, &self.key, past?).await?,
+                };
+                recalled.or(value(kept).map(|value| Earlier { value, revision: kept.revision, expiry: None }))
+            }
+            _ => Earlier::listed(client, &repeats[repeats.len() - 2..]).await?,
+        };
+        let current = repeats.last().and_then(|last| last.pair.as_ref());
+        let expires = current.is_some_and(|pair| Expiry::of(pair) != Expiry::Never);
+        Ok(previous.filter(|previous| previous.expiry != Some(Expiry::Never) || expires))
     }
 
     /// Returns the last value of the key, which has been missing since `revision` or earlier.
@@ -321,4 +328,14 @@ fn in_words(expiry: Expiry, current: Option<&Pair>) -> String {
         (Expiry::At(time), _) => format!(", and expires at {}", moment(unix_millis(time))),
         (Expiry::WithLease(lease_id), _) => format!(", attached to lease {lease_id}"),
     }
+}
+
+/// Returns the value that `version` wrote, or `None` for a deletion.
+fn value(version: &Version) -> Option<Bytes> {
+    version.pair.as_ref().map(|pair| pair.value.clone())
+}
+
+/// Returns the key's version number, which starts at 1. Returns 0 for a deletion.
+fn number(version: &Version) -> u64 {
+    version.pair.as_ref().map_or(0, |pair| pair.version)
 }
