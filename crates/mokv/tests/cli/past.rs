@@ -3,15 +3,18 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 
+use mokv_client::{Client, Moment};
+
 use crate::cli::backup_repair::{Site, await_safe, store};
 use crate::cli::files::write;
 use crate::cli::formats::copy;
 use crate::cli::terminal::terminal;
 use crate::cli::undo::{cluster_folder, json};
-use crate::cli::{free_ports, mokv, run, run_with_stdin, wait_until};
+use crate::cli::{WAIT_MAX, free_ports, mokv, run, run_with_stdin, wait_until};
 use crate::support::child::Killed;
 use crate::support::dev::directory;
 use crate::support::server::Server;
+use crate::support::wait::eventually;
 
 /// Empties the history that all keys share.
 pub(super) fn compact(server: &Server) {
@@ -422,4 +425,32 @@ fn the_time_at_the_prompt_of_a_restore_does_not_extend_a_ttl() {
     wait_until("the key is restored", || server.ask(&["get", "k"]).code == 0);
     assert!(ttl_ms("k") + 2000 < at_prompt);
     server.stop();
+}
+
+#[tokio::test]
+async fn a_read_by_time_waits_for_a_write_that_is_older_than_the_last_upload() {
+    let site = Site::new();
+    let more = ["--bootstrap", "--backup-to", &site.backups, "--backup-interval", "10s"];
+    let server = Server::start_with(&site.path("a"), &more, &[]);
+    await_safe(&server);
+    server.say(&["set", "k", "old"]);
+    server.say(&["backup", "verify"]);
+    server.say(&["set", "k", "new"]);
+    let time_ms = chrono::Utc::now().timestamp_millis().unsigned_abs();
+
+    // Date the newest object after the pending write. That happens to a new leader's first object.
+    let log = cluster_folder(&site.path("backups")).join("log");
+    let names = fs::read_dir(&log).expect("a log").flatten().map(|object| object.file_name().display().to_string());
+    let newest = names.filter(|name| !name.contains('.')).max().expect("an object");
+    let later = newest.replace(newest.split('-').nth(3).expect("a time"), &(time_ms + 1).to_string());
+    fs::rename(log.join(newest), log.join(later)).expect("renamed");
+    let client = Client::connect(server.endpoint()).expect("an address").with_timeout(WAIT_MAX);
+    eventually("the leader has seen the object", async || {
+        let spans = client.backup().await.expect("a status").spans;
+        spans.last().filter(|span| span.until_ms >= time_ms || span.revision == 2).map(drop).ok_or("not yet")
+    })
+    .await;
+
+    let past = client.read_past("k", Moment::TimeMs(time_ms)).await.expect("an answer");
+    assert_eq!(past.pairs[0].value, "new");
 }

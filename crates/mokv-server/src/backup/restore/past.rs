@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use crate::backup::format::clock::SKEW_MS;
 use crate::backup::restore::lineage::Location;
 use crate::backup::restore::load::{Restored, Restoring};
+use crate::backup::restore::source::{Position, Source};
 use crate::backup::target::listing::Outline;
 use crate::backup::{Backup, BackupError, End, Moment, written};
 use crate::node::Freshness;
@@ -128,20 +129,34 @@ impl Backup {
                     listed => listed?.safe,
                 },
             };
-            let is_covered = match moment {
-                // This moment means whatever the backup has now.
-                Moment::Newest => true,
-                Moment::Revision(wanted) => last.revision >= wanted,
-                // Ignore a timestamp in the future, because a wrong clock wrote it.
-                Moment::Time(time_ms) => last.time_ms > time_ms && last.time_ms <= state.now_ms + SKEW_MS,
-            };
-            if is_covered || last.revision >= revision {
+            if last.revision >= revision || self.covers(moment, last, state.now_ms).await? {
                 return Ok(());
             }
             if began.elapsed() > STORED_WITHIN + self.inner.options.interval {
                 return Err(BackupError::TooLate { revision: last.revision, time_ms: last.time_ms });
             }
             sleep(POLL).await;
+        }
+    }
+
+    /// Returns whether a backup that ends at `last` has every write up to `moment`. `now_ms` is the leader's time.
+    async fn covers(&self, moment: Moment, last: End, now_ms: u64) -> Result<bool, BackupError> {
+        let time_ms = match moment {
+            // This moment means whatever the backup has now.
+            Moment::Newest => return Ok(true),
+            Moment::Revision(wanted) => return Ok(last.revision >= wanted),
+            Moment::Time(time_ms) => time_ms,
+        };
+        // Ignore a timestamp in the future, because a wrong clock wrote it.
+        if last.time_ms <= time_ms || last.time_ms > now_ms + SKEW_MS {
+            return Ok(false);
+        }
+        // `last` may have the time of an upload, and earlier writes may still be pending. Look for a later log entry.
+        let folder = self.folder().unwrap_or_default();
+        match Source::open(&**self.target(), &folder).await?.locate(time_ms).await {
+            // An older folder may hold that time.
+            Err(BackupError::TooEarly(_)) => Ok(true),
+            position => Ok(!matches!(position?, Position::End)),
         }
     }
 
