@@ -653,7 +653,9 @@ fn an_unreadable_folder_of_an_earlier_rollback_is_not_taken_for_another_clusters
     // Not even root can list a link that points to itself.
     fs::rename(&notes, site.path("notes")).and_then(|()| symlink(&notes, &notes)).expect("replaced");
     let server = site.start("older", &[]);
-    assert_eq!(server.ask(&["history", "secret", "--timeout", "5s"]).out, "");
+    wait_until("the node serves", || server.is_ready());
+    let withheld = server.ask(&["history", "secret", "--timeout", "5s"]);
+    assert_eq!((withheld.code, withheld.out.contains("leaked")), (4, false), "{}", withheld.err);
     let path = notes.display().to_string();
     wait_until("the status names the folder", || server.ask(&["backup", "status"]).err.contains(&path));
     fs::remove_file(&notes).and_then(|()| fs::rename(site.path("notes"), &notes)).expect("repaired");
