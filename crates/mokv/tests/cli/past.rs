@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
 
 use mokv_client::{Client, Moment};
 
@@ -427,6 +428,42 @@ fn the_time_at_the_prompt_of_a_restore_does_not_extend_a_ttl() {
     server.stop();
 }
 
+fn newest_log(site: &Site) -> PathBuf {
+    let objects = fs::read_dir(cluster_folder(&site.path("backups")).join("log")).expect("a log").flatten();
+    objects.map(|object| object.path()).filter(|path| path.extension().is_none()).max().expect("an object")
+}
+
+/// Changes the time in the name of a log object.
+fn set_time(object: &Path, time_ms: u64) {
+    let name = object.file_name().expect("a name").display().to_string();
+    let renamed = name.replace(name.split('-').nth(3).expect("a time"), &time_ms.to_string());
+    fs::rename(object, object.with_file_name(renamed)).expect("renamed");
+}
+
+#[test]
+fn a_restore_by_time_has_a_write_that_overtook_the_first_upload_after_a_restart() {
+    let site = Site::new();
+    let start = || {
+        let more = ["--bootstrap", "--backup-to", &site.backups, "--backup-interval", "60s"];
+        let server = Server::start_with(&site.path("a"), &more, &[]);
+        await_safe(&server);
+        server.say(&["backup", "verify"]);
+        server
+    };
+    start().stop();
+    let (server, first_upload) = (start(), newest_log(&site));
+    server.say(&["set", "before", "v"]);
+    let time = chrono::Utc::now();
+    wait_until("that millisecond is over", || chrono::Utc::now().timestamp_millis() > time.timestamp_millis());
+    for key in ["after", "last"] {
+        server.say(&["set", key, "v"]);
+        server.say(&["backup", "verify"]);
+    }
+    server.stop();
+    set_time(&first_upload, time.timestamp_millis().unsigned_abs() + 1);
+    assert_eq!(json(&site.restore("b", &["--at", &time.to_rfc3339()]))["keys"], 1);
+}
+
 #[tokio::test]
 async fn a_read_by_time_waits_for_a_write_that_is_older_than_the_last_upload() {
     let site = Site::new();
@@ -438,12 +475,8 @@ async fn a_read_by_time_waits_for_a_write_that_is_older_than_the_last_upload() {
     server.say(&["set", "k", "new"]);
     let time_ms = chrono::Utc::now().timestamp_millis().unsigned_abs();
 
-    // Date the newest object after the pending write. That happens to a new leader's first object.
-    let log = cluster_folder(&site.path("backups")).join("log");
-    let names = fs::read_dir(&log).expect("a log").flatten().map(|object| object.file_name().display().to_string());
-    let newest = names.filter(|name| !name.contains('.')).max().expect("an object");
-    let later = newest.replace(newest.split('-').nth(3).expect("a time"), &(time_ms + 1).to_string());
-    fs::rename(log.join(newest), log.join(later)).expect("renamed");
+    // A new leader's first object can have such a late time.
+    set_time(&newest_log(&site), time_ms + 1);
     let client = Client::connect(server.endpoint()).expect("an address").with_timeout(WAIT_MAX);
     eventually("the leader has seen the object", async || {
         let spans = client.backup().await.expect("a status").spans;

@@ -1,6 +1,6 @@
 //! Reads the objects of one cluster's backup, and turns a time into a position in its log.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -42,7 +42,7 @@ pub(in crate::backup) struct Source<'a> {
 }
 
 /// The position in the log at which to end a restore.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::backup) enum Position {
     /// After the entry with this index.
     After(u64),
@@ -54,21 +54,16 @@ pub(in crate::backup) enum Position {
     Either(u64, u64),
 }
 
-/// The log objects that the search for a time has downloaded.
-#[derive(Default)]
-struct Opened {
-    stamps: BTreeMap<LogName, Vec<Stamp>>,
-    /// The objects that hold no command, such as one with only a new leader's first entry.
-    without_commands: BTreeSet<LogName>,
-}
+/// The timestamps in each log object that the search for a time has downloaded.
+type Opened = BTreeMap<LogName, Vec<Stamp>>;
 
-impl Opened {
-    /// Returns the next object of `path` to download, or `None` if `time_ms` can be located now.
-    fn next_needed(&self, path: &[LogName], time_ms: u64) -> Option<LogName> {
-        // An object without commands is named after its upload time, which may be later than the next object's writes.
-        let dated: Vec<LogName> = path.iter().filter(|log| !self.without_commands.contains(log)).copied().collect();
-        clock::worth_opening(&dated, time_ms).into_iter().find(|log| !self.stamps.contains_key(log))
-    }
+/// Returns the objects of `path` to download next. An empty result means that `time_ms` can be located now.
+fn needed(path: &[LogName], opened: &Opened, time_ms: u64) -> Vec<LogName> {
+    // Ignore objects whose entries have no timestamps, such as the first entries after a restart. Their names have the
+    // upload time, which can be later than the writes in the next object.
+    let is_dated = |log: &LogName| opened.get(log).is_none_or(|stamps| !stamps.is_empty());
+    let dated: Vec<LogName> = path.iter().copied().filter(is_dated).collect();
+    clock::worth_opening(&dated, time_ms).into_iter().filter(|log| !opened.contains_key(log)).collect()
 }
 
 impl<'a> Source<'a> {
@@ -103,7 +98,7 @@ impl<'a> Source<'a> {
             let path = self.outline.catalog.clone().with_logs(logs.iter().copied()).across_gaps(start.index);
             match self.open_near(&path, time_ms, &mut opened).await? {
                 Some(unreadable) => logs.retain(|log| *log != unreadable),
-                None => return Ok(position(start, &bases[..=last], &path, &opened.stamps, time_ms)),
+                None => return Ok(position(start, &bases[..=last], &path, &opened, time_ms)),
             }
         }
         // Treat the unreadable object as a gap. The replay then fails at that object and reports it.
@@ -117,7 +112,8 @@ impl<'a> Source<'a> {
         time_ms: u64,
         opened: &mut Opened,
     ) -> Result<Option<LogName>, TargetError> {
-        while let Some(log) = opened.next_needed(path, time_ms) {
+        let mut pending = needed(path, opened, time_ms);
+        while let Some(log) = pending.pop() {
             let fetched = fetch(self.target, &log_path(self.folder, &log)).await?;
             let Ok(object) = fetched.and_then(|fetched| decode_log(&fetched.bytes)) else { return Ok(Some(log)) };
             let stamps = object.entries.iter().filter_map(|entry| match &entry.payload {
@@ -128,9 +124,9 @@ impl<'a> Source<'a> {
                 }),
                 _ => None,
             });
-            opened.stamps.insert(log, stamps.collect());
-            if !object.entries.iter().any(|entry| matches!(entry.payload, EntryPayload::Normal(_))) {
-                opened.without_commands.insert(log);
+            opened.insert(log, stamps.collect());
+            if pending.is_empty() {
+                pending = needed(path, opened, time_ms);
             }
         }
         Ok(None)
@@ -138,13 +134,7 @@ impl<'a> Source<'a> {
 }
 
 /// Decides where `time_ms` lies in `path`, the log objects after the snapshot `start`.
-fn position(
-    start: BaseName,
-    bases: &[BaseName],
-    path: &[LogName],
-    opened: &BTreeMap<LogName, Vec<Stamp>>,
-    time_ms: u64,
-) -> Position {
+fn position(start: BaseName, bases: &[BaseName], path: &[LogName], opened: &Opened, time_ms: u64) -> Position {
     let of_base = |base: &BaseName| Stamp { index: base.index, wall_ms: base.time_ms, cluster_ms: 0 };
     // If the log has a gap before a snapshot, use the snapshot's timestamp for the missing entries.
     let in_gap = |end: u64, next: u64| {
@@ -181,22 +171,61 @@ fn position(
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
     use super::*;
+
+    /// Locates `time_ms` in `objects`, which follow a snapshot at index 1. Opens only the objects that are needed.
+    fn search(objects: &Opened, time_ms: u64) -> Position {
+        let (path, mut opened) = (Vec::from_iter(objects.keys().copied()), Opened::new());
+        while let Some(log) = needed(&path, &opened, time_ms).pop() {
+            opened.insert(log, objects[&log].clone());
+        }
+        let base = BaseName { index: 1, revision: 0, time_ms: 5, random: 0 };
+        position(base, &[base], &path, &opened, time_ms)
+    }
+
+    fn log(first: u64, last: u64, time_ms: u64) -> LogName {
+        LogName { first, last, time_ms, revision: 0, random: 0 }
+    }
+
+    fn stamp(index: u64, wall_ms: u64) -> Stamp {
+        Stamp { index, wall_ms, cluster_ms: 0 }
+    }
 
     #[test]
     fn a_late_upload_of_a_blank_entry_hides_no_write() {
-        let log = |first, last, time_ms| LogName { first, last, time_ms, revision: 0, random: 0 };
         // Entry 3 is blank. Its object was uploaded at 35, after entry 4 was written at 20.
-        let path = [log(2, 2, 10), log(3, 3, 35), log(4, 5, 40), log(6, 6, 50)];
-        let times = [(2, 10), (4, 20), (5, 40), (6, 50)];
-        let mut opened = Opened::default();
-        while let Some(log) = opened.next_needed(&path, 30) {
-            let own = times.iter().filter(|(index, _)| (log.first..=log.last).contains(index));
-            opened.stamps.insert(log, own.map(|&(index, wall_ms)| Stamp { index, wall_ms, cluster_ms: 0 }).collect());
-            opened.without_commands.extend(Some(log).filter(|log| log.first == 3));
-        }
-        let base = BaseName { index: 1, revision: 0, time_ms: 5, random: 0 };
-        let found = position(base, &[base], &path, &opened.stamps, 30);
+        let objects = Opened::from([
+            (log(2, 2, 10), vec![stamp(2, 10)]),
+            (log(3, 3, 35), vec![]),
+            (log(4, 5, 40), vec![stamp(4, 20), stamp(5, 40)]),
+            (log(6, 6, 50), vec![stamp(6, 50)]),
+        ]);
+        let found = search(&objects, 30);
         assert!(matches!(found, Position::After(4)), "{found:?}");
+    }
+
+    proptest! {
+        /// Entry N is written at second N, with or without a timestamp. Each object is uploaded after a random delay.
+        #[test]
+        fn the_search_stops_just_before_the_first_later_write(
+            uploads in vec((vec(any::<bool>(), 1..4), 0..6000_u64), 0..10),
+            time_ms in 5..20_000_u64,
+        ) {
+            let (mut objects, mut last, mut uploaded_ms) = (Opened::new(), 1, 0);
+            for (has_stamps, delay_ms) in uploads {
+                let first = last + 1;
+                last += has_stamps.len() as u64;
+                uploaded_ms = uploaded_ms.max(1000 * last + delay_ms);
+                let stamped = (first..).zip(has_stamps).filter(|(_, has_stamp)| *has_stamp);
+                let stamps = Vec::from_iter(stamped.map(|(index, _)| stamp(index, 1000 * index)));
+                objects.insert(log(first, last, stamps.last().map_or(uploaded_ms, |stamp| stamp.wall_ms)), stamps);
+            }
+            let next = objects.values().flatten().find(|stamp| stamp.wall_ms > time_ms);
+            let expected = next.map_or(Position::End, |next| Position::After(next.index - 1));
+            prop_assert_eq!(search(&objects, time_ms), expected);
+        }
     }
 }
