@@ -487,3 +487,27 @@ async fn a_read_by_time_waits_for_a_write_that_is_older_than_the_last_upload() {
     let past = client.read_past("k", Moment::TimeMs(time_ms)).await.expect("an answer");
     assert_eq!(past.pairs[0].value, "new");
 }
+
+#[test]
+fn a_time_at_which_a_copy_of_the_disks_ran_has_the_values_of_the_live_cluster() {
+    let site = Site::new();
+    let live = site.start("a", &[]);
+    store(&live, "k");
+    live.stop();
+    copy(&site.path("a"), &site.path("copy"));
+    let live = site.start("a", &[]);
+    live.say(&["set", "k", "live"]);
+    live.say(&["backup", "verify"]);
+    let other = site.start("copy", &[]);
+    other.say(&["set", "k", "copy"]);
+    await_safe(&other);
+    let time = chrono::Utc::now().to_rfc3339();
+    store(&other, "later");
+    other.stop();
+    live.say(&["backup", "verify"]);
+    live.say(&["set", "k", "bad"]);
+    let restored = live.ask(&["restore", "k", "--at", &time, "--exact"]);
+    assert!(restored.code == 0 && !restored.err.contains("rolled back"), "{}", restored.err);
+    assert_eq!(live.say(&["get", "k"]), "live");
+    live.stop();
+}

@@ -88,7 +88,7 @@ impl Cluster {
         if self.id.is_empty() { String::new() } else { format!("{}/", self.id) }
     }
 
-    fn descends_from(&self, earlier: &Self) -> bool {
+    pub(in crate::backup) fn descends_from(&self, earlier: &Self) -> bool {
         let was_restored = self.oldest.is_some_and(|(_, revision)| revision >= RESTORED_REVISION_MIN);
         self.ancestors.contains(&earlier.id)
             || (was_restored && !earlier.notes_life && earlier.last_ms <= self.began_ms)

@@ -168,6 +168,15 @@ impl Backup {
         let location = Location::read(&**self.target()).await?;
         let Some(this) = location.clusters.iter().find(|cluster| cluster.folder() == own) else { return Ok(own) };
         let earlier = location.at(this, moment)?;
+        if let Moment::Time(time_ms) = moment
+            && earlier != this
+            && !this.descends_from(earlier)
+            && (self.was_running_at(time_ms) || !self.node().store().has_gap_at(time_ms, 0))
+        {
+            return Err(BackupError::Local(
+                "the backup has that time only from a copy of this cluster: name another time or a revision".into(),
+            ));
+        }
         // Refuse any time after the last upload, because later writes may be lost or belong to the next cluster.
         earlier.check_reaches(moment, Duration::ZERO)?;
         Ok(earlier.folder())

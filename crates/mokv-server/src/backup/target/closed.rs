@@ -1,4 +1,4 @@
-//! Marks a backup folder as closed after a rollback of the disks. No leader uploads to a closed folder.
+//! Marks a backup folder as closed after a rollback of the disks. A leader that finds its folder closed starts a new one.
 //!
 //! The marker is stored outside the folder, so it also works if the folder is read-only, has expired or was moved away.
 

@@ -166,7 +166,7 @@ impl Shipper<'_> {
             reached = logs.iter().map(|log| log.last).fold(reached, u64::max);
         }
         let End { revision, time_ms, .. } = self.ledger().safe;
-        let uploaded = self.ledger().base.map(|_| ForkPoint { revision, time_ms });
+        let uploaded = self.ledger().base.map(|_| ForkPoint { revision, time_ms, is_lossless: true });
         let is_closed = closed::is_closed(target, &self.line).await?;
         let evidence = Evidence { notes: &notes, is_closed, reached, index_max: self.index_max, is_unproven, uploaded };
         let fork = evidence.fork_point(&self.backup.node().store().epochs());

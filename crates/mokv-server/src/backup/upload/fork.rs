@@ -25,7 +25,7 @@ use crate::store::add_gap;
 use crate::store::features::EPOCHS;
 use crate::types::units::millis;
 
-/// Timeout for moving the backup to a new folder.
+/// Timeout for each Raft operation while the backup moves to a new folder.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a leader knows about a backup's folder.
@@ -49,6 +49,8 @@ pub(super) struct Evidence<'a> {
 pub(super) struct ForkPoint {
     pub(super) revision: u64,
     pub(super) time_ms: u64,
+    /// Whether the cluster has lost no write. That is the case if a copy of the cluster has only closed the folder.
+    pub(super) is_lossless: bool,
 }
 
 fn note_of(epoch: &Epoch) -> Note {
@@ -91,7 +93,11 @@ impl Evidence<'_> {
             return self.uploaded;
         }
         let Some(end) = shared.map(|shared| next.unwrap_or(&epochs[shared])) else { return Some(ForkPoint::default()) };
-        Some(ForkPoint { revision: end.after_revision.min(foreign_after.unwrap_or(u64::MAX)), time_ms: end.after_ms })
+        Some(ForkPoint {
+            revision: end.after_revision.min(foreign_after.unwrap_or(u64::MAX)),
+            time_ms: end.after_ms,
+            is_lossless: false,
+        })
     }
 }
 
@@ -114,7 +120,7 @@ impl Shipper<'_> {
     }
 
     /// Moves the backup to a new folder. Does not return on success, because the move cancels this task.
-    pub(super) async fn start_line(&self, shared: ForkPoint) -> Result<(), BackupError> {
+    pub(super) async fn start_line(&mut self, mut shared: ForkPoint) -> Result<(), BackupError> {
         let (node, deadline) = (self.backup.node(), Instant::now() + TIMEOUT);
         let failed = |error| {
             BackupError::Local(format!(
@@ -125,6 +131,12 @@ impl Shipper<'_> {
         node.state_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(failed)?;
         self.check_term()?;
         node.require_level(EPOCHS, "new backup folders", deadline).await.map_err(failed)?;
+        if shared.is_lossless {
+            if let Err(error) = self.finish_line().await {
+                tracing::warn!(%error, "the old backup folder lacks its last moments, which cannot be restored");
+            }
+            shared.revision = self.ledger().safe.revision;
+        }
         // The lost period ends when this node started. If a running VM was rolled back, it ends now.
         let running_ms = if node.withheld().is_unchecked() { millis(self.backup.inner.started.elapsed()) } else { 0 };
         let (line, revision, until_ms) =
@@ -138,7 +150,7 @@ impl Shipper<'_> {
         let gap = Gap {
             after_revision: revision,
             until_revision: revision,
-            after_ms: shared.time_ms,
+            after_ms: if shared.is_lossless { until_ms } else { shared.time_ms },
             until_ms,
             ..Gap::default()
         };
@@ -156,8 +168,15 @@ impl Shipper<'_> {
         if self.shipped.is_none() || !closed::is_closed(&**self.backup.target(), &self.line).await? {
             self.close_other_lines(&line).await?;
         }
-        node.change_rules(&Principal::Node, edit, deadline).await.map_err(failed)?;
+        node.change_rules(&Principal::Node, edit, Instant::now() + TIMEOUT).await.map_err(failed)?;
         std::future::pending().await
+    }
+
+    /// Uploads the pending log entries, and records that the folder is complete up to now.
+    async fn finish_line(&mut self) -> Result<(), BackupError> {
+        self.add_log().await?;
+        self.alive = None;
+        self.note_alive().await
     }
 
     /// Closes the previous folder, and links the current folder to it. Skips a marker or note that already exists.
@@ -239,7 +258,7 @@ mod tests {
 
     #[test]
     fn a_running_leader_shares_all_its_uploads_with_a_folder_that_a_copy_has_closed() {
-        let (epochs, uploaded) = ([epoch(10, 1)], Some(ForkPoint { revision: 49, time_ms: 7 }));
+        let (epochs, uploaded) = ([epoch(10, 1)], Some(ForkPoint { revision: 49, time_ms: 7, is_lossless: true }));
         let notes = &[note_of(&epochs[0])];
         let shared = |reached| {
             Evidence { notes, is_closed: true, reached, index_max: 50, is_unproven: false, uploaded }

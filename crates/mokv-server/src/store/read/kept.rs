@@ -66,18 +66,21 @@ impl TimeSearch {
     /// back, or if the time is in a gap of this cluster's history.
     pub(crate) fn revisions(&self, store: &Store) -> Option<RangeInclusive<u64>> {
         let (first, _) = self.before?;
-        let has_time = |gap: &Gap| {
-            first <= gap.until_revision
-                && self.time_ms > gap.after_ms
-                && (gap.until_ms == 0 || self.time_ms < gap.until_ms)
-        };
-        let is_in_fork = store.access().rules().backup().is_some_and(|record| record.forks.iter().any(has_time));
-        let is_in_gap = is_in_fork || store.timeline().gaps.iter().any(has_time);
-        (!is_in_gap && first <= self.last_revision).then_some(first..=self.last_revision)
+        (!store.has_gap_at(self.time_ms, first) && first <= self.last_revision).then_some(first..=self.last_revision)
     }
 }
 
 impl Store {
+    /// Returns whether a restore or a rollback has discarded the period around `time_ms`. Ignores gaps that end before
+    /// `revision`.
+    pub(crate) fn has_gap_at(&self, time_ms: u64, revision: u64) -> bool {
+        let has_time = |gap: &Gap| {
+            revision <= gap.until_revision && time_ms > gap.after_ms && (gap.until_ms == 0 || time_ms < gap.until_ms)
+        };
+        let is_in_fork = self.access().rules().backup().is_some_and(|record| record.forks.iter().any(has_time));
+        is_in_fork || self.timeline().gaps.iter().any(has_time)
+    }
+
     /// Starts recording when `key` changes or is deleted. [`Store::before_deletion`] and [`Store::tracked_value_since`]
     /// use that record.
     pub(crate) fn track(&self, key: Bytes) {
