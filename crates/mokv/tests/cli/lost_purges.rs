@@ -646,10 +646,7 @@ fn a_rollback_writes_nothing_into_the_old_folders() {
 #[test]
 fn an_unreadable_folder_of_an_earlier_rollback_is_not_taken_for_another_clusters() {
     let site = Site::new();
-    let first = purge_after_a_rollback(&site);
-    let mut folders = fs::read_dir(&site.backups).expect("a directory").flatten().map(|entry| entry.path());
-    let notes =
-        folders.find(|folder| *folder != first && folder.join("base").exists()).expect("a folder").join("notes");
+    let notes = other_folder(&site, &purge_after_a_rollback(&site)).join("notes");
     // Not even root can list a link that points to itself.
     fs::rename(&notes, site.path("notes")).and_then(|()| symlink(&notes, &notes)).expect("replaced");
     let server = site.start("older", &[]);
@@ -662,4 +659,22 @@ fn an_unreadable_folder_of_an_earlier_rollback_is_not_taken_for_another_clusters
     await_safe(&server);
     assert_eq!(server.say(&["history", "secret"]), "2\tput\tsecret\tv\n");
     server.stop();
+}
+
+fn other_folder(site: &Site, first: &Path) -> PathBuf {
+    let mut folders = fs::read_dir(&site.backups).expect("a directory").flatten().map(|entry| entry.path());
+    folders.find(|folder| folder != first && folder.join("base").exists()).expect("a folder")
+}
+
+#[test]
+fn the_status_warns_if_the_folder_of_an_earlier_rollback_is_gone_or_has_no_notes() {
+    for (removed, has_log) in [("", false), ("notes", true)] {
+        let site = Site::new();
+        fs::remove_dir_all(other_folder(&site, &purge_after_a_rollback(&site)).join(removed)).expect("removed");
+        let server = site.start("older", &[]);
+        await_safe(&server);
+        assert!(server.say(&["backup", "status"]).contains("Repeat any purge"), "{removed}");
+        assert_eq!(server.say(&["history", "secret"]).contains("leaked"), !has_log);
+        server.stop();
+    }
 }

@@ -36,6 +36,8 @@ pub(in crate::backup) struct LostPurges {
     pub(in crate::backup) is_rebuilt: bool,
     /// Whether the location has any of the folders that were searched for.
     pub(in crate::backup) has_folders: bool,
+    /// The folders of earlier rollbacks that were deleted or moved, so that their purges are unknown.
+    pub(in crate::backup) missing_lines: Vec<String>,
 }
 
 /// The result of [`Backup::check_purges`].
@@ -116,17 +118,18 @@ impl Backup {
         if lines.is_empty() {
             return Ok(related);
         }
+        let known = closed::with_successors(target, lines).await?;
         let shows_descent = |note: &Note| matches!(note, Note::Origin { ancestor, .. } if lines.contains(ancestor));
         for line in target.folders().await?.into_iter().filter(|line| is_cluster_id(line)) {
             let outline = match Outline::read(target, &format!("{line}/"), u64::MAX).await {
                 // The folder of an unrelated cluster may belong to another user.
-                Err(error) if !lines.contains(&line) && !closed::replaces(target, &line, lines).await? => {
+                Err(error) if !known.contains_key(&line) => {
                     tracing::warn!(%error, "cannot look for purges in the backup of another cluster");
                     continue;
                 }
                 outline => outline?,
             };
-            if lines.contains(&line) || outline.notes.iter().any(shows_descent) {
+            if known.contains_key(&line) || outline.notes.iter().any(shows_descent) {
                 related.insert(line, outline);
             }
         }
@@ -143,6 +146,8 @@ impl Backup {
         for (line, outline) in &related {
             let has_all = match fetch_list(&**self.target(), &format!("{line}/"), outline).await? {
                 Some(list) => !list.iter().any(|purge| node.store().lacks(purge)),
+                // The folder of a rollback has lost all its notes, including the list.
+                None if outline.notes.is_empty() && !lines.contains(line) => false,
                 None => !had_list(outline, if *line == own { node.store().feature_level() } else { 0 }),
             };
             if !has_all {
@@ -163,13 +168,27 @@ impl Backup {
         lines: &[String],
         except: &str,
     ) -> Result<LostPurges, BackupError> {
+        let mut folders = self.related_lines(lines).await?;
+        folders.remove(except);
+        let mut lost = self.lost_purges_in(&folders).await?;
+        for (line, is_closed) in closed::with_successors(&**self.target(), lines).await? {
+            let is_missing = folders.get(&line).is_none_or(|outline| outline.notes.is_empty());
+            // A closed folder is not needed, because its successor has repeated its purges.
+            if is_missing && !is_closed && line != except && !lines.contains(&line) {
+                lost.missing_lines.push(line);
+            }
+        }
+        Ok(lost)
+    }
+
+    async fn lost_purges_in(&self, folders: &BTreeMap<String, Outline>) -> Result<LostPurges, BackupError> {
         let (target, known, mut lost) = (&**self.target(), self.node().store().purges(), LostPurges::default());
-        for (line, outline) in self.related_lines(lines).await?.into_iter().filter(|(line, _)| line != except) {
+        for (line, outline) in folders {
             lost.has_folders = true;
             let folder = format!("{line}/");
             // Try twice, and then go on. A folder that stays unreadable must not prevent the new backup.
-            let found = match self.purges_in(&folder, &outline).await {
-                Err(BackupError::Target(_)) => self.purges_in(&folder, &outline).await,
+            let found = match self.purges_in(&folder, outline).await {
+                Err(BackupError::Target(_)) => self.purges_in(&folder, outline).await,
                 found => found,
             };
             let unknown_until_ms = match found {
@@ -182,7 +201,7 @@ impl Backup {
                 }
                 Err(error) => {
                     // A cluster that never completed a backup has uploaded no purge.
-                    let Some(cluster) = Cluster::read(target, line).await? else { continue };
+                    let Some(cluster) = Cluster::read(target, line.clone()).await? else { continue };
                     tracing::warn!(folder, %error, "cannot read the purges in a backup folder");
                     cluster.last_ms
                 }

@@ -2,7 +2,7 @@
 //!
 //! The marker is stored outside the folder, so it also works if the folder is read-only, has expired or was moved away.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
@@ -28,17 +28,17 @@ pub(in crate::backup) async fn is_closed(target: &dyn Target, line: &str) -> Res
     Ok(!successors(target, line).await?.is_empty())
 }
 
-/// Returns whether the folder `line` has replaced one of the folders `earlier`, directly or through further rollbacks.
-pub(in crate::backup) async fn replaces(
+/// Finds the folders `lines` and all their direct and indirect successors. Maps each folder to whether it is closed.
+pub(in crate::backup) async fn with_successors(
     target: &dyn Target,
-    line: &str,
-    earlier: &[String],
-) -> Result<bool, TargetError> {
-    let (mut visited, mut pending) = (BTreeSet::new(), earlier.to_vec());
-    while let Some(next) = pending.pop() {
-        if visited.insert(next.clone()) {
-            pending.extend(successors(target, &next).await?);
+    lines: &[String],
+) -> Result<BTreeMap<String, bool>, TargetError> {
+    let (mut found, mut pending) = (BTreeMap::new(), lines.to_vec());
+    while let Some(line) = pending.pop() {
+        let next = successors(target, &line).await?;
+        if found.insert(line, !next.is_empty()).is_none() {
+            pending.extend(next);
         }
     }
-    Ok(visited.contains(line))
+    Ok(found)
 }

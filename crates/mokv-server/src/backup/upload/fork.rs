@@ -202,7 +202,9 @@ impl Shipper<'_> {
         let lines = [self.line.clone()].into_iter().chain(self.record().ancestors);
         let own: Vec<String> = lines.take_while_inclusive(|line| *line != self.cluster_id).collect();
         let mut related = self.backup.related_lines(&own).await?;
-        let restored = related.iter().filter(|(line, outline)| !own.contains(line) && !is_fork(outline));
+        let restored = related
+            .iter()
+            .filter(|(line, outline)| !own.contains(line) && began_ms(outline).is_some() && !is_fork(outline));
         let restored: Vec<String> = restored.map(|(line, _)| line.clone()).collect();
         let is_restored = |note: &Note| matches!(note, Note::Origin { ancestor, .. } if restored.contains(ancestor));
         related.retain(|line, outline| !restored.contains(line) && !outline.notes.iter().any(is_restored));

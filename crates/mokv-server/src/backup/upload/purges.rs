@@ -144,6 +144,10 @@ fn failed(error: impl Display) -> BackupError {
 fn advice(lost: &LostPurges, is_unchecked: bool, needs_manual_purge: bool) -> String {
     let incomplete = match lost.unknown_until_ms {
         0 if is_unchecked => Some("the location had no earlier backup to check for purges. If the cluster was restored or rolled back, repeat any purge that this has undone".into()),
+        0 if !lost.missing_lines.is_empty() => Some(format!(
+            "the purges of an earlier rollback are unknown, because its backup folder is gone or damaged ({}). {REPEAT}",
+            lost.missing_lines.join(", ")
+        )),
         0 => lost.is_rebuilt.then(|| format!("the old backup has lost its list of purged keys. {REPEAT}")),
         until_ms => Some(incomplete_before(until_ms)),
     };
