@@ -678,3 +678,28 @@ fn the_status_warns_if_the_folder_of_an_earlier_rollback_is_gone_or_has_no_notes
         server.stop();
     }
 }
+
+#[test]
+fn old_disks_repeat_the_purge_of_the_cluster_that_replaced_them_but_not_that_of_a_drill() {
+    for is_drill in [false, true] {
+        let site = Site::new();
+        let server = site.start("a", &[]);
+        server.say(&["set", "secret", "leaked"]);
+        store(&server, "secret");
+        let mut original = Some(server);
+        original.take_if(|_| !is_drill).into_iter().for_each(Server::stop);
+        assert_eq!(site.restore("b", &[]).code, 0);
+        let restored = site.start("b", &[]);
+        await_safe(&restored);
+        restored.say(&["history", "secret", "--purge", "--yes"]);
+        restored.stop();
+        if let Some(server) = original {
+            store(&server, "still running");
+            server.stop();
+        }
+        let server = site.start("a", &[]);
+        await_safe(&server);
+        assert_eq!(server.say(&["history", "secret"]).contains("leaked"), is_drill);
+        server.stop();
+    }
+}

@@ -181,6 +181,27 @@ impl Backup {
         Ok(lost)
     }
 
+    /// Searches the folders of the clusters that were restored after the last upload to the folder `own`.
+    pub(in crate::backup) async fn find_purges_of_heirs(
+        &self,
+        ancestors: &[String],
+        own: &str,
+    ) -> Result<LostPurges, BackupError> {
+        let only_own = [own.to_owned()];
+        let mut folders = match self.related_lines(&[ancestors, &only_own].concat()).await {
+            // An unreadable old folder must not stop the backup after an ordinary restart.
+            Err(_) => self.related_lines(&only_own).await?,
+            Ok(folders) => folders,
+        };
+        folders.retain(|line, _| line != own && !ancestors.contains(line));
+        if !folders.is_empty() {
+            let stopped_ms =
+                Cluster::read(&**self.target(), own.to_owned()).await?.map_or(0, |cluster| cluster.last_ms);
+            folders.retain(|_, outline| outline.began_ms() >= Some(stopped_ms));
+        }
+        self.lost_purges_in(&folders).await
+    }
+
     async fn lost_purges_in(&self, folders: &BTreeMap<String, Outline>) -> Result<LostPurges, BackupError> {
         let (target, known, mut lost) = (&**self.target(), self.node().store().purges(), LostPurges::default());
         for (line, outline) in folders {

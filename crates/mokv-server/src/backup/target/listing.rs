@@ -43,6 +43,14 @@ impl Outline {
             .map(Note::Purges)
     }
 
+    /// Returns the Unix time in milliseconds at which a restore or a rollback started this folder, if one did.
+    pub(in crate::backup) fn began_ms(&self) -> Option<u64> {
+        self.notes
+            .iter()
+            .filter_map(|note| if let Note::Origin { time_ms, .. } = note { Some(*time_ms) } else { None })
+            .min()
+    }
+
     /// Returns the highest log index that the backup is known to have reached.
     pub(in crate::backup) fn reached(&self) -> u64 {
         let noted = self.notes.iter().filter_map(|note| match note {

@@ -61,15 +61,6 @@ fn is_fork(folder: &Outline) -> bool {
     folder.notes.iter().any(|note| matches!(note, Note::Fork { .. }))
 }
 
-/// Returns the Unix time in milliseconds at which a folder was started from another, or `None` for a first folder.
-fn began_ms(folder: &Outline) -> Option<u64> {
-    folder
-        .notes
-        .iter()
-        .filter_map(|note| if let Note::Origin { time_ms, .. } = note { Some(*time_ms) } else { None })
-        .min()
-}
-
 impl Evidence<'_> {
     /// Compares the live log's `epochs` with the backup. Returns the point where they diverge, or `None` if they agree.
     pub(super) fn fork_point(self, epochs: &[Epoch]) -> Option<ForkPoint> {
@@ -204,7 +195,7 @@ impl Shipper<'_> {
         let mut related = self.backup.related_lines(&own).await?;
         let restored = related
             .iter()
-            .filter(|(line, outline)| !own.contains(line) && began_ms(outline).is_some() && !is_fork(outline));
+            .filter(|(line, outline)| !own.contains(line) && outline.began_ms().is_some() && !is_fork(outline));
         let restored: Vec<String> = restored.map(|(line, _)| line.clone()).collect();
         let is_restored = |note: &Note| matches!(note, Note::Origin { ancestor, .. } if restored.contains(ancestor));
         related.retain(|line, outline| !restored.contains(line) && !outline.notes.iter().any(is_restored));
@@ -229,7 +220,7 @@ impl Shipper<'_> {
         let Ok(mut lines) = self.lines_of_cluster().await else { return };
         let ancestors = self.record().ancestors;
         lines.retain(|line, _| line == parent || (*line != self.line && !ancestors.contains(line)));
-        let newest_first = lines.into_iter().sorted_by_key(|(_, outline)| Reverse(began_ms(outline)));
+        let newest_first = lines.into_iter().sorted_by_key(|(_, outline)| Reverse(outline.began_ms()));
         let abandoned = newest_first.map(|(line, _)| line).collect();
         self.backup.inner.ledger.send_modify(|ledger| ledger.abandoned_lines = abandoned);
     }

@@ -222,9 +222,7 @@ impl Shipper<'_> {
         if checks {
             self.check().await?;
         }
-        if self.ledger().base.is_none() {
-            self.repeat_lost_purges().await?;
-        }
+        self.repeat_lost_purges().await?;
         self.backup.node().withheld().release_from(0);
         let adds_base = self.ledger().defect.is_some() || self.is_base_due();
         if adds_base {
