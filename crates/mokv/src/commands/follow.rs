@@ -177,8 +177,8 @@ impl Source {
         }
     }
 
-    /// Switches to another cluster at the endpoints if it may replace the followed one. Otherwise returns the error to
-    /// report. `error` says why the followed cluster could not be read.
+    /// Looks for a cluster that has replaced the followed cluster, and switches to it. Returns an error for the user if
+    /// there is no such cluster. `error` is the failure that prompted the search.
     async fn switch(&mut self, error: Error) -> Result<(), Error> {
         let mut others = self.client.other_clusters().await.map_err(|refusal| {
             Error::Unauthenticated(format!("{error}. The cluster may have been restored, but {refusal}"))

@@ -183,9 +183,9 @@ impl UndoArgs {
         )))
     }
 
-    /// Returns the key's second-to-last write, if that write or the last write has a TTL or a lease.
+    /// Returns the state from before the last change of the key's TTL or lease, or `None` if the last write changed neither.
     ///
-    /// `repeats` lists the known writes of the current value. If it has only one, `recalled` must be the write before.
+    /// `repeats` lists the known writes of the current value. `recalled` is used if the list lacks the previous write.
     async fn before_ttl_change(
         &self,
         client: &Client,

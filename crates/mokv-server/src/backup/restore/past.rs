@@ -151,7 +151,8 @@ impl Backup {
         if last.time_ms <= time_ms || last.time_ms > now_ms + SKEW_MS {
             return Ok(false);
         }
-        // `last` may have the time of an upload, and earlier writes may still be pending. Look for a later log entry.
+        // `last.time_ms` may be an upload time rather than a write time. Only a log entry written after `time_ms` proves
+        // that all earlier writes have been uploaded.
         let folder = self.folder().unwrap_or_default();
         match Source::open(&**self.target(), &folder).await?.locate(time_ms).await {
             // An older folder may hold that time.

@@ -36,7 +36,7 @@ pub(in crate::backup) struct LostPurges {
     pub(in crate::backup) is_rebuilt: bool,
     /// Whether the location has any of the folders that were searched for.
     pub(in crate::backup) has_folders: bool,
-    /// The folders of earlier rollbacks that were deleted or moved, so that their purges are unknown.
+    /// Names of backup folders that should exist but are missing. Their purges are unknown.
     pub(in crate::backup) missing_lines: Vec<String>,
 }
 
@@ -146,7 +146,7 @@ impl Backup {
         for (line, outline) in &related {
             let has_all = match fetch_list(&**self.target(), &format!("{line}/"), outline).await? {
                 Some(list) => !list.iter().any(|purge| node.store().lacks(purge)),
-                // The folder of a rollback has lost all its notes, including the list.
+                // This folder must have had a list of purges. Without that list, the check cannot pass.
                 None if outline.notes.is_empty() && !lines.contains(line) => false,
                 None => !had_list(outline, if *line == own { node.store().feature_level() } else { 0 }),
             };
@@ -173,7 +173,7 @@ impl Backup {
         let mut lost = self.lost_purges_in(&folders).await?;
         for (line, is_closed) in closed::with_successors(&**self.target(), lines).await? {
             let is_missing = folders.get(&line).is_none_or(|outline| outline.notes.is_empty());
-            // A closed folder is not needed, because its successor has repeated its purges.
+            // Ignore a missing folder if it was closed, because the next folder lists the same purges.
             if is_missing && !is_closed && line != except && !lines.contains(&line) {
                 lost.missing_lines.push(line);
             }

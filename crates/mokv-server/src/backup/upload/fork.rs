@@ -49,7 +49,7 @@ pub(super) struct Evidence<'a> {
 pub(super) struct ForkPoint {
     pub(super) revision: u64,
     pub(super) time_ms: u64,
-    /// Whether the cluster has lost no write. That is the case if a copy of the cluster has only closed the folder.
+    /// True if this cluster was not rolled back. The fork was then caused by a running copy of the cluster.
     pub(super) is_lossless: bool,
 }
 
@@ -124,7 +124,7 @@ impl Shipper<'_> {
         node.require_level(EPOCHS, "new backup folders", deadline).await.map_err(failed)?;
         if shared.is_lossless {
             if let Err(error) = self.finish_line().await {
-                tracing::warn!(%error, "the old backup folder lacks its last moments, which cannot be restored");
+                tracing::warn!(%error, "the final upload to the old backup folder failed, so a restore to the last minute may be refused");
             }
             shared.revision = self.ledger().safe.revision;
         }

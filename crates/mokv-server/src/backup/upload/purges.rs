@@ -66,7 +66,7 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Repeats the `lost` purges. `parent` is the folder with this cluster's history from before them.
+    /// Applies the purges in `lost` again. `parent` is the backup folder in which to look up old values.
     async fn repeat(&self, mut lost: LostPurges, parent: &str) -> Result<(), BackupError> {
         let (node, record) = (self.backup.node(), self.record());
         if lost.unknown_until_ms <= record.purges_unknown_until_ms {
