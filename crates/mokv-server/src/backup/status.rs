@@ -300,6 +300,7 @@ impl Backup {
             warning: [
                 ledger.expiry_error.clone(),
                 self.purge_warning().or_else(|| ledger.purge_advice.clone()),
+                ledger.other_purges.clone(),
                 self.revived_warning(),
                 self.fork_warning(ledger),
             ]

@@ -680,26 +680,30 @@ fn the_status_warns_if_the_folder_of_an_earlier_rollback_is_gone_or_has_no_notes
 }
 
 #[test]
-fn old_disks_repeat_the_purge_of_the_cluster_that_replaced_them_but_not_that_of_a_drill() {
-    for is_drill in [false, true] {
-        let site = Site::new();
-        let server = site.start("a", &[]);
-        server.say(&["set", "secret", "leaked"]);
-        store(&server, "secret");
-        let mut original = Some(server);
-        original.take_if(|_| !is_drill).into_iter().for_each(Server::stop);
-        assert_eq!(site.restore("b", &[]).code, 0);
-        let restored = site.start("b", &[]);
-        await_safe(&restored);
-        restored.say(&["history", "secret", "--purge", "--yes"]);
-        restored.stop();
-        if let Some(server) = original {
-            store(&server, "still running");
-            server.stop();
-        }
-        let server = site.start("a", &[]);
+fn a_cluster_and_its_restored_copy_warn_of_each_others_purges_until_they_are_repeated() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    for key in ["first", "second"] {
+        server.say(&["prefix", "set", key, "--keep-versions", "5"]);
+        server.say(&["set", key, "old"]);
+        store(&server, key);
+    }
+    server.stop();
+    assert_eq!(site.restore("b", &[]).code, 0);
+    for (purging, other, key) in [("b", "a", "first"), ("a", "b", "second")] {
+        let server = site.start(purging, &[]);
         await_safe(&server);
-        assert_eq!(server.say(&["history", "secret"]).contains("leaked"), is_drill);
+        server.say(&["history", key, "--purge", "--yes"]);
+        server.stop();
+
+        let server = site.start(other, &[]);
+        let warns = || server.ask(&["backup", "status"]).out.contains("a copy of this cluster has purged");
+        wait_until("the status warns", warns);
+        assert!(server.say(&["history", key]).contains("old"), "a drill must not destroy versions");
+        for key in ["first", key] {
+            server.say(&["history", key, "--purge", "--yes"]);
+        }
+        wait_until("the warning ends", || !warns());
         server.stop();
     }
 }

@@ -54,7 +54,11 @@ pub(in crate::backup) enum PurgeCheck {
 }
 
 /// Downloads the list of purges in `folder`. Returns `None` if it is missing or damaged.
-async fn fetch_list(target: &dyn Target, folder: &str, outline: &Outline) -> Result<Option<Purges>, TargetError> {
+pub(in crate::backup) async fn fetch_list(
+    target: &dyn Target,
+    folder: &str,
+    outline: &Outline,
+) -> Result<Option<Purges>, TargetError> {
     let Some(note) = outline.purges() else { return Ok(None) };
     let object = fetch(target, &note_path(folder, &note)).await?.ok();
     Ok(object.filter(|object| object.is_authentic).and_then(|object| decode_purges(&object.bytes)))
@@ -179,27 +183,6 @@ impl Backup {
             }
         }
         Ok(lost)
-    }
-
-    /// Searches the folders of the clusters that were restored after the last upload to the folder `own`.
-    pub(in crate::backup) async fn find_purges_of_heirs(
-        &self,
-        ancestors: &[String],
-        own: &str,
-    ) -> Result<LostPurges, BackupError> {
-        let only_own = [own.to_owned()];
-        let mut folders = match self.related_lines(&[ancestors, &only_own].concat()).await {
-            // An unreadable old folder must not stop the backup after an ordinary restart.
-            Err(_) => self.related_lines(&only_own).await?,
-            Ok(folders) => folders,
-        };
-        folders.retain(|line, _| line != own && !ancestors.contains(line));
-        if !folders.is_empty() {
-            let stopped_ms =
-                Cluster::read(&**self.target(), own.to_owned()).await?.map_or(0, |cluster| cluster.last_ms);
-            folders.retain(|_, outline| outline.began_ms() >= Some(stopped_ms));
-        }
-        self.lost_purges_in(&folders).await
     }
 
     async fn lost_purges_in(&self, folders: &BTreeMap<String, Outline>) -> Result<LostPurges, BackupError> {

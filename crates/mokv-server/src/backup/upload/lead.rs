@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::backup::format::names::{BaseName, Note};
 use crate::backup::target::KeyIds;
 use crate::backup::upload::ledger::{Content, Ledger};
-use crate::backup::upload::{history, retention};
+use crate::backup::upload::{history, other_purges, retention};
 use crate::backup::{Backup, BackupError};
 use crate::raft::Leadership;
 use crate::raft::types::LogId;
@@ -135,6 +135,7 @@ async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>
         () = shipper.run(requests) => {}
         () = watch_lag(backup) => {}
         () = history::run(backup, &folder) => {}
+        () = other_purges::run(backup, &line) => {}
         () = retention::run(backup, &line) => {}
     }
 }
@@ -222,7 +223,9 @@ impl Shipper<'_> {
         if checks {
             self.check().await?;
         }
-        self.repeat_lost_purges().await?;
+        if self.ledger().base.is_none() {
+            self.repeat_lost_purges().await?;
+        }
         self.backup.node().withheld().release_from(0);
         let adds_base = self.ledger().defect.is_some() || self.is_base_due();
         if adds_base {

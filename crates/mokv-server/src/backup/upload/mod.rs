@@ -5,6 +5,7 @@ mod fork;
 pub(super) mod history;
 pub(super) mod lead;
 pub(super) mod ledger;
+mod other_purges;
 mod purges;
 pub(super) mod retention;
 pub(super) mod ship;

@@ -47,33 +47,15 @@ impl Shipper<'_> {
 
     /// Repeats the purges that a rollback or a restore has undone, as listed in the older backup folders.
     ///
-    /// Call this before each upload, because the first snapshot lets `mokv restore` read those folders.
+    /// Call this before uploading the first snapshot. From then on, `mokv restore` can read those folders.
     pub(super) async fn repeat_lost_purges(&self) -> Result<(), BackupError> {
-        let (has_base, mut lines) = (self.ledger().base.is_some(), self.record().ancestors);
-        let is_restart = self.had_record && self.backup.node().withheld().is_unchecked();
-        if !has_base {
-            let parent = lines.first().unwrap_or(&self.line).clone();
-            lines.extend(is_restart.then(|| self.line.clone()));
-            return self.repeat(self.backup.find_lost_purges(&lines, &self.line).await?, &parent).await;
-        }
-        // The old disks may be back in service, after a restored cluster had replaced them.
-        if is_restart {
-            let lost = self.backup.find_purges_of_heirs(&lines, &self.line).await?;
-            if lost.has_folders {
-                self.repeat(lost, &self.line).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Applies the purges in `lost` again. `parent` is the backup folder in which to look up old values.
-    async fn repeat(&self, mut lost: LostPurges, parent: &str) -> Result<(), BackupError> {
         let (node, record) = (self.backup.node(), self.record());
+        let mut lost = self.backup.find_lost_purges(&record.ancestors, &self.line).await?;
         if lost.unknown_until_ms <= record.purges_unknown_until_ms {
             lost.unknown_until_ms = 0;
         }
         // Find all revived values before the first purge, because a purge compacts the history that this search needs.
-        let revived = self.backup.find_revived(&lost, parent).await;
+        let revived = self.backup.find_revived(&lost, record.ancestors.first().unwrap_or(&self.line)).await;
         let needs_manual_purge = !revived.is_empty() && !self.reaches(REVIVED_VALUES).await?;
         let is_after_start = node.withheld().is_unchecked();
         let is_unchecked = is_after_start && self.had_record && !lost.has_folders && !self.has_list().await?;
