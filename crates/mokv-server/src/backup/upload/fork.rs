@@ -165,9 +165,11 @@ impl Shipper<'_> {
 
     /// Uploads the pending log entries, and records that the folder is complete up to now.
     async fn finish_line(&mut self) -> Result<(), BackupError> {
+        // Take the time first, because writes that arrive during the upload do not reach this folder.
+        let time_ms = self.backup.now_ms();
         self.add_log().await?;
         self.alive = None;
-        self.note_alive().await
+        self.note_alive(time_ms).await
     }
 
     /// Closes the previous folder, and links the current folder to it. Skips a marker or note that already exists.

@@ -239,7 +239,7 @@ impl Shipper<'_> {
         if adds_base || (uploads && self.has_news()) {
             self.add_log().await?;
         }
-        self.note_alive().await
+        self.note_alive(self.backup.now_ms()).await
     }
 
     pub(in crate::backup) fn ledger(&self) -> watch::Ref<'_, Ledger> {

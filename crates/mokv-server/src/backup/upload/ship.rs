@@ -229,7 +229,7 @@ impl Shipper<'_> {
 
     /// Writes a note that the cluster is running: at the start of a term, after a new snapshot, and regularly while
     /// idle. A restore uses the note to distinguish an idle cluster from a stopped one.
-    pub(in crate::backup) async fn note_alive(&mut self) -> Result<(), BackupError> {
+    pub(in crate::backup) async fn note_alive(&mut self, time_ms: u64) -> Result<(), BackupError> {
         let is_recent = |at: Instant| at.elapsed() < ALIVE_INTERVAL;
         let Ledger { base, safe, .. } = *self.ledger();
         let base = base.map_or(0, |base| base.index);
@@ -239,8 +239,7 @@ impl Shipper<'_> {
         {
             return Ok(());
         }
-        let (target, note) =
-            (self.backup.target(), Note::Alive { time_ms: self.backup.now_ms(), index: safe.index, base });
+        let (target, note) = (self.backup.target(), Note::Alive { time_ms, index: safe.index, base });
         target.put(&note_path(&self.folder, &note), Bytes::new()).await?;
         if let Some((previous, _)) = self.alive.replace((note, Instant::now())) {
             // Ignore an error, because the retention task also deletes old notes.
