@@ -40,6 +40,15 @@ pub(in crate::backup) struct LostPurges {
     pub(in crate::backup) missing_lines: Vec<String>,
 }
 
+/// The result of [`Backup::related_lines`].
+#[derive(Default)]
+pub(in crate::backup) struct RelatedLines {
+    /// The contents of each related folder, by its name.
+    pub(in crate::backup) outlines: BTreeMap<String, Outline>,
+    /// Names of folders that a rollback or a disk copy has started, and that are now gone or have no notes.
+    missing: Vec<String>,
+}
+
 /// The result of [`Backup::check_purges`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::backup) enum PurgeCheck {
@@ -114,11 +123,8 @@ impl Backup {
     }
 
     /// Lists the folders `lines` and all their descendants.
-    pub(in crate::backup) async fn related_lines(
-        &self,
-        lines: &[String],
-    ) -> Result<BTreeMap<String, Outline>, TargetError> {
-        let (target, mut related) = (&**self.target(), BTreeMap::new());
+    pub(in crate::backup) async fn related_lines(&self, lines: &[String]) -> Result<RelatedLines, TargetError> {
+        let (target, mut related) = (&**self.target(), RelatedLines::default());
         if lines.is_empty() {
             return Ok(related);
         }
@@ -134,7 +140,14 @@ impl Backup {
                 outline => outline?,
             };
             if known.contains_key(&line) || outline.notes.iter().any(shows_descent) {
-                related.insert(line, outline);
+                related.outlines.insert(line, outline);
+            }
+        }
+        for (line, is_closed) in known {
+            let is_missing = related.outlines.get(&line).is_none_or(|outline| outline.notes.is_empty());
+            // Ignore a missing folder if it was closed, because the next folder lists the same purges.
+            if is_missing && !is_closed && !lines.contains(&line) {
+                related.missing.push(line);
             }
         }
         Ok(related)
@@ -146,7 +159,7 @@ impl Backup {
         let record = own_record(node, &node.data_dir().identity().cluster_id.unwrap_or_default());
         let mut lines = record.ancestors;
         lines.push(own.clone());
-        let related = self.related_lines(&lines).await?;
+        let related = self.related_lines(&lines).await?.outlines;
         for (line, outline) in &related {
             let has_all = match fetch_list(&**self.target(), &format!("{line}/"), outline).await? {
                 Some(list) => !list.iter().any(|purge| node.store().lacks(purge)),
@@ -172,22 +185,11 @@ impl Backup {
         lines: &[String],
         except: &str,
     ) -> Result<LostPurges, BackupError> {
-        let mut folders = self.related_lines(lines).await?;
-        folders.remove(except);
-        let mut lost = self.lost_purges_in(&folders).await?;
-        for (line, is_closed) in closed::with_successors(&**self.target(), lines).await? {
-            let is_missing = folders.get(&line).is_none_or(|outline| outline.notes.is_empty());
-            // Ignore a missing folder if it was closed, because the next folder lists the same purges.
-            if is_missing && !is_closed && line != except && !lines.contains(&line) {
-                lost.missing_lines.push(line);
-            }
-        }
-        Ok(lost)
-    }
-
-    async fn lost_purges_in(&self, folders: &BTreeMap<String, Outline>) -> Result<LostPurges, BackupError> {
-        let (target, known, mut lost) = (&**self.target(), self.node().store().purges(), LostPurges::default());
-        for (line, outline) in folders {
+        let related = self.related_lines(lines).await?;
+        let (target, known) = (&**self.target(), self.node().store().purges());
+        let missing_lines = related.missing.into_iter().filter(|line| line != except).collect();
+        let mut lost = LostPurges { missing_lines, ..LostPurges::default() };
+        for (line, outline) in related.outlines.iter().filter(|(line, _)| *line != except) {
             lost.has_folders = true;
             let folder = format!("{line}/");
             // Try twice, and then go on. A folder that stays unreadable must not prevent the new backup.

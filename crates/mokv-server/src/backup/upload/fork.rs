@@ -194,7 +194,7 @@ impl Shipper<'_> {
     async fn lines_of_cluster(&self) -> Result<BTreeMap<String, Outline>, TargetError> {
         let lines = [self.line.clone()].into_iter().chain(self.record().ancestors);
         let own: Vec<String> = lines.take_while_inclusive(|line| *line != self.cluster_id).collect();
-        let mut related = self.backup.related_lines(&own).await?;
+        let mut related = self.backup.related_lines(&own).await?.outlines;
         let restored = related
             .iter()
             .filter(|(line, outline)| !own.contains(line) && outline.began_ms().is_some() && !is_fork(outline));

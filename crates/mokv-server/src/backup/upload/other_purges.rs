@@ -52,7 +52,7 @@ async fn find(backup: &Backup, own: &str) -> Result<Vec<(String, Purge)>, Target
     let store = backup.node().store();
     let mut lines = store.access().rules().backup().map(|record| record.ancestors.clone()).unwrap_or_default();
     lines.push(own.to_owned());
-    let mut folders = backup.related_lines(&lines).await?;
+    let mut folders = backup.related_lines(&lines).await?.outlines;
     folders.remove(own);
     let mut found = Vec::new();
     for (line, outline) in folders {
