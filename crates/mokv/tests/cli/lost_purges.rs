@@ -707,3 +707,32 @@ fn a_cluster_and_its_restored_copy_warn_of_each_others_purges_until_they_are_rep
         server.stop();
     }
 }
+
+#[test]
+fn old_disks_warn_while_the_purges_of_a_restored_cluster_cannot_be_read() {
+    for can_be_listed in [false, true] {
+        let site = Site::new();
+        let server = site.start("a", &[]);
+        store(&server, "secret");
+        server.stop();
+        let first = cluster_folder(&site.path("backups"));
+        assert_eq!(site.restore("b", &[]).code, 0);
+        let server = site.start("b", &[]);
+        await_safe(&server);
+        server.say(&["history", "secret", "--purge", "--yes"]);
+        server.stop();
+        let notes = other_folder(&site, &first).join("notes");
+        let broken = if can_be_listed { newest(&notes, "purges") } else { notes };
+        fs::rename(&broken, site.path("intact")).expect("moved");
+        if can_be_listed { fs::write(&broken, "damaged") } else { symlink(&broken, &broken) }.expect("replaced");
+
+        let server = site.start("a", &[]);
+        let status_has = |text| server.ask(&["backup", "status"]).out.contains(text);
+        wait_until("the status warns of the folder", || status_has("cannot read the purges"));
+        await_safe(&server);
+        fs::remove_file(&broken).and_then(|()| fs::rename(site.path("intact"), &broken)).expect("repaired");
+        wait_until("the status warns of the purge", || status_has("a copy of this cluster has purged"));
+        assert!(!status_has("cannot read the purges"));
+        server.stop();
+    }
+}

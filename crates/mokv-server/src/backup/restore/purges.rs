@@ -47,6 +47,8 @@ pub(in crate::backup) struct RelatedLines {
     pub(in crate::backup) outlines: BTreeMap<String, Outline>,
     /// Names of folders that a rollback or a disk copy has started, and that are now gone or have no notes.
     missing: Vec<String>,
+    /// The error of each folder that cannot be listed. Such a folder may be related too.
+    pub(in crate::backup) unreadable: Vec<TargetError>,
 }
 
 /// The result of [`Backup::check_purges`].
@@ -74,7 +76,7 @@ pub(in crate::backup) async fn fetch_list(
 }
 
 /// Returns whether a folder was written by a release that lists its purges.
-fn had_list(outline: &Outline, feature_level: u32) -> bool {
+pub(in crate::backup) fn had_list(outline: &Outline, feature_level: u32) -> bool {
     feature_level >= RECORDED_PURGES
         || outline.notes.iter().any(|note| matches!(note, Note::Epoch { .. } | Note::Purges(_)))
 }
@@ -132,9 +134,9 @@ impl Backup {
         let shows_descent = |note: &Note| matches!(note, Note::Origin { ancestor, .. } if lines.contains(ancestor));
         for line in target.folders().await?.into_iter().filter(|line| is_cluster_id(line)) {
             let outline = match Outline::read(target, &format!("{line}/"), u64::MAX).await {
-                // The folder of an unrelated cluster may belong to another user.
+                // Do not fail, because this may be the folder of an unrelated cluster that another user runs.
                 Err(error) if !known.contains_key(&line) => {
-                    tracing::warn!(%error, "cannot look for purges in the backup of another cluster");
+                    related.unreadable.push(error);
                     continue;
                 }
                 outline => outline?,
