@@ -736,3 +736,19 @@ fn old_disks_warn_while_the_purges_of_a_restored_cluster_cannot_be_read() {
         server.stop();
     }
 }
+
+#[test]
+fn only_a_state_from_before_the_warning_warns_of_a_missing_folder_again() {
+    let site = Site::new();
+    fs::remove_dir_all(other_folder(&site, &purge_after_a_rollback(&site))).expect("removed");
+    copy(&site.path("older"), &site.path("unwarned"));
+    let warns = |name| {
+        let server = site.start(name, &[]);
+        await_safe(&server);
+        server.stop_and_say().contains("its backup folder is gone")
+    };
+    assert!(warns("older"));
+    assert!(warns("unwarned"));
+    assert_eq!(site.restore("b", &[]).code, 0);
+    assert!(!warns("b"));
+}

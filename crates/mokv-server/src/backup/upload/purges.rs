@@ -54,6 +54,10 @@ impl Shipper<'_> {
         if lost.unknown_until_ms <= record.purges_unknown_until_ms {
             lost.unknown_until_ms = 0;
         }
+        // Warn of a missing folder only once. A restore to a time before that warning shows it again.
+        if lost.missing_lines.iter().all(|line| record.purge_advice.contains(line)) {
+            lost.missing_lines.clear();
+        }
         // Find all revived values before the first purge, because a purge compacts the history that this search needs.
         let revived = self.backup.find_revived(&lost, record.ancestors.first().unwrap_or(&self.line)).await;
         let needs_manual_purge = !revived.is_empty() && !self.reaches(REVIVED_VALUES).await?;
