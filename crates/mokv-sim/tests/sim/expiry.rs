@@ -249,6 +249,20 @@ fn an_absolute_end_passes_during_a_stop_and_a_ttl_pauses() {
 }
 
 #[test]
+fn a_node_that_has_just_started_never_reads_back_a_key_whose_end_has_passed() {
+    on_three_nodes(|world| async move {
+        set_clocks(&world).await?;
+        for commands in ["SET k 1 EXAT 1\nDEL k", "MULTI\nSET k 1\nPEXPIREAT k 1\nEXISTS k\nEXEC"] {
+            (0..3).for_each(|host| world.cluster.kill(host));
+            (0..3).for_each(|host| world.cluster.start(host));
+            let replies = try_join_all((0..3).map(|host| insist(&world, host, commands))).await?;
+            ensure(replies == [":0"; 3], format_args!("{commands:?} got {replies:?}"))?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn a_restore_keeps_absolute_ends() {
     let backup = Mutex::new(None);
     each_seed(

@@ -85,6 +85,11 @@ impl Value {
         Self { has_stored_bytes: false, has_stored_ttl: false, ..self }
     }
 
+    /// Returns whether the value has an absolute expiry time that is not committed yet.
+    fn has_new_end(&self) -> bool {
+        !self.has_stored_ttl && matches!(self.ttl, Some(Ttl { deadline: Some(Deadline::Absolute(_)), .. }))
+    }
+
     fn sent_bytes(&self) -> usize {
         if self.has_stored_bytes { 0 } else { self.bytes.len() }
     }
@@ -147,6 +152,9 @@ pub(super) struct Attempt {
     script_time: Option<ScriptTime>,
     /// Whether the current step has asked for the time.
     step_has_time: bool,
+    /// Whether a command has read a key after this transaction gave it an absolute expiry time. The commit does not
+    /// check whether such a key had expired.
+    has_read_new_end: bool,
     slots: BTreeMap<Bytes, Slot>,
     bulk: Option<Bulk>,
     totals: Totals,
@@ -171,6 +179,7 @@ impl Attempt {
             has_timely_expiry: gate.node().feature_level() >= TIMELY_EXPIRY,
             script_time: None,
             step_has_time: false,
+            has_read_new_end: false,
             slots: BTreeMap::new(),
             bulk: None,
             totals: Totals::default(),
@@ -198,9 +207,9 @@ impl Attempt {
         Duration::from_micros(time.unix_us)
     }
 
-    /// Returns whether an answer to `TIME` came from this node's own clock.
+    /// Returns whether a reply depends on the time, and this node does not know the leader's time.
     pub(super) fn has_doubtful_time(&self) -> bool {
-        self.script_time.is_some() && !self.time().is_from_leader
+        (self.script_time.is_some() || self.has_read_new_end) && !self.time().is_from_leader
     }
 
     /// Records that the current command has read the TTL of `key`.
@@ -288,6 +297,7 @@ impl Attempt {
         if value.as_ref().is_some_and(|value| value.is_overdue) {
             self.overdue.push(key.clone());
         }
+        self.has_read_new_end |= value.as_ref().is_some_and(Value::has_new_end);
         self.count(key.len() + value.as_ref().map_or(0, |value| value.bytes.len()))?;
         Ok(value)
     }

@@ -31,7 +31,7 @@ pub(super) struct Group {
     pub(super) has_refusal: bool,
     /// Whether a step writes, or has another reason why its reply is valid only after a commit.
     pub(super) needs_commit: bool,
-    /// Whether a step asked for the time while this node had only its own clock, which may be wrong.
+    /// Whether a step needed the time while this node had only its own clock, which may be wrong.
     pub(super) has_doubtful_time: bool,
     pub(super) running_time: Duration,
 }
