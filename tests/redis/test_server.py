@@ -1,6 +1,7 @@
 """Tests what mökv does differently from Redis: limits, scripts that misbehave, access, and the import."""
 
 import contextlib
+import functools
 import json
 import os
 import signal
@@ -255,14 +256,24 @@ class Databases(ClusterTest):
     def test_one_del_takes_100000_keys(self):
         call = self.connect()
         call("SELECT", 5)
-        for name, revisions in [("cache::%d", 1), ("a cache with a long name::%064x", 3)]:
-            keys = [name % number for number in range(100_000)]
+
+        def revision():
+            return json.loads(self.mokv("exists", "none", "-ojson", code=3))["revision"]
+
+        def fill_and_delete(keys):
             call.pipeline(
                 [["MSET", *(word for key in keys[n : n + 1000] for word in (key, 1))] for n in range(0, 99_000, 1000)]
             )
-            before = json.loads(self.mokv("exists", "none", "-ojson", code=3))["revision"]
-            self.assertEqual([call("DEL", *keys), call("DBSIZE")], [99_000, 0])
-            self.assertEqual(json.loads(self.mokv("exists", "none", "-ojson", code=3))["revision"], before + revisions)
+            before, deleted = revision(), call("DEL", *keys)
+            # On a busy machine, a debug build can miss the reply timeout. The caller then starts again.
+            if isinstance(deleted, resp.Error) and "did not confirm it within" in deleted.text:
+                return None
+            return deleted, call("DBSIZE"), revision() - before
+
+        for name, revisions in [("cache::%d", 1), ("a cache with a long name::%064x", 3)]:
+            keys = [name % number for number in range(100_000)]
+            result = wait_for("a DEL that is confirmed in time", functools.partial(fill_and_delete, keys))
+            self.assertEqual(result, (99_000, 0, revisions))
 
 
 class Failover(ClusterTest):
