@@ -697,7 +697,7 @@ fn a_cluster_and_its_restored_copy_warn_of_each_others_purges_until_they_are_rep
         server.stop();
 
         let server = site.start(other, &[]);
-        let warns = || server.ask(&["backup", "status"]).out.contains("a copy of this cluster has purged");
+        let warns = || server.ask(&["backup", "status"]).out.contains("purged in another copy");
         wait_until("the status warns", warns);
         assert!(server.say(&["history", key]).contains("old"), "a drill must not destroy versions");
         for key in ["first", key] {
@@ -708,32 +708,41 @@ fn a_cluster_and_its_restored_copy_warn_of_each_others_purges_until_they_are_rep
     }
 }
 
+/// Restores cluster `a` as `b`, which replaces and purges the value `leaked`. Returns the backup folder of `b`.
+fn purge_in_a_restored_cluster(site: &Site) -> PathBuf {
+    let server = site.start("a", &[]);
+    server.say(&["set", "secret", "leaked"]);
+    store(&server, "other");
+    server.stop();
+    let first = cluster_folder(&site.path("backups"));
+    assert_eq!(site.restore("b", &[]).code, 0);
+    let server = site.start("b", &[]);
+    store(&server, "secret");
+    server.say(&["history", "secret", "--purge", "--yes"]);
+    server.stop();
+    other_folder(site, &first)
+}
+
+fn await_warning(server: &Server, text: &str) {
+    wait_until(text, || server.ask(&["backup", "status"]).out.contains(text));
+}
+
 #[test]
 fn old_disks_warn_while_the_purges_of_a_restored_cluster_cannot_be_read() {
     for can_be_listed in [false, true] {
         let site = Site::new();
-        let server = site.start("a", &[]);
-        store(&server, "secret");
-        server.stop();
-        let first = cluster_folder(&site.path("backups"));
-        assert_eq!(site.restore("b", &[]).code, 0);
-        let server = site.start("b", &[]);
-        await_safe(&server);
-        server.say(&["history", "secret", "--purge", "--yes"]);
-        server.stop();
-        let notes = other_folder(&site, &first).join("notes");
+        let notes = purge_in_a_restored_cluster(&site).join("notes");
         let broken = if can_be_listed { newest(&notes, "purges") } else { notes };
         fs::rename(&broken, site.path("intact")).expect("moved");
         if can_be_listed { fs::write(&broken, "damaged") } else { symlink(&broken, &broken) }.expect("replaced");
 
         let server = site.start("a", &[]);
-        let status_has = |text| server.ask(&["backup", "status"]).out.contains(text);
-        wait_until("the status warns of the folder", || status_has("cannot read the purges"));
+        await_warning(&server, "cannot read the purges");
         await_safe(&server);
         fs::remove_file(&broken).and_then(|()| fs::rename(site.path("intact"), &broken)).expect("repaired");
-        wait_until("the status warns of the purge", || status_has("a copy of this cluster has purged"));
-        assert!(!status_has("cannot read the purges"));
-        server.stop();
+        await_warning(&server, "purged in another copy");
+        assert!(!server.say(&["backup", "status"]).contains("cannot read the purges"));
+        assert!(server.stop_and_say().contains("replace it, and then purge the key"));
     }
 }
 

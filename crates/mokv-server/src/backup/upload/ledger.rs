@@ -51,7 +51,7 @@ pub(in crate::backup) struct Ledger {
     pub(in crate::backup) breaks: u64,
     /// Advice for the operator about lost purges. It is kept here while an older member prevents its replication.
     pub(in crate::backup) purge_advice: Option<String>,
-    /// A warning about keys that only a copy of this cluster has purged.
+    /// A warning about purges in other backup folders that this cluster lacks or cannot read.
     pub(in crate::backup) other_purges: Option<String>,
     /// The folders that may have writes that the last rollback lost, newest first. Empty until they have been listed.
     pub(in crate::backup) abandoned_lines: Vec<String>,

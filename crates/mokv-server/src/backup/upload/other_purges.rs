@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use itertools::Itertools;
 use mokv_proto::internal::Purge;
 use tokio::time::sleep;
 
@@ -15,7 +14,7 @@ use crate::backup::format::names::Note;
 use crate::backup::restore::purges::{fetch_list, had_list};
 use crate::backup::target::TargetError;
 use crate::backup::target::listing::Outline;
-use crate::store::KeyRange;
+use crate::store::{KeyRange, Store};
 
 /// Interval between searches of the other backup folders.
 const INTERVAL: Duration = Duration::from_secs(3600);
@@ -26,27 +25,27 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The result of one search of the other backup folders.
 #[derive(Default)]
 struct Found {
-    /// The purges that this cluster lacks, each with the name of the folder that lists it.
-    purges: Vec<(String, Purge)>,
+    /// One message for each purge that this cluster lacks. Only the log shows them, because they name keys.
+    purges: Vec<String>,
     /// One message for each folder whose purges cannot be read.
     errors: Vec<String>,
 }
 
 impl Found {
-    fn warning(&self) -> Option<String> {
+    fn warning(&self, own: &str) -> Option<String> {
         let mut warnings = Vec::new();
         if !self.purges.is_empty() {
             warnings.push(format!(
-                "a copy of this cluster has purged values that may still be readable here. The leader's log names the \
-                 keys: purge them here too. If the copy was only a test, remove its backup folder ({})",
-                self.purges.iter().map(|(folder, _)| folder).dedup().join(", ")
+                "keys were purged in another copy of this cluster, but not here. The leader's log names the keys and \
+                 the other backup folder. Replace any leaked value that is still current, and then purge those keys. If \
+                 either cluster is only a test, stop it and remove its folder instead. This cluster's folder is {own}"
             ));
         }
         if let Some(error) = self.errors.first() {
             warnings.push(format!(
                 "cannot read the purges in another backup folder ({error}). If it belongs to a copy of this cluster, \
-                 values that were purged there may still be readable here. Make the folder readable, or repeat its \
-                 purges here and move it away"
+                 values that were purged there may still be readable here. Make the folder readable, or move it to \
+                 another location once no cluster uses it"
             ));
         }
         (!warnings.is_empty()).then(|| warnings.join("; "))
@@ -57,19 +56,17 @@ impl Found {
 pub(super) async fn run(backup: &Backup, own: &str) {
     // Wait for the first snapshot. By then, the leader has repeated the purges that this cluster had lost.
     drop(backup.inner.ledger.subscribe().wait_for(|ledger| ledger.base.is_some()).await);
-    let (mut logged_keys, mut logged_errors) = (BTreeSet::new(), Vec::new());
+    let mut logged = BTreeSet::new();
     loop {
         let warning = match find(backup, own).await {
             Ok(found) => {
-                for (folder, purge) in found.purges.iter().filter(|(_, purge)| logged_keys.insert(purge.key.clone())) {
-                    let key = KeyRange::key(purge.key.clone()).in_words();
-                    tracing::warn!(folder, "{key} was purged in a copy of this cluster, but not in this cluster");
+                let errors = found.errors.iter().map(|error| format!("cannot read another cluster's purges: {error}"));
+                let messages: BTreeSet<String> = found.purges.iter().cloned().chain(errors).collect();
+                for message in messages.difference(&logged) {
+                    tracing::warn!("{message}");
                 }
-                for error in found.errors.iter().filter(|error| !logged_errors.contains(*error)) {
-                    tracing::warn!(%error, "cannot read the purges in another backup folder");
-                }
-                logged_errors.clone_from(&found.errors);
-                found.warning()
+                logged = messages;
+                found.warning(own)
             }
             Err(error) => Some(format!("cannot look for purges in the other backup folders: {error}")),
         };
@@ -93,7 +90,7 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
                 // Skip purges that are so old that the store has evicted them from its own list.
                 let lacking =
                     list.iter().filter(|purge| purge.time_ms > store.purges().evicted_ms && store.lacks(purge));
-                found.purges.extend(lacking.map(|purge| (line.clone(), purge.clone())));
+                found.purges.extend(lacking.map(|purge| describe(store, purge, &line)));
             }
             // The leader already searched this folder when it started its own.
             _ if began_ms.is_some_and(|began_ms| !was_used_after(&outline, began_ms)) => {}
@@ -104,6 +101,16 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
         }
     }
     Ok(found)
+}
+
+/// Tells the operator how to repeat a `purge` that the backup folder `line` lists.
+fn describe(store: &Store, purge: &Purge, line: &str) -> String {
+    let key = KeyRange::key(purge.key.clone()).in_words();
+    let advice = match store.suspect_value(purge) {
+        Some(_) => "Its current value may be the purged one: replace it, and then purge the key",
+        None => "Purge it here too",
+    };
+    format!("{key} was purged in a copy of this cluster (backup folder {line}), but not here. {advice}")
 }
 
 /// Returns whether a cluster was backing up to `folder` after the Unix time `after_ms`.
