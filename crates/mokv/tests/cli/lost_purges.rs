@@ -761,3 +761,28 @@ fn only_a_state_from_before_the_warning_warns_of_a_missing_folder_again() {
     assert_eq!(site.restore("b", &[]).code, 0);
     assert!(!warns("b"));
 }
+
+#[test]
+fn old_disks_warn_if_the_folder_of_a_restored_cluster_has_lost_its_notes() {
+    let site = Site::new();
+    fs::remove_dir_all(purge_in_a_restored_cluster(&site).join("notes")).expect("removed");
+    let server = site.start("a", &[]);
+    await_warning(&server, "has no list of purges");
+    server.stop();
+}
+
+#[test]
+fn an_unreadable_old_folder_does_not_hide_the_purges_of_a_restored_cluster() {
+    let site = Site::new();
+    let notes = other_folder(&site, &purge_in_a_restored_cluster(&site)).join("notes");
+    assert_eq!(site.restore("c", &[]).code, 0);
+    let server = site.start("c", &[]);
+    await_safe(&server);
+    server.say(&["history", "other", "--purge", "--yes"]);
+    server.stop();
+    fs::remove_dir_all(&notes).and_then(|()| symlink(&notes, &notes)).expect("replaced");
+    let server = site.start("b", &[]);
+    await_warning(&server, "purged in another copy");
+    await_warning(&server, "cannot read the purges");
+    server.stop();
+}

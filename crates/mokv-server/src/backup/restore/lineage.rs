@@ -24,7 +24,7 @@ pub(in crate::backup) const SILENCE_MAX: Duration = Duration::from_secs(180);
 
 /// Minimum revision of a restored cluster. Older releases did not record restores, so a high first revision is the only
 /// sign of one.
-const RESTORED_REVISION_MIN: u64 = 1_000_000_000;
+pub(in crate::backup) const RESTORED_REVISION_MIN: u64 = 1_000_000_000;
 
 /// Maximum number of ancestors that a cluster remembers.
 const ANCESTORS_MAX: usize = 32;

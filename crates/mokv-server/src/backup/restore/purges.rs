@@ -47,8 +47,12 @@ pub(in crate::backup) struct RelatedLines {
     pub(in crate::backup) outlines: BTreeMap<String, Outline>,
     /// Names of folders that a rollback or a disk copy has started, and that are now gone or have no notes.
     missing: Vec<String>,
-    /// The error of each folder that cannot be listed. Such a folder may be related too.
-    pub(in crate::backup) unreadable: Vec<TargetError>,
+    /// The error of each related folder that cannot be listed.
+    pub(in crate::backup) errors: Vec<TargetError>,
+    /// The error of each other folder that cannot be listed. Such a folder may be related too.
+    pub(in crate::backup) other_errors: Vec<TargetError>,
+    /// Names of the other folders that have no notes, and so do not show their origin.
+    pub(in crate::backup) without_notes: Vec<String>,
 }
 
 /// The result of [`Backup::check_purges`].
@@ -124,8 +128,16 @@ impl Backup {
         }
     }
 
-    /// Lists the folders `lines` and all their descendants.
+    /// Lists the folders `lines` and all their descendants. Fails if one of them cannot be listed.
+    ///
+    /// Other unreadable folders are no error, because they may belong to another user's cluster.
     pub(in crate::backup) async fn related_lines(&self, lines: &[String]) -> Result<RelatedLines, TargetError> {
+        let mut related = self.readable_lines(lines).await?;
+        related.errors.pop().map_or(Ok(related), Err)
+    }
+
+    /// Like [`Backup::related_lines`], but returns the errors of single folders as part of the result.
+    pub(in crate::backup) async fn readable_lines(&self, lines: &[String]) -> Result<RelatedLines, TargetError> {
         let (target, mut related) = (&**self.target(), RelatedLines::default());
         if lines.is_empty() {
             return Ok(related);
@@ -133,16 +145,15 @@ impl Backup {
         let known = closed::with_successors(target, lines).await?;
         let shows_descent = |note: &Note| matches!(note, Note::Origin { ancestor, .. } if lines.contains(ancestor));
         for line in target.folders().await?.into_iter().filter(|line| is_cluster_id(line)) {
-            let outline = match Outline::read(target, &format!("{line}/"), u64::MAX).await {
-                // Do not fail, because this may be the folder of an unrelated cluster that another user runs.
-                Err(error) if !known.contains_key(&line) => {
-                    related.unreadable.push(error);
-                    continue;
+            let is_known = known.contains_key(&line);
+            match Outline::read(target, &format!("{line}/"), u64::MAX).await {
+                Ok(outline) if is_known || outline.notes.iter().any(shows_descent) => {
+                    related.outlines.insert(line, outline);
                 }
-                outline => outline?,
-            };
-            if known.contains_key(&line) || outline.notes.iter().any(shows_descent) {
-                related.outlines.insert(line, outline);
+                Ok(outline) if outline.notes.is_empty() => related.without_notes.push(line),
+                Ok(_) => {}
+                Err(error) if is_known => related.errors.push(error),
+                Err(error) => related.other_errors.push(error),
             }
         }
         for (line, is_closed) in known {

@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use crate::backup::Backup;
 use crate::backup::format::names::Note;
+use crate::backup::restore::lineage::RESTORED_REVISION_MIN;
 use crate::backup::restore::purges::{fetch_list, had_list};
 use crate::backup::target::TargetError;
 use crate::backup::target::listing::Outline;
@@ -78,25 +79,34 @@ pub(super) async fn run(backup: &Backup, own: &str) {
 
 /// Searches the folders of this cluster's copies for purges that this cluster lacks.
 async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
-    let store = backup.node().store();
+    let (store, target) = (backup.node().store(), &**backup.target());
     let mut lines = store.access().rules().backup().map(|record| record.ancestors.clone()).unwrap_or_default();
     lines.push(own.to_owned());
-    let mut related = backup.related_lines(&lines).await?;
+    let mut related = backup.readable_lines(&lines).await?;
     let began_ms = related.outlines.remove(own).and_then(|outline| outline.began_ms());
-    let mut found = Found { errors: related.unreadable.iter().map(ToString::to_string).collect(), ..Found::default() };
+    let errors = related.errors.iter().chain(&related.other_errors).map(ToString::to_string).collect();
+    let mut found = Found { errors, ..Found::default() };
+    for line in related.without_notes {
+        // A cluster that was restored from this one has higher revisions.
+        let base = Outline::read(target, &format!("{line}/"), 0).await?.catalog.newest_base();
+        if base.is_some_and(|base| base.revision >= RESTORED_REVISION_MIN && base.revision > store.revision()) {
+            found.errors.push(format!("{line} has no list of purges"));
+        }
+    }
+    let problem = if target.key_ids().await?.is_some() { "cannot be decrypted with backup.key" } else { "damaged" };
     for (line, outline) in related.outlines {
-        match fetch_list(&**backup.target(), &format!("{line}/"), &outline).await {
+        match fetch_list(target, &format!("{line}/"), &outline).await {
             Ok(Some(list)) => {
                 // Skip purges that are so old that the store has evicted them from its own list.
                 let lacking =
                     list.iter().filter(|purge| purge.time_ms > store.purges().evicted_ms && store.lacks(purge));
                 found.purges.extend(lacking.map(|purge| describe(store, purge, &line)));
             }
-            // The leader already searched this folder when it started its own.
+            // Ignore problems in a folder that has not been used since this cluster repeated its purges.
             _ if began_ms.is_some_and(|began_ms| !was_used_after(&outline, began_ms)) => {}
             // Older releases did not record their purges.
             Ok(None) if !had_list(&outline, 0) => {}
-            Ok(None) => found.errors.push(format!("the list of purges in {line} is missing or damaged")),
+            Ok(None) => found.errors.push(format!("the list of purges in {line} is missing or {problem}")),
             Err(error) => found.errors.push(error.to_string()),
         }
     }
