@@ -786,3 +786,22 @@ fn an_unreadable_old_folder_does_not_hide_the_purges_of_a_restored_cluster() {
     await_warning(&server, "cannot read the purges");
     server.stop();
 }
+
+#[test]
+fn a_running_disk_copy_does_not_make_the_live_cluster_repeat_the_purges_of_a_drill() {
+    let site = Site::new();
+    purge_in_a_restored_cluster(&site);
+    copy(&site.path("a"), &site.path("copy"));
+    let live = site.start("a", &[]);
+    store(&live, "secret");
+    let other = site.start("copy", &[]);
+    await_safe(&other);
+    other.stop();
+    // The command makes the leader check its folder. Its result does not matter.
+    live.ask(&["backup", "verify"]);
+    await_warning(&live, "moved to a new folder");
+    await_safe(&live);
+    assert!(live.say(&["history", "secret"]).contains("leaked"));
+    await_warning(&live, "purged in another copy");
+    live.stop();
+}

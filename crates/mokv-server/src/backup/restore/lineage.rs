@@ -343,6 +343,11 @@ pub(in crate::backup) fn begin_line(record: &mut BackupRecord, line: &str, share
     (record.line, record.shared_revision) = (line.to_owned(), shared_revision);
 }
 
+/// Returns whether the cluster started its current folder only because a running disk copy had closed the previous one.
+pub(in crate::backup) fn moved_without_loss(record: &BackupRecord) -> bool {
+    !record.line.is_empty() && record.forks.last().is_some_and(|gap| gap.after_ms == gap.until_ms)
+}
+
 /// Returns the name of the folder that the cluster of `record` backs up to.
 pub(in crate::backup) fn line_of(record: &BackupRecord) -> &str {
     if record.line.is_empty() { &record.cluster_id } else { &record.line }

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::backup::Backup;
 use crate::backup::format::names::Note;
-use crate::backup::restore::lineage::RESTORED_REVISION_MIN;
+use crate::backup::restore::lineage::{RESTORED_REVISION_MIN, moved_without_loss};
 use crate::backup::restore::purges::{fetch_list, had_list};
 use crate::backup::target::TargetError;
 use crate::backup::target::listing::Outline;
@@ -80,10 +80,13 @@ pub(super) async fn run(backup: &Backup, own: &str) {
 /// Searches the folders of this cluster's copies for purges that this cluster lacks.
 async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
     let (store, target) = (backup.node().store(), &**backup.target());
-    let mut lines = store.access().rules().backup().map(|record| record.ancestors.clone()).unwrap_or_default();
+    let record = store.access().rules().backup().cloned().unwrap_or_default();
+    let mut lines = record.ancestors.clone();
     lines.push(own.to_owned());
     let mut related = backup.readable_lines(&lines).await?;
     let began_ms = related.outlines.remove(own).and_then(|outline| outline.began_ms());
+    // A restore or a rollback repeats the purges of all related folders when its own folder begins.
+    let repeated_ms = began_ms.filter(|_| !moved_without_loss(&record));
     let errors = related.errors.iter().chain(&related.other_errors).map(ToString::to_string).collect();
     let mut found = Found { errors, ..Found::default() };
     for line in related.without_notes {
@@ -103,7 +106,7 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
                 found.purges.extend(lacking.map(|purge| describe(store, purge, &line)));
             }
             // Ignore problems in a folder that has not been used since this cluster repeated its purges.
-            _ if began_ms.is_some_and(|began_ms| !was_used_after(&outline, began_ms)) => {}
+            _ if repeated_ms.is_some_and(|time_ms| !was_used_after(&outline, time_ms)) => {}
             // Older releases did not record their purges.
             Ok(None) if !had_list(&outline, 0) => {}
             Ok(None) => found.errors.push(format!("the list of purges in {line} is missing or {problem}")),

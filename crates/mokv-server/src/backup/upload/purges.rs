@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::backup::format::names::{Note, note_path};
 use crate::backup::format::purges::encode_purges;
+use crate::backup::restore::lineage::moved_without_loss;
 use crate::backup::restore::purges::LostPurges;
 use crate::backup::target::listing::Outline;
 use crate::backup::upload::lead::Shipper;
@@ -50,6 +51,11 @@ impl Shipper<'_> {
     /// Call this before uploading the first snapshot. From then on, `mokv restore` can read those folders.
     pub(super) async fn repeat_lost_purges(&self) -> Result<(), BackupError> {
         let (node, record) = (self.backup.node(), self.record());
+        let is_after_start = node.withheld().is_unchecked();
+        // A cluster that kept running has lost no purge, and must not repeat those of a test copy.
+        if moved_without_loss(&record) && !is_after_start {
+            return Ok(());
+        }
         let mut lost = self.backup.find_lost_purges(&record.ancestors, &self.line).await?;
         if lost.unknown_until_ms <= record.purges_unknown_until_ms {
             lost.unknown_until_ms = 0;
@@ -61,7 +67,6 @@ impl Shipper<'_> {
         // Find all revived values before the first purge, because a purge compacts the history that this search needs.
         let revived = self.backup.find_revived(&lost, record.ancestors.first().unwrap_or(&self.line)).await;
         let needs_manual_purge = !revived.is_empty() && !self.reaches(REVIVED_VALUES).await?;
-        let is_after_start = node.withheld().is_unchecked();
         let is_unchecked = is_after_start && self.had_record && !lost.has_folders && !self.has_list().await?;
         // Record the advice before repeating the purges. If the leader changed in between, the advice would be lost.
         self.record_advice(advice(&lost, is_unchecked, needs_manual_purge), lost.unknown_until_ms).await?;
