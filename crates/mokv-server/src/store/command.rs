@@ -265,18 +265,24 @@ pub fn compact(revision: u64) -> Command {
 
 /// Creates a command that makes the earlier values of `key` unreadable.
 pub fn purge_versions(key: impl Into<Bytes>) -> Command {
-    repeat_purge(key.into(), None)
+    repeat_purge(key.into(), None, None)
 }
 
 /// Like [`purge_versions`], but notes that the backup has not been checked yet. If a rollback has undone an older purge
 /// of `key`, the leader will still repeat that purge.
 pub(crate) fn purge_before_check(key: Bytes) -> Command {
-    of(Op::PurgeVersions(internal::PurgeVersions { key, revived_hash: None, before_check: true }))
+    of(Op::PurgeVersions(internal::PurgeVersions { key, before_check: true, ..Default::default() }))
 }
 
 /// Like [`purge_versions`]. If the value `revived` is still current, it is purged too, as soon as it is replaced.
-pub(crate) fn repeat_purge(key: Bytes, revived: Option<&[u8]>) -> Command {
-    of(Op::PurgeVersions(internal::PurgeVersions { key, revived_hash: revived.map(xxh3_64), before_check: false }))
+/// `original_ms` is the Unix time in milliseconds at which a user purged the key.
+pub(crate) fn repeat_purge(key: Bytes, revived: Option<&[u8]>, original_ms: Option<u64>) -> Command {
+    of(Op::PurgeVersions(internal::PurgeVersions {
+        key,
+        revived_hash: revived.map(xxh3_64),
+        before_check: false,
+        original_ms,
+    }))
 }
 
 /// Creates a command that advances a new, empty store to revision 1.

@@ -8,7 +8,7 @@
 
 /// The highest feature level that this release supports. When adding a command or a field, increment this value and add
 /// a named constant for the feature.
-pub const FEATURE_LEVEL: u32 = 17;
+pub const FEATURE_LEVEL: u32 = 18;
 
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
@@ -89,3 +89,6 @@ pub const SHARED_VALUES: u32 = 16;
 
 /// From this feature level on, a purged value that a rollback has made current is purged again when it is replaced.
 pub const REVIVED_VALUES: u32 = 17;
+
+/// From this feature level on, a repeated purge records the time of the original purge.
+pub const ORIGINAL_PURGE_TIMES: u32 = 18;

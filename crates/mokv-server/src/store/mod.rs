@@ -84,7 +84,7 @@ use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::{Epoch, GrantLease, ScriptTime, Txn, TxnOutcome};
 pub use named_keys::{named_in_txn, named_keys};
 pub use prefixes::Prefix;
-pub(crate) use purges::Purges;
+pub(crate) use purges::{Purges, purged_by_user_ms};
 pub(crate) use read::by_revision::PairsByRevision;
 pub use read::forgotten::Search;
 pub(crate) use read::kept::{PastChunk, PastState, TimeSearch};

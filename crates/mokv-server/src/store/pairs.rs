@@ -323,7 +323,8 @@ impl Pairs {
     fn purge_replaced(&mut self) {
         while let Some(key) = self.touched_revived.pop() {
             if self.timeline.purges.replaces_revived(&key, self.get(&key).map(Stored::value)) {
-                self.purge_versions(&PurgeVersions { key, ..PurgeVersions::default() });
+                let original_ms = self.timeline.purges.of_key(&key).and_then(|purge| purge.original_ms);
+                self.purge_versions(&PurgeVersions { key, original_ms, ..PurgeVersions::default() });
                 // Hide the history instead of evicting it, because running watches still need this revision.
                 Arc::make_mut(&mut self.timeline.purges).hidden_before = self.revision;
             }

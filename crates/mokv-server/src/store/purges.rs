@@ -54,6 +54,7 @@ impl Purges {
         let (key, value_hash) = (&request.key, current.map(xxh3_64));
         let last = self.remove(key);
         let checked_until_ms = request.before_check.then(|| last.as_ref().map_or(0, covers_until_ms));
+        let original_ms = request.original_ms.map(|time_ms| time_ms.max(last.as_ref().map_or(0, purged_by_user_ms)));
         let was_revived = last.is_some_and(|last| last.revived && last.value_hash == value_hash);
         let revived = current.is_some() && (request.revived_hash == value_hash || was_revived);
         self.insert(Purge {
@@ -63,6 +64,7 @@ impl Purges {
             time_ms,
             revived,
             checked_until_ms,
+            original_ms,
         });
         self.count += 1;
         // Evict revived values last, because all nodes must agree on them. Nodes may differ in their other old purges.
@@ -137,6 +139,11 @@ impl Purges {
 /// Returns the Unix time in milliseconds until which older purges of the same key are covered by `purge`.
 pub(super) fn covers_until_ms(purge: &Purge) -> u64 {
     purge.checked_until_ms.unwrap_or(purge.time_ms)
+}
+
+/// Returns the Unix time in milliseconds at which a user asked for `purge`, or for the purge that it repeats.
+pub(crate) fn purged_by_user_ms(purge: &Purge) -> u64 {
+    purge.original_ms.unwrap_or(purge.time_ms)
 }
 
 /// Returns whether `value` was current at the time of `purge`.

@@ -15,8 +15,8 @@ use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
 use super::deadline::Now;
 use super::features::{
-    DISTINCT_VERSIONS, EPOCHS, LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, REVIVED_VALUES, SHARED_VALUES,
-    TENANT_LIMITS, TIMELY_EXPIRY,
+    DISTINCT_VERSIONS, EPOCHS, LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, ORIGINAL_PURGE_TIMES,
+    REVIVED_VALUES, SHARED_VALUES, TENANT_LIMITS, TIMELY_EXPIRY,
 };
 use super::leases::FEW_LEASES_MAX;
 use super::load::Loaded;
@@ -155,7 +155,8 @@ impl State {
             Op::Compact(compact) => Ok(OutcomeResult::Compact(pairs.compact(compact.revision))),
             Op::PurgeVersions(purge) => {
                 let revived_hash = purge.revived_hash.filter(|_| self.feature_level >= REVIVED_VALUES);
-                let purged = pairs.purge(&PurgeVersions { revived_hash, ..purge.clone() });
+                let original_ms = purge.original_ms.filter(|_| self.feature_level >= ORIGINAL_PURGE_TIMES);
+                let purged = pairs.purge(&PurgeVersions { revived_hash, original_ms, ..purge.clone() });
                 Ok(OutcomeResult::PurgeVersions(PurgeVersionsOutcome { purged }))
             }
             Op::BeginRevisions(begin) => {

@@ -805,3 +805,27 @@ fn a_running_disk_copy_does_not_make_the_live_cluster_repeat_the_purges_of_a_dri
     await_warning(&live, "purged in another copy");
     live.stop();
 }
+
+#[test]
+fn a_cluster_does_not_warn_of_its_own_purge_that_a_drill_has_repeated() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    await_safe(&server);
+    server.say(&["set", "secret", "leaked"]);
+    store(&server, "secret");
+    server.say(&["history", "secret", "--purge", "--yes"]);
+    server.stop();
+    assert_eq!(site.restore("drill", &["--revision", "1"]).code, 0);
+    let server = site.start("drill", &[]);
+    await_safe(&server);
+    store(&server, "secret");
+    // The warning of this second purge shows when the search has finished.
+    store(&server, "other");
+    server.say(&["history", "other", "--purge", "--yes"]);
+    server.stop();
+
+    let server = site.start("a", &[]);
+    await_warning(&server, "The leader's log names the keys");
+    let log = server.stop_and_say();
+    assert_eq!(log.matches("was purged in a copy").count(), 1, "{log}");
+}

@@ -15,7 +15,7 @@ use crate::backup::target::{Target, TargetError, closed, marker};
 use crate::backup::{Backup, BackupError, Moment};
 use crate::store::command;
 use crate::store::features::RECORDED_PURGES;
-use crate::store::{Purges, Store};
+use crate::store::{Purges, Store, purged_by_user_ms};
 
 /// The purges of one backup folder.
 #[derive(Default)]
@@ -95,7 +95,8 @@ pub(in crate::backup) async fn apply_listed(
     let outline = Outline::read(target, folder, u64::MAX).await?;
     let list = fetch_list(target, folder, &outline).await?.unwrap_or_default();
     for purge in list.iter().filter(|purge| copy.lacks(purge)) {
-        apply_to_copy(copy, command::repeat_purge(purge.key.clone(), copy.suspect_value(purge).as_deref()));
+        let (revived, original_ms) = (copy.suspect_value(purge), Some(purged_by_user_ms(purge)));
+        apply_to_copy(copy, command::repeat_purge(purge.key.clone(), revived.as_deref(), original_ms));
     }
     Ok(())
 }

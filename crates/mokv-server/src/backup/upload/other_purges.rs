@@ -15,7 +15,7 @@ use crate::backup::restore::lineage::{RESTORED_REVISION_MIN, moved_without_loss}
 use crate::backup::restore::purges::{fetch_list, had_list};
 use crate::backup::target::TargetError;
 use crate::backup::target::listing::Outline;
-use crate::store::{KeyRange, Store};
+use crate::store::{KeyRange, Store, purged_by_user_ms};
 
 /// Interval between searches of the other backup folders.
 const INTERVAL: Duration = Duration::from_secs(3600);
@@ -100,9 +100,7 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
     for (line, outline) in related.outlines {
         match fetch_list(target, &format!("{line}/"), &outline).await {
             Ok(Some(list)) => {
-                // Skip purges that are so old that the store has evicted them from its own list.
-                let lacking =
-                    list.iter().filter(|purge| purge.time_ms > store.purges().evicted_ms && store.lacks(purge));
+                let lacking = list.iter().filter(|purge| lacks_original(store, purge));
                 found.purges.extend(lacking.map(|purge| describe(store, purge, &line)));
             }
             // Ignore problems in a folder that has not been used since this cluster repeated its purges.
@@ -114,6 +112,13 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
         }
     }
     Ok(found)
+}
+
+/// Returns whether `store` lacks `purge`. If a copy has only repeated a purge, checks for the original instead.
+fn lacks_original(store: &Store, purge: &Purge) -> bool {
+    let original = Purge { time_ms: purged_by_user_ms(purge), ..purge.clone() };
+    // Skip purges that are so old that the store has evicted them from its own list.
+    original.time_ms > store.purges().evicted_ms && store.lacks(&original)
 }
 
 /// Tells the operator how to repeat a `purge` that the backup folder `line` lists.

@@ -16,7 +16,7 @@ use crate::backup::upload::lead::Shipper;
 use crate::backup::{BackupError, written};
 use crate::store::access::{Principal, Rules};
 use crate::store::features::{KEPT_VERSIONS, RECORDED_PURGES, REVIVED_VALUES};
-use crate::store::{KeyRange, command};
+use crate::store::{KeyRange, command, purged_by_user_ms};
 use crate::types::error::RequestError;
 
 /// Timeout for repeating one purge.
@@ -70,11 +70,12 @@ impl Shipper<'_> {
         let is_unchecked = is_after_start && self.had_record && !lost.has_folders && !self.has_list().await?;
         // Record the advice before repeating the purges. If the leader changed in between, the advice would be lost.
         self.record_advice(advice(&lost, is_unchecked, needs_manual_purge), lost.unknown_until_ms).await?;
-        for key in lost.by_key.keys() {
+        for (key, purges) in &lost.by_key {
+            let original_ms = purges.iter().map(purged_by_user_ms).max();
             let revived = revived.get(key).cloned();
             let deadline = Instant::now() + TIMEOUT;
             node.require_level(KEPT_VERSIONS, "purges", deadline).await.map_err(failed)?;
-            node.write(&Principal::Node, command::repeat_purge(key.clone(), revived.as_deref()), deadline)
+            node.write(&Principal::Node, command::repeat_purge(key.clone(), revived.as_deref(), original_ms), deadline)
                 .await
                 .map_err(failed)?;
             let key = KeyRange::key(key.clone()).in_words();

@@ -411,7 +411,7 @@ fn the_write_that_replaces_a_revived_value_purges_it_only_under_the_new_rules() 
         let mut log = Log::keeping("a", 5);
         log.one(command::raise_level(level));
         log.one(command::set("a", "leaked"));
-        log.one(command::repeat_purge("a".into(), Some(b"leaked")));
+        log.one(command::repeat_purge("a".into(), Some(b"leaked"), None));
         // The mark survives a write of the same value, a plain purge, a full list of purges and a restart.
         log.one(command::set("a", "leaked"));
         (b'a'..=b'z').for_each(|key| drop(log.one(command::purge_versions(vec![key]))));
@@ -419,7 +419,7 @@ fn the_write_that_replaces_a_revived_value_purges_it_only_under_the_new_rules() 
         log.one(write);
         assert_eq!(log.values("a").contains(&Some("leaked".into())), level < REVIVED_VALUES);
         // A mark that arrives after the write does not apply to the new value.
-        log.one(command::repeat_purge("a".into(), Some(b"leaked")));
+        log.one(command::repeat_purge("a".into(), Some(b"leaked"), None));
         let kept = log.values("a").len();
         log.one(command::set("a", "newer"));
         assert_eq!(log.values("a").len(), kept + 1, "later writes purge nothing");
