@@ -217,7 +217,9 @@ impl RestoreArgs {
     fn preview(&self, past: &Recalled, plan: &Plan) -> Result<(), Failure> {
         let is_same = plan.changes.is_empty() && plan.left_out.is_empty();
         if let Some(key) = self.key.as_ref().filter(|_| past.pairs.is_empty() && is_same) {
-            return Err(Failure::not_found(format!("{key} did not exist {}, and does not exist now", describe(past))));
+            let hint = if key.ends_with('/') { ". To restore the keys under it, use --prefix" } else { "" };
+            let then = describe(past);
+            return Err(Failure::not_found(format!("{key} did not exist {then}, and does not exist now{hint}")));
         }
         note(describe(past));
         let permanent = plan.left_out.iter().filter(|change| !change.expires());
