@@ -155,7 +155,7 @@ fn advice(lost: &LostPurges, is_unchecked: bool, needs_manual_purge: bool) -> St
     let incomplete = match lost.unknown_until_ms {
         0 if is_unchecked => Some("the location had no earlier backup to check for purges. If the cluster was restored or rolled back, repeat any purge that this has undone".into()),
         0 if !lost.missing_lines.is_empty() => Some(format!(
-            "the purges of an earlier rollback or disk copy are unknown, because its backup folder is gone or damaged ({}). {REPEAT}",
+            "the purges of another copy of this cluster are unknown, because its backup folder is gone or damaged ({}). Repeat any purge that was made there, unless it was only a test",
             lost.missing_lines.join(", ")
         )),
         0 => lost.is_rebuilt.then(|| format!("the old backup has lost its list of purged keys. {REPEAT}")),

@@ -152,8 +152,8 @@ pub(super) struct Attempt {
     script_time: Option<ScriptTime>,
     /// Whether the current step has asked for the time.
     step_has_time: bool,
-    /// Whether a command has read a key after this transaction gave it an absolute expiry time. The commit does not
-    /// check whether such a key had expired.
+    /// Whether a command has read a key after this transaction gave it an absolute expiry time. Only the leader's
+    /// time can tell whether that key still exists.
     has_read_new_end: bool,
     slots: BTreeMap<Bytes, Slot>,
     bulk: Option<Bulk>,
