@@ -7,6 +7,7 @@ use std::{fs, thread};
 
 use mokv_proto::etcd::etcdserverpb::SnapshotRequest;
 use mokv_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
+use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
 use crate::cli::backup_repair::{Site, await_safe, store};
@@ -828,4 +829,35 @@ fn a_cluster_does_not_warn_of_its_own_purge_that_a_drill_has_repeated() {
     await_warning(&server, "The leader's log names the keys");
     let log = server.stop_and_say();
     assert_eq!(log.matches("was purged in a copy").count(), 1, "{log}");
+}
+
+#[test]
+fn a_cluster_that_a_disk_copy_has_displaced_warns_only_of_the_copys_unknown_purges() {
+    let site = Site::new();
+    let live = site.start("a", &[]);
+    store(&live, "k");
+    live.stop();
+    let first = cluster_folder(&site.path("backups"));
+    copy(&site.path("a"), &site.path("copy"));
+    let live = site.start("a", &[]);
+    store(&live, "later");
+    live.signal(Signal::STOP);
+    let other = site.start("copy", &[]);
+    await_safe(&other);
+    other.stop();
+    let of_copy = other_folder(&site, &first);
+    fs::remove_dir_all(of_copy.join("notes")).expect("removed");
+    live.signal(Signal::CONT);
+    live.ask(&["backup", "verify"]);
+    await_warning(&live, "its backup folder is gone or damaged");
+    await_safe(&live);
+    live.stop();
+
+    fs::write(newest(&first.join("notes"), "purges"), "damaged").expect("written");
+    // The warning of this unreadable folder shows when the search has finished.
+    symlink(of_copy.join("notes"), of_copy.join("notes")).expect("created");
+    let live = site.start("a", &[]);
+    await_warning(&live, "cannot read the purges");
+    let log = live.stop_and_say();
+    assert_eq!(log.matches("cannot read another cluster's purges").count(), 1, "{log}");
 }

@@ -85,8 +85,6 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
     lines.push(own.to_owned());
     let mut related = backup.readable_lines(&lines).await?;
     let began_ms = related.outlines.remove(own).and_then(|outline| outline.began_ms());
-    // A restore or a rollback repeats the purges of all related folders when its own folder begins.
-    let repeated_ms = began_ms.filter(|_| !moved_without_loss(&record));
     let errors = related.errors.iter().chain(&related.other_errors).map(ToString::to_string).collect();
     let mut found = Found { errors, ..Found::default() };
     for line in related.without_notes {
@@ -96,15 +94,19 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
             found.errors.push(format!("{line} has no list of purges"));
         }
     }
-    let problem = if target.key_ids().await?.is_some() { "cannot be decrypted with backup.key" } else { "damaged" };
+    let problem =
+        if target.key_ids().await?.is_some() { "not encrypted with this cluster's backup.key" } else { "damaged" };
     for (line, outline) in related.outlines {
+        // When its folder began, this cluster had the purges of its ancestors. After a restore or a rollback, it also
+        // had those of all other related folders.
+        let known_until_ms = began_ms.filter(|_| lines.contains(&line) || !moved_without_loss(&record));
         match fetch_list(target, &format!("{line}/"), &outline).await {
             Ok(Some(list)) => {
                 let lacking = list.iter().filter(|purge| lacks_original(store, purge));
                 found.purges.extend(lacking.map(|purge| describe(store, purge, &line)));
             }
-            // Ignore problems in a folder that has not been used since this cluster repeated its purges.
-            _ if repeated_ms.is_some_and(|time_ms| !was_used_after(&outline, time_ms)) => {}
+            // Ignore problems in a folder whose purges are all known.
+            _ if known_until_ms.is_some_and(|time_ms| !was_used_after(&outline, time_ms)) => {}
             // Older releases did not record their purges.
             Ok(None) if !had_list(&outline, 0) => {}
             Ok(None) => found.errors.push(format!("the list of purges in {line} is missing or {problem}")),

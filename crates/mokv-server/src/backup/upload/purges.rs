@@ -52,11 +52,11 @@ impl Shipper<'_> {
     pub(super) async fn repeat_lost_purges(&self) -> Result<(), BackupError> {
         let (node, record) = (self.backup.node(), self.record());
         let is_after_start = node.withheld().is_unchecked();
-        // A cluster that kept running has lost no purge, and must not repeat those of a test copy.
-        if moved_without_loss(&record) && !is_after_start {
-            return Ok(());
-        }
         let mut lost = self.backup.find_lost_purges(&record.ancestors, &self.line).await?;
+        // A cluster that kept running has lost no purge, and must not repeat those of a test copy. It only warns.
+        if moved_without_loss(&record) && !is_after_start {
+            lost = LostPurges { missing_lines: lost.missing_lines, ..LostPurges::default() };
+        }
         if lost.unknown_until_ms <= record.purges_unknown_until_ms {
             lost.unknown_until_ms = 0;
         }
