@@ -764,11 +764,18 @@ fn only_a_state_from_before_the_warning_warns_of_a_missing_folder_again() {
 }
 
 #[test]
-fn old_disks_warn_if_the_folder_of_a_restored_cluster_has_lost_its_notes() {
+fn old_disks_and_a_later_restore_warn_if_the_folder_of_a_restored_cluster_has_lost_its_notes() {
     let site = Site::new();
-    fs::remove_dir_all(purge_in_a_restored_cluster(&site).join("notes")).expect("removed");
+    let restored = purge_in_a_restored_cluster(&site);
+    fs::remove_dir_all(restored.join("notes")).expect("removed");
     let server = site.start("a", &[]);
     await_warning(&server, "has no list of purges");
+    server.stop();
+
+    let [from, to] = [other_folder(&site, &restored), site.path("c")].map(|path| path.display().to_string());
+    assert_eq!(run(&["snapshot", "restore", &from, "--data-dir", &to, "--name", "c"]).code, 0);
+    let server = site.start("c", &[]);
+    await_warning(&server, "its backup folder is gone or damaged");
     server.stop();
 }
 

@@ -7,7 +7,7 @@ use mokv_proto::internal::Purge;
 
 use crate::backup::format::names::{Note, is_cluster_id, note_path};
 use crate::backup::format::purges::decode_purges;
-use crate::backup::restore::lineage::{Cluster, own_record};
+use crate::backup::restore::lineage::{Cluster, RESTORED_REVISION_MIN, own_record};
 use crate::backup::restore::load::{Restored, Restoring, apply_to_copy};
 use crate::backup::restore::source::fetch;
 use crate::backup::target::listing::Outline;
@@ -36,7 +36,7 @@ pub(in crate::backup) struct LostPurges {
     pub(in crate::backup) is_rebuilt: bool,
     /// Whether the location has any of the folders that were searched for.
     pub(in crate::backup) has_folders: bool,
-    /// Names of backup folders that should exist but are missing. Their purges are unknown.
+    /// Names of backup folders that are missing or have lost their notes. Their purges are unknown.
     pub(in crate::backup) missing_lines: Vec<String>,
 }
 
@@ -51,8 +51,9 @@ pub(in crate::backup) struct RelatedLines {
     pub(in crate::backup) errors: Vec<TargetError>,
     /// The error of each other folder that cannot be listed. Such a folder may be related too.
     pub(in crate::backup) other_errors: Vec<TargetError>,
-    /// Names of the other folders that have no notes, and so do not show their origin.
-    pub(in crate::backup) without_notes: Vec<String>,
+    /// The folders of restored clusters that have no notes, and so do not show their origin. Maps each name to the
+    /// revision of the folder's newest snapshot.
+    pub(in crate::backup) without_notes: BTreeMap<String, u64>,
 }
 
 /// The result of [`Backup::check_purges`].
@@ -151,7 +152,12 @@ impl Backup {
                 Ok(outline) if is_known || outline.notes.iter().any(shows_descent) => {
                     related.outlines.insert(line, outline);
                 }
-                Ok(outline) if outline.notes.is_empty() => related.without_notes.push(line),
+                Ok(outline) if outline.notes.is_empty() => {
+                    let base = Outline::read(target, &format!("{line}/"), 0).await?.catalog.newest_base();
+                    if let Some(base) = base.filter(|base| base.revision >= RESTORED_REVISION_MIN) {
+                        related.without_notes.insert(line, base.revision);
+                    }
+                }
                 Ok(_) => {}
                 Err(error) if is_known => related.errors.push(error),
                 Err(error) => related.other_errors.push(error),
@@ -201,7 +207,8 @@ impl Backup {
     ) -> Result<LostPurges, BackupError> {
         let related = self.related_lines(lines).await?;
         let (target, known) = (&**self.target(), self.node().store().purges());
-        let missing_lines = related.missing.into_iter().filter(|line| line != except).collect();
+        let missing = related.missing.into_iter().chain(related.without_notes.into_keys());
+        let missing_lines = missing.filter(|line| line != except).collect();
         let mut lost = LostPurges { missing_lines, ..LostPurges::default() };
         for (line, outline) in related.outlines.iter().filter(|(line, _)| *line != except) {
             lost.has_folders = true;

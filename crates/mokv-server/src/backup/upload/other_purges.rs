@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::backup::Backup;
 use crate::backup::format::names::Note;
-use crate::backup::restore::lineage::{RESTORED_REVISION_MIN, moved_without_loss};
+use crate::backup::restore::lineage::moved_without_loss;
 use crate::backup::restore::purges::{fetch_list, had_list};
 use crate::backup::target::TargetError;
 use crate::backup::target::listing::Outline;
@@ -87,13 +87,9 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
     let began_ms = related.outlines.remove(own).and_then(|outline| outline.began_ms());
     let errors = related.errors.iter().chain(&related.other_errors).map(ToString::to_string).collect();
     let mut found = Found { errors, ..Found::default() };
-    for line in related.without_notes {
-        // A cluster that was restored from this one has higher revisions.
-        let base = Outline::read(target, &format!("{line}/"), 0).await?.catalog.newest_base();
-        if base.is_some_and(|base| base.revision >= RESTORED_REVISION_MIN && base.revision > store.revision()) {
-            found.errors.push(format!("{line} has no list of purges"));
-        }
-    }
+    // A cluster that was restored from this one has higher revisions.
+    let restored = related.without_notes.iter().filter(|(_, revision)| **revision > store.revision());
+    found.errors.extend(restored.map(|(line, _)| format!("{line} has no list of purges")));
     let problem =
         if target.key_ids().await?.is_some() { "not encrypted with this cluster's backup.key" } else { "damaged" };
     for (line, outline) in related.outlines {
