@@ -868,3 +868,21 @@ fn a_cluster_that_a_disk_copy_has_displaced_warns_only_of_the_copys_unknown_purg
     let log = live.stop_and_say();
     assert_eq!(log.matches("cannot read another cluster's purges").count(), 1, "{log}");
 }
+
+#[test]
+fn the_repair_of_an_emptied_folder_does_not_repeat_the_purges_of_a_drill() {
+    let site = Site::new();
+    let own = purge_in_a_restored_cluster(&site);
+    assert_eq!(site.restore("drill", &[]).code, 0);
+    let server = site.start("drill", &[]);
+    await_safe(&server);
+    server.say(&["history", "other", "--purge", "--yes"]);
+    server.stop();
+    let server = site.start("b", &[]);
+    await_safe(&server);
+    fs::rename(own, site.path("removed")).expect("moved");
+    server.ask(&["backup", "verify"]);
+    store(&server, "later");
+    let log = server.stop_and_say();
+    assert!(log.contains("needs repair") && !log.contains("repeated the purge"), "{log}");
+}

@@ -98,6 +98,7 @@ impl Shipper<'_> {
             (self.shipped, self.last) = (Some(safe.index), None);
             self.backup.node().hold_log(base.map(|_| safe.index));
         }
+        self.had_base |= base.is_some();
         let has_other_keys = std::mem::replace(&mut self.keys, keys) != keys;
         self.note(base, safe, defect, has_other_keys, &catalog);
         self.record_unknown_purges(&notes).await?;

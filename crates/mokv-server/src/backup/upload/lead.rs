@@ -51,6 +51,8 @@ pub(in crate::backup) struct Shipper<'a> {
     pub(in crate::backup) folder: String,
     /// Whether the cluster had a record of its backup when this task began.
     pub(in crate::backup) had_record: bool,
+    /// Whether this leader has ever seen a snapshot in its folder.
+    pub(super) had_base: bool,
     /// The highest log index that this leader or its predecessors can have uploaded.
     pub(in crate::backup) index_max: u64,
     /// The latest [`Note::Epoch`] that this leader has written.
@@ -112,6 +114,7 @@ async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>
         line: line.clone(),
         index_max: node.store().stats().applied.map_or(0, |applied| applied.index),
         had_record: node.store().access().rules().backup().is_some(),
+        had_base: false,
         epoch: None,
         purges: None,
         folder: folder.clone(),
@@ -223,7 +226,8 @@ impl Shipper<'_> {
         if checks {
             self.check().await?;
         }
-        if self.ledger().base.is_none() {
+        // Only a new folder can lack purges. A folder that was emptied under this leader needs just a new snapshot.
+        if !self.had_base {
             self.repeat_lost_purges().await?;
         }
         self.backup.node().withheld().release_from(0);
