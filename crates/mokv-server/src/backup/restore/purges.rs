@@ -132,7 +132,7 @@ impl Backup {
 
     /// Lists the folders `lines` and all their descendants. Fails if one of them cannot be listed.
     ///
-    /// Other unreadable folders are no error, because they may belong to another user's cluster.
+    /// Skips any other folder that it cannot list, because that folder may belong to another user's cluster.
     pub(in crate::backup) async fn related_lines(&self, lines: &[String]) -> Result<RelatedLines, TargetError> {
         let mut related = self.readable_lines(lines).await?;
         related.errors.pop().map_or(Ok(related), Err)
