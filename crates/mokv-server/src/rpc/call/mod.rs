@@ -5,6 +5,7 @@ pub mod audit;
 mod budget;
 pub(super) mod caller;
 pub(super) mod deadline;
+pub(super) mod delimiters;
 
 pub(super) mod http;
 pub(super) mod incoming;

@@ -9,6 +9,7 @@ use mokv_proto::inspect::{GetUsageRequest, GetUsageResponse, LimitedPrefix, Pref
 use tonic::Status;
 
 use crate::node::{Fresh, Gate, Node};
+use crate::rpc::call::delimiters::Delimiters;
 use crate::store::{Cursor, KeyRange};
 
 /// Default number of prefixes in a usage report.
@@ -21,11 +22,12 @@ const LIMIT_MAX: u32 = 1000;
 const CHANGES_MAX: u64 = 100_000;
 
 pub(super) async fn usage(gate: &Gate, request: GetUsageRequest) -> Result<GetUsageResponse, Status> {
-    let GetUsageRequest { prefix, delimiter, limit } = request;
+    let GetUsageRequest { prefix, delimiter, other_delimiters, limit } = request;
     let range = KeyRange::prefix(prefix.clone());
-    let delimiter = if delimiter.is_empty() { "/".to_owned() } else { delimiter };
+    let delimiter = if delimiter.is_empty() && other_delimiters.is_empty() { "/" } else { delimiter.as_str() };
+    let delimiters = Delimiters::new(delimiter, &other_delimiters)?;
     let fresh = gate.latest().await?;
-    let grouping = Grouping { prefix_bytes: prefix.len(), delimiter: delimiter.into_bytes() };
+    let grouping = Grouping { prefix_bytes: prefix.len(), delimiters };
     let limit = if limit == 0 { LIMIT } else { limit.min(LIMIT_MAX) } as usize;
     let view = gate.view(fresh, &range, 0).await?;
     let mut largest = Largest { limit, heap: BinaryHeap::new() };
@@ -101,16 +103,12 @@ impl Largest {
 /// Groups keys by their first path segment after a common prefix.
 struct Grouping {
     prefix_bytes: usize,
-    delimiter: Vec<u8>,
+    delimiters: Delimiters,
 }
 
 impl Grouping {
-    /// Returns the key up to and including the first delimiter after the common prefix, or `None` if there is no such
-    /// delimiter.
     fn prefix_of(&self, key: &Bytes) -> Option<Bytes> {
-        let name = key.get(self.prefix_bytes..)?;
-        let at = name.windows(self.delimiter.len()).position(|part| part == self.delimiter)?;
-        Some(key.slice(..self.prefix_bytes + at + self.delimiter.len()))
+        self.delimiters.folder_of(key, self.prefix_bytes)
     }
 
     fn group_of(&self, key: &Bytes) -> Bytes {

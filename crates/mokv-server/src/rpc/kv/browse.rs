@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use memchr::memmem::{self, Finder};
+use memchr::memmem::Finder;
 use mokv_proto::api::browse_request::Only;
 use mokv_proto::api::{BrowseRequest, BrowseResponse, Folder};
 use mokv_proto::pattern::KeyPattern;
@@ -14,6 +14,7 @@ use tonic::Status;
 use super::convert;
 use super::operations::Operations;
 use crate::node::Named;
+use crate::rpc::call::delimiters::Delimiters;
 use crate::rpc::call::status;
 use crate::store::{ChunkLimit, KeyRange, View};
 
@@ -32,9 +33,6 @@ const COUNTED_BY_PAGE_MAX: u64 = 1_000_000;
 /// Number of keys to read at first, and after each folder. It is small because the listing jumps past each folder that
 /// it finds, discarding any keys that it has read ahead. It doubles while no folder is found.
 const CHUNK_KEYS: usize = 16;
-
-/// Maximum number of delimiters, apart from the first.
-const OTHER_DELIMITERS_MAX: usize = 8;
 
 /// Time after which a filtered page ends, even if it is not full. The client then sees its first results early.
 const FILTER_TIME_MAX: Duration = Duration::from_millis(200);
@@ -105,7 +103,7 @@ impl Operations {
 /// A page of results being built. `answer.next` holds the last key or folder that was looked at.
 struct Page {
     prefix_bytes: usize,
-    delimiters: Vec<String>,
+    delimiters: Delimiters,
     only: Only,
     /// Finds the text to search for, in lower case.
     search: Option<Finder<'static>>,
@@ -123,11 +121,7 @@ impl Page {
     fn new(request: &BrowseRequest) -> Result<Self, Status> {
         let BrowseRequest { prefix, delimiter, other_delimiters, limit, search, pattern, .. } = request;
         let only = Only::try_from(request.only).map_err(|_| status::invalid("only", "unknown value"))?;
-        if other_delimiters.len() > OTHER_DELIMITERS_MAX {
-            return Err(status::invalid("other_delimiters", format!("at most {OTHER_DELIMITERS_MAX} are allowed")));
-        }
-        let delimiters = other_delimiters.iter().chain([delimiter]).filter(|delimiter| !delimiter.is_empty());
-        let delimiters: Vec<String> = delimiters.cloned().collect();
+        let delimiters = Delimiters::new(delimiter, other_delimiters)?;
         let is_search = !search.is_empty() || !pattern.is_empty();
         if is_search && !delimiters.is_empty() {
             return Err(status::invalid("search", "a search covers all folders, so it cannot have a delimiter"));
@@ -151,9 +145,7 @@ impl Page {
 
     /// Returns the prefix of the subfolder that contains `key`, or `None` if the key is not in a subfolder.
     fn folder_of(&self, key: &Bytes) -> Option<Bytes> {
-        let name = key.get(self.prefix_bytes..)?;
-        let end_of = |delimiter: &String| Some(memmem::find(name, delimiter.as_bytes())? + delimiter.len());
-        Some(key.slice(..self.prefix_bytes + self.delimiters.iter().filter_map(end_of).min()?))
+        self.delimiters.folder_of(key, self.prefix_bytes)
     }
 
     /// Returns whether the page lists `key`, which is not in a subfolder.

@@ -86,7 +86,7 @@ paths:
       parameters:
         - $ref: "#/components/parameters/Prefix"
         - $ref: "#/components/parameters/Delimiter"
-        - { name: delimiters, in: query, schema: { type: string, maxLength: 8 }, description: Group the keys by each of these characters. }
+        - $ref: "#/components/parameters/Delimiters"
         - { name: only, in: query, schema: { enum: [folders, keys] }, description: A page may then be short or empty. }
         - { name: search, in: query, schema: { type: string }, description: "List the keys that contain this text, in any case. A page may then be short or empty." }
         - { name: match, in: query, schema: { type: string, maxLength: 256 }, description: "List the keys that match this pattern as a whole: *, ?, [a-c], [^a]. A page may then be short or empty." }
@@ -377,6 +377,7 @@ paths:
       parameters:
         - $ref: "#/components/parameters/Prefix"
         - $ref: "#/components/parameters/Delimiter"
+        - $ref: "#/components/parameters/Delimiters"
         - $ref: "#/components/parameters/Limit"
       responses: *report
   /openapi.yaml:
@@ -399,6 +400,7 @@ components:
     Start: { name: start, in: query, schema: { type: string }, description: The first key of the range. }
     End: { name: end, in: query, schema: { type: string }, description: The key after the range. }
     Delimiter: { name: delimiter, in: query, schema: { type: string }, description: "Group the keys by this text, such as /." }
+    Delimiters: { name: delimiters, in: query, schema: { type: string, maxLength: 8 }, description: Group the keys by each of these characters. }
     Limit: { name: limit, in: query, schema: { type: integer, minimum: 0 } }
     Values: { name: values, in: query, schema: { $ref: "#/components/schemas/Flag" }, description: Include the values. }
     Revision: { name: revision, in: query, schema: { type: integer, minimum: 0 } }

@@ -22,7 +22,7 @@ pub(super) async fn answer<S: HttpService>(
 ) -> Result<Response<Body>, Problem> {
     let known: &[&str] = match path {
         "locks" => &["prefix"],
-        "usage" => &["prefix", "delimiter", "limit"],
+        "usage" => &["prefix", "delimiter", "delimiters", "limit"],
         _ => &[],
     };
     let parameters = Parameters::parse(head.uri.query(), known);
@@ -101,7 +101,8 @@ async fn locks<S: HttpService>(caller: &Caller<S>, prefix: &str) -> Result<Respo
 async fn usage<S: HttpService>(caller: &Caller<S>, parameters: &Parameters) -> Result<Value, Problem> {
     let text = |name| parameters.text(name).map(|text| text.unwrap_or_default().to_owned());
     let limit = u32::try_from(parameters.number("limit")?).unwrap_or(u32::MAX);
-    let asked = GetUsageRequest { prefix: text("prefix")?, delimiter: text("delimiter")?, limit };
+    let other_delimiters = text("delimiters")?.chars().map(String::from).collect();
+    let asked = GetUsageRequest { prefix: text("prefix")?, delimiter: text("delimiter")?, other_delimiters, limit };
     let answer = caller.inspect().get_usage(asked).await?.into_inner();
     let items = answer.items.iter().map(|item| {
         let (name, prefix) = json::bytes("prefix", &item.prefix);

@@ -4,11 +4,12 @@ import { getJson } from "./api.js";
 import { notice } from "./dialog.js";
 import { bar, h, table } from "./dom.js";
 import { bytes, count, nameOf, rate } from "./format.js";
+import { DELIMITERS } from "./listing.js";
 import { breadcrumbs, rootTable } from "./prefixes.js";
 import { newest } from "./refresh.js";
 import { linkTo } from "./route.js";
 
-const DELIMITER = "/";
+const ROWS_MAX = 100;
 
 const COLUMNS = ["Prefix", "#Keys", "#Size", "#Reads/s", "#Writes/s"];
 
@@ -27,7 +28,7 @@ export function show(place, parameters, { access, signal }) {
     place.replaceChildren(...head, h("p.quiet", "Counting…"));
     let content;
     try {
-      const usage = await getJson("usage", { prefix, delimiter: DELIMITER }, reading);
+      const usage = await getJson("usage", { prefix, delimiters: DELIMITERS, limit: ROWS_MAX }, reading);
       content = [answer(prefix, usage), limits(usage)].flat();
     } catch (problem) {
       content = notice(problem.message);
@@ -38,16 +39,18 @@ export function show(place, parameters, { access, signal }) {
   return read;
 }
 
+function rowName(prefix, item) {
+  if (item.prefix === prefix) return prefix ? `keys directly under ${prefix}` : "keys without a prefix";
+  const name = nameOf(item, "prefix");
+  // A prefix that is not UTF-8 cannot be opened.
+  return item.prefix ? h("a.name", { href: linkTo("usage", { prefix: item.prefix }) }, name) : h("span.name", name);
+}
+
 function answer(prefix, { items, revision }) {
   if (items.length === 0) return h("p.quiet", "No keys.");
   const total = items.reduce((sum, item) => sum + item.bytes, 0);
   const rows = items.map((item) => {
-    const isFolder = item.prefix !== prefix && item.prefix?.endsWith(DELIMITER);
-    const name = isFolder
-      ? h("a.name", { href: linkTo("usage", { prefix: item.prefix }) }, nameOf(item, "prefix"))
-      : prefix
-        ? `keys directly under ${prefix}`
-        : "keys without a prefix";
+    const name = rowName(prefix, item);
     const size = bar(item.bytes / total, bytes(item.bytes));
     return { cells: [name, count(item.keys), size, rate(item.reads_per_second), rate(item.writes_per_second)] };
   });
@@ -55,7 +58,8 @@ function answer(prefix, { items, revision }) {
     table("Usage by prefix, largest first", COLUMNS, rows, "cards sizes"),
     h(
       "p.quiet",
-      `Size of keys and values at revision ${count(revision)}. Rates are measured on the node that serves this page.`,
+      items.length === ROWS_MAX && `Only the ${ROWS_MAX} largest prefixes are shown. `,
+      `Size of keys and values at revision ${revision}. Rates are measured on the node that serves this page.`,
     ),
   ];
 }
