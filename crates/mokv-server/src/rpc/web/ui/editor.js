@@ -32,7 +32,6 @@ export function showEditor(place, key, found, { done, cancel, reopen, signal }) 
     "aria-label": `Value of ${key}`,
     spellcheck: "false",
     autocapitalize: "none",
-    wrap: "off",
   });
   const news = h("div");
   const editing = new AbortController();
@@ -164,7 +163,7 @@ export function showNewKey(place, back, start, { prefix, refresh, signal }) {
         "Key",
         h("input", { name: "key", required: true, spellcheck: "false", autocapitalize: "none", autocomplete: "off" }),
       ),
-      h("label", "Value", h("textarea", { name: "value", spellcheck: "false", autocapitalize: "none", wrap: "off" })),
+      h("label", "Value", h("textarea", { name: "value", spellcheck: "false", autocapitalize: "none" })),
       h(
         "label",
         "TTL (leave empty for no expiry)",
