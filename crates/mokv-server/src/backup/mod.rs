@@ -28,7 +28,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chrono::DateTime;
 use mokv_proto::inspect::GetBackupResponse;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::time::Instant;
@@ -51,7 +50,7 @@ pub use self::target::marker::init;
 pub use self::target::place;
 use self::target::{Target, TargetError};
 use crate::node::Node;
-use crate::types::units::millis;
+use crate::types::units::{millis, timestamp};
 
 /// Number of requests that may wait for the leader's backup task.
 const REQUESTS_MAX: usize = 64;
@@ -93,10 +92,10 @@ pub enum BackupError {
         clusters: Vec<String>,
     },
     /// The requested point is before the oldest snapshot. Contains that snapshot's Unix time in milliseconds.
-    #[error("the requested point is before the start of the backup ({})", written(*.0))]
+    #[error("the requested point is before the start of the backup ({})", timestamp(*.0))]
     TooEarly(u64),
     /// The requested point is after the end of the backup.
-    #[error("the requested point is after the end of the backup ({}, revision {revision}){}", written(*.time_ms), instead(*.revision))]
+    #[error("the requested point is after the end of the backup ({}, revision {revision}){}", timestamp(*.time_ms), instead(*.revision))]
     TooLate {
         /// Last revision in the backup.
         revision: u64,
@@ -276,10 +275,4 @@ fn instead(revision: u64) -> String {
     } else {
         format!(". To restore the last state before that, use --revision {revision}")
     }
-}
-
-/// Formats a Unix time in milliseconds for error messages. Uses UTC, because the user's time zone is unknown.
-fn written(time_ms: u64) -> String {
-    let time = i64::try_from(time_ms).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default();
-    time.format("%Y-%m-%d %H:%M:%S UTC").to_string()
 }

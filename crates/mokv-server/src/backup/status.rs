@@ -16,11 +16,11 @@ use super::health::{Facts, judge};
 use super::target::listing::read_newest;
 use super::upload::lead::Request;
 use super::upload::ledger::{Content, Ledger};
-use super::{Backup, BackupError, Inner, written};
+use super::{Backup, BackupError, Inner};
 use crate::node::Freshness;
 use crate::node::backup_link::BackupSource;
 use crate::raft::Leader;
-use crate::types::units::millis;
+use crate::types::units::{millis, timestamp};
 
 /// Timeout for a fresh check during a status request. After the timeout, the request returns the previous result.
 const CHECK_WITHIN: Duration = Duration::from_secs(1);
@@ -260,7 +260,7 @@ impl Backup {
         Some(format!(
             "the backup moved to a new folder at {}, probably because the cluster's disks were rolled back or copied. Any \
              writes that the cluster lost after revision {} are in {folders}. --at TIME finds the right folder",
-            written(fork_ms),
+            timestamp(fork_ms),
             access.rules().backup()?.shared_revision,
         ))
     }

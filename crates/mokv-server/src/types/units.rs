@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use chrono::{DateTime, SecondsFormat};
 use mokv_serf::wire::keyring::{Keyring, key_from_text};
 
 /// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
@@ -14,6 +15,13 @@ pub fn millis(duration: Duration) -> u64 {
 /// Converts a duration to whole microseconds, saturating at `u64::MAX`.
 pub fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Formats a Unix time in milliseconds for messages, such as `2026-12-22T12:03:10.250Z`. The commands' `--at` reads
+/// this form as the same moment in any time zone.
+pub fn timestamp(time_ms: u64) -> String {
+    let time = i64::try_from(time_ms).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default();
+    time.to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
 /// Parses a duration such as `150ms`, `1.5s`, `1h30m` or `2 days`. A bare number is interpreted as seconds.

@@ -12,9 +12,9 @@ use mokv_proto::internal::BackupRecord;
 use crate::backup::format::names::{Note, is_cluster_id};
 use crate::backup::target::listing::{LogPages, Outline};
 use crate::backup::target::{Target, TargetError};
-use crate::backup::{BackupError, Moment, written};
+use crate::backup::{BackupError, Moment};
 use crate::node::Node;
-use crate::types::units::millis;
+use crate::types::units::{millis, timestamp};
 
 /// Interval at which an idle leader writes a note to show that the cluster is still running.
 pub(in crate::backup) const ALIVE_INTERVAL: Duration = Duration::from_secs(50);
@@ -279,8 +279,8 @@ impl Location {
                 if ancestors.is_empty() { String::new() } else { format!(" (restored from {})", ancestors.join(", ")) };
             format!(
                 "{id}{origin} ran from {} until {}, up to revision {revision}",
-                written(*began_ms),
-                written(*last_ms)
+                timestamp(*began_ms),
+                timestamp(*last_ms)
             )
         };
         self.clusters.iter().map(describe).collect::<Vec<_>>().join("; ")

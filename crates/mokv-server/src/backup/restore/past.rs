@@ -12,11 +12,11 @@ use crate::backup::restore::lineage::Location;
 use crate::backup::restore::load::{Restored, Restoring};
 use crate::backup::restore::source::{Position, Source};
 use crate::backup::target::listing::Outline;
-use crate::backup::{Backup, BackupError, End, Moment, written};
+use crate::backup::{Backup, BackupError, End, Moment};
 use crate::node::Freshness;
 use crate::raft::Leader;
 use crate::store::{Chunk, ChunkLimit, KeyRange, Pair, Purges, Store, Timeline};
-use crate::types::units::millis;
+use crate::types::units::{millis, timestamp};
 
 /// Time allowed for the leader to upload recent changes. A read from the backup waits at most this long plus one upload
 /// interval.
@@ -244,7 +244,7 @@ impl Backup {
             self.room().free(store).await;
             return Err(BackupError::Local(format!(
                 "the list of purged keys is incomplete before {}, so earlier values may not be read: use `mokv snapshot restore`",
-                written(unknown_ms)
+                timestamp(unknown_ms)
             )));
         }
         Ok(Past { revision: store.revision(), time_ms, store, timeline, uploaded_purges, backup: self, _alone })

@@ -7,17 +7,18 @@ use bytes::Bytes;
 use itertools::Itertools;
 use tokio::time::Instant;
 
+use crate::backup::BackupError;
 use crate::backup::format::names::{Note, note_path};
 use crate::backup::format::purges::encode_purges;
 use crate::backup::restore::lineage::moved_without_loss;
 use crate::backup::restore::purges::LostPurges;
 use crate::backup::target::listing::Outline;
 use crate::backup::upload::lead::Shipper;
-use crate::backup::{BackupError, written};
 use crate::store::access::{Principal, Rules};
 use crate::store::features::{KEPT_VERSIONS, RECORDED_PURGES, REVIVED_VALUES};
 use crate::store::{KeyRange, command, purged_by_user_ms};
 use crate::types::error::RequestError;
+use crate::types::units::timestamp;
 
 /// Timeout for repeating one purge.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -168,6 +169,6 @@ fn advice(lost: &LostPurges, is_unchecked: bool, needs_manual_purge: bool) -> St
 fn incomplete_before(time_ms: u64) -> String {
     format!(
         "the list of purged keys is incomplete before {}, so only `mokv snapshot restore` can read earlier states. {REPEAT}",
-        written(time_ms)
+        timestamp(time_ms)
     )
 }

@@ -9,6 +9,7 @@ use mokv_proto::inspect::{BackupHealth, Event, Finding, NodeReport, Offender};
 use mokv_proto::phrases::{COMPACTED, DISK_IS_FULL, NEW_CLUSTER, PROCESS_ENDED};
 
 use crate::types::majority;
+use crate::types::units::timestamp;
 
 /// Timeout for checking whether a member is reachable. A healthy node responds much faster.
 pub(super) const REACH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -268,7 +269,7 @@ fn of_calls(view: &View<'_>, kind: &str, summary: &str, is_meant: impl Fn(&Offen
     let evidence =
         all.iter().take(OFFENDERS_MAX).map(|(node, Offender { user, address, call, what, count, last_ms_ago })| {
             let client = if user.is_empty() { "a client".to_owned() } else { format!("user {user:?}") };
-            let when = time_of_day(view.now_ms.saturating_sub(*last_ms_ago));
+            let when = timestamp(view.now_ms.saturating_sub(*last_ms_ago));
             let times = if *count == 1 { format!("at {when}") } else { format!("{count} times, last at {when}") };
             format!("{client} at {address} called {call} on {} ({times}), {what}", node.name)
         });
@@ -570,13 +571,13 @@ fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
     // What happened before the old leader took over cannot explain why it was replaced.
     let mut events: Vec<&Event> = view.events.iter().filter(|event| event.time_ms > before.time_ms).collect();
     let reason = cause(view, old, &events, after);
-    let summary = format!("{new} took over from {old} at {}: {reason}", time_of_day(after.time_ms));
+    let summary = format!("{new} took over from {old} at {}: {reason}", timestamp(after.time_ms));
     // Show the events that are nearest to the election, newest first.
     events.retain(|event| is_about(event, after) && event.kind != "leader");
     events.sort_by_key(|event| event.time_ms.abs_diff(after.time_ms));
     events.truncate(10);
     events.sort_by_key(|event| Reverse(event.time_ms));
-    let around = events.iter().map(|event| format!("{} {}: {}", time_of_day(event.time_ms), event.node, event.text));
+    let around = events.iter().map(|event| format!("{} {}: {}", timestamp(event.time_ms), event.node, event.text));
     finding("election", Severity::Info, summary).because(around)
 }
 
@@ -596,7 +597,7 @@ fn cause(view: &View<'_>, old: &str, events: &[&Event], election: &Event) -> Str
         return format!("on {old}, {}", stall.text);
     }
     if let Some(start) = of_old.iter().rfind(|event| event.kind == "started" && is_about(event, election)) {
-        return format!("{old} stopped answering, and was restarted at {}", time_of_day(start.time_ms));
+        return format!("{old} stopped answering, and was restarted at {}", timestamp(start.time_ms));
     }
     let is_complaint = |event: &&&Event| event.kind == UNFIT && event.term < election.term && is_about(event, election);
     if let Some(complaint) = events.iter().find(is_complaint) {
@@ -609,12 +610,6 @@ fn cause(view: &View<'_>, old: &str, events: &[&Event], election: &Event) -> Str
         Some(_) => format!("the cause is unknown, because {old} has restarted since"),
         None => format!("the cause is unknown, because {old} does not answer"),
     }
-}
-
-/// Formats a Unix timestamp in milliseconds as a time of day, such as `12:03:10 UTC`.
-fn time_of_day(time_ms: u64) -> String {
-    let seconds = time_ms / 1000 % 86_400;
-    format!("{:02}:{:02}:{:02} UTC", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
 #[cfg(test)]
@@ -869,7 +864,7 @@ mod tests {
         let stall = |duration_ms, ago_ms| Event { duration_ms, ..event("node-3", "cpu_stall", "stalled", 4, ago_ms) };
         let own = |kind, ago_ms| event("node-3", kind, kind, 5, ago_ms);
         let exit = event("node-2", "no_leader", &format!("leader node-3 {PROCESS_ENDED}"), 5, 60_010);
-        let first_restart = format!("restarted at {}", time_of_day(NOW - 59_000));
+        let first_restart = format!("restarted at {}", timestamp(NOW - 59_000));
         let table = [
             (vec![stall(1100, 60_100), stall(1000, 61_300)], 900_000, "on node-3, stalled"),
             (vec![own("started", 50_000), own("stopping", 52_000), own("started", 59_000)], 50_000, &first_restart),

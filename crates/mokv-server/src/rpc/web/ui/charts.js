@@ -51,7 +51,7 @@ export function showCharts({ nodes, events, read_ms }) {
     return svg(
       "path",
       { class: "election", d: `M${x} 0V${HEIGHT}` },
-      svg("title", {}, `Election at ${time(time_ms)} UTC, term ${term}`),
+      svg("title", {}, `Election at ${time(time_ms)}, term ${term}`),
     );
   });
   const charts = CHARTS.map((chart) =>

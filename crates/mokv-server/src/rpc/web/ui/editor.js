@@ -3,7 +3,7 @@
 import { ask, notice } from "./dialog.js";
 import { showDiff } from "./diff.js";
 import { h } from "./dom.js";
-import { count, visible } from "./format.js";
+import { visible } from "./format.js";
 import { isJson, jsonError } from "./json.js";
 import { describe, isConflict, read, write } from "./pair.js";
 import { guardChanges, linkTo } from "./route.js";
@@ -84,7 +84,7 @@ export function showEditor(place, key, found, { done, cancel, reopen, signal }) 
     const isDeleted = theirs.revision === 0;
     const what = isDeleted
       ? "Another client has deleted this key"
-      : `Another client has changed this key in revision ${count(theirs.revision)}`;
+      : `Another client has changed this key in revision ${theirs.revision}`;
     const buttons = [
       isDeleted
         ? h("button", { onclick: () => end(cancel) }, "Leave it deleted")
@@ -123,7 +123,7 @@ export function showEditor(place, key, found, { done, cancel, reopen, signal }) 
       if (revision <= base.revision || isSaving || editing.signal.aborted) return;
       const what = isDeleted
         ? "Another client has just deleted this key"
-        : `Another client has just changed this key in revision ${count(revision)}`;
+        : `Another client has just changed this key in revision ${revision}`;
       news.replaceChildren(notice(what, h("button", { onclick: showTheirs }, "Show the difference")));
     },
   };

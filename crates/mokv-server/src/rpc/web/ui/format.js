@@ -1,6 +1,6 @@
 // Formats numbers, sizes, times and keys for display.
 
-/** Formats a number like `12,345`. Returns a dash if the value is unknown. */
+/** Formats a number like `12,345`, or a dash if it is unknown. Not for revisions, which get copied into commands. */
 export function count(value) {
   return value === undefined || value === null ? "–" : Math.round(value).toLocaleString("en");
 }
@@ -37,10 +37,20 @@ export function duration(ms) {
   return `${whole} ${unit}${unit === "day" ? "s" : ""}`;
 }
 
-/** Formats a timestamp in UTC to match the server logs. The date is omitted if it is today. */
+/**
+ * Formats a timestamp as in RFC 3339, so that `--at` reads the same moment in any time zone. Without its milliseconds,
+ * the time of a change would select the version before that change.
+ */
 export function time(ms) {
-  const [date, clock] = new Date(ms).toISOString().split(/[T.]/);
-  return date === new Date().toISOString().split("T")[0] ? clock : `${date} ${clock}`;
+  return new Date(ms).toISOString();
+}
+
+/** Parses a date and time, which is in UTC unless it has an offset. Returns NaN if the text is invalid. */
+export function parseTime(text) {
+  const form = /^(\d{4}-\d\d-\d\d)[T ](\d\d:\d\d(?::\d\d(?:\.\d+)?)?)(Z|[+-]\d\d:\d\d)?$/;
+  const [, date, clock, zone = "Z"] = text.trim().match(form) ?? [];
+  // Check the date, because browsers read February 30 as a day in March.
+  return new Date(date).toJSON()?.startsWith(date) ? Date.parse(`${date}T${clock}${zone}`) : NaN;
 }
 
 /** Replaces the control characters in a key with visible Unicode symbols. */

@@ -4,7 +4,7 @@ import { getJson } from "./api.js";
 import { ask, notice } from "./dialog.js";
 import { showDiff } from "./diff.js";
 import { h, table, update } from "./dom.js";
-import { count, time } from "./format.js";
+import { count, parseTime, time } from "./format.js";
 import { isConflict, read, recall, write } from "./pair.js";
 import { newest } from "./refresh.js";
 import { ttlField } from "./ttl.js";
@@ -31,11 +31,11 @@ export function showHistory(key, { current, mayWrite, restored, signal }) {
     const { mod_revision: revision, type, version, time_ms, user, expired } = change;
     const isSet = type !== "delete";
     const what = !isSet ? (expired ? "expired" : "deleted") : version === 1 ? "created" : "changed";
-    const name = `revision ${count(revision)}`;
+    const name = `revision ${revision}`;
     const label = mayWrite ? "Compare or restore" : "Compare";
     const onclick = () => compare({ revision }, change);
     const button = h("button.quiet", { onclick, "aria-label": `${label} ${name}` }, label);
-    const cells = [count(revision), time_ms ? h("time", time(time_ms)) : "–", user ?? "–", what];
+    const cells = [revision, time_ms ? h("time", time(time_ms)) : "–", user ?? "–", what];
     return { key: String(revision), cells: [...cells, !isSet ? "" : at === 0 ? "current" : button] };
   };
   const compare = async (point, { ttl_ms, lease_id } = {}) => {
@@ -50,17 +50,15 @@ export function showHistory(key, { current, mayWrite, restored, signal }) {
     }
     const { revision, expires } = earlier;
     const canShow = earlier.text !== null && now.text !== null;
-    const name = now.revision === 0 ? "current (deleted)" : `current (revision ${count(now.revision)})`;
+    const name = now.revision === 0 ? "current (deleted)" : `current (revision ${now.revision})`;
     const difference = canShow
-      ? showDiff({ ...now, name }, { ...earlier, name: `revision ${count(revision)}` })
+      ? showDiff({ ...now, name }, { ...earlier, name: `revision ${revision}` })
       : h("p", "These values are binary or too large to compare.");
-    const buttons = mayWrite
-      ? [{ label: `Restore revision ${count(revision)}`, value: "restore", class: "primary" }]
-      : [];
+    const buttons = mayWrite ? [{ label: `Restore revision ${revision}`, value: "restore", class: "primary" }] : [];
     const field = ttlField(ttl_ms > 1 ? ttl_ms : 0);
     const remark = expiryRemark({ ttl_ms, lease_id, expires }, current());
     const expiry = mayWrite && remark && [h("p", remark), field.label];
-    if ((await ask(`Revision ${count(revision)}`, [difference, expiry], buttons)) !== "restore") return;
+    if ((await ask(`Revision ${revision}`, [difference, expiry], buttons)) !== "restore") return;
     try {
       await write(key, earlier.body, now.revision, field.text());
       restored();
@@ -76,10 +74,13 @@ export function showHistory(key, { current, mayWrite, restored, signal }) {
 
 /** Returns a form that looks up the value at any time, which may be older than the listed changes. */
 function timeForm(compare) {
-  const input = h("input", { type: "datetime-local", step: 1, required: true });
+  const example = time(Date.now()).replace(/T(..:..).*/, " $1");
+  const oninput = () => input.setCustomValidity(parseTime(input.value) > 0 ? "" : `Enter a time such as ${example}`);
+  // Use a text field, because a date picker does not accept a pasted time.
+  const input = h("input", { oninput, placeholder: example, size: 26, required: true, autocomplete: "off" });
   const onsubmit = (event) => {
     event.preventDefault();
-    compare({ time_ms: input.valueAsNumber });
+    compare({ time_ms: parseTime(input.value) });
   };
   return h("form", { onsubmit }, h("label", "Earlier time (UTC) ", input), " ", h("button.quiet", "Look up"));
 }
@@ -95,7 +96,7 @@ function extent({ changes, more, oldest_revision, keep_versions }) {
   if (more) return `Only the latest ${count(changes.length)} changes are shown.`;
   if (keep_versions > 0) return `Up to ${count(keep_versions)} versions of this key are kept.`;
   const advice = "For times and users, keep versions with mokv prefix set.";
-  return `The history goes back to revision ${count(oldest_revision)}. ${advice}`;
+  return `The history goes back to revision ${oldest_revision}. ${advice}`;
 }
 
 /** Says what a restore does to the key's TTL or lease. Returns null if neither version expires. */

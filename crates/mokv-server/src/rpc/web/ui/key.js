@@ -3,7 +3,7 @@
 import { ask, notice } from "./dialog.js";
 import { h, update } from "./dom.js";
 import { showEditor } from "./editor.js";
-import { bytes, count, duration, visible } from "./format.js";
+import { bytes, duration, visible } from "./format.js";
 import { showHistory } from "./history.js";
 import { indented } from "./json.js";
 import { describe, isConflict, read, remove, SHOWN_BYTES_MAX, valueUrl } from "./pair.js";
@@ -109,7 +109,7 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
     past.reload();
     if (editor) editor.changedByOthers(revision, type === "delete");
     else if (value.querySelector("pre")) {
-      const text = type === "delete" ? "The key was deleted" : `There is a newer value at revision ${count(revision)}`;
+      const text = type === "delete" ? "The key was deleted" : `There is a newer value at revision ${revision}`;
       news.replaceChildren(
         notice(text, h("button", { onclick: () => (type === "delete" ? load() : open(false)) }, "Show")),
       );
@@ -132,9 +132,9 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
 /** @param {import("./pair.js").Pair} pair */
 function factsOf(pair) {
   const facts = [
-    ["Modified", `revision ${count(pair.revision)}`],
-    ["Created", `revision ${count(pair.created)}`],
-    ["Version", count(pair.version)],
+    ["Modified", `revision ${pair.revision}`],
+    ["Created", `revision ${pair.created}`],
+    ["Version", pair.version],
     ["Size", bytes(pair.bytes)],
     ["Expires", pair.ttl_ms ? `in ${duration(pair.ttl_ms)}` : pair.lease ? "with its lease" : "never"],
     pair.lease && ["Lease ID", pair.lease],

@@ -79,7 +79,7 @@ function pageContent(where, { folders, items, revision, next, isDone }, access) 
     rows.length > 0 && entryTable(rows),
     h(
       "p.pages",
-      h("span.quiet", isDone ? `${shown} As of revision ${count(revision)}.` : "Looking for more…"),
+      h("span.quiet", isDone ? `${shown} As of revision ${revision}.` : "Looking for more…"),
       page && h("a", { href: linkTo("keys", { prefix, search }) }, "First page"),
       isDone && next && h("a", { href: linkTo("keys", { prefix, search, page: next }) }, "Next page"),
     ),
@@ -157,7 +157,7 @@ function keyRow(item, where) {
   const isText = item.key !== undefined;
   const expires = item.ttl_ms ? `in ${duration(item.ttl_ms)}` : item.lease_id ? "with lease" : "";
   return {
-    cells: [isText ? link : [name, h("span.quiet", " not UTF-8: use etcdctl")], "", count(item.mod_revision), expires],
+    cells: [isText ? link : [name, h("span.quiet", " not UTF-8: use etcdctl")], "", item.mod_revision, expires],
   };
 }
 

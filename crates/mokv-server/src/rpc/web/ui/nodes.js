@@ -28,7 +28,7 @@ export function show(place, _, { signal }) {
 function content({ nodes, problem, read_ms }) {
   return [
     h("h1", "Nodes"),
-    problem && h("p.quiet", `As of ${time(read_ms)} UTC.`),
+    problem && h("p.quiet", `As of ${time(read_ms)}.`),
     table("Nodes of the cluster", COLUMNS, nodes.map(row), "cards"),
     h(
       "p.quiet",
@@ -82,12 +82,12 @@ function describe(node) {
     ["Node ID", node.node_id],
     ["Not ready", node.ready === false && node.not_ready_reason],
     ["Warning", node.warning],
-    ["Revision", count(node.revision)],
+    ["Revision", node.answers && String(node.revision)],
     ["Keys", count(node.keys)],
     ["Data size", bytes(node.memory_bytes)],
     ["Process memory", bytes(node.process_memory_bytes)],
     ["Free disk space", bytes(node.disk_free_bytes)],
-    ["Certificate", expires ? `expires on ${new Date(expires).toISOString().split("T")[0]}` : "none"],
+    ["Certificate", expires ? `expires at ${time(expires)}` : node.answers ? "none" : "unknown"],
   ];
   ask(node.name, [
     h(

@@ -11,7 +11,7 @@ const ROWS_MAX = 500;
 /** Interval between renders. Changes are batched so that a high write rate does not slow down the page. */
 const INTERVAL_MS = 200;
 
-const COLUMNS = ["Time (UTC)", "#Revision", "Change", "Key"];
+const COLUMNS = ["Received (UTC)", "#Revision", "Change", "Key"];
 
 export function show(place, parameters, { access, signal }) {
   const root = access.roots[0] ?? {};
@@ -44,9 +44,7 @@ export function show(place, parameters, { access, signal }) {
     changes.forEach((change) => add(() => changeRow(change, now)));
   };
   const onGap = (revision) =>
-    add(() =>
-      h("tr", h("td", { colspan: COLUMNS.length }, `Some changes after revision ${count(revision)} were missed.`)),
-    );
+    add(() => h("tr", h("td", { colspan: COLUMNS.length }, `Some changes after revision ${revision} were missed.`)));
   const onState = (now, problem) => {
     const text = now === "open" ? "Connected." : "Reconnecting…";
     if (problem) state.replaceChildren(notice(problem.message));
@@ -102,8 +100,8 @@ function changeRow(change, now) {
     key === undefined ? nameOf(change) : h("a.name", { href: linkTo("keys", { prefix: folder, key }) }, nameOf(change));
   return h(
     "tr",
-    h("td", time(now)),
-    h("td.number", count(change.mod_revision)),
+    h("td", h("time", time(now))),
+    h("td.number", change.mod_revision),
     h("td", { class: what }, what),
     h("td", name),
   );
