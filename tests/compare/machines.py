@@ -13,12 +13,12 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import network
-from stores import Server, encoded, start_etcd, start_mokv
+from stores import Server, Store, encoded, start_etcd, start_mokv
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 from harness import Workspace, wait_for
@@ -208,11 +208,30 @@ def prepare_process() -> Path:
     return library
 
 
-@contextlib.contextmanager
 def start_cluster(
     binary: Path | None, flags: Sequence[str], logs: Path | None, nodes: int = 3, round_trip_ms: float = 0
+) -> contextlib.AbstractContextManager[Cluster]:
+    """Runs mökv from `binary`, or etcd from the PATH if it is `None`."""
+
+    def start(work: Path, hosts: list[network.Host]) -> Store:
+        # Pre-vote is etcd's default from 3.5 on.
+        return (
+            start_mokv(binary, "mökv", work, hosts, flags) if binary else start_etcd(work, hosts, ["--pre-vote=true"])
+        )
+
+    return start_machines(start, logs, nodes, round_trip_ms, is_mokv=binary is not None)
+
+
+@contextlib.contextmanager
+def start_machines(
+    start: Callable[[Path, list[network.Host]], Store],
+    logs: Path | None,
+    nodes: int,
+    round_trip_ms: float = 0,
+    *,
+    is_mokv: bool = True,
 ) -> Iterator[Cluster]:
-    """Runs mökv from `binary`, or etcd from the PATH if it is `None`. Copies the logs to `logs` at the end."""
+    """Creates the machines, and calls `start` to run a store on them. Copies the logs to `logs` at the end."""
     library = prepare_process()
     with Workspace() as work:
         if logs:
@@ -223,16 +242,12 @@ def start_cluster(
         launchers = []
         for host, delay_file in zip(hosts, delay_files, strict=True):
             delay_file.write_bytes(struct.pack("i", 0))
-            preload = ("env", f"LD_PRELOAD={library}", f"SLOW_DISK_FILE={delay_file}") if binary else ()
+            preload = ("env", f"LD_PRELOAD={library}", f"SLOW_DISK_FILE={delay_file}") if is_mokv else ()
             launchers.append(network.Host(host.address, (*host.enter, *OWN_SESSION, *preload)))
-        if binary:
-            store = start_mokv(binary, "mökv", work.path, launchers, flags)
-        else:
-            # Pre-vote is etcd's default from 3.5 on.
-            store = start_etcd(work.path, launchers, ["--pre-vote=true"])
+        store = start(work.path, launchers)
         work.callback(store.close)
         machines = [
-            Machine(server, host, server.port if binary else server.port + 1, delay_file)
+            Machine(server, host, server.port if is_mokv else server.port + 1, delay_file)
             for server, host, delay_file in zip(store.servers, hosts, delay_files, strict=True)
         ]
         for machine in machines:

@@ -2,6 +2,7 @@
 
 import dataclasses
 import socket
+import ssl
 from typing import Any
 
 Word = str | bytes | int
@@ -23,10 +24,12 @@ def encode(*words: Word) -> bytes:
 class Connection:
     """A connection. Statuses are returned as `str`, strings as `bytes`, and maps as `dict`."""
 
-    def __init__(self, address: str, timeout: float = 30) -> None:
+    def __init__(self, address: str, timeout: float = 30, tls: ssl.SSLContext | None = None) -> None:
         host, _, port = address.rpartition(":")
         self.socket = socket.create_connection((host, int(port)), timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_hostname=host)
         self.input = self.socket.makefile("rb")
 
     def close(self) -> None:

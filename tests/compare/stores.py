@@ -4,6 +4,7 @@ import base64
 import json
 import os
 import socket
+import ssl
 import subprocess
 import sys
 import urllib.request
@@ -21,10 +22,12 @@ REDIS_OFFSET = 50
 
 
 class Server(Process):
-    """One server process."""
+    """One server process. If `tls` is set, calls to the server use it."""
 
-    def __init__(self, host: Host, port: int, directory: Path, command: list[str]) -> None:
-        self.host, self.port, self.directory = host, port, directory
+    def __init__(
+        self, host: Host, port: int, directory: Path, command: list[str], tls: ssl.SSLContext | None = None
+    ) -> None:
+        self.host, self.port, self.directory, self.tls = host, port, directory, tls
         self.address = f"{host.address}:{port}"
         self.redis_address = f"{host.address}:{port + REDIS_OFFSET}"
         super().__init__([*host.enter, *command], directory.with_suffix(".log"))
@@ -37,8 +40,10 @@ class Server(Process):
 
     def call(self, path: str, request: dict[str, Any], timeout: float = 5) -> Any:
         """Calls etcd's JSON API."""
-        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with direct.open(f"http://{self.address}/v3/{path}", json.dumps(request).encode(), timeout) as response:
+        https = urllib.request.HTTPSHandler(context=self.tls)
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}), https)
+        scheme = "https" if self.tls else "http"
+        with direct.open(f"{scheme}://{self.address}/v3/{path}", json.dumps(request).encode(), timeout) as response:
             return json.load(response)
 
     def is_leader(self) -> bool:
@@ -51,9 +56,13 @@ class Server(Process):
         fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
+    def megabytes(self, field: str) -> float:
+        """Returns a memory figure of /proc/PID/status, such as VmRSS."""
+        return int(Path(f"/proc/{self.process.pid}/status").read_text().split(f"{field}:")[1].split()[0]) * 1024 / 1e6
+
     def peak_megabytes(self) -> float:
         """Returns the peak resident memory."""
-        return int(Path(f"/proc/{self.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) * 1024 / 1e6
+        return self.megabytes("VmHWM")
 
 
 class Store:
