@@ -3,14 +3,14 @@
 .DEFAULT_GOAL := quickstart
 .PHONY: help check fix reference binary verify test lint lint-variants lint-scripts docs oldest-rust deny past-model sim soak mutants \
 	faults root-faults interop upgrade fuzz compat readme openapi redis-clients etcd-clients etcd-agreement console \
-	example bench compare compare-all loads failover hostile gray stability histories
+	example bench compare compare-all loads failover hostile gray stability histories endurance
 
 # Number of seeds for `make sim`. Set SEED to replay a single seed instead.
 SEEDS ?= 500
 SEED ?=
 # Duration of `make soak`.
 MINUTES ?= 480
-# More arguments for the scripts of `make gray`, `make stability`, `make histories` and `make loads`, such as --help.
+# More arguments for the scripts of `make gray`, `make stability`, `make histories`, `make endurance` and `make loads`, such as --help.
 ARGS ?=
 
 # The oldest supported Rust, as Cargo.toml states it.
@@ -128,6 +128,10 @@ histories: ## Check linearizability under the faults of `make gray`, with and wi
 	$(histories) --read-lease 200ms
 	$(if $(OLD),$(histories) --old $(OLD))
 	$(if $(OLD),$(histories) --old $(OLD) --read-lease 200ms)
+
+endurance: ## Run six nodes for an hour with every feature on, clients of every API and a fault every 20 s (needs root)
+	$(build_with_checker)
+	tests/endurance/run $(built)/release/mokv $(ARGS)
 
 interop: ## Test gossip against HashiCorp Serf (apt-get install serf)
 	cargo test --workspace --test serf --locked interop::

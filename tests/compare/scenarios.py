@@ -65,6 +65,8 @@ class Scenario:
     timeout_seconds: float = 2
     # Number and value size of the writes that the fault needs to show its effect.
     writes: tuple[int, int] = (0, 0)
+    # Whether the fault kills the broken machine's server.
+    kills: bool = False
 
     def healthy(self, machines: list[Machine]) -> list[Machine]:
         """Returns the machines that the aim applies to."""
@@ -192,10 +194,10 @@ SCENARIOS = [
     Scenario("all-disks-700ms", "all syncs take 700 ms",
              Aim(2, keeps_leader=True), None, slow_all_disks, timeout_seconds=6),
     Scenario("disks-500ms-leader-killed", "syncs take 500 ms, and the leader dies",
-             Aim(4), LEADER, kill_leader_of_slow_disks, timeout_seconds=6),
+             Aim(4), LEADER, kill_leader_of_slow_disks, timeout_seconds=6, kills=True),
     Scenario("leader-paused", "the leader is suspended", SILENT_LEADER, LEADER, pause_leader),
     Scenario("leader-vanishes", "the leader dies without closing its connections",
-             SILENT_LEADER, LEADER, remove_leader),
+             SILENT_LEADER, LEADER, remove_leader, kills=True),
     Scenario("link-cut", "the link between the leader and one follower is cut",
              PARTIAL_CUT, None, lambda machines: cut(machines[LEADER], [machines[FOLLOWER]])),
     Scenario("one-way-link", "packets from the leader to one follower are lost",
