@@ -325,8 +325,8 @@ impl Client {
     }
 }
 
-/// Refuses a request that is too large to send. tonic would break the stream instead, which looks like a write with an
-/// unknown outcome.
+/// Rejects a request that is too large to send. Without this check, tonic would abort the stream, and the caller could
+/// not tell whether the write took effect.
 pub(crate) fn check_request_size(bytes: usize) -> Result<(), Error> {
     if bytes > REQUEST_BYTES_MAX as usize - ENVELOPE_BYTES {
         return Err(Error::Invalid(format!(

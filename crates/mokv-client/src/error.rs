@@ -100,7 +100,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns whether the request needs old values that the cluster withholds until it has checked its backup.
+    /// Returns whether the request failed because old values are temporarily unreadable. The cluster serves them again
+    /// once it has checked its backup for purged keys.
     pub fn is_withheld(&self) -> bool {
         matches!(self, Self::Compacted { message, .. } | Self::Unavailable(message) if message.contains(WITHHELD))
     }

@@ -27,7 +27,7 @@ impl Client {
         writes: impl IntoIterator<Item = PlannedWrite>,
     ) -> Result<ForecastResponse, Error> {
         let empty = ForecastRequest { prefix: prefix.to_owned(), writes: Vec::new() };
-        // Send the values only if there is a limit.
+        // Send an empty request first, to avoid uploading the values if no limit applies.
         let unchanged = self.forecast_of(std::slice::from_ref(&empty)).await?;
         if !unchanged.has_limits {
             return Ok(unchanged);

@@ -26,8 +26,8 @@ pub struct History {
     pub keep_versions: u32,
     /// If changes were compacted, the revision at which the shared history begins. `None` for kept versions.
     pub compacted_before: Option<u64>,
-    /// Whether older changes still exist but are withheld. They become readable once the cluster has checked its
-    /// backup.
+    /// Whether older changes exist but cannot be read yet, because the cluster must first check its backup for purged
+    /// keys.
     pub is_withheld: bool,
 }
 
@@ -124,7 +124,7 @@ impl Client {
     }
 
     /// Starts watching `key` from the oldest retained revision. Returns the watch, its start revision, and whether
-    /// earlier changes are withheld.
+    /// earlier changes exist but cannot be read yet.
     async fn replay(&self, key: &str) -> Result<(Watch, u64, bool), Error> {
         let (mut from, mut is_withheld) = (1, false);
         loop {

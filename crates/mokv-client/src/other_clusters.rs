@@ -1,4 +1,4 @@
-//! Finds the clusters that answer at a client's endpoints instead of its own, for example after a restore.
+//! Detects endpoints that now belong to a different cluster than the client's, for example after a restore.
 
 use mokv_proto::cluster::StatusResponse;
 use tokio::task::JoinSet;
@@ -15,7 +15,8 @@ pub struct OtherCluster {
     pub client: Client,
     /// The node's status.
     pub status: StatusResponse,
-    /// Whether the first cluster had a node at this address. If not, the other one may run beside it, as a test copy does.
+    /// Whether the client's original cluster had a node at this address. If not, both clusters may be running side by
+    /// side, for example because one is a test copy.
     pub is_in_place: bool,
 }
 

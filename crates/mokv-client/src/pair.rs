@@ -60,7 +60,8 @@ impl From<GetResponse> for Pair {
     }
 }
 
-/// Returns the key's absolute expiry time, if it has one. A new field in [`Pair`] would break programs that build one.
+/// Returns the key's absolute expiry time, if it has one. This is not a field of [`Pair`], because adding a field would
+/// break programs that construct a `Pair`.
 pub(crate) fn end_of(found: &GetResponse) -> Option<SystemTime> {
     (found.expires_at_ms > 0).then(|| UNIX_EPOCH + Duration::from_millis(found.expires_at_ms))
 }

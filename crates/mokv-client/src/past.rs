@@ -53,7 +53,7 @@ pub struct PastPair<Key = String> {
     pub ends: bool,
 }
 
-/// What keys held at an earlier point in time. See [`Client::recall`].
+/// The state of a set of keys at an earlier point in time. See [`Client::recall`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Recalled {
@@ -70,7 +70,7 @@ pub struct Recalled {
     pub rolled_back: bool,
     /// An older revision at which the requested key may have existed, or 0. Use it only if `pairs` is empty.
     pub earlier_revision: u64,
-    /// The requested key has had the same value since this revision or earlier. 0 if that is unknown.
+    /// A revision since which the requested key's value has not changed, or 0 if unknown. The value may be older.
     pub value_since: u64,
 }
 
@@ -157,7 +157,7 @@ impl Client {
     }
 
     async fn recall_as(&self, request: &ReadPastRequest) -> Result<Recalled, Error> {
-        // The call has a very long timeout, so first check with a quick read that the cluster answers.
+        // Check with a quick read that the cluster is reachable, because the `Recall` RPC has a very long timeout.
         let newest = self.list(KeyRange::key(&request.prefix)).keys_only().await?.revision().unwrap_or(0);
         match self.stream_past(request, false).await {
             Err(Error::Unexpected { code: Code::Unimplemented, .. }) => {
@@ -167,7 +167,8 @@ impl Client {
         }
     }
 
-    /// Reads the past from a node of a release that lacks the call `Recall`. `newest` is the cluster's revision.
+    /// Reads an earlier state from a node that is too old to support the `Recall` RPC. `newest` is the cluster's
+    /// current revision.
     async fn recall_from_older_node(&self, request: &ReadPastRequest, newest: u64) -> Result<Recalled, Error> {
         if let Some(WireMoment::Revision(revision)) = request.moment
             && (1..=newest).contains(&revision)

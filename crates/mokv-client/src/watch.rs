@@ -153,8 +153,10 @@ impl WatchBuilder {
         self
     }
 
-    /// Like [`WatchBuilder::list_first`], but also lists the pairs again whenever the watch reconnects. This reveals a
-    /// cluster whose disks were rolled back, and which therefore uses the same revisions for other changes.
+    /// Like [`WatchBuilder::list_first`], but also lists the pairs again whenever the watch reconnects.
+    ///
+    /// Use this to notice a rollback of the cluster's disks, after which revision numbers are reused for different
+    /// changes.
     ///
     /// The watch never switches to another cluster. It fails with [`Error::OtherCluster`] instead.
     pub fn list_on_reconnect(self) -> Self {

@@ -28,7 +28,7 @@ impl Client {
         Set { client: self.clone(), request }
     }
 
-    /// Like [`Client::set`], for a key that need not be UTF-8. Nodes of older releases refuse a key that is not.
+    /// Like [`Client::set`], but accepts any bytes as the key. Nodes of older releases reject keys that are not UTF-8.
     pub fn set_binary(&self, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) -> Set {
         let mut set = self.set("", value);
         match String::from_utf8(key.into()) {

@@ -106,7 +106,7 @@ struct Connection {
     streams: ClusterChannel,
     pipeline: Pipeline,
     heard: Heard,
-    /// When the last probe went unanswered. Locked during a probe, so that all pending calls share it.
+    /// When a probe last went unanswered. The mutex is held while probing, so that all pending calls share one probe.
     probing: tokio::sync::Mutex<Option<Instant>>,
     /// Number of requests that have timed out since the last successful response.
     unanswered: AtomicU32,

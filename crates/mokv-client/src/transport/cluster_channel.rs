@@ -154,7 +154,8 @@ impl ClusterChannel {
         if status.code() != Code::Unauthenticated {
             return Ok(());
         }
-        // Another cluster rejects a token that is valid in ours.
+        // Check the cluster ID before discarding the token, because a node of another cluster also rejects a valid
+        // token.
         if self.home.id().is_some() {
             self.check(status.metadata().as_ref())?;
         }

@@ -99,7 +99,7 @@ pub(crate) struct Retry {
     rounds: u32,
     /// Number of attempts that timed out.
     late: u32,
-    /// The value of `late` when the current round began.
+    /// Number of attempts that had timed out when the current round began.
     late_before_round: u32,
     /// Whether an earlier attempt may have taken effect.
     is_unknown: bool,
@@ -133,8 +133,8 @@ impl Retry {
         &self.tried
     }
 
-    /// Returns whether this attempt uses the short timeouts for detecting a frozen node. Retries use the long ones, in
-    /// case all nodes are just slow. So do calls that cannot be retried.
+    /// Returns whether this attempt uses the short timeouts for detecting a frozen node. Retries and calls that cannot
+    /// be retried use the long timeouts, in case the nodes are just slow.
     pub(crate) fn is_brisk(&self) -> bool {
         self.effect != Effect::Write && self.patience != RetryPolicy::OnceEach && self.reasons.is_empty()
     }

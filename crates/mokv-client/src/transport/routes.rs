@@ -104,7 +104,8 @@ struct Node {
     is_given: bool,
     /// Whether this address appears in the latest server list.
     is_listed: bool,
-    /// Whether the client's cluster has answered at this address or has listed it. A removed member no longer counts.
+    /// Whether this address belongs to the client's cluster, according to a response or the member list. False once the
+    /// member is removed.
     is_home: bool,
     /// ID of the node at this address, or 0 if it isn't known yet.
     node_id: u64,
@@ -317,11 +318,12 @@ impl Routes {
         }
     }
 
-    /// Returns whether the client's cluster had a node at `endpoint`, where a node with the address `advertised` answers
-    /// now. Returns `true` if nothing is known about any endpoint.
+    /// Returns whether `endpoint` used to belong to the client's cluster, or `true` if nothing is known about any
+    /// endpoint. `advertised` is the address of the node that answers there now.
     pub(crate) fn had_node_at(&self, endpoint: &str, advertised: &str) -> bool {
         let given = || self.nodes.values().filter(|node| node.is_given);
-        // An endpoint may be another name of a member that has never answered there.
+        // Also compare advertised addresses, because `endpoint` may be an alias of a member that the client has never
+        // reached through that alias.
         let lacks_endpoint = |member: &Node| member.is_listed && given().all(|node| node.node_id != member.node_id);
         given().all(|node| !node.is_home)
             || given().any(|node| node.is_home && node.address == endpoint)

@@ -23,7 +23,7 @@ const PORT_ATTEMPTS: usize = 32;
 pub struct UdpTcp {
     local_addr: SocketAddr,
     udp: UdpSocket,
-    /// `None` if the program accepts the connections itself.
+    /// The listener for incoming connections, or `None` if the application accepts them itself.
     tcp: Option<TcpListener>,
     /// Reusable receive buffer. Each datagram is copied out into an allocation of its exact size.
     buffer: Mutex<BytesMut>,
