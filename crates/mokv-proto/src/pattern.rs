@@ -1,4 +1,4 @@
-//! The patterns of `mokv list --match`, of `Browse` and of the console's search.
+//! Glob patterns for keys, used by `mokv list --match`, the `Browse` RPC and the console's search.
 
 use std::str::FromStr;
 
