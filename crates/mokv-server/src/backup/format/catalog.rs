@@ -54,13 +54,14 @@ pub struct Catalog {
     proofs: BTreeSet<ProofName>,
 }
 
-/// Evidence of how old the newest snapshot is, used to decide what has expired. The default assumes that no time has
-/// passed.
+/// What is known about the age of the newest snapshot. Used to decide which objects have expired. The default is an age
+/// of zero.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::backup) struct Elapsed {
     /// Time since the newest snapshot was taken, in milliseconds.
     pub(in crate::backup) since_newest_ms: u64,
-    /// Whether the target's own clock agrees with the time in the newest snapshot's name.
+    /// Whether the timestamp in the newest snapshot's name is within a day of the modification time that the backup
+    /// storage reports.
     pub(in crate::backup) is_newest_confirmed: bool,
 }
 
@@ -104,7 +105,7 @@ impl Catalog {
         Self { logs, ..self }
     }
 
-    /// Removes the objects that `notes` mark as damaged.
+    /// Removes from the catalog every object that a `Note` in `notes` marks as damaged.
     pub(in crate::backup) fn without_damaged(mut self, notes: &[Note]) -> Self {
         for note in notes {
             match note {
@@ -184,7 +185,7 @@ impl Catalog {
         }
     }
 
-    /// Returns whether the log ends at entry `index` although the backup has later objects.
+    /// Returns whether log entries are missing between entry `index` and a later object of the backup.
     pub(in crate::backup) fn has_gap_after(&self, index: u64) -> bool {
         let has_later =
             self.logs.iter().any(|log| log.last > index) || self.newest_base().is_some_and(|base| base.index > index);
@@ -235,10 +236,11 @@ impl Catalog {
         self.expired_after(keep_ms, Elapsed::default())
     }
 
-    /// Returns the age of each snapshot in milliseconds, oldest first. A jump of the clock adds at most one day.
+    /// Returns the age of each snapshot in milliseconds, oldest first.
     ///
-    /// A running cluster takes a snapshot every day, so a longer interval between two snapshots means downtime or a
-    /// wrong clock. Such an interval counts as one day, unless the bucket's own timestamps confirm it.
+    /// The interval between two snapshots is capped at one day, to limit the effect of a clock jump. A running cluster
+    /// takes a snapshot every day, so a longer interval means downtime or a wrong clock. The cap does not apply if the
+    /// backup storage confirms the newest snapshot's timestamp.
     pub(in crate::backup) fn ages(&self, elapsed: Elapsed) -> Vec<u64> {
         let times: Vec<i128> = self.bases.keys().map(|base| base.time_ms.into()).collect();
         let Some(&newest) = times.last() else { return Vec::new() };

@@ -27,7 +27,7 @@ impl Stamp {
     }
 }
 
-/// The place in the log that a time refers to.
+/// The log position that corresponds to a wall-clock time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::backup) struct Reading {
     /// Index of the first entry after the time, or `None` if the log has no such entry.
@@ -37,7 +37,7 @@ pub(in crate::backup) struct Reading {
     pub(in crate::backup) rival: Option<u64>,
 }
 
-/// Finds `time_ms` among `stamps`, which are in log order and follow `start`.
+/// Finds the log position for `time_ms`. `stamps` are the timestamps of the entries after `start`, in log order.
 pub(in crate::backup) fn read(start: Stamp, stamps: impl IntoIterator<Item = Stamp>, time_ms: u64) -> Reading {
     let (mut reading, mut before, mut highest) = (Reading { next: None, rival: None }, start, 0);
     for stamp in stamps {
@@ -60,7 +60,7 @@ pub(in crate::backup) fn read(start: Stamp, stamps: impl IntoIterator<Item = Sta
 /// jump. For all other objects, the timestamp in the name is enough.
 pub(in crate::backup) fn worth_opening(path: &[LogName], time_ms: u64) -> Vec<LogName> {
     let is_later = |log: &LogName| log.time_ms > time_ms;
-    // The second object may contain the requested time or a clock jump.
+    // Select adjacent objects whose timestamps cross `time_ms`, or show that the clock was set back.
     let turns = |pair: &&[LogName]| match is_later(&pair[0]) {
         false => is_later(&pair[1]),
         true => pair[1].time_ms.saturating_add(SKEW_MS) < pair[0].time_ms,

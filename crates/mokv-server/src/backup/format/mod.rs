@@ -1,4 +1,4 @@
-//! The names and the encoding of backup objects, and the catalog of the points that they can restore.
+//! The backup format: object names, object encoding, and the catalog of restorable points in time.
 
 pub mod catalog;
 pub(super) mod clock;

@@ -62,10 +62,10 @@ pub struct ProofName {
     pub index: u64,
 }
 
-/// A fact about a cluster's backup, stored in the name of an object. Only a `Purges` object has contents.
+/// A marker object that records a fact about a backup in its name. All markers except `Purges` are empty objects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Note {
-    /// The cluster was running, and its backup had every change.
+    /// A heartbeat: at `time_ms`, the cluster was running and its backup was up to date.
     Alive {
         /// Unix time of the note, in milliseconds.
         time_ms: u64,
@@ -140,7 +140,8 @@ impl Note {
         }
     }
 
-    /// Returns the note that marks the object at `path` as damaged. The path is relative to the cluster's folder.
+    /// Returns the `Note` that marks the object at `path` as damaged. `path` is relative to the cluster's backup
+    /// folder.
     pub fn of_damaged(path: &str) -> Option<Self> {
         match path.split_once('/')? {
             ("log", name) => LogName::parse(name).map(Self::DamagedLog),

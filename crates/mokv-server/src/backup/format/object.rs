@@ -77,7 +77,7 @@ pub(in crate::backup) fn decode_log(bytes: &[u8]) -> Result<LogObject, String> {
     Ok(LogObject { entries, state_hash })
 }
 
-/// Returns the size that the gzip file `bytes` states in its last four bytes.
+/// Returns the uncompressed size of a gzip file, as recorded in its last four bytes.
 pub(in crate::backup) fn uncompressed_size(bytes: &[u8]) -> u64 {
     bytes.last_chunk().map_or(0, |size| u32::from_le_bytes(*size).into())
 }

@@ -1,4 +1,4 @@
-//! The object that lists a cluster's purges: a `Purges` message with a checksum.
+//! Encoding of the backup object that lists a cluster's purged keys. It is a `Purges` message with a checksum.
 
 use bytes::Bytes;
 use mokv_proto::internal;
@@ -13,7 +13,7 @@ pub(in crate::backup) fn encode_purges(purges: &Purges) -> Bytes {
     list.encode_to_vec().into()
 }
 
-/// Returns `None` if the object is damaged or has no checksum.
+/// Decodes a list of purges. Returns `None` if the object is damaged or has no checksum.
 pub(in crate::backup) fn decode_purges(object: &[u8]) -> Option<Purges> {
     let mut list = internal::Purges::decode(object).ok()?;
     let checksum = std::mem::take(&mut list.checksum);
