@@ -21,7 +21,7 @@ use crate::environment::mutants::mutant;
 use crate::store::access::{Principal, Rules};
 use crate::store::features::PERMISSIONS;
 
-/// Timeout for writing the cluster's record of its backup.
+/// Timeout for writing the `BackupRecord` through Raft.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Minimum interval between repair snapshots when a follower reports damage that the leader cannot confirm. The
@@ -33,7 +33,7 @@ impl Shipper<'_> {
         own_record(self.backup.node(), &self.cluster_id)
     }
 
-    /// Fails if the backup directory is an unmounted share. Also updates the cluster's replicated record of its backup.
+    /// Checks that the backup directory is not an unmounted network share, and updates the replicated `BackupRecord`.
     pub(in crate::backup) async fn confirm_location(&self) -> Result<(), BackupError> {
         let (node, target, mut record) = (self.backup.node(), self.backup.target(), self.record());
         if target.is_directory() {
@@ -56,13 +56,14 @@ impl Shipper<'_> {
         recorded.map_err(|error| BackupError::Local(format!("failed to record the backup's location: {error}")))
     }
 
-    /// Lists the backup's objects. Records the last restorable revision in the ledger, and whether a new snapshot is
-    /// needed.
+    /// Checks the backup by listing its objects. Updates the `Ledger` with the last restorable revision, and with
+    /// whether a new snapshot is needed.
     pub(in crate::backup) async fn check(&mut self) -> Result<(), BackupError> {
         let known = self.ledger().clone();
         let keys = self.backup.target().key_ids().await?;
         let mut found = self.list(known.base.map_or(0, |base| base.index)).await?;
-        // Confirm a fork with a second listing, because the previous leader's last upload may have overlapped the first.
+        // List again if the backup seems to have diverged or lost its snapshot, because the first listing may have
+        // raced with the previous leader's last upload.
         if found.fork.is_some() || (found.base.is_none() && known.base.is_some()) {
             found = self.list(0).await?;
         }
@@ -86,7 +87,7 @@ impl Shipper<'_> {
         let is_cut = catalog.has_gap_after(safe.index) || self.has_lost(&known, &notes, base, safe);
         let missing =
             is_cut.then(|| format!("objects are missing or damaged: the backup ends at revision {}", safe.revision));
-        // A defect remains until there is a new snapshot.
+        // Keep reporting a known defect until a newer snapshot has been uploaded.
         let defect = unreadable.or(missing).or(known.defect.clone().filter(|_| base <= known.base));
 
         let is_first_backup = base.is_none() && known.base.is_none();
@@ -106,8 +107,8 @@ impl Shipper<'_> {
         self.write_origins(&notes).await
     }
 
-    /// Returns whether objects newer than the snapshot `base` or the log position `safe` have disappeared. The evidence
-    /// is this leader's ledger and the notes of earlier leaders.
+    /// Returns whether objects newer than the snapshot `base` or the log position `safe` have disappeared. Compares
+    /// with this leader's `Ledger` and the `Note` objects of earlier leaders.
     fn has_lost(&self, known: &Ledger, notes: &[Note], base: Option<BaseName>, safe: End) -> bool {
         let shows_loss = |note: &Note| match note {
             Note::Alive { index, base: noted, .. } => *index > safe.index || Some(*noted) > base.map(|base| base.index),
@@ -142,7 +143,7 @@ impl Shipper<'_> {
         let proven_ms = catalog.proofs().map(|proof| proof.time_ms).filter(|time_ms| *time_ms <= latest_ms).max();
         self.backup.inner.ledger.send_modify(|ledger| {
             if proven_ms > Some(ledger.proven_ms) {
-                // A test restore allows older objects to expire.
+                // Wake the retention task, because a successful test restore may allow it to delete older objects.
                 self.backup.inner.expiry_due.notify_one();
             }
             if defect.is_some() || ledger.defect.is_some() || has_other_keys {
@@ -154,7 +155,7 @@ impl Shipper<'_> {
         });
     }
 
-    /// Lists the newest usable snapshot from the log index `from` on, and the log objects after it.
+    /// Finds the newest usable snapshot at or after log index `from`, and lists the log objects that follow it.
     async fn list(&self, from: u64) -> Result<Found, BackupError> {
         let target = &**self.backup.target();
         let outline = Outline::read(target, &self.folder, from).await?;
@@ -174,8 +175,8 @@ impl Shipper<'_> {
         Ok(Found { outline: Outline { catalog, notes }, base, logs, fork })
     }
 
-    /// Downloads the last part of the snapshot `base`. Returns a description of the problem if the current key did not
-    /// encrypt it.
+    /// Checks that the snapshot `base` is encrypted with the current key, by downloading its last part. If it is not,
+    /// returns a description of the problem.
     ///
     /// Fails if the part is encrypted and this node has no key, so that an encrypted backup stays encrypted.
     async fn check_key(&self, catalog: &Catalog, base: BaseName) -> Result<Option<String>, BackupError> {
@@ -192,8 +193,10 @@ impl Shipper<'_> {
         Ok(Some(defect.into()))
     }
 
-    /// Downloads the objects reported as damaged, plus `also`, and marks each damaged object with a note. Returns the
-    /// problem if the damage prevents a restore from the snapshot `base`.
+    /// Verifies the objects that were reported as damaged, and the object at the path `also`. Uploads a `Note` for each
+    /// damaged object.
+    ///
+    /// Returns a description of the damage if it prevents a restore from the snapshot `base`.
     async fn read_suspects(
         &mut self,
         base: BaseName,
@@ -214,7 +217,7 @@ impl Shipper<'_> {
             if !fetched.is_ok_and(|fetched| fetched.is_authentic && is_intact(&fetched.bytes)) {
                 let reason = format!("{path} is damaged");
                 if is_in_chain {
-                    // Report the damage before writing the note, because the write may fail.
+                    // Report the damage before uploading the damage marker, because the upload may fail.
                     self.backup.inner.ledger.send_modify(|ledger| ledger.defect = Some(reason.clone()));
                     defect = Some(reason);
                 }
@@ -232,7 +235,8 @@ impl Shipper<'_> {
         Ok(defect)
     }
 
-    /// Writes a note for each of the cluster's ancestors that `notes` lack.
+    /// Records which backups this cluster descends from, by uploading a `Note::Origin` for each. Skips the ones that
+    /// are already in `notes`.
     async fn write_origins(&self, notes: &[Note]) -> Result<(), BackupError> {
         for id in self.record().ancestors {
             if !notes.iter().any(|note| matches!(note, Note::Origin { ancestor, .. } if *ancestor == id)) {

@@ -1,7 +1,7 @@
-//! Proves that the live log continues the backup, and starts a new line if it does not.
+//! Detects when the Raft log has diverged from the backup (a fork), and then moves the backup to a new folder.
 //!
-//! After all disks were rolled back, the backup has entries that the cluster has lost. The cluster then backs up to a new
-//! folder, called a line, just as a restored cluster does. The old folder stays readable until it expires.
+//! After all disks were rolled back, the backup has entries that the cluster has lost. The cluster then backs up to a
+//! new folder, called a line, just as a restored cluster does. The old folder stays readable until it expires.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ use crate::types::units::millis;
 /// Timeout for each Raft operation while the backup moves to a new folder.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a leader knows about a backup's folder.
+/// The facts that a leader uses to decide whether its Raft log has diverged from a backup folder.
 #[derive(Clone, Copy)]
 pub(super) struct Evidence<'a> {
     pub(super) notes: &'a [Note],
@@ -40,16 +40,16 @@ pub(super) struct Evidence<'a> {
     pub(super) index_max: u64,
     /// Whether the folder has a snapshot that this leader has not checked yet.
     pub(super) is_unproven: bool,
-    /// The last point that this leader has uploaded, if any.
+    /// The revision and time of this leader's latest upload, if any.
     pub(super) uploaded: Option<ForkPoint>,
 }
 
-/// The last point that the backup and the live log are known to share.
+/// The last point at which the backup and the cluster's Raft log are known to agree.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct ForkPoint {
     pub(super) revision: u64,
     pub(super) time_ms: u64,
-    /// True if this cluster was not rolled back. The fork was then caused by a running copy of the cluster.
+    /// True if this cluster lost no writes, because a running copy of the cluster caused the fork, not a disk rollback.
     pub(super) is_lossless: bool,
 }
 
@@ -62,7 +62,7 @@ fn is_fork(folder: &Outline) -> bool {
 }
 
 impl Evidence<'_> {
-    /// Compares the live log's `epochs` with the backup. Returns the point where they diverge, or `None` if they agree.
+    /// Compares the Raft log's `epochs` with the backup. Returns the point where they diverge, or `None` if they agree.
     pub(super) fn fork_point(self, epochs: &[Epoch]) -> Option<ForkPoint> {
         let own: Vec<Note> = epochs.iter().map(note_of).collect();
         let shared = own.iter().rposition(|note| self.notes.contains(note));
@@ -79,7 +79,8 @@ impl Evidence<'_> {
         if is_continued && !self.is_closed {
             return None;
         }
-        // A copy of the cluster has only closed the folder, so everything in it is shared.
+        // Fork at the latest upload. A copy of the cluster has marked the backup folder as closed, but the folder's
+        // contents still match this log.
         if is_continued && self.uploaded.is_some() {
             return self.uploaded;
         }
@@ -98,7 +99,8 @@ impl Shipper<'_> {
         is_current.then_some(()).ok_or_else(|| BackupError::Local("another node has become the leader".into()))
     }
 
-    /// Records the current epoch in the backup. Call this before uploading the log entries up to `index`.
+    /// Uploads a `Note::Epoch` that identifies this leader's log entries. Call this before uploading the entries up to
+    /// `index`.
     pub(super) async fn announce(&mut self, index: u64) -> Result<(), BackupError> {
         let epoch = self.backup.node().store().epochs().last().map(note_of);
         self.check_term()?;
@@ -128,7 +130,7 @@ impl Shipper<'_> {
             }
             shared.revision = self.ledger().safe.revision;
         }
-        // The lost period ends when this node started. If a running VM was rolled back, it ends now.
+        // The period of lost writes ends when this node started. If a running VM was rolled back, the period ends now.
         let running_ms = if node.withheld().is_unchecked() { millis(self.backup.inner.started.elapsed()) } else { 0 };
         let (line, revision, until_ms) =
             (fresh_cluster_id(node.tasks()), node.store().revision(), self.backup.now_ms().saturating_sub(running_ms));
@@ -154,8 +156,8 @@ impl Shipper<'_> {
             Ok(())
         };
         self.confirm_location().await?;
-        // If the folder was closed while this leader used it, a copy of the cluster is running. Leave the copy's folder
-        // open, or the two clusters would close each other's folders in an endless loop.
+        // Close the other backup folders, unless this leader's folder was closed while in use. In that case a copy of
+        // the cluster is running, and the two clusters would close each other's folders in an endless loop.
         if self.shipped.is_none() || !closed::is_closed(&**self.backup.target(), &self.line).await? {
             self.close_other_lines(&line).await?;
         }
@@ -163,16 +165,17 @@ impl Shipper<'_> {
         std::future::pending().await
     }
 
-    /// Uploads the pending log entries, and records that the folder is complete up to now.
+    /// Uploads the pending log entries to the old backup folder, and records that the folder is complete up to now.
     async fn finish_line(&mut self) -> Result<(), BackupError> {
-        // Take the time first, because writes that arrive during the upload do not reach this folder.
+        // Read the clock before uploading, because writes that arrive during the upload do not reach this backup
+        // folder.
         let time_ms = self.backup.now_ms();
         self.add_log().await?;
         self.alive = None;
         self.note_alive(time_ms).await
     }
 
-    /// Closes the previous folder, and links the current folder to it. Skips a marker or note that already exists.
+    /// Marks the previous backup folder as closed, and records it as the parent of the current folder. Idempotent.
     pub(super) async fn link_line(&self, notes: &[Note]) -> Result<(), BackupError> {
         let (record, target) = (self.record(), &**self.backup.target());
         let Some(parent) = record.ancestors.first().filter(|_| record.line == self.line) else { return Ok(()) };
@@ -189,8 +192,8 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Lists the folders of this cluster, including those that rollbacks have left behind. A cluster that was restored
-    /// from it, or that it was restored from, has its own.
+    /// Lists this cluster's backup folders, including those abandoned after disk rollbacks. Excludes the folders of
+    /// other clusters, even if they are related through a restore.
     async fn lines_of_cluster(&self) -> Result<BTreeMap<String, Outline>, TargetError> {
         let lines = [self.line.clone()].into_iter().chain(self.record().ancestors);
         let own: Vec<String> = lines.take_while_inclusive(|line| *line != self.cluster_id).collect();
@@ -204,8 +207,10 @@ impl Shipper<'_> {
         Ok(related)
     }
 
-    /// Closes the folders of earlier rollbacks. Otherwise an image from their time would continue such a folder, and
-    /// never learn of what happened in the new `line`, such as a purge.
+    /// Marks the backup folders created by earlier rollbacks as closed.
+    ///
+    /// Otherwise a cluster started from an old disk image would keep using such a folder. It would never see what
+    /// happened in the new folder `line`, such as a purge.
     async fn close_other_lines(&self, line: &str) -> Result<(), BackupError> {
         let target = &**self.backup.target();
         for (other, outline) in self.lines_of_cluster().await? {
@@ -216,8 +221,10 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Finds the folders that may have lost writes, for the status. Those are `parent` and the folders of other
-    /// rollbacks. After a failure, the next check tries again.
+    /// Finds the backup folders that may contain writes lost in a rollback, so that the backup status can show them.
+    ///
+    /// These are the previous folder, `parent`, and the folders abandoned in other rollbacks. Errors are ignored,
+    /// because the next backup check tries again.
     async fn list_abandoned(&self, parent: &String) {
         let Ok(mut lines) = self.lines_of_cluster().await else { return };
         let ancestors = self.record().ancestors;

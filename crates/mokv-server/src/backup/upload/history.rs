@@ -19,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// Delay before repeating a listing that failed.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// A listing that takes less time than this is repeated whenever someone asks for the backup's status.
+/// If listing the backup takes less time than this, every status request lists it again.
 const CHEAP: Duration = Duration::from_millis(300);
 
 /// Maximum number of snapshots to download when testing which ones the configured keys can decrypt.
@@ -34,7 +34,7 @@ pub(in crate::backup) struct Memo {
     opens: BTreeMap<BaseName, bool>,
 }
 
-/// Keeps the history in the leader's ledger up to date.
+/// Keeps the list of restorable periods (`Ledger::history`) up to date.
 pub(in crate::backup) async fn run(backup: &Backup, folder: &str) {
     let mut ledger = backup.inner.ledger.subscribe();
     loop {
@@ -54,7 +54,7 @@ impl Backup {
     pub(in crate::backup) async fn refresh_history(&self, folder: &str) {
         let mut memo = self.inner.memo.lock().await;
         if memo.took.is_some_and(|took| took < CHEAP) {
-            // Ignore an error here. If the target fails, the leader's regular check reports that.
+            // Ignore errors, because the leader's periodic check already reports failures of the backup storage.
             drop(self.list_history(folder, &mut memo).await);
         }
         drop(memo);
@@ -88,8 +88,10 @@ impl Backup {
         Ok(())
     }
 
-    /// Maps the log index of each tested snapshot to whether its encryption key is missing. The log objects after a
-    /// snapshot use the same key, because the leader uploads a snapshot whenever the key changes.
+    /// Finds the snapshots whose encryption key is missing. Returns a flag for each tested snapshot, by log index.
+    ///
+    /// The flag also applies to the log objects after the snapshot, because the leader uploads a new snapshot whenever
+    /// the key changes.
     async fn under_lost_keys(
         &self,
         folder: &str,

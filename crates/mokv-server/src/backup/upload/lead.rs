@@ -1,4 +1,4 @@
-//! The leader's backup task. It decides when to check and when to upload, and keeps a ledger of the results.
+//! The leader's backup task. It schedules checks and uploads, and records their results in the `Ledger`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -49,9 +49,9 @@ pub(in crate::backup) struct Shipper<'a> {
     /// images.
     pub(in crate::backup) line: String,
     pub(in crate::backup) folder: String,
-    /// Whether the cluster had a record of its backup when this task began.
+    /// Whether the replicated state contained a `BackupRecord` when this task started.
     pub(in crate::backup) had_record: bool,
-    /// Whether this leader has ever seen a snapshot in its folder.
+    /// Whether this leader has ever seen a snapshot in its backup folder.
     pub(super) had_base: bool,
     /// The highest log index that this leader or its predecessors can have uploaded.
     pub(in crate::backup) index_max: u64,
@@ -72,13 +72,13 @@ pub(in crate::backup) struct Shipper<'a> {
     pub(in crate::backup) keyed: Option<(BaseName, Option<u64>)>,
     /// Fingerprints of the encryption keys at the last check.
     pub(in crate::backup) keys: Option<KeyIds>,
-    /// Objects to read at the next check, as paths within the cluster's folder.
+    /// Paths of possibly damaged objects to verify at the next check, relative to the cluster's backup folder.
     pub(in crate::backup) suspects: BTreeSet<String>,
-    /// Time of the last repair snapshot for damage that a follower reported and this node could not confirm.
+    /// When this leader last scheduled a snapshot because a follower reported damage that the leader could not confirm.
     pub(in crate::backup) obliged: Option<Instant>,
 }
 
-/// Keeps the backup whole and up to date whenever this node is the leader.
+/// Keeps the backup intact and up to date whenever this node is the leader.
 pub(in crate::backup) async fn run(backup: Backup, mut requests: mpsc::Receiver<Request>) {
     let mut leadership = backup.node().raft().leadership();
     while let Ok(term) = leadership.wait_for(Leadership::is_leader).await.map(|now| now.term) {
@@ -93,7 +93,7 @@ pub(in crate::backup) async fn run(backup: Backup, mut requests: mpsc::Receiver<
     }
 }
 
-/// Runs the backup in one folder. Returns when the cluster has moved its backup to another one.
+/// Runs the leader's backup tasks for the current backup folder. Returns when the cluster switches to a new folder.
 async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>) {
     let node = backup.node();
     // Wait until the entries of earlier terms are applied. Also wait until any restore has finished, so that partial
@@ -175,13 +175,15 @@ impl Shipper<'_> {
             let wants_upload = asked.iter().any(|request| request.upload);
             let is_urgent = wants_upload || (backoff.is_none() && !self.suspects.is_empty());
             let checks = began >= check_at || is_urgent || (!asked.is_empty() && began >= rested_at);
-            // After a failure, only a successful upload shows that the backup works again.
+            // After a failure, upload with every check, because only a successful upload shows that the backup works
+            // again.
             let uploads = began >= upload_at || is_urgent || (checks && backoff.is_some());
             if !checks && !uploads {
                 continue;
             }
             if wants_upload {
-                // Upload every entry, including lease renewals, because the caller waits for a specific log index.
+                // Force an upload even if the only new entries are lease renewals, because the requester waits for the
+                // backup to reach a specific log index.
                 self.logged = None;
             }
             let error = self.round(checks, uploads).await.err().map(|error| error.to_string());
@@ -196,7 +198,7 @@ impl Shipper<'_> {
             if let Some(pause) = backoff {
                 // Check before the next upload, because the failed attempt may have partly succeeded.
                 (check_at, upload_at) = (now + pause, now + pause);
-                // Delete expired objects now, in case the upload failed because the target is full.
+                // Delete expired objects now, in case the upload failed because the backup storage is full.
                 self.backup.inner.expiry_due.notify_one();
             }
             self.note_result(error);
@@ -215,8 +217,8 @@ impl Shipper<'_> {
         });
     }
 
-    /// Runs one backup cycle. `checks` requests a check of the stored objects, and `uploads` an upload of new log
-    /// entries. Any defect is repaired.
+    /// Runs one backup cycle. Checks the stored objects if `checks` is set, and uploads new log entries if `uploads` is
+    /// set. Repairs any defect with a new snapshot.
     async fn round(&mut self, checks: bool, uploads: bool) -> Result<(), BackupError> {
         let checks = checks || self.backup.target().key_ids().await? != self.keys;
         if !checks && !self.has_news() {
@@ -226,7 +228,8 @@ impl Shipper<'_> {
         if checks {
             self.check().await?;
         }
-        // Only a new folder can lack purges. A folder that was emptied under this leader needs just a new snapshot.
+        // Look for lost purges only when starting a new backup folder. If the folder was emptied while this node was
+        // the leader, a new snapshot is enough.
         if !self.had_base {
             self.repeat_lost_purges().await?;
         }

@@ -49,11 +49,14 @@ pub(in crate::backup) struct Ledger {
     pub(in crate::backup) history: Option<Vec<Span>>,
     /// Incremented whenever `history` is invalidated. A listing is discarded if this counter changed while it ran.
     pub(in crate::backup) breaks: u64,
-    /// Advice for the operator about lost purges. It is kept here while an older member prevents its replication.
+    /// Advice for the operator about lost purges. Kept here while it cannot be replicated, because a member runs an
+    /// older release.
     pub(in crate::backup) purge_advice: Option<String>,
-    /// A warning about purges in other backup folders that this cluster lacks or cannot read.
+    /// A warning that another backup folder lists purges that this cluster has not applied, or that its list is
+    /// unreadable.
     pub(in crate::backup) other_purges: Option<String>,
-    /// The folders that may have writes that the last rollback lost, newest first. Empty until they have been listed.
+    /// The backup folders that may contain writes lost in the last disk rollback, newest first. Empty until they have
+    /// been listed.
     pub(in crate::backup) abandoned_lines: Vec<String>,
     /// Why expired objects could not be deleted.
     pub(in crate::backup) expiry_error: Option<String>,
@@ -64,7 +67,8 @@ impl Ledger {
         (self.history, self.breaks) = (None, self.breaks + 1);
     }
 
-    /// Returns the ranges that can be restored, oldest first. Without a history, that is only the newest range.
+    /// Returns the time ranges that can be restored, oldest first. Returns only the newest range if `history` is
+    /// `None`.
     pub(in crate::backup) fn spans(&self) -> Vec<Span> {
         let Some(base) = self.base else { return Vec::new() };
         let mut spans = self.history.clone().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The leader's work: checks, repairs, uploads and the expiry of old objects.
+//! The leader's backup tasks: checking and repairing the backup, uploading changes, and deleting expired objects.
 
 pub(super) mod check;
 mod fork;

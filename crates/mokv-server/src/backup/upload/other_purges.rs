@@ -1,7 +1,7 @@
-//! Warns of keys that were purged in a copy of this cluster, but not in this cluster.
+//! Warns about keys that were purged in a copy of this cluster, but not in this cluster.
 //!
-//! The copy may have been a drill, or it may have been in service while this cluster was down. Only the operator knows
-//! which, and a purge cannot be undone. The leader therefore does not repeat these purges.
+//! The leader does not repeat these purges, because a purge cannot be undone. Only the operator knows whether the copy
+//! was just a test, or served clients while this cluster was down.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,13 +20,14 @@ use crate::store::{KeyRange, Store, purged_by_user_ms};
 /// Interval between searches of the other backup folders.
 const INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Interval between searches while the status shows a warning.
+/// Shorter interval between searches, used while the last search has produced a warning.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The result of one search of the other backup folders.
 #[derive(Default)]
 struct Found {
-    /// One message for each purge that this cluster lacks. Only the log shows them, because they name keys.
+    /// One message for each purge that this cluster has not applied. They are only logged, because they contain key
+    /// names.
     purges: Vec<String>,
     /// One message for each folder whose purges cannot be read.
     errors: Vec<String>,
@@ -53,7 +54,8 @@ impl Found {
     }
 }
 
-/// Keeps the warning in the leader's ledger up to date. `own` is the name of this cluster's backup folder.
+/// Periodically searches the other backup folders for purges, and updates the warning in `Ledger::other_purges`. `own`
+/// is the name of this cluster's backup folder.
 pub(super) async fn run(backup: &Backup, own: &str) {
     // Wait for the first snapshot. By then, the leader has repeated the purges that this cluster had lost.
     drop(backup.inner.ledger.subscribe().wait_for(|ledger| ledger.base.is_some()).await);
@@ -77,7 +79,7 @@ pub(super) async fn run(backup: &Backup, own: &str) {
     }
 }
 
-/// Searches the folders of this cluster's copies for purges that this cluster lacks.
+/// Searches the backups of this cluster's copies for purges that this cluster has not applied.
 async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
     let (store, target) = (backup.node().store(), &**backup.target());
     let record = store.access().rules().backup().cloned().unwrap_or_default();
@@ -87,21 +89,23 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
     let began_ms = related.outlines.remove(own).and_then(|outline| outline.began_ms());
     let errors = related.errors.iter().chain(&related.other_errors).map(ToString::to_string).collect();
     let mut found = Found { errors, ..Found::default() };
-    // A cluster that was restored from this one has higher revisions.
+    // Report a backup folder of unknown origin only if its revision is higher than ours, because a cluster restored
+    // from this one would have higher revisions.
     let restored = related.without_notes.iter().filter(|(_, revision)| **revision > store.revision());
     found.errors.extend(restored.map(|(line, _)| format!("{line} has no list of purges")));
     let problem =
         if target.key_ids().await?.is_some() { "not encrypted with this cluster's backup.key" } else { "damaged" };
     for (line, outline) in related.outlines {
-        // When its folder began, this cluster had the purges of its ancestors. After a restore or a rollback, it also
-        // had those of all other related folders.
+        // Find the time up to which this folder's purges are already applied here. When this cluster started its own
+        // backup folder, it had all purges of its ancestors. After a restore or a rollback, it also had the purges of
+        // all other related folders.
         let known_until_ms = began_ms.filter(|_| lines.contains(&line) || !moved_without_loss(&record));
         match fetch_list(target, &format!("{line}/"), &outline).await {
             Ok(Some(list)) => {
                 let lacking = list.iter().filter(|purge| lacks_original(store, purge));
                 found.purges.extend(lacking.map(|purge| describe(store, purge, &line)));
             }
-            // Ignore problems in a folder whose purges are all known.
+            // Ignore an unreadable list if this cluster already has all purges of that backup folder.
             _ if known_until_ms.is_some_and(|time_ms| !was_used_after(&outline, time_ms)) => {}
             // Older releases did not record their purges.
             Ok(None) if !had_list(&outline, 0) => {}
@@ -112,14 +116,15 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
     Ok(found)
 }
 
-/// Returns whether `store` lacks `purge`. If a copy has only repeated a purge, checks for the original instead.
+/// Returns whether `purge` is missing from `store`. If `purge` is an automatic repeat of a user's purge, looks for the
+/// user's original purge instead.
 fn lacks_original(store: &Store, purge: &Purge) -> bool {
     let original = Purge { time_ms: purged_by_user_ms(purge), ..purge.clone() };
     // Skip purges that are so old that the store has evicted them from its own list.
     original.time_ms > store.purges().evicted_ms && store.lacks(&original)
 }
 
-/// Tells the operator how to repeat a `purge` that the backup folder `line` lists.
+/// Returns a message that tells the operator how to repeat `purge`, which was found in the backup folder named `line`.
 fn describe(store: &Store, purge: &Purge, line: &str) -> String {
     let key = KeyRange::key(purge.key.clone()).in_words();
     let advice = match store.suspect_value(purge) {

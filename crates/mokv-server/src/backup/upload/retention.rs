@@ -1,5 +1,7 @@
-//! Deletes backup objects that are older than the retention period. This task runs separately from the uploads, so it
-//! never delays them. It writes nothing, so it also works on a full target.
+//! Deletes backup objects that are older than the retention period.
+//!
+//! This task runs separately from the uploads, so it never delays them. It writes nothing, so it also works when the
+//! backup storage is full.
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use crate::backup::target::{Target, TargetError};
 use crate::backup::{Backup, Catalog};
 use crate::types::units::millis;
 
-/// Maximum and minimum time between two rounds. A round also follows each new snapshot, test restore and failed upload.
+/// Maximum and minimum interval between cleanups. Each new snapshot, test restore and failed upload also triggers one.
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 
@@ -69,7 +71,7 @@ impl Retention<'_> {
                 spans.iter_mut().take(1).for_each(|first| first.from_ms = oldest.time_ms);
             });
         }
-        // Leave the ancestors alone until a test restore has shown that this cluster's own backup works.
+        // Keep the backups that this cluster was restored from until its own backup has passed a test restore.
         if outline.catalog.proof().is_some() {
             self.expire_ancestors(&outline.catalog, elapsed).await?;
         }
@@ -89,7 +91,7 @@ impl Retention<'_> {
         })
     }
 
-    /// Deletes the parts of snapshots that will never be completed, and outdated notes.
+    /// Deletes outdated `Note` objects, and the parts of snapshots that will never be completed.
     async fn delete_abandoned(&self, folder: &str, outline: &Outline) -> Result<(), TargetError> {
         let Outline { catalog, notes } = outline;
         let names = self.target.list(&format!("{folder}base"), "").await?;
@@ -98,7 +100,7 @@ impl Retention<'_> {
             let is_passed = catalog.newest_base().is_some_and(|newest| newest > part.base);
             Some(part.base) != uploading && (is_passed || now_ms.abs_diff(part.base.time_ms) > ABANDONED_MS)
         };
-        // A snapshot may have been completed since `catalog` was listed.
+        // Check again which snapshots are complete, because an upload may have finished since `catalog` was built.
         let complete = Catalog::new(&[], &names, &[]).bases();
         let is_scrap = |name: &&String| match name.strip_suffix(UNFINISHED) {
             Some(name) => PartName::parse(name).is_some_and(|part| is_abandoned(&part)),
@@ -125,7 +127,7 @@ impl Retention<'_> {
         self.target.delete_all(&paths).await
     }
 
-    /// Deletes the expired objects in `folder`. If snapshots were among them, returns the oldest one that is left.
+    /// Deletes the expired objects in `folder`. If any snapshot was deleted, returns the oldest remaining snapshot.
     async fn delete_expired(
         &self,
         folder: &str,
@@ -179,9 +181,10 @@ impl Retention<'_> {
         }
     }
 
-    /// Applies the retention period to the clusters that this one was restored from and has replaced.
+    /// Deletes expired objects from the backups of the clusters that this cluster was restored from and has replaced.
     async fn expire_ancestors(&self, own: &Catalog, elapsed: Elapsed) -> Result<(), TargetError> {
-        // Trust only the replicated record. Anyone who can write to the target could add a note.
+        // Take the ancestors from the replicated state, because anyone with write access to the backup storage could
+        // forge a `Note::Origin`.
         let record = self.backup.node().store().access().rules().backup().cloned().unwrap_or_default();
         let folders = self.target.folders().await?;
         let ancestors: Vec<&String> = record.ancestors.iter().rev().filter(|id| folders.contains(id)).collect();
@@ -189,7 +192,8 @@ impl Retention<'_> {
             return Ok(());
         }
         let Some(this) = Cluster::read(self.target, self.line.to_owned()).await? else { return Ok(()) };
-        // An ancestor's objects are at least as old as this cluster's oldest snapshot.
+        // Use the age of this cluster's oldest snapshot, because the backups that it descends from are at least that
+        // old.
         let age_ms = own.ages(elapsed).first().copied().unwrap_or(0);
         for id in ancestors {
             let folder = format!("{id}/");
