@@ -25,10 +25,11 @@ use crate::node::Node;
 use crate::raft::Leader;
 use crate::types::NodeId;
 
-/// Time after which reads of withheld values fail instead of waiting. The timer restarts when the node has caught up.
+/// How long after startup reads of old values wait for the check for lost purges. After that, they fail instead. The
+/// timer restarts once the node has caught up with the leader.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 
-/// Delay before the node reads the backup itself. The leader's check usually makes that unnecessary.
+/// Delay before this node checks the backup for lost purges itself. Usually the leader's check finishes first.
 const FIRST_READ_AFTER: Duration = Duration::from_millis(500);
 
 /// Interval between further reads of the backup.
@@ -41,7 +42,7 @@ const ANSWER_WITHIN: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(50);
 const POLL_OVERDUE: Duration = Duration::from_secs(1);
 
-/// Withholds the old values from now on, and spawns the task that releases them.
+/// Blocks reads of old values, and spawns a task that unblocks them once this node is known to have every purge.
 pub(super) fn begin(backup: &Backup) {
     backup.node().withheld().begin();
     backup.node().tasks().spawn(run(backup.clone()));
@@ -57,8 +58,8 @@ async fn run(backup: Backup) {
     }
 }
 
-/// Stops withholding new revisions once this node has caught up. Stops withholding older revisions once another voter
-/// serves them.
+/// Unblocks reads in two stages: new revisions once this node has caught up with the leader, and older revisions once
+/// another voter serves them.
 async fn follow_cluster(backup: &Backup) {
     let (node, withheld) = (backup.node(), backup.node().withheld());
     tokio::select! {
@@ -114,7 +115,8 @@ async fn ask(node: &Node, node_id: NodeId, rpc_addr: String) -> Option<Result<Ba
     node.ask_about_backup(node_id, rpc_addr, BackupRequest::default(), Instant::now() + ANSWER_WITHIN).await
 }
 
-/// Returns whether a voter runs an older release, or has no `backup-to` in a cluster that never had a backup.
+/// Returns whether another voter skips the check for lost purges. Such a voter either runs an older release, or has no
+/// `backup-to` in a cluster that never had a backup.
 async fn predates_purge_lists(node: &Node) -> bool {
     let never_had_backup = node.store().access().rules().backup().is_none();
     let answers: Vec<_> = ask_voters(node).collect().await;
@@ -132,7 +134,7 @@ async fn leader_lacks_backup(node: &Node) -> bool {
     matches!(answer, Some(Err(status)) if status.code() == Code::FailedPrecondition)
 }
 
-/// Checks the backup for lost purges repeatedly. Returns once the old values may be released.
+/// Polls the backup until this node has every purge that is recorded there. Old values are then safe to serve.
 async fn read_backup(backup: &Backup) {
     let (node, mut is_caught_up, mut has_failed) = (backup.node(), false, false);
     sleep(FIRST_READ_AFTER).await;
@@ -141,7 +143,8 @@ async fn read_backup(backup: &Backup) {
         if check == PurgeCheck::Passed {
             return;
         }
-        // Check again after catching up, because the log may add purges and earlier backup locations.
+        // Catch up with the leader and check again, because the missing log entries may contain purges or earlier
+        // backup locations.
         if !is_caught_up {
             is_caught_up = timeout(READ_INTERVAL, catch_up(backup)).await.is_ok();
             continue;
@@ -166,7 +169,7 @@ async fn catch_up(backup: &Backup) {
 }
 
 impl Backup {
-    /// Returns a warning if this node has been withholding old values for longer than a normal start takes.
+    /// Returns a warning if reads of old values have been blocked for longer than a normal startup takes.
     pub(super) fn withheld_warning(&self) -> Option<String> {
         let node = self.node();
         if node.withheld().is_all_overdue() && node.store().revision() > 0 && !node.awaits_restore() {

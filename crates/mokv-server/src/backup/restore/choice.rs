@@ -1,4 +1,4 @@
-//! Chooses the backup that `restore-from` restores, and warns in advance if that would not be this cluster's own.
+//! Chooses which backup `restore-from` restores. Also warns if a future restore would not choose this cluster's backup.
 
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ const REHEARSAL_RETRY: Duration = Duration::from_secs(30);
 pub(in crate::backup) struct Choice {
     cluster_id: String,
     pub(in crate::backup) folder: String,
-    /// The highest revision that any cluster in or next to the location has used.
+    /// The highest revision in any backup found in `restore-from`, its sibling folders or `backup-to`.
     pub(in crate::backup) highest: u64,
 }
 
-/// The reason why the operator has to choose the backup.
+/// The reason why no backup could be chosen automatically.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::backup) enum ChoiceError {
     #[error(transparent)]
@@ -96,7 +96,8 @@ pub(in crate::backup) async fn choose(
     let path = target.name();
     let last_part = path.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     let id = if source.id.is_empty() { last_part } else { &source.id };
-    // An earlier restore from the same source may have backed up next to it, or to `backup_to`.
+    // Check whether a cluster was already restored from this source. Its backup would be in a sibling folder or in
+    // `backup_to`.
     let around = Location::around(target).await;
     if let Some(later) = around.successor_of(source, id).or_else(|| own.successor_of(source, id)) {
         return Err(ChoiceError::Replaced(later));

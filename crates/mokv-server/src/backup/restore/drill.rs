@@ -83,13 +83,15 @@ impl Backup {
         self.ask_leader(BackupRequest { check_within_ms: LEADER_WITHIN_MS, upload: true, damaged }).await
     }
 
-    /// Asks the leader to upload all changes, then looks up this cluster's folder as a restore would.
+    /// Asks the leader to upload all changes, then finds this cluster's backup folder in the same way as a real
+    /// restore.
     async fn upload_and_find(&self) -> Result<(String, BackupResponse), BackupError> {
         // Wait for a leader, in case this node has just started.
         self.try_catch_up().await;
         let uploaded = self.have_leader_check(Vec::new()).await;
         let state = uploaded.state.clone().unwrap_or_default();
-        // Before the leader's first check, the cluster's folder may be one that it is about to leave after a rollback.
+        // Fail if the leader has not checked the backup yet, because that check may detect a disk rollback and switch
+        // to a new backup folder.
         let is_unchecked = state.checked_ago_ms.is_none() && self.node().feature_level() >= EPOCHS;
         if state.health() == BackupHealth::Failing || is_unchecked {
             return Err(BackupError::Unhealthy(state.problem));
@@ -108,13 +110,13 @@ impl Backup {
         let (folder, mut uploaded) = self.upload_and_find().await?;
         let mut restoring = Restoring::open(&**self.target(), &folder, self.room()).await?;
         if restoring.begins_after(uploaded.hashed_index) {
-            // The leader has no hash yet, or its hash is older than the newest snapshot.
+            // Ask the leader again, because its state hash is missing or older than the newest snapshot.
             uploaded = self.have_leader_check(Vec::new()).await;
         }
         let BackupResponse { state, index: expected, state_hash, hashed_index, .. } = uploaded;
         let live_hash = state_hash.as_ref().try_into().ok().filter(|_| !restoring.begins_after(hashed_index));
         restoring.live_hash = live_hash.map(|hash| (hashed_index, StateHash::from_bytes(hash)));
-        // A leader of an earlier release sends no hash.
+        // Require the leader's state hash only from feature level `EPOCHS` on, because older releases do not send it.
         if live_hash.is_none() && self.node().feature_level() >= EPOCHS {
             let problem = state.map(|state| state.problem).filter(|problem| !problem.is_empty());
             return Err(BackupError::Unhealthy(

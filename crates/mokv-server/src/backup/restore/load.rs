@@ -28,7 +28,8 @@ use crate::store::command::{Batch, Command, expire_named};
 use crate::store::features::TIMELY_EXPIRY;
 use crate::store::{ClusterTime, Loader, Position, StateHash, Store, named_keys};
 
-/// Limits on the log objects that are downloaded together. An object of unknown size fills a group by itself.
+/// Maximum number and total size of the log objects in one download group. An object of unknown size gets its own
+/// group.
 const GROUP_OBJECTS_MAX: usize = 64;
 const GROUP_BYTES_MAX: u64 = 2 << 20;
 
@@ -68,7 +69,7 @@ pub(in crate::backup) struct Room<'a> {
     pub(in crate::backup) bytes_max: u64,
     /// Memory in bytes that the whole process may use. The restore fails before it would exceed this.
     pub(in crate::backup) budget: Option<u64>,
-    /// A node's tasks, or `None` if nothing else runs in this process.
+    /// The node's task spawner, used to run work on another thread. `None` if nothing else runs in this process.
     pub(in crate::backup) tasks: Option<&'a Tasks>,
 }
 
@@ -114,13 +115,15 @@ struct Download {
 /// The reason why a log object could not be applied.
 enum Halt {
     Target(TargetError),
-    /// The store is unchanged, so the replay can use another object that has the same entries.
+    /// The object could not be read. The store is unchanged, so the replay can try another object with the same
+    /// entries.
     Unreadable {
         log: LogName,
         path: String,
         problem: String,
     },
-    /// The store already contains some entries of the damaged object. `revision` is the revision before them.
+    /// The object turned out to be damaged after some of its entries were applied. `revision` is the store's revision
+    /// before those entries.
     Wrong {
         path: String,
         problem: String,
@@ -135,8 +138,8 @@ struct Replay {
     restored: Restored,
     /// Index of the last applied entry.
     index: u64,
-    /// Path of the first unencrypted object that has not been authenticated yet by the state hash in a later encrypted
-    /// object.
+    /// Path of the first unencrypted object that is not authenticated yet. A matching state hash in a later encrypted
+    /// object authenticates it.
     unconfirmed: Option<String>,
     /// See [`Restoring::live_hash`].
     live_hash: Option<(u64, StateHash)>,
@@ -165,8 +168,9 @@ impl Replay {
         }
     }
 
-    /// Applies objects from the front of `waiting`, up to `stop` or about [`PIECE_BYTES`] of entries. Small objects are
-    /// applied together, because starting a thread for each would take longer than downloading it.
+    /// Applies objects from the front of `waiting`, until `stop` is reached or about [`PIECE_BYTES`] have been applied.
+    ///
+    /// Small objects are batched, because starting a thread for each one would take longer than downloading it.
     fn apply_some(&mut self, waiting: &mut VecDeque<Download>, stop: Stop) -> Result<(), Halt> {
         let mut applied_bytes = 0;
         while applied_bytes < PIECE_BYTES
@@ -178,7 +182,7 @@ impl Replay {
             let object = decode_log(&bytes).map_err(unreadable)?;
             let range = [object.entries.first(), object.entries.last()].map(|end| Some(end?.log_id.index));
             if range != [Some(log.first), Some(log.last)] {
-                return Err(unreadable("its entries do not match its name".into()));
+                return Err(unreadable("the log indexes in the object differ from those in its name".into()));
             }
             let revision = self.revision();
             self.apply(&path, &object, is_authentic, stop).map_err(|problem| Halt::Wrong {
@@ -191,7 +195,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Applies the new entries of a log object, up to `stop`. Returns the problem if the object is wrong.
+    /// Applies the new entries of a log object, up to `stop`. Fails if an entry is missing or invalid, or a state hash
+    /// does not match.
     fn apply(&mut self, path: &str, object: &LogObject, is_authentic: bool, stop: Stop) -> Result<(), String> {
         if !is_authentic {
             self.unconfirmed.get_or_insert_with(|| path.to_owned());
@@ -251,7 +256,8 @@ pub(in crate::backup) struct Restoring<'a> {
     room: Room<'a>,
     /// Size of the restored data when the process's memory was last measured.
     measured_at: u64,
-    /// The unusable objects met so far, as paths within the cluster's folder. The restore may succeed without them.
+    /// Paths of the unusable objects found so far, relative to the cluster's backup folder. The restore may succeed
+    /// without them.
     pub(in crate::backup) damaged: Vec<String>,
     /// The running cluster's state hash, and the log index at which it was taken. The replay must reach the same hash.
     pub(in crate::backup) live_hash: Option<(u64, StateHash)>,
@@ -368,7 +374,7 @@ impl<'a> Restoring<'a> {
         BackupError::Damaged { object, problem, revision }
     }
 
-    /// Fails if `bytes` of restored data do not fit, or if the process is about to exceed its budget.
+    /// Fails if `bytes` of restored data exceed `bytes_max`, or if the process is about to exceed its memory budget.
     async fn check_room(&mut self, bytes: u64) -> Result<(), BackupError> {
         let Room { bytes_max, budget, .. } = self.room;
         if bytes > bytes_max {
@@ -377,7 +383,8 @@ impl<'a> Restoring<'a> {
         let Some(budget) = budget.filter(|_| bytes.abs_diff(self.measured_at) > MEASURE_BYTES) else { return Ok(()) };
         self.measured_at = bytes;
         let is_tight = |headroom| process::anonymous_bytes() > Some(budget.saturating_sub(headroom));
-        // Near the budget, slow down so that the allocator can release the buffers that the restore has used so far.
+        // Pause when memory is nearly exhausted, so that the allocator can return freed buffers to the operating
+        // system.
         if is_tight(2 * HEADROOM_BYTES) {
             sleep(RELEASED_WITHIN).await;
         }
@@ -426,7 +433,7 @@ impl<'a> Restoring<'a> {
                 }
                 continue;
             }
-            // Give up once a whole page has brought no progress.
+            // List the next page of log objects, but only if the previous page advanced the replay.
             if listed_at.replace(replay.index) != Some(replay.index)
                 && let Some(mut page) = pages.next().await?
             {
@@ -448,7 +455,8 @@ impl<'a> Restoring<'a> {
         Ok(())
     }
 
-    /// Downloads and applies the objects in `groups`, up to `stop`. If one is unreadable, stops there and returns it.
+    /// Downloads and applies the log objects in `groups`, up to `stop`. Stops at the first unreadable object and
+    /// returns it.
     async fn replay_chain(
         &mut self,
         replay: &mut Replay,
@@ -461,7 +469,7 @@ impl<'a> Restoring<'a> {
             Download { fetched: fetch(target, &path).await, log, path }
         };
         let groups = stream::iter(groups).map(|group| join_all(group.into_iter().map(download)));
-        // Read ahead only from a bucket. A directory answers quickly, so that would just take memory.
+        // Prefetch only from a bucket. A directory is fast enough that prefetching would only waste memory.
         let ahead = if target.is_directory() { 1 } else { GROUPS_AHEAD };
         let (mut groups, mut waiting) = (std::pin::pin!(groups.buffered(ahead)), VecDeque::new());
         while !replay.is_at(stop) {
@@ -544,7 +552,8 @@ fn groups(chain: &[LogName], sizes: &Logs) -> Vec<Vec<LogName>> {
 /// index.
 fn apply_until(store: &Store, entry: &Entry, batch: &Batch, revision: u64) -> io::Result<()> {
     let (time, commands) = batch.decode().map_err(io::Error::other)?;
-    // A command first deletes the expired keys that it names. That deletion has its own revision, so it is a separate step.
+    // Apply key expiry as a separate step. A command first deletes the expired keys that it refers to, and that
+    // deletion has its own revision.
     let steps = commands.into_iter().flat_map(|command| {
         let named = command.op.as_ref().map(named_keys).filter(|_| store.feature_level() >= TIMELY_EXPIRY);
         named.filter(|keys| !keys.is_empty()).map(expire_named).into_iter().chain([command])
@@ -603,7 +612,7 @@ impl Loading {
         let loader = self.loader.ok_or("the snapshot header is missing")?;
         let state = loader.finish().map_err(|error| error.to_string())?;
         if state.applied().index != base.index {
-            return Err("its contents do not match its name".into());
+            return Err("the log index in the snapshot differs from the one in its name".into());
         }
         // Keep no history, because only the final state is read.
         let store = Store::with_history(0);

@@ -10,14 +10,13 @@ use crate::backup::{Backup, Moment};
 use crate::store::{Record, Store};
 
 impl Backup {
-    /// Returns the keys and values that may have been purged but are current again. `parent` is the backup folder that
-    /// was in use before the restore or rollback.
+    /// Returns the key-value pairs whose purged value may have come back through a restore or a disk rollback.
     ///
-    /// When in doubt, a key is included.
+    /// `parent` is the backup folder that was in use before that event. When in doubt, a key is included.
     pub(in crate::backup) async fn find_revived(&self, lost: &LostPurges, parent: &str) -> BTreeMap<Bytes, Bytes> {
         let store = self.node().store();
-        // A rollback normally needs a restart. If a running VM was rolled back instead, the revision of the rollback is
-        // unknown.
+        // Check whether the node has just started, as it normally has after a disk rollback. If a running VM was rolled
+        // back instead, the revision of the rollback is unknown.
         let is_after_start = self.node().withheld().is_unchecked();
         let holds = |then: Option<Record>, value: &Bytes| then.is_some_and(|then| then.value == value);
         let (mut revived, mut undecided) = (BTreeMap::new(), BTreeMap::<u64, Vec<(Bytes, Bytes)>>::new());
@@ -47,13 +46,14 @@ impl Backup {
         revived
     }
 
-    /// Loads the state at `revision` from the folder `line`. Returns `None` if that fails.
+    /// Restores `revision` from the backup folder named `line` into a temporary store. On failure, logs a warning and
+    /// returns `None`.
     async fn load_state(&self, line: &str, revision: u64) -> Option<Store> {
         // A restore makes the revision jump ahead, so look up the revision from before the jump.
         let gap = self.node().store().timeline().gaps.into_iter().find(|gap| gap.until_revision == revision);
         let (folder, moment) = (format!("{line}/"), Moment::Revision(gap.map_or(revision, |gap| gap.after_revision)));
         let loaded = async { Restoring::open(&**self.target(), &folder, self.room()).await?.load(moment).await }.await;
-        let warn = |error: &_| tracing::warn!(%error, "cannot tell new values from purged ones without the old backup");
+        let warn = |error: &_| tracing::warn!(%error, "cannot load the old backup to check which values were purged");
         loaded.inspect_err(warn).ok().map(|restored| restored.store)
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the purges that backup folders record, and finds those that a restore or a rollback has undone.
+//! Reads the lists of purged keys from the backup, and finds the purges that a restore or a disk rollback has undone.
 
 use std::collections::BTreeMap;
 
@@ -32,27 +32,28 @@ pub(in crate::backup) struct LostPurges {
     pub(in crate::backup) by_key: BTreeMap<Bytes, Vec<Purge>>,
     /// Purges older than this Unix time in milliseconds may be missing from `by_key`. 0 if none is missing.
     pub(in crate::backup) unknown_until_ms: u64,
-    /// Whether the list of any folder had to be rebuilt from its log.
+    /// Whether any backup folder had lost its list of purges, so that the list was rebuilt from the log.
     pub(in crate::backup) is_rebuilt: bool,
-    /// Whether the location has any of the folders that were searched for.
+    /// Whether the search found at least one backup folder to read purges from.
     pub(in crate::backup) has_folders: bool,
-    /// Names of backup folders that are missing or have lost their notes. Their purges are unknown.
+    /// Names of backup folders whose purges are unknown, because the folder or its `Note` objects are missing.
     pub(in crate::backup) missing_lines: Vec<String>,
 }
 
 /// The result of [`Backup::related_lines`].
 #[derive(Default)]
 pub(in crate::backup) struct RelatedLines {
-    /// The contents of each related folder, by its name.
+    /// Listings of the requested backup folders and their descendants, by folder name.
     pub(in crate::backup) outlines: BTreeMap<String, Outline>,
-    /// Names of folders that a rollback or a disk copy has started, and that are now gone or have no notes.
+    /// Names of backup folders that were created after a disk rollback or copy, but are now gone or have no `Note`
+    /// objects.
     missing: Vec<String>,
-    /// The error of each related folder that cannot be listed.
+    /// Errors from listing the requested backup folders and their known descendants.
     pub(in crate::backup) errors: Vec<TargetError>,
-    /// The error of each other folder that cannot be listed. Such a folder may be related too.
+    /// Errors from listing any other backup folders. These folders may be descendants too.
     pub(in crate::backup) other_errors: Vec<TargetError>,
-    /// The folders of restored clusters that have no notes, and so do not show their origin. Maps each name to the
-    /// revision of the folder's newest snapshot.
+    /// Backup folders of restored clusters whose origin is unknown, because they have no `Note` objects. Maps each
+    /// folder name to the revision of its newest snapshot.
     pub(in crate::backup) without_notes: BTreeMap<String, u64>,
 }
 
@@ -65,7 +66,7 @@ pub(in crate::backup) enum PurgeCheck {
     Failed,
     /// The cluster has never used this location.
     NewLocation,
-    /// The backup was not found, for example because its share is not mounted.
+    /// The backup was not found, for example because its network share is not mounted.
     Unknown,
 }
 
@@ -80,14 +81,14 @@ pub(in crate::backup) async fn fetch_list(
     Ok(object.filter(|object| object.is_authentic).and_then(|object| decode_purges(&object.bytes)))
 }
 
-/// Returns whether a folder was written by a release that lists its purges.
+/// Returns whether a backup folder should contain a list of purges. Older releases did not write one.
 pub(in crate::backup) fn had_list(outline: &Outline, feature_level: u32) -> bool {
     feature_level >= RECORDED_PURGES
         || outline.notes.iter().any(|note| matches!(note, Note::Epoch { .. } | Note::Purges(_)))
 }
 
-/// Reads the list of purges in `folder`, and applies those that `copy` lacks. It lacks some if the last log objects
-/// were lost.
+/// Applies the purges that are listed in the backup `folder` but missing from the restored store `copy`. Purges can be
+/// missing if the last log objects were lost.
 pub(in crate::backup) async fn apply_listed(
     target: &dyn Target,
     folder: &str,
@@ -103,7 +104,8 @@ pub(in crate::backup) async fn apply_listed(
 }
 
 impl Backup {
-    /// Reads the list of purges in `folder`. If the list is missing or damaged, takes it from the folder's newest state.
+    /// Reads the list of purges in the backup `folder`. If the list is missing or damaged, rebuilds it by restoring the
+    /// folder's newest state.
     pub(in crate::backup) async fn purges_in(
         &self,
         folder: &str,
@@ -130,15 +132,16 @@ impl Backup {
         }
     }
 
-    /// Lists the folders `lines` and all their descendants. Fails if one of them cannot be listed.
+    /// Lists the backup folders named in `lines`, and those that descend from them through restores or rollbacks. Fails
+    /// if one of them cannot be listed.
     ///
-    /// Skips any other folder that it cannot list, because that folder may belong to another user's cluster.
+    /// Any other unreadable folder is skipped, because it may belong to another user's cluster.
     pub(in crate::backup) async fn related_lines(&self, lines: &[String]) -> Result<RelatedLines, TargetError> {
         let mut related = self.readable_lines(lines).await?;
         related.errors.pop().map_or(Ok(related), Err)
     }
 
-    /// Like [`Backup::related_lines`], but returns the errors of single folders as part of the result.
+    /// Like [`Backup::related_lines`], but collects per-folder errors in the result instead of failing.
     pub(in crate::backup) async fn readable_lines(&self, lines: &[String]) -> Result<RelatedLines, TargetError> {
         let (target, mut related) = (&**self.target(), RelatedLines::default());
         if lines.is_empty() {
@@ -165,7 +168,8 @@ impl Backup {
         }
         for (line, is_closed) in known {
             let is_missing = related.outlines.get(&line).is_none_or(|outline| outline.notes.is_empty());
-            // Ignore a missing folder if it was closed, because the next folder lists the same purges.
+            // Ignore a missing backup folder if a newer one has replaced it, because the newer one lists the same
+            // purges.
             if is_missing && !is_closed && !lines.contains(&line) {
                 related.missing.push(line);
             }
@@ -183,7 +187,7 @@ impl Backup {
         for (line, outline) in &related {
             let has_all = match fetch_list(&**self.target(), &format!("{line}/"), outline).await? {
                 Some(list) => !list.iter().any(|purge| node.store().lacks(purge)),
-                // This folder must have had a list of purges. Without that list, the check cannot pass.
+                // Fail the check, because a descendant folder without any `Note` objects has lost its list of purges.
                 None if outline.notes.is_empty() && !lines.contains(line) => false,
                 None => !had_list(outline, if *line == own { node.store().feature_level() } else { 0 }),
             };
@@ -199,7 +203,8 @@ impl Backup {
         })
     }
 
-    /// Searches the folders `lines` and all their descendants, apart from the folder `except`.
+    /// Finds the purges that are in the backup but missing from this node's store. Searches the backup folders named in
+    /// `lines` and their descendants, skipping `except`.
     pub(in crate::backup) async fn find_lost_purges(
         &self,
         lines: &[String],
@@ -213,7 +218,7 @@ impl Backup {
         for (line, outline) in related.outlines.iter().filter(|(line, _)| *line != except) {
             lost.has_folders = true;
             let folder = format!("{line}/");
-            // Try twice, and then go on. A folder that stays unreadable must not prevent the new backup.
+            // Retry only once, because an unreadable old folder must not block the new backup.
             let found = match self.purges_in(&folder, outline).await {
                 Err(BackupError::Target(_)) => self.purges_in(&folder, outline).await,
                 found => found,
@@ -227,7 +232,7 @@ impl Backup {
                     if list.evicted_ms > known.evicted_ms { list.evicted_ms } else { 0 }
                 }
                 Err(error) => {
-                    // A cluster that never completed a backup has uploaded no purge.
+                    // Skip a cluster that never completed a backup, because it cannot have uploaded a purge.
                     let Some(cluster) = Cluster::read(target, line.clone()).await? else { continue };
                     tracing::warn!(folder, %error, "cannot read the purges in a backup folder");
                     cluster.last_ms
@@ -239,7 +244,7 @@ impl Backup {
     }
 
     /// Returns the Unix time in milliseconds up to which the list of purged keys is incomplete, or 0 if it is complete.
-    /// `notes` are those of this cluster's folder.
+    /// `notes` must come from this cluster's backup folder.
     pub(in crate::backup) fn purges_unknown_until_ms(&self, notes: &[Note]) -> u64 {
         let recorded = self.node().store().access().rules().backup().map_or(0, |record| record.purges_unknown_until_ms);
         let noted = notes.iter().map(|note| if let Note::UnknownPurges(until_ms) = note { *until_ms } else { 0 });

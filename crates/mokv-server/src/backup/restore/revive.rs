@@ -36,7 +36,7 @@ use crate::store::{ChunkLimit, Deadline, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, 
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 
-/// Delay before retrying a failed restore. It grows with the time that the attempt took.
+/// Base delay before retrying a failed restore. The duration of the failed attempt is added to it.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Interval for checking whether this node has become the leader of a cluster that needs to be restored.
@@ -48,7 +48,7 @@ const REQUEST_MAX: Duration = Duration::from_secs(10);
 /// Maximum number and total size of the items in one log entry.
 const GROUP: ChunkLimit = ChunkLimit { entries_max: 2000, bytes_max: 512 << 10 };
 
-// Both begin with `phrases::NEW_CLUSTER`, by which `mokv doctor` recognizes them.
+// Both messages must begin with `phrases::NEW_CLUSTER`, because `mokv doctor` matches on that text.
 const WAITING: &str = "this new cluster waits for its restore";
 const RESTORING: &str = "this new cluster is being restored from its backup: try again later";
 
@@ -81,7 +81,7 @@ pub async fn run(node: Node, target: Arc<dyn Target>, backup_to: Option<Arc<dyn 
     }
 }
 
-/// Returns once the cluster no longer needs a restore.
+/// Restores the backup if this node becomes the leader of a new cluster. Returns once no restore is needed any more.
 async fn restore_if_new(node: &Node, target: &dyn Target, backup_to: Option<&dyn Target>) {
     let (leadership, mut last_error) = (node.raft().leadership(), String::new());
     node.explain_restore(RESTORING.into());
@@ -137,7 +137,7 @@ async fn restore_if_new(node: &Node, target: &dyn Target, backup_to: Option<&dyn
     }
 }
 
-/// Makes this follower give the same reason for rejecting clients as the leader.
+/// Fetches the leader's reason for rejecting clients, so that this follower reports the same reason.
 async fn repeat_leader(node: &Node) {
     let Leader::Other(node_id, leader) = node.raft().leader() else { return };
     let peer = node.peer(&peer::Target { node_id: Some(node_id), rpc_addr: leader.rpc_addr });
@@ -275,7 +275,8 @@ impl Installing<'_> {
     /// Moves the key-value pairs from `copy` into the cluster. Each batch is deleted from `copy` afterwards, to save
     /// memory.
     async fn install_pairs(&self, copy: &Store) -> Result<(), ReviveError> {
-        // Remove the copy's rules. That frees its versions, and the deletes below add none.
+        // Remove the prefix rules from `copy`. This frees the old versions of its keys, and keeps the deletes below
+        // from creating new versions.
         apply_to_copy(copy, command::set_access(copy.access().version(), internal::Access::default()));
         let now = copy.cluster_time();
         let with_time_left = |pair: internal::Pair| match Deadline::from_wire(pair.deadline_ms) {

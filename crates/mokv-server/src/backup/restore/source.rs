@@ -13,17 +13,18 @@ use crate::backup::format::object::decode_log;
 use crate::backup::target::listing::{LogPages, Outline};
 use crate::backup::target::{Object, Target, TargetError};
 
-/// Number of unreadable objects at which the search for a time gives up.
+/// Maximum number of unreadable log objects to skip while searching for a point in time.
 const UNREADABLE_MAX: usize = 16;
 
 /// The decrypted contents of an object.
 pub(in crate::backup) struct Fetched {
     pub(in crate::backup) bytes: Bytes,
-    /// `false` if a key is set and the object was not encrypted.
+    /// Whether the contents can be trusted. False if an encryption key is configured but the object was not encrypted.
     pub(in crate::backup) is_authentic: bool,
 }
 
-/// Downloads an object. The inner error says why this object is unusable. The outer one means that the target failed.
+/// Downloads an object. The inner error says why this object is unusable. The outer error means that the backup storage
+/// failed.
 pub(in crate::backup) async fn fetch(target: &dyn Target, path: &str) -> Result<Result<Fetched, String>, TargetError> {
     Ok(match target.read(path).await {
         Ok(Object::Current(bytes) | Object::UnderOlderKey(bytes)) => Ok(Fetched { bytes, is_authentic: true }),
@@ -50,14 +51,14 @@ pub(in crate::backup) enum Position {
     BeforeGap(u64),
     /// At the end of the backup.
     End,
-    /// After one of these two entries, because the leader's clock showed the time twice.
+    /// After either of these two entries. The requested time is ambiguous, because the leader's clock was set back.
     Either(u64, u64),
 }
 
-/// The timestamps in each log object that the search for a time has downloaded.
+/// The entry timestamps of each log object that was downloaded while searching for a point in time.
 type Opened = BTreeMap<LogName, Vec<Stamp>>;
 
-/// Returns the objects of `path` to download next. An empty result means that `time_ms` can be located now.
+/// Returns the log objects in `path` that must still be downloaded to locate `time_ms`.
 fn needed(path: &[LogName], opened: &Opened, time_ms: u64) -> Vec<LogName> {
     // Ignore objects whose entries have no timestamps, such as the first entries after a restart. Their names have the
     // upload time, which can be later than the writes in the next object.
@@ -81,8 +82,8 @@ impl<'a> Source<'a> {
         let Some(last) = bases.iter().rposition(|base| base.time_ms <= time_ms) else {
             return Err(BackupError::TooEarly(bases.iter().map(|base| base.time_ms).min().unwrap_or(0)));
         };
-        // A snapshot's timestamp may be wrong too. Search from one snapshot earlier, up to a snapshot whose timestamp
-        // is consistent with all later ones.
+        // Widen the search, because snapshot timestamps can be wrong. Start one snapshot earlier, and end at a snapshot
+        // whose timestamp is consistent with all later ones.
         let first = bases[..last].iter().rposition(|base| base.time_ms <= time_ms).unwrap_or(last);
         let is_plausible = |at: &usize| bases[*at..].iter().all(|later| later.time_ms >= bases[*at].time_ms);
         let until = (last + 1..bases.len()).find(is_plausible).unwrap_or(bases.len() - 1);
@@ -105,7 +106,8 @@ impl<'a> Source<'a> {
         Ok(Position::BeforeGap(bases[last].index))
     }
 
-    /// Opens the objects of `path` that are needed to find `time_ms`. Stops at the first unreadable one and returns it.
+    /// Downloads the log objects in `path` that are needed to locate `time_ms`. Stops at the first unreadable object
+    /// and returns it.
     async fn open_near(
         &self,
         path: &[LogName],
@@ -133,7 +135,7 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Decides where `time_ms` lies in `path`, the log objects after the snapshot `start`.
+/// Returns the log position for `time_ms`. `path` lists the log objects after the snapshot `start`.
 fn position(start: BaseName, bases: &[BaseName], path: &[LogName], opened: &Opened, time_ms: u64) -> Position {
     let of_base = |base: &BaseName| Stamp { index: base.index, wall_ms: base.time_ms, cluster_ms: 0 };
     // If the log has a gap before a snapshot, use the snapshot's timestamp for the missing entries.
