@@ -1,4 +1,4 @@
-//! The leader's uploads: applied log entries, snapshots, and notes that the cluster is alive.
+//! Uploads applied log entries and snapshots from the leader, plus marker objects that show the cluster is running.
 
 use std::time::Duration;
 
@@ -66,8 +66,8 @@ impl Shipper<'_> {
     /// Takes a snapshot of the current state and uploads it to the backup.
     pub(in crate::backup) async fn add_base(&mut self) -> Result<(), BackupError> {
         let (node, ledger) = (self.backup.node(), &self.backup.inner.ledger);
-        // Append a log entry first, so that this snapshot has a higher index than all earlier ones. After encryption
-        // was enabled, that entry also authenticates the older objects. A failure is harmless.
+        // Append a log entry first, so that this snapshot has a higher index than all earlier ones. If encryption has
+        // been turned on, the entry also authenticates the older backup objects. A failed append is harmless.
         if node.log().has_room() {
             drop(node.propose(Group::new([&command::expire_keys()])).await);
         }
@@ -84,7 +84,8 @@ impl Shipper<'_> {
         let (index, random) = (snapshot.last_log_id.index, node.tasks().rng().next_u32());
         let base = BaseName { index, revision: head.revision, time_ms: self.backup.now_ms(), random };
         self.announce(index).await?;
-        // Upload the list of purges again. Lost objects or a new encryption key may have triggered this snapshot.
+        // Upload the list of purged keys again, because this snapshot may have been triggered by lost objects or by a
+        // new encryption key.
         self.purges = None;
         self.put_purges().await?;
         ledger.send_modify(|ledger| ledger.uploading = Some(base));
@@ -97,7 +98,8 @@ impl Shipper<'_> {
             return Err(error);
         }
         tracing::info!(revision = base.revision, "uploaded a new snapshot to the backup");
-        // Skip the log entries before the snapshot only if they can't be used. Skipping them leaves a gap in the backup.
+        // If log entries before the snapshot are still not uploaded, they can't be used, so continue from the snapshot.
+        // This leaves a gap in the backup.
         if self.shipped < Some(base.index) {
             (self.shipped, self.last) = (Some(base.index), None);
             ledger.send_modify(Ledger::forget_history);
@@ -139,7 +141,7 @@ impl Shipper<'_> {
         Ok(target.put(&part_path(&self.folder, &PartName { base, number, is_last: true }), last).await?)
     }
 
-    /// Returns whether the next log entries can be uploaded and would continue a snapshot in the backup.
+    /// Returns whether log entries can be uploaded: the backup has a snapshot, and the next entry is still in the log.
     fn can_log(&self) -> bool {
         self.ledger().base.is_some() && !self.is_purged()
     }
@@ -158,7 +160,7 @@ impl Shipper<'_> {
             true => node.log().last().map_or(0, |last| last.index),
             false => stats.applied.map_or(0, |applied| applied.index),
         };
-        // Upload the list first, so that it has every purge in the uploaded log.
+        // Upload the list of purged keys first, so that the list covers every purge in the uploaded log entries.
         self.put_purges().await?;
         let (mut next, mut reader) =
             (self.shipped.map_or(0, |index| index + 1), node.log().clone().get_log_reader().await);
@@ -227,8 +229,9 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Writes a note that the cluster is running: at the start of a term, after a new snapshot, and regularly while
-    /// idle. A restore uses the note to distinguish an idle cluster from a stopped one.
+    /// Uploads a marker object (`Note::Alive`), which lets a restore distinguish an idle cluster from a stopped one.
+    ///
+    /// The marker is written at the start of a term, after a new snapshot, and regularly while the cluster is idle.
     pub(in crate::backup) async fn note_alive(&mut self, time_ms: u64) -> Result<(), BackupError> {
         let is_recent = |at: Instant| at.elapsed() < ALIVE_INTERVAL;
         let Ledger { base, safe, .. } = *self.ledger();
@@ -242,7 +245,7 @@ impl Shipper<'_> {
         let (target, note) = (self.backup.target(), Note::Alive { time_ms, index: safe.index, base });
         target.put(&note_path(&self.folder, &note), Bytes::new()).await?;
         if let Some((previous, _)) = self.alive.replace((note, Instant::now())) {
-            // Ignore an error, because the retention task also deletes old notes.
+            // Ignore a failed deletion, because the retention task also deletes old markers.
             drop(target.delete(&note_path(&self.folder, &previous)).await);
         }
         Ok(())
