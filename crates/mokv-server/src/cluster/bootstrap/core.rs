@@ -76,7 +76,8 @@ pub struct BootstrapState {
     pub expects: usize,
     /// Whether the node has the setting `restore-from`.
     pub restores: bool,
-    /// Under etcd's flags, a hash of the node's token, initial members and restored data. Otherwise 0.
+    /// A hash of the node's cluster token, initial members and restored data. 0 unless it was started with etcd's
+    /// flags.
     pub fingerprint: u64,
     /// Number of members in the node's cluster.
     pub members: usize,

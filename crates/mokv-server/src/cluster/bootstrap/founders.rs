@@ -11,7 +11,7 @@ use crate::types::initial_cluster::InitialCluster;
 #[derive(Debug)]
 pub(super) struct Founders {
     pub(super) labels: Vec<EtcdLabel>,
-    /// A hash of the token, the members and the restored data. The new cluster's ID begins with it.
+    /// A hash of the cluster token, the members and the restored data. The new cluster's ID begins with this hash.
     pub(super) fingerprint: u64,
     pub(super) is_restored: bool,
 }
@@ -41,8 +41,8 @@ impl Founders {
         })
     }
 
-    /// Builds a cluster ID that is half fingerprint and half random. The random half gives two clusters that are
-    /// restored from one snapshot different backup locations.
+    /// Builds a cluster ID that is half fingerprint and half random. The random half ensures that two clusters restored
+    /// from the same snapshot use different backup locations.
     pub(super) fn cluster_id(&self, random: &str) -> String {
         format!("{:016x}{}", self.fingerprint, &random[16..])
     }
@@ -52,7 +52,7 @@ impl Founders {
         cluster_id.starts_with(&format!("{:016x}", self.fingerprint))
     }
 
-    /// Returns the entry of the member `name` in the first membership.
+    /// Returns the `MemberInfo` to store for the member `name` in the cluster's initial membership.
     pub(super) fn member_info(&self, name: &str, peer_url: &str) -> Option<MemberInfo> {
         Some(MemberInfo::labelled(name.to_owned(), peer_url.to_owned(), self.named(name)?.clone()))
     }

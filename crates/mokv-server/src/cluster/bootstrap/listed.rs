@@ -1,4 +1,5 @@
-//! Runs the bootstrap protocol under etcd's flags, where a list of members takes the place of gossip.
+//! Bootstraps a node that was started with etcd's flags. It finds its peers in a static member list instead of by
+//! gossip.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::types::url::host_of;
 /// How long a node waits before it forms a single-member cluster. This gives an existing cluster time to contact it.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval at which a member checks whether it must stop serving.
+/// Interval at which a single-member cluster checks whether it conflicts with another cluster and must stop serving.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Delay before a node logs why it has no cluster. It avoids warnings while the other members are still starting.
@@ -85,7 +86,8 @@ impl Bootstrap {
         self.tell(|outlook| outlook.waits_for = Some("the leader has not sent it the data yet".into()));
     }
 
-    /// Returns the other initial members if all of them can form a cluster with this node, or else the reason to wait.
+    /// Returns the other initial members if all are ready to form a cluster with this node. The error says why this
+    /// node must keep waiting.
     async fn find_founders(&self, founders: &Founders, mode: &EtcdMode) -> Result<Vec<DiscoveredNode>, String> {
         let Inner { me, parts, .. } = &*self.inner;
         // Skip discovery if this node has already agreed on the initial members with its peers.
