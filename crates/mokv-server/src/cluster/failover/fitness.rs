@@ -1,8 +1,9 @@
-//! Hands the leadership over if nothing commits, or if another voter has a faster disk or better links.
+//! Transfers the leadership if commits have stalled, or if another voter has a faster disk or better network links.
 //!
 //! The leader compares itself with the other voters, so a fault that affects all of them causes no transfer. After a
 //! transfer, the old leader is barred from leading for a while. This keeps the leadership from moving back and forth.
-//! Only a lasting cut overrides the bar, because it would otherwise leave a voter out of service until the bar ends.
+//! The bar is ignored only if one of the new leader's links stays down for a long time. Otherwise the unreachable voter
+//! would be out of service until the bar expires.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +15,8 @@ use crate::raft::types::NodeId;
 use crate::raft::{Link, Quality, Raft, Replacement, disk_delay, is_much_slower};
 use crate::types::majority;
 
-/// Timeout for a transfer. If it fails, the leader stays silent, and the followers elect another.
+/// Timeout for a leadership transfer. After a failed transfer, the leader stays silent, so the followers hold an
+/// election.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay before the leader retries a failed transfer.
@@ -27,13 +29,13 @@ enum Flaw {
     CutLinks,
     PoorLinks,
     SlowDisk,
-    /// Like `CutLinks`, but only barred voters have better links.
+    /// Like `CutLinks`, but all voters with better links are temporarily barred from leading.
     LastingCut,
 }
 
 impl Flaw {
-    /// Returns how long the flaw must last before the leader hands over. The delay lets the other voters' reports
-    /// arrive.
+    /// Returns how long this problem must persist before the leader transfers the leadership. The delay gives the other
+    /// voters' health reports time to arrive.
     fn must_last(self, patience: Duration) -> Duration {
         match self {
             Self::NoProgress => patience / 2,
@@ -70,9 +72,9 @@ struct Comparison {
     bad_links: u32,
     /// The disk delay of each other voter, if it is known.
     other_disks: Vec<Option<Duration>>,
-    /// The voters that are fit to lead, each with its number of doubtful links.
+    /// The voters that could take over as leader, each with its number of links on which pings are late or fail.
     successors: Vec<(NodeId, u32)>,
-    /// The voters that would be successors if they were not barred.
+    /// Like `successors`, for the voters that are temporarily barred from leading.
     barred: Vec<(NodeId, u32)>,
 }
 
@@ -83,7 +85,7 @@ impl Comparison {
         let is_stalled = |node| raft.lag_of(node).is_none_or(|lag| lag.stalled >= patience + raft.majority_sync());
         let complains =
             |link: &Link| !link.is_silent(now) && link.health.is_some_and(|health| health.served_in_term == 0);
-        // A successor must be able to get the leader's whole log.
+        // Skip voters whose replication has stalled, because a successor needs the leader's whole log.
         let able = links.iter().filter(|(voter, _)| raft.could_lead(**voter) && !is_stalled(**voter));
         let able = able.filter_map(|(voter, link)| Some((*voter, link.health?.doubtful_links)));
         let (successors, barred) = able.partition(|(voter, _)| raft.is_fit_to_lead(*voter));
@@ -151,8 +153,8 @@ async fn lasting_flaw(raft: &Raft, node_id: NodeId) -> (Flaw, BTreeSet<NodeId>) 
             continue;
         };
         known.take_if(|(earlier, _)| *earlier != flaw);
-        // On slow disks, a transfer stops writes for seconds, and a new leader needs as long to catch up. Wait that
-        // long before making a transfer.
+        // Wait longer if the disks are slow. A transfer then blocks writes for seconds, and a new leader needs just as
+        // long to catch up.
         let cost = if mutant!(HastyHandOver) { Duration::ZERO } else { raft.election_sync_time() };
         if known.get_or_insert((flaw, Instant::now())).1.elapsed() >= flaw.must_last(comparison.patience) + cost {
             return (flaw, better);

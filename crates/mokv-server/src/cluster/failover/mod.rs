@@ -63,7 +63,7 @@ const ASKED_MAX: usize = 30;
 const LOOK_AGAIN_MIN: Duration = Duration::from_millis(10);
 const LOOK_AGAIN_MAX: Duration = Duration::from_millis(500);
 
-/// Detects that the leader has exited or does not work, and triggers an early election. Cheap to clone.
+/// Detects that the leader has exited or stopped working, and triggers an early election. Cheap to clone.
 #[derive(Clone)]
 pub struct Failover {
     parts: Parts,
@@ -78,7 +78,7 @@ pub struct Failover {
     /// Notified when this node refuses a pre-vote because the candidate's log is shorter. This node then starts its own
     /// pre-vote.
     is_ahead: Arc<Notify>,
-    /// The suspected leader whose append requests are being delayed, and the end of that delay.
+    /// The suspected leader whose append requests this node is delaying, and the time at which the delay ends.
     held_back: Arc<Mutex<Option<(Vote, Instant)>>>,
 }
 
@@ -117,7 +117,7 @@ impl Failover {
         this
     }
 
-    /// Returns whether this node has detected that the current leader has exited or does not work.
+    /// Returns whether this node has detected that the current leader has exited or stopped working.
     pub fn wants_new_leader(&self) -> bool {
         self.suspect.borrow().is_some() || self.gone_leader(self.parts.raft.term()).is_some()
     }
@@ -133,15 +133,15 @@ impl Failover {
         self.unserved_since.clone()
     }
 
-    /// Returns the vote of the leader of `term` if this node has detected that its process has exited, and has heard from
-    /// no leader since.
+    /// Returns the vote that elected the leader of `term`, if that leader's process is known to have exited. Returns
+    /// `None` if this node has heard from any leader since the exit.
     pub(crate) fn gone_leader(&self, term: u64) -> Option<Vote> {
         let Gone { vote, at } = (*self.gone.locked())?;
         (vote.term == term && !self.parts.raft.leader_contact().was_after(at)).then_some(vote)
     }
 
-    /// Returns the current leader's vote if that leader has exited, is suspected, or has not reached this node since this
-    /// node restarted.
+    /// Returns the current leader's vote if the leader seems absent: it has exited, is suspected of having failed, or
+    /// has not contacted this node since this node restarted.
     pub(crate) fn absent_leader(&self) -> Option<Vote> {
         let term = self.parts.raft.term();
         let suspect = self.suspect.borrow().as_ref().map(|suspect| suspect.vote).filter(|vote| vote.term == term);
@@ -228,10 +228,10 @@ impl Failover {
         }
     }
 
-    /// Starts an election if the leader from before this node's restart stays silent.
+    /// Starts an election after a restart if this node does not hear from its last known leader.
     async fn stand_after_restart(self) {
         let timeouts = self.parts.raft.election_timeouts();
-        // From this time on, openraft starts elections itself.
+        // Stop trying at `end`, because openraft then starts elections itself.
         let end = Instant::now() + *timeouts.end() + *timeouts.start();
         sleep(*timeouts.start()).await;
         if self.rejoin_check.may_vote(&VoteRequest::default()).await.is_err() {
@@ -246,8 +246,8 @@ impl Failover {
         }
     }
 
-    /// Requests pre-votes while this node suspects its leader. The requests back off, because the fault may be on this
-    /// node.
+    /// Requests pre-votes while this node suspects that its leader has failed. Backs off between attempts, because the
+    /// fault may be on this node.
     async fn stand_against_suspects(mut self) {
         if self.rejoin_check.may_vote(&VoteRequest::default()).await.is_err() {
             return;
@@ -281,7 +281,7 @@ impl Failover {
         Replacement { term, reason, is_unfit }
     }
 
-    /// Returns `patience` plus the time that a request to `node_id` may spend on the network.
+    /// Extends the timeout `patience` to allow for the network latency to `node_id`.
     fn with_distance(&self, node_id: NodeId, patience: Duration) -> Duration {
         patience
             + self.parts.raft.links().to(node_id).map_or(Duration::ZERO, |link| ASK_ROUND_TRIPS * link.round_trip())

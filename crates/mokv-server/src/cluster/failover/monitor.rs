@@ -1,4 +1,5 @@
-//! Watches the pings and heartbeats, and publishes whether this node suspects its leader or is cut off.
+//! Monitors pings and heartbeats to detect that the leader may have failed, or that this node is cut off from the
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,7 +30,7 @@ pub(super) struct Suspect {
 /// Reason why this node refuses calls immediately, so that clients try another node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CutOff {
-    /// Most voters are silent, so they may be going on without this node.
+    /// This node cannot reach a majority of the voters, so the cluster may be making progress without it.
     #[error("this node cannot reach a majority of the voters")]
     Isolated,
     /// Another voter has a working leader, but this node has none.
@@ -54,7 +55,7 @@ pub(super) struct Monitor {
     followed: Option<Vote>,
     /// The most recently suspected leader, and when the suspicion began. Used to detect a false alarm.
     alarm: Option<(NodeId, Instant)>,
-    /// The end of this process's last stall, or its start time.
+    /// When this process last resumed after a stall, or when it started if it has never stalled.
     running_since: Instant,
     /// When this node lost its working leader. `None` while it has one.
     unserved_since: watch::Sender<Option<Instant>>,
@@ -89,7 +90,7 @@ impl Monitor {
         let mut next = Instant::now();
         loop {
             let now = Instant::now();
-            // This node was stalled, so answers may be waiting unread. Do not count that time against other nodes.
+            // If this node itself was stalled, restart the timeouts, because answers may be waiting unread.
             if now > next + tick && !mutant!(StalledNodeSuspects) {
                 self.running_since = now;
                 self.suspicion.start_over(now);
@@ -131,11 +132,12 @@ impl Monitor {
         due.map(|(due, _)| due)
     }
 
-    /// Handles a change of leader. If this node suspected the old leader, it bars that node from leading for a while.
+    /// Handles a change of leader. If this node suspected the old leader of failing, the old leader is barred from
+    /// leading for a while.
     fn follow(&mut self, leadership: &Leadership, now: Instant) {
         let leader = leadership.leader.as_ref().filter(|_| matches!(leadership.role, Role::Follower | Role::Learner));
-        // Never suspect a leader below the feature level `NO_LEASES`. Such a leader relies on staying in office until
-        // the election timeout.
+        // Never suspect the leader if the cluster's feature level is below `NO_LEASES`. Such a leader serves reads from
+        // a lease, so it must not be replaced before the election timeout.
         let leader = leader.filter(|_| self.parts.store.feature_level() >= NO_LEASES);
         let followed = leader.map(|(node_id, _)| Vote { term: leadership.term, node_id: *node_id, committed: true });
         if followed != self.followed {
@@ -182,8 +184,10 @@ impl Monitor {
         Suspect { vote, reason: complaint.describe(&name(vote.node_id), &name(self.parts.caller.node_id)) }
     }
 
-    /// Returns whether this node has no working leader and most voters are silent. `least` is the minimum length of
-    /// that silence. A voter that refuses connections is down rather than silent, so it does not count.
+    /// Returns whether this node has no working leader, and has not heard from a majority for at least the duration
+    /// `least`.
+    ///
+    /// A voter that refuses connections is known to be down, so it does not count as silent.
     fn is_isolated(&self, links: &BTreeMap<NodeId, Link>, least: Duration, now: Instant) -> bool {
         let is_silent = |link: &Link| {
             let since = link.silent_since.filter(|_| !link.is_refused);
@@ -194,7 +198,7 @@ impl Monitor {
         !leader_works && !links.is_empty() && !self.parts.raft.is_majority(|link| !is_silent(link))
     }
 
-    /// Publishes whether this node has a working leader. If it has none, returns when it lost it.
+    /// Publishes whether this node has a working leader. Returns when the leader was lost, or `None` if there is one.
     fn note_served(&self, is_served: bool, now: Instant) -> Option<Instant> {
         let since = self.unserved_since.borrow().or(Some(now)).filter(|_| !is_served);
         self.unserved_since.send_if_modified(|known| std::mem::replace(known, since) != since);
@@ -222,8 +226,8 @@ impl Monitor {
         };
         raft.links().announce(if trouble.is_none() { leadership.term } else { 0 }, *self.stopping.borrow());
         let unserved_since = self.note_served(trouble.is_none(), now)?;
-        // Trust only reports that were made at least one timeout after the trouble began. If the leader has failed, the
-        // other voters need that long to notice.
+        // Ignore other voters' health reports until one timeout after this node lost its leader. If the leader has
+        // failed, they need that long to notice.
         let noticed = unserved_since.max(self.running_since) + patience;
         // If this node leads, only a voter in a later term proves that the cluster has moved on.
         let least_term = if leadership.is_leader() { leadership.term + 1 } else { 1 };

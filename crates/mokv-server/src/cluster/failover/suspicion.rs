@@ -1,4 +1,4 @@
-//! Decides when a follower has waited long enough for its leader. This module does no I/O.
+//! Decides when a follower should suspect that its leader has failed. This module does no I/O.
 
 use std::time::Duration;
 
@@ -54,8 +54,8 @@ pub(super) struct Signs {
     pub(super) large_silent_since: Option<Instant>,
     /// When the leader last answered a ping.
     pub(super) answered: Option<Instant>,
-    /// When the connections to the leader should have recovered from their last stall. Until then, only unanswered
-    /// pings make the leader suspect.
+    /// The time by which all connections to the leader should have recovered from their last stall. Until then, the
+    /// leader is suspected only if pings go unanswered.
     pub(super) resumed: Instant,
     /// When the next heartbeat was due.
     pub(super) heartbeat_due: Instant,
@@ -69,11 +69,10 @@ pub(super) struct Signs {
 pub(super) struct Suspicion {
     /// Upper limit for the timeout. openraft starts an election after about the same time.
     patience_max: Duration,
-    /// The earliest time from which the timeouts run. It is reset when the leader changes, this process stalls, or the
-    /// majority is lost.
+    /// When all timeouts were last restarted. They restart when the leader changes, this process stalls, or this node
+    /// cannot reach a majority.
     attentive_since: Instant,
-    /// When this node's disk was last slow or full. The timeouts for heartbeats and entries run from this time at the
-    /// earliest.
+    /// When this node's disk was last slow or full. The timeouts for heartbeats and entries restart at this time.
     receptive_since: Instant,
     /// Factor by which false alarms have lengthened the timeout, and the time of the last false alarm.
     raised: Option<(u32, Instant)>,
@@ -119,8 +118,8 @@ impl Suspicion {
             (since.max(receptive_since) + self.patience_max + transfer_time(bytes), Complaint::EntriesMissing)
         });
         let no_heartbeat = no_heartbeat.filter(|_| !mutant!(MissingHeartbeatIgnored));
-        // Make these complaints only if the leader answered a ping after their deadline. A leader that is frozen should
-        // be reported as silent instead.
+        // Report these three problems only if the leader has answered a ping since the problem's deadline. A frozen
+        // leader should be reported as `Silent` instead.
         let while_answering = [no_heartbeat, no_large, no_entries]
             .map(|complaint| complaint.filter(|(due, _)| signs.answered >= Some(*due)));
         // If several complaints are overdue, return the first in the order of `Complaint`.
