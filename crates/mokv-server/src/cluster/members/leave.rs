@@ -32,7 +32,7 @@ const POLL: Duration = Duration::from_millis(20);
 /// the leader removes it directly.
 const ANSWER_PART: u32 = 2;
 
-/// What a member does if it is asked to leave and no other member is left.
+/// What the cluster's last member does when it is asked to leave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LastMember {
     /// It refuses the request.
@@ -52,7 +52,7 @@ impl Membership {
         self.ask_to_leave(member, LastMember::Leaves, deadline).await
     }
 
-    /// Like [`Membership::leave_member`], but the caller decides whether the cluster may end.
+    /// Like [`Membership::leave_member`], but `last` decides whether the cluster's last member may leave.
     pub(crate) async fn ask_to_leave(
         &self,
         member: &str,
@@ -147,8 +147,10 @@ impl Membership {
         }
     }
 
-    /// Returns the other reachable voters, except those that report that they are leaving. Two leaving voters would pass
-    /// the leadership back and forth, and neither would lead long enough to remove the other.
+    /// Returns the other voters that are reachable and have not reported that they are leaving.
+    ///
+    /// Two leaving voters would pass the leadership back and forth, and neither would lead long enough to remove the
+    /// other.
     async fn staying_voters(&self, members: &[Member]) -> Vec<NodeId> {
         let others = members.iter().filter(|member| member.is_voter && member.node_id != self.node_id());
         let asked = others.filter(|member| self.is_reachable(member)).map(|member| async move {
@@ -160,7 +162,7 @@ impl Membership {
     }
 
     async fn leave_membership(&self, last: LastMember, deadline: Instant) -> Result<(), RequestError> {
-        // A new leader has not heard from the other voters yet.
+        // Give the other voters time to respond, because a newly elected leader has not heard from them yet.
         let answers_due = Instant::now() + self.reachable_within();
         loop {
             let members = self.raft.members();
@@ -190,7 +192,7 @@ impl Membership {
                 sleep(POLL).await;
             } else if let Some(heir) = self.heir().await {
                 match self.promote(heir).await {
-                    // Decide again if the heir has left in the meantime.
+                    // If the chosen learner has left in the meantime, the next iteration chooses again.
                     Ok(_) | Err(RequestError::NotFound(_)) => {}
                     Err(error) => return Err(error),
                 }

@@ -53,7 +53,8 @@ impl LeaveState {
             }
             is_first
         });
-        // Create the guard only on success, because dropping it would cancel the leave that is in progress.
+        // Create the guard only if this call started the leave. Dropping a second guard would cancel the leave that is
+        // already in progress.
         begun.then(|| Leaving(self))
     }
 

@@ -28,7 +28,7 @@ pub struct Membership {
     pub(crate) data_dir: DataDir,
     pub(crate) store: Store,
     pub(crate) leave_state: LeaveState,
-    /// Whether this node deletes its data at the next start after it has left.
+    /// Whether this node, after leaving the cluster, deletes its data at its next start.
     pub(crate) rejoins_after_leave: bool,
     /// Whether this node has the setting `restore-from`.
     pub(crate) restores: bool,

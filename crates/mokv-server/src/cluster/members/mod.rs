@@ -116,7 +116,8 @@ impl Membership {
     }
 
     pub(crate) async fn change(&self, change: Change, deadline: Instant) -> Result<cluster::Member, RequestError> {
-        // An election may be under way, for example after another change.
+        // Wait briefly for a leader, because an election may be in progress, for example after another membership
+        // change.
         let (began, mut leadership) = (Instant::now(), self.raft.leadership());
         let elected = leadership.wait_for(|now| now.leader.is_some());
         drop(timeout_at(deadline.min(began + self.raft.answer_timeout()), elected).await);
@@ -256,7 +257,7 @@ impl Membership {
         })
     }
 
-    /// Refuses to add or move a member by its `host:port` address if the members have peer URLs.
+    /// Refuses to add or move a member by `host:port` address if the cluster uses etcd's peer URLs.
     fn check_takes_addresses(&self, members: &Members) -> Result<(), RequestError> {
         if self.has_etcd_rules(members) { Err(needs_peer_url()) } else { Ok(()) }
     }
@@ -319,7 +320,8 @@ impl Membership {
             )));
         }
         if self.store.awaits_restore(self.restores) {
-            // A newcomer must learn from its own setting or from the log that it may not serve the empty store.
+            // Admit the node only if it will know not to serve the empty store before the restore. It learns that from
+            // its own `restore-from` setting or from the Raft log.
             let reason = match newcomer.restores {
                 None => Some("it runs an older release, so it can join only after the cluster's restore"),
                 Some(false) if self.store.restore() == Restore::None => Some("the cluster is preparing its restore"),
@@ -348,7 +350,8 @@ impl Membership {
         adopted.map(drop).map_err(|status| admin_error(&status))
     }
 
-    /// Asks a member whether it is a read replica, which gossip may not know. Returns `None` if it does not answer.
+    /// Asks a member directly whether it is a read replica, because gossip may lack that information. Returns `None` if
+    /// the member does not answer.
     async fn ask_is_replica(&self, member: &Member) -> Option<bool> {
         let node = self.identify(&member.info.rpc_addr).await.ok()?;
         (node.node_id == member.node_id).then_some(node.never_votes)
@@ -414,8 +417,10 @@ impl Membership {
         Ok(view)
     }
 
-    /// Returns a learner that can become a voter at once. Waits a moment for one to catch up, because a new learner can
-    /// serve clients before the leader has its first acknowledgement.
+    /// Returns a learner that is ready to be promoted.
+    ///
+    /// Waits briefly for a learner to catch up, because a new learner can be serving clients before its first
+    /// acknowledgement reaches the leader.
     async fn heir(&self) -> Option<NodeId> {
         let end = Instant::now() + self.reachable_within();
         let mut replicas = Vec::new();
@@ -495,7 +500,7 @@ impl Membership {
                 }
                 self.raft.transfer_leader(to.node_id).await;
                 let mut leadership = self.raft.leadership();
-                // If the transfer fails, this node can win the next election itself.
+                // Wait for any leader in a later term, because this node may be re-elected if the transfer fails.
                 let taken = leadership.wait_for(|now| now.leader.is_some() && now.term > term);
                 let taken =
                     taken.await.map_err(|_| RequestError::Unavailable { reason: "the node is stopping".into() })?;

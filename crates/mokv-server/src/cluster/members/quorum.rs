@@ -61,7 +61,8 @@ impl Membership {
         let began = Instant::now();
         loop {
             let now = self.raft.membership();
-            // In both cases, Raft will reject the change anyway.
+            // Skip the check if this node no longer leads or the membership has changed, because Raft will then reject
+            // the change anyway.
             if !self.raft.is_leader() || now.index() != members.index() {
                 return Ok(());
             }

@@ -22,7 +22,8 @@ use crate::raft::types::MemberInfo;
 use crate::raft::{Leader, Member, Members, MembersChange};
 use crate::types::error::RequestError;
 
-/// Announces this node whenever that is needed. Returns once the node learns that it was removed.
+/// Sends `Announce` requests for this node as needed. Returns once the node learns that it was removed from the
+/// cluster.
 pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
     loop {
         let members = membership.raft.membership();
@@ -33,7 +34,8 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
             own.info.etcd.as_deref().is_some_and(|label| own.info.name != mode.name || has_other_clients(label))
         };
         let recipients = match (own, membership.raft.leader()) {
-            // A restored node must not join an unrelated cluster, which would overwrite the restored data.
+            // Send nothing while a restored node waits for the other initial members. It could otherwise join an
+            // unrelated cluster, which would overwrite the restored data.
             _ if members.awaits_founders() && request.cluster_id.is_empty() => BTreeSet::new(),
             (Some(own), Leader::ThisNode) if is_outdated(own) && log.has_room() => {
                 let label = EtcdLabel { clients: Some(mode.options.clients.clone()), ..label_of(own) };
@@ -77,7 +79,7 @@ fn known_urls(mode: &EtcdMode, members: &Members, own: &AnnounceRequest) -> BTre
     urls
 }
 
-/// Sends `request` to `recipients`, and notes their answers. Returns whether this node was removed.
+/// Sends `request` to `recipients`, and records their answers. Returns whether this node was removed from the cluster.
 async fn announce(
     membership: &Membership,
     mode: &EtcdMode,
@@ -103,7 +105,7 @@ async fn announce(
 }
 
 impl Membership {
-    /// Handles an `Announce` request. Only the leader accepts or rejects the node, and only if its disk is not full.
+    /// Handles an `Announce` request. Only a leader with free disk space decides whether to accept the node.
     pub(crate) async fn answer_announcement(&self, node: &AnnounceRequest, log: &Log) -> AnnounceResponse {
         let cluster_id = self.data_dir.identity().cluster_id.unwrap_or_default();
         let mut answer = AnnounceResponse::default();

@@ -42,7 +42,8 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode) {
             };
             for rpc_addr in urls_to_claim(&mode, member) {
                 let (peer, request) = (membership.peer(&Target { node_id: None, rpc_addr }), request.clone());
-                // A member that hangs must not delay the calls to the others.
+                // Send each claim in its own task, so that an unresponsive member does not delay the claims to other
+                // members.
                 membership.tasks.spawn(timeout(CHANGE_TIMEOUT, async move { peer.claim(request).await }));
             }
         }

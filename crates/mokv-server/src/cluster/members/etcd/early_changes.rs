@@ -32,7 +32,7 @@ impl Membership {
         if self.etcd.is_none() {
             return request.await;
         }
-        // Order this change after all known changes, even if this node's clock is behind.
+        // Give this change a later timestamp than all known changes, even if this node's clock is behind.
         let known = self.data_dir.identity().early_changes;
         let time_ms = known.iter().map(|old| old.time_ms + 1).fold(change.time_ms, u64::max);
         change.time_ms = time_ms;
@@ -76,7 +76,8 @@ impl Membership {
         members.members.iter().filter(is_requested).map(|member| member.node_id).collect()
     }
 
-    /// Saves the IDs of the voters. If a leader on the old release demotes a voter, the upgrade promotes it again.
+    /// Saves the IDs of the current voters, so that the upgrade can promote them again if a leader on the old release
+    /// demotes them.
     pub(super) async fn remember_voters(&self, members: &Members) {
         let promotion = |voter: &Member| EarlyChange {
             kind: Kind::Promote.into(),
@@ -87,7 +88,7 @@ impl Membership {
         self.save_confirmed(members.voters().map(promotion).collect()).await;
     }
 
-    /// Saves the confirmed entries of `changes` in this node's identity file.
+    /// Saves the `changes` that the leader has confirmed to this node's identity file.
     pub(super) async fn save_confirmed(&self, changes: Vec<EarlyChange>) {
         let confirmed = changes.into_iter().filter(|change| change.is_confirmed);
         let saved =

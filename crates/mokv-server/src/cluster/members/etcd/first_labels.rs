@@ -10,8 +10,8 @@ use crate::raft::Member;
 use crate::types::units::HostPort;
 use crate::types::url::{Url, host_of};
 
-/// Builds the label of a member that has not started. If its peer URL is unknown, the scheme and port are copied from
-/// `own_url`.
+/// Builds the etcd metadata of a member that has not started. If its peer URL is unknown, the scheme and port are
+/// copied from `own_url`.
 pub(super) fn of_unstarted(member: &Member, own_url: &str, changes: &[EarlyChange]) -> Option<EtcdLabel> {
     let has_id = |change: &&EarlyChange| change.node_id == member.node_id;
     let is_unanswered = |change: &&EarlyChange| change.node_id == 0 && change.rpc_addr == member.info.rpc_addr;
@@ -30,7 +30,7 @@ pub(super) fn of_unstarted(member: &Member, own_url: &str, changes: &[EarlyChang
     })
 }
 
-/// Returns the peer URLs that `member update` has set for a running member, if any. The member still runs at `url`.
+/// Returns the new peer URLs that `member update` has set for a running member, if any. `url` is its current URL.
 pub(super) fn updated_urls(member: &Member, url: &str, changes: &[EarlyChange]) -> Option<Vec<String>> {
     match last_update(member, changes) {
         Some(update) => Some(update.peer_urls.clone()),
@@ -38,8 +38,8 @@ pub(super) fn updated_urls(member: &Member, url: &str, changes: &[EarlyChange]) 
     }
 }
 
-/// Returns whether a running learner should vote after the upgrade. It should if it has voted during the upgrade, or was
-/// added as a voter.
+/// Returns whether to promote a running learner after the upgrade: it was a voter during the upgrade, or was added as
+/// one.
 pub(super) fn should_vote(member: &Member, urls: &[String], changes: &[EarlyChange]) -> bool {
     let has_voted = changes
         .iter()

@@ -84,7 +84,7 @@ impl Rules<'_> {
         Ok(member)
     }
 
-    /// Checks that a majority of the future voters has started. `have_started` has one value for each of them.
+    /// Checks that a majority of the voters after the change have started. `have_started` yields one value per voter.
     fn check_started(&self, have_started: impl Iterator<Item = bool>) -> Result<(), RequestError> {
         match Quorum::of(have_started).can_commit() || !self.options.is_strict {
             true => Ok(()),
@@ -118,7 +118,7 @@ fn relabel(member: &Member, label: EtcdLabel) -> Step {
 pub(super) enum Verdict<'a> {
     /// The node may run as the given member.
     Accepted(&'a Member),
-    /// The node was a member, and must stay out.
+    /// The node was removed from the cluster and may not rejoin.
     Removed,
     /// The node may not join. The text is for the node's log.
     Refused(String),
@@ -136,7 +136,8 @@ pub(super) fn judge<'a>(members: &'a Members, cluster_id: &str, node: &AnnounceR
     if let Some(member) = members.get(node.node_id) {
         return Verdict::Accepted(member);
     }
-    // A node may have to join twice with the same member ID, because a leader change can discard the first log entry.
+    // Also accept a node that already has this member ID. A node may have to join twice, because a leader change can
+    // discard the log entry of its first join.
     let is_free = |place: &Member| !place.has_started() && [0, place.member_id()].contains(&node.member_id);
     let has_token = |place: &Member| node.token.as_ref().is_none_or(|token| *token == label_of(place).token);
     let on_same_host = || members.members.iter().find(|member| !urls_on_same_host(member, &node.peer_urls).is_empty());
@@ -183,7 +184,7 @@ fn voters(members: &Members) -> impl Iterator<Item = &Member> {
     added(members).filter(|member| !member.is_etcd_learner())
 }
 
-/// Returns the members that have one of `urls`.
+/// Returns the members whose peer URLs include any of `urls`.
 pub(super) fn at_urls<'a>(members: &'a Members, urls: &[String]) -> impl Iterator<Item = &'a Member> {
     members.members.iter().filter(|member| member.info.peer_urls().iter().any(|url| urls.contains(url)))
 }

@@ -1,8 +1,9 @@
 //! Switches a cluster's Raft traffic to the peer URLs. This is needed after an upgrade from release `17572ca`, and
 //! after a restore on a single member.
 //!
-//! Every member first checks that it reaches all peer URLs. The leader then labels all members in one log entry. A member
-//! stops gossiping, and stops serving Raft on its client port, shortly after that entry is committed.
+//! Every member first checks that it can reach all peer URLs. The leader then stores each member's `EtcdLabel`, which
+//! holds its peer URLs, in one log entry. Shortly after that entry is committed, the members stop gossiping and stop
+//! serving Raft on their client ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,7 +39,7 @@ pub(super) struct Reached {
 /// Tries repeatedly to move Raft traffic to the peer URLs. Once that succeeds, stops gossip and returns.
 pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
     let raft = &membership.raft;
-    // Saved changes mean that the node stopped before it had finished an upgrade.
+    // If the identity file still holds membership changes, the node stopped in the middle of an upgrade.
     let was_interrupted = !membership.data_dir.identity().early_changes.is_empty();
     let needs_switch =
         mode.is_upgrading() || was_interrupted || raft.members().iter().any(|member| member.info.etcd.is_none());
@@ -67,8 +68,8 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
             );
         }
     }
-    // Delete the saved changes, because the Raft log now stores them. After a write error, the next start
-    // tries again.
+    // Delete the membership changes from the identity file, because the Raft log now stores them. If this fails, it is
+    // retried at the next start.
     drop(membership.data_dir.amend(|identity| identity.early_changes.clear()).await);
 }
 
@@ -98,8 +99,8 @@ fn note_blocker(mode: &EtcdMode, why: Option<&String>) {
     (observations.reaches_peer_urls, observations.switch_blocker) = (blocker.is_none(), blocker);
 }
 
-/// Asks a member for its peer URLs, and tries them. Also copies the changes that the member has saved.
-/// The error says why the cluster cannot switch.
+/// Fetches a member's peer URLs and checks that one works. Also copies the membership changes that it saved during the
+/// upgrade. The error says why the cluster cannot switch to peer URLs.
 async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Result<Reached, String> {
     let (node_id, name) = (member.node_id, &member.info.name);
     if mode.would_lose_tls() {
@@ -165,7 +166,7 @@ pub(super) fn plan(members: &Members, reached: Vec<Reached>, mode: &EtcdMode, is
     MembersChange::Replace { remove: unstarted().map(|member| member.node_id).collect(), set }
 }
 
-/// Removes the labels that have this name or one of these URLs, and returns one of them.
+/// Removes all entries of `labels` that match `name` or any of `urls`, and returns the last match.
 fn take(labels: &mut Vec<EtcdLabel>, name: &str, urls: &[String]) -> Option<EtcdLabel> {
     let is_same =
         |label: &mut EtcdLabel| label.expected_name == name || label.peer_urls.iter().any(|url| urls.contains(url));

@@ -37,7 +37,7 @@ async fn complete(membership: &Membership, member: &Member) -> Result<(), Reques
     if urls.iter().all(|url| *url == info.rpc_addr) {
         return Ok(());
     }
-    // Stay with the current URL while it is listed and works.
+    // Try the current URL first, so that it stays in use as long as it is listed and works.
     urls.sort_by_key(|url| *url != info.rpc_addr);
     match membership.find_node(*node_id, &urls).await {
         Ok((rpc_addr, _)) if rpc_addr != info.rpc_addr => {
