@@ -16,7 +16,7 @@ use crate::types::initial_cluster::InitialCluster;
 /// The membership options that come from etcd's flags.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EtcdOptions {
-    /// The members with which a new cluster begins. A node that joins asks them for the leader.
+    /// The initial members of a new cluster. A node that joins an existing cluster contacts them to find the leader.
     pub initial_cluster: InitialCluster,
     /// This member's advertised peer URLs, sorted.
     pub peer_urls: Vec<String>,
@@ -37,22 +37,22 @@ pub struct EtcdOptions {
 pub(crate) struct Observations {
     /// Peer URLs learned from other nodes. This node's log may not have them yet.
     pub(crate) contacts: BTreeSet<String>,
-    /// Why the leader does not accept this node.
+    /// The leader's reason for rejecting this node, if any.
     pub(crate) refusal: Option<String>,
     /// Set if another cluster has reported that this node's peer URL belongs to one of its members.
     pub(crate) claim: Option<ClaimRequest>,
-    /// The time and the sender's peer URLs of the last ignored [`ClaimRequest`]. Used to warn that a second cluster
+    /// When this node last ignored a [`ClaimRequest`], and the sender's peer URLs. Used to warn that a second cluster
     /// exists.
     pub(crate) rival: Option<(Instant, String)>,
-    /// Whether another node has called the client port while this node had no cluster.
+    /// Whether this node received a Raft call on its client port before it had joined a cluster.
     pub(crate) is_called_on_client_port: bool,
     /// During an upgrade, whether this node has reached every member at its peer URL.
     pub(crate) reaches_peer_urls: bool,
-    /// During an upgrade, why the cluster has not moved to its peer URLs yet.
+    /// The reason why an upgrade has not yet switched Raft traffic to the peer URLs.
     pub(crate) switch_blocker: Option<String>,
 }
 
-/// Handle to the options and the shared state. Cheap to clone.
+/// The options and shared state of a node that was started with etcd's flags. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct EtcdMode {
     pub(crate) options: Arc<EtcdOptions>,

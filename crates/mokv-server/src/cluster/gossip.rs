@@ -86,7 +86,7 @@ impl GossipPublisher {
 #[derive(Debug, Clone)]
 pub struct Gossip {
     agent: Agent,
-    /// The tasks that join the pool and publish its state.
+    /// The background tasks that join the gossip pool and publish the pool's state.
     tasks: [AbortHandle; 3],
 }
 

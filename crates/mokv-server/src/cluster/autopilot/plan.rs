@@ -55,9 +55,9 @@ pub struct View<'a> {
     pub last_seen: &'a LastSeen,
     /// Nodes to skip for now, because a recent attempt to add or update them failed.
     pub deferred: &'a BTreeSet<NodeId>,
-    /// Voters that would be worse leaders than this node, or were recently replaced as unfit.
+    /// Voters that would be worse leaders than this node, or recently lost the leadership because they led poorly.
     pub unfit: &'a BTreeSet<NodeId>,
-    /// Whether to keep an even number of voters instead of demoting one, as etcd does.
+    /// Whether to allow an even number of voters, as etcd does, instead of demoting one.
     pub keeps_even_voters: bool,
     /// Learners that only an operator may promote.
     pub requested_learners: &'a BTreeSet<NodeId>,
