@@ -1,4 +1,4 @@
-//! Locks a mutex, whether or not a thread has panicked while it held the mutex.
+//! Mutex locking that ignores poisoning.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

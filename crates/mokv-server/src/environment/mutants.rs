@@ -127,7 +127,7 @@ mod active {
         TruncationForgotten,
         /// A corrupt record is treated as a torn final write, even if durable records follow it.
         DamageTakenForTornTail,
-        /// A restarted leader stands for election before it has checked that its disk is current.
+        /// A restarted leader starts an election before checking that its disk has not been rolled back.
         LeaderRestored,
         /// The leader treats a rejected append request as successful.
         ConflictTakenForMatch,
@@ -135,21 +135,22 @@ mod active {
         BusyRetry,
         /// A leader that has lost its quorum keeps sending heartbeats.
         LeaderNeverQuiet,
-        /// A follower renews its election timer whenever a read tells it of a commit that it already knows.
+        /// A follower resets its election timer whenever a read returns a commit index that the follower already knows.
         OldNewsRenewsTimer,
         /// A candidate's vote request times out while the voter is still writing its vote to a slow disk.
         LateVoteDropped,
         /// A node starts a new election before the previous one has had time to finish.
         RoundCutShort,
-        /// A leader with a cut link never hands over to a barred voter.
+        /// A leader with a broken link never transfers the leadership to a voter that is temporarily barred from
+        /// leading.
         BarOutlastsCut,
         /// A read replica does not ping the voters.
         ReplicaDoesNotPing,
-        /// A new leader on slow disks hands over before it has had time to commit.
+        /// On slow disks, a new leader transfers the leadership before it has had time to commit.
         HastyHandOver,
-        /// A leader that cannot commit does not hand over.
+        /// A leader that cannot commit keeps the leadership.
         StuckLeaderStays,
-        /// A follower does not test the link when its forwarded requests are stuck.
+        /// A follower does not probe its connection to the leader when forwarded requests go unanswered.
         StuckForwardIgnored,
         /// A follower retries a forwarded write without checking whether it was already committed.
         RepeatedWithoutProof,
@@ -159,11 +160,11 @@ mod active {
         StaleWatchStaysOpen,
         /// The leader tells followers to commit an entry early although none of them has disk space for it.
         AnnounceAlways,
-        /// The leader ignores that a follower's acknowledgement reports a full disk.
+        /// The leader ignores the disk-full flag in a follower's acknowledgement.
         FullFlagIgnored,
-        /// A leader with a slow disk or bad links does not hand over.
+        /// A leader with a slow disk or bad network links keeps the leadership.
         UnfitLeaderStays,
-        /// The leadership returns to a leader that was just replaced as unfit.
+        /// The leadership moves back to a node that was just replaced for being a poor leader.
         UnfitLeaderReturns,
         /// A node that falls behind stays ready.
         LagIgnored,
@@ -177,7 +178,7 @@ mod active {
         MissingHeartbeatIgnored,
         /// A follower does not suspect a leader whose link loses large packets.
         LargePacketsIgnored,
-        /// A follower that was paused suspects the leader of having been silent.
+        /// A follower mistakes its own pause for a failure of the leader.
         StalledNodeSuspects,
         /// A silent leader is replaced quickly although read leases are on.
         LeaseHolderSuspectedEarly,
@@ -308,21 +309,21 @@ mod active {
         PromiseLostAtRestart,
         /// A read lease stays valid while the voters change.
         ChangeUnderLease,
-        /// Redis commands are reported as done although their commit lost a conflict.
+        /// Redis commands are reported as successful although their commit failed with a conflict.
         RedisConflictIgnored,
         /// Redis commands that only read are answered without checking that the node's data is current.
         RedisReadsStale,
         /// Redis commands run again after a failed retry, although the first commit may have taken effect.
         RedisRunsTwice,
-        /// Calls get memory in the order of their arrival, so one connection can delay all others.
+        /// Calls are granted memory in arrival order, so one connection can delay all others.
         WaitersInOrderOfArrival,
         /// When a call in the queue for memory is cancelled, the next call is not woken.
         CancelledWaiterBlocks,
-        /// A write keeps all earlier versions of its key, whatever the prefix's rule says.
+        /// A write keeps all earlier versions of its key, ignoring the version limit of the key's prefix.
         VersionsNeverDropped,
-        /// A write may take a prefix over its limit on keys.
+        /// A write is allowed to exceed a prefix's limit on the number of keys.
         KeyLimitIgnored,
-        /// Absolute deadlines follow the fastest clock instead of the majority.
+        /// Absolute deadlines expire by the fastest node's clock instead of the clocks of a majority.
         OneClockDecides,
         /// A read returns a key that has expired but is not deleted yet.
         ReadSeesExpiredKey,

@@ -236,8 +236,8 @@ pub enum WallClock {
     System,
     /// A simulated clock that is frozen at the given time since the Unix epoch.
     Fixed(Duration),
-    /// A simulated clock that showed the given milliseconds since the Unix epoch at the given instant. Changing that
-    /// number makes the clock jump.
+    /// A simulated running clock, given as a start instant and the Unix time in milliseconds at that instant. Changing
+    /// the Unix time makes the clock jump.
     Since(tokio::time::Instant, Arc<AtomicU64>),
 }
 

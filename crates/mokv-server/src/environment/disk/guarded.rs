@@ -11,7 +11,7 @@ use tokio::sync::RwLock;
 
 use super::{Disk, DiskFuture, File, FreeSpace, Lock, OpenMode};
 
-/// Holds a directory's lock until it is released. Each change in progress holds a read guard.
+/// Holds a directory's lock, or `None` once the lock is released. Each disk change in progress holds a read guard.
 type Slot = RwLock<Option<Box<dyn Lock>>>;
 
 /// The reason why a [`LockedDir::disk`] refused a change.
@@ -47,7 +47,7 @@ impl LockedDir {
     }
 }
 
-/// A disk or a file whose changes need the lock in `slot`.
+/// Wraps a disk or a file, and allows changes only while `slot` holds the directory's lock.
 struct Guarded<T: ?Sized> {
     inner: Arc<T>,
     slot: Weak<Slot>,
@@ -91,8 +91,8 @@ impl Disk for Guarded<dyn Disk> {
         self.change(|| self.inner.remove(path))
     }
 
-    /// Only the removal of the name is guarded. The returned job may run after the lock is released, because the next
-    /// process can no longer see the file.
+    /// Holds the directory's lock only while unlinking the file. The returned job may free the space after the lock is
+    /// released, because the next process cannot see an unlinked file.
     fn unlink_large<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, FreeSpace> {
         self.change(|| self.inner.unlink_large(path))
     }

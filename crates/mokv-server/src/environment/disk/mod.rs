@@ -30,7 +30,7 @@ pub use os::OsDisk;
 /// The boxed future returned by disk operations.
 pub type DiskFuture<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
 
-/// A job that frees the space of a file whose name has been removed. It may block for a long time.
+/// A job that frees the disk space of an unlinked file. It may block for a long time.
 pub type FreeSpace = Box<dyn FnOnce() + Send>;
 
 /// The access mode for opening a file.
@@ -79,7 +79,7 @@ pub trait Disk: Send + Sync + 'static {
         })
     }
 
-    /// Does the first half of [`Disk::remove_large`]: removes the file's name, and returns the job that frees its space.
+    /// Unlinks a file, and returns the job that frees its space. This is the first half of [`Disk::remove_large`].
     fn unlink_large<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, FreeSpace> {
         Box::pin(async move { self.remove(path).await.map(|()| Box::new(|| ()) as FreeSpace) })
     }
