@@ -73,7 +73,7 @@ pub struct Identity {
     /// The longest promise for a read lease that this node may have made. After a restart, it waits that long before it
     /// acknowledges entries.
     pub longest_promise: Duration,
-    /// Membership changes that this node has seen during an upgrade under etcd's flags. Cleared when the upgrade ends.
+    /// Membership changes seen during an upgrade of a cluster that uses etcd's flags. Cleared when the upgrade ends.
     pub early_changes: Vec<EarlyChange>,
 }
 

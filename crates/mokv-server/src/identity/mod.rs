@@ -107,7 +107,7 @@ pub enum IdentityError {
         .0.display()
     )]
     Missing(PathBuf),
-    /// The node has had a log, but none of its files are left.
+    /// The node once had a Raft log, but all log files are missing.
     #[error(
         "the log in {} is missing, so this node would lose acknowledged writes. Put it back, or move the data directory \
          away and let this node join as a new member. If no other member has the data, `mokv snapshot restore` can \
@@ -393,7 +393,8 @@ impl DataDir {
     /// Returns [`IdentityError::NoLog`] or [`IdentityError::Io`].
     pub(crate) async fn check_log_is_kept(&self, is_log_file: fn(&str) -> bool) -> Result<(), IdentityError> {
         let identity = self.identity();
-        // A start is counted only after the log is open. A restore and a recovery write the log before the identity.
+        // Skip the check on a new node. Any other node must have a log, because a start is recorded only after the log
+        // is open, and a restore or recovery writes the log before the identity file.
         if identity.incarnations == IncarnationHistory::default() && identity.origin.is_none() {
             return Ok(());
         }
@@ -412,7 +413,7 @@ impl DataDir {
         self.inner.lock.disk()
     }
 
-    /// Waits for the changes in progress in the directory, and releases the directory's lock.
+    /// Waits for pending disk changes to finish, then releases the directory's lock.
     pub async fn close(&self) {
         self.inner.lock.release().await;
     }
