@@ -22,28 +22,29 @@ const ONLY_FOR_CLIENTS: &str = "this is a client URL: calls between nodes go to 
 
 const PASSWORD_NEEDS_TLS: &str = "logging in with a password requires a TLS connection, or the setting plain-clients";
 
-/// How a client is connected, in the terms of this node's settings.
+/// The kind of a client's connection, classified according to this node's TLS settings.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Link<'a> {
-    /// Without TLS, to a node that cannot tell clients from nodes.
+    /// A plaintext connection to a node that cannot distinguish clients from other nodes.
     Unprotected,
-    /// Without TLS, as `plain-clients` allows. The client may log in, but can never act as a node.
+    /// A plaintext connection allowed by the `plain-clients` setting. The client may log in, but can never act as a
+    /// node.
     PlainClient,
     /// Without TLS, although the node requires it.
     PlainRefused,
     /// With TLS.
     Secure { identity: &'a Identity, has_certificate: bool },
-    /// With TLS and the server name that is reserved for nodes. Calls of clients are refused, whatever the certificate
-    /// is.
+    /// A TLS connection to the server name that is reserved for nodes. Client calls are refused regardless of the
+    /// certificate.
     Peer(&'a Identity),
 }
 
 /// What a client presents with a call.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Proof<'a> {
-    /// Only its connection, which may have a certificate.
+    /// No credential other than the connection's client certificate, if any.
     Connection,
-    /// A token. It takes precedence over a certificate, even if it is invalid.
+    /// A login token. Even an invalid token takes precedence over a certificate.
     Token(&'a [u8]),
     /// The result of an earlier login on the same connection.
     Login(&'a Principal),
@@ -54,7 +55,7 @@ pub(crate) enum Proof<'a> {
 pub(crate) enum Audience {
     /// Any client that can connect to the port.
     Everybody,
-    /// Any client that may send a password, even if it is not authenticated.
+    /// Any client whose connection allows a password login, even if the client has not logged in.
     Unauthenticated,
     /// Any authenticated user or node.
     Known,
@@ -82,7 +83,8 @@ pub(crate) struct Admission {
     pub(crate) principal: Principal,
     /// Why the client may not make the call, or `None` if it may.
     pub(crate) refusal: Option<CallError>,
-    /// Whether this node's copy of the access rules is too old to decide. See [`Node::admit_client`].
+    /// Whether the decision must be repeated with the latest access rules, because this node's copy may be stale. See
+    /// [`Node::admit_client`].
     pub(crate) needs_fresh_rules: bool,
 }
 
@@ -107,7 +109,7 @@ impl Node {
         Admission { needs_fresh_rules: false, ..admission }
     }
 
-    /// Like [`Node::admit_client`], with this node's copy of the access rules.
+    /// Like [`Node::admit_client`], but uses only this node's copy of the access rules, which may be stale.
     pub(crate) fn try_admit_client(&self, link: Link<'_>, proof: Proof<'_>, audience: Audience) -> Admission {
         let is_open = !self.has_permissions() && !self.options().begins_with_permissions;
         let is_unchecked = match (self.membership().etcd_mode(), audience) {
@@ -164,7 +166,7 @@ impl Node {
         })
     }
 
-    /// Returns who a client is, or else what it lacks and a message for it.
+    /// Identifies a client. On failure, returns the missing credential and an error message for the client.
     fn identify_client(
         &self,
         link: Link<'_>,
@@ -215,7 +217,7 @@ impl Node {
 }
 
 impl Link<'_> {
-    /// Returns why a client may not send a password over this link, or `None` if it may.
+    /// Returns why a password login is not allowed on this connection, or `None` if it is allowed.
     pub(crate) fn refusal_of_password(self, node: &Node) -> Option<(Missing, Arc<str>)> {
         let needs_certificate = node.options().clients.certificate == ClientCert::Require;
         match self {
@@ -229,7 +231,7 @@ impl Link<'_> {
         }
     }
 
-    /// Returns whether the connection alone lets a client in while permissions are off.
+    /// Returns whether a client on this connection is admitted without a login while permissions are off.
     pub(crate) fn suffices(self, node: &Node) -> bool {
         match self {
             Self::PlainRefused | Self::Peer(_) => false,

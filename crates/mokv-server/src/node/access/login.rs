@@ -44,15 +44,15 @@ const BCRYPT_PASSWORD_BYTES_MAX: usize = 72;
 /// memory.
 const CHECKS_MAX: usize = 1;
 
-/// Delay after a failed login. If the wrong password was not in the cache, the delay also blocks that user's other
-/// logins from the same address.
+/// Delay after a failed login. Unless the wrong password was already cached, the user's other logins from the same
+/// address also wait.
 const WRONG_PAUSE: Duration = Duration::from_millis(500);
 
 /// Maximum number of wrong passwords in the cache.
 const WRONG_PASSWORDS_MAX: usize = 1024;
 
-/// Timeout for fetching the latest rules before a connection logs in. It is short, because hashing the password must also
-/// fit into the timeout of a Redis command.
+/// Timeout for fetching the latest access rules before a login on a connection. It is short, because the fetch and the
+/// password hashing must both fit within a Redis command's timeout.
 const RULES_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Limits the CPU time and memory that password checks use. Cheap to clone.
@@ -69,7 +69,8 @@ pub(in crate::node) struct Logins {
 struct CheckedPasswords {
     /// A random key that never leaves this process. `None` if the operating system gave no random bytes.
     key: OnceLock<Option<hmac::Key>>,
-    /// Each user's right password. Without it, a burst of logins would time out while waiting for the hashes.
+    /// The digest of each user's correct password. Without this cache, a burst of logins would time out waiting for
+    /// password hashing.
     right: Mutex<BTreeMap<String, Vec<u8>>>,
     /// The latest wrong passwords, newest first.
     wrong: Mutex<VecDeque<Vec<u8>>>,
@@ -163,7 +164,8 @@ impl Node {
         }
     }
 
-    /// Verifies a user's password against this node's copy of the access rules, and returns its fingerprint.
+    /// Verifies a user's password against this node's copy of the access rules. Returns a fingerprint of the stored
+    /// password hash.
     async fn check_password(
         &self,
         name: &str,
@@ -174,8 +176,8 @@ impl Node {
         let busy = || RequestError::Unavailable { reason: "too many log-ins are pending: try again later".into() };
         let pending = self.inner.logins.turns.add(from, name).ok_or_else(busy)?;
         let turns = timeout_at(deadline, pending.turns()).await.map_err(|_| busy())?;
-        // Finish the check even if the client gives up. The cache accepts a right password at once, so a client could
-        // otherwise guess quickly by cancelling each slow attempt.
+        // Spawn the check, so that it finishes even if the client cancels. A cached correct password is accepted
+        // immediately, so a client could otherwise guess quickly by cancelling each slow attempt.
         let (node, name) = (self.clone(), name.to_owned());
         let check = self.tasks().spawn(async move { node.check_in_turn(&name, password, turns).await });
         check.await.map_err(|_| busy())?
@@ -197,14 +199,15 @@ impl Node {
         };
         drop(turn_of_address);
         if cached.is_some() {
-            // Only a new guess delays other logins. Otherwise clients with an old password would lock out the rest.
+            // The password was checked before, so let this user's other logins proceed. Otherwise clients that keep
+            // retrying an old password would lock out the user's other clients.
             drop(turn_of_user);
         } else if let Some(digest) = digest {
             remembered.insert(name, digest, is_right);
         }
         let Some(hash) = hash.filter(|_| is_right) else {
             sleep(WRONG_PAUSE).await;
-            // The user may be in the backup that the cluster waits for.
+            // If the cluster is waiting to be restored, report that instead, because the user may exist in the backup.
             self.check_has_data()?;
             return Err(RequestError::Unauthenticated(format!("wrong password or unknown user {name:?}")));
         };
@@ -276,8 +279,9 @@ fn hash(password: &str) -> io::Result<String> {
     hash.map(|hash| hash.to_string()).map_err(|error| io::Error::other(error.to_string()))
 }
 
-/// Hashes a password with bcrypt, unless bcrypt would ignore a part of it. This needs no feature level, because every
-/// release that takes etcd's flags can check bcrypt hashes.
+/// Hashes a password with bcrypt, or with Argon2 if it is too long for bcrypt.
+///
+/// No feature level check is needed, because every release that accepts etcd's flags can verify bcrypt hashes.
 fn hash_for_etcd(password: &str, cost: u32) -> io::Result<String> {
     if password.len() > BCRYPT_PASSWORD_BYTES_MAX {
         tracing::warn!(

@@ -124,7 +124,8 @@ impl Node {
         if !self.awaits_restore() {
             return self.check_permissions(principal, needs);
         }
-        // The users come with the backup. Until then, only a caller with a node certificate may manage the cluster.
+        // Until the restore finishes, allow only callers with a node certificate, because the users are still in the
+        // backup.
         if *principal == Principal::Node { Ok(self.store().access().version()) } else { Err(self.restoring()) }
     }
 
@@ -160,8 +161,8 @@ impl Node {
         Err(denied)
     }
 
-    /// Returns whether the caller has what `needs` asks for. Unlike [`Node::authorize`], this logs nothing, so it suits
-    /// leaving things out of a report.
+    /// Returns whether the caller has the permissions in `needs`. Unlike [`Node::authorize`], this logs nothing, so use
+    /// it to filter the items in a report.
     pub fn may(&self, principal: &Principal, needs: &Needs) -> bool {
         let access = self.store().access();
         access.rules().mode() != Mode::On || self.look(&access, principal, needs).is_ok()
@@ -183,7 +184,8 @@ impl Node {
     }
 
     fn restoring(&self) -> RequestError {
-        // Without a leader, a restarted node may not know yet that the restore is complete.
+        // If there is no leader, report that instead. The restore may be complete, but a restarted node may not know
+        // that until it has a leader.
         let reason = match &*self.inner.readiness.borrow() {
             Readiness::NoLeader(reason) => reason.clone(),
             _ => self.inner.backup.restore_reason(),
