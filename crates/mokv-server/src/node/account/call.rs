@@ -24,16 +24,17 @@ use crate::store::access::Principal;
 /// Memory needed to turn a protobuf response into JSON, as a multiple of its size.
 const JSON_TIMES: usize = 4;
 
-/// A result of at most this size needs no reservation of its own. It is covered by [`CALL_BYTES`].
+/// Results up to this size need no memory reservation, because each call already reserves [`CALL_BYTES`].
 pub(crate) const SMALL_RESULT_BYTES: usize = 1 << 10;
 
-/// A call that reserves this much is blamed if its connection is evicted.
+/// A call that reserves at least this many bytes is reported as the cause if its connection is closed to free memory.
 const BLAMED_BYTES: usize = 16 << 10;
 
 /// Parsing JSON can take this many times as long as formatting it.
 pub(crate) const PARSE_SLOWDOWN: usize = 8;
 
-/// Data of this size takes about a millisecond to format as JSON or to compress.
+/// Jobs on more than this many bytes run on another thread. Formatting this much JSON, or compressing it, takes about a
+/// millisecond.
 const SLOW_BYTES: usize = 64 << 10;
 
 /// A call that takes this much processor time before its response begins is reported as very expensive.
@@ -50,22 +51,24 @@ pub(crate) struct Windows {
 }
 
 impl Windows {
-    /// Returns the windows that suit the size of the account, which does not cover this memory.
+    /// Returns window sizes in proportion to the node's memory limit for clients. The windows do not count against that
+    /// limit.
     pub(crate) fn of(account: &Account) -> Self {
         let connection = (account.bytes() / 64).clamp(1 << 20, 8 << 20);
         Self { stream: connection / 4, connection }
     }
 }
 
-/// The memory with which a request may be read.
+/// The memory reserved for a request before it is read from the connection.
 pub(crate) enum Admitted {
     /// All that the request needs.
     Now(Reservation),
-    /// Only enough to read it. Too many requests wait unread, so this one is read first and then waits for the rest.
+    /// Only enough memory to read the request. Used when too many unread requests are queued. The rest is reserved
+    /// after reading.
     AfterReading(Reservation),
 }
 
-/// The reservations of one call. Cheap to clone.
+/// The memory reservations of one call. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct CallBudget(Arc<Inner>);
 
@@ -90,7 +93,7 @@ struct State {
 }
 
 impl CallBudget {
-    /// Starts the budget of a gRPC call, or of an HTTP request if `is_http`.
+    /// Creates the memory budget for a gRPC call, or for an HTTP request if `is_http` is set.
     pub(crate) fn new(connection: ConnectionBudget, is_http: bool) -> Self {
         connection.note_call();
         Self(Arc::new(Inner { connection, is_http, state: Mutex::default() }))
@@ -100,8 +103,8 @@ impl CallBudget {
         &self.0.connection
     }
 
-    /// Returns whether this is the budget of an HTTP request. The gRPC calls that it makes need no memory for their
-    /// requests, because the HTTP body is charged.
+    /// Returns whether this budget belongs to an HTTP request. Its internal gRPC calls reserve no request memory,
+    /// because the HTTP body is already counted.
     pub(crate) fn is_http(&self) -> bool {
         self.0.is_http
     }
@@ -110,24 +113,26 @@ impl CallBudget {
         self.0.state.locked()
     }
 
-    /// Names the caller and the call, for the user's share and for `mokv doctor`.
+    /// Records the user and the name of the call, for per-user accounting and for `mokv doctor`.
     pub(crate) fn name(&self, principal: &Principal, call: &'static str) {
         principal.user().into_iter().for_each(|user| self.connection().note_user(user));
         self.state().culprit = Culprit { user: principal.user().cloned(), call };
     }
 
-    /// Returns the budget of one operation of a pipeline, which reserves memory for its own result.
+    /// Creates a separate budget for one operation of a pipeline, so that each operation reserves memory for its own
+    /// result.
     pub(crate) fn of_operation(&self) -> Self {
         let state = State { culprit: self.state().culprit.clone(), ..State::default() };
         Self(Arc::new(Inner { connection: self.connection().clone(), is_http: false, state: Mutex::new(state) }))
     }
 
-    /// Names the caller and the call, and charges for keeping the call open. Fails if too many calls are open.
+    /// Records the user and the name of the call, and reserves memory for the open call. Fails if too many calls are
+    /// open.
     pub(crate) fn begin(&self, principal: &Principal, call: &'static str) -> Result<(), CallError> {
         self.name(principal, call);
         let mut state = self.state();
 
-        // An HTTP request is done with the response to its previous call.
+        // An HTTP request can make several gRPC calls in turn, so release the memory of the previous call's response.
         state.response = None;
         if state.call.is_none() {
             state.call = Some(self.keep_briefly(CALL_BYTES)?);
@@ -135,24 +140,26 @@ impl CallBudget {
         Ok(())
     }
 
-    /// Reserves memory that may be held for a long time, such as that of a watch. Fails instead of waiting.
+    /// Reserves memory for a long-lived use, such as a watch. Fails immediately if not enough is free.
     pub(crate) fn keep(&self, bytes: usize) -> Result<Reservation, CallError> {
         self.connection().try_reserve(Part::Streams, bytes).ok_or(CallError::TooManyCalls)
     }
 
-    /// Reserves memory for a step that ends soon, such as a keep-alive. Fails instead of waiting.
+    /// Reserves memory for a short operation, such as a keep-alive. Fails immediately if not enough is free.
     pub(crate) fn keep_briefly(&self, bytes: usize) -> Result<Reservation, CallError> {
         self.connection().try_reserve(Part::Calls, bytes).ok_or(CallError::TooManyCalls)
     }
 
-    /// Counts the call as a stream, which holds `bytes` more until it ends. Fails instead of waiting.
+    /// Counts the call as a long-lived stream, and reserves an extra `bytes` until it ends. Fails immediately if not
+    /// enough memory is free.
     pub(crate) fn keep_until_end(&self, bytes: usize) -> Result<(), CallError> {
         let kept = self.keep(CALL_BYTES + bytes)?;
         self.state().call = Some(kept);
         Ok(())
     }
 
-    /// Reserves `bytes` for a request of `length` bytes that has not been read yet, waiting for its turn if necessary.
+    /// Reserves `bytes` of memory for a request that has not been read yet, waiting if necessary. `length` is the
+    /// request's size.
     pub(crate) async fn admit(&self, bytes: usize, length: usize) -> Result<Admitted, CallError> {
         match self.blamed_for(bytes).try_reserve(Part::Requests, bytes) {
             Some(reservation) => Ok(Admitted::Now(reservation)),
@@ -163,8 +170,8 @@ impl CallBudget {
 
     async fn queue(&self, bytes: usize, length: usize) -> Result<Admitted, CallError> {
         let connection = self.connection();
-        // Unread requests use up the connection's HTTP/2 window. Leave room for the request that gets the next turn, or
-        // it could never arrive.
+        // Unread requests fill the connection's HTTP/2 window. Keep one stream's window free, or the request that is
+        // granted memory next could never be received.
         let (windows, held) = (Windows::of(connection.account()), connection.held(Part::Queued));
         let unread = length.min(windows.stream);
         let leaves_room = held + unread <= windows.connection - windows.stream;
@@ -174,7 +181,8 @@ impl CallBudget {
         }
     }
 
-    /// Reserves `bytes` for a request of `length` bytes that is in memory, waiting for its turn if necessary.
+    /// Reserves `bytes` of memory for a request that has already been read, waiting if necessary. `length` is the
+    /// request's size.
     pub(crate) async fn admit_read(&self, bytes: usize, length: usize) -> Result<Reservation, CallError> {
         let connection = self.blamed_for(bytes);
         if let Some(reservation) = connection.try_reserve(Part::Requests, bytes) {
@@ -185,7 +193,8 @@ impl CallBudget {
         Ok(connection.reserve(Part::Requests, bytes).await)
     }
 
-    /// Returns the reservation of `bytes` for an admitted request, once it has been read.
+    /// Returns the full reservation for a request that has now been read. Waits for `bytes` of memory if `admitted`
+    /// covered only the reading.
     pub(crate) async fn after_reading(&self, admitted: Admitted, bytes: usize) -> Reservation {
         match admitted {
             Admitted::Now(reservation) => reservation,
@@ -193,7 +202,8 @@ impl CallBudget {
         }
     }
 
-    /// Adds the memory for the parts of a request to its reservation, if it has one. `length` is the request's size.
+    /// Grows a request's reservation, if any, by `parts_bytes`, the memory needed for its decoded fields. `length` is
+    /// the request's encoded size.
     pub(crate) async fn add_parts(
         &self,
         reserved: &mut Option<Reservation>,
@@ -219,8 +229,8 @@ impl CallBudget {
         self.state().request = reservation;
     }
 
-    /// Reserves memory for a result before it is built, until the response is encoded. Keeps an earlier reservation
-    /// that is large enough.
+    /// Reserves memory for a result that is about to be built, and holds it until the response is encoded. Reuses an
+    /// earlier reservation if that is large enough.
     pub(crate) async fn reserve_result(&self, bytes: usize) {
         let is_covered =
             |state: &State| state.has_all_results || state.result.as_ref().is_some_and(|held| held.bytes() >= bytes);
@@ -230,8 +240,8 @@ impl CallBudget {
         }
     }
 
-    /// Reserves memory for a result that several calls build together. Those calls then reserve no memory for their own
-    /// results.
+    /// Reserves memory up front for the combined results of a request. If it is an HTTP request, its internal gRPC
+    /// calls then skip their own result reservations.
     pub(crate) async fn reserve_all_results(&self, bytes: usize) -> Reservation {
         let reservation = self.wait_for_results(bytes).await;
         self.state().has_all_results = self.is_http();
@@ -244,7 +254,7 @@ impl CallBudget {
         self.blamed_for(bytes).reserve(Part::Results, bytes).await
     }
 
-    /// Charges for a result that is built already, until the response is encoded.
+    /// Accounts for the memory of a result that is already built. The memory is held until the response is encoded.
     pub(crate) fn charge_result(&self, bytes: usize) {
         let reservation = self.blamed_for(bytes).charge(Part::Results, bytes);
         self.state().result = Some(reservation);
@@ -252,7 +262,7 @@ impl CallBudget {
 
     /// Reserves memory for the next piece of the response, before that piece is encoded.
     ///
-    /// If nearly enough is reserved already, the rest is taken without waiting.
+    /// If at least a quarter of the memory is already reserved, the rest is taken without waiting.
     pub(crate) async fn reserve_response(&self, bytes: usize) {
         let bytes = if self.is_http() { bytes * JSON_TIMES } else { bytes };
         let earlier = self.state().response.take().filter(|earlier| bytes <= 4 * earlier.bytes());
@@ -266,25 +276,26 @@ impl CallBudget {
         self.state().response = Some(reservation);
     }
 
-    /// Reserves memory for a small piece of a gRPC response if that needs no waiting. Pass it to [`charged`].
+    /// Tries to reserve memory for a small piece of a gRPC response, without waiting. Pass the reservation to
+    /// [`charged`].
     pub(crate) fn try_reserve_response(&self, bytes: usize) -> Option<Reservation> {
         let is_plain = !self.is_http() && bytes <= SLOW_BYTES;
         is_plain.then(|| self.blamed_for(bytes).try_reserve(Part::Responses, bytes))?
     }
 
-    /// Gives back the memory reserved for the next piece of the response.
+    /// Releases the memory reserved for the next piece of the response.
     pub(crate) fn release_response(&self) {
         self.state().response = None;
     }
 
-    /// Gives back the memory of the request and its result, which the encoded response has replaced.
+    /// Releases the memory of the request and its result. Neither is needed once the response is encoded.
     pub(crate) fn release_result(&self) {
         let mut state = self.state();
         (state.request, state.result) = (None, None);
     }
 
-    /// Runs one of the many futures of a stream in the connection's turns. A single poll of the stream could otherwise
-    /// run a slice of each of them.
+    /// Wraps one of a stream's futures so that each poll waits for the connection's turn on the CPU. Otherwise a single
+    /// poll of the stream could run all of its futures without yielding.
     pub(crate) fn in_turns<T: 'static>(self, mut work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
         let mut spent = Duration::ZERO;
         Box::pin(poll_fn(move |cx| self.connection().poll_in_turn(cx, &mut spent, |cx| work.as_mut().poll(cx))))
@@ -330,21 +341,22 @@ impl CallBudget {
         self.report(&format!("{COMPACTED} it needed a revision before {oldest}"));
     }
 
-    /// Records the call if it took very long to compute.
+    /// Records the call for `mokv doctor` if it used a lot of CPU time.
     pub(crate) fn report_time(&self, spent: Duration) {
         if spent >= EXPENSIVE_TIME {
             self.report(&format!("expensive: it took {} ms of processor time", spent.as_millis()));
         }
     }
 
-    /// Records the call if its response is very large.
+    /// Records the call for `mokv doctor` if its response is very large.
     pub(crate) fn report_size(&self, bytes: usize) {
         if bytes >= EXPENSIVE_BYTES {
             self.report(&format!("expensive: its response has {} MiB", bytes >> 20));
         }
     }
 
-    /// Ties the response's reservation to `data`. Without a reservation, charges for `data` now.
+    /// Attaches the response's memory reservation to `data`, so that both are freed together. Creates the reservation
+    /// if there is none.
     pub(crate) fn attach(&self, data: Bytes) -> Bytes {
         let mut state = self.state();
         state.request = None;
@@ -355,7 +367,7 @@ impl CallBudget {
     }
 }
 
-/// Returns `data` so that its reservation is released when it has been sent.
+/// Wraps `data` in a `Bytes` that releases `reservation` when it is dropped after sending.
 pub(crate) fn charged(data: impl AsRef<[u8]> + Send + 'static, reservation: Reservation) -> Bytes {
     Bytes::from_owner(Charged { data, _reservation: reservation })
 }

@@ -210,13 +210,13 @@ impl ConnectionBudget {
         self.held(part) > SMALL_BYTES_MAX && self.is_used_up(part)
     }
 
-    /// Returns whether all connections together use more than half of the memory of `part`.
+    /// Returns whether all connections together use more than half of the memory pool for `part`.
     pub fn is_scarce(&self, part: Part) -> bool {
         let main = &self.pool(part).main;
         main.used.load(Relaxed) > main.capacity / 2
     }
 
-    /// Returns whether all connections together use more memory than `part` has.
+    /// Returns whether all connections together exceed the capacity of the memory pool for `part`.
     pub fn is_used_up(&self, part: Part) -> bool {
         let main = &self.pool(part).main;
         main.used.load(Relaxed) > main.capacity
@@ -270,7 +270,7 @@ impl Reservation {
         self.bytes
     }
 
-    /// Changes the amount to what is really in use, without waiting. See [`ConnectionBudget::charge`].
+    /// Resizes the reservation to the `bytes` actually in use, without waiting. See [`ConnectionBudget::charge`].
     pub fn resize(&mut self, bytes: usize) {
         if bytes < self.bytes {
             self.release(self.bytes - bytes);
