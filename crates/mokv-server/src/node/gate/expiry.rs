@@ -15,19 +15,19 @@ use crate::store::features::TIMELY_EXPIRY;
 use crate::store::{EXPIRED_MAX, KeyRange, named_in_txn};
 use crate::types::error::RequestError;
 
-/// The keys that a read names. They are checked for expiry before the read.
+/// The keys that a read explicitly asks for. They are checked for expiry before the read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Named<'a> {
     /// No key is checked. Used for reads of a past revision, and by callers that call [`Gate::expire`] themselves.
     Nothing,
     Key(&'a [u8]),
-    /// Only a range of exactly one key is checked.
+    /// A key range. It is checked for expiry only if it covers exactly one key.
     Range(&'a KeyRange),
     Txn(&'a Txn),
 }
 
 impl Named<'_> {
-    /// Returns `Nothing` for a read at a given `revision`. Revision 0 stands for the latest.
+    /// Returns the keys to check for a read at `revision`: `self` if it is 0 (the latest), and `Nothing` otherwise.
     pub(crate) fn at(self, revision: u64) -> Self {
         if revision == 0 { self } else { Self::Nothing }
     }
@@ -43,7 +43,8 @@ impl Named<'_> {
 }
 
 impl Gate {
-    /// Returns the named keys that may have expired. Skips keys that the client may not read, and all keys of a local read.
+    /// Returns the keys in `named` that may have expired and that the client may read. Returns no keys for a read with
+    /// `Local` consistency.
     pub(crate) fn overdue(&self, fresh: Fresh, named: Named<'_>) -> Vec<Bytes> {
         let store = self.node.store();
         if fresh.level() == Consistency::Local || matches!(named, Named::Nothing) || mutant!(ReadSeesExpiredKey) {
@@ -75,13 +76,14 @@ impl Gate {
         Ok(())
     }
 
-    /// Returns a revision at which none of `keys` is past its deadline.
+    /// Deletes the expired keys among `keys` through the log. Returns a revision that includes the deletions.
     async fn expire_chunk(&self, keys: &[Bytes]) -> Result<u64, RequestError> {
         loop {
             let written = self.node.write(&Principal::Node, command::expire_named(keys.to_vec()), self.deadline).await;
             match written.map(|outcome| outcome.result) {
                 Ok(Some(OutcomeResult::Expire(expired))) => return Ok(expired.revision),
-                // The command is safe to repeat, and the client's own call has written nothing.
+                // Retry, because the deletion is safe to repeat. On a timeout, report `Unavailable` instead of an
+                // unknown outcome, because the client's own call has written nothing.
                 Ok(_) | Err(RequestError::OutcomeUnknown { .. }) => self.pause().await.map_err(|_| {
                     let reason = "a key has expired, and the cluster did not confirm its deletion in time".into();
                     RequestError::Unavailable { reason }

@@ -14,8 +14,8 @@ use crate::environment::lock::Locked;
 use crate::node::{CallError, Node};
 use crate::store::{ChunkLimit, View};
 
-/// The size of the chunks in which a long response is read. It is small, because every connection that waits for
-/// memory holds one.
+/// Chunk size for reading a long response from the store. It is small, because each connection holds one chunk while it
+/// waits for memory.
 pub(crate) const CHUNK: ChunkLimit = ChunkLimit { entries_max: 256, bytes_max: 128 << 10 };
 
 /// A view is closed if the client reads nothing for this long.
@@ -54,7 +54,8 @@ impl HeldView {
         state.view.as_ref().map(read).map_err(CallError::clone)
     }
 
-    /// Starts the task that guards the view. Call this before waiting for the client with more left to read.
+    /// Starts the task that closes the view if the client is too slow. Call this before waiting for the client in the
+    /// middle of a response.
     pub(crate) fn guard(&self) {
         let task = || guard(self.state.clone(), self.node.clone(), self.deadline);
         self.guard.get_or_init(|| self.node.tasks().spawn(task()).abort_handle());
@@ -64,7 +65,7 @@ impl HeldView {
 impl Drop for HeldView {
     fn drop(&mut self) {
         self.guard.get().into_iter().for_each(AbortHandle::abort);
-        // Close the view now, because the aborted task keeps its handle a little longer.
+        // Close the view explicitly, because the aborted task may keep the shared state alive a little longer.
         self.state.locked().view = Err(CallError::DeadlineExceeded);
     }
 }
@@ -72,7 +73,8 @@ impl Drop for HeldView {
 async fn guard(state: Arc<Mutex<State>>, node: Node, deadline: Option<Instant>) {
     let (store, bytes_max) = (node.store(), node.account().single_bytes_max());
     let (revision, retained_before) = (store.revision(), store.retained_bytes());
-    // Old values may also be kept for an older view or a snapshot. This view is to blame only for what came since.
+    // Close this view only if the retained old values have also grown since this task started. The store may be keeping
+    // the earlier ones for an older view or a snapshot.
     let retains_too_much = || store.retained_bytes() > bytes_max.max(retained_before + bytes_max / 4);
     let reason = loop {
         sleep(TICK).await;

@@ -15,7 +15,7 @@ use crate::store::access::Needs;
 use crate::store::{KeyRange, Lease, Pair, Store};
 use crate::types::error::RequestError;
 
-/// Number of leases or keys that are checked before other tasks run.
+/// Number of leases or keys to check before yielding to other tasks.
 const CHECKED_AT_ONCE: usize = 500;
 
 impl Gate {
@@ -44,12 +44,12 @@ impl Gate {
         self.node.lease_time(lease_id, self.deadline).await
     }
 
-    /// Returns the TTL and the number of keys of a lease, as this node knows them. Every client may see those.
+    /// Returns a lease's TTL and key count from the local store. No permission is required.
     pub(crate) fn lease(&self, _: Fresh, lease_id: u64) -> Option<Lease> {
         self.node.store().lease(lease_id).filter(|_| !self.node.awaits_restore())
     }
 
-    /// Returns the IDs of all leases. The client must be allowed to read all of their keys.
+    /// Returns the IDs of all leases. The client must be allowed to read every key that is attached to a lease.
     pub(crate) async fn lease_ids(&self, _: Fresh) -> Result<Vec<u64>, CallError> {
         let table = self.checked(Needs::nothing, Store::lease_table)?;
         self.reserve_result(table.count() * size_of::<u64>()).await?;
@@ -63,8 +63,8 @@ impl Gate {
         Ok(ids)
     }
 
-    /// Passes the keys of a lease to `take`, from the key `from` on, until it returns `false`. The client must be allowed
-    /// to read all of the lease's keys.
+    /// Calls `take` for each key of a lease, starting at `from`, until `take` returns `false`. The client must be
+    /// allowed to read all of the lease's keys.
     pub(crate) async fn each_lease_key(
         &self,
         _: Fresh,
@@ -84,7 +84,7 @@ impl Gate {
         }
     }
 
-    /// Passes each pair in `range` that is attached to a lease to `take`, together with that lease.
+    /// Calls `take` for each leased key in `range`, passing the lease and the key-value pair.
     pub(crate) async fn each_leased_pair(
         &self,
         fresh: Fresh,

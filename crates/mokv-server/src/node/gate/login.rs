@@ -30,7 +30,7 @@ impl Gate {
         self.audit_login(name, result.await)
     }
 
-    /// Verifies a password, and returns the user for whom the connection then acts.
+    /// Verifies a password, and returns the user that the connection is now logged in as.
     pub(crate) async fn log_in_connection(
         &self,
         link: Link<'_>,
@@ -57,7 +57,8 @@ impl Gate {
         self.budget.connection().address().map(|address| address.ip())
     }
 
-    /// Checks the link and the form of a login, and returns its name and password as text.
+    /// Checks that the connection allows a password login and that the name and password are well-formed. Returns both
+    /// as strings.
     fn check_login<'a>(&self, link: Link<'_>, name: &'a [u8], password: &[u8]) -> Result<(&'a str, String), CallError> {
         if let Some((_, reason)) = link.refusal_of_password(&self.node) {
             return Err(RequestError::Refused(reason.to_string()).into());
@@ -70,10 +71,12 @@ impl Gate {
         }
     }
 
-    /// Records a login under the name that was tried, unless the node could not decide on it.
+    /// Writes a login attempt to the audit log. Skips attempts that were neither accepted nor refused, such as
+    /// timeouts.
     fn audit_login<T>(&self, name: &[u8], result: Result<T, CallError>) -> Result<T, CallError> {
         let name = String::from_utf8_lossy(&name[..name.len().min(NAME_BYTES_MAX)]);
-        // Quote a name with whitespace, so that a client cannot imitate the label `(a node)`.
+        // Quote names that contain whitespace, so that a client cannot pose as `(a node)`, the audit log's name for
+        // cluster nodes.
         let name = if name.contains(char::is_whitespace) { format!("{name:?}").into() } else { name.into() };
         let note = |result, detail: &str| {
             audit(&Principal::User { name, password: 0 }, self.budget.connection().address(), "log in", result, detail);

@@ -41,18 +41,19 @@ use crate::node::account::Reservation;
 use crate::store::access::{AUDIT, Needs, Principal};
 use crate::types::error::RequestError;
 
-/// One client's access to a node. Cheap to clone.
+/// A handle through which one client accesses the node's data. It enforces the client's permissions, memory budget and
+/// deadline. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Gate {
     node: Node,
     principal: Principal,
     budget: CallBudget,
-    /// Limits every wait for the cluster or for memory.
+    /// Deadline for all waiting, whether for the cluster or for memory.
     deadline: Instant,
 }
 
 impl Gate {
-    /// Creates the gate of a client that [`Node::admit_client`] has identified as `principal`.
+    /// Creates a `Gate` for a client that [`Node::admit_client`] has identified as `principal`.
     pub(crate) fn new(node: Node, principal: Principal, budget: CallBudget, deadline: Instant) -> Self {
         Self { node, principal, budget, deadline }
     }
@@ -83,14 +84,14 @@ impl Gate {
         self.until(Instant::now() + self.node.limits().request_timeout)
     }
 
-    /// Fails if the cluster has no data to serve yet, or if the client lacks what `needs` asks for. Reads and writes
-    /// check this themselves.
+    /// Checks that the cluster is not waiting for a restore and that the client has the permissions in `needs`. The
+    /// read and write methods already do this check.
     pub(crate) fn require(&self, needs: impl FnOnce() -> Needs) -> Result<(), RequestError> {
         self.node.check_has_data()?;
         self.node.authorize(&self.principal, needs).map(drop)
     }
 
-    /// Reserves memory for a result before it is built, until the response is encoded.
+    /// Reserves memory for a result that is about to be built, and holds it until the response is encoded.
     pub(crate) async fn reserve_result(&self, bytes: usize) -> Result<(), CallError> {
         if bytes <= SMALL_RESULT_BYTES {
             return Ok(());
@@ -105,7 +106,7 @@ impl Gate {
         timeout_at(self.deadline, self.budget.reserve_all_results(bytes)).await.map_err(|_| CallError::TooManyRequests)
     }
 
-    /// Lets other tasks run between two slices of a long read. Fails if the deadline has passed.
+    /// Yields to other tasks during a long read. Fails if the deadline has passed.
     pub(crate) async fn pause(&self) -> Result<(), CallError> {
         if Instant::now() >= self.deadline {
             return Err(CallError::DeadlineExceeded);

@@ -1,4 +1,5 @@
-//! Reads of the past from a node's memory: from the shared history, or else from the kept versions.
+//! Reads earlier revisions from a node's memory. Uses the store's change history if possible, and otherwise the old
+//! versions kept for each key.
 
 use std::ops::RangeInclusive;
 
@@ -27,7 +28,7 @@ enum Source {
 }
 
 impl Gate {
-    /// Finds the state of `range` at `revision`. Returns `None` unless the memory has all of it.
+    /// Finds the state of `range` at `revision`. Returns `None` if any part of that state is not in memory.
     pub(crate) async fn remember_revision(
         &self,
         fresh: Fresh,
@@ -48,7 +49,8 @@ impl Gate {
         }
     }
 
-    /// Like [`Gate::remember_revision`], for a Unix time in milliseconds. Only kept versions have times.
+    /// Like [`Gate::remember_revision`], but takes a Unix time in milliseconds. Searches only the old versions kept for
+    /// each key, because the change history has no timestamps.
     pub(crate) async fn remember_time(
         &self,
         _: Fresh,
@@ -73,7 +75,7 @@ impl Gate {
         self.node.store().before_deletion(range, past.revision)
     }
 
-    /// Returns the next chunk of `range` in the state `past`.
+    /// Reads the next chunk of `range` from the earlier state `past`.
     pub(crate) fn past_chunk(&self, past: &Remembered, range: &KeyRange) -> Result<PastChunk, CallError> {
         self.checked(
             || Needs::read(range.clone()),
@@ -91,7 +93,8 @@ impl Gate {
         )?
     }
 
-    /// Returns the record that `key` had at `revision` according to its kept versions, or `None` if they do not say.
+    /// Looks up the record of `key` at `revision` in the key's kept versions. Returns `None` if they do not cover that
+    /// revision, and `Some(None)` if the key did not exist.
     pub(crate) fn version_at(&self, _: Fresh, key: &[u8], revision: u64) -> Result<Option<Option<Record>>, CallError> {
         match self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.kept_record(key, revision))? {
             Some(Some(kept)) if self.withholds_version(key, kept.create_revision, &kept.value) => {
@@ -101,7 +104,7 @@ impl Gate {
         }
     }
 
-    /// Returns a revision in the history at which `range` was the same as at `revision`, if there is one.
+    /// Finds an uncompacted revision at which `range` had the same contents as at `revision`.
     async fn unchanged_until(&self, range: &KeyRange, revision: u64) -> Option<u64> {
         let mut search = self.node.store().search_forgotten(revision, range).ok()?;
         loop {
@@ -112,7 +115,8 @@ impl Gate {
         }
     }
 
-    /// Returns `None` unless the kept versions cover every key in `range`.
+    /// Finds the state of `range` at `revisions` in the old versions kept for each key. Returns `None` if those
+    /// versions do not cover every key in `range`.
     async fn remember_versions(
         &self,
         range: &KeyRange,

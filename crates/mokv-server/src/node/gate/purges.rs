@@ -1,6 +1,7 @@
-//! Keeps old values from clients until the backup has been checked for lost purges.
+//! Withholds old values from clients until the node has checked the backup for key purges that the cluster has lost.
 //!
-//! Any value from before the node's start may be a purged one, so it is served only while it is current.
+//! Any value written before the node started may have been purged. Until the check finishes, such a value is served
+//! only while it is still the key's current value.
 
 use std::collections::BTreeSet;
 
@@ -16,17 +17,19 @@ use crate::store::{Change, ChunkLimit, Cursor, KeyRange};
 use crate::types::error::RequestError;
 
 impl Gate {
-    /// Waits for the check of the backup if `revision` is older than the start of this node. Fails on a timeout.
+    /// If `revision` predates this node's start, waits until the backup has been checked for lost purges. Fails on a
+    /// timeout.
     pub(crate) async fn require_served(&self, revision: u64) -> Result<(), RequestError> {
         self.node.withheld().require(revision, self.deadline).await
     }
 
-    /// Returns whether a read at `revision` can meet a withheld value. A read of the current state never does.
+    /// Returns whether a read at `revision` might include an old value that is withheld because it may have been
+    /// purged. Always `false` for the current revision.
     pub(super) fn may_withhold(&self, revision: u64) -> bool {
         self.node.withheld().oldest_served() > 0 && (1..self.node.revision()).contains(&revision)
     }
 
-    /// Fails if a read of `range` at `revision` would return a withheld value.
+    /// Fails if a read of `range` at `revision` would return an old value that may have been purged.
     pub(crate) async fn require_range_served(&self, range: &KeyRange, revision: u64) -> Result<(), CallError> {
         if !self.may_withhold(revision) {
             return Ok(());
@@ -39,10 +42,10 @@ impl Gate {
             .map_or(Ok(()), |oldest| Err(CallError::Withheld { oldest }))
     }
 
-    /// Refuses a large transaction if its client could not get the whole result.
+    /// Refuses a large transaction if the client would be unable to fetch the whole result.
     ///
     /// A large response omits values, which the client then reads from the history. That read fails if the values are
-    /// withheld or purged.
+    /// purged, or are withheld until the backup has been checked for lost purges.
     pub(super) fn require_whole_result(&self, command: &Command) -> Result<(), RequestError> {
         let Some(Op::Txn(txn @ Txn { planned: false, .. })) = &command.op else { return Ok(()) };
         let (store, withheld) = (self.node.store(), self.node.withheld());
@@ -61,24 +64,28 @@ impl Gate {
                  or follow the warning of `mokv backup status`".into(),
             ));
         }
-        // The check usually ends within a moment, so let the client retry.
+        // Return a retryable error, because checking the backup for lost purges usually takes only a moment.
         if withholds { Err(RequestError::Unavailable { reason: WITHHELD.into() }) } else { Ok(()) }
     }
 
-    /// Returns whether a kept version of `key` is withheld. If the key existed when the node started, all its values
-    /// except the current one are withheld, because a later write may have repeated a purged value.
+    /// Returns whether a stored version of `key` must be hidden from clients because it may have been purged.
+    ///
+    /// If the key existed when the node started, all its values except the current one are hidden. This includes values
+    /// written since the start, because a write may have stored a purged value again.
     pub(super) fn withholds_version(&self, key: &[u8], create_revision: u64, value: &[u8]) -> bool {
         (1..=self.node.withheld().oldest_served()).contains(&create_revision)
             && self.node.store().get(key).record.is_none_or(|current| current.value != value)
     }
 
-    /// Returns the oldest readable revision if a read of `range` from `revision` on could reveal a withheld value.
+    /// Checks whether reading `range` from `revision` onwards could reveal a value that may have been purged. If so,
+    /// returns the oldest revision that is safe to read.
     ///
     /// Set `with_previous` if the read also returns the values that were current at `revision`.
     pub(super) async fn withheld_before(&self, range: &KeyRange, revision: u64, with_previous: bool) -> Option<u64> {
         let start = Some(self.node.withheld().oldest_served()).filter(|start| *start > 0)?;
         let written_after = if with_previous { 0 } else { revision };
-        // Search only the changes after `revision` first. This is fast, but can give a false positive.
+        // First search only the changes after `revision`, which is fast. A match may be a false positive, so confirm it
+        // by searching all changes since the node started.
         let mut oldest = self.last_replacement(range, start, revision.max(start), written_after).await;
         if revision > start && revision < oldest {
             oldest = self.last_replacement(range, start, start, written_after).await;
@@ -86,15 +93,15 @@ impl Gate {
         (revision < oldest && self.require_served(0).await.is_err()).then_some(oldest)
     }
 
-    /// Returns the last revision that replaced a withheld value in `range`, or `start` if none did.
+    /// Returns the last revision that overwrote or deleted a possibly purged value in `range`, or `start` if none did.
     ///
     /// `start` is the revision at which the node started. The search begins after `from`, and ignores values that were
     /// written at or before `written_after`.
     async fn last_replacement(&self, range: &KeyRange, start: u64, from: u64, written_after: u64) -> u64 {
         let (store, newest) = (self.node.store(), self.node.store().revision());
         let (mut cursor, mut last) = (Cursor::after(from), start);
-        // Track rewrites of the same value, such as TTL renewals, because the value stays withheld. Any write up to
-        // `skipped` may be such a rewrite.
+        // Track writes that store the same value again, such as TTL renewals, because that value must stay hidden.
+        // Changes up to revision `skipped` were not searched, so assume that they were such writes.
         let (mut rewritten, mut skipped) = (BTreeSet::new(), from);
         while cursor.revision() < newest {
             let found = match store.changes(cursor, range, ChunkLimit::default()) {

@@ -1,4 +1,4 @@
-//! Reads of keys, and of the reports that are made from them.
+//! Reads keys, and reports derived from keys, on behalf of a client.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ impl Fresh {
     /// Allows a read of stale data. Use it to continue an earlier read, or if a commit will verify the result.
     pub(crate) const LOCAL: Self = Self(Consistency::Local);
 
-    /// Returns the consistency level that a read has.
+    /// Returns the consistency level of the read.
     pub(crate) fn level(self) -> Consistency {
         self.0
     }
@@ -69,12 +69,13 @@ impl Gate {
         self.fresh(Freshness::LINEARIZABLE).await
     }
 
-    /// Waits until this node knows every acknowledged change of the membership. That needs no restored data.
+    /// Waits until this node has every acknowledged membership change. Also works while the cluster is waiting to be
+    /// restored.
     pub(crate) async fn latest_members(&self) -> Result<(), RequestError> {
         self.node.read_barrier(Freshness::LINEARIZABLE, self.deadline).await.map(drop)
     }
 
-    /// Reads from the store, and returns the result if the client has what `needs` asks for.
+    /// Reads from the store, and returns the result only if the client has the permissions in `needs`.
     pub(super) fn checked<T>(
         &self,
         needs: impl FnOnce() -> Needs,
@@ -118,7 +119,8 @@ impl Gate {
         self.view_with_replaced(fresh, range, revision).await
     }
 
-    /// Like [`Gate::view`], but does not withhold replaced values. Use it to continue a read, or to read only keys.
+    /// Like [`Gate::view`], but skips the search for overwritten values that may have been purged. Use it to continue
+    /// an earlier read, or to read keys without their values.
     pub(crate) async fn view_with_replaced(
         &self,
         _: Fresh,
@@ -187,7 +189,7 @@ impl Gate {
         self.checked(|| Needs::read(range.clone()), |store| store.changes(from, range, ChunkLimit::default()))
     }
 
-    /// Returns the prefixes that have a rule, that overlap `range`, and that the client may read.
+    /// Returns the configured prefixes that overlap `range` and that the client may read.
     pub(crate) fn prefixes(&self, _: Fresh, range: &KeyRange) -> Result<Vec<Prefix>, RequestError> {
         let mut prefixes = self.checked(Needs::nothing, Store::prefixes)?;
         prefixes.retain(|prefix| {
@@ -204,7 +206,8 @@ impl Gate {
         may_count.then(|| self.node.store().count_keys(&needs.read))
     }
 
-    /// Captures the whole state with every acknowledged write, for a snapshot. This works on a halted node, too.
+    /// Captures the store's state for a snapshot, including every acknowledged write. Also works on a node that has
+    /// stopped serving clients (`halted`).
     pub(crate) async fn checkpoint(&self) -> Result<Checkpoint, RequestError> {
         self.node.state_barrier(Freshness::LINEARIZABLE, self.deadline).await?;
         let checkpoint = self.checked(|| Needs::role(BACKUP), Store::checkpoint)?;
@@ -230,7 +233,7 @@ async fn sorted(view: View) -> View {
 #[derive(Debug)]
 pub(crate) struct Pinned {
     gate: Gate,
-    /// The view, or why the store had no data to serve.
+    /// The pinned view, or an error if the cluster was still waiting to be restored.
     view: Result<ReadView, RequestError>,
 }
 
@@ -255,7 +258,7 @@ impl Pinned {
         Ok(view.get(key))
     }
 
-    /// Returns whether any of the watched keys may have changed. Each comes with the revision at which it was read.
+    /// Returns whether any watched key may have changed. `watched` maps each key to the revision at which it was read.
     pub(crate) fn may_have_changed(&self, watched: &BTreeMap<&Bytes, u64>) -> bool {
         /// Limits the search to a few milliseconds.
         const CHUNKS_MAX: usize = 64;
