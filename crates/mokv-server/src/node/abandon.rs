@@ -28,8 +28,10 @@ pub(super) struct Abandon {
 }
 
 impl Abandon {
-    /// Returns this node's last log entry, whose term is sent with each forwarded write. Returns `None` if the entry is
-    /// from an earlier term, or if the leader runs an older release that ignores the term.
+    /// Returns the ID of this node's last log entry, whose term is sent with each forwarded write.
+    ///
+    /// Returns `None` if the entry is from an earlier term, or if the leader runs an older release that ignores the
+    /// term.
     pub(super) fn last_entry(&self) -> Option<LogId> {
         let last = log_id_to_proto(&self.log.last()?);
         let knows_terms = self.raft.links().to(self.leader)?.health.is_some();
@@ -46,8 +48,8 @@ impl Abandon {
         is_final && (!self.log.has(entry.term, entry.index + 1) || mutant!(RepeatedWithoutProof))
     }
 
-    /// Triggers a large ping to the leader whenever a request stays unanswered for a while. `oldest` returns the number
-    /// of the oldest unanswered request.
+    /// Probes the connection to the leader with a large ping whenever a request stays unanswered for a while. `oldest`
+    /// returns the sequence number of the oldest unanswered request.
     pub(super) async fn watch_for_delays(&self, oldest: impl Fn() -> Option<u64>) -> Infallible {
         let mut before = None;
         loop {
@@ -75,7 +77,7 @@ impl Abandon {
         let patience = link.as_ref().map_or(raft.answer_timeout(), |link| 2 * link.patience());
         let limit = patience + raft.election_sync_time();
         if link.is_some_and(|link| link.is_silent(Instant::now())) {
-            // The new leader's first commit shows which writes may be repeated.
+            // Wait for the new leader's first commit, because it shows which writes are safe to retry.
             let mut progress = self.progress.clone();
             drop(timeout(limit, progress.wait_for(|now| now.applied.is_some_and(|applied| applied.term > term))).await);
         } else {

@@ -1,4 +1,5 @@
-//! Makes the wait for a restore a part of the cluster's state, so that it also holds on members without `restore-from`.
+//! Records in the replicated state that a new cluster is waiting to be restored, so that members without the
+//! `restore-from` setting wait too.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use crate::types::error::RequestError;
 /// Interval between checks while the cluster awaits its restore.
 const POLL: Duration = Duration::from_millis(100);
 
-/// Timeout for a change of the state, and for a request to another member.
+/// Timeout for committing a change of the restore state, and for a request to another member.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs until the cluster has data.
@@ -47,7 +48,8 @@ async fn record(node: &Node, from: Restore, to: Restore) -> Result<(), RequestEr
     node.change_rules(&Principal::Node, edit, Instant::now() + TIMEOUT).await
 }
 
-/// Hands the leadership to a voter that has `restore-from`. Ends the wait if all members say that they lack it.
+/// Transfers the leadership to a voter that has the `restore-from` setting. Cancels the pending restore if every member
+/// reports that it lacks the setting.
 async fn resign(node: &Node) -> Result<(), RequestError> {
     let deadline = Instant::now() + TIMEOUT;
     let mut others = node.raft().members();

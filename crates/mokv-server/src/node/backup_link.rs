@@ -67,7 +67,7 @@ impl Node {
         &self.inner.backup.withheld
     }
 
-    /// Returns whether this node has a backup, and has checked that it is not missing any of the backup's purges.
+    /// Returns whether this node has a backup, and has verified that its store includes every key purge recorded there.
     pub(crate) fn has_checked_purges(&self) -> bool {
         self.inner.backup.source().is_some() && !self.withheld().is_unchecked()
     }
@@ -75,7 +75,8 @@ impl Node {
     /// Returns the IDs of the clusters that this cluster was restored from.
     pub(crate) fn restored_from(&self) -> Vec<String> {
         let sources = self.store().timeline().gaps.into_iter().map(|gap| gap.source_cluster_id);
-        // Include the backup's ancestors, because earlier releases recorded restores only there.
+        // Also include the ancestor clusters in the backup record, because earlier releases recorded restores only
+        // there.
         let ancestors = self.store().access().rules().backup().map(|record| record.ancestors.clone());
         let is_id = |id: &String| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
         sources.chain(ancestors.unwrap_or_default()).filter(is_id).sorted().dedup().collect()
@@ -103,7 +104,8 @@ impl Node {
         Some(self.inner.backup.source()?.known_state())
     }
 
-    /// Uploads a purge, if the cluster has a backup. Returns the reason if the backup may still reveal the purged values.
+    /// Uploads a key purge to the backup, if the cluster has one. The error says why the backup may still reveal the
+    /// purged values.
     pub(crate) async fn upload_purge(&self, timeout: Duration) -> Result<(), String> {
         let (access, cluster_id) = (self.store().access(), self.data_dir().identity().cluster_id);
         let has_backup = access.rules().backup().is_some_and(|record| Some(&record.cluster_id) == cluster_id.as_ref());

@@ -23,11 +23,12 @@ const TICK: Duration = Duration::from_millis(500);
 /// writes, but a restart would have more of the log to replay.
 const GROWTH_PART: u64 = 4;
 
-/// If pairs are large, a snapshot is due once the log has grown by half the store's size. The longer log barely slows a
-/// restart, because large pairs replay about as fast as they load from a snapshot.
+/// With large key-value pairs, a snapshot is due once the log has grown by half the store's size.
+///
+/// The longer log barely slows a restart, because large pairs replay about as fast as they load from a snapshot.
 const LARGE_GROWTH_PART: u64 = 2;
 
-/// Pairs count as large if their average size exceeds this many bytes.
+/// Key-value pairs count as large if their average size exceeds this many bytes.
 const LARGE_PAIR_BYTES: u64 = 2 << 10;
 
 /// The leader keeps log entries for a lagging member only if the member has responded within this time.

@@ -1,4 +1,4 @@
-//! The errors of a client's call. They stay typed until an API puts them into its own words.
+//! Typed errors for client calls. Each API converts them to its own error format.
 
 use mokv_proto::phrases::WITHHELD;
 
@@ -25,10 +25,10 @@ pub enum CallError {
         /// The oldest revision that the client can request instead.
         oldest: u64,
     },
-    /// The node or the user has no watches left.
+    /// The node or the user has reached its limit on watches.
     #[error(transparent)]
     TooManyWatches(#[from] TooManyWatchers),
-    /// The client has not proved who it is.
+    /// The client is not authenticated.
     #[error("{reason}")]
     Unauthenticated {
         /// What the client must bring.
@@ -36,7 +36,7 @@ pub enum CallError {
         /// Explains what is wrong.
         reason: String,
     },
-    /// The request exceeds `max-request-bytes`, or has too many parts.
+    /// The request exceeds `max-request-bytes`, or has too many elements to decode.
     #[error("{0}")]
     RequestTooLarge(String),
     /// A field of the request is too long.
@@ -50,10 +50,10 @@ pub enum CallError {
     /// The memory for requests or results did not become free in time.
     #[error("it has no memory left for more large requests: send fewer at a time, or raise memory-budget")]
     TooManyRequests,
-    /// The client read a long response so slowly that its view was closed.
+    /// The client read a long response too slowly, so the node closed the response's view of the store.
     #[error("the list was aborted because {0}: retry from the last key received")]
     ReadTooSlow(String),
-    /// The node is shutting down, and ends a stream. Operations that got no response had no effect.
+    /// The node closed the stream because it is shutting down. Unanswered operations had no effect.
     #[error("it is stopping")]
     Stopping,
     /// The call's deadline has passed.
@@ -78,7 +78,7 @@ pub enum Missing {
     Tls,
     /// A valid certificate.
     Certificate,
-    /// A valid token, in place of the one that it sent.
+    /// A valid token. The client sent an invalid one.
     Token,
     /// Any credential.
     Login,

@@ -384,8 +384,8 @@ impl Pending {
         self.fail_unless(reason, |_| false);
     }
 
-    /// Fails all requests. `ends_its_term` proves from the log that a write had no effect, which makes the write safe
-    /// to retry. Any other write has an unknown outcome.
+    /// Fails all pending requests. A write is reported as safe to retry if `ends_its_term` proves from the log that it
+    /// had no effect. Any other write has an unknown outcome.
     fn fail_unless(&self, reason: &str, ends_its_term: impl Fn(LogId) -> bool) {
         let mut unanswered = self.lock();
         unanswered.has_failed = true;
