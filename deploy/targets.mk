@@ -46,7 +46,7 @@ kind-load: ## Load the image into the kind cluster
 
 deploy: ## Install or upgrade the Helm release and wait until it is ready
 	$(call need,helm,https://helm.sh/docs/intro/install)
-	helm upgrade --install $(RELEASE) deploy/mokv --namespace $(NAMESPACE) --create-namespace \
+	helm upgrade --install $(RELEASE) deploy/mokv --namespace $(NAMESPACE) --create-namespace --reset-then-reuse-values \
 		--set image.repository=$(IMAGE) --set image.tag=$(TAG) --wait --timeout 5m $(HELM_ARGS)
 
 redeploy: docker-build kind-load ## Rebuild the image with the same tag and do a rolling restart

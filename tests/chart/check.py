@@ -9,6 +9,7 @@ from typing import Any
 
 import data_loss
 import helm_python
+import kept_values
 import kubernetes_validate
 import server_settings
 import upgrades
@@ -215,6 +216,7 @@ def main() -> None:
     passed += server_settings.check(chart)
     passed += check_refused(chart)
     passed += upgrades.check(chart)
+    passed += kept_values.check()
     passed += try_data_loss(parse(render(chart, HERE / "values" / "defaults.yaml")))
     print(f"{passed} passed, 0 failed")
 

@@ -3,6 +3,7 @@
 from typing import Any
 
 import helm_python
+import kept_values
 import yaml
 from api_server import ApiServer
 from helm_python import Chart
@@ -18,8 +19,8 @@ TLS: dict[str, dict[str, Any]] = {
 TLS_CHANGES = [
     (["off", "prefer", "require"], None),
     (["require", "prefer", "off"], None),
-    (["off", "require"], "--set tls.mode=prefer"),
-    (["require", "off"], "--set tls.mode=prefer,tls.existingSecret=certificate"),
+    (["off", "require"], "command with --reset-then-reuse-values --set tls.mode=prefer"),
+    (["require", "off"], "--reset-then-reuse-values --set tls=null"),
     (["off", "prefer...", "require"], "rollout status"),
     (["require", "prefer...", "off"], "rollout status"),
     # Reverting an unfinished rollout is allowed, for example to recover from a missing certificate.
@@ -53,6 +54,7 @@ class Release:
         try:
             self.api.render(self.chart, values)
         except helm_python.HelmError as error:
+            assert not kept_values.find_dropping(str(error)), f"the advice drops earlier values: {error}"
             return str(error)
         return None
 

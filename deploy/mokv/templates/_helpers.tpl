@@ -175,6 +175,16 @@ scaling join the existing cluster.
 {{- join "," $names -}}
 {{- end -}}
 
+{{/* Start of a command that upgrades this release and keeps its values. Helm does not give templates the chart's path. */}}
+{{- define "mokv.upgradeCommand" -}}
+helm upgrade {{ .Release.Name }} CHART -n {{ .Release.Namespace }} --reset-then-reuse-values
+{{- end -}}
+
+{{/* Last line of an error about a change that may only be the result of dropped values. */}}
+{{- define "mokv.droppedValuesHint" -}}
+If you did not intend this change, add --reset-then-reuse-values. Without it, Helm drops the values that you set earlier.
+{{- end -}}
+
 {{/* Fails if the `storage` value has changed, because a StatefulSet's volume claim templates are immutable. */}}
 {{- define "mokv.checkVolumes" -}}
 {{- $name := include "mokv.fullname" . -}}
@@ -187,7 +197,8 @@ scaling join the existing cluster.
      kubectl -n %s patch pvc data-%s-0 -p '{"spec":{"resources":{"requests":{"storage":"%s"}}}}'
   2. Delete the StatefulSet, leaving its pods running:
      kubectl -n %s delete statefulset %s --cascade=orphan
-  3. Repeat this Helm command with --set replicas=%d` (toString $.Values.storage) $size $.Release.Namespace $name (toString $.Values.storage) $.Release.Namespace $name (int $running.spec.replicas)) -}}
+  3. Repeat this Helm command with --reset-then-reuse-values --set replicas=%d
+%s` (toString $.Values.storage) $size $.Release.Namespace $name (toString $.Values.storage) $.Release.Namespace $name (int $running.spec.replicas) (include "mokv.droppedValuesHint" $)) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
@@ -223,17 +234,10 @@ would mix `off` and `require`. Such nodes can't connect to each other, so the ro
 {{- $modes = append $modes (include "mokv.tlsModeOf" $running) -}}
 {{- if and (eq $new "require") (has "off" $modes) -}}
 {{- include "mokv.refuseTls" (dict "root" . "running" $running "pods" "run without TLS, and can't connect to nodes that require it"
-  "first" "tls.mode=prefer" "then" "with --set tls.mode=require") -}}
+  "first" "Repeat this Helm command with --reset-then-reuse-values" "then" "tls.mode=require") -}}
 {{- else if and (eq $new "off") (has "require" $modes) -}}
-{{- $secret := "" -}}
-{{- range $running.spec.template.spec.volumes -}}
-{{- if eq .name "tls" -}}
-{{- $secret = .secret.secretName -}}
-{{- end -}}
-{{- end -}}
-{{- $prefer := printf "tls.mode=prefer,tls.existingSecret=%s" $secret -}}
 {{- include "mokv.refuseTls" (dict "root" . "running" $running "pods" "require TLS, and can't connect to nodes without it"
-  "first" $prefer "then" "unchanged") -}}
+  "first" (include "mokv.upgradeCommand" .) "then" "tls=null") -}}
 {{- end -}}
 {{- end -}}
 {{- append $modes $new | uniq | join " " -}}
@@ -247,10 +251,11 @@ would mix `off` and `require`. Such nodes can't connect to each other, so the ro
   %s` .pods $wait) -}}
 {{- end -}}
 {{- fail (printf `this release's pods %s. Change the TLS mode in stages:
-  1. Repeat this Helm command with --set %s
+  1. %s --set tls.mode=prefer
   2. Wait until all pods are replaced:
      %s
-  3. Repeat the original Helm command %s` .pods .first $wait .then) -}}
+  3. %s --set %s
+%s` .pods .first $wait (include "mokv.upgradeCommand" .root) .then (include "mokv.droppedValuesHint" .)) -}}
 {{- end -}}
 
 {{/* Name of the Secret that holds the gossip key. Empty if gossip is not encrypted. */}}
