@@ -1,4 +1,5 @@
-# Example configuration of a mökv node. Install this file as /etc/mokv/mokv.yaml. Run `mokv --help` for all settings.
+# Example configuration of a mökv node. Install this file as /etc/mokv/mokv.yaml.
+# Run `mokv serve --help` for all settings.
 # Flags (--node-name) and environment variables (MOKV_NODE_NAME) override the values in this file.
 #
 # This example is for the first of three nodes. On the other two, change node-name and bind-addr.
@@ -18,14 +19,19 @@ retry-join:
 # Bootstrap a new cluster once three nodes with empty data directories have discovered each other.
 bootstrap-expect: 3
 
-# Commonly changed settings, shown with their default values:
+# Without TLS, anyone who can reach port 8400 can read and change all data. A production cluster also needs the
+# following settings. docs/settings.md explains how to prepare their directories.
+#   zone: zone-1
+#   memory-budget: 4GiB
+#   tls-dir: /etc/mokv/tls
+#   auth: true
+#   audit-log: /var/log/mokv/audit.jsonl
+#   backup-to: /mnt/backups
+#   backup-secrets: /etc/mokv/backup
+
+# Other common settings, shown with their default values:
 #rpc-port: 8400
 #metrics-port: 4000
 #log-level: info
-# To record logins, denied requests and operator changes in a separate file, set `audit-log` to a path such as
-# /var/log/mokv/audit.jsonl.
-# Writes that add data are rejected once the memory quota is reached. Choose less than half of the machine's memory,
-# for example 4GiB. 0 disables the quota.
-#memory-quota: 0
 # Time after which an unreachable member is removed from the cluster.
 #remove-failed-after: 10m
