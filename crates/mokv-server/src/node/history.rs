@@ -1,4 +1,4 @@
-//! Frees changes that are over five minutes old, until the history is within its size limit again.
+//! Trims the change history to its size limit by evicting changes that are over five minutes old.
 
 use std::time::Duration;
 

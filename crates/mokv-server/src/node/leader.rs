@@ -79,12 +79,12 @@ impl LeaderClient {
         }
     }
 
-    /// Waits until this node is cut off, and returns an error that sends the client to another node.
+    /// Waits until this node is cut off from the cluster. Returns an error that tells the client to try another node.
     pub async fn until_cut_off(&self) -> RequestError {
         go_elsewhere(&until_cut_off(self.cut_off.clone()).await)
     }
 
-    /// Returns the error with which this node refuses calls, if it is cut off.
+    /// Returns the error to send to clients if this node is cut off from the cluster.
     pub fn refusal(&self) -> Option<RequestError> {
         self.cut_off.borrow().as_ref().map(go_elsewhere)
     }

@@ -27,7 +27,7 @@ pub struct Limits {
     pub request_timeout: Duration,
 }
 
-/// A field of a request that exceeds its limit.
+/// Error returned when a request field exceeds its size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too long: {bytes} bytes, at most {bytes_max} allowed")]
 pub struct TooLong {

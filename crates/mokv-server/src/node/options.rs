@@ -96,9 +96,10 @@ pub struct NodeOptions {
     pub memory_budget: Option<u64>,
     /// Memory in bytes for everything that clients cause, apart from the data that they store. See [`account`].
     pub account_bytes: usize,
-    /// A snapshot is taken when the log has grown by this many bytes, or by a quarter of the store's size if that is
-    /// larger (half, if pairs are large). The log keeps as many bytes after a snapshot, so that lagging members can
-    /// catch up.
+    /// Log growth in bytes that triggers a snapshot.
+    ///
+    /// The effective threshold is at least a quarter of the store's size, or half if the key-value pairs are large. The
+    /// same amount of log is kept after a snapshot, so that lagging members can catch up.
     pub snapshot_log_bytes: u64,
     /// Size of the change history in bytes. The history serves reads at older revisions, and watches that lag
     /// or start in the past.
@@ -107,7 +108,8 @@ pub struct NodeOptions {
     pub recent_history: RecentHistory,
     /// UID of the Kubernetes pod that this node runs in, if any.
     pub pod_uid: Option<String>,
-    /// Whether this node deletes its data at the next start after it has left. It then never leaves as the last member.
+    /// Whether this node deletes its data at the next start after leaving the cluster. If set, the node refuses to
+    /// leave while it is the last member.
     pub rejoins_after_leave: bool,
     /// Whether clients are prevented from impersonating a node. This holds if calls between nodes require a node
     /// certificate, use a separate port, or are disabled.
@@ -125,7 +127,8 @@ pub struct NodeOptions {
     pub has_etcd_metrics: bool,
     /// This node's gossip port, if the etcd API uses gossip addresses as peer URLs.
     pub etcd_peer_port: Option<u16>,
-    /// Set if the node runs under etcd's flags: Raft then uses the peer URLs, and the membership follows etcd's rules.
+    /// Options for a node that was started with etcd's flags. Such a node uses the peer URLs for Raft, and follows
+    /// etcd's membership rules.
     pub etcd: Option<EtcdOptions>,
     /// Whether to serve etcd's JSON gateway at `/v3/`.
     pub has_gateway: bool,
@@ -143,8 +146,8 @@ pub struct NodeOptions {
     pub http_origins: Vec<String>,
     /// Whether to serve the web console at `/ui/`.
     pub has_console: bool,
-    /// The time of day. Point-in-time restores use it, and absolute deadlines pass when a majority of these clocks
-    /// have reached them.
+    /// This node's wall clock, used for point-in-time restores and absolute deadlines. A deadline passes once a
+    /// majority of the voters' clocks have reached it.
     pub wall_clock: WallClock,
 }
 

@@ -185,15 +185,17 @@ impl PeerService {
         if request.pre_vote && self.node.raft().is_round_open() {
             return Ok(VoteResponse { vote: self.node.raft().greeting(0).vote, granted: false, last_log_id: None });
         }
-        // Raft normally refuses to vote shortly after a heartbeat from the leader. Bypass that rule if the leader is known
-        // to be dead or has sent no heartbeat to this process, by marking the request as a transfer from that leader.
+        // Raft normally refuses to vote shortly after a heartbeat. Bypass that rule if the leader has exited, is
+        // suspected of failing, or has not contacted this node since startup. To do so, mark the request as a
+        // leadership transfer.
         if let Some(leader) = self.node.failover().absent_leader() {
             if request.pre_vote {
                 return Ok(self.node.failover().would_vote(&request));
             }
             request.leadership_transfer_from = Some(leader);
         }
-        // Test the link to the leader, because the candidate may have noticed that it loses large packets.
+        // Test the link to the leader with a large ping, because the candidate may have started this election after
+        // large packets were lost.
         if let Some(leader) = self.node.raft().acknowledged_leader() {
             self.node.raft().links().test_large_packets(leader);
         }

@@ -8,14 +8,15 @@ use tokio::sync::mpsc;
 pub struct Placed {
     /// The follower's number for the write.
     pub number: u64,
-    /// The only term in which the write may be proposed, if the follower has named one.
+    /// The term that the follower requires, if any. The write must not be proposed in another term.
     pub term: Option<u64>,
-    /// The queue of the follower's stream. `None` if the follower must not commit the write early.
+    /// Channel for sending the write's log position to the follower. `None` if the follower must wait for the leader to
+    /// commit the write.
     pub follower: Option<mpsc::UnboundedSender<Placement>>,
 }
 
 impl Placed {
-    /// Returns a copy that does not let the follower commit the write early. The term still applies.
+    /// Disables the follower's early commit for this write, but keeps the required `term`.
     pub(super) fn untold(self) -> Self {
         Self { follower: None, ..self }
     }

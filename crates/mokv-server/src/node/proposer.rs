@@ -176,7 +176,7 @@ pub struct Proposing {
     /// Maximum total size of in-flight batches, in bytes. A single batch may exceed this limit. See
     /// [`Log::reserve_bytes`](crate::raft::log::Log::reserve_bytes).
     pub bytes_max: usize,
-    /// Says why this node is cut off from the cluster, or holds `None`.
+    /// The reason why this node is cut off from the cluster, or `None` while it is not.
     pub cut_off: watch::Receiver<Option<CutOff>>,
     /// Clock used to stamp each batch with the wall-clock time.
     pub wall_clock: WallClock,
@@ -204,7 +204,7 @@ impl Proposer {
         self.propose_growing(group, placed, None).await
     }
 
-    /// Like [`Proposer::propose`]. `growth` is held until the commands are applied.
+    /// Like [`Proposer::propose`], but holds the memory quota reservation `growth` until the commands are applied.
     pub(super) async fn propose_growing(
         &self,
         group: Group,
@@ -231,8 +231,8 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
         let has_room = in_flight.len() < BATCHES_IN_FLIGHT_MAX
             && waiting.next.front().is_none_or(|next: &Waiting| next.group.bytes() <= room);
         let is_held = !in_flight.is_empty() && last_began.elapsed() < LONG && to.is_near();
-        // While too much is in flight, leave new writes in the queue. If this node is cut off, take them out to refuse
-        // them.
+        // Leave new writes in the queue while too much is in flight. If this node is cut off from the cluster, dequeue
+        // them anyway, so that they can be rejected.
         let taken = async {
             if !has_room {
                 until_cut_off(to.cut_off.clone()).await;

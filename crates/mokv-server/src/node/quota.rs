@@ -1,7 +1,7 @@
-//! The memory quota. The leader admits a write by what it adds to the store, and counts the writes in flight too.
+//! Enforces the memory quota. The leader admits a write based on its growth: the bytes that it adds to the store.
 //!
-//! The growth of a write depends on the writes before it, so each write in flight counts with its maximum growth. If
-//! that sum would exceed the quota, a new write waits for the others. Its exact growth is known then.
+//! A write's growth depends on earlier writes, so each write in flight reserves its worst-case growth. If the total
+//! would exceed the quota, a new write waits for the earlier ones to finish, after which its exact growth is known.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -13,21 +13,21 @@ use super::Node;
 use crate::store::command::Command;
 use crate::types::error::RequestError;
 
-/// The growth of the writes in flight. Cheap to clone.
+/// Tracks how many bytes the writes in flight may add to the store. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct InFlight(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
     bytes: AtomicU64,
-    /// Notified when `bytes` falls while a write waits.
+    /// Wakes a waiting write when `bytes` decreases.
     fallen: Notify,
-    /// Number of writes that wait. New writes queue behind them, so that none waits for ever.
+    /// Number of writes waiting for quota. New writes queue behind them to prevent starvation.
     waiting: AtomicUsize,
     queue: Mutex<()>,
 }
 
-/// Counts the growth of one write until it is dropped. Drop it when the write is applied, or can no longer be.
+/// One write's quota reservation, released on drop. Hold it until the write has been applied or has definitely failed.
 #[derive(Debug)]
 pub(super) struct Growth {
     in_flight: InFlight,
@@ -44,7 +44,7 @@ impl Drop for Growth {
     }
 }
 
-/// Counts a write as waiting until it is dropped.
+/// Guard that decrements the number of waiting writes on drop.
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl Drop for Waiting<'_> {
@@ -59,21 +59,21 @@ struct Usage {
     used: u64,
     in_flight: u64,
     quota: u64,
-    /// How far the last write may exceed the quota.
+    /// Amount by which the write that fills the store may overshoot the quota.
     slack: u64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
-    /// Propose the write, and count these bytes as in flight.
+    /// Propose the write, and reserve this many bytes while it is in flight.
     Admit(u64),
     Wait,
     Refuse,
 }
 
 impl Usage {
-    /// Decides on a write. `at_most` is its maximum growth in bytes, and `now` computes its growth in the current
-    /// store.
+    /// Decides whether a write fits the quota. `at_most` is the most bytes that it could add to the store. `now`
+    /// computes the bytes that it would add if applied now.
     fn decide(self, at_most: u64, now: impl FnOnce() -> u64) -> Decision {
         let Self { used, in_flight, quota, slack } = self;
         let limit = quota.saturating_add(slack);
@@ -91,7 +91,7 @@ impl Usage {
 }
 
 impl Node {
-    /// Admits a command, waiting for the writes in flight if that is needed to decide.
+    /// Reserves memory quota for `command`. Waits for the writes in flight if they determine whether it fits.
     pub(super) async fn admit_growth(&self, command: &Command) -> Result<Option<Growth>, RequestError> {
         match self.try_admit_growth(std::slice::from_ref(command), false) {
             Some(decided) => decided,
@@ -113,14 +113,15 @@ impl Node {
         }
     }
 
-    /// Admits or refuses commands together. Returns `None` if they must wait. `is_next` says that no earlier write waits.
+    /// Tries to reserve memory quota for all of `commands`. Returns `None` if they must wait. Set `is_next` if they are
+    /// at the front of the wait queue.
     pub(super) fn try_admit_growth(
         &self,
         commands: &[Command],
         is_next: bool,
     ) -> Option<Result<Option<Growth>, RequestError>> {
         let (store, limits) = (self.store(), self.limits());
-        // Each voter holds a full copy of the store, so the quota of each one counts.
+        // Enforce the other voters' quotas too, because each voter holds a full copy of the store.
         let of_voter = self.inner.shortage.borrow().of_memory;
         let Some(quota) = of_voter.map(|(_, quota)| quota).or(self.options().memory_quota) else {
             return Some(Ok(None));
@@ -129,7 +130,7 @@ impl Node {
         if at_most == 0 {
             return Some(Ok(None));
         }
-        // The commands of a group may depend on each other, so only a single one has an exact growth.
+        // Use the worst-case size for a group of several commands, because they may depend on each other.
         let now = || if let [command] = commands { store.growth(command) } else { at_most };
         let Shared { bytes: counted, waiting, .. } = &*self.inner.in_flight.0;
         loop {

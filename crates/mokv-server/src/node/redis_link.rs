@@ -6,22 +6,22 @@ use mokv_proto::internal::{RedisPort, RedisRequest, RedisResponse};
 
 use super::Node;
 
-/// What other nodes need from this node's Redis port.
+/// The operations of this node's Redis server that other nodes use.
 pub(crate) trait RedisSource: Send + Sync {
-    /// Describes the port, for the answer to a ping.
+    /// Returns the details of the Redis port, to be sent in a ping response.
     fn describe(&self) -> RedisPort;
 
-    /// Handles another node's request about a script or a cursor.
+    /// Handles another node's request to find, store or flush scripts, or to look up a scan cursor.
     fn answer(&self, request: RedisRequest) -> RedisResponse;
 }
 
 impl Node {
-    /// Registers the node's Redis port. Only the first call has an effect.
+    /// Registers the node's Redis server. Only the first call has an effect.
     pub(crate) fn link_redis(&self, source: Weak<dyn RedisSource>) {
         self.inner.redis.get_or_init(|| source);
     }
 
-    /// Returns the node's Redis port, or `None` if it is off.
+    /// Returns the node's Redis server, or `None` if it is disabled.
     pub(super) fn redis(&self) -> Option<Arc<dyn RedisSource>> {
         self.inner.redis.get()?.upgrade()
     }

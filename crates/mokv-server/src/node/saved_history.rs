@@ -53,8 +53,10 @@ impl HistoryFile {
         self.data_dir.snapshot_dir().join(FILE_NAME)
     }
 
-    /// Returns the ID of the node's latest start. The file is used only if it carries this ID. Otherwise, an older
-    /// release has run in between, and may have purged values that the file still contains.
+    /// Returns the ID of the node's latest start, which the history file must match.
+    ///
+    /// A mismatch means that an older release has run since the file was saved, and may have purged values that the
+    /// file still contains.
     fn start(&self) -> u64 {
         self.data_dir.identity().incarnations.start().number
     }

@@ -1,8 +1,8 @@
 //! Detects when this node stops receiving changes. A short gap, such as an election, is ignored.
 //!
-//! A node that is partitioned or has fallen behind receives no changes, so its watches would silently go stale. The node
-//! ends them instead, and clients resume them on another node. It also sends Redis clients away, which have no other way
-//! to learn that they should try another node.
+//! A node that is partitioned or has fallen behind receives no changes, so its watches would silently go stale. The
+//! node ends them instead, and clients resume them on another node. It also disconnects Redis clients, because they
+//! have no other way to learn that they should try another node.
 
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ const SPREAD: Duration = Duration::from_millis(250);
 /// Reason why this node cannot serve. Later variants are more serious for watches, and compare as greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Staleness {
-    /// This node cannot serve all calls, but its watches are current.
+    /// This node cannot serve some calls, but its watches are up to date.
     NotReady,
     /// This node has no leader. The other nodes may have none either.
     NoLeader,
-    /// The cluster has changes that this node does not get.
+    /// This node is not receiving the cluster's latest changes.
     Behind,
 }
 
@@ -52,8 +52,8 @@ impl Node {
         }
     }
 
-    /// Returns whether this node has been unable to serve for longer than an election. A node that is stopping
-    /// serves until it closes its ports.
+    /// Returns whether this node has been unable to serve for longer than an election takes. A shutdown does not count,
+    /// because the node keeps serving until it closes its ports.
     pub(crate) fn has_outage(&self) -> bool {
         self.staleness(Staleness::NotReady).is_some() && !self.is_stopping()
     }

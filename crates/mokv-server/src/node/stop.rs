@@ -134,7 +134,7 @@ impl Node {
         self.end().await;
     }
 
-    /// Like [`Node::shutdown`], but also saves the change history for the next start, until `deadline`.
+    /// Like [`Node::shutdown`], but also saves the change history for the next start. Saving stops at `deadline`.
     pub async fn shutdown_for_restart(&self, deadline: Instant) {
         self.close_log().await;
         // Without a snapshot there is nothing to save, because the next start rebuilds the history from the log.

@@ -1,6 +1,7 @@
-//! The old revisions that a node does not serve, because they may contain purged values.
+//! Tracks the old revisions that a node withholds from clients after startup, because they may contain purged values.
 //!
-//! `backup/purge_wait.rs` decides which revisions these are, and the gate enforces it.
+//! A disk rollback can undo purges, so the backup must first be checked for purges that the node lacks.
+//! `backup/purge_wait.rs` decides which revisions to withhold, and `Gate` blocks the reads.
 
 use mokv_proto::phrases::WITHHELD;
 use tokio::sync::watch;
@@ -8,17 +9,20 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::types::error::RequestError;
 
-/// Withholds every revision. This applies until the node has replayed its log, which may contain purged values.
+/// Value of `State::before` that blocks reads of all old revisions. Used until the node has replayed its log, which may
+/// contain purged values.
 const ALL: u64 = u64::MAX;
 
-/// A node's withheld revisions. Cheap to clone. By default, nothing is withheld.
+/// The old revisions that clients may not read yet, because they may contain purged values. Empty by default. Cheap to
+/// clone.
 #[derive(Clone, Default)]
 pub(crate) struct Withheld(watch::Sender<State>);
 
 #[derive(Clone, Copy, Default)]
 struct State {
     before: u64,
-    /// Whether reads of withheld revisions fail at once instead of waiting.
+    /// Whether checking the backup for purges is taking too long. If so, reads of unchecked revisions fail instead of
+    /// waiting.
     is_overdue: bool,
     /// Whether this node serves old revisions without waiting until the backup has been checked for purges.
     is_waived: bool,
@@ -36,17 +40,18 @@ impl Withheld {
         self.0.send_replace(State { before: ALL, ..State::default() });
     }
 
-    /// Serves `revision` and all later ones from now on.
+    /// Allows reads of `revision` and all later revisions.
     pub(crate) fn release_from(&self, revision: u64) {
         self.0.send_modify(|state| state.before = state.before.min(revision));
     }
 
-    /// Sets whether reads of withheld revisions fail at once instead of waiting.
+    /// Sets whether checking the backup for purges is taking too long. If so, blocked reads fail instead of waiting.
     pub(crate) fn set_overdue(&self, is_overdue: bool) {
         self.0.send_modify(|state| state.is_overdue = is_overdue);
     }
 
-    /// Sets whether this node serves unchecked revisions. Other nodes keep withholding them.
+    /// Sets whether this node serves old revisions before the backup has been checked for purges. Does not affect other
+    /// nodes.
     pub(crate) fn set_waived(&self, is_waived: bool) {
         self.0.send_modify(|state| state.is_waived = is_waived);
     }
@@ -55,7 +60,7 @@ impl Withheld {
         self.0.borrow().oldest_served()
     }
 
-    /// Returns whether the backup has yet to be checked for lost purges.
+    /// Returns whether the backup still has to be checked for purges that a disk rollback has undone.
     pub(crate) fn is_unchecked(&self) -> bool {
         self.unchecked_before() > 0
     }
@@ -65,13 +70,15 @@ impl Withheld {
         self.0.borrow().before
     }
 
-    /// Returns the oldest served revision if the backup's check is overdue. Returns `None` if no revision is served yet.
+    /// Returns the oldest readable revision if checking the backup for purges is taking too long. Returns `None`
+    /// otherwise, or if all revisions are still blocked.
     pub(crate) fn overdue_before(&self) -> Option<u64> {
         let state = *self.0.borrow();
         Some(state.oldest_served()).filter(|oldest| state.is_overdue && (1..ALL).contains(oldest))
     }
 
-    /// Returns whether the check is overdue although the node has not even caught up with a leader.
+    /// Returns whether all old revisions have been blocked for too long, because this node has not caught up with a
+    /// leader.
     pub(crate) fn is_all_overdue(&self) -> bool {
         let state = *self.0.borrow();
         state.is_overdue && state.oldest_served() == ALL
@@ -82,7 +89,8 @@ impl Withheld {
         drop(self.0.subscribe().wait_for(|state| state.before == 0).await);
     }
 
-    /// Waits until the state at `revision` may be read. Fails at `deadline`, or once the backup's check is overdue.
+    /// Waits until clients may read `revision`. Fails at `deadline`, or earlier if checking the backup for purges is
+    /// taking too long.
     pub(crate) async fn require(&self, revision: u64, deadline: Instant) -> Result<(), RequestError> {
         if revision >= self.oldest_served() {
             return Ok(());

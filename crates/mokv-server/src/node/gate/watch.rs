@@ -14,7 +14,7 @@ use crate::store::access::{Access, Needs};
 use crate::store::{Changes, ChunkLimit, Compacted, Cursor, KeyRange, Size};
 use crate::types::error::RequestError;
 
-/// The changes of one range, for one client.
+/// One client's watch on a key range.
 #[derive(Debug)]
 pub(crate) struct Watch {
     gate: Gate,
@@ -24,8 +24,8 @@ pub(crate) struct Watch {
 }
 
 impl Gate {
-    /// Starts to watch `range` for the changes after revision `after`. Set `replays_previous` if the client has chosen that
-    /// revision and asks for previous values.
+    /// Starts watching `range` for changes after revision `after`. Set `replays_previous` if the client chose the start
+    /// revision and asked for previous values.
     pub(crate) async fn watch(&self, range: KeyRange, after: u64, replays_previous: bool) -> Result<Watch, CallError> {
         let access = self.node.store().watch_access();
         self.require_watch(&range)?;
@@ -44,8 +44,8 @@ impl Gate {
         Ok(Watch { gate: self.clone(), range, access, watcher })
     }
 
-    /// Moves the start of a watch forward to `oldest`, the oldest revision that is served. Fails as compacted if the
-    /// watch would miss a change, so that the client lists its keys again.
+    /// Moves the start of a watch forward to `oldest`, the oldest revision that clients may read. If that would skip a
+    /// change in `range`, returns `Compacted`, so that the client lists its keys again.
     async fn skip_withheld(&self, range: &KeyRange, after: u64, oldest: u64) -> Result<u64, Compacted> {
         let mut cursor = Cursor::after(after);
         while cursor.revision() < oldest {

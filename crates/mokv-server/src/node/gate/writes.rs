@@ -1,4 +1,4 @@
-//! Writes of keys and of the access rules.
+//! Handles a client's writes to keys and to the access rules.
 
 use std::time::Duration;
 
@@ -31,7 +31,8 @@ impl Gate {
         Ok(self.replicate(command).await?)
     }
 
-    /// Writes several commands side by side. Each must have a [`Gate::result_bytes`] of 0.
+    /// Writes several commands concurrently. Reserves no memory for results, so [`Gate::result_bytes`] must be 0 for
+    /// each command.
     pub(crate) async fn write_all(&self, commands: Vec<Command>) -> Vec<Result<Outcome, RequestError>> {
         if commands.iter().any(|command| self.missing_feature(command).is_some()) {
             return join_all(commands.into_iter().map(|command| self.replicate(command))).await;
@@ -47,7 +48,8 @@ impl Gate {
         self.node.write(&self.principal, self.with_address(command), self.deadline).await
     }
 
-    /// Returns the level and the name of a feature that `command` needs and that older members may lack.
+    /// Returns the feature level and feature name that `command` requires, if the cluster has not reached that level
+    /// yet.
     fn missing_feature(&self, command: &Command) -> Option<(u32, &'static str)> {
         let (level, feature) = match command.op.as_ref()? {
             Op::Set(set) if set.deadline_ms > 0 => (TIMELY_EXPIRY, "absolute ends (expires_at_ms)"),
@@ -57,22 +59,25 @@ impl Gate {
         (self.node.feature_level() < level).then_some((level, feature))
     }
 
-    /// Undoes a write of this client in the background. This uses the node's rights, because the client may have lost
-    /// its own.
+    /// Runs `command` in the background to undo one of this client's writes. Uses the node's permissions, because the
+    /// client's may have been revoked.
     pub(crate) fn clean_up(&self, command: Command) {
         let Self { node, deadline, .. } = self.renewed();
         self.node.tasks().spawn(async move { drop(node.write(&Principal::Node, command, deadline).await) });
     }
 
-    /// Returns the memory to reserve for the result of `command`, or 0 if it needs none. Fails if the command is too
-    /// expensive. The leader checks that again, but this spares it a flood of such commands.
+    /// Returns the number of bytes to reserve for the result of `command`, or 0 if no reservation is needed.
+    ///
+    /// Fails if the command is too expensive. The leader also checks the cost, but failing here protects it from a
+    /// flood of such commands.
     pub(crate) fn result_bytes(&self, command: &Command) -> Result<usize, RequestError> {
         self.require_whole_result(command)?;
         let cost = self.node.store().cost(command);
         if cost.is_ok_and(|cost| cost.result_bytes() <= SMALL_RESULT_BYTES && cost.visits < EXPENSIVE_VISITS) {
             return Ok(0);
         }
-        // Reveal nothing about keys that the caller may not read. It is up to the leader to refuse the caller.
+        // Skip the cost check if the caller lacks permission, because an error would leak information about keys that
+        // it may not read. The leader rejects such callers.
         if !self.node.may(&self.principal, &Needs::of_command(command)) {
             return Ok(0);
         }
@@ -83,7 +88,7 @@ impl Gate {
         Ok(cost.result_bytes().max(1))
     }
 
-    /// Returns whether `command` would add to the store, as this node knows it.
+    /// Returns whether `command` would grow the store, based on this node's local state.
     pub(crate) fn grows(&self, command: &Command) -> bool {
         self.node.store().growth(command) > 0
     }
@@ -93,12 +98,13 @@ impl Gate {
         self.node.store().prefixes().into_iter().filter(Prefix::has_limit).map(|prefix| prefix.rule.prefix).collect()
     }
 
-    /// Starts the forecast of a change by this client. Check the client's permission for each key that is added to it.
+    /// Creates a `SplitChange`, which predicts whether a series of transactions would fit the prefix limits. The caller
+    /// must check the client's permission for each key that it adds.
     pub(crate) fn split_change(&self, _: Fresh) -> Result<SplitChange, RequestError> {
         self.checked(Needs::nothing, |store| SplitChange::new(store, self.principal.to_string()))
     }
 
-    /// Fails if `command` would exceed the limit of a prefix, as this node knows the store.
+    /// Fails if `command` would exceed a prefix's limit, based on this node's local state.
     pub(crate) fn check_prefixes(&self, command: &Command) -> Result<(), RequestError> {
         self.node.store().full_prefix(command).map_or(Ok(()), |full| Err(prefix_full(full)))
     }
@@ -116,17 +122,18 @@ impl Gate {
         &self,
         edit: impl Fn(&mut Rules) -> Result<(), RulesError>,
     ) -> Result<(), RequestError> {
-        // A restore replaces all rules, so a change before it would be lost.
+        // Reject the change while a restore is pending, because the restore would overwrite all rules.
         self.node.check_has_data()?;
         self.node.change_rules(&self.principal, edit, self.deadline).await
     }
 
-    /// Waits until all members support the etcd API, and raises an empty store to etcd's first revision.
+    /// Waits until all members support the etcd API. Then advances a new store to revision 1, where etcd starts.
     pub(crate) async fn enable_etcd(&self) -> Result<(), RequestError> {
         let store = self.node.store();
         let mut progress = store.progress();
         let until = self.deadline.min(Instant::now() + ETCD_TIMEOUT);
-        // Wait for a node that has just started, because many etcd clients have no other endpoint to try.
+        // If this node has just started, wait for it to catch up instead of failing, because many etcd clients have no
+        // other endpoint to try.
         self.node.await_catch_up(until).await;
         if timeout_at(until, progress.wait_for(|_| store.feature_level() >= ETCD)).await.is_err() {
             let reason = match self.node.is_outside_cluster() {

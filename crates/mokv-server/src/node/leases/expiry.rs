@@ -29,7 +29,8 @@ const LOOK_PAUSE: Duration = Duration::from_millis(5);
 /// Interval at which an idle leader writes the cluster time to the log.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Maximum interval between checks while a key has an absolute deadline, because the wall clocks may jump.
+/// Maximum interval between expiry checks while any key has an absolute deadline. A longer sleep could miss a jump of
+/// the wall clocks.
 const CLOCKS_CHECK: Duration = Duration::from_millis(500);
 
 /// Delay before retrying a rejected proposal.
@@ -56,8 +57,8 @@ impl Node {
         expired.as_leader
     }
 
-    /// Fails if `command` names a key with an absolute deadline, and this leader does not know the voters' clocks yet.
-    /// A new leader learns the clocks from its first pings.
+    /// Rejects commands on keys with an absolute deadline until this leader knows the voters' wall clocks. A new leader
+    /// learns the clocks from its first pings.
     pub(in crate::node) fn check_knows_time(&self, command: &Command) -> Result<(), ForwardFailure> {
         if !self.store().has_absolute_deadlines() || self.majority_time().is_some() {
             return Ok(());
@@ -105,7 +106,8 @@ impl Expiry {
             self.progress.borrow_and_update();
             leadership.borrow_and_update();
             self.node.cluster_clock().note_applied();
-            // This call updates the count of expired keys. Call it often, because only expiries as the leader count.
+            // Update the count of expired keys on every iteration, because it should include only the keys that expired
+            // while this node was the leader.
             self.node.expired_keys();
             let next = match self.node.lessor().due(LEASES_TOGETHER_MAX) {
                 Some(due) => self.expire_in_term(due).await,

@@ -1,4 +1,4 @@
-//! The leader's time, as each node knows it. It decides which keys have expired, and how long the others have left.
+//! Estimates the leader's time on any node. The leader's time determines when keys expire, and their remaining TTLs.
 
 use std::time::Duration;
 
@@ -8,17 +8,19 @@ use crate::node::Node;
 use crate::store::{ClusterTime, Deadline, Now};
 use crate::types::units::{micros, millis};
 
-/// While Redis' `TIME` is ahead of the wall clocks, it advances by only this many microseconds in each millisecond.
+/// Rate at which Redis' `TIME` advances while it is ahead of the wall clocks, in microseconds per millisecond.
 const SLOW_US_PER_MS: u64 = 900;
 
 /// A node's estimate of the time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TimeEstimate {
     pub(crate) cluster_time: ClusterTime,
-    /// The Unix time that a majority of the voters have reached.
+    /// Unix time according to the voters: a majority of their wall clocks show this time or later.
     pub(crate) unix_time: Duration,
-    /// Whether the times come from the leader. They are then at most a round trip ahead of the leader's, and never
-    /// behind. Otherwise they come from this node's own clocks, and may be far off.
+    /// Whether the estimate is based on the leader's clocks.
+    ///
+    /// If so, it is never behind the leader, and at most one round trip ahead. Otherwise it is based on this node's
+    /// clocks, and may be far off.
     pub(crate) is_from_leader: bool,
 }
 
@@ -27,15 +29,15 @@ impl TimeEstimate {
         Now { cluster_time: self.cluster_time, unix_ms: millis(self.unix_time) }
     }
 
-    /// Returns `false` only if it is certain that `deadline` has not passed.
+    /// Returns whether `deadline` may have passed. Always `true` if the leader's time is unknown.
     pub(crate) fn may_have_passed(self, deadline: Deadline) -> bool {
         !self.is_from_leader || deadline.has_passed(self.now())
     }
 }
 
-/// Returns the answer to `TIME` at `now`. `latest` is the answer that the previous script got.
+/// Computes the result of Redis' `TIME` at `now`. `latest` is the time that the previous script saw.
 ///
-/// If the clocks were set back, the answer continues from `latest` at a lower speed until the clocks catch up.
+/// If the wall clocks were set back, the result advances slowly from `latest` until they catch up.
 fn script_time(now: TimeEstimate, latest: Option<ScriptTime>) -> ScriptTime {
     let log_time_ms = now.cluster_time.as_millis();
     let continued =
@@ -44,7 +46,7 @@ fn script_time(now: TimeEstimate, latest: Option<ScriptTime>) -> ScriptTime {
 }
 
 impl Node {
-    /// Returns the answer to `TIME` in a Redis script. It is never lower than the answer to an earlier script.
+    /// Returns the result of `TIME` for a Redis script. The time never goes backwards from one script to the next.
     pub(crate) fn script_time(&self, now: TimeEstimate) -> ScriptTime {
         script_time(now, self.store().script_time())
     }
@@ -76,12 +78,13 @@ impl Node {
         deadline.into().remaining(self.time().now())
     }
 
-    /// Returns the Unix time that a majority of the voters have reached, if enough of their clocks are known.
+    /// Returns the median of the voters' wall clocks as a Unix time, or `None` if too few clocks are known. A majority
+    /// of the clocks show this time or later.
     pub(in crate::node) fn majority_time(&self) -> Option<Duration> {
         self.raft().majority_time(self.options().wall_clock.now())
     }
 
-    /// Returns the clocks for the answer to a ping.
+    /// Returns this node's clock readings, to be sent in a ping response.
     pub(in crate::node) fn clocks(&self) -> Clocks {
         Clocks { wall_us: micros(self.options().wall_clock.now()), leader: self.time_as_leader() }
     }

@@ -20,8 +20,8 @@ const PENDING_MAX: usize = 16;
 pub enum Consistency {
     /// The read is served from this node's state, which may be stale.
     Local,
-    /// Like `Linearizable`, provided that the nodes' clocks run at similar rates. Only a leader with a read lease serves
-    /// this level. Any other node upgrades the read.
+    /// The leader serves the read under its read lease, which is linearizable if the nodes' clocks run at similar
+    /// rates. A node without the lease falls back to `Linearizable`.
     Lease,
     /// The read reflects every write acknowledged before it started.
     Linearizable,
@@ -66,7 +66,7 @@ impl<P> Default for FreshSince<P> {
 }
 
 impl<P: Copy + Ord> FreshSince<P> {
-    /// Records that a read index request started at `began` returned `index`.
+    /// Records the result `index` of a read index request that started at `began`.
     pub fn note_round(&mut self, began: Instant, index: P) {
         // Ignore a late result if a more recent request has already been recorded.
         if self.pending.back().is_some_and(|(last, _)| *last > began) {

@@ -32,13 +32,14 @@ const ROUNDS_PER_TRIP: u32 = 16;
 /// Minimum time between the starts of overlapping rounds.
 const GAP_MIN: Duration = Duration::from_micros(250);
 
-/// Maximum number of rounds in flight. It is reached only if answers stop coming.
+/// Maximum number of read index requests in flight. It is reached only if responses stop arriving.
 const ROUNDS_MAX: usize = 32;
 
-/// The round-trip time is the shortest round of the current and the previous period of this length.
+/// Length of a window for measuring the round-trip time. The estimate is the duration of the fastest request in the
+/// current or previous window.
 const PERIOD: Duration = Duration::from_secs(2);
 
-/// Whether a round may start before the last one has ended.
+/// Whether a read index request (a round) may start before the previous one has finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Overlap {
     /// One round at a time.
@@ -52,7 +53,7 @@ struct Pace {
     overlap: Overlap,
     last_began: Instant,
     period_began: Instant,
-    /// The shortest round of the current and of the previous period.
+    /// Duration of the fastest read index request in the current and in the previous `PERIOD`.
     shortest: [Option<Duration>; 2],
 }
 

@@ -38,7 +38,8 @@ impl ReadLease {
         })
     }
 
-    /// Returns the entry that a lease read must wait for. If this node holds no lease, returns `None` and asks for one.
+    /// Returns the log entry that a lease read must wait for, or `None` if this node holds no lease. A leader without a
+    /// lease starts acquiring one.
     pub(in crate::node) fn mark(&self) -> Option<LogId> {
         self.demand.is_used.store(true, Ordering::Relaxed);
         let mark = self.raft.term_state().lease_mark();

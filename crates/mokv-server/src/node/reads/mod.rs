@@ -49,8 +49,8 @@ impl Node {
         self.read_barrier(freshness, deadline).await
     }
 
-    /// Returns whether this node runs under etcd's flags and has not joined its cluster yet. Its store is empty then,
-    /// so it must not serve reads.
+    /// Returns whether this node was started with etcd's flags and has not joined its cluster yet. Such a node must not
+    /// serve reads, because its store is empty.
     pub(crate) fn is_outside_cluster(&self) -> bool {
         self.inner.options.etcd.is_some() && !self.inner.raft.has_joined()
     }

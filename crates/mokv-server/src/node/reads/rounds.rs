@@ -35,7 +35,7 @@ pub struct ReadIndexRounds {
 impl ReadIndexRounds {
     /// Spawns the batching tasks. `timeout` limits each read index request to the leader.
     pub fn start(tasks: &Tasks, raft: Raft, client: LeaderClient, timeout: Duration) -> Self {
-        // Each of openraft's heartbeats waits for the one before, so overlapping rounds would gain nothing.
+        // Do not overlap requests, because openraft sends only one heartbeat at a time anyway.
         let leader = ReadIndexBatcher::start(tasks, Overlap::Never, {
             let raft = raft.clone();
             move || {

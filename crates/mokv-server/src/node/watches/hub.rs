@@ -30,7 +30,8 @@ pub(super) struct Hub {
     states: Slab<State>,
     /// The last revision that the hub has processed completely.
     position: u64,
-    /// The newest revision that the hub has started to process. A watcher must read up to it before it may wait.
+    /// The newest revision that the hub has started to process. A watcher must catch up to this revision before it
+    /// sleeps.
     begun: u64,
     waiting: usize,
     is_closed: bool,
@@ -54,8 +55,8 @@ struct Group {
 }
 
 impl Group {
-    /// Wakes some of the waiting watchers. `woken_by` gets the last revision that a watcher has read, and returns the
-    /// revision that wakes it, or `None` to let it wait.
+    /// Wakes the waiting watchers that `woken_by` selects. The closure maps a watcher's last read revision to the
+    /// revision to wake it for, or to `None` to leave it waiting.
     fn wake(
         &mut self,
         states: &mut Slab<State>,
@@ -177,7 +178,7 @@ impl Hub {
         Some(seen)
     }
 
-    /// Takes a watcher off its group's list, if it is waiting.
+    /// Removes a watcher from the waiting list of its key or range. Does nothing if it is not waiting.
     fn unlist(&mut self, id: usize, range: &KeyRange) {
         let State::Waiting { place, .. } = self.states[id] else { return };
         let Some(group) = self.group(range) else { unreachable!("a waiting watcher has a group") };

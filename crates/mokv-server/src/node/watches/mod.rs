@@ -195,8 +195,8 @@ impl Shared {
     }
 }
 
-/// Runs one step of the check whether a watcher has lost changes to compaction. Once the check has passed, returns the
-/// revision to resume from.
+/// Runs one step of the search for compacted changes that a watcher has missed. If the search ends without finding any,
+/// returns the revision to resume from.
 fn poll_search(search: &mut Search, cx: &mut Context<'_>) -> Poll<Result<u64, Compacted>> {
     match search.step()? {
         Some(seen) => Poll::Ready(Ok(seen)),

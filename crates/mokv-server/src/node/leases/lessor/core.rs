@@ -35,10 +35,10 @@ pub struct LeaseDeadlines {
     term: u64,
     /// The time at which this leader took over.
     began: ClusterTime,
-    /// Whether the log is known to contain all renewals by earlier leaders. Leases marked `is_renewed_in_memory` are
-    /// always an exception.
+    /// Whether earlier leaders are known to have logged all renewals. Does not apply to leases marked
+    /// `is_renewed_in_memory`.
     trusts_log: bool,
-    /// Deadline and ID of the most recently adopted lease. All leases that sort before it are tracked too.
+    /// Deadline and ID of the last lease passed to `adopt`. All leases that sort before it are tracked too.
     adopted: (ClusterTime, u64),
     leases: BTreeMap<u64, Kept>,
     /// Deadlines and IDs of the leases that are not being revoked, earliest first.
@@ -68,7 +68,7 @@ impl LeaseDeadlines {
         Self { term, began: now, trusts_log, ..Self::default() }
     }
 
-    /// Returns the deadline and ID of the most recently adopted lease.
+    /// Returns the deadline and ID of the last lease passed to `adopt`.
     pub fn adopted(&self) -> (ClusterTime, u64) {
         self.adopted
     }
@@ -79,8 +79,8 @@ impl LeaseDeadlines {
         self.learn(lease);
     }
 
-    /// Starts tracking a new lease if the search for expired leases has already passed its deadline, and so would never
-    /// find it. This can happen if granting the lease took longer than its TTL.
+    /// Starts tracking a new lease if the scan for expired leases would miss it. The scan can already be past the
+    /// lease's deadline if the grant took longer than the TTL.
     pub fn note_grant(&mut self, lease: &Lease) {
         if (lease.deadline, lease.id) <= self.adopted {
             self.learn(lease);
