@@ -18,11 +18,12 @@ use crate::raft::types::{self, MemberInfo, Membership, NodeId, StoredMembership,
 use crate::store::{Position, Store};
 use crate::types::initial_cluster::InitialCluster;
 
-/// The members with which a restored or recovered cluster begins.
+/// The initial members of a restored or recovered cluster.
 pub(super) enum FirstMembers<'a> {
     /// This node is the only voter. `expected` lists the members named in the restored snapshot, which may join later.
     Alone { info: MemberInfo, expected: &'a [EtcdLabel] },
-    /// The same data is restored on all of these members. They learn each other's node IDs when they first meet.
+    /// All listed members are voters, and are restored from the same data. They learn each other's node IDs when they
+    /// first connect.
     Listed(&'a InitialCluster),
 }
 
@@ -45,7 +46,8 @@ impl FirstMembers<'_> {
     }
 }
 
-/// Returns a label for each named member in the store's membership. Empty unless the cluster ran under etcd's flags.
+/// Returns the etcd metadata of each named member in the store's membership. Empty unless the cluster was started with
+/// etcd's flags.
 pub(super) fn labels_in(store: &Store) -> Vec<EtcdLabel> {
     let Some(Ok(stored)) = store.checkpoint().map(|state| decode_membership(state.membership())) else {
         return Vec::new();

@@ -131,7 +131,8 @@ impl Survivor {
         &self.survey
     }
 
-    /// Returns the members and their peer URLs, if the cluster ran under etcd's flags. This member is listed as `name`.
+    /// Returns the old cluster's members and their peer URLs, with this node renamed to `name`. Returns `None` unless
+    /// the cluster was started with etcd's flags.
     pub fn etcd_members(&self, name: &str) -> Option<InitialCluster> {
         let mut labels = labels_in(&self.store);
         if let Some(own) = labels.iter_mut().find(|label| label.expected_name == self.survey.name) {

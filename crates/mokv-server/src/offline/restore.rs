@@ -59,7 +59,7 @@ pub async fn restore_moment(
 /// What to restore.
 #[derive(Clone, Copy)]
 pub enum Source<'a> {
-    /// A snapshot file of mökv or etcd.
+    /// A snapshot file in mökv's or etcd's format.
     File(&'a Path),
     /// A continuous backup, as of a moment.
     Backup(&'a dyn Target, Moment),
@@ -101,7 +101,8 @@ pub async fn restore_from(
         labels,
         notes,
     } = read(tasks, disk, source).await?;
-    // The address is unknown until the node starts. If the old cluster had only one member, this node replaces it.
+    // Leave the address empty, because it is unknown until the node starts. Expect the old members to rejoin only if
+    // there were several, because this node replaces a sole member.
     let info = MemberInfo::new(initial_member.name.clone(), String::new());
     let expected = if labels.len() > 1 { &labels[..] } else { &[] };
     let skipped = initial_member.revisions_skipped;
@@ -129,10 +130,10 @@ pub async fn restore_from(
     Ok(Restoration { founded, time_ms, etcd_members: InitialCluster::of_labels(&labels) })
 }
 
-/// A source that has been loaded into memory.
+/// The contents of a snapshot file or a continuous backup, loaded into memory.
 struct Contents {
     restored: Restored,
-    /// The highest revision in a continuous backup's location.
+    /// The highest revision reached by any cluster that used the backup location. `None` for a snapshot file.
     highest_revision: Option<u64>,
     /// The old cluster's members, if they had peer URLs.
     labels: Vec<EtcdLabel>,

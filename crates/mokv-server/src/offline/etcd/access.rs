@@ -1,4 +1,4 @@
-//! Converts users and roles from and to etcd's. A conversion may take rights away, but never adds any.
+//! Converts users and roles to and from etcd's format. A conversion may drop permissions, but never adds any.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::store::access::{Access, BACKUP, ROOT, Rules};
 struct User {
     #[prost(bytes, tag = "1")]
     name: Vec<u8>,
-    /// A hash, or nothing if the user has no password.
+    /// The password hash. Empty if the user has no password.
     #[prost(bytes, tag = "2")]
     password: Vec<u8>,
     #[prost(string, repeated, tag = "3")]
@@ -75,7 +75,7 @@ pub(super) fn read(bolt: &Bolt<'_>, notes: &mut Vec<String>) -> Option<Rules> {
         new_names.insert(old, name);
     }
     for User { name, mut password, roles, options, may_back_up } in super::decode_all(bolt, "authUsers")? {
-        // etcd 3.4 can store a password for a user with `--no-password`, but never accepts it.
+        // Drop the password of a `--no-password` user. etcd 3.4 can store one, but never accepts it.
         if options.is_some_and(|options| options.no_password) {
             password.clear();
         }
@@ -115,7 +115,7 @@ fn role_name(old: &str, all: &[Role], rules: &Rules) -> String {
 pub(super) fn write_status(access: &Access) -> Vec<Entry> {
     vec![
         ("authEnabled".into(), vec![u8::from(access.rules().mode() == Mode::On)]),
-        // etcd rejects every user while this revision is 0.
+        // Add 1, because etcd rejects every user while the auth revision is 0.
         ("authRevision".into(), (access.version() + 1).to_be_bytes().into()),
     ]
 }

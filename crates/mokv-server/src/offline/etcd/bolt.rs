@@ -41,7 +41,7 @@ pub(in crate::offline) fn has_magic(file: &[u8]) -> bool {
     bytes_at(file, PAGE_HEADER_BYTES).map(u32::from_le_bytes) == Some(MAGIC)
 }
 
-/// Computes the checksum of a meta page's content, which is FNV-1a.
+/// Computes the FNV-1a checksum of a meta page's content.
 pub(super) fn checksum(meta: &[u8]) -> u64 {
     meta.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }

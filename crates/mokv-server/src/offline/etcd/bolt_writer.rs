@@ -20,7 +20,7 @@ const NODE_BYTES: usize = 4 * PAGE_BYTES;
 const META: u16 = 4;
 const FREELIST: u16 = 16;
 
-/// ID of the list of free pages, which follows the two meta pages.
+/// Page ID of the freelist, which follows the two meta pages.
 const FREELIST_PAGE: u64 = 2;
 
 /// A key and its value.
@@ -29,7 +29,7 @@ pub(super) type Entry = (Vec<u8>, Vec<u8>);
 /// The entries of a bucket, in ascending key order.
 pub(super) type Entries<'a> = Box<dyn Iterator<Item = Entry> + Send + 'a>;
 
-/// The position of a file's root and the file's length, both in pages.
+/// The root page ID and the total page count of a bbolt file.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Layout {
     root: u64,
@@ -54,7 +54,7 @@ pub(super) fn head(Layout { root, pages }: Layout) -> Vec<u8> {
     [meta(0), meta(1), page(FREELIST_PAGE, FREELIST, 0, &[])].concat()
 }
 
-/// Returns a page with a header and padding. Large content continues into further pages.
+/// Encodes a page, including its header and padding. Large content spills into overflow pages.
 fn page(id: u64, kind: u16, elements: usize, content: &[&[u8]]) -> Vec<u8> {
     let pages = (PAGE_HEADER_BYTES + content.iter().map(|part| part.len()).sum::<usize>()).div_ceil(PAGE_BYTES);
     let mut page = Vec::with_capacity(pages * PAGE_BYTES);
@@ -124,7 +124,7 @@ struct OpenNode {
 
 /// Yields the encoded nodes of all buckets, in the order of the file.
 pub(super) struct Nodes<'a> {
-    /// The buckets that are not complete yet, by name.
+    /// The buckets that have not been fully encoded yet, by name.
     buckets: BTreeMap<&'static str, Entries<'a>>,
     /// The root's entries for the complete buckets.
     headers: Vec<Element>,
@@ -154,7 +154,8 @@ impl<'a> Nodes<'a> {
         let node = &mut self.levels[level];
         node.bytes += element.bytes();
         node.elements.push(element);
-        // bbolt panics when it deletes below a branch with only one child.
+        // Give each branch node at least two children, because bbolt panics when it deletes a key under a branch with
+        // only one.
         let elements_min = if level == 0 { 1 } else { 2 };
         if PAGE_HEADER_BYTES + node.bytes > NODE_BYTES && node.elements.len() >= 2 * elements_min {
             let full: Vec<_> = node.elements.drain(..node.elements.len() - elements_min).collect();
@@ -178,7 +179,7 @@ impl<'a> Nodes<'a> {
         self.add(level + 1, Element { key: elements[0].key.clone(), content });
     }
 
-    /// Encodes the open nodes of the current tree, and returns the page ID of its root.
+    /// Encodes the partly filled nodes of the current B-tree, and returns the page ID of its root.
     fn finish_tree(&mut self) -> u64 {
         let mut level = 0;
         while level + 1 < self.levels.len() {

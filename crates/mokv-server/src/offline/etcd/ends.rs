@@ -1,7 +1,7 @@
 //! Stores absolute expiry times in an etcd snapshot, in a bucket that etcd ignores.
 //!
-//! etcd expires such a key through a lease. A restore into mökv replaces that lease with the expiry time. Each time is
-//! stored under the key's revision, so it no longer applies once the key has been overwritten in etcd.
+//! In etcd, a key with an expiry time is attached to a lease instead. A restore into mökv replaces that lease with the
+//! original time. The times are indexed by revision, so overwriting a key in etcd invalidates its expiry time.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::store::{Deadline, Pair};
 
 pub(super) const BUCKET: &str = "mokv_ends";
 
-/// Encodes the absolute expiry times of `changes`. Each pair comes with its encoded revision.
+/// Encodes the absolute expiry times of the keys in `changes`. Each item is an encoded revision and its key-value pair.
 pub(super) fn write<'a>(changes: impl Iterator<Item = (Vec<u8>, Pair)> + Send + 'a) -> Entries<'a> {
     Box::new(changes.filter_map(|(change, pair)| Some((change, pair.record.deadline?.unix_ms()?.to_be_bytes().into()))))
 }

@@ -1,4 +1,4 @@
-//! Turns a checkpoint into the file that `etcdctl snapshot save` expects, piece by piece.
+//! Streams a checkpoint of the store in the file format of `etcdctl snapshot save`.
 //!
 //! The file has no history before the checkpoint's revision. It omits the storage version, so that every etcd release
 //! accepts it.
@@ -21,8 +21,8 @@ use crate::store::{Checkpoint, Deadline, Now, Pair, PairsByRevision};
 /// etcd's default for `--quota-backend-bytes`.
 const ETCD_QUOTA_BYTES: u64 = 2 << 30;
 
-/// The bucket that holds the ID of the mökv cluster that wrote the snapshot, and then its revision. etcd ignores the
-/// bucket, but copies it into its own snapshots.
+/// The bucket that holds the ID and the revision of the mökv cluster that wrote the snapshot. etcd ignores the bucket,
+/// but copies it into its own snapshots.
 pub(super) const SOURCE_BUCKET: &str = "mokv_source";
 
 /// The bucket that holds the list of purged keys, as one `Purges` message. etcd ignores it.
@@ -42,7 +42,7 @@ pub(crate) struct EtcdExport {
 }
 
 impl EtcdExport {
-    /// Sorts the keys and measures the file, which can take seconds. The TTLs of keys count from `now`.
+    /// Sorts the keys and computes the file size, which can take seconds. Remaining TTLs are measured from `now`.
     pub(crate) fn prepare(
         checkpoint: Checkpoint,
         members: Vec<SnapshotMember>,
@@ -78,7 +78,7 @@ impl EtcdExport {
         notes
     }
 
-    /// Encodes the file on demand. The last piece is the checksum.
+    /// Returns the file as lazily encoded chunks. The last chunk is the checksum.
     pub(crate) fn pieces(&self) -> impl Iterator<Item = Bytes> + Send {
         let (mut pages, mut hash) = (iter::once(head(self.layout)).chain(self.nodes()), Some(Context::new(&SHA256)));
         iter::from_fn(move || match pages.next() {
@@ -90,7 +90,7 @@ impl EtcdExport {
         })
     }
 
-    /// Returns the store's revision. An empty etcd has revision 1.
+    /// Returns the store's revision, but at least 1, because etcd starts at revision 1.
     fn revision(&self) -> u64 {
         self.checkpoint.revision().max(1)
     }

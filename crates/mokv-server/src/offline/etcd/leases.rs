@@ -12,7 +12,7 @@ use super::bolt_writer::Entries;
 use crate::store::{Checkpoint, Now, PairsByRevision, Record};
 use crate::types::units::millis;
 
-/// The longest TTL that etcd allows, in seconds. A longer one overflows there, and expires at once.
+/// The longest TTL that etcd allows, in seconds. A longer TTL overflows in etcd, so the lease expires immediately.
 const TTL_SECONDS_MAX: u64 = 9_000_000_000;
 
 /// The lowest ID for leases that are generated from key TTLs. It is far above the IDs that mökv assigns.
@@ -24,7 +24,7 @@ struct Lease {
     id: i64,
     #[prost(int64, tag = "2")]
     ttl_seconds: i64,
-    /// Only mökv writes and reads this field.
+    /// The lease's owner. This field is a mökv extension that etcd ignores.
     #[prost(string, tag = "1000")]
     owner: String,
 }
@@ -48,7 +48,8 @@ pub(super) struct TtlLeases {
 
 impl TtlLeases {
     pub(super) fn new(checkpoint: &Checkpoint, pairs: &PairsByRevision, now: Now) -> Self {
-        // Each distinct TTL needs a lease ID. Search for an unused range of IDs, because clients can choose any ID.
+        // Find an unused range of IDs for the generated leases, with one ID per possible TTL. A fixed range could
+        // collide with existing leases, because clients can choose their own lease IDs.
         let ids = checkpoint.leases().map(|lease| lease.lease_id);
         let base_id =
             ids.fold(TTL_IDS_START, |base, id| if id <= base + TTL_SECONDS_MAX { base.max(id) } else { base });
@@ -83,7 +84,7 @@ pub(super) fn write<'a>(checkpoint: &'a Checkpoint, ttls: &'a TtlLeases) -> Entr
     }))
 }
 
-/// Describes how the leases and TTLs differ in etcd.
+/// Adds a warning to `notes` for each way in which the exported leases and TTLs will behave differently in etcd.
 pub(super) fn note_losses(checkpoint: &Checkpoint, ttls: &TtlLeases, notes: &mut Vec<String>) {
     if !ttls.seconds.is_empty() {
         notes.push("keys with a TTL of their own get a lease instead, which starts at the restore".into());

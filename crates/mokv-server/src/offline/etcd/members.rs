@@ -1,4 +1,4 @@
-//! Converts etcd's members. The bucket `members` has one JSON object for each.
+//! Reads and writes the `members` bucket of an etcd snapshot, which holds one JSON object per member.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::bolt_writer::Entry;
 pub(crate) struct SnapshotMember {
     /// The ID that `etcdctl member list` shows.
     pub(crate) id: u64,
-    /// Empty if the member was added, but had not started yet.
+    /// The member's name. Empty if the member had been added but not yet started.
     pub(crate) name: String,
     /// The URLs at which the other members reach this one.
     pub(crate) peer_urls: Vec<String>,
@@ -27,7 +27,7 @@ pub(super) fn read(bolt: &Bolt<'_>) -> Option<Vec<SnapshotMember>> {
 
 fn decode(json: &[u8]) -> Option<SnapshotMember> {
     let member: Value = serde_json::from_slice(json).ok()?;
-    // etcd omits fields that are empty or false.
+    // Use defaults for missing fields, because etcd omits fields that are empty or false.
     let urls = member["peerURLs"].as_array().into_iter().flatten();
     Some(SnapshotMember {
         id: member["id"].as_u64()?,

@@ -1,5 +1,5 @@
-//! Reads and writes the files of `etcdctl snapshot save`, for etcd 3.4 to 3.7. Reading holds the whole file in memory.
-//! Writing does not: see [`EtcdExport`].
+//! Reads and writes the files of `etcdctl snapshot save`, for etcd 3.4 to 3.7. The reader loads the whole file into
+//! memory. The writer, [`EtcdExport`], streams it.
 //!
 //! The file is etcd's database followed by its SHA-256 hash. The bucket `key` has every change since the last
 //! compaction, ordered by revision.
