@@ -50,7 +50,7 @@ macro_rules! questions {
                 report: Report(ReportRequest) -> ReportResponse,
                 /// Fetches the leader's knowledge of the continuous backup.
                 backup: Backup(BackupRequest) -> BackupResponse,
-                /// Shares a script or a cursor of Redis clients.
+                /// Shares Redis scripts and scan cursors between nodes.
                 redis: Redis(RedisRequest) -> RedisResponse,
             }
             anybody {
@@ -166,7 +166,7 @@ pub enum ConnectionClass {
     Log,
     /// Heartbeats, confirmation rounds, votes and leadership transfers.
     Heartbeat,
-    /// Snapshot transfers, and large pings that test one direction.
+    /// Snapshot transfers, and large pings that test only the outgoing direction of a link.
     Snapshot,
     /// The connection for forwarding client requests to the leader. It also carries join and admin requests.
     Forward,
@@ -310,7 +310,8 @@ pub trait PeerNetwork: Send + Sync + 'static {
     /// after a failure.
     fn peer(&self, caller: &Caller, target: &Target, class: ConnectionClass) -> Arc<dyn Peer>;
 
-    /// Makes the next client for `target` and `class` open a new connection. Calls that are running keep the old one.
+    /// Forces a new connection the next time a client for `target` and `class` is requested. Calls in progress keep
+    /// using the old connection.
     fn reconnect(&self, _target: &Target, _class: ConnectionClass) {}
 
     /// Returns fallback addresses for a node, in order of preference. These are tried after the address in the

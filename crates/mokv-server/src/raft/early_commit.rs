@@ -28,7 +28,7 @@ impl Raft {
         let (synced, term_state, log) = (self.log.when_synced(batch), self.term_state.clone(), self.log.clone());
         async move {
             let entry = log_id_to_proto(&synced.await.ok()?);
-            // Leave half of the allowance for the entries of a new leader.
+            // Use at most half of the follower's emergency disk space, to leave the rest for a new leader's entries.
             let fits = |index| log.bytes_since(index) <= log.allowance_bytes() / 2;
             let can_commit = term_state.acknowledged_with_room().is_some_and(fits) || mutant!(AnnounceAlways);
             (can_commit && term_state.announce(entry)).then_some(entry)

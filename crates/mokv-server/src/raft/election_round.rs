@@ -1,8 +1,8 @@
 //! Keeps a new election from interrupting one that is still running.
 //!
-//! A vote takes two syncs on the candidate and two on the voter. On slow disks, that exceeds the election timeout, so
-//! no election would ever finish. After voting, a node therefore treats the round as open for a while. It neither
-//! requests nor grants pre-votes during that time.
+//! A vote takes two disk syncs on the candidate and two on the voter. On slow disks, that exceeds the election timeout,
+//! so no election would ever finish. After voting, a node therefore treats the election as running ("open") for a
+//! while. It neither requests nor grants pre-votes during that time.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::types::backoff::Backoff;
 /// Maximum time that a node waits for an election to finish after saving its vote. Also the timeout for a vote request.
 pub(super) const ROUND_MAX: Duration = Duration::from_secs(10);
 
-/// The latest round of an election in which this node has taken part. Cheap to clone.
+/// Tracks whether the last election in which this node voted is still running. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct ElectionRound {
     /// The initial backoff. Each failed election gives the next one more time.
@@ -48,7 +48,8 @@ impl ElectionRound {
         self.state.locked()
     }
 
-    /// Records that the write of `vote` begins. `committed_term` is the term of the last committed entry.
+    /// Records that this node has started writing `vote` to disk. `committed_term` is the term of the last committed
+    /// entry.
     pub(super) fn begin_save(&self, vote: &Vote, committed_term: u64) {
         let mut state = self.lock();
         state.saving_since = Some(Instant::now());
@@ -61,8 +62,8 @@ impl ElectionRound {
         }
     }
 
-    /// Records that `vote` is saved. Unless the election has a winner, it gets twice the duration of that write to
-    /// finish.
+    /// Records that `vote` has been written to disk. If there is no winner yet, the election counts as running for
+    /// twice the duration of the write, plus the backoff.
     pub(super) fn end_save(&self, vote: &Vote) {
         let mut state = self.lock();
         let took = state.saving_since.take().map(|since| since.elapsed()).unwrap_or_default();

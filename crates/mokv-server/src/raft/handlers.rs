@@ -50,7 +50,7 @@ impl Raft {
             .vote
             .as_ref()
             .ok_or_else(|| tonic::Status::invalid_argument("the request is missing the `vote` field"))?;
-        // An older node does not name the leader that handed over, so assume the leader that this node follows.
+        // Older releases do not say which leader started a leadership transfer, so assume this node's current leader.
         let own_vote = || request.leadership_transfer.then(|| self.raft.metrics().borrow_watched().vote);
         let question = VoteRequest {
             vote: vote_from_proto(vote),

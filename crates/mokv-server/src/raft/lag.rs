@@ -1,8 +1,8 @@
 //! Measures replication lag: how old a node's oldest missing entry is, and how long the node has made no progress.
 //!
 //! Each node compares its applied index with its latest read index and with the other voters' applied indexes. The
-//! leader compares its own with the end of its log, and also tracks each member's acknowledgements. Readiness, watches,
-//! `mokv doctor`, the alerts and the choice of a successor all use this measure.
+//! leader compares its applied index with the end of its log, and also tracks each member's acknowledgements.
+//! Readiness, watches, `mokv doctor`, the alerts and the choice of the next leader all use this measure.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -18,10 +18,11 @@ use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::store::Position;
 
-/// A node that is slowly catching up may lag this many times longer than a node that makes no progress.
+/// Lag limit for a node that is still making progress, as a multiple of the limit for a stalled node.
 const BEHIND_TIMES: u32 = 4;
 
-/// Number of disk syncs that an entry may wait for before it counts as late: the sync that is running, and its own.
+/// Number of disk syncs to allow for in the lag limit. An entry may wait for the sync in progress, and then for its
+/// own.
 const SYNCS: u32 = 2;
 
 /// Maximum number of log positions to track for one node. Newer ones are dropped, because the oldest determines the
@@ -31,7 +32,7 @@ const GOALS_MAX: usize = 256;
 /// Lowest link speed that is tolerated, in bytes per second.
 const BYTES_PER_SECOND_MIN: f64 = 400_000.0;
 
-/// Returns the time that one append request of this size may spend on a slow link.
+/// Returns the time needed to send an append request of `bytes` bytes over the slowest tolerated link.
 pub fn transfer_time(bytes: u64) -> Duration {
     Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN)
 }
@@ -108,11 +109,12 @@ impl Raft {
         self.lag_of(self.node_id).unwrap_or_default()
     }
 
-    /// Returns how far `member` lags. Only the leader knows that of other members.
+    /// Returns the replication lag of `member`. A follower knows only its own lag, and returns `None` for other
+    /// members.
     pub fn lag_of(&self, member: NodeId) -> Option<Lag> {
         self.sample_progress();
         let sync = self.majority_sync();
-        // A follower learns the size of its missing entries from the leader's answers to its pings.
+        // Allow time to transfer the missing entries. A follower learns their size from the leader's ping responses.
         let links = self.links.all().into_values().filter(|link| !link.is_silent(Instant::now()));
         let told = links.filter_map(|link| Some(link.unacknowledged?.0.bytes)).max();
         let lags = self.lags.lock();

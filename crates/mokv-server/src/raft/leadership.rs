@@ -66,7 +66,7 @@ pub struct Replacement {
     pub term: u64,
     /// What this node has observed.
     pub reason: String,
-    /// Whether the leader is replaced for working badly, rather than for having exited.
+    /// Whether the leader is being replaced because it is unhealthy, as opposed to having exited.
     pub is_unfit: bool,
 }
 
@@ -113,7 +113,7 @@ impl Raft {
         Duration::from_millis(self.raft.config().heartbeat_interval)
     }
 
-    /// Returns the time within which a healthy member answers the leader.
+    /// Returns the timeout for a member's response to the leader.
     pub(crate) fn answer_timeout(&self) -> Duration {
         *self.election_timeouts().end()
     }
@@ -140,7 +140,8 @@ impl Raft {
         vote.committed.then_some(vote.leader_id.voted_for)
     }
 
-    /// Returns the vote of the leader that this node followed before its restart, unless a leader has reached it since.
+    /// Returns the vote of the leader that this node followed before restarting. Returns `None` once any leader has
+    /// contacted this node.
     ///
     /// After a restart, openraft neither votes nor campaigns for a while, to protect that leader's lease reads. mökv does
     /// not use openraft's lease reads, so fast failover skips the wait.
@@ -208,7 +209,7 @@ impl Raft {
         self.replacement.subscribe()
     }
 
-    /// Logs each election in which this node stands, with its reason.
+    /// Logs each election in which this node is a candidate, and the reason for the election.
     pub(super) async fn log_elections(self) {
         let mut metrics = self.raft.server_metrics();
         let mut before = metrics.borrow_watched().vote;
@@ -310,7 +311,8 @@ pub(super) fn leadership(metrics: &RaftMetrics<TypeConfig>, is_stop_requested: b
     let failure = match &metrics.running_state {
         Ok(()) => None,
         Err(Fatal::Stopped) if is_stop_requested => None,
-        // openraft can report a panic in the state machine as a normal stop.
+        // Treat an unrequested stop as a failure, because openraft can report a panic in the state machine as a normal
+        // stop.
         Err(Fatal::Stopped) => Some("Raft stopped unexpectedly".into()),
         Err(fatal) => Some(fatal.to_string()),
     };

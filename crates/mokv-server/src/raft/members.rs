@@ -57,7 +57,7 @@ impl Member {
         !self.is_voter && self.info.etcd.as_ref().is_none_or(|label| label.added_as_learner)
     }
 
-    /// Returns the name of a placeholder member that a restore has created, or `None` for any other member.
+    /// Returns the expected name of a member that was restored but has not started yet, or `None` for any other member.
     pub(crate) fn expected_name(&self) -> Option<&str> {
         Some(self.info.etcd.as_ref()?.expected_name.as_str()).filter(|name| !name.is_empty())
     }
@@ -116,7 +116,7 @@ impl Members {
         self.members.iter().filter(|member| member.is_voter)
     }
 
-    /// Returns whether Raft runs on etcd's peer URLs.
+    /// Returns whether the members send Raft traffic to etcd-style peer URLs.
     pub fn uses_peer_urls(&self) -> bool {
         self.voters().any(|voter| voter.info.etcd.is_some())
     }
@@ -216,8 +216,8 @@ impl Raft {
 
     /// Like [`Raft::initialize`], for nodes that were all restored to the same state with the membership `restored`.
     ///
-    /// openraft initializes only an empty log. Each node therefore appends the same entry, as if a leader had sent it.
-    /// That leader has the ID 0, which no node can have.
+    /// openraft can initialize only an empty log. Instead, each node appends the same membership entry as if it came
+    /// from a leader with ID 0. No real node has that ID.
     pub(crate) async fn initialize_restored(
         &self,
         restored: &Members,
@@ -254,7 +254,7 @@ impl Raft {
         self.raft.metrics().borrow_watched().committed_membership_config.membership().get_node(&self.node_id).is_some()
     }
 
-    /// Returns the label of the member `node_id`, if the cluster was started with etcd's flags.
+    /// Returns the etcd metadata of the member `node_id`, if the cluster was started with etcd's flags.
     pub(crate) fn label_of(&self, node_id: NodeId) -> Option<Arc<EtcdLabel>> {
         self.raft.metrics().borrow_watched().membership_config.membership().get_node(&node_id)?.etcd.clone()
     }
@@ -276,7 +276,7 @@ impl Raft {
     pub(crate) fn membership_changes(&self) -> BoxStream<'static, ()> {
         let changes = stream::unfold(self.raft.server_metrics(), |mut metrics| async move {
             metrics.changed().await.ok()?;
-            // openraft updates the metrics that `membership` reads a moment after these.
+            // Wait briefly, because openraft updates `server_metrics` just before the metrics that `membership` reads.
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
             Some(((), metrics))
         });

@@ -153,7 +153,7 @@ pub struct Raft {
     round_links: Arc<RoundLinks>,
     /// Number of the next confirmation round.
     rounds: Arc<AtomicU64>,
-    /// Index of the last entry that [`Raft::learn_commit`] has passed on.
+    /// The highest commit index that [`Raft::learn_commit`] has passed to openraft.
     learnt: Arc<AtomicU64>,
     /// Whether [`Raft::shutdown`] has been called. Any other stop is a failure.
     is_stop_requested: Arc<AtomicBool>,
@@ -197,7 +197,7 @@ impl Raft {
         let raft = openraft::Raft::new(node_id, config, network.clone(), reporting_log, state_machine)
             .await
             .map_err(|error| StartError::Storage(error.to_string()))?;
-        // Wait until openraft's task runs. Before that, its metrics have no membership.
+        // Wait for openraft's task to start, because the metrics do not include the membership until then.
         raft.is_initialized().await.map_err(|error| StartError::Storage(error.to_string()))?;
         let is_stop_requested = Arc::<AtomicBool>::default();
         let (publish, leadership) = watch::channel(leadership(&raft.metrics().borrow_watched(), false));

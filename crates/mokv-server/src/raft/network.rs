@@ -87,7 +87,7 @@ pub struct Network {
     election_round: ElectionRound,
 }
 
-/// Whether the leader holds back its heartbeats, entries and snapshots.
+/// A switch that pauses the leader's outgoing heartbeats, entries and snapshots.
 #[derive(Clone, Default)]
 struct Quiet(watch::Sender<bool>);
 
@@ -126,12 +126,12 @@ impl Network {
         Self { caller, peers, snapshots, options, detours, quiet, counters, term_state, election_round }
     }
 
-    /// Makes the network send no pre-vote while `election_round` is open.
+    /// Suppresses pre-vote requests while `election_round` reports a running election.
     pub(super) fn respecting(self, election_round: ElectionRound) -> Self {
         Self { election_round, ..self }
     }
 
-    /// Holds back or releases every request that would keep a follower from voting for another node.
+    /// Pauses or resumes sending heartbeats, entries and snapshots. Pausing lets the followers vote for another node.
     pub(super) fn set_quiet(&self, is_quiet: bool) {
         self.quiet.0.send_replace(is_quiet);
     }
@@ -289,7 +289,7 @@ impl MemberClient {
         self.detours.lock().insert(self.target, if has_next { next } else { 0 });
     }
 
-    /// Awaits a unary RPC, for at most the time `ttl`.
+    /// Awaits a unary RPC with a timeout of `ttl`.
     async fn call<T>(
         &self,
         action: RPCTypes,
@@ -305,7 +305,7 @@ impl MemberClient {
 
     /// Logs when the replication connection to the member fails or recovers. Repeated failures are only logged once.
     fn note_reachable(&mut self, error: Option<&Status>) {
-        // A member that has not started yet has no address.
+        // Skip members without an address, because they have not started yet.
         if self.class != ConnectionClass::Log || self.address.is_empty() || self.reachable == Some(error.is_none()) {
             return;
         }
@@ -611,8 +611,8 @@ fn append_result(answer: Result<internal::AppendResponse, Status>) -> RpcResult<
     }
 }
 
-/// Converts openraft's append result to a protobuf response. Drops the hint of a conflict, because the leader can find
-/// the last common entry without it.
+/// Converts openraft's append result to a protobuf response. Omits the conflict hint, because the leader can find the
+/// last common entry without it.
 pub(super) fn append_result_to_proto(result: AppendResult<TypeConfig>, disk_full: bool) -> internal::AppendResponse {
     let answer = match result {
         Ok(matched) => Answer::Matched(internal::Matched { log_id: matched.as_ref().map(log_id_to_proto), disk_full }),

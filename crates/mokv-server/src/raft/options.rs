@@ -24,8 +24,8 @@ pub struct RaftOptions {
     pub election_timeout_min: Duration,
     /// Upper bound of the randomized election timeout. Also used as the duration of the leader lease.
     pub election_timeout_max: Duration,
-    /// Time after which a follower asks the other voters to replace a silent leader. If `None`, the election timeouts
-    /// apply.
+    /// Time after which a follower asks the other voters to replace an unresponsive leader. If `None`, the election
+    /// timeouts apply.
     pub suspect_after: Option<Duration>,
     /// Timeouts for RPCs between members.
     pub network: NetworkOptions,
@@ -47,10 +47,10 @@ impl Default for RaftOptions {
 }
 
 impl RaftOptions {
-    /// Returns the time for which the leader may be silent.
+    /// Returns how long the leader may be unresponsive before the followers try to replace it.
     ///
-    /// With read leases, `suspect_after` is ignored. A leader whose clock stops during a pause still trusts its lease
-    /// afterwards, so replacing it sooner would make stale reads more likely.
+    /// `suspect_after` is ignored if read leases are enabled, because a faster failover makes stale reads more likely.
+    /// A leader whose clock stopped during a pause still trusts its lease when it resumes.
     pub fn patience(&self) -> Duration {
         let quick = self.suspect_after.filter(|_| self.lease.length.is_zero() || mutant!(LeaseHolderSuspectedEarly));
         quick.unwrap_or(self.election_timeout_max + self.election_timeout_min)
@@ -68,7 +68,7 @@ impl RaftOptions {
             // size in bytes.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
-            // By default, openraft reopens a failed append stream after 200 ms, and doubles that wait up to 1 s.
+            // Keep openraft's default backoff for reopening a failed append stream: 200 ms, doubling up to 1 s.
             backoff: mutant!(BusyRetry).then(|| "1ms ...1ms".into()),
             enable_pre_vote: Some(true),
             // Keep elections disabled until this node has checked with its peers that it has not lost data (see

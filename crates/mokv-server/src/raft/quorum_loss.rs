@@ -1,10 +1,11 @@
 //! Lets the other voters replace a leader that has lost its quorum.
 //!
-//! A follower that hears from its leader votes for no other node. A leader that reaches only a minority could therefore
-//! block every election (openraft #2080). To prevent that, it goes quiet for long enough that they can elect another.
+//! A follower that hears from its leader does not vote for other nodes. A leader that reaches only a minority could
+//! therefore block every election (openraft #2080). To prevent that, the leader goes quiet: it pauses heartbeats and
+//! replication for long enough that the voters can elect a new leader.
 //!
-//! openraft's `quorum_loss_probe_interval` does the same, but stays quiet even if the majority returns. A majority that
-//! needs the leader's entries would have to wait, and any other would hold a needless election.
+//! openraft's `quorum_loss_probe_interval` does the same, but does not end the pause when a majority is reachable
+//! again. Those voters would then have to wait if they need the leader's entries, or else hold a needless election.
 
 use std::time::Duration;
 
@@ -19,14 +20,16 @@ use super::network::Network;
 use super::types::TypeConfig;
 use crate::environment::mutants::mutant;
 
-/// Length of a quiet period, in maximum election timeouts. A follower waits one, and then at most one more.
+/// How long a leader without a quorum pauses its heartbeats, in maximum election timeouts. A follower needs one for the
+/// leader lease to expire, and up to one more to start an election.
 const QUIET_TIMEOUTS: u32 = 2;
 
-/// When the leader sent the last request that a quorum acknowledged, or `None` before the first.
+/// Send time of the last request that a quorum acknowledged, or `None` if there has been none.
 type Acknowledged = Option<InstantOf<TypeConfig>>;
 
 fn acknowledged(metrics: &RaftMetrics<TypeConfig>) -> Acknowledged {
-    // The only voter is a quorum by itself, but openraft updates the time only when another member answers.
+    // Use the current time if this node is the only voter. It is then a quorum by itself, but openraft updates
+    // `last_quorum_acked` only when another member responds.
     match metrics.membership_config.membership().voter_ids().eq([metrics.id]) {
         true => Some(TypeConfig::now()),
         false => metrics.last_quorum_acked.map(|sent| *sent),
@@ -34,7 +37,7 @@ fn acknowledged(metrics: &RaftMetrics<TypeConfig>) -> Acknowledged {
 }
 
 impl Raft {
-    /// Keeps `network` quiet for a while whenever this node leads without a quorum.
+    /// Pauses heartbeats and replication for a while whenever this node is the leader and loses its quorum.
     pub(super) async fn give_way_without_quorum(self, network: Network) {
         let (mut leadership, mut led) = (self.leadership(), None);
         while let Ok(term) =
@@ -55,8 +58,8 @@ impl Raft {
             let last = self.until_quorum_lost().await;
             tracing::debug!("no quorum has answered; holding back heartbeats, so that another node can be elected");
             network.set_quiet(true);
-            // Voters may answer pings although heartbeats do not reach them. In that case, stay quiet for long enough
-            // to allow an election.
+            // Do not end the pause early again if that failed to restore the quorum last time. The voters may be
+            // answering pings without receiving heartbeats, so they need the full pause to hold an election.
             let may_end_early = ended_early != Some(last);
             ended_early = tokio::select! {
                 biased;
@@ -70,8 +73,8 @@ impl Raft {
         }
     }
 
-    /// Waits until no quorum has acknowledged a request for [`Raft::answer_timeout`], counted from this call at the
-    /// earliest.
+    /// Waits until [`Raft::answer_timeout`] passes without an acknowledgement from a quorum. Time before this call does
+    /// not count.
     async fn until_quorum_lost(&self) -> Acknowledged {
         let began = TypeConfig::now();
         loop {
@@ -84,7 +87,7 @@ impl Raft {
         }
     }
 
-    /// Waits until late answers show that this node has a quorum after all.
+    /// Waits until delayed acknowledgements show that this leader still has a quorum.
     async fn until_quorum_regained(&self) {
         let limit = self.answer_timeout();
         let is_recent = move |metrics: &_| acknowledged(metrics).is_some_and(|sent| TypeConfig::now() < sent + limit);

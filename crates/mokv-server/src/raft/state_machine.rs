@@ -140,7 +140,8 @@ pub(crate) fn apply_entry(store: &Store, entry: &Entry, is_follower: bool) -> io
     Ok(Vec::new())
 }
 
-/// Stops the node before it applies an entry out of order, which would make its state differ from the others'.
+/// Panics if `next` does not directly follow `applied`. Applying an entry out of order would make this node's state
+/// diverge from the other nodes.
 fn assert_follows(applied: Option<Position>, next: Position) {
     let follows = applied.is_none_or(|applied| next.index == applied.index + 1 && next.term >= applied.term);
     assert!(follows, "the entry {next:?} does not follow the last applied one, {applied:?}");

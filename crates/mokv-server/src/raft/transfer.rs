@@ -21,13 +21,13 @@ const SUCCESSOR_MAX: Duration = Duration::from_secs(1);
 const ELECTION_SYNCS: u32 = 8;
 
 impl Raft {
-    /// Returns how long a change of leader would wait for the disks at their current speed.
+    /// Estimates the time that a leader change would spend on disk syncs, at the voters' current sync latency.
     pub(crate) fn election_sync_time(&self) -> Duration {
         ELECTION_SYNCS * self.majority_sync()
     }
 
-    /// Transfers leadership to a voter that satisfies `may_lead`, trying the fit voters first, and among them the most
-    /// up-to-date. Waits up to `grace` for a new leader.
+    /// Transfers leadership to a voter that satisfies `may_lead`. Prefers healthy voters, and then the most up-to-date.
+    /// Waits up to `grace` for a new leader.
     ///
     /// Does nothing if this node is not the leader or no voter is eligible.
     pub async fn hand_over(&self, may_lead: impl Fn(&Member) -> bool, grace: Duration) {
@@ -43,7 +43,8 @@ impl Raft {
         let retry = *self.election_timeouts().start() / 2;
         for (.., to) in ranked.iter().cycle() {
             self.transfer_leader(*to).await;
-            // A leader that was removed becomes a learner, and never hears from its successor.
+            // Also stop waiting if this node becomes a learner. That happens to a leader that was removed from the
+            // cluster, and the new leader will never contact it.
             let taken = leadership.wait_for(|now| {
                 now.role == Role::Learner || now.leader.as_ref().is_some_and(|(id, _)| *id != self.node_id)
             });
@@ -63,7 +64,8 @@ impl Raft {
     /// down leaves the cluster without a leader until the next election.
     pub(crate) async fn is_answering(&self, member: NodeId) -> bool {
         let began = TypeConfig::now();
-        // openraft records when the last acknowledged request was sent.
+        // Look for a response to a request sent after `began`. `metrics.heartbeat` holds the send time of each member's
+        // last acknowledged request.
         let has_answered = move |metrics: &RaftMetrics<TypeConfig>| {
             let sent = metrics.heartbeat.as_ref().and_then(|sent| *sent.get(&member)?);
             sent.is_some_and(|sent| *sent > began)

@@ -21,8 +21,8 @@ pub struct MemberInfo {
     pub rpc_addr: String,
     /// The RPC address that the node is about to move to, as set by an operator. Empty if no move is planned.
     pub next_rpc_addr: String,
-    /// The member's ID and URLs, if the cluster runs under etcd's flags. Shared, because each forwarded request clones
-    /// the leader's information.
+    /// The member's etcd ID and URLs, if the cluster was started with etcd's flags. Kept in an `Arc`, because each
+    /// forwarded request clones the leader's `MemberInfo`.
     pub etcd: Option<Arc<EtcdLabel>>,
 }
 
@@ -32,7 +32,7 @@ impl MemberInfo {
         Self { name, rpc_addr, ..Self::default() }
     }
 
-    /// Creates a member that has an etcd label and is reached at `peer_url`.
+    /// Creates a member with the etcd metadata `label` and the address `peer_url`.
     pub(crate) fn labelled(name: String, peer_url: String, label: EtcdLabel) -> Self {
         let label = EtcdLabel { expected_name: String::new(), ..label };
         Self { etcd: Some(Arc::new(label)), ..Self::new(name, peer_url) }

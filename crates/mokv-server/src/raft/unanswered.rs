@@ -16,7 +16,7 @@ use crate::environment::lock::Locked;
 /// The requests of one stream that await a response. A follower answers each request once, in order. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Unanswered {
-    /// Base timeout. Each request also gets its transfer time.
+    /// Base timeout for a request. The transfer time for the request's size is added to it.
     limit: Duration,
     /// The send time and the size in bytes of each request, oldest first.
     requests: Arc<Mutex<VecDeque<(Instant, u64)>>>,

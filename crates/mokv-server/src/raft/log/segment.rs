@@ -22,14 +22,16 @@ const DIGITS: usize = 20;
 
 /// How to allocate disk space for a new segment. Unwritten parts of the file always read as zeros.
 pub(super) enum Allocation {
-    /// Fills the file with zeros, which makes later syncs faster. The file grows in small steps, so that concurrent
-    /// syncs of the log are not held up. The channel says to how many bytes it may grow so far.
+    /// Fills the file with zeros, which makes later syncs faster.
+    ///
+    /// The file grows in small steps, to avoid delaying concurrent syncs of the log. The channel holds the current
+    /// limit on the file's size, in bytes.
     Zeros(watch::Receiver<u64>),
     /// Reserves the space without writing to it, so that each byte is written only once.
     Reserved,
 }
 
-/// An open segment file. The file has its full size before it gets its final name.
+/// An open segment file. Segments are allocated at full size before they are renamed into place.
 pub(super) struct Segment {
     pub(super) sequence: u64,
     pub(super) path: PathBuf,

@@ -87,7 +87,7 @@ pub(super) enum Request {
         vote: Vote,
         done: FlushDone,
     },
-    /// Marks the saved vote as the winning one. The caller does not wait for this write.
+    /// Records that the candidate in the saved vote has won the election. The caller does not wait for this write.
     Winner {
         vote: Vote,
     },
@@ -216,8 +216,8 @@ struct Group {
 /// before the current segment is half full.
 const PACE: u64 = 3;
 
-/// If syncs write at least this many bytes on average, new segments are not filled with zeros. For such large syncs,
-/// writing every byte twice costs more time than the faster syncs save.
+/// Average bytes per sync at which the log stops filling new segments with zeros. Zero-filling speeds up syncs, but at
+/// this size, writing every byte twice costs more than it saves.
 const LARGE_SYNC_BYTES: u64 = 32 << 10;
 
 /// Number of recent segments that stay in the operating system's page cache, including the one being written.

@@ -1,7 +1,7 @@
-//! Estimates what the voters' clocks show now, from the readings in their answers to pings.
+//! Estimates the current time on each voter's clocks from the readings in its ping responses.
 //!
-//! This node adds the time that has passed since a reading. The voter took the reading between the ping and its answer,
-//! so those two instants give an upper and a lower bound for the voter's clock.
+//! An estimate is the reading plus its age. The exact age is unknown: measuring it from when the ping was sent gives an
+//! upper bound, and measuring it from when the response arrived gives a lower bound.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::types::units::micros;
 /// Maximum age of a clock reading. Older readings are ignored.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// The clocks of a voter, from its latest answer.
+/// The clock readings from a voter's latest ping response.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sample {
     pub(super) clocks: Clocks,
@@ -29,8 +29,8 @@ impl Sample {
     }
 }
 
-/// Returns the latest Unix time that a majority of the `voters` have reached, or `None` if too few clocks are known.
-/// `own` is this node's wall clock if the node is a voter.
+/// Returns the latest Unix time that a majority of the voters' wall clocks have reached, or `None` if too few clocks
+/// are known. `own` is this node's wall-clock time if the node is a voter.
 pub(super) fn majority_time(
     own: Option<Duration>,
     samples: impl Iterator<Item = Sample>,

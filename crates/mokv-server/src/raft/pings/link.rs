@@ -1,4 +1,4 @@
-//! Judges the link to one voter from the pings in both directions. This module does no I/O.
+//! Rates the quality of the network link to one voter, based on the pings in both directions. This module does no I/O.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,8 @@ const MEMORY: f64 = 25.0;
 const DOUBTFUL_SHARE: f64 = 0.03;
 const POOR_SHARE: f64 = 0.1;
 
-/// Maximum weight of a single late ping. It is low enough that two isolated stalls do not make a link poor.
+/// Maximum weight of one ping in the moving average `late_share`. It is low enough that two isolated stalls do not make
+/// a link `Poor`.
 const WEIGHT_MAX: f64 = 0.045;
 
 /// Maximum time to wait for stalled connections to recover, as a multiple of the ping timeout. Keepalive closes any
@@ -48,9 +49,9 @@ pub enum Quality {
 /// The timing of the pings.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timing {
-    /// Minimum timeout for an answer to a ping. Links with a long round trip get more.
+    /// Minimum ping timeout. Links with a long round-trip time use a longer timeout.
     pub(super) patience: Duration,
-    /// Interval between the pings to a voter that does not lead.
+    /// Interval between pings to a voter other than the leader.
     pub(super) interval: Duration,
 }
 
@@ -64,7 +65,8 @@ pub struct Link {
     pub large_silent_since: Option<Instant>,
     /// Wakes the task that sends large pings.
     pub(super) large_wanted: Arc<Notify>,
-    /// Whether the last ping was refused, which means that the machine is up and the node is not.
+    /// Whether the last ping failed with "connection refused", which means that the host is up but the node is not
+    /// running.
     pub is_refused: bool,
     /// When the last answer arrived.
     pub answered: Option<Instant>,
@@ -80,7 +82,7 @@ pub struct Link {
     /// The entries that the leader is waiting for this node to acknowledge, and when the leader first reported them.
     pub unacknowledged: Option<(Unacknowledged, Instant)>,
     pub(super) clocks: Option<Sample>,
-    /// The voter's Redis port, as of its latest answer.
+    /// The voter's Redis port, as reported in its latest ping response.
     pub redis: Option<Arc<RedisPort>>,
 }
 
@@ -104,8 +106,8 @@ impl Link {
         }
     }
 
-    /// Records the answer to a ping. Lateness is measured from the time at which the ping was `due`, so a stall of this
-    /// node counts too.
+    /// Records a ping response. The delay is measured from `due`, the scheduled send time, so that it includes stalls
+    /// on this node.
     pub(super) fn note_answer(&mut self, answer: &PingResponse, due: Instant, sent: Instant, now: Instant) {
         let round_trip = self.round_trip.map_or(now - sent, |known| (now - sent).min(known + known / ROUND_TRIP_RISE));
         let allowed = 2 * round_trip + self.timing.patience * 3 / 8;
@@ -117,7 +119,7 @@ impl Link {
         if stall > allowed {
             self.resumed = self.resumed.max(now + stall.min(RESUME_MAX * self.timing.patience));
         }
-        // Start from a millisecond at least, so that the estimate can rise.
+        // Keep the estimate at 1 ms or more. It grows only by a fraction of itself, so it could never rise from zero.
         self.round_trip = Some(round_trip.max(Duration::from_millis(1)));
         (self.silent_since, self.is_refused, self.answered, self.health) = (None, false, Some(now), answer.health);
         self.clocks = answer.clocks.map(|clocks| Sample { clocks, sent, received: now });
@@ -140,7 +142,7 @@ impl Link {
         self.round_trip.unwrap_or_default()
     }
 
-    /// Returns the time without an answer after which this link counts as silent.
+    /// Returns the ping timeout for this link.
     pub fn patience(&self) -> Duration {
         self.timing.patience.max(SILENT_ROUND_TRIPS * self.round_trip())
     }

@@ -35,23 +35,24 @@ use crate::types::backoff::Backoff;
 use crate::types::majority;
 use crate::types::units::micros;
 
-/// Number of pings that a follower sends to its leader within one timeout.
+/// Minimum number of pings that a follower sends to its leader per ping timeout.
 const PINGS_PER_PATIENCE: u32 = 4;
 
-/// Interval between the pings to a voter that does not lead, in heartbeat intervals.
+/// Interval between pings to a voter other than the leader, in heartbeat intervals.
 const PEER_PING_HEARTBEATS: u32 = 2;
 
 /// Size of a large ping in bytes. It fills at least one full packet, even with jumbo frames.
 const LARGE_PING_BYTES: usize = 10_000;
 
-/// Time for which a leader that was replaced as unfit may not lead again. It doubles each time, up to the maximum.
+/// Initial and maximum time for which an unhealthy leader is barred from leading again after being replaced. The time
+/// doubles with each replacement.
 const BAR_MIN: Duration = Duration::from_secs(60);
 const BAR_MAX: Duration = Duration::from_secs(3600);
 
 /// A disk counts as much slower than another if its writes take at least this many times as long.
 const SLOWER_TIMES: u32 = 4;
 
-/// Returns how long a write takes on a node's disk right now, counting the write that is still running.
+/// Returns a node's current disk latency, taking any write in progress into account.
 pub fn disk_delay(health: &Health) -> Duration {
     Duration::from_micros(health.disk_delay_us)
 }
@@ -61,7 +62,7 @@ pub fn is_much_slower(delay: Duration, other: Duration, patience: Duration) -> b
     delay >= patience && delay > SLOWER_TIMES * other
 }
 
-/// What the pings have shown about the other voters. Cheap to clone.
+/// The health of the other voters and of the links to them, as measured by pings. Cheap to clone.
 #[derive(Clone)]
 pub struct Links {
     timing: Timing,
@@ -73,16 +74,16 @@ pub struct Links {
 #[derive(Default)]
 struct State {
     links: BTreeMap<NodeId, Link>,
-    /// The nodes that were unfit to lead. This node may be among them.
+    /// The nodes that were barred from leading because they were unhealthy leaders. May include this node.
     bars: BTreeMap<NodeId, Bar>,
     served_in_term: u64,
     is_stopping: bool,
 }
 
-/// Keeps the leadership away from a node that was unfit to lead.
+/// A temporary ban on transferring leadership to a node that was an unhealthy leader.
 struct Bar {
     end: Instant,
-    /// Identifies the process that was unfit. The bar no longer applies once the node has restarted.
+    /// Identifies the node's process at the time of the ban. A restart lifts the ban.
     start: Option<Start>,
     backoff: Backoff,
 }
@@ -103,7 +104,7 @@ impl Links {
         self.lock().links.get_mut(&voter).map(update)
     }
 
-    /// Returns the minimum timeout for a silent leader. See [`RaftOptions::patience`].
+    /// Returns the minimum time after which a leader counts as unresponsive. See [`RaftOptions::patience`].
     pub fn patience(&self) -> Duration {
         self.timing.patience
     }
@@ -128,7 +129,8 @@ impl Links {
         clocks::leader_time(self.lock().links.values().filter_map(|link| link.clocks), Instant::now())
     }
 
-    /// Tests whether large packets pass to `voter` and back. Call this when something on that link is overdue.
+    /// Triggers a test of whether large packets reach `voter` and come back. Call this when entries or forwarded
+    /// requests on that link are overdue.
     pub fn test_large_packets(&self, voter: NodeId) {
         self.update(voter, |link| link.large_wanted.notify_one());
     }
@@ -144,13 +146,13 @@ impl Links {
         self.lock().links.values().map(|link| u32::from(link.quality(now) >= quality)).sum()
     }
 
-    /// Sets what this node tells the others about itself. See [`Health`].
+    /// Updates the status that this node reports in its pings. See [`Health`].
     pub fn announce(&self, served_in_term: u64, is_stopping: bool) {
         let mut state = self.lock();
         (state.served_in_term, state.is_stopping) = (served_in_term, is_stopping);
     }
 
-    /// Keeps the leadership from being moved to `node` for a while, because the node was unfit to lead.
+    /// Temporarily bars leadership transfers to `node`, because it was an unhealthy leader.
     pub fn bar(&self, node: NodeId) {
         let (now, start, mut state) = (Instant::now(), self.starts.known(node), self.lock());
         let earlier = state.bars.remove(&node).filter(|bar| now < bar.end + BAR_MAX);
@@ -165,7 +167,7 @@ impl Links {
 }
 
 impl Raft {
-    /// Returns what the pings have shown about the other voters.
+    /// Returns the health of the other voters and of the links to them, as measured by pings.
     pub fn links(&self) -> &Links {
         &self.links
     }
@@ -210,8 +212,10 @@ impl Raft {
         own + links.values().filter(|link| counted(link)).count() >= majority(own + links.len())
     }
 
-    /// Returns the Unix time that the wall clocks of a majority of the voters have reached, or `None` if too few have
-    /// answered recently. `wall_time` is the time on this node's clock.
+    /// Returns the median of the voters' wall clocks as a Unix time, or `None` if too few voters have responded
+    /// recently.
+    ///
+    /// A majority of the clocks show this time or later. `wall_time` is the time on this node's clock.
     pub(crate) fn majority_time(&self, wall_time: Duration) -> Option<Duration> {
         let (own, voters) = (self.votes(self.node_id).then_some(wall_time), self.raft.voter_ids().count());
         let samples = self.links.lock();
@@ -293,8 +297,8 @@ impl Raft {
         PingResponse { health: Some(self.health()), unacknowledged: self.unacknowledged(request), ..Default::default() }
     }
 
-    /// Returns the entries that this leader expects the sender of `request` to acknowledge. Returns `None` if the sender
-    /// needs a snapshot, which may take any time.
+    /// Describes the entries that the sender of `request` has not acknowledged to this leader yet. Returns `None` if
+    /// the sender needs a snapshot, because that transfer can take arbitrarily long.
     fn unacknowledged(&self, request: &PingRequest) -> Option<Unacknowledged> {
         let matched = *self.raft.metrics().borrow_watched().replication.as_ref()?.get(&request.node_id)?;
         let after = matched.map_or(request.last_index, |entry| entry.index);
@@ -303,7 +307,7 @@ impl Raft {
         (is_in_log && bytes > 0).then_some(Unacknowledged { after, bytes })
     }
 
-    /// Returns what this node tells the other voters about itself.
+    /// Returns the health report that this node sends to the other voters.
     pub fn health(&self) -> Health {
         let State { served_in_term, is_stopping, .. } = *self.links.lock();
         Health {
@@ -317,15 +321,15 @@ impl Raft {
         }
     }
 
-    /// Returns whether `voter` [could lead](Self::could_lead) and was not recently an unfit leader.
+    /// Returns whether `voter` [could lead](Self::could_lead) and was not recently replaced as an unhealthy leader.
     pub(crate) fn is_fit_to_lead(&self, voter: NodeId) -> bool {
         let reports_bar = self.links.to(voter).and_then(|link| link.health).is_some_and(|health| health.is_barred);
         let is_barred = reports_bar || (self.links.is_barred(voter) && !mutant!(UnfitLeaderReturns));
         self.could_lead(voter) && !is_barred
     }
 
-    /// Returns whether `voter` is reachable, keeps up, and would not be a worse leader than this one right now. Only
-    /// meaningful on the leader.
+    /// Returns whether `voter` is reachable, keeps up with the log, and is about as healthy as this node or healthier.
+    /// Only meaningful on the leader.
     pub(crate) fn could_lead(&self, voter: NodeId) -> bool {
         let Some(link) = self.links.to(voter) else { return false };
         let own = self.health();
@@ -349,7 +353,8 @@ impl Raft {
         syncs.get(majority(syncs.len()) - 1).copied().unwrap_or(own)
     }
 
-    /// Returns whether this node hears from its leader, or leads with a quorum that has answered within `limit`.
+    /// Returns whether this node has a working leader. A follower must be in contact with the leader. The leader must
+    /// have heard from a quorum within `limit`.
     pub(crate) fn has_working_leader(&self, limit: Duration) -> bool {
         match self.leader() {
             Leader::Unknown => false,

@@ -97,7 +97,8 @@ pub struct ItemTooLarge {
     pub len: usize,
 }
 
-/// Incremental snapshot encoder. Writes the head, further leases, sessions, key-value pairs and versions, in that order.
+/// Incremental snapshot encoder. Writes the head block, any leases that do not fit into it, sessions, key-value pairs
+/// and kept versions, in that order.
 #[derive(Debug)]
 pub struct Encoder {
     /// Output buffer, holding completed blocks followed by the block being filled.
