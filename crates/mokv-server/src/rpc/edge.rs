@@ -130,8 +130,10 @@ impl Edge {
         }
     }
 
-    /// Opens the budget of a client's call. Returns `None` for a call between nodes, which is free, and for a call that
-    /// has the budget of an HTTP request already.
+    /// Creates the `CallBudget` that tracks a client call's memory, and stores it in `request`.
+    ///
+    /// Returns `None` for calls between nodes, which are not tracked, and for calls that already have a budget from the
+    /// HTTP API.
     fn open_budget(&self, request: &mut Request<Body>) -> Option<CallBudget> {
         if is_between_nodes(request.uri().path()) || request.extensions().get::<CallBudget>().is_some() {
             return None;
@@ -239,7 +241,7 @@ impl Edge {
         Box::pin(async move { handler.await.unwrap_or_else(|_| Err(CallError::DeadlineExceeded.into())) })
     }
 
-    /// Admits a client with the latest access rules, and then handles its request.
+    /// Checks the client against the latest access rules, and then handles its request.
     fn with_fresh_rules(&self, request: Request<Body>, audience: Audience) -> BoxFuture<'static, Handled> {
         let mut edge = self.clone();
         Box::pin(async move {

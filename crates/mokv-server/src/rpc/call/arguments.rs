@@ -1,4 +1,4 @@
-//! Puts the request of an administrative call into words, so that its audit entry names what it touched.
+//! Formats the arguments of an administrative call as text, so that the audit log shows what the call affected.
 
 use std::sync::{Arc, OnceLock};
 
@@ -7,10 +7,10 @@ use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, Value};
 
 use super::shape;
 
-/// Maximum number of characters to record. The longest key fits.
+/// Maximum number of characters to record per call. Large enough for the longest key.
 const CHARS_MAX: usize = 64 << 10;
 
-/// The arguments of one call, which are known once its request has been read. Cheap to clone.
+/// The arguments of one call, formatted for the audit log. Empty until the request has been read. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(in crate::rpc) struct Arguments {
     request_type: MessageDescriptor,
@@ -23,14 +23,14 @@ impl Arguments {
         Some(Self { request_type: shape::request_type(path)?, words: Arc::default() })
     }
 
-    /// Records the encoded request. A malformed one is left out, because its call fails.
+    /// Decodes `request` and records its fields. Ignores a malformed request, because the call fails anyway.
     pub(super) fn record(&self, request: &[u8]) {
         if let Ok(message) = DynamicMessage::decode(self.request_type.clone(), request) {
             self.words.get_or_init(|| fields(&message).chars().take(CHARS_MAX).collect());
         }
     }
 
-    /// Returns `None` if the request has not been read, or was malformed.
+    /// Returns the arguments as text, or `None` if the request is malformed or has not been read.
     pub(super) fn words(&self) -> Option<&str> {
         self.words.get().map(String::as_str)
     }

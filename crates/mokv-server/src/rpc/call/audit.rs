@@ -81,7 +81,7 @@ impl Audited {
             _ if self.is_admin_call => {
                 let arguments = self.arguments.as_ref().and_then(Arguments::words);
                 let failure = match status {
-                    // A parser's error may quote the request, and so a password.
+                    // Log a fixed message, because a parse error may quote the request, which may contain a password.
                     Some(status) if status.code() == Code::InvalidArgument && arguments.is_none() => {
                         "the request is malformed"
                     }

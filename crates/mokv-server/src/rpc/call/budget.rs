@@ -1,4 +1,4 @@
-//! Connects a call's [`CallBudget`] to its HTTP request, its response body and its status.
+//! Applies a [`CallBudget`], which tracks a call's memory reservations, to HTTP requests, response bodies and errors.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -18,7 +18,7 @@ use crate::node::watches::WatchError;
 use crate::store::ViewError;
 
 impl CallBudget {
-    /// Returns the budget that the middleware stored in a request.
+    /// Returns the `CallBudget` that the middleware stored in a request's extensions.
     pub(in crate::rpc) fn of(extensions: &Extensions) -> Self {
         extensions.get::<Self>().expect("every call of a client has a budget").clone()
     }
@@ -37,7 +37,8 @@ impl CallBudget {
         }
     }
 
-    /// Wraps a body that goes to the client, so that it is produced in turns and charged.
+    /// Wraps a response body so that it shares CPU time fairly with other connections, and keeps its memory reserved
+    /// until it is sent.
     pub(in crate::rpc) fn meter(self, body: Body) -> Body {
         if body.is_end_stream() { body } else { Body::new(Metered { body, budget: self }) }
     }

@@ -1,4 +1,5 @@
-//! Finds a client's link and credential in a request, for the node to decide on.
+//! Extracts the connection's TLS state and the client's credentials from a request, so that the node can authenticate
+//! the client.
 
 use std::net::SocketAddr;
 
@@ -51,7 +52,8 @@ impl<'a> Link<'a> {
 }
 
 impl<'a> Proof<'a> {
-    /// Finds a request's token, which may have the prefix `Bearer`.
+    /// Extracts the auth token from the headers, and strips any `Bearer` prefix. Without a token, the connection
+    /// identifies the client.
     pub(in crate::rpc) fn of(headers: &'a HeaderMap) -> Self {
         let Some(token) = headers.get(AUTHORIZATION).or_else(|| headers.get(ETCD_TOKEN)) else {
             return Self::Connection;
@@ -64,7 +66,8 @@ impl<'a> Proof<'a> {
     }
 }
 
-/// Returns the gate of a call that the middleware has admitted.
+/// Creates the `Gate` through which a call accesses the store with its client's permissions. The middleware must have
+/// admitted the call.
 pub(in crate::rpc) fn gate_of<T>(node: &Node, request: &Request<T>) -> Gate {
     let principal = request.extensions().get().cloned().unwrap_or_default();
     let deadline = deadline::of_call(request.metadata(), node.limits().request_timeout);

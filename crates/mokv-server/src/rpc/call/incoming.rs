@@ -65,7 +65,7 @@ pub(in crate::rpc) struct Incoming {
     uses_gzip: bool,
     /// The memory of the latest message.
     reserved: Option<Reservation>,
-    /// Where to record the request for the audit log.
+    /// Captures the request's arguments for the audit log. `None` if they are not logged.
     arguments: Option<Box<Arguments>>,
 }
 

@@ -58,7 +58,7 @@ pub(in crate::rpc) enum Large<A> {
 pub(in crate::rpc) struct Outgoing {
     pub(in crate::rpc) budget: CallBudget,
     pub(in crate::rpc) uses_gzip: bool,
-    /// Translates the error that ends a stream for the stream's API.
+    /// Converts the stream's final error to the format of the API that the client is using.
     pub(in crate::rpc) translate: fn(Status) -> Status,
 }
 

@@ -24,7 +24,7 @@ impl Default for Saves {
 }
 
 impl Saves {
-    /// Counts one download until the permit is dropped.
+    /// Acquires a permit for one snapshot download. Fails if too many downloads are running.
     pub(in crate::rpc) fn begin(&self) -> Result<OwnedSemaphorePermit, RequestError> {
         let reason = "two snapshots are already being saved; try another node";
         self.0.clone().try_acquire_owned().map_err(|_| RequestError::Unavailable { reason: reason.into() })

@@ -89,7 +89,7 @@ impl Shapes {
     }
 }
 
-/// Returns the description of the requests of a gRPC method.
+/// Returns the protobuf descriptor of the request type for the gRPC method at `path`.
 pub(super) fn request_type(path: &str) -> Option<MessageDescriptor> {
     SHAPES.by_path.get(path).map(|(_, descriptor)| descriptor.clone())
 }

@@ -73,13 +73,14 @@ const RETRY_DISK: Duration = Duration::from_secs(5);
 /// have a size limit.
 const SHOWN_CHARS_MAX: usize = 128;
 
-/// Metadata of an `INVALID` error: the limit that a field exceeds.
+/// Metadata key of an `INVALID` error. Its value is the size limit, in bytes, that a field exceeded.
 pub(in crate::rpc) const BYTES_MAX: &str = "bytes_max";
 
-/// Metadata of an `UNAUTHENTICATED` error: it is present if the client must use TLS.
+/// Metadata key of an `UNAUTHENTICATED` error. Present if the client must use TLS.
 pub(in crate::rpc) const NEEDS_TLS: &str = "needs_tls";
 
-/// The status keeps the error as its [`cause`], which is not sent.
+/// Converts the error to a gRPC status. The original error stays available through [`cause`], but is not sent to the
+/// client.
 impl From<CallError> for Status {
     fn from(error: CallError) -> Self {
         let message = error.to_string();
@@ -121,7 +122,7 @@ impl From<RequestError> for Status {
     }
 }
 
-/// Returns the error that `status` was made from, if that happened in this process.
+/// Returns the `CallError` that `status` was converted from, if any. A status received over the network has none.
 pub(in crate::rpc) fn cause(status: &Status) -> Option<&CallError> {
     successors(status.source(), |&error| error.source()).find_map(|error| error.downcast_ref())
 }
@@ -215,7 +216,7 @@ pub(in crate::rpc) fn invalid(field: impl Into<String>, description: impl Into<S
     invalid_size(field, description, None)
 }
 
-/// Like [`invalid`], and also names the limit if the field is too long.
+/// Like [`invalid`], but also reports the size limit `bytes_max` if the field is too long.
 pub(in crate::rpc) fn invalid_size(
     field: impl Into<String>,
     description: impl Into<String>,

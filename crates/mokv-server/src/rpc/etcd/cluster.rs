@@ -63,7 +63,7 @@ impl Etcd {
     }
 }
 
-/// Converts a Raft member and its etcd label to etcd's `Member` message.
+/// Converts a Raft member and its `EtcdLabel` to etcd's `Member` message.
 fn labelled(member: &raft::Member) -> Member {
     let clients = member.info.etcd.as_ref().and_then(|label| label.clients.as_ref());
     Member {

@@ -44,7 +44,7 @@ pub(super) fn timed_out() -> Status {
     error(Code::Unavailable, "request timed out")
 }
 
-/// Returns the error with which etcd ends a call at its caller's deadline.
+/// Returns the error that etcd sends when the client's deadline expires.
 pub(super) fn caller_gave_up() -> Status {
     finished(Status::deadline_exceeded("context deadline exceeded"), None)
 }
@@ -99,20 +99,22 @@ pub(in crate::rpc) fn is_of_etcd(path: &str) -> bool {
     ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."].iter().any(|package| path.starts_with(package))
 }
 
-/// Puts an error into etcd's words. Every error of the etcd API passes through here before it is sent.
+/// Translates an error to etcd's status code and message. Every error of the etcd API passes through here before it is
+/// sent.
 pub(in crate::rpc) fn translated(refusal: Status) -> Status {
     if refusal.source().is_some_and(<dyn Error>::is::<Translated>) {
         return refusal;
     }
     match (cause(&refusal), refusal.code()) {
         (Some(cause), code) => finished(of_cause(cause, code), Some(cause.clone())),
-        // The errors of locks and elections have no prefix.
+        // Pass lock and election errors through unchanged, because etcd sends them without the `etcdserver:` prefix.
         (None, Code::Unknown) => refusal,
         (None, code) => error(code, refusal.message()),
     }
 }
 
-/// `code` is the one that the native API uses for `cause`.
+/// Converts `cause` to the equivalent etcd error. If there is none, uses `code`, the native API's status code for
+/// `cause`.
 fn of_cause(cause: &CallError, code: Code) -> Status {
     match cause {
         CallError::Request(failure) => status(failure),

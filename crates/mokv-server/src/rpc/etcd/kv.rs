@@ -92,7 +92,7 @@ impl Etcd {
         };
         let outcome = if is_read {
             let outcome = match gate.read_txn(fresh_keys(&gate, txn::is_local(&request), Named::Txn(txn)).await?, txn) {
-                // The results have outgrown the limit since the size check above.
+                // Stream the response instead, because the results have outgrown the limit since the size check above.
                 Err(RequestError::Rejected(Rejection::AnswerTooLarge | Rejection::TooManyKeys)) => {
                     return Box::pin(self.read_large_txn(&gate, &request, txn)).await.map(Response::new);
                 }
@@ -135,8 +135,10 @@ async fn write_txn(gate: &Gate, txn: command::Command) -> Result<TxnOutcome, Sta
     }
 }
 
-/// Runs a transaction that reads an unavailable revision in some branch. It first finds out which branches are taken,
-/// and then writes on the condition that they still are.
+/// Runs a write transaction in which some branch reads an unavailable revision, such as a compacted one.
+///
+/// Evaluates the comparisons first, and fails if they select such a branch. Otherwise, writes on the condition that the
+/// same branches are still selected, and retries if they are not.
 async fn write_around(gate: &Gate, past: &Past, request: &TxnRequest, txn: &Txn) -> Result<TxnOutcome, Status> {
     gate.require(|| Needs::of_txn(txn))?;
     loop {

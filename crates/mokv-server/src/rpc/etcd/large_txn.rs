@@ -163,7 +163,7 @@ impl Etcd {
     }
 }
 
-/// Returns the ranges that the transaction has executed, in order. Ranges at an old revision are left out.
+/// Returns the range requests in the branches that the transaction took, in order. Omits those that specify a revision.
 fn current_ranges<'a>(request: &'a TxnRequest, response: &TxnResponse) -> Vec<&'a RangeRequest> {
     let ops = if response.succeeded { &request.success } else { &request.failure };
     let ranges = ops.iter().zip(&response.responses).flat_map(|(op, done)| match (&op.request, &done.response) {
@@ -174,7 +174,7 @@ fn current_ranges<'a>(request: &'a TxnRequest, response: &TxnResponse) -> Vec<&'
     ranges.collect()
 }
 
-/// Returns the response to one range, without its header.
+/// Reads one range from `view`, and returns the response without a header.
 async fn read_range(gate: &Gate, view: &Arc<HeldView>, request: &RangeRequest) -> Result<Pieces, Status> {
     let keys = range(&request.key, &request.range_end);
     if needs_sorting(request) {
