@@ -47,7 +47,7 @@ pub enum CallError {
         "it has no memory left for more open calls and watches: close some, use another node, or raise memory-budget"
     )]
     TooManyCalls,
-    /// The memory for requests or results did not become free in time.
+    /// The node has no free memory for the request or its result.
     #[error("it has no memory left for more large requests: send fewer at a time, or raise memory-budget")]
     TooManyRequests,
     /// The client read a long response too slowly, so the node closed the response's view of the store.

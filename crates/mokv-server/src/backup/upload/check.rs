@@ -43,7 +43,7 @@ impl Shipper<'_> {
             return Ok(());
         }
         let edit = |rules: &mut Rules| {
-            // Write only if the record is unchanged, because a newer leader may have updated it.
+            // Do not overwrite a rollback or a purge warning that a newer leader has recorded meanwhile.
             let is_current = |current: &BackupRecord| {
                 current.forks == record.forks && current.purge_advice_ms == record.purge_advice_ms
             };

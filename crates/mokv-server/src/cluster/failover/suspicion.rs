@@ -46,7 +46,7 @@ impl Complaint {
 pub(super) struct Signs {
     /// Timeout for the leader's answers on this link.
     pub(super) patience: Duration,
-    /// Whether most links to other voters are poor too. A new leader would then not help.
+    /// Whether at least half of the links to other voters are poor too. A new leader would then not help.
     pub(super) is_network_poor: bool,
     /// When the oldest unanswered ping was sent.
     pub(super) silent_since: Option<Instant>,
