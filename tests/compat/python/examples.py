@@ -1,6 +1,6 @@
 """Tests the programs in examples/ with a frozen leader, a compacted history, and a cluster that stops responding.
 
-usage: examples.py PATH-TO-MOKV [PATH-TO-GO-EXAMPLE]
+usage: examples.py PATH-TO-MOKV [PATH-TO-GO-EXAMPLE PATH-TO-ETCD-EXAMPLE]
 """
 
 import contextlib
@@ -21,6 +21,8 @@ PYTHON_EXAMPLE = Path(__file__).parents[3] / "examples/python/lock_and_watch.py"
 LEASE_TTL_SECONDS = 15
 # Time limit for leaving a frozen node. The examples need about 3 s. The rest is for a busy machine.
 LEAVE_SECONDS_MAX = 10
+# The TTL of the etcd example's lease.
+ETCD_LEASE_TTL_SECONDS = 30
 
 
 @contextlib.contextmanager
@@ -152,16 +154,49 @@ class Test:
         print("Examples: the holders stop when they cannot renew their leases")
 
 
+def check_etcd_example(test: Test, example: str) -> None:
+    """Freezes the node that has the example's streams, and then compacts changes that the example misses."""
+    first, second = test.leader, test.followers[0]
+    lines = ["listed"]
+    # etcd's client spreads its streams over all nodes that respond, so let it reach only one at first.
+    with frozen(second["pid"]):
+        holder = test.work.start("etcd", [example, f"{first['rpc_addr']},{second['rpc_addr']}", "lock", "jobs/"])
+        expect([holder], lines)
+        key = wait_for("the lock", lambda: printed(holder, "locked"), 60)[0].split()[1]
+        lines.append(test.put("jobs/a"))
+        expect([holder], lines)
+
+    with frozen(first["pid"]):
+        test.wait_for_leader()
+        lines.append(test.put("jobs/b"))
+        expect([holder], lines, ETCD_LEASE_TTL_SECONDS)
+        # Leaving the node took over 10 s, so only a renewal on the second node can bring the lease this near its TTL.
+        lease, renewed_ms = str(test.mokv("get", key)["lease_id"]), (ETCD_LEASE_TTL_SECONDS - 2) * 1000
+        wait_for("a renewal", lambda: test.mokv("lease", "ttl", lease)["remaining_ms"] > renewed_ms, 60)
+
+    with frozen(holder.process.pid):
+        os.kill(second["pid"], signal.SIGKILL)
+        test.wait_for_leader()
+        test.put("jobs/c")
+        test.put("jobs/c")
+        test.run("history", "jobs/c", "--purge", "--yes")
+    expect([holder], [*lines, "listed jobs/a jobs/b jobs/c"])
+    print("Examples, etcd's client: left a frozen node, kept its lock, and listed again after compaction")
+
+
 def main() -> None:
     binary, *go = sys.argv[1:]
     examples: dict[str, Command] = {"Python": [sys.executable, PYTHON_EXAMPLE]}
     if go:
-        examples["Go"] = go
+        examples["Go"] = go[:1]
     with Workspace() as work:
         test = Test(work, binary, examples)
         holders = test.freeze_the_leader()
         test.compact()
         test.freeze_the_majority(holders)
+    if go:
+        with Workspace() as work:
+            check_etcd_example(Test(work, binary, {}), go[1])
 
 
 main()
