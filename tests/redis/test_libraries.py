@@ -11,6 +11,7 @@ from pathlib import Path
 import limits
 import redis
 from django.core.cache.backends.redis import RedisCache
+from harness import reserve_ports
 from servers import HAS_JAVA, ClusterTest
 
 HERE = Path(__file__).parent
@@ -69,7 +70,10 @@ class Libraries(ClusterTest):
         directory.mkdir()
         if (HERE / language).exists():
             shutil.copytree(HERE / language, directory, dirs_exist_ok=True)
-        (directory / file).write_text(source.replace("127.0.0.1:6379", self.address))
+        # Nothing listens on the first address, as if that node were down.
+        ports = [str(reserve_ports("down")), *(node["redis_addr"].split(":")[1] for node in self.nodes[:2])]
+        replacements = dict(zip(("6379", "6389", "6399"), ports, strict=True))
+        (directory / file).write_text(re.sub("|".join(replacements), lambda port: replacements[port[0]], source))
         self.client().flushall()
         for command in commands:
             printed = subprocess.check_output(command, cwd=directory, text=True)
