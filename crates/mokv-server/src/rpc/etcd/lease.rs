@@ -32,7 +32,7 @@ pub(super) async fn grant(gate: &Gate, id: i64, ttl: i64) -> Result<i64, Status>
     }
 }
 
-/// Passes the keys of a lease to `take`. Stops if the lease ends.
+/// Calls `take` for each key attached to the lease. Stops early if the lease expires or is revoked.
 async fn each_key(gate: &Gate, fresh: Fresh, id: i64, mut take: impl FnMut(Bytes)) -> Result<(), RequestError> {
     let take_all = |key| {
         take(key);

@@ -127,7 +127,7 @@ impl Election for Etcd {
                     told = said;
                     return Ok::<_, Status>(Some((leader, (etcd, name, watch, told))));
                 }
-                // A client whose watch has fallen behind must observe again, as after a shutdown.
+                // If the watch has fallen behind, return the shutdown error, so that the client calls `Observe` again.
                 watch
                     .changes()
                     .await

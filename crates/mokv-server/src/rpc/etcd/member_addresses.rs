@@ -1,6 +1,6 @@
-//! Translates between etcd's peer URLs and the gRPC addresses that a cluster with gossip stores.
+//! Translates between etcd's peer URLs and the gRPC addresses that a gossip-based cluster stores for its members.
 //!
-//! This applies to `mokv serve`, and to `mokv etcd` until an upgrade from release `17572ca` is complete.
+//! `mokv serve` always needs this. `mokv etcd` needs it only until an upgrade from release `17572ca` is complete.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -122,8 +122,8 @@ impl Etcd {
         }
     }
 
-    /// Returns the gRPC address of the member with this peer address. If that is a gossip address which no node has
-    /// announced yet, assumes that the member uses the same gRPC port as this node.
+    /// Returns the gRPC address of the member at `peer_addr`. For a gossip address that no node has announced yet,
+    /// assumes that the member uses the same gRPC port as this node.
     fn rpc_addr_of(&self, peer_addr: &str) -> String {
         let options = self.node.options();
         let (Some(_), Some((_, own_port))) = (options.etcd_peer_port, options.rpc_addr.rsplit_once(':')) else {
@@ -136,8 +136,8 @@ impl Etcd {
         found.map_or_else(|| with_port(peer_addr, own_port), |(rpc_addr, _)| rpc_addr.clone())
     }
 
-    /// Refuses a free peer address that the log of release `17572ca` cannot store, because it maps to the gRPC address of
-    /// a member other than `id`.
+    /// Fails if `peer_addr` is unused, but maps to the gRPC address of a member other than `id`. The log format of
+    /// release `17572ca` cannot store such an address.
     fn check_host_is_free(&self, id: u64, peer_addr: &str) -> Result<(), Status> {
         let rpc_addr = self.rpc_addr_of(peer_addr);
         let mut members = self.node.membership().members_and_expected().into_iter();
@@ -153,7 +153,8 @@ impl Etcd {
         ))
     }
 
-    /// Builds the record of a request that arrives during an upgrade.
+    /// Builds the record of a membership change requested during an upgrade. It holds the details that the old
+    /// release's log format cannot store.
     pub(super) fn early_change(
         &self,
         kind: Kind,

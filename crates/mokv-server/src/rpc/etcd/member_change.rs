@@ -31,13 +31,13 @@ impl Etcd {
         true
     }
 
-    /// Returns whether a change failed because the cluster switched to its peer URLs during the call. The change can then
-    /// be repeated under etcd's rules.
+    /// Returns whether a membership change failed because the cluster switched from gossip to peer URLs during the
+    /// call. Such a change can be retried under etcd's membership rules.
     pub(super) fn failed_by_switch(&self, failure: &RequestError) -> bool {
         self.node.membership().etcd_mode().is_some() && *failure == needs_peer_url()
     }
 
-    /// Makes a change, and waits until this node's membership shows it.
+    /// Submits a membership change, then waits briefly for it to appear in this node's member list.
     pub(super) async fn change_member(
         &self,
         kind: Kind,
@@ -50,7 +50,7 @@ impl Etcd {
         let is_shown = |members: &Members| {
             let member = members.members.iter().find(|member| member.member_id() == member_id);
             match kind {
-                // A removed node may never get the entry that removes it.
+                // Do not wait if this node removed itself, because it may never receive that log entry.
                 Kind::Remove => member.is_none_or(|member| member.node_id == self.node.node_id()),
                 Kind::Promote => member.is_some_and(|member| member.is_voter),
                 _ => member.is_some_and(|member| member.info.peer_urls() == peer_urls),

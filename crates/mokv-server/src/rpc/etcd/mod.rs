@@ -88,7 +88,8 @@ impl Etcd {
         gate_of(&self.node, request)
     }
 
-    /// Returns the gate of a request, once all members support the API and the store's revision is at least 1.
+    /// Returns the `Gate` through which this request accesses the node. First waits until the etcd API is ready: all
+    /// members must support it, and the store's revision must be at least 1.
     fn begin<T>(&self, request: &Request<T>) -> impl Future<Output = Result<Gate, Status>> + use<'_, T> {
         let gate = self.gate(request);
         async move {
@@ -135,7 +136,7 @@ impl Etcd {
     }
 }
 
-/// Waits until the store is fresh enough for a client that reads keys.
+/// Waits until this node is up to date enough for a serializable or linearizable read of the `named` keys.
 async fn fresh_keys(gate: &Gate, is_serializable: bool, named: Named<'_>) -> Result<Fresh, RequestError> {
     gate.fresh_keys(if is_serializable { Freshness::at_least(0) } else { Freshness::LINEARIZABLE }, named).await
 }

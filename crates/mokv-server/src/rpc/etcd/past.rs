@@ -177,7 +177,8 @@ fn filtered(txn: &Txn, keep: fn(&txn_op::Op) -> bool) -> Txn {
     }
 }
 
-/// Returns a transaction that runs `ops` if the comparisons of `txn` have the result `holds`, and nothing otherwise.
+/// Builds a transaction with the comparisons of `txn` and a single branch. `ops` is the success branch if `holds` is
+/// true, and the failure branch otherwise.
 fn one_branch(txn: &Txn, holds: bool, ops: Vec<TxnOp>) -> Txn {
     let (then, otherwise) = if holds { (ops, Vec::new()) } else { (Vec::new(), ops) };
     Txn { compare: txn.compare.clone(), then, otherwise, planned: true, script_time: None }

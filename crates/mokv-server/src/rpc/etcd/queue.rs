@@ -125,7 +125,8 @@ impl Etcd {
     }
 }
 
-/// Waits until `key` may have been deleted after `revision`.
+/// Waits until `key` is deleted after `revision`. Also returns if the history is unavailable, so the key may still
+/// exist.
 async fn until_deleted(gate: &Gate, key: Bytes, revision: u64) -> Result<(), CallError> {
     let deleted = async {
         let mut watch = gate.watch(KeyRange::key(key), revision, false).await?;
@@ -156,7 +157,7 @@ pub(super) async fn first(gate: &Gate, fresh: Fresh, queue: &KeyRange) -> Result
     Ok(highest(&gate.view(fresh, queue, 0).await?, |pair| Some(u64::MAX - pair.record.create_revision)).await)
 }
 
-/// Reads the view of a queue in slices, and returns the pair with the highest rank.
+/// Scans the queue in chunks, and returns the key-value pair with the highest `rank`.
 async fn highest(queue: &View, rank: impl Fn(&Pair) -> Option<u64>) -> Option<Pair> {
     let mut highest = None::<(u64, Pair)>;
     for (number, pairs) in queue.chunks(KeyRange::all()).enumerate() {

@@ -25,7 +25,8 @@ use crate::store::{Compacted, KeyRange, Lookup, View, ViewError};
 /// Memory that a collected pair takes apart from its key and value, including its share of the room for sorting.
 pub(super) const PAIR_BYTES: usize = 256;
 
-/// Sorting or converting a pair takes about as long as formatting this many bytes. See [`CallBudget::compute`].
+/// CPU cost of sorting or converting one key-value pair, as an equivalent number of bytes to format. See
+/// [`CallBudget::compute`].
 pub(super) const PAIR_WORK: usize = 32;
 
 /// A `RangeResponse` as a stream of pieces, with its total encoded length.
@@ -200,7 +201,7 @@ pub(super) async fn view(gate: &Gate, fresh: Fresh, keys: &KeyRange, revision: i
     Ok(view)
 }
 
-/// Fails if a client has compacted `revision`, although the history may still have it.
+/// Fails if a client has compacted `revision`, even if the history still contains it.
 pub(super) fn check_not_compacted(gate: &Gate, revision: u64) -> Result<(), CallError> {
     let oldest = gate.node().compacted_revision();
     if (1..oldest).contains(&revision) { Err(ViewError::from(Compacted { oldest }).into()) } else { Ok(()) }

@@ -32,7 +32,7 @@ pub(super) async fn begin(
     let keys = range(&request.key, &request.range_end);
     let named = Named::Range(&keys).at(request.revision.try_into().unwrap_or(0));
     let fresh = fresh_keys(&gate, request.serializable, named).await?;
-    // Check before the stream begins, so that the client gets the error as the result of its call.
+    // Check permissions before the stream starts, so that the call itself fails rather than the stream.
     gate.require(|| Needs::read(keys.clone()))?;
     gate.require_range_served(&keys, request.revision.try_into().unwrap_or(0)).await?;
     let newest = etcd.node.revision();

@@ -26,7 +26,8 @@ pub(in crate::rpc) struct RequiredLeader {
 }
 
 impl RequiredLeader {
-    /// Starts watching for loss of the leader. Returns `None` if the request does not require a leader.
+    /// Starts watching for loss of the leader. For a watch without `hasleader`, checks only whether this node falls
+    /// behind. Returns `None` for any other call without that flag.
     pub(in crate::rpc) fn of_call(path: &str, headers: &HeaderMap, node: &Node) -> Option<Self> {
         let least = match headers.get(HAS_LEADER).is_some_and(|value| value == "true") {
             true => Staleness::NoLeader,
@@ -35,7 +36,7 @@ impl RequiredLeader {
         Some(Self { staleness: node.staleness(least), lost: node.until_stale(least).boxed() })
     }
 
-    /// Returns an error if the node had no leader when the call arrived.
+    /// Returns an error if the node had no leader, or was behind, when the call arrived.
     pub(in crate::rpc) fn refusal(&self) -> Option<Status> {
         self.staleness.map(refusal)
     }

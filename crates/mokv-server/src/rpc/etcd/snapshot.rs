@@ -47,7 +47,7 @@ fn responses(node: &Node, export: EtcdExport, permit: OwnedSemaphorePermit) -> R
     });
     let responses = stream::try_unfold((file, bytes), move |(mut file, bytes)| async move {
         let Some(blob) = file.next().await.map_err(|error| save_failed(&error))? else { return Ok(None) };
-        // As in etcd, the count leaves out the checksum.
+        // As in etcd, `remaining_bytes` does not include the checksum.
         let remaining_bytes = bytes.saturating_sub(blob.len() as u64);
         let response = SnapshotResponse { header: None, remaining_bytes, blob, version: version.into() };
         Ok(Some((response, (file, remaining_bytes))))

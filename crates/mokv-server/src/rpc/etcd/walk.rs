@@ -17,7 +17,7 @@ pub(super) struct Walk {
     /// The part of the range that has not been read yet.
     rest: Option<KeyRange>,
     filter: Filter,
-    /// If set, only the top pairs of each chunk are kept. Holds the sort order and their number. See [`ranking_of`].
+    /// The sort order, and how many top-ranked pairs to keep from each chunk. `None` keeps all. See [`ranking_of`].
     ranking: Option<(Ranking, usize)>,
     is_descending: bool,
     drops_values: bool,

@@ -35,20 +35,20 @@ const CALL: &str = "etcdserverpb.Watch/Watch";
 /// The watch ID used in responses that do not belong to a specific watch.
 const NO_WATCH: i64 = -1;
 
-/// Up to this many watches of a stream run without taking turns of their own.
+/// If a stream has more watches than this, each poll of a watch is timed, so that connections share the CPU fairly.
 const FEW_WATCHES: usize = 16;
 
-/// Maximum number of watches without events that one poll of a stream checks before it yields.
+/// Maximum number of idle watches that a stream polls before it yields to other tasks.
 const IDLE_WATCHES_MAX: usize = 128;
 
 /// A busy stream checks for new requests only after this many events, because a check costs as much as an event.
 const EVENTS_IN_A_ROW: usize = 16;
 
-/// Maximum number of times that all watches are asked for one progress request. After that, the request is dropped, as
-/// etcd drops it for a watch that lags.
+/// Maximum number of attempts to answer a progress request. The request is then dropped, as etcd does when a watch
+/// lags.
 const PROGRESS_ROUNDS_MAX: usize = 4;
 
-/// The handlers of the methods. See `routes.rs`.
+/// The handlers of the `Watch` service. They are registered in `routes.rs`.
 impl Etcd {
     pub(in crate::rpc) async fn watch(
         &self,
@@ -82,7 +82,7 @@ impl Etcd {
 struct Watches {
     etcd: Etcd,
     gate: Gate,
-    /// Memory of the large revision that is being sent.
+    /// Memory reservation for the events of a large revision, held while they are sent.
     sending: Option<Reservation>,
     /// Incoming requests. `None` once the client has closed its side of the stream, which leaves existing watches
     /// running.
@@ -110,7 +110,7 @@ struct Progress {
     missing: BTreeSet<i64>,
     /// The lowest revision that any watch has reported so far.
     seen: u64,
-    /// How often the watches have been asked for this request.
+    /// Number of attempts to answer this request so far.
     round: usize,
 }
 
@@ -129,7 +129,8 @@ impl Watches {
                 self.is_over = true;
                 return Some((Err(failure), self));
             }
-            // Progress comes last, so that it cannot overtake the cancellation of a watch that has missed events.
+            // Send progress only after all queued responses, so that it cannot overtake the cancellation of a watch
+            // that has missed events.
             if self.ready.is_empty() {
                 self.tell_progress();
             }
@@ -194,7 +195,7 @@ impl Watches {
     }
 
     async fn create(&mut self, mut create: WatchCreateRequest) {
-        // Slices of the request would keep the connection's whole read buffer alive.
+        // Copy the keys, because slices of the request would keep the connection's whole read buffer alive.
         (create.key, create.range_end) =
             (Bytes::copy_from_slice(&create.key), Bytes::copy_from_slice(&create.range_end));
         let refuse = |reason: &str| WatchResponse {
@@ -371,7 +372,8 @@ impl Watches {
                 self.end(id);
                 self.cancel_compacted(id, compacted);
             }
-            // Report it like a compaction. Clients then list the keys again, and watch from a later revision.
+            // Report an oversized revision as compacted, so that the client lists the keys again and watches from a
+            // later revision.
             Update::TooLarge(revision) => {
                 let reason = "one revision has more events than this node can hold in memory: set fragment";
                 self.gate.budget().report(&format!("cancelled: {reason}"));
@@ -393,7 +395,8 @@ impl Watches {
 
 /// Polls the woken watches until one has an update.
 fn poll_update(running: &mut Running<One>, gate: &Gate, cx: &mut Context<'_>) -> Poll<Woken> {
-    // A few watches cannot make one poll long, and timing them would slow down every event.
+    // Measure CPU time only if the stream has many watches. A few watches are quick to poll, and timing them would slow
+    // down every event.
     let is_timed = running.count() > FEW_WATCHES;
     let mut step = |cx: &mut Context<'_>| Poll::Ready(running.step(cx, One::poll_update));
     for _ in 0..IDLE_WATCHES_MAX {

@@ -34,7 +34,7 @@ pub(super) enum Update {
         is_part: bool,
         /// Whether to send a response. This is `false` if the watch's filters have removed all events.
         is_wanted: bool,
-        /// Memory for the events of a large revision.
+        /// Memory reservation for `events`, if they belong to a large revision.
         gathered: Option<Reservation>,
     },
     /// The watch has no further events up to this revision.
@@ -116,7 +116,7 @@ impl One {
         }
     }
 
-    /// Converts changes to events. Returns `None` if they must wait for the rest of their revision.
+    /// Converts changes to events. Returns `None` if the events are buffered until their revision is complete.
     fn take(&mut self, changes: Changes) -> Option<Update> {
         let (is_part, seen) = (changes.next.is_within(), changes.next.revision());
         if self.parts.is_empty() {
