@@ -10,7 +10,7 @@ use crate::store::access::KeySet;
 /// Number of databases. Redis has as many by default.
 pub const REDIS_DATABASES: u8 = 16;
 
-/// A database. Number `n` holds the keys under `db<n>/`, and number 0 holds all others.
+/// A Redis database number. Database `n` holds the keys under `db<n>/`, and database 0 holds all other keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Database(pub(super) u8);
 
@@ -35,7 +35,7 @@ impl Database {
 
     /// Returns the ranges of the database's keys whose names begin with `start`, in ascending order.
     ///
-    /// Database 0 leaves out the keys of the other databases, unless `start` names the prefix of one.
+    /// Database 0 excludes the keys of another database, unless `start` begins with that database's prefix.
     pub(super) fn ranges(self, start: &Bytes) -> Vec<KeyRange> {
         let mut keys = KeySet::default();
         keys.add(KeyRange::prefix(self.key(start)));

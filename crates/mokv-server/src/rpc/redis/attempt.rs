@@ -44,8 +44,8 @@ pub(super) struct Ttl {
 }
 
 impl Ttl {
-    /// Returns whether this TTL is `reported_ms`, either exactly or rounded to seconds. A TTL of 0 never is, because
-    /// it must delete the key.
+    /// Returns whether this TTL equals `reported_ms`, exactly or rounded to seconds. A TTL rounded down to 0 does not
+    /// match, because it must delete the key.
     fn repeats(self, reported_ms: u64) -> bool {
         let given_ms = self.deadline.and_then(Deadline::unix_ms).unwrap_or(self.millis);
         let is_rounded = given_ms.is_multiple_of(1000) && self.millis.abs_diff(reported_ms) < 1000;
@@ -63,7 +63,7 @@ pub(super) struct Value {
     has_stored_bytes: bool,
     /// `true` if the TTL is unchanged. The transaction then keeps the key's current expiry time.
     has_stored_ttl: bool,
-    /// `true` if the stored key may have expired. A commit then deletes it, and fails.
+    /// Whether the stored key may have expired. If it has, the commit deletes the key and the transaction fails.
     is_overdue: bool,
 }
 
@@ -144,13 +144,13 @@ struct Totals {
 #[derive(Debug)]
 pub(super) struct Attempt {
     view: Pinned,
-    /// The time of its first use. All commands in the transaction see this time.
+    /// The current time, read once on first use, so that all commands in the transaction see the same time.
     time: OnceCell<TimeEstimate>,
     /// Whether the cluster has the feature level [`TIMELY_EXPIRY`].
     has_timely_expiry: bool,
-    /// The answer to `TIME`, once a step has asked for it.
+    /// The reply to `TIME`, set when the transaction first calls it.
     script_time: Option<ScriptTime>,
-    /// Whether the current step has asked for the time.
+    /// Whether the current `Step` has called `TIME`.
     step_has_time: bool,
     /// Whether a command has read a key after this transaction gave it an absolute expiry time. Only the leader's
     /// time can tell whether that key still exists.
@@ -160,9 +160,9 @@ pub(super) struct Attempt {
     totals: Totals,
     /// The state before the current command, which is needed to roll it back.
     before: Totals,
-    /// Each key that the current command has used, with its slot before that, and whether it was written.
+    /// Undo log of the current command. Each entry holds a key, its previous slot, and whether the access was a write.
     undo: Vec<(Bytes, Option<Slot>, bool)>,
-    /// The keys that the current step has read, and that may have expired.
+    /// The possibly expired keys that the current `Step` has read.
     overdue: Vec<Bytes>,
     /// The TTLs that the current script has read, in milliseconds. Each maps to the key's deadline in two forms:
     /// converted to cluster time, and as stored.
@@ -207,7 +207,7 @@ impl Attempt {
         Duration::from_micros(time.unix_us)
     }
 
-    /// Returns whether a reply depends on the time, and this node does not know the leader's time.
+    /// Returns whether a reply depends on this node's own clock, because the leader's time is not known.
     pub(super) fn has_doubtful_time(&self) -> bool {
         (self.script_time.is_some() || self.has_read_new_end) && !self.time().is_from_leader
     }
@@ -229,13 +229,13 @@ impl Attempt {
         }
     }
 
-    /// Forgets the TTLs that were read. Only the script that has read a TTL can write it back.
+    /// Clears the record of TTLs read, so that the next script's writes are not mistaken for writing those TTLs back.
     pub(super) fn forget_reported_ttls(&mut self) {
         self.reported_ttls.clear();
         self.reported_leases.clear();
     }
 
-    /// Keeps `key` attached to its lease if the current step writes back the TTL that it has just read.
+    /// Keeps `key` attached to its lease if the current script writes back the TTL that it has just read.
     pub(super) fn keeping_lease(&self, key: &Bytes, value: Value) -> Value {
         let is_written_back =
             |leased: &Value| value.ttl.zip(leased.ttl).is_some_and(|(new, old)| new.repeats(old.millis));
@@ -249,9 +249,9 @@ impl Attempt {
 
     /// Returns a new TTL of `ttl_ms`, which usually counts from the commit.
     ///
-    /// If the step was told a TTL of at least that length, the new one counts from the same moment. Otherwise a script
-    /// that writes a key's TTL back would add the time of each commit to it. An absolute end that is written back stays
-    /// absolute, even if the script has rounded it to seconds.
+    /// If the current script has read a TTL at least this long, the new TTL counts from that read instead. Otherwise, a
+    /// script that writes a TTL back would extend it by the latency of every commit. An absolute expiry time stays
+    /// absolute when it is written back, even if the script has rounded it to seconds.
     pub(super) fn ttl_of(&self, ttl_ms: u64) -> Ttl {
         let rounded_up = || {
             let (reported_ms, (_, deadline)) = self.reported_ttls.range(..ttl_ms).next_back()?;
@@ -271,14 +271,15 @@ impl Attempt {
         Ttl { millis: ttl_ms, deadline }
     }
 
-    /// Returns the TTL of a key that ends at the Unix time `unix_ms`. It is 0 if that time has certainly passed.
+    /// Returns the TTL of a key that expires at the Unix time `unix_ms`. The TTL is 0 if that time has certainly
+    /// passed.
     pub(super) fn ttl_until(&self, unix_ms: u64) -> Ttl {
         let (deadline, time) = (Deadline::Absolute(unix_ms), self.time());
         let remaining_ms = millis(deadline.remaining(time.now()));
         if !self.has_timely_expiry {
             return Ttl { millis: remaining_ms, deadline: None };
         }
-        // This node's own clock may be wrong, so it must not delete the key.
+        // Without the leader's time, return at least 1 ms, so that a wrong local clock cannot delete the key.
         let least_ms = u64::from(!time.is_from_leader && unix_ms > 0);
         Ttl { millis: remaining_ms.max(least_ms), deadline: Some(deadline) }
     }
@@ -313,7 +314,7 @@ impl Attempt {
         Value { bytes: value, ttl, lease_id, has_stored_bytes: true, has_stored_ttl: true, is_overdue }
     }
 
-    /// Returns the time until `lease` expires. Returns its full TTL if the log may lack a renewal.
+    /// Returns the time until `lease` expires. Falls back to the full TTL if renewals may be missing from the log.
     fn lease_remaining(&self, lease: Lease) -> Duration {
         if lease.is_renewed_in_memory || !self.has_timely_expiry {
             return lease.ttl;
@@ -395,7 +396,7 @@ impl Attempt {
                 return Ok(true);
             }
         }
-        // A key that is missing may have been created and deleted in the meantime.
+        // Also check the history of missing keys, because they may have been created and deleted since `WATCH`.
         let missing = watched.iter().filter(|(_, seen)| seen.mod_revision == 0);
         Ok(self.view.may_have_changed(&missing.map(|(key, seen)| (key, seen.revision)).collect()))
     }
@@ -431,26 +432,26 @@ impl Attempt {
         self.undo.iter().filter(|(_, _, is_write)| *is_write).map(|(key, ..)| key)
     }
 
-    /// Returns the possibly expired keys that the current step has read. The step's reply must wait until
-    /// [`Gate::expire`] or a commit has shown that they are still alive.
+    /// Returns the possibly expired keys that the current `Step` has read. The reply must wait until [`Gate::expire`]
+    /// or a commit confirms that these keys have not expired.
     pub(super) fn step_overdue(&self) -> &[Bytes] {
         &self.overdue
     }
 
-    /// Returns whether the reply of the current step is valid only after a commit.
+    /// Returns whether the current `Step` must be committed before its reply is sent.
     pub(super) fn step_needs_commit(&self) -> bool {
         self.step_keys().next().is_some() || self.bulk.is_some() || !self.overdue.is_empty() || self.step_has_time
     }
 
-    /// Returns whether the current step adds to the store.
+    /// Returns whether the writes of the current `Step` increase the store's size.
     pub(super) fn step_grows(&self) -> bool {
         let keys: BTreeSet<&Bytes> = self.step_keys().collect();
         self.gate().grows(&writes_of(keys.into_iter().filter_map(|key| self.slots.get_key_value(key))))
     }
 
-    /// Fails if the writes so far exceed the limit of a prefix to which the current step writes.
+    /// Checks the limits of each prefix that the current `Step` writes to. All writes of the transaction so far count.
     pub(super) fn check_prefixes(&self, limited: &[Bytes]) -> Result<(), RequestError> {
-        // The first match is the shortest prefix, which contains the others.
+        // Use the first matching prefix. It is the shortest, so its range covers all other matches.
         let outermost = |key: &Bytes| limited.iter().find(|prefix| key.starts_with(prefix));
         let prefixes: BTreeSet<&Bytes> = self.step_keys().filter_map(outermost).collect();
         prefixes.into_iter().try_for_each(|prefix| {
@@ -489,7 +490,7 @@ impl Attempt {
     }
 }
 
-/// Returns a command with the writes among `slots`.
+/// Builds a transaction command that writes the modified keys in `slots`.
 fn writes_of<'a>(slots: impl Iterator<Item = (&'a Bytes, &'a Slot)>) -> Command {
     let written = slots.filter(|(_, slot)| slot.is_written);
     let then = written.map(|(key, slot)| TxnOp { op: Some(write(key.clone(), slot.value.clone())) }).collect();

@@ -173,7 +173,7 @@ pub(super) fn find(name: &[u8]) -> Option<usize> {
     COMMANDS.binary_search_by(|command| command.name.bytes().cmp(name.iter().map(u8::to_ascii_lowercase))).ok()
 }
 
-/// Returns the reason for refusing the command `name`, which mökv lacks.
+/// Returns the error message for an unsupported command.
 pub(super) fn unknown(name: &[u8]) -> String {
     format!(
         "unknown command '{}': mökv has strings only, and no pub/sub. docs/redis.md lists its commands",

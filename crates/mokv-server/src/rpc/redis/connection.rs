@@ -23,18 +23,18 @@ use crate::node::CallError;
 use crate::node::account::{CallBudget, Reservation};
 use crate::rpc::metrics::redis::RedisMetrics;
 
-/// Limits on the number and the memory of the commands in one batch.
+/// Maximum number of commands in one batch, and their maximum memory use in bytes.
 const STEPS_MAX: usize = 1000;
 const STEPS_BYTES_MAX: usize = 1 << 20;
 
-/// Time for which a connection that was opened during an outage stays open after its first reply. It keeps clients
-/// from reconnecting in a tight loop.
+/// A connection opened during an outage stays open this long after its first reply, so that clients do not reconnect in
+/// a tight loop.
 const OUTAGE_STAY: Duration = Duration::from_secs(1);
 
 /// What an idle connection waits for.
 enum Event {
     Input,
-    /// The master has changed, and the connection has a subscription.
+    /// Sentinel has named a new master, and this connection subscribes to Sentinel's events.
     Switch,
     Outage,
     /// The client has closed its side, or the node is stopping.
@@ -54,8 +54,8 @@ pub(super) struct Connection {
     /// Memory reservations for the `MULTI` transactions in `steps`.
     transactions: Vec<Reservation>,
     memory: RequestMemory,
-    /// The earliest time at which an outage may close this connection. A connection that is opened during an outage has
-    /// none until its first reply.
+    /// The earliest time at which an outage may close this connection. If it was opened during an outage, this is
+    /// `None` until the first reply, and the connection stays open.
     stays_until: Option<Instant>,
     /// Whether the latest reply was an error.
     has_error: bool,
@@ -121,13 +121,13 @@ impl Connection {
         self.flush().await
     }
 
-    /// Waits for [`OUTAGE_STAY`], and then until the node is not ready.
+    /// Sleeps for [`OUTAGE_STAY`], then waits until the node can no longer serve clients.
     fn until_outage(&self) -> BoxFuture<'static, ()> {
         let outage = self.session.until_outage();
         Box::pin(sleep(OUTAGE_STAY).then(|()| outage))
     }
 
-    /// Returns whether the connection must be closed now, because its client is better served by another node.
+    /// Returns whether to close the connection now, so that the client fails over to another node.
     fn is_sent_away(&self) -> bool {
         self.session.should_leave(self.has_error) && self.stays_until.is_some_and(|until| Instant::now() >= until)
     }
@@ -175,7 +175,8 @@ impl Connection {
         self.steps_bytes + self.decoder.held_bytes() + self.socket.uncharged_bytes()
     }
 
-    /// Reserves what the commands need, if that needs no waiting. A client that has not logged in gets no memory.
+    /// Tries to reserve memory for the pending commands without waiting. Returns whether they have enough. Nothing is
+    /// reserved for a client that has not logged in.
     fn try_cover(&mut self) -> bool {
         let bytes = self.needed_bytes();
         if self.session.is_admitted() {
@@ -185,8 +186,8 @@ impl Connection {
         }
     }
 
-    /// Waits for the memory of an incomplete request, or discards the request. Returns `false` if it can do neither,
-    /// which happens in the middle of a long line.
+    /// Waits for enough memory to read an incomplete request, or else discards the request. Returns `false` if neither
+    /// is possible, which happens in the middle of a long protocol line.
     async fn wait_for_memory(&mut self) -> bool {
         // Answer the complete commands first, because that frees their memory.
         let has_work = !self.steps.is_empty() || !self.socket.output.is_empty();
@@ -201,7 +202,7 @@ impl Connection {
         self.try_cover()
     }
 
-    /// Reads more input without waiting, if there is memory for it. Returns whether there was any.
+    /// Reads more input without blocking, if memory allows. Returns whether anything was read.
     async fn read_more(&mut self) -> io::Result<bool> {
         if !self.try_cover() || !self.socket.has_more || self.steps_bytes >= STEPS_BYTES_MAX {
             return Ok(false);
@@ -243,7 +244,8 @@ impl Connection {
         Ok(true)
     }
 
-    /// Charges for the commands that are about to run, even if the node has no memory left. Other connections then wait.
+    /// Counts the commands that are about to run against the node's memory budget, even if that exceeds the budget.
+    /// Other connections then wait for memory.
     fn charge_requests(&mut self) {
         if !self.try_cover() && self.session.is_admitted() && self.steps_bytes > 0 {
             self.memory
@@ -258,8 +260,7 @@ impl Connection {
             let began = Instant::now();
             let replies = self.session.run(&steps, done).await;
             self.metrics.observe(began.elapsed());
-            // Charge for the replies of scripts. Other replies only point to stored values, and take no memory of their
-            // own.
+            // Count only script replies against the memory budget. Other replies just reference stored values.
             if steps[done..done + replies.len()].iter().any(Step::has_script) {
                 self.budget.charge_result(replies.iter().map(Reply::bytes).sum());
             }
@@ -300,7 +301,8 @@ impl Connection {
     }
 
     async fn flush(&mut self) -> io::Result<()> {
-        // A client that does not read may be disconnected if others wait for the memory of its requests.
+        // Mark the connection as holding request memory. If its client stops reading, the node can then close it to
+        // free memory for other connections.
         let _receiving = self.memory.is_held().then(|| self.budget.connection().receiving());
         self.socket.flush(self.session.is_admitted()).await
     }

@@ -15,13 +15,13 @@ const STRING_BYTES_MAX: usize = 512 << 20;
 /// Fixed memory overhead of each argument, in bytes.
 pub(super) const ARGUMENT_BYTES: usize = size_of::<Bytes>();
 
-/// Memory that each argument takes beyond [`ARGUMENT_BYTES`]: its allocation's header, and the slack of a growing list.
+/// Memory overhead per argument in addition to [`ARGUMENT_BYTES`]: the allocation header and spare `Vec` capacity.
 const ARGUMENT_SLACK_BYTES: usize = 64;
 
-/// Memory that a command takes apart from its arguments: its step, its list of arguments and a short reply.
+/// Fixed memory overhead per command, in bytes. It covers the `Step`, the argument list and a short reply.
 const COMMAND_BYTES: usize = 320;
 
-/// `DEL` and `UNLINK` may be this many times as large as other requests.
+/// Factor by which `DEL` and `UNLINK` may exceed the request size limit.
 pub(super) const DELETE_TIMES_LARGER: usize = 4;
 
 /// Maximum size to preallocate for a string. The buffer of a longer string grows as its bytes arrive.
@@ -74,7 +74,7 @@ impl Decoder {
         if self.discarded.is_some() { 0 } else { self.bytes + self.words.len() * ARGUMENT_SLACK_BYTES }
     }
 
-    /// Returns the part of [`Decoder::held_bytes`] that has arrived.
+    /// Like [`Decoder::held_bytes`], but excludes the bytes that have not been received yet.
     pub(super) fn arrived_bytes(&self) -> usize {
         self.held_bytes().saturating_sub(self.missing_bytes)
     }

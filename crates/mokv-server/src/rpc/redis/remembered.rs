@@ -1,8 +1,9 @@
-//! The scripts and `SCAN` cursors of each user, which the nodes share.
+//! Shares each user's scripts and `SCAN` cursors between nodes.
 //!
-//! A client behind a load balancer may load a script or begin a scan on one node, and continue on another. A node that
-//! lacks a script or a cursor therefore asks the other members for it. A loaded script is also sent to them at once, so
-//! that it outlives its node. Neither is in the log: clients send a lost script again, and begin a lost scan again.
+//! A client behind a load balancer may load a script or begin a scan on one node, and continue on another. A node
+//! therefore fetches a missing script or cursor from the other members. A loaded script is also sent to all members
+//! immediately, so that it survives the loss of a node. Scripts and cursors are not stored in the Raft log, because
+//! clients can resend a script or restart a scan.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -24,13 +25,13 @@ use crate::peer::Target;
 use crate::raft::Member;
 use crate::types::NodeId;
 
-/// Timeout for a request about a script. It is short, because the client can send the script itself.
+/// Timeout for script requests to other members. It is short, because the client can resend a missing script.
 pub(super) const SCRIPT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Timeout for a request about a cursor.
 const CURSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time for which requests about scripts do not wait for a member that has timed out.
+/// How long script requests skip a member after a request to it has timed out.
 const SKIP_TIME: Duration = Duration::from_secs(5);
 
 /// The scripts and cursors of all users on this node.
@@ -38,7 +39,7 @@ const SKIP_TIME: Duration = Duration::from_secs(5);
 pub(super) struct AllRemembered {
     node: Node,
     users: Mutex<BTreeMap<String, Arc<Remembered>>>,
-    /// When each member last let a request time out.
+    /// The time of the last request timeout, for each member.
     timeouts: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
 }
 
@@ -94,7 +95,7 @@ impl Remembered {
         self.cursors.locked()
     }
 
-    /// Gets the script with the hash `sha` from another node, unless this node has it.
+    /// Fetches the script with the hash `sha` from another node, if it is not cached locally.
     pub(super) async fn fetch_script(&self, sha: &Bytes, deadline: Instant) {
         let is_missing = sha.len() == Script::SHA_CHARS && self.scripts().get(sha).is_none();
         if is_missing
@@ -117,20 +118,20 @@ impl Remembered {
         *self.scripts() = Cache::default();
     }
 
-    /// Returns the key at which the scan with the cursor `number` continues, whichever node gave out the cursor.
+    /// Returns the key at which the `SCAN` cursor `number` resumes. Asks the other nodes if the cursor is not local.
     pub(super) async fn find_cursor(&self, number: u64) -> Option<Bytes> {
         let own = self.cursors().get(number);
         if own.is_some() { own } else { self.ask(Action::FindCursor(number), Instant::now() + CURSOR_TIMEOUT).await }
     }
 
     fn keep(&self, source: &[u8]) {
-        // Copy the source, which points into the buffer of a connection.
+        // Copy the source, so that the cached script does not keep a connection's buffer alive.
         if let Ok(script) = Script::new(&Bytes::copy_from_slice(source)) {
             self.scripts().add(Arc::new(script));
         }
     }
 
-    /// Sends `action` to the other members. Returns the first script or key that a member has, or `None` if none has it.
+    /// Sends `action` to the other members. Returns the first script source or cursor key that a member sends back.
     async fn ask(&self, action: Action, deadline: Instant) -> Option<Bytes> {
         let may_skip = !matches!(action, Action::FindCursor(_));
         let request = RedisRequest { user: self.user.clone(), action: Some(action) };

@@ -1,17 +1,17 @@
-//! The memory that a connection holds for the requests that it has read and not yet answered.
+//! Tracks the memory that a connection has reserved for its pending requests.
 
 use super::socket::READ_BYTES;
 use crate::node::CallError;
 use crate::node::account::{CallBudget, Part, Reservation};
 
-/// Requests and replies up to this size need no reservation. The limit on connections covers them.
+/// Requests and replies up to this size need no memory reservation, because the connection limit bounds their total.
 pub(super) const FREE_BYTES: usize = 2 << 10;
 
-/// The reservations for a connection's requests, which grow and shrink with them.
+/// The memory reserved for a connection's pending requests. It grows and shrinks as needed.
 #[derive(Debug, Default)]
 pub(super) struct RequestMemory {
     reservations: Vec<Reservation>,
-    /// The total size that was asked for. A reservation is smaller if that exceeds the whole pool.
+    /// Total bytes requested. Less is actually reserved if the amount exceeds the whole memory pool.
     bytes: usize,
 }
 
@@ -20,7 +20,7 @@ impl RequestMemory {
         self.bytes > 0
     }
 
-    /// Returns whether a full read fits beside the `bytes` that are in use.
+    /// Returns whether the reserved memory covers `bytes` plus one full socket read.
     pub(super) fn covers_read(&self, bytes: usize) -> bool {
         self.covers(bytes + READ_BYTES)
     }
@@ -29,7 +29,8 @@ impl RequestMemory {
         bytes <= self.bytes + FREE_BYTES
     }
 
-    /// Reserves up to `bytes` and the next read, if that needs no waiting. Returns whether `bytes` are covered.
+    /// Tries to grow the reservation to `bytes` plus one socket read, without waiting. Returns whether it covers
+    /// `bytes`.
     pub(super) fn try_cover(&mut self, budget: &CallBudget, bytes: usize) -> bool {
         if !self.covers(bytes)
             && let Some(more) = budget.connection().try_reserve(Part::Requests, bytes + READ_BYTES - self.bytes)
@@ -40,7 +41,7 @@ impl RequestMemory {
         self.covers(bytes)
     }
 
-    /// Charges for what is not reserved yet of `bytes`, which are in use already.
+    /// Grows the reservation to `bytes`, even beyond the memory budget, because that memory is already in use.
     pub(super) fn charge(&mut self, budget: &CallBudget, bytes: usize) {
         if bytes > self.bytes {
             self.reservations.push(budget.connection().charge(Part::Requests, bytes - self.bytes));
@@ -48,18 +49,18 @@ impl RequestMemory {
         }
     }
 
-    /// Gives back what is held, and waits for `bytes`, of which `arrived` are in use. Fails if those cannot be kept
-    /// meanwhile.
+    /// Releases the current reservation, then waits to reserve at least `bytes`. Fails if the budget cannot hold the
+    /// `arrived` bytes, which are already buffered, during the wait.
     pub(super) async fn wait(&mut self, budget: &CallBudget, bytes: usize, arrived: usize) -> Result<(), CallError> {
         *self = Self::default();
-        // Reserve twice what has arrived, so that a request with many arguments waits only a few times.
+        // Count the received bytes twice, so that a request with many arguments has to wait only a few times.
         let bytes = bytes + arrived + READ_BYTES;
         let reservation = budget.admit_read(bytes, arrived.saturating_sub(FREE_BYTES)).await?;
         *self = Self { reservations: vec![reservation], bytes };
         Ok(())
     }
 
-    /// Gives back what exceeds `bytes` and the next read.
+    /// Shrinks the reservation to at most `bytes` plus one socket read.
     pub(super) fn shrink(&mut self, bytes: usize) {
         self.bytes = if bytes > FREE_BYTES { self.bytes.min(bytes + READ_BYTES) } else { 0 };
         let mut left = self.bytes;

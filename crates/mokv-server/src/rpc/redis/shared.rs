@@ -30,7 +30,7 @@ pub struct RedisOptions {
     pub has_scripts: bool,
     /// Whether `FLUSHALL`, and `FLUSHDB` in database 0, are allowed.
     pub allows_flush_all: bool,
-    /// The address at which clients reach this node. Sentinel clients are told it.
+    /// This node's Redis address, as advertised to Sentinel clients.
     pub advertised: HostPort,
     /// The names that `SENTINEL MASTERS` lists. There must be at least one.
     pub master_names: Vec<String>,
@@ -71,7 +71,7 @@ pub(super) struct User {
 }
 
 impl Shared {
-    /// Creates the shared state, and lets the other nodes reach it.
+    /// Creates the shared state, and registers it with the node, which uses it to answer requests from peers.
     pub(super) fn start(node: Node, options: RedisOptions, metrics: Arc<RedisMetrics>) -> Arc<Self> {
         let (users, turns, last_client_id) = Default::default();
         let remembered = AllRemembered::new(node.clone());

@@ -58,7 +58,7 @@ impl Socket {
         self.poll_fill(cx, if is_short { SHORT_READ_BYTES } else { READ_BYTES })
     }
 
-    /// Returns the size of the input, unless it was charged for when it was read ahead.
+    /// Returns the buffered input bytes that need a memory reservation. This is 0 if `read_ahead` already covers them.
     pub(super) fn uncharged_bytes(&self) -> usize {
         if self.read_ahead.is_empty() { self.input.len() } else { 0 }
     }
@@ -116,7 +116,7 @@ impl Socket {
         poll_fn(|cx| Pin::new(&mut self.io).poll_shutdown(cx)).await
     }
 
-    /// Closes the connection, and discards what the client still sends. Unread requests would make the system reset the
+    /// Closes the connection, then briefly reads and discards further input. With unread data, the OS would reset the
     /// connection, and the client could lose its last replies.
     pub(super) async fn close_and_linger(&mut self) -> io::Result<()> {
         self.close().await?;

@@ -20,7 +20,7 @@ pub(super) enum Step {
         watched: BTreeMap<Bytes, Seen>,
         steps: Vec<Self>,
     },
-    /// A deletion of many keys, which reads none of them. It must be the only write in its transaction.
+    /// Deletes many keys without reading them. This must be the only write in its transaction.
     Bulk(Bulk),
 }
 

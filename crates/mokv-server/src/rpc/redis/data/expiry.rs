@@ -25,7 +25,7 @@ impl Unit {
         Self { millis: if is_millis { 1 } else { 1000 }, is_absolute: name.ends_with("at") || name.ends_with("time") }
     }
 
-    /// Converts a time to a TTL, which is 0 if the time has passed.
+    /// Converts a command's expiry argument to a TTL. The TTL is 0 if the expiry time has passed.
     fn to_ttl(self, context: &Context<'_>, time: i64) -> Answer<Ttl> {
         let start = if self.is_absolute { 0 } else { context.attempt.time().now().unix_ms.cast_signed() };
         let time_ms = time.checked_mul(self.millis).filter(|time_ms| time_ms.checked_add(start).is_some());

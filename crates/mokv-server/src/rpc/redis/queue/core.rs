@@ -1,4 +1,4 @@
-//! The decisions of a commit queue, without I/O. `worker.rs` carries them out.
+//! The state machine of a commit queue. It does no I/O: `worker.rs` carries out its decisions.
 
 use crate::environment::mutants::mutant;
 use crate::store::command::{Rejection, RequestId};
@@ -13,20 +13,22 @@ enum LastCommit {
     /// The commit succeeded, or was refused.
     #[default]
     Settled,
-    /// The commit had a conflict. The leader reserves its keys until the next commit.
+    /// The commit had a conflict. The leader reserves the commit's keys for this queue until its next commit.
     Conflict,
     /// The commit may still take effect. Once a later commit is applied, the store rejects this one.
     Unknown,
 }
 
-/// Says which steps this node refuses by itself. The leader would refuse a whole group because of one such step.
+/// Selects the commands to reject locally, before their group is sent. Otherwise one command over a limit would make
+/// the leader reject the whole group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum Screen {
     #[default]
     Off,
-    /// Refuse steps that exceed the limit of a prefix. This lasts until a group has no refused step.
+    /// Reject commands that would exceed a prefix's limit. Stays in effect until a group runs without a rejection.
     Prefixes,
-    /// Refuse steps that need space with `error`, which the leader has just returned for the first `jobs` jobs.
+    /// Reject commands that need more space. They get `error`, which the leader has just returned for the first `jobs`
+    /// jobs in the queue.
     NoSpace { error: RequestError, jobs: usize },
 }
 
@@ -57,11 +59,11 @@ pub(super) enum Commit {
 pub(super) enum Next {
     /// Send their replies.
     Answer,
-    /// Send this error in place of their replies.
+    /// Fail the jobs with this error.
     Fail(RequestError),
     /// Run them again.
     RunAgain,
-    /// Run them again after a pause. Jobs that time out meanwhile get this error.
+    /// Retry the jobs after a pause. Jobs that time out during the pause get this error.
     Pause(RequestError),
 }
 
@@ -140,7 +142,7 @@ impl Core {
         self.session = Some(client_id);
     }
 
-    /// Records that a group has run. `is_fresh` says whether its data had every acknowledged write.
+    /// Records that a group has run. `is_fresh` is true if the group's snapshot included every acknowledged write.
     pub(super) fn on_run(&mut self, is_fresh: bool, has_refusal: bool) {
         self.needs_barrier &= !is_fresh;
         self.was_screened = self.screen != Screen::Off;
@@ -174,7 +176,7 @@ impl Core {
         match error {
             RequestError::Rejected(Rejection::SessionExpired) => {
                 self.session = None;
-                // No commit of an expired session can take effect.
+                // An earlier commit is no longer in doubt, because the store rejects all commits of an expired session.
                 self.settle(LastCommit::Unknown);
                 Next::RunAgain
             }
@@ -207,7 +209,7 @@ impl Core {
         }
     }
 
-    /// Marks the latest commit as settled if its state is `ended`.
+    /// Resets `self.last` to `Settled` if it equals `ended`.
     fn settle(&mut self, ended: LastCommit) {
         if self.last == ended {
             self.last = LastCommit::Settled;
@@ -215,7 +217,7 @@ impl Core {
     }
 }
 
-/// Returns whether `error` says that even the smallest write that needs space would be refused.
+/// Returns whether `error` means that no space is left, even for the smallest write.
 fn leaves_no_space(error: &RequestError) -> bool {
     match error {
         RequestError::DiskFull => true,

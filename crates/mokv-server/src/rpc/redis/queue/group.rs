@@ -29,9 +29,10 @@ pub(super) struct Group {
     pub(super) txn: Txn,
     /// Whether a command was refused. The cause may be stale data or stale access rules on this node.
     pub(super) has_refusal: bool,
-    /// Whether a step writes, or has another reason why its reply is valid only after a commit.
+    /// Whether the group must be committed before its replies are sent. This is the case if a command writes, reads a
+    /// possibly expired key, or calls `TIME`.
     pub(super) needs_commit: bool,
-    /// Whether a step needed the time while this node had only its own clock, which may be wrong.
+    /// Whether a reply depends on this node's own clock, which may be wrong, rather than on the leader's time.
     pub(super) has_doubtful_time: bool,
     pub(super) running_time: Duration,
 }
@@ -67,7 +68,8 @@ impl Group {
                     }
                     Screen::NoSpace { error, .. } => attempt.step_grows().then(|| error.clone()),
                 };
-                // An earlier step of the same client may free the space, so commit that first.
+                // Defer this command instead of rejecting it, because the client's earlier writes may free enough space
+                // once they are committed.
                 if refusal.is_some() && has_written && matches!(screen, Screen::NoSpace { .. }) {
                     attempt.roll_back();
                     break;
@@ -114,7 +116,7 @@ impl Group {
     }
 }
 
-/// Refuses a script with a large reply while earlier replies use up the memory for results.
+/// Returns `reply`, or an error if it is a large script reply and the memory budget for results is exhausted.
 fn with_memory(reply: Reply, step: &Step, attempt: &Attempt) -> Answer {
     let is_used_up = || attempt.gate().budget().connection().is_used_up(Part::Results);
     if step.has_script() && is_used_up() && reply.bytes() > FREE_BYTES {

@@ -54,7 +54,7 @@ pub(super) struct Queues([Queue; 3]);
 impl Queues {
     /// Starts the queues' tasks, which end when this value is dropped.
     pub(super) fn start(node: &Node, principal: &Principal, metrics: &Arc<RedisMetrics>, turns: &Turns) -> Self {
-        // The queues act for all connections of the user, so they have a budget of their own.
+        // Give the queues their own memory budget, because all of the user's connections share them.
         let gate = Gate::new(
             node.clone(),
             principal.clone(),

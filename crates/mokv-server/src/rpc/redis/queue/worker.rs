@@ -50,7 +50,8 @@ pub(super) struct Worker {
     jobs: VecDeque<Job>,
     /// Number of jobs in the previous group. Their connections will probably submit new jobs soon.
     answered: usize,
-    /// Whether the previous group asked for the time. The next one probably does too, and then needs fresh data.
+    /// Whether the previous group called `TIME`. If so, the next group starts with a read barrier, because it will
+    /// probably call `TIME` too.
     had_time: bool,
     interpreter: Option<Interpreter>,
     core: Core,
@@ -134,7 +135,8 @@ impl Worker {
         let mut is_fresh = self.core.needs_barrier() || self.slow_turns.is_some() || self.had_time;
         let mut group = self.run_group(is_fresh).await?;
         is_fresh |= mutant!(RedisReadsStale);
-        // No commit checks a refusal, a group that only reads, or the time that a script on another node has just seen.
+        // Run the group again on up-to-date data if no commit would detect a stale read. This applies to rejected
+        // commands, to read-only groups, and to `TIME`, because a script on another node may have seen a later time.
         let only_reads = !group.txn.compare.is_empty() && !self.core.must_commit(group.needs_commit);
         if !is_fresh && (group.has_refusal || only_reads || group.txn.script_time.is_some()) {
             is_fresh = true;
@@ -192,7 +194,7 @@ impl Worker {
         Ok(group)
     }
 
-    /// Sends a group to the leader, and repeats that while its outcome is unknown and a client waits.
+    /// Sends a group to the leader. Retries while the outcome is unknown and a client is still waiting.
     async fn commit(&mut self, txn: Txn, done: &mut [Done], running_time: Duration) -> Result<Commit, RequestError> {
         let id = loop {
             match self.core.next_id() {
@@ -294,7 +296,7 @@ impl Worker {
     }
 }
 
-/// Replaces the last reply, which is that of a deleted list of keys, with the number of keys that existed.
+/// Sets the reply of a bulk `DEL` to the number of keys deleted. That reply is the last one in the group.
 fn report_deleted(done: &mut [Done], results: &[TxnResult]) {
     if let [TxnResult { result: Some(txn_result::Result::DeleteRange(outcome)) }] = results
         && let Some(reply) = done.last_mut().and_then(|done| done.replies.last_mut())

@@ -24,7 +24,7 @@ use super::arguments::Database;
 #[derive(Debug)]
 #[cfg_attr(not(feature = "lua"), expect(dead_code))]
 pub(super) struct Eval {
-    /// `None` if the client named a script that no node has.
+    /// The script to run, or `None` if no node has a script with the requested hash.
     pub(super) script: Option<Arc<Script>>,
     /// How many of the arguments are keys.
     pub(super) keys: usize,

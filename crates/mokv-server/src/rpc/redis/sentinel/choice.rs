@@ -7,7 +7,7 @@ use crate::types::{NodeId, majority};
 #[derive(Debug, Clone)]
 pub(in crate::rpc::redis) struct Candidate {
     pub(in crate::rpc::redis) node_id: NodeId,
-    /// `None` if the member has no Redis port, or has not told its address.
+    /// The member's Redis address. `None` if it has no Redis port, or has not announced the address.
     pub(in crate::rpc::redis) address: Option<HostPort>,
     pub(in crate::rpc::redis) condition: Condition,
 }
@@ -49,8 +49,10 @@ pub(super) fn choose(service: Service, own: &Candidate, is_voter: bool, voters: 
     chosen?.address.clone()
 }
 
-/// Returns a silent voter if the silent voters are exactly a majority. If the cluster still works without this node,
-/// all of those voters must be up. This guess helps clients that never ask a second Sentinel.
+/// Guesses a master for a node that is cut off, to help clients that never ask a second Sentinel.
+///
+/// Returns an unreachable voter, but only if the unreachable voters form an exact majority. If the cluster still works
+/// without this node, all of those voters must be up.
 fn needed_voter(is_voter: bool, voters: &[Candidate]) -> Option<&Candidate> {
     let mut silent = voters.iter().filter(|voter| voter.condition == Condition::Silent);
     let is_majority = silent.clone().count() == majority(voters.len() + usize::from(is_voter));

@@ -1,6 +1,6 @@
-//! Answers as a Redis Sentinel: names a node as the master, and announces when that changes.
+//! Emulates Redis Sentinel: reports one node as the master, and announces when the master changes.
 //!
-//! Every node serves every command, so the master is only advice on where to connect. No guarantee depends on it. The
+//! Every node serves every command, so the master is only a hint on where to connect. No guarantee depends on it. The
 //! nodes learn each other's addresses and readiness from the pings between them.
 
 mod choice;
@@ -24,10 +24,10 @@ use crate::raft::Link;
 use crate::types::NodeId;
 use crate::types::units::HostPort;
 
-/// Interval at which the master is chosen again, unless the leader changes sooner.
+/// Interval at which the choice of master is re-evaluated. A leader change also triggers this.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Maximum time that a client's question waits for the end of an election.
+/// Maximum time that a `SENTINEL` command waits for an election to finish.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Interval at which a waiting `SENTINEL` command checks whether the election has ended.
@@ -61,7 +61,7 @@ impl Sentinel {
         sentinel
     }
 
-    /// Describes this node for the answer to a ping.
+    /// Returns this node's Redis address, readiness and master names, for the reply to a peer's ping.
     pub(super) fn describe(&self) -> RedisPort {
         let HostPort { host, port } = self.address.clone();
         RedisPort { host, port: port.into(), is_ready: self.is_ready(), master_names: self.names.locked().announced() }
@@ -99,7 +99,7 @@ impl Sentinel {
             let condition = match &link.redis {
                 _ if link.is_refused => Condition::Exited,
                 _ if link.is_silent(now) => Condition::Silent,
-                // A new leader may still report that it has no leader, because its report is older than its election.
+                // Accept the current leader even if it reports having no leader. Its report may predate its election.
                 Some(port) if port.is_ready && (has_leader || service == Service::LedBy(node_id)) => Condition::Ready,
                 _ => Condition::NotReady,
             };
@@ -110,7 +110,7 @@ impl Sentinel {
         self.node.raft().links().all().into_iter().map(candidate).collect()
     }
 
-    /// Returns a channel of the changes of the master.
+    /// Subscribes to master changes.
     pub(super) fn switches(&self) -> watch::Receiver<Option<Switch>> {
         self.switches.subscribe()
     }
@@ -128,7 +128,8 @@ impl Sentinel {
     }
 
     fn is_ready(&self) -> bool {
-        // `check_ready` alone ignores short outages, so it also passes just after a start.
+        // Also require that the node has caught up. `check_ready` tolerates short outages, so it passes right after
+        // startup.
         let has_caught_up = self.node.raft().is_leader() || *self.node.readiness().borrow() == Readiness::Ready;
         self.node.check_ready().is_ok() && has_caught_up
     }

@@ -1,6 +1,7 @@
-//! The master names that clients use. A client ignores `+switch-master` unless it has the client's own name, and the
-//! subscription does not say what that is. The nodes therefore remember which names they were asked for, and tell each
-//! other.
+//! Tracks the master names that Sentinel clients use.
+//!
+//! A client ignores a `+switch-master` event for any master name but its own, and does not send that name when it
+//! subscribes. Each node therefore records the names in clients' queries, and shares them with its peers.
 
 use std::collections::VecDeque;
 
@@ -39,7 +40,7 @@ impl Names {
         self.asked.iter().take_while(fits).cloned().collect()
     }
 
-    /// Iterates over all names. A name may come twice.
+    /// Iterates over all names. There may be duplicates.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Bytes> {
         self.asked.iter().chain(&self.heard)
     }

@@ -1,6 +1,6 @@
-//! `DEL` and `UNLINK` with many keys, as programs send them to clear a cache.
+//! Handles `DEL` and `UNLINK` with many keys, which applications use to clear a cache.
 //!
-//! Such a command does not read its keys first, so it cannot conflict with the writes to them.
+//! Such a command does not read its keys first, so it cannot conflict with concurrent writes.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ const FEW_KEYS_MAX: usize = 1000;
 /// Maximum number of keys in one commit. Deleting them holds the store's lock for about 0.1 s.
 const PART_KEYS_MAX: usize = 100_000;
 
-/// Number of bytes that encoding adds to a key, at most.
+/// Maximum encoding overhead per key, in bytes.
 const KEY_OVERHEAD_BYTES: usize = 4;
 
 impl Session {

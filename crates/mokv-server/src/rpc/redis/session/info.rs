@@ -91,7 +91,7 @@ fn cpu(_: &Session) -> Vec<String> {
     process::cpu_seconds().map(lines).unwrap_or_default()
 }
 
-/// Lists database 0 and the others that have keys, unless the client may not read them.
+/// Builds the `Keyspace` section: database 0 and every non-empty database. Omits those that the client may not read.
 fn keyspace(session: &Session) -> Vec<String> {
     let gate = session.gate();
     let line = |database: Database| {

@@ -31,8 +31,10 @@ impl Session {
         }
     }
 
-    /// Checks that the client may send `HELLO`, `CLIENT` and Sentinel's commands. They need no login, because most
-    /// programs have no password for their Sentinels. The connection must be one that may carry a password.
+    /// Checks that the client may send `HELLO`, `CLIENT` and Sentinel commands.
+    ///
+    /// These need no login, because most applications configure no Sentinel password. The connection must still meet
+    /// the TLS requirements for `AUTH`.
     pub(super) fn check_may_discover(&mut self) -> Answer<()> {
         let has_no_login = matches!(self.refusal.as_deref(), Some(CallError::Unauthenticated { .. }));
         let link = Link::of_connection(self.node(), Some(&self.connection));

@@ -37,7 +37,8 @@ use crate::types::error::RequestError;
 /// Maximum size of the replies to one batch of reads. They are sent before further reads run.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// Time for which a connection outlasts an outage after `OUTCOME_UNKNOWN`, so that its client can learn the outcome.
+/// How long after an `OUTCOME_UNKNOWN` error a connection stays open despite an outage, so that the client can find out
+/// whether its write was applied.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 /// What the connection must do for a request.
@@ -67,12 +68,12 @@ pub(super) struct Session {
     has_logged_in: bool,
     /// The error that commands get until the client has authenticated.
     refusal: Option<Box<CallError>>,
-    /// Whether a command that sets up the connection failed for a temporary reason. Many clients ignore that error, and
-    /// would go on as another user or in another database. The connection is therefore closed.
+    /// Whether a setup command such as `AUTH` failed temporarily. The connection is then closed, because
+    /// many clients ignore the error and would continue as the wrong user or in the wrong database.
     is_half_set_up: bool,
     /// State shared by all connections of this user. It is looked up on first use.
     user: Option<Arc<User>>,
-    /// The queue in which a write of this connection ended with an unknown outcome, and when that happened.
+    /// Set after a write with an unknown outcome. Holds the write's commit queue and the time of the failure.
     unsettled: Option<(Queue, Instant)>,
     protocol: Protocol,
     database: Database,
@@ -111,7 +112,7 @@ impl Session {
         self.user.get_or_insert_with(|| self.server.user(&self.principal))
     }
 
-    /// Returns the gate for a command that starts now.
+    /// Creates the `Gate` through which one command accesses the node. The command's timeout starts now.
     fn gate(&self) -> Gate {
         Gate::new(self.node().clone(), self.principal.clone(), self.budget.clone(), Instant::now() + REPLY_TIMEOUT)
     }
@@ -133,8 +134,10 @@ impl Session {
         self.is_half_set_up
     }
 
-    /// Returns whether the client should connect to another node. A client that has sent `MULTI` stays until `EXEC`. One
-    /// that watches keys stays until it `has_error`, because it could reconnect without noticing that they are unwatched.
+    /// Returns whether to disconnect the client, so that it fails over to another node.
+    ///
+    /// A client is never disconnected between `MULTI` and `EXEC`. After `WATCH`, it must first have received an error
+    /// (`has_error`). Otherwise it could reconnect without noticing that its keys are no longer watched.
     pub(super) fn should_leave(&self, has_error: bool) -> bool {
         let may_settle = || self.unsettled.as_ref().is_some_and(|(_, since)| since.elapsed() < SETTLE_TIME);
         let must_leave = self.server.sentinel.sends_away() || (self.node().has_outage() && !may_settle());
@@ -201,7 +204,7 @@ impl Session {
                 }
             })?,
         }
-        // Load balancers and connection pools use `PING` to decide whether a node can serve.
+        // Fail `PING` if the node is not ready, because load balancers and connection pools use it as a health check.
         if command.name == "ping" && !self.multi.is_open() {
             self.node().check_ready().map_err(|error| Failure::Command(error.into()))?;
         }

@@ -76,7 +76,8 @@ impl Multi {
 }
 
 impl Session {
-    /// Adds a command to the open transaction. `bytes` is the size of the command, and `memory_bytes` what it takes.
+    /// Adds a command to the open transaction. `bytes` is the command's request size, and `memory_bytes` its memory
+    /// use.
     pub(super) fn queue(&mut self, step: Step, bytes: usize, memory_bytes: usize) -> Answer {
         if !self.multi.has_error {
             self.reserve(bytes, memory_bytes)?;

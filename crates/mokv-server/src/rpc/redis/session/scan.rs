@@ -14,7 +14,7 @@ use crate::store::{ChunkLimit, KeyRange, View};
 /// Maximum size of a list of keys.
 const LIST_BYTES_MAX: usize = 16 << 20;
 
-/// Memory that the longest list takes if its keys are short.
+/// Maximum memory use of a list of keys, in bytes. The worst case is a full list of short keys.
 const LIST_MEMORY_BYTES_MAX: usize = 3 * LIST_BYTES_MAX;
 
 /// Maximum length of a pattern. It is limited because long patterns are slow to match.
@@ -104,7 +104,7 @@ impl Session {
         let search = Search { ranges, prefix_bytes, pattern, count, deadline };
         let gate = self.gate();
         let fresh = self.fresh_keys(&gate).await?;
-        // Open the view on the thread, so that it keeps no old values while the job waits for its turn.
+        // Open the view inside the job, so that it does not pin old values while the job waits for a thread.
         let job = move || gate.latest_view(fresh, &range).map(|view| search.run(&view));
         Ok(self.budget.connection().compute(job).await.ok_or(CallError::Stopping)??)
     }

@@ -33,7 +33,7 @@ impl Session {
                 };
                 Ok(Reply::Array(names.iter().map(|name| self.describe_master(name.as_bytes(), &master)).collect()))
             }
-            // Every node says that it is a master. A client that checks a replica's role would refuse them all.
+            // List no replicas. Every node reports its role as master, so a client that checks roles would reject them.
             ("replicas" | "slaves", [_]) => Ok(Reply::Array(Vec::new())),
             ("sentinels", [_]) => {
                 Ok(Reply::Array(sentinel.voters().into_iter().filter_map(describe_sentinel).collect()))

@@ -1,6 +1,6 @@
 //! Subscriptions to Sentinel's events. Only `+switch-master` is ever published.
 //!
-//! Any other channel is refused, because a subscription that stays silent would look like a fault.
+//! Other pub/sub channels are rejected, because a subscription that never delivers a message would look like a fault.
 
 use std::collections::BTreeSet;
 
@@ -19,13 +19,13 @@ const SWITCH_CHANNEL: &str = "+switch-master";
 /// StackExchange.Redis subscribes to this channel when it connects. Nothing is ever published there.
 const STACK_EXCHANGE_CHANNEL: &str = "__Booksleeve_MasterChanged";
 
-/// Maximum number of channels of one connection, and of its patterns. Sentinel has fewer kinds of events.
+/// Maximum number of channels per connection. Patterns have the same limit. Sentinel has fewer event types than this.
 const SUBSCRIPTIONS_MAX: usize = 64;
 
 /// Maximum length of a channel or a pattern, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 
-/// The subscriptions of a connection that has at least one.
+/// The channels and patterns that a connection subscribes to. Exists only while there is at least one.
 #[derive(Debug)]
 pub(super) struct Subscriptions {
     channels: BTreeSet<Bytes>,
@@ -73,7 +73,7 @@ impl Session {
         Some(Box::pin(async move { drop(switches.changed().await) }))
     }
 
-    /// Returns the messages about the latest change of the master, one for each master name and subscription.
+    /// Returns the `+switch-master` messages for the latest master change, one per master name and subscription.
     pub(in crate::rpc::redis) fn take_messages(&mut self) -> Vec<Reply> {
         let Some(all) = &mut self.subscriptions else { return Vec::new() };
         let Some(Switch { from, to }) = all.switches.borrow_and_update().clone() else { return Vec::new() };
@@ -92,7 +92,8 @@ impl Session {
     }
 }
 
-/// Adds or removes `names`, and returns a confirmation for each. Without names, removes all.
+/// Subscribes to or unsubscribes from `names`, and returns a confirmation for each. An empty list unsubscribes from
+/// all.
 fn change(all: &mut Subscriptions, command: &str, names: &[Bytes], is_pattern: bool, adds: bool) -> Answer {
     let Subscriptions { channels, patterns, .. } = all;
     let (changed, others) = if is_pattern { (patterns, channels.len()) } else { (channels, patterns.len()) };

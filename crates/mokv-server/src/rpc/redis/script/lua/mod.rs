@@ -199,7 +199,8 @@ fn parse_call(words: &MultiValue, eval: &Eval, is_read_only: bool) -> Answer<Cal
     let words = words.ok_or_else(|| Failure::error("Lua redis lib command arguments must be strings or integers"))?;
     let name =
         words.first().ok_or_else(|| Failure::error("Please specify at least one argument for this redis lib call"))?;
-    // If mökv lacks the command, undo the script's earlier writes. They may be half of a change, such as a debit.
+    // An unsupported command also rolls back the script's earlier writes, because they may be an incomplete change,
+    // such as a debit without its credit.
     let missing = |reason| Failure::abort(format_args!("{reason}. The script was stopped, and nothing was written"));
     let command = &COMMANDS[commands::find(name).ok_or_else(|| missing(commands::unknown(name)))?];
     command
