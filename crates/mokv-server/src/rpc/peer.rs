@@ -59,7 +59,7 @@ const KNOWN: &str = "mokv-known";
 /// Timeout for connecting to another node. A healthy node accepts connections much faster than this.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A connection error that arrives within this time may stem from an earlier call.
+/// A call that fails to connect within this time may have inherited the error of an earlier call's connection attempt.
 const STALE_ERROR_WITHIN: Duration = Duration::from_millis(100);
 
 /// Timeout for the response to a keep-alive ping. Together with the ping interval, it limits how long a call to a dead
@@ -251,9 +251,10 @@ impl Peer for GrpcPeer {
     }
 
     async fn ask(&self, question: Question) -> Result<Answer, Status> {
-        // If a caller gives up while the channel connects, tonic leaves that attempt to the next call, however much later
-        // it comes. That call then fails although the node is reachable. Repeat the questions whose failure is reported
-        // to users as an unreachable node. They are safe to repeat.
+        // Retry once after an immediate connection error, because the error may be stale. If a call is cancelled while
+        // connecting, tonic hands that attempt to the next call, even much later. That call then fails although the
+        // node is reachable. These requests are safe to retry, and their failure would show the node as unreachable to
+        // users.
         if matches!(question, Question::Identify(_) | Question::Report(_) | Question::Backup(_) | Question::Redis(_)) {
             let began = Instant::now();
             match self.call(question.clone()).await {

@@ -29,7 +29,7 @@ const CONNECTIONS_MAX: usize = 256;
 
 const ONLY_FOR_MEMBERS: &str = "this is a peer URL, which serves only the members: connect to a client URL";
 
-/// The calls that accept a valid node certificate from an unknown host. Removed members and wiped nodes depend on them.
+/// Calls that an unknown host may make if it has a valid node certificate. Removed members and wiped nodes need them.
 const OPEN_TO_UNLISTED: [&str; 2] = ["/mokv.internal.v1.Join/Announce", "/mokv.internal.v1.Join/Claim"];
 
 /// The server of a node's peer URLs. Cheap to clone.
@@ -95,7 +95,7 @@ impl Service<Request<Body>> for PeerPort {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        // A web page can make a browser send HTTP/1.1 to a private port.
+        // Accept only HTTP/2, because a web page could make a browser send HTTP/1.1 requests to this private port.
         if request.version() < Version::HTTP_2 {
             return Either::Left(ready(Ok(text(StatusCode::NOT_FOUND, "text/plain", format!("{ONLY_FOR_MEMBERS}\n")))));
         }

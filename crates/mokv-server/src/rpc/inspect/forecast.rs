@@ -1,4 +1,4 @@
-//! The `Forecast` call, which says whether a large change would fit the limits of its prefixes.
+//! Implements the `Forecast` call, which predicts whether a large set of writes would exceed a prefix's limits.
 
 use futures_util::stream::{self, BoxStream, StreamExt};
 use mokv_proto::inspect::{ExceededLimit, ForecastRequest, ForecastResponse};
@@ -34,7 +34,7 @@ pub(super) async fn forecast(gate: Gate, requests: Requests<ForecastRequest>) ->
 impl Call {
     /// Answers the next request. Returns `None` after the last one.
     async fn answer_next(mut self) -> Result<Option<(ForecastResponse, Self)>, Status> {
-        // End an idle call, because it keeps the versions in memory that the store drops meanwhile.
+        // Time out an idle call, because it pins old key versions that the store would otherwise free.
         let request = timeout_at(self.gate.renewed().deadline(), self.requests.next()).await;
         let Some(request) = request.map_err(|_| CallError::DeadlineExceeded)?.transpose()? else { return Ok(None) };
         self.gate.require(|| needs_of(&request))?;

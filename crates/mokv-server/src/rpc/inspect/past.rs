@@ -1,5 +1,7 @@
-//! Answers "what did these keys hold then?". [`recall`] tries the shared history, the kept versions and the backup, in
-//! that order. A source answers only if it knows the whole range exactly.
+//! Reads keys as of a past revision or time.
+//!
+//! [`recall`] tries three sources in order: the change history, the versions kept per key, and the backup. A source is
+//! used only if it has exact data for the whole range.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -17,7 +19,7 @@ use crate::node::{Gate, Remembered};
 use crate::store::access::Needs;
 use crate::store::{ChunkLimit, KeyRange, Pair, PastState, Record};
 
-/// Limits on the pairs in each streamed response.
+/// Limits on the number and total size of the key-value pairs in one streamed response.
 const MESSAGE: ChunkLimit = ChunkLimit { entries_max: 4096, bytes_max: 256 << 10 };
 
 /// Timeout for the client to read a response. A stalled client would block all other reads of the backup.
@@ -27,11 +29,12 @@ type Responses = mpsc::Sender<Result<ReadPastResponse, Status>>;
 
 pub(super) type PastStream = BoxStream<'static, Result<ReadPastResponse, Status>>;
 
-/// A request that the client is allowed to make.
+/// A read request that has passed the permission check.
 struct Query {
     range: KeyRange,
     moment: Moment,
-    /// Whether the client understands [`PastPair::purged`]. Any other client would take the pair for an empty value.
+    /// Whether the client understands [`PastPair::purged`]. Other clients would mistake a purged value for an empty
+    /// one.
     marks_purged: bool,
 }
 
@@ -64,7 +67,8 @@ pub(super) async fn recall(
 ) -> Result<PastStream, Status> {
     let fresh = gate.latest().await?;
     let query = Query { marks_purged: true, ..Query::new(&gate, request)? };
-    // Find the revision that must be readable. A time after the node's start needs only the current revision.
+    // Revisions from before this node started are unreadable until the backup has been checked for lost purges. A read
+    // at a time after the start does not have to wait, so use the current revision for it.
     let revision = match (query.moment, of.get()) {
         (Moment::Revision(revision), _) => revision,
         (Moment::Time(time_ms), Some(backup)) if backup.was_running_at(time_ms) => gate.node().revision(),
@@ -126,7 +130,7 @@ fn response(states: Vec<(Bytes, PastState)>) -> ReadPastResponse {
 }
 
 async fn from_backup(gate: Gate, backup: Backup, query: Query) -> Result<PastStream, Status> {
-    // The backup may hold purged values until it has been checked.
+    // Wait until the backup has been checked for purges lost in a rollback. An earlier read could return purged values.
     gate.require_served(0).await?;
     let (responses, mut received) = mpsc::channel(1);
     gate.node().tasks().clone().spawn(async move {

@@ -21,7 +21,7 @@ use crate::types::units::millis;
 /// Upper limit for a key's TTL: 1,000 years. This keeps expiry times from overflowing.
 pub(in crate::rpc) const TTL_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
 
-/// Valid absolute ends, in Unix milliseconds. A time in seconds or microseconds falls outside this range.
+/// Valid range of absolute expiry times, in Unix milliseconds. A time in seconds or microseconds falls outside it.
 const ENDS_MS: Range<u64> = 100_000_000_000..100_000_000_000_000;
 
 /// Minimum lease TTL. It leaves time for a leader election between two keep-alives.

@@ -72,7 +72,7 @@ struct Ticket {
     bytes: usize,
     /// The operation's entry in the ordering queue. `None` for unordered operations.
     place: Option<PendingOperation>,
-    /// Holds the memory for the result of an operation that runs on its own.
+    /// The memory budget for the operation's result, if the operation runs outside a batch.
     result: Option<CallBudget>,
 }
 
@@ -89,8 +89,8 @@ enum Finished {
     Operation(Ticket, Result<OperationResult, Status>),
     /// A batch of writes that were proposed together, and the result of each write.
     Writes(Vec<(Ticket, WriteKind)>, Vec<Result<Outcome, RequestError>>),
-    /// A batch of reads that waited together for this node to be up to date, their timeout in milliseconds, and the result
-    /// of that wait.
+    /// A batch of reads that shared one read barrier. Holds the reads, their timeout in milliseconds, and the barrier's
+    /// result.
     Barrier(Vec<Read>, u32, Result<Fresh, Status>),
 }
 
@@ -387,7 +387,8 @@ impl Pipeline {
                     if self.operations.gate.overdue(fresh, Named::Key(read.key.as_bytes())).is_empty() {
                         self.ready.push_back(Ready::Read(read, fresh));
                     } else {
-                        // Run this read by itself, so that the others do not wait for the deletion of its key.
+                        // The key may have expired. Read it separately, so that the other reads do not wait for its
+                        // deletion.
                         let get = api::GetRequest { key: read.key, ..api::GetRequest::default() };
                         self.start(read.ticket, Request::Get(get), timeout_ms, None);
                     }

@@ -164,7 +164,8 @@ impl Reading<'_> {
         if set.keep_value {
             return Err(Invalid::new("keep_value", "this option is not allowed in a transaction"));
         }
-        // The end may have passed, and a later operation of the transaction would still see the key.
+        // Reject an absolute expiry time, because it may be in the past. Later operations of the transaction would then
+        // see an expired key.
         if set.expires_at_ms > 0 {
             return Err(Invalid::new("expires_at_ms", "this option is not allowed in a transaction"));
         }

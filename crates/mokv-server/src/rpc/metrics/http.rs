@@ -242,8 +242,10 @@ impl Pages {
 }
 
 impl Started {
-    /// Returns why `/health` fails, if it does. As in etcd, `serializable=true` asks only whether this node serves local reads, and
-    /// `exclude=NOSPACE` overlooks that it is out of space.
+    /// Returns why `/health` fails, or `None` if the node is healthy.
+    ///
+    /// As in etcd, `serializable=true` checks only that the node serves local reads, and `exclude=NOSPACE` ignores a
+    /// lack of space.
     fn sickness(&self, query: &str) -> Option<String> {
         let has = |parameter| query.split('&').any(|part| part.eq_ignore_ascii_case(parameter));
         match self.node.readiness().borrow().reason() {

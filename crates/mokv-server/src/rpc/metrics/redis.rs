@@ -77,7 +77,7 @@ impl RedisMetrics {
         CountedConnection(self.clone())
     }
 
-    /// Counts a connection that was refused because of the limit.
+    /// Counts a connection that was refused because the connection limit was reached.
     pub(in crate::rpc) fn count_rejection(&self) {
         self.rejected.fetch_add(1, Relaxed);
     }

@@ -16,7 +16,7 @@ const JOINED_MAX: usize = (16 << 10) / SMALL_BYTES;
 /// The HTTP/2 frame type DATA.
 const DATA: u8 = 0x0;
 
-/// The bits of a frame's stream field that hold the stream's ID. The remaining bit has no meaning.
+/// Mask for the stream ID in a frame header. The top bit is reserved.
 const STREAM_ID_BITS: u32 = u32::MAX >> 1;
 
 /// Tracks the frame boundaries of one connection. It must see every byte, starting with the preface.
@@ -92,7 +92,7 @@ fn join_leading(data: &[u8]) -> Option<(usize, Vec<u8>)> {
     leading_frames(data).nth(1)?;
     let mut frames: Vec<_> = leading_frames(data).collect();
     let replaced = frames.iter().map(|(_, payload)| FRAME_HEAD_BYTES + payload.len()).sum();
-    // Clients alternate between their streams. The sort is stable, so each stream keeps its order.
+    // Group the frames by stream, because clients interleave their streams. The stable sort keeps each stream's order.
     frames.sort_by_key(|(head, _)| head.stream);
     let mut joined = Vec::with_capacity(replaced);
     for group in frames.chunk_by(|a, b| a.0.stream == b.0.stream).flat_map(|stream| stream.chunks(JOINED_MAX)) {

@@ -30,7 +30,7 @@ pub struct Tls {
     plain: Arc<AtomicUsize>,
     /// Whether to always present the peer certificate, regardless of SNI.
     is_for_peer_port: bool,
-    /// Whether only a certificate's common name identifies a user, as in etcd.
+    /// Whether a certificate must have a common name to identify a user, as in etcd.
     needs_common_name: bool,
 }
 
@@ -74,7 +74,8 @@ impl Tls {
         self.server.certificate().not_after.min(self.of_nodes().certificate().not_after)
     }
 
-    /// Returns how often the TLS files have been reloaded. The files for nodes count only if `is_for_nodes` is set.
+    /// Returns the number of times that the TLS files were reloaded. Includes the peer TLS files if `is_for_nodes` is
+    /// set.
     fn reloads(&self, is_for_nodes: bool) -> u64 {
         let of_nodes = self.of_nodes.as_ref().filter(|_| is_for_nodes);
         self.server.reloads() + of_nodes.map_or(0, |of_nodes| of_nodes.reloads())
@@ -148,7 +149,7 @@ enum State<I> {
 struct Secure<I> {
     stream: Accepted<Begun<I>>,
     tls: Tls,
-    /// Whether the caller asked for the certificate that only nodes get.
+    /// Whether the caller requested this node's peer certificate, which is used only between nodes.
     is_for_nodes: bool,
     /// Whether the client's certificate was refused at the handshake.
     is_anonymous: bool,
