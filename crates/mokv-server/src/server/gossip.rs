@@ -1,4 +1,4 @@
-//! Turns the gossip settings into the options of the agent and of the autopilot.
+//! Converts the gossip settings to options for the gossip agent and the autopilot.
 
 use std::io;
 use std::path::Path;

@@ -57,7 +57,7 @@ use crate::rpc;
 /// advantage over a normal election.
 const HAND_OVER_PART: u32 = 3;
 
-/// Saving the history stops when one fifth of the shutdown grace period is left, to leave time for the final sync.
+/// Reserves the last fifth of the shutdown grace period for the final sync. Saving the history stops at that point.
 const LAST_SYNC_PART: u32 = 5;
 
 /// Exit reason of a server that shut down cleanly.

@@ -1,5 +1,5 @@
-//! Raises the process's limit on open file descriptors, which is low by default on most systems, and notices when the
-//! process has none left.
+//! Raises the process's open file limit, which is low by default on most systems. Also detects when the process runs
+//! out of file descriptors.
 
 use std::io;
 use std::time::Duration;
@@ -8,8 +8,10 @@ use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::{Instant, sleep};
 
-/// Number of file descriptors that clients cannot use. Gossip may take 256 connections, and the metrics port and the
-/// other nodes 64 each. The rest is for the log, snapshots and connections to other nodes.
+/// Number of file descriptors reserved for the node's own use.
+///
+/// Gossip may use 256, the metrics port 64, and connections from other nodes 64. The rest is for the log, snapshots and
+/// connections to other nodes.
 const OWN_FILES: u64 = 512;
 
 /// The lowest open file limit with which a node starts. It is Linux's traditional default.
@@ -41,8 +43,8 @@ pub(super) fn prepare(wanted: usize) -> io::Result<usize> {
 
 /// Waits until the process has had no free descriptor for [`SHORTAGE_MAX`], and returns a message for the operator.
 ///
-/// Such a node accepts no connection. If it also receives no entries, its log never fails, and nothing else would stop
-/// it.
+/// Such a node cannot accept connections, so it must exit. A failed log write would also stop it, but that never
+/// happens if the node receives no entries.
 pub(super) async fn exhausted() -> String {
     let mut last_free = Instant::now();
     loop {
@@ -68,7 +70,7 @@ fn raise(limit: &Rlimit, connections: usize, set: impl Fn(Rlimit) -> bool) {
     wanted.into_iter().any(|current| set(Rlimit { current, maximum: limit.maximum }));
 }
 
-/// Returns the number of client connections that fit beside the node's own descriptors.
+/// Returns how many client connections the open file limit allows, after subtracting the node's reserved descriptors.
 fn connections(open_files: Option<u64>) -> io::Result<usize> {
     match open_files {
         Some(files @ ..FILES_MIN) => Err(io::Error::other(format!(

@@ -1,7 +1,7 @@
 //! Listens on etcd's peer URLs.
 //!
-//! Release `17572ca` gossips there. While its cluster is being upgraded, a node therefore gossips too, and tells the two
-//! protocols apart by the first byte of each connection.
+//! Release `17572ca` uses these ports for gossip. During an upgrade from that release, a node therefore serves both
+//! gossip and Raft on them. The first byte of each connection identifies the protocol.
 
 use std::io;
 use std::net::SocketAddr;
@@ -40,7 +40,7 @@ pub(super) struct PeerUrls {
 }
 
 impl PeerUrls {
-    /// Returns `None` unless the node was started with etcd's flags.
+    /// Binds the peer URLs. Returns `None` if the node was not started with etcd's flags.
     pub(super) async fn bind(config: &Config) -> Result<Option<Self>, RunError> {
         let Some(etcd) = &config.etcd else { return Ok(None) };
         let mut listeners = Vec::new();
@@ -93,7 +93,7 @@ async fn gossip_until_upgraded(
     Ok(())
 }
 
-/// Accepts the connections of Raft, and passes those of gossip on.
+/// A listener that returns Raft connections, and forwards gossip connections to the gossip agent.
 struct SharedListener {
     listeners: Vec<TcpListener>,
     /// Closed while the node does not gossip.

@@ -27,8 +27,9 @@ const TELL_AGAIN: Duration = Duration::from_secs(3600);
 /// Interval at which the hosts of the members are added to the peer hosts.
 const HOSTS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Time for which a host stays trusted after it has left the membership. An announced member leaves it for a moment,
-/// when its placeholder is replaced by the running node.
+/// How long a host stays trusted after it is removed from the membership.
+///
+/// A member that was added before its node started is removed briefly, when the running node replaces its placeholder.
 const HOST_GRACE: Duration = Duration::from_secs(30);
 
 const ONE_PEER_CERTIFICATE: &str = "--peer-cert-file lacks the usage clientAuth, so the other members would refuse this one. \

@@ -1,4 +1,4 @@
-//! The settings that say where a node listens, and where the others reach it.
+//! Parses the settings for a node's listen addresses and advertised addresses.
 
 use super::{ConfigError, Layers, is_wildcard, layer};
 use crate::types::units::{self, HostPort};
@@ -65,7 +65,7 @@ fn advertise_gossip_addr(text: &str) -> Result<HostPort, String> {
     }
 }
 
-/// Parses an address that others connect to. If it has no port, `port` is used.
+/// Parses an advertised address. `port` is the default port.
 fn reachable_addr(text: &str, port: u16) -> Result<HostPort, String> {
     let address = match units::parse_host(text).filter(|host| !host.is_empty()) {
         Some(host) => HostPort { host: host.to_owned(), port },

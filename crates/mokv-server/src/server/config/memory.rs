@@ -11,7 +11,7 @@ const CACHE_PART: u64 = 16;
 /// Default size of the change history in bytes. A small memory budget reduces it.
 const HISTORY: u64 = 64 << 20;
 
-/// Maximum size of the change history in bytes, including recent changes, on a node without a memory budget.
+/// Maximum size in bytes to which the history may grow to keep recent changes, if the node has no memory budget.
 const RECENT_HISTORY: u64 = 1 << 30;
 
 /// Minimum size in bytes of the change history and of the log cache. Each should be able to hold the largest request,

@@ -88,13 +88,13 @@ pub struct Config {
     pub metrics_port: u16,
     /// Port for Redis clients, or `None` if they are not served.
     pub redis_port: Option<u16>,
-    /// The address at which Redis clients reach this node, or `None` if they are not served.
+    /// The address advertised to Redis clients, or `None` if the Redis port is disabled.
     pub redis_advertise_addr: Option<HostPort>,
     /// The names that `SENTINEL MASTERS` lists.
     pub redis_master_names: Vec<String>,
     /// Whether Redis clients may run Lua scripts.
     pub redis_scripts: bool,
-    /// Whether Redis clients may delete the keys of other APIs with one command.
+    /// Whether `FLUSHALL`, and `FLUSHDB` in database 0, are allowed. They also delete keys written through other APIs.
     pub redis_flush_all: bool,
     /// Addresses to listen on for gRPC, as `host:port`.
     pub rpc_listen: Vec<String>,
@@ -139,7 +139,7 @@ pub struct Config {
     pub etcd_metrics: bool,
     /// Whether the etcd API uses gossip addresses as peer URLs.
     pub etcd_peer_urls: bool,
-    /// Set if the node was started with etcd's flags.
+    /// The member's URLs and cluster options, if the node was started with etcd's flags.
     pub etcd: Option<EtcdMember>,
     /// Whether the metrics port uses TLS.
     pub metrics_tls: bool,
@@ -153,7 +153,7 @@ pub struct Config {
     pub log_level: String,
     /// Memory limits for the stored data, the change history and the log cache.
     pub memory: MemoryPlan,
-    /// Whether `history-size` is unset. If so, the changes of the last five minutes may exceed that size.
+    /// Whether `history-size` is unset. If so, the history may exceed its default size to keep the last five minutes.
     pub has_default_history: bool,
     /// Total memory that the process may use, in bytes.
     pub memory_budget: Option<u64>,
@@ -164,8 +164,8 @@ pub struct Config {
     /// Upper bound of the random election delay. Also the time for which a follower considers the leader alive after a
     /// heartbeat.
     pub election_timeout_max: Duration,
-    /// Whether the operator has set the heartbeat interval or an election timeout. A silent leader is then replaced only
-    /// after the election timeouts.
+    /// Whether the operator has set the heartbeat interval or an election timeout. If so, an unresponsive leader is
+    /// never replaced before the election timeout.
     pub has_own_timing: bool,
     /// Whether the deprecated `lease-reads` setting is enabled. Its only effect is a warning at startup.
     pub lease_reads: bool,

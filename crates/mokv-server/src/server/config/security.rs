@@ -141,8 +141,8 @@ impl Security {
     }
 }
 
-/// Parses `plain-clients`. Also returns the listen addresses that it names. They must be loopback addresses, except
-/// under etcd's flags.
+/// Parses `plain-clients`, and also returns the listen addresses in it. Only loopback addresses are allowed, unless the
+/// node was started with etcd's flags.
 fn plain_clients(text: &str, has_etcd_flags: bool) -> Result<(PlainClients, Vec<SocketAddr>), String> {
     let invalid = || match has_etcd_flags {
         true => format!("{text:?} is not valid: beside https, a listener without TLS needs an IP address and a port"),

@@ -69,7 +69,7 @@ impl EtcdMember {
         }
     }
 
-    /// Returns an address at which a client reaches this member and no other.
+    /// Returns a client address that leads directly to this member, and is not shared with other members.
     fn direct_addr(&self) -> String {
         let (peer_host, urls) = (&self.peer_urls[0].address.host, &self.listen_client_urls);
         let on_peer_host = urls.iter().find(|url| is_wildcard(&url.address.host) || url.address.host == *peer_host);
