@@ -72,7 +72,7 @@ const LOG_TIME_TAG: u8 = 2 << 3;
 /// Protobuf tag of a batch's wall-clock time (field 3, varint). The field is encoded right after the cluster time.
 const WALL_TIME_TAG: u8 = 3 << 3;
 
-/// The times at which the leader proposed a batch. Each is 0 if it is unknown.
+/// The time at which the leader proposed a batch, on three different clocks. A field is 0 if its time is unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct BatchTime {
     /// The time for relative deadlines and leases.
@@ -242,7 +242,7 @@ pub fn expire_keys() -> Command {
     expire_named(Vec::new())
 }
 
-/// Creates a command that deletes those of `keys` that have expired. Without keys, it is like [`expire_keys`].
+/// Creates a command that deletes the expired keys among `keys`. An empty list is equivalent to [`expire_keys`].
 pub fn expire_named(keys: Vec<Bytes>) -> Command {
     of(Op::ExpireKeys(internal::ExpireKeys { keys }))
 }
@@ -268,14 +268,16 @@ pub fn purge_versions(key: impl Into<Bytes>) -> Command {
     repeat_purge(key.into(), None, None)
 }
 
-/// Like [`purge_versions`], but notes that the backup has not been checked yet. If a rollback has undone an older purge
-/// of `key`, the leader will still repeat that purge.
+/// Like [`purge_versions`], for use before the backup has been checked for purges lost in a rollback. If that check
+/// finds a lost purge of `key`, the leader still repeats it.
 pub(crate) fn purge_before_check(key: Bytes) -> Command {
     of(Op::PurgeVersions(internal::PurgeVersions { key, before_check: true, ..Default::default() }))
 }
 
-/// Like [`purge_versions`]. If the value `revived` is still current, it is purged too, as soon as it is replaced.
-/// `original_ms` is the Unix time in milliseconds at which a user purged the key.
+/// Creates a command that repeats a purge of `key` after a rollback or restore. See [`purge_versions`].
+///
+/// `revived` is a purged value that has become current again. If the key still has that value, it is purged as soon as
+/// it is replaced. `original_ms` is the Unix time of the original purge, in milliseconds.
 pub(crate) fn repeat_purge(key: Bytes, revived: Option<&[u8]>, original_ms: Option<u64>) -> Command {
     of(Op::PurgeVersions(internal::PurgeVersions {
         key,

@@ -26,7 +26,7 @@ const BYTES_PER_VISIT: u64 = 512;
 /// Writing a key costs as much as visiting this many.
 const VISITS_PER_WRITE: u64 = 8;
 
-/// Cost of deleting one key of a `DeleteKeys` operation, in visits.
+/// Deleting one key of a `DeleteKeys` operation costs as much as visiting this many keys.
 const VISITS_PER_LISTED_KEY: u64 = 2;
 
 /// Keeping a version costs as much as visiting this many keys.

@@ -1,4 +1,4 @@
-//! The deadline of a key, and the times that it is compared with.
+//! Key expiry deadlines, and the clocks that they are checked against.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ pub(super) const ABSOLUTE: u64 = 1 << 62;
 /// The time at which a key expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Deadline {
-    /// The end of a TTL, which pauses while the cluster has no leader.
+    /// The cluster time at which a TTL expires. Cluster time pauses while there is no leader.
     Relative(ClusterTime),
     /// A Unix time in milliseconds. Requires the feature level [`TIMELY_EXPIRY`](super::features::TIMELY_EXPIRY).
     Absolute(u64),
@@ -22,7 +22,7 @@ pub enum Deadline {
 pub struct Now {
     /// The time for relative deadlines.
     pub cluster_time: ClusterTime,
-    /// The Unix time in milliseconds that a majority of the voters have reached, or 0 if it is unknown.
+    /// The Unix time in milliseconds according to a majority of the voters' clocks, or 0 if it is unknown.
     pub unix_ms: u64,
 }
 

@@ -1,7 +1,8 @@
 //! Divides the log into epochs, so that two copies of the log can be compared even after compaction.
 //!
-//! An epoch is a run of consecutive entries from one leader. Each term starts a new epoch. So does the term's first
-//! entry with a timestamp or a random number, because term numbers are reused after a rollback of all disks.
+//! An epoch is a run of consecutive entries from one leader. Each term starts a new epoch. Term numbers alone are not
+//! unique, because they are reused after a rollback of all disks. Another epoch therefore starts at the term's first
+//! entry that has a timestamp or a random number.
 //!
 //! If two logs contain the same epoch, they agree on that epoch and on everything before it, as far as both logs reach.
 
@@ -14,8 +15,8 @@ use super::command::{Command, Op};
 /// Maximum number of epochs that a store remembers.
 const EPOCHS_MAX: usize = 512;
 
-/// Returns a number that makes a log entry unique, or 0 if it has none. That is usually the entry's timestamp. A
-/// `RecordStart` entry has no timestamp, so its random number is used.
+/// Returns a number that makes a log entry unique, usually its timestamp. A `RecordStart` entry has no timestamp, so
+/// its random number is used. Returns 0 if the entry has neither.
 pub(super) fn nonce(wall_ms: u64, commands: &[Command]) -> u64 {
     match commands.first().and_then(|command| command.op.as_ref()) {
         Some(Op::RecordStart(start)) if wall_ms == 0 => start.numbers.last().copied().unwrap_or(0),

@@ -61,8 +61,8 @@ pub const MANY_LEASES: u32 = 12;
 /// Minimum feature level at which a running cluster can move Raft to etcd's peer URLs.
 pub const PEER_URLS: u32 = 13;
 
-/// From this feature level on, a command first deletes the expired keys that it names, and a write can give a key an
-/// exact deadline.
+/// From this feature level on, a command first deletes any of its keys that have expired. A write can also set an exact
+/// deadline for a key.
 pub const TIMELY_EXPIRY: u32 = 14;
 
 /// Minimum feature level at which one operation of a transaction can delete a list of keys.
@@ -75,7 +75,8 @@ pub const KEY_LISTS: u32 = 14;
 /// - A transaction's writes may use the space of the versions that it evicts by deleting keys.
 pub const DISTINCT_VERSIONS: u32 = 15;
 
-/// From this feature level on, the store records the epochs of its log, and a backup can start a new line.
+/// From this feature level on, the store records the epochs of its log (see `epochs.rs`). If the log has diverged from
+/// the backup, the backup can continue in a new folder.
 pub const EPOCHS: u32 = 15;
 
 /// Minimum feature level at which a transaction can require that a whole range is unchanged.
@@ -84,11 +85,12 @@ pub const UNCHANGED_RANGES: u32 = 15;
 /// From this feature level on, every member hides purged values when it reads the backup.
 pub const RECORDED_PURGES: u32 = 15;
 
-/// From this feature level on, a key's kept versions store a value only once if a write reverts to that value.
+/// From this feature level on, if a key is set back to an earlier value, both versions share one copy of that value.
 pub const SHARED_VALUES: u32 = 16;
 
-/// From this feature level on, a purged value that a rollback has made current is purged again when it is replaced.
+/// A rollback can make a purged value current again. From this feature level on, such a value is purged once more when
+/// it is replaced.
 pub const REVIVED_VALUES: u32 = 17;
 
-/// From this feature level on, a repeated purge records the time of the original purge.
+/// From this feature level on, a purge that is repeated after a rollback records the time of the original purge.
 pub const ORIGINAL_PURGE_TIMES: u32 = 18;

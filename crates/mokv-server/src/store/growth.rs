@@ -1,4 +1,4 @@
-//! Says, before a write runs, what it would add to the store, and whether it would exceed the limits of a prefix.
+//! Predicts how much a write would add to the store, and whether it would exceed the limits of a prefix.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,7 @@ use super::prefixes::Prefix;
 use super::scan::KeyRange;
 use super::writes::holds;
 
-/// Memory that a pair, a kept version or a lease takes apart from its key and value, at most.
+/// Maximum memory overhead of a key-value pair, an old version or a lease, in bytes.
 const OVERHEAD_BYTES: u64 = 256;
 
 /// Maximum length of a number that an increment stores.
@@ -23,13 +23,13 @@ const NUMBER_BYTES: usize = 20;
 /// What a command will change.
 #[derive(Default)]
 struct Changes<'a> {
-    /// The keys that it may write, each with its longest new value.
+    /// The keys that the command may write, each with its longest new value.
     written: BTreeMap<&'a Bytes, Cow<'a, [u8]>>,
     /// The keys that it is certain to delete.
     deleted: KeySet,
-    /// The keys that it may write without changing their values. Such a write can still add a kept version.
+    /// The keys that the command may write without changing their values. Such a write can still add a version.
     touched: Vec<&'a Bytes>,
-    /// The keys that it may write more than once.
+    /// The keys that the command may write more than once.
     rewritten: BTreeSet<&'a Bytes>,
 }
 
@@ -74,7 +74,7 @@ impl Pairs {
         })
     }
 
-    /// Returns the bytes that `op` would add to the store as it is now, or 0 if it frees as much as it takes.
+    /// Returns the net number of bytes that `op` would add to the current store, or 0 if the store would not grow.
     pub(super) fn growth(&self, op: &Op) -> u64 {
         if matches!(op, Op::GrantLease(_)) {
             return OVERHEAD_BYTES;
@@ -134,15 +134,17 @@ impl Pairs {
                 }
                 // The branch of this nested transaction depends on the operations before it, so assume the worst.
                 Some(txn_op::Op::Txn(nested)) => changes.set_all(nested),
-                // A list of keys is deleted in a transaction of its own, so no write needs the space that it frees.
+                // Ignore the space that `DeleteKeys` frees, because its transaction never contains another write.
                 Some(txn_op::Op::DeleteKeys(_) | txn_op::Op::Get(_) | txn_op::Op::Scan(_)) | None => {}
             }
         }
     }
 }
 
-/// Returns the most that `op` can add to the store, whatever other writes do before it. `kept_bytes` returns the size
-/// of a key's current pair if its versions are kept, because the first version copies that pair.
+/// Returns an upper bound on the bytes that `op` adds to the store, regardless of the writes applied before it.
+///
+/// For a key whose old versions are kept, `kept_bytes` returns the size of the current pair. That size counts too,
+/// because the key's first version is a copy of that pair.
 pub(super) fn growth_max(op: &Op, value_bytes_max: usize, kept_bytes: impl Fn(&[u8]) -> Option<u64>) -> u64 {
     // If a write keeps the current value, `value_bytes` is `None`. Assume the largest value then, because another write
     // may replace it first.
@@ -164,7 +166,7 @@ pub(super) fn growth_max(op: &Op, value_bytes_max: usize, kept_bytes: impl Fn(&[
     }
 }
 
-/// Adds up the sets of each branch, and returns the larger sum.
+/// Sums `of_set` over the `Set` operations of each branch, and returns the larger sum.
 fn larger_branch(txn: &Txn, of_set: &impl Fn(&internal::Set) -> u64) -> u64 {
     let of_op = |op: &internal::TxnOp| match &op.op {
         Some(txn_op::Op::Set(set)) => of_set(set),

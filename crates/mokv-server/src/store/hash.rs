@@ -112,7 +112,8 @@ pub(super) fn script_time(time: Option<ScriptTime>) -> u128 {
     time.map_or(0, |time| digest([15, time.unix_us, time.log_time_ms]))
 }
 
-/// Returns the contribution of a key with a revived value to the state hash.
+/// Returns the part of the state hash that marks the current value of `key` as purged earlier. A rollback or restore
+/// can bring back such a value.
 pub(super) fn revived(key: &[u8]) -> u128 {
     let [low, high] = halves(xxh3_128(key));
     digest([16, low, high])

@@ -130,7 +130,7 @@ impl Needs {
                 Some(txn_op::Op::Set(set)) => self.set(set),
                 Some(txn_op::Op::Delete(delete)) => self.change(&delete.key, delete.return_previous),
                 Some(txn_op::Op::DeleteRange(range)) => self.delete_range(range),
-                // The result says how many of the keys existed.
+                // Also require read permission, because the result reveals how many of the keys existed.
                 Some(txn_op::Op::DeleteKeys(list)) => list.keys.iter().for_each(|key| self.change(key, true)),
                 Some(txn_op::Op::Get(get)) => self.read.push(KeyRange::key(get.key.clone())),
                 Some(txn_op::Op::Scan(scan)) => self.read.push(KeyRange::of_bounds(&scan.start, &scan.end)),

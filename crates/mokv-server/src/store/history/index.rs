@@ -39,8 +39,8 @@ pub(super) fn spans(mut segments: &[Arc<Segment>]) -> impl Iterator<Item = Span<
     })
 }
 
-/// Returns a revision up to which no key in `range` has changed, or 0. To limit its work, it may return an earlier
-/// revision than necessary.
+/// Returns a revision up to which no key in `range` has changed, or 0. The search is bounded, so the result may not be
+/// the latest such revision.
 pub(in crate::store) fn unchanged_until(segments: &[Arc<Segment>], range: &KeyRange) -> u64 {
     let (mut revision, mut sorted) = (0, 0);
     for span in spans(segments) {
