@@ -14,7 +14,7 @@ use super::cluster_time::ClusterTime;
 /// Number of shards. A prime number spreads the leases evenly, even if their IDs differ only in the high bits.
 const SHARDS: usize = 1021;
 
-/// One shard of the table, mapping lease IDs to their terms. `None` if the shard is empty.
+/// One shard of the table, which maps each lease ID to the lease's metadata. `None` if the shard is empty.
 type Shard = Option<Arc<BTreeMap<u64, Terms>>>;
 
 /// A lease without its keys.
@@ -27,7 +27,7 @@ pub(super) struct Terms {
     pub(super) owner: Option<Arc<str>>,
 }
 
-/// The leases at one moment. Cheap to clone.
+/// A point-in-time table of all leases. Cheap to clone.
 #[derive(Clone)]
 pub struct LeaseTable {
     shards: Vec<Shard>,

@@ -22,8 +22,8 @@ use super::scan::KeyRange;
 use super::share::is_within_share;
 use crate::store::command::Rejection;
 
-/// Maximum number of leases below the feature level [`MANY_LEASES`](super::features::MANY_LEASES). It is also the
-/// number of leases that fit into a snapshot's head.
+/// Maximum number of leases until the cluster reaches the feature level [`MANY_LEASES`](super::features::MANY_LEASES).
+/// Also the maximum number of leases in a snapshot's header.
 pub const FEW_LEASES_MAX: usize = 100_000;
 
 const LEASE_BYTES: usize =

@@ -1,6 +1,6 @@
-//! Lists the keys that a command names. No command may see one of them after its deadline.
+//! Lists the individual keys that a command refers to. The command must not see any of these keys once it has expired.
 //!
-//! A range names a key only if it can hold no other key.
+//! A range counts only if its bounds match exactly one key.
 
 use bytes::Bytes;
 use mokv_proto::internal::{Txn, txn_op};
@@ -8,7 +8,7 @@ use mokv_proto::internal::{Txn, txn_op};
 use super::command::Op;
 use super::scan::KeyRange;
 
-/// Returns the keys that `op` names. A key may come more than once.
+/// Returns the individual keys that `op` refers to. The result may contain duplicates.
 pub fn named_keys(op: &Op) -> Vec<Bytes> {
     match op {
         Op::Set(set) => vec![set.key.clone()],
@@ -20,7 +20,7 @@ pub fn named_keys(op: &Op) -> Vec<Bytes> {
     }
 }
 
-/// Returns the keys that the comparisons and both branches of `txn` name.
+/// Returns the individual keys that `txn` refers to, in its comparisons and in both branches.
 pub fn named_in_txn(txn: &Txn) -> Vec<Bytes> {
     let compared = txn.compare.iter().filter_map(|compare| match &compare.range_end {
         None => Some(compare.key.clone()),

@@ -76,7 +76,8 @@ pub(super) struct Pairs {
     pub(super) script_time: Option<internal::ScriptTime>,
     /// Whether the write in progress has changed any key.
     is_changed: bool,
-    /// The keys with a revived value that the write in progress has written or deleted.
+    /// The keys that the write in progress has set or deleted while they held a revived value. That is a purged value
+    /// that a restore or a rollback brought back.
     touched_revived: Vec<Bytes>,
 }
 
@@ -108,7 +109,7 @@ impl Pairs {
         pairs
     }
 
-    /// Restores the timeline and the coverage of the kept versions from a snapshot or a backup.
+    /// Loads the `Timeline` and the kept versions' `Coverage` from a snapshot or a backup.
     pub(super) fn load_timeline(&mut self, stored: Option<internal::Timeline>) {
         self.versions.coverage = Coverage::load(stored.as_ref(), self.deletions());
         self.timeline = Timeline::load(stored, self.deletions().untracked_until());
@@ -294,8 +295,8 @@ impl Pairs {
         self.versions.follow_rules(&mut self.prefixes, &changed);
     }
 
-    /// Records the ranges for which a rule change has enabled kept versions. `not_kept` had no versions before the
-    /// change.
+    /// Records which key ranges start keeping versions after a change to the prefix rules. `not_kept` lists the ranges
+    /// that kept no versions before the change.
     pub(super) fn begin_keeping(&mut self, not_kept: &[KeyRange]) {
         for range in not_kept.iter().flat_map(|range| self.prefixes.kept_within(range)) {
             let last_deletion = self.history.deletions().last_in(&range);
@@ -311,7 +312,7 @@ impl Pairs {
         self.purge_versions(request)
     }
 
-    /// Like [`Pairs::purge`], but leaves the history alone.
+    /// Like [`Pairs::purge`], but does not compact the change history.
     fn purge_versions(&mut self, request: &PurgeVersions) -> u64 {
         let key = &request.key;
         let current = self.live.get(key).map(Stored::value);
@@ -319,19 +320,22 @@ impl Pairs {
         self.versions.purge(&mut self.prefixes, key)
     }
 
-    /// Purges the revived values that the last revision has replaced or deleted.
+    /// Purges each revived value that the last revision replaced or deleted. A revived value is a purged value that a
+    /// restore or a rollback brought back.
     fn purge_replaced(&mut self) {
         while let Some(key) = self.touched_revived.pop() {
             if self.timeline.purges.replaces_revived(&key, self.get(&key).map(Stored::value)) {
                 let original_ms = self.timeline.purges.of_key(&key).and_then(|purge| purge.original_ms);
                 self.purge_versions(&PurgeVersions { key, original_ms, ..PurgeVersions::default() });
-                // Hide the history instead of evicting it, because running watches still need this revision.
+                // Hide earlier revisions from new readers instead of evicting the history, because running watches
+                // still need this revision.
                 Arc::make_mut(&mut self.timeline.purges).hidden_before = self.revision;
             }
         }
     }
 
-    /// Fails if the state at `revision` may contain a revived value that has since been purged.
+    /// Fails with `Compacted` if a read at `revision` could expose a purged value that a restore or a rollback
+    /// temporarily brought back.
     pub(super) fn check_not_hidden(&self, revision: u64) -> Result<(), Compacted> {
         match self.timeline.purges.hidden_before {
             before if revision < before => Err(Compacted { oldest: before.max(self.history.stats().oldest) }),
@@ -416,8 +420,8 @@ impl Pairs {
         self.history.record(entry);
     }
 
-    /// Returns the first key that expires at `deadline`, if that has passed. `deadline` must be one of
-    /// [`Pairs::next_deadlines`].
+    /// Returns the first key that expires at `deadline`, or `None` if the deadline has not passed. `deadline` must be
+    /// one of [`Pairs::next_deadlines`].
     pub(super) fn due(&self, deadline: Deadline, now: Now) -> Option<Key> {
         let is_due = deadline.has_passed(now) || mutant!(ExpireEarly);
         is_due.then(|| self.live.expiring_at(deadline)).flatten().map(|record| Key::new(record.key()))
@@ -440,8 +444,9 @@ impl Pairs {
         present.or_else(|| Version::at(self.superseded.of(key), revision))
     }
 
-    /// Returns the record that `key` had at `revision`, by undoing the key's changes one by one. Returns `None` if this
-    /// method cannot find the answer, or if the revision is not available.
+    /// Returns the record that `key` had at `revision`, by undoing the key's changes one by one.
+    ///
+    /// Returns `Some(None)` if the key did not exist, and `None` if the search gives up or the revision is unavailable.
     pub(super) fn trace(&self, key: &Bytes, revision: u64) -> Option<Option<&Stored>> {
         if revision > self.revision || self.history.check(revision).and(self.check_not_hidden(revision)).is_err() {
             return None;

@@ -12,7 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::scan::KeyRange;
 use super::{Change, hash};
 
-/// Maximum number of listed keys. Once a purge is evicted from the list, clients cannot read backups older than it.
+/// Maximum number of keys in the purge list.
+/// Once a purge is evicted, clients cannot read backups from before that purge.
 const KEYS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
 
 /// Maximum total size of the listed keys.
@@ -25,13 +26,14 @@ pub(crate) struct Purges {
     key_bytes: usize,
     /// The keys whose current value is revived.
     revived: BTreeSet<Bytes>,
-    /// The part of the state hash that covers `revived`.
+    /// The contribution of the keys in `revived` to the state hash.
     pub(super) hash: u128,
     /// Number of purges so far.
     pub(crate) count: u64,
     /// Unix time in milliseconds of the latest purge that was evicted from the list, or 0.
     pub(crate) evicted_ms: u64,
-    /// The last revision that replaced a revived value, or 0. New reads and watches treat earlier revisions as compacted.
+    /// New reads and watches treat revisions before this one as compacted. It is the last revision that replaced a
+    /// value brought back after a purge, or 0.
     pub(crate) hidden_before: u64,
 }
 
@@ -49,7 +51,8 @@ impl Purges {
         internal::Purges { purges, count, evicted_ms, hidden_before, checksum: 0 }
     }
 
-    /// Records that all values of a key other than `current` were purged. A revived value stays marked as such.
+    /// Records that all values of a key except `current` were purged.
+    /// If `current` already has the `revived` flag, the flag stays set.
     pub(super) fn add(&mut self, request: &PurgeVersions, current: Option<&[u8]>, revision: u64, time_ms: u64) {
         let (key, value_hash) = (&request.key, current.map(xxh3_64));
         let last = self.remove(key);
@@ -67,7 +70,8 @@ impl Purges {
             original_ms,
         });
         self.count += 1;
-        // Evict revived values last, because all nodes must agree on them. Nodes may differ in their other old purges.
+        // Evict purges with the `revived` flag last, because all nodes must agree on those entries. Other old entries
+        // may differ between nodes.
         while (self.by_key.len() > KEYS_MAX || self.key_bytes > KEY_BYTES_MAX)
             && let Some(oldest) = self.by_key.values().min_by_key(|purge| (purge.revived, purge.time_ms)).cloned()
         {
@@ -94,22 +98,22 @@ impl Purges {
         Some(purge)
     }
 
-    /// Returns the purges of all keys whose current value is revived.
+    /// Returns the purges whose purged value is current again after a restore or a rollback.
     pub(crate) fn revived(&self) -> impl Iterator<Item = &Purge> {
         self.revived.iter().filter_map(|key| self.of_key(key))
     }
 
-    /// Returns the keys in `range` whose current value is revived.
+    /// Returns the keys in `range` whose purged value is current again after a restore or a rollback.
     pub(super) fn revived_in(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
         (!range.is_empty()).then(|| self.revived.range::<[u8], _>(range.bounds())).into_iter().flatten()
     }
 
-    /// Returns `key` if its current value is revived.
+    /// Returns `key` if its purged value is current again after a restore or a rollback.
     pub(super) fn revived_key(&self, key: &[u8]) -> Option<Bytes> {
         self.revived.get(key).cloned()
     }
 
-    /// Returns whether `key` had a revived value, and `new` differs from it.
+    /// Returns whether `new` replaces a purged value of `key` that a restore or a rollback brought back.
     pub(super) fn replaces_revived(&self, key: &[u8], new: Option<&[u8]>) -> bool {
         self.of_key(key).is_some_and(|purge| purge.revived && purge.value_hash != new.map(xxh3_64))
     }
@@ -136,17 +140,19 @@ impl Purges {
     }
 }
 
-/// Returns the Unix time in milliseconds until which older purges of the same key are covered by `purge`.
+/// Returns the cutoff of `purge` as Unix time in milliseconds.
+/// Purges of the same key up to that time do not have to be repeated.
 pub(super) fn covers_until_ms(purge: &Purge) -> u64 {
     purge.checked_until_ms.unwrap_or(purge.time_ms)
 }
 
-/// Returns the Unix time in milliseconds at which a user asked for `purge`, or for the purge that it repeats.
+/// Returns when a user requested `purge`, as Unix time in milliseconds.
+/// For a repeated purge, this is the time of the original request.
 pub(crate) fn purged_by_user_ms(purge: &Purge) -> u64 {
     purge.original_ms.unwrap_or(purge.time_ms)
 }
 
-/// Returns whether `value` was current at the time of `purge`.
+/// Returns whether `purge` left `value` in place, because it was the key's current value at the time.
 pub(super) fn spares(purge: &Purge, value: &[u8]) -> bool {
     purge.value_hash == Some(xxh3_64(value))
 }

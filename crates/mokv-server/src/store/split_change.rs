@@ -1,7 +1,7 @@
-//! Predicts whether a change that is written in several transactions would fit the limits of its prefixes.
+//! Predicts whether a bulk change that is split across several transactions would stay within the prefix limits.
 //!
-//! The prediction is exact if no other client writes under those prefixes, and if the change is written in this order:
-//! the deletions, the writes that do not grow, and the writes that grow.
+//! The prediction is exact if no other client writes under those prefixes, and if the change is applied in this order:
+//! deletions, then writes that need no extra space, then all other writes.
 
 use std::collections::BTreeMap;
 
@@ -24,9 +24,9 @@ pub(crate) struct SplitChange {
 /// The effect of a change on one prefix.
 struct Usage {
     before: Prefix,
-    /// What the writes add, which the limits can refuse.
+    /// The keys and bytes that the writes add. Only this growth can be rejected by a limit.
     added: Size,
-    /// The effect of everything else on the number of keys and on the size. It is usually negative.
+    /// The change in key count and size from deletions and from writes that need no extra space. Usually negative.
     other_keys: i64,
     other_bytes: i64,
 }
@@ -44,14 +44,15 @@ impl SplitChange {
         Self { store: store.clone(), versions, limited: limited.collect() }
     }
 
-    /// Returns whether any key under `prefix` has a limit.
+    /// Returns whether a prefix limit applies to any key under `prefix`.
     pub(crate) fn has_limits(&self, prefix: &[u8]) -> bool {
         self.limited.keys().any(|limited| limited.starts_with(prefix) || prefix.starts_with(limited))
     }
 
-    /// Adds a write of `value`, or a deletion. Returns whether it is a write that makes its prefixes larger.
+    /// Adds a write of `key` to the change, or a deletion if `value` is `None`. Returns `true` for a write that
+    /// increases the size of a limited prefix.
     ///
-    /// Add each key only once, and all deletions first. The first deletion can take a while.
+    /// Add each key only once, and add all deletions first. Adding the first deletion can be slow.
     pub(crate) fn add(&mut self, key: &[u8], value: Option<&[u8]>) -> bool {
         let state = self.store.shared.read();
         let (old, revision) = (state.pairs.get(key).cloned(), state.pairs.revision());
@@ -81,7 +82,7 @@ impl SplitChange {
         grows
     }
 
-    /// Returns the first limit that would refuse a write of the change.
+    /// Returns the first prefix limit that the change would exceed.
     pub(crate) fn full_prefix(&self) -> Option<PrefixFull> {
         self.limited.values().find_map(|Usage { before, added, other_keys, other_bytes }| {
             let used = Size {

@@ -48,7 +48,7 @@ pub(super) struct State {
     /// The highest cluster time of any applied batch.
     pub(super) cluster_time: ClusterTime,
     pub(super) settled: Settled,
-    /// Number of keys that expired in this process. It is not replicated.
+    /// Number of keys that have expired since this process started. The counter is not replicated.
     pub(super) expired_keys: u64,
     /// Generation number of `pairs`, incremented each time a snapshot is installed.
     pub(super) generation: u64,
@@ -181,7 +181,8 @@ impl State {
         if matches!(op, Op::SetAccess(_) | Op::Install(_) | Op::RaiseLevel(_)) {
             let not_kept = self.pairs.prefixes.not_kept();
             self.load_prefixes();
-            // Skip this for a restore, because the backup already says since when versions were kept.
+            // Record when prefixes start keeping versions.
+            // Skip this for a restore, because the backup has that information.
             if !matches!(op, Op::Install(_)) {
                 self.pairs.begin_keeping(&not_kept);
             }
@@ -209,7 +210,8 @@ impl State {
         }
     }
 
-    /// Records the position of the log entry that is about to be applied, and its Unix time or 0.
+    /// Records the position and the timestamp of the log entry that is about to be applied. `wall_ms` is a Unix time,
+    /// or 0 if the entry has none.
     pub(super) fn begin_entry(&mut self, at: Position, wall_ms: u64, commands: &[Command]) {
         if self.feature_level >= EPOCHS {
             let nonce = epochs::nonce(wall_ms, commands);

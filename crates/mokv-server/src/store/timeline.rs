@@ -12,9 +12,9 @@ const GAPS_MAX: usize = 32;
 /// The restores and purges that a store has been through. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Timeline {
-    /// The leader's Unix time at the latest batch, in milliseconds.
+    /// The leader's timestamp on the latest batch of commands, as Unix time in milliseconds.
     pub(crate) last_ms: u64,
-    /// The periods that restores have skipped, oldest first.
+    /// The ranges of revisions and times that were skipped by restores from a backup, oldest first.
     pub(crate) gaps: Vec<Gap>,
     pub(crate) purges: Arc<Purges>,
 }
@@ -30,8 +30,8 @@ impl Timeline {
         Self { last_ms, gaps, purges: Arc::new(Purges::load(purges.unwrap_or_default())) }
     }
 
-    /// Records the timestamp of a log entry, unless it is 0. The first timestamp after a restore marks the end of the
-    /// lost period.
+    /// Records a log entry's timestamp, unless it is 0.
+    /// The first timestamp after a restore becomes the end time of that restore's `Gap`.
     pub(super) fn advance(&mut self, wall_ms: u64) {
         if wall_ms > 0 {
             self.last_ms = wall_ms;
@@ -39,15 +39,16 @@ impl Timeline {
         }
     }
 
-    /// Returns the revision that the store had just before `revision`.
+    /// Returns the revision that preceded `revision`, ignoring the revisions that a restore skipped.
     pub(super) fn before(&self, revision: u64) -> u64 {
-        // Skip the first gap if the list is full. That gap may be a merged one, which also spans real revisions.
+        // Ignore the oldest gap if the list is full, because `add_gap` may have merged it with others. A merged gap
+        // also spans revisions that did exist.
         let mut gaps = self.gaps.iter().skip(usize::from(self.gaps.len() == GAPS_MAX));
         let gap = gaps.find(|gap| gap.after_revision < revision && revision <= gap.until_revision);
         gap.map_or(revision.saturating_sub(1), |gap| gap.after_revision)
     }
 
-    /// Records that a restore has skipped the revisions between the two given ones.
+    /// Records that a restore skipped the revisions between `after_revision` and `until_revision`.
     pub(super) fn skip(&mut self, after_revision: u64, until_revision: u64) {
         add_gap(&mut self.gaps, Gap { after_revision, until_revision, after_ms: self.last_ms, ..Gap::default() });
     }

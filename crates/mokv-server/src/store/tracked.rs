@@ -4,13 +4,13 @@ use bytes::Bytes;
 
 use super::record::Stored;
 
-/// What is known about the past of one key.
+/// Tracks when one key last existed and when its value last changed.
 #[derive(Debug)]
 pub(super) struct Tracked {
     pub(super) key: Bytes,
     /// The last revision at which the key may have existed.
     pub(super) last_revision: u64,
-    /// The key's value, and the oldest revision since which it is known to have that value.
+    /// The key's current value, and the revision since which the value is known to be unchanged.
     value: Option<(Bytes, u64)>,
 }
 

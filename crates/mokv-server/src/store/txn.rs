@@ -290,14 +290,14 @@ impl Pairs {
         txn_result::Result::Scan(found)
     }
 
-    /// Returns the records that a scan with a ranking selects.
+    /// Returns the top `scan.limit` records in the scanned range, ordered by `ranking`. A limit of 0 returns all.
     fn ranked(&self, scan: &internal::Scan, ranking: internal::Ranking) -> Vec<&Stored> {
         let count = usize::try_from(scan.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         ranking::first(self.range(&KeyRange::of_bounds(&scan.start, &scan.end)), ranking, count).collect()
     }
 }
 
-/// Returns `txn` with an empty range in place of each range that it reads.
+/// Returns a copy of `txn` in which every range read is replaced by a read of an empty range.
 pub(super) fn without_ranges(txn: &Txn) -> Txn {
     let nothing = Bytes::from_static(&[0]);
     let empty = internal::Scan { start: nothing.clone(), end: nothing, ..internal::Scan::default() };

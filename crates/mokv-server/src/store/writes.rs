@@ -19,8 +19,9 @@ use super::txn::Budget;
 use crate::environment::mutants::mutant;
 use crate::store::command::Rejection;
 
-/// Maximum number of keys with one kind of deadline that an expiry command deletes. Deleting them holds the lock for
-/// about 1 ms. The limit must be the same on all nodes.
+/// Maximum number of keys that one expiry command deletes per kind of deadline (relative or absolute).
+///
+/// Deleting this many keys holds the lock for about 1 ms. The limit must be the same on all nodes.
 pub const EXPIRED_MAX: usize = 1000;
 
 impl Pairs {
@@ -167,8 +168,10 @@ impl Pairs {
         ExpireOutcome { revision: self.commit(), deleted }
     }
 
-    /// Deletes expired keys in a single revision, earliest deadline first. Each kind of deadline gets up to `EXPIRED_MAX`
-    /// deletions, so that a backlog of one kind does not delay the other.
+    /// Deletes expired keys in a single revision, earliest deadline first.
+    ///
+    /// Relative and absolute deadlines each get up to `EXPIRED_MAX` deletions, so that a backlog of one kind does not
+    /// delay the other.
     pub(super) fn expire_keys(&mut self, now: Now) -> ExpireOutcome {
         let mut deleted = 0;
         for kind in 0..self.next_deadlines().len() {
@@ -181,7 +184,7 @@ impl Pairs {
         ExpireOutcome { revision: self.commit(), deleted }
     }
 
-    /// Deletes those of `keys` that have expired, in a single revision.
+    /// Deletes the expired keys among `keys`, in a single revision.
     pub(super) fn expire_named(&mut self, keys: &[Bytes], now: Now) -> ExpireOutcome {
         let mut deleted = 0;
         for key in keys {

@@ -61,7 +61,7 @@ impl InitialCluster {
         &self.token
     }
 
-    /// Returns a label for each member, with the ID that etcd would give it.
+    /// Returns the etcd metadata of each member, including the member ID that etcd would compute.
     pub(crate) fn labels(&self) -> Vec<EtcdLabel> {
         let label = |(name, peer_urls): (&String, &Vec<String>)| EtcdLabel {
             member_id: hash(&SHA1_FOR_LEGACY_USE_ONLY, &(peer_urls.concat() + &self.token)),

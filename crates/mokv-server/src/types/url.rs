@@ -23,7 +23,7 @@ impl Url {
         text.split(',').map(str::trim).filter(|url| !url.is_empty()).map(str::parse).collect()
     }
 
-    /// Returns the URLs as etcd stores them: as text, sorted, and each only once.
+    /// Returns the URLs as sorted, deduplicated strings, which is how etcd stores them.
     pub fn sorted(urls: &[Self]) -> Vec<String> {
         let mut texts: Vec<String> = urls.iter().map(ToString::to_string).collect();
         texts.sort();

@@ -13,7 +13,8 @@ pub enum RecentHistory {
     Off,
     /// The history may grow to at most this many bytes in total.
     UpTo(u64),
-    /// The history shares this many extra bytes with the data, and may use whatever the data does not.
+    /// An extra budget of this many bytes, shared with the stored data.
+    /// The history may use the part that the data leaves free.
     SharedWithData(u64),
 }
 

@@ -52,7 +52,7 @@ const LARGE_PART: usize = 4;
 /// this multiple of the history's size limit. The newest one is kept even if it is larger.
 const LARGE_TIMES_MAX: usize = 4;
 
-/// Maximum number of segments that a watcher skips in one step.
+/// Maximum number of history segments that a watcher skips in one batch.
 const SKIPPED_SEGMENTS_MAX: usize = 32 * GROUP_SEGMENTS;
 
 /// Maximum number of expired segments to evict while holding the store's lock.
@@ -178,8 +178,9 @@ pub(super) struct History {
     oldest: u64,
     /// The time of the revision `oldest`.
     since: ClusterTime,
-    /// The clock that timestamps changes. It runs on this node and is never behind cluster time. Cluster time itself is
-    /// unsuitable, because it loses idle time on a restart or leader change.
+    /// The node-local clock that timestamps changes. It is never behind cluster time.
+    ///
+    /// Cluster time is not used directly, because it loses idle time on a restart or leader change.
     now: ClusterTime,
     /// The newest revision and the number of bytes recorded for it so far.
     newest: (u64, usize),
@@ -487,8 +488,8 @@ impl History {
         self.full.range(self.full.partition_point(|segment| segment.last_revision() <= Some(revision))..)
     }
 
-    /// Returns the first change that `revision` made to `key`. May return `None` if the revision has hundreds of
-    /// changes.
+    /// Returns the first change that `revision` made to `key`. Searches at most `SEGMENT_CHANGES_MAX` changes, so it
+    /// can miss the key in a larger revision.
     pub(super) fn change_at(&self, revision: u64, key: &[u8]) -> Option<Entry<&Stored>> {
         let changes = self.unseen(Cursor::after(revision - 1)).map(|(_, entry)| entry).take(SEGMENT_CHANGES_MAX);
         changes.take_while(|entry| entry.revision == revision).find(|entry| entry.key() == key)

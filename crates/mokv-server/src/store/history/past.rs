@@ -15,12 +15,12 @@ pub(in crate::store) struct Past {
 }
 
 impl Past {
-    /// Iterates over the spans that hold the changes, oldest first.
+    /// Iterates over the changes in spans, oldest first. A `Span` is one segment or a group of segments.
     pub(in crate::store) fn spans(&self) -> impl Iterator<Item = Span<'_>> {
         spans(&self.segments)
     }
 
-    /// Builds a limited number of the missing indexes. Returns `true` if it should be called again.
+    /// Builds the next batch of missing key indexes. Returns `true` if more may remain.
     pub(in crate::store) fn sort_some(&self) -> bool {
         let mut sorted = 0;
         self.spans().any(|span| {

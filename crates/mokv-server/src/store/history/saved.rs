@@ -36,7 +36,7 @@ impl HistoryCopy {
         SavedHistory { start, revision: self.revision, oldest: self.past.after, oldest_time_ms, time_ms }
     }
 
-    /// Iterates over the changes, newest first. The last chunk is empty.
+    /// Iterates over the changes in chunks, newest first. An empty chunk marks the end.
     pub fn chunks(&self) -> impl Iterator<Item = SavedChanges> {
         let chunks = self.past.segments.iter().rev().flat_map(|segment| {
             segment.iter().rev().batching(|entries| {
@@ -72,7 +72,7 @@ pub struct HistoryLoader {
     head: SavedHistory,
     /// The snapshot's revision. Later changes come from the log.
     revision: u64,
-    /// For each key seen so far, its record before the oldest imported change.
+    /// The record that each imported key had before its oldest change imported so far.
     before: BTreeMap<Key, Option<Stored>>,
     /// Newest first.
     changes: Vec<(Entry, ClusterTime)>,
@@ -145,8 +145,8 @@ impl Store {
         let history = &mut state.pairs.history;
         drop(history.fit(data_bytes));
         history.advance_to(ClusterTime::from_millis(head.time_ms));
-        // The history still starts at the snapshot, whose time is unknown. Use an upper bound, so that the age is never
-        // overstated.
+        // Until the import finishes, the history starts at the snapshot. The snapshot's time is unknown, so use an
+        // upper bound, which never overstates the history's age.
         history.since =
             ClusterTime::from_millis(if revision <= head.oldest { head.oldest_time_ms } else { head.time_ms });
         (head.oldest < revision && revision <= head.revision).then(|| HistoryLoader {

@@ -9,7 +9,8 @@ use crate::store::map::page::SharedPage;
 use crate::store::record::Stored;
 use crate::store::record::memory::vec_entry_bytes;
 
-/// Maximum index memory per change, in bytes. A change appears in up to two lists of each of its two indexes.
+/// Maximum index memory per change, in bytes. A change appears in up to two lists of its segment's `KeyIndex`, and in
+/// up to two of its group's.
 const INDEX_BYTES: usize = 4 * size_of::<Place>();
 
 /// The position of a change in a segment or a group of segments. The high bits select the segment, and the low bits the change.
@@ -79,7 +80,7 @@ pub(in crate::store) struct Segment {
     /// Sequence number among the history's full segments. `None` for the open segment and for partial copies.
     pub(super) number: Option<u64>,
     pub(super) index: OnceLock<KeyIndex>,
-    /// The index of the group that begins with this segment.
+    /// The key index for the group of segments that starts with this segment.
     pub(super) group_index: OnceLock<KeyIndex>,
 }
 

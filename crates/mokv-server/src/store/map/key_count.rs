@@ -3,7 +3,7 @@
 use std::iter::Sum;
 use std::ops::{AddAssign, SubAssign};
 
-/// A number of keys, and how many of them expire.
+/// The total number of keys, and the number of keys that have a TTL or a lease.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct KeyCount {
     /// Number of all keys.

@@ -28,7 +28,7 @@ pub(in crate::store) struct Slot {
 struct Group {
     hints: Hints,
     slots: Vec<Slot>,
-    /// The records in all pages of the group.
+    /// Number of records in all pages of the group.
     records: KeyCount,
 }
 

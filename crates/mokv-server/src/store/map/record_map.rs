@@ -94,7 +94,8 @@ impl RecordMap {
         end.saturating_sub(before(range.start())) as u64
     }
 
-    /// Like [`RecordMap::count`], but also counts the records that expire. That reads the records of two pages.
+    /// Like [`RecordMap::count`], but also counts the records that expire.
+    /// This scans the pages at both ends of `range`.
     pub(in crate::store) fn count_expiring(&self, range: &KeyRange) -> KeyCount {
         if range.is_empty() {
             return KeyCount::default();
@@ -304,7 +305,8 @@ pub(in crate::store) mod tests {
         records.map(|record| record.key().to_vec()).collect()
     }
 
-    /// Creates a record. Values of up to four bytes get a deadline, so that many records have the same deadline or none.
+    /// Creates a record whose deadline depends on the value's length, so that many records share a deadline. Only
+    /// values of one to four bytes get one.
     fn record(key: &[u8], value: &[u8]) -> Stored {
         let deadline_ms = [0, 1, ABSOLUTE + 1, 3, ABSOLUTE + 2].get(value.len()).copied().unwrap_or(0);
         Stored::new(key, value, Meta { ends: Ends { lease_id: 0, deadline_ms }, ..Meta::default() })

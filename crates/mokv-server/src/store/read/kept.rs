@@ -1,6 +1,7 @@
-//! Works out what keys held at an earlier revision, from the live pairs and the kept versions.
+//! Reconstructs keys at an earlier revision from the live pairs and the kept versions.
 //!
-//! Each chunk is exact or is refused. The past does not change, so a long read needs no pinned view.
+//! A read fails if a chunk cannot be reconstructed exactly.
+//! A long read needs no pinned view, because old revisions never change.
 
 use std::ops::RangeInclusive;
 
@@ -22,7 +23,7 @@ pub(crate) enum PastState {
     Purged,
 }
 
-/// Consecutive keys at an earlier revision, and the part of the range that is left.
+/// One chunk of a read at an earlier revision: the state of each key, and the range that remains to be read.
 pub(crate) type PastChunk = (Vec<(Bytes, PastState)>, Option<KeyRange>);
 
 /// Finds the revision that was current at a given time, from the timestamps of kept versions.
@@ -49,7 +50,7 @@ impl TimeSearch {
         Self { time_ms, before, last_revision: pairs.revision() }
     }
 
-    /// Reads the next chunk of `range`, and returns the rest.
+    /// Narrows the search with the versions in the next chunk of `range`. Returns the remaining range.
     pub(crate) fn step(&mut self, store: &Store, range: &KeyRange) -> Option<KeyRange> {
         let pairs = &store.shared.read().pairs;
         let (traces, rest) = pairs.traces(range, ChunkLimit::default());
@@ -62,8 +63,10 @@ impl TimeSearch {
         rest
     }
 
-    /// Returns the revisions that can have been current. Returns `None` if no version is old enough, if a clock was set
-    /// back, or if the time is in a gap of this cluster's history.
+    /// Returns the range of revisions that may have been current at `time_ms`.
+    ///
+    /// Returns `None` if no version is old enough, if a clock was set back, or if a restore or a rollback discarded
+    /// that period.
     pub(crate) fn revisions(&self, store: &Store) -> Option<RangeInclusive<u64>> {
         let (first, _) = self.before?;
         (!store.has_gap_at(self.time_ms, first) && first <= self.last_revision).then_some(first..=self.last_revision)
@@ -71,8 +74,8 @@ impl TimeSearch {
 }
 
 impl Store {
-    /// Returns whether a restore or a rollback has discarded the period around `time_ms`. Ignores gaps that end before
-    /// `revision`.
+    /// Returns whether `time_ms` falls in a period that a restore or a rollback discarded.
+    /// Ignores periods that end before `revision`.
     pub(crate) fn has_gap_at(&self, time_ms: u64, revision: u64) -> bool {
         let has_time = |gap: &Gap| {
             revision <= gap.until_revision && time_ms > gap.after_ms && (gap.until_ms == 0 || time_ms < gap.until_ms)
@@ -90,7 +93,8 @@ impl Store {
         pairs.tracked = Some(tracked);
     }
 
-    /// Returns the oldest revision since which the tracked key is known to have its value, or 0 if it has no value.
+    /// Returns the revision since which the key passed to `track` is known to have had its current value.
+    /// Returns 0 if the key does not exist.
     pub(crate) fn tracked_value_since(&self) -> u64 {
         self.shared.read().pairs.tracked.as_ref().and_then(Tracked::value_since).unwrap_or(0)
     }
@@ -107,7 +111,8 @@ impl Store {
         pairs.timeline.before(deletions.last_in(keys).min(revision))
     }
 
-    /// Returns the record that `key` had at `revision` according to its kept versions, or `None` if they do not say.
+    /// Looks up the record that `key` had at `revision` in its kept versions. Returns `Some(None)` if the key did not
+    /// exist, and `None` if the record is unknown or was purged.
     pub(crate) fn kept_record(&self, key: &[u8], revision: u64) -> Option<Option<Record>> {
         let range = Some(KeyRange::key(key.to_vec())).filter(|range| self.keeps_versions_in(range))?;
         let (mut states, _) = self.kept_chunk(&range, &(revision..=revision), ChunkLimit::default())?;
@@ -118,8 +123,8 @@ impl Store {
         }
     }
 
-    /// Returns the next chunk of `range` as it was throughout `revisions`. Returns `None` if that is unknown for any key,
-    /// or if a key changed within `revisions`.
+    /// Reads the next chunk of `range` as of `revisions`. Returns `None` if any key's state is unknown, or if a key
+    /// changed within `revisions`.
     pub(crate) fn kept_chunk(
         &self,
         range: &KeyRange,
@@ -180,7 +185,7 @@ impl Trace<'_> {
 }
 
 impl Pairs {
-    /// Returns the first keys of `range` that are live or have versions, and the rest of the range.
+    /// Returns the next chunk of keys in `range` that are live or have kept versions, and the remaining range.
     fn traces(&self, range: &KeyRange, limit: ChunkLimit) -> (Vec<Trace<'_>>, Option<KeyRange>) {
         let (mut traces, mut rest, mut entries, mut bytes) = (Vec::new(), range.clone(), 0, 0);
         while !rest.is_empty() {
@@ -202,7 +207,7 @@ impl Pairs {
         (traces, None)
     }
 
-    /// Returns the revision of the last deletion in `range` that the kept versions may not show.
+    /// Returns the revision of the last deletion in `range` that may be missing from the kept versions.
     fn last_lost_deletion(&self, range: &KeyRange) -> u64 {
         let not_kept =
             self.prefixes.not_kept().into_iter().map(|keys| keys.within(range)).filter(|keys| !keys.is_empty());

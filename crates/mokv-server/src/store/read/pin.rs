@@ -214,7 +214,7 @@ impl Checkpoint {
         self.leases.export()
     }
 
-    /// Iterates over the leases that do not fit into the snapshot's head.
+    /// Iterates over the leases that do not fit into the snapshot's header.
     pub fn further_leases(&self) -> impl Iterator<Item = internal::Lease> {
         self.leases().skip(FEW_LEASES_MAX)
     }

@@ -86,8 +86,9 @@ impl View {
         self.past.is_some()
     }
 
-    /// Builds a limited number of the history indexes that this view needs. Returns `true` if it should be called
-    /// again. Without these calls, the first read builds all indexes, which can take seconds.
+    /// Builds the next batch of the history indexes that this view needs. Returns `true` if more may remain.
+    ///
+    /// Call this before reading. Otherwise the first read builds all indexes at once, which can take seconds.
     pub fn sort_some(&self) -> bool {
         self.past.as_ref().is_some_and(Past::sort_some)
     }
@@ -201,7 +202,7 @@ impl Part {
                 if !self.range.contains(change.key()) {
                     break;
                 }
-                // Only a key's first change has the record that the view must return.
+                // Keep only each key's first change, because its old record is the one at the view's revision.
                 undone.entry(change.key()).or_insert(change.old);
                 if undone.len() > limit.entries_max.max(1) {
                     self.leave_last(&mut undone);

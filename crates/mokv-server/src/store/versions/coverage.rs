@@ -6,19 +6,21 @@ use mokv_proto::internal;
 use crate::store::history::deletions::Deletions;
 use crate::store::scan::KeyRange;
 
-/// Records which parts of the past the kept versions do not cover.
+/// Records the key ranges and revisions for which the kept versions are incomplete.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Coverage {
     /// Deletions whose versions were dropped.
     pub(super) lost_keys: Deletions,
-    /// Deletions that never had a version. They are indexed separately, because the index merges overlapping entries.
+    /// Ranges with deletions that were never recorded as versions. Separate from `lost_keys`, because `Deletions`
+    /// merges overlapping entries.
     pub(super) lost_ranges: Deletions,
     /// The revision and the Unix time at which `--keep-versions` was last enabled for a prefix.
     pub(in crate::store) rule_added: (u64, u64),
 }
 
 impl Coverage {
-    /// Loads the coverage. Earlier releases did not store it, so for their data every deletion in `all` counts as lost.
+    /// Loads the coverage.
+    /// Data from earlier releases has none, so every deletion in `all` is then assumed to have no kept version.
     pub(in crate::store) fn load(stored: Option<&internal::Timeline>, all: &Deletions) -> Self {
         let Some(stored) = stored else { return Self { lost_ranges: all.clone(), ..Self::default() } };
         let [lost_keys, lost_ranges] =
@@ -26,14 +28,14 @@ impl Coverage {
         Self { lost_keys, lost_ranges, rule_added: (stored.rule_revision, stored.rule_ms) }
     }
 
-    /// Returns a timeline in which only the fields of the coverage are set.
+    /// Exports the coverage as a `Timeline` message. The message's other fields keep their defaults.
     pub(in crate::store) fn export(&self) -> internal::Timeline {
         let (lost_keys, lost_ranges) = (Some(self.lost_keys.export()), Some(self.lost_ranges.export()));
         let (rule_revision, rule_ms) = self.rule_added;
         internal::Timeline { lost_keys, lost_ranges, rule_revision, rule_ms, ..Default::default() }
     }
 
-    /// Returns the last revision that may have deleted a key in `range` without a kept version of that deletion.
+    /// Returns the last revision that may have deleted a key in `range` without leaving a kept version.
     pub(in crate::store) fn last_lost(&self, range: &KeyRange) -> u64 {
         self.lost_keys.last_in(range).max(self.lost_ranges.last_in(range))
     }

@@ -25,12 +25,13 @@ const HEAD_BYTES: usize = 1 + 3 * 8 + 2;
 const EXPIRY: u8 = 1;
 /// Flag: the write repeated the value of the previous record, so the value is left out. Requires feature level 15.
 const REPEAT: u8 = 2;
-/// Flag: an earlier write added or removed the key's TTL or lease, and its version was dropped. Requires feature level
-/// 15.
+/// Flag: a dropped write between the previous version and this one added or removed the key's TTL or lease.
+/// Requires feature level 15.
 const HIDES_EXPIRY_CHANGE: u8 = 4;
 /// Flag: the TTL field holds an absolute deadline. Requires feature level 15.
 const ABSOLUTE: u8 = 8;
-/// Flag: the value is left out, because the version two changes later has the same value. Requires feature level 16.
+/// Flag: the value is omitted, because the key was set back to it two changes later (A, B, A).
+/// Requires feature level 16.
 const SHARED: u8 = 16;
 
 /// One write or deletion of a key.

@@ -35,13 +35,16 @@ impl Versions {
             );
         }
         let pushed_out = self.surplus(key, keep - 1).map(|records| self.table.map.measure(&records, u64::MAX).bytes());
-        // Sharing needs at least three versions. With fewer, this write drops the version that has the same value.
+        // A write that reverts the key can share the old version's value only if at least three versions are kept. With
+        // fewer, the write evicts that old version.
         let is_shared = is_only_change && keep > 2 && self.would_revert(key, value);
         (added(if is_shared { 0 } else { value.len() }), pushed_out.unwrap_or(0))
     }
 
-    /// Returns the bytes of versions that deleting the pairs `deleted` would free, or 0 if it would add more than it frees.
-    /// `is_written` selects the keys that the same command writes.
+    /// Returns the net bytes of kept versions that deleting the pairs in `deleted` would free, or 0 if the versions
+    /// would grow.
+    ///
+    /// `is_written` returns whether the same command also writes a key.
     pub(in crate::store) fn freed<'a>(
         &self,
         prefixes: &Prefixes,
@@ -73,7 +76,8 @@ impl Versions {
         freed.saturating_sub(added)
     }
 
-    /// Returns the size of each version of `key`, oldest first. A repeat counts as part of the version before it.
+    /// Returns the size of each version of `key`, oldest first.
+    /// A write that left the value unchanged counts as part of the previous version.
     fn sizes(&self, key: &[u8]) -> Vec<u64> {
         let mut sizes = Vec::new();
         for record in self.table.map.range(&records_of_key(key)) {

@@ -139,7 +139,8 @@ impl Versions {
             self.coverage.lost_keys.note(key, revision);
             return self.remove(prefixes, key, &records_of_key(key));
         }
-        // If a transaction deletes a key and writes it again, the write replaces the version of the deletion.
+        // If a transaction deletes a key and writes it again, the write's version replaces the deletion's. Record that
+        // this deletion has no kept version.
         if old.is_none() && self.newest(key) == Some((revision, true)) {
             self.coverage.lost_keys.note(key, revision);
         }
@@ -167,7 +168,8 @@ impl Versions {
         }
     }
 
-    /// Turns `change` into a repeat of the newest version of `key`, and drops the previous repeat.
+    /// Marks `change` as a repeat, meaning a write that left the value unchanged, and omits its value. Drops the newest
+    /// version of `key` if that is also a repeat.
     fn make_repeat(&mut self, prefixes: &mut Prefixes, key: &[u8], change: &mut Version) {
         let last_two: Vec<Stored> = self.table.map.range(&records_of_key(key)).rev().take(2).cloned().collect();
         let mut versions = last_two.iter().filter_map(Version::decode);
@@ -313,7 +315,7 @@ impl Versions {
         }
     }
 
-    /// Returns the records of `key` that precede its newest `keep` versions, if there are any.
+    /// Returns the range of records that are older than the newest `keep` versions of `key`, if there are any.
     fn surplus(&self, key: &[u8], keep: u32) -> Option<KeyRange> {
         let (records, mut left) = (records_of_key(key), keep);
         let newest_dropped = self.table.map.range(&records).rfind(|record| {
@@ -406,8 +408,10 @@ impl Versions {
     }
 }
 
-/// Returns the size limit for the versions of the deleted keys under `rule`. They may use only half of a prefix's size
-/// limit. Otherwise they could fill it, and no delete would make room.
+/// Returns the size limit for the kept versions of deleted keys under the prefix `rule`.
+///
+/// It is at most half of the prefix's size limit.
+/// Otherwise these versions could fill the prefix, and deleting keys would free no space.
 fn deleted_bytes_max(prefixes: &Prefixes, rule: &[u8]) -> u64 {
     let limits = prefixes.of_key(rule).map(|prefix| prefix.rule.max_bytes).filter(|max| *max > 0);
     limits.map(|max| max / 2).fold(DELETED_BYTES_MAX, u64::min)

@@ -14,24 +14,26 @@ use crate::store::prefixes::Prefixes;
 use crate::store::record::Stored;
 use crate::store::record::meta::Meta;
 
-/// Memory for one record of the copy, apart from the value, which it usually shares with the store.
+/// Memory overhead of one copied record, in bytes. Excludes the value, which is usually shared with the store.
 const RECORD_BYTES: usize = 64;
 
-/// A copy of the versions that a series of changes depends on. It keeps only those of deleted keys, because a deletion can
-/// push out the versions of other deleted keys. A write affects only its own key.
+/// A scratch copy of kept versions, for a dry run of a series of changes.
+///
+/// Between changes, it retains only the versions of deleted keys, because a deletion can evict the versions of other
+/// deleted keys. A write affects only its own key.
 pub(in crate::store) struct Rehearsal {
     versions: Versions,
     prefixes: Prefixes,
     author: Author,
     revision: u64,
-    /// The rules whose deleted keys have been copied.
+    /// The prefixes for which the versions of all deleted keys have been copied.
     copied_rules: BTreeSet<Bytes>,
-    /// Total size of the versions that deletions have created. Only these are not shared with the store.
+    /// Total size of the versions that simulated deletions have created. All others share memory with the store.
     created_bytes: usize,
 }
 
 impl Rehearsal {
-    /// Starts with no versions. `user` is the author of all changes.
+    /// Creates an empty copy with the same settings as `real`. All changes are attributed to `user`.
     pub(in crate::store) fn new(real: &Versions, rules: Vec<PrefixRule>, user: String) -> Self {
         let mut prefixes = Prefixes::default();
         prefixes.replace(rules, |_| Default::default());
@@ -49,7 +51,7 @@ impl Rehearsal {
         }
     }
 
-    /// Returns the records of `real` that the next change of `key` depends on, unless they have been copied before.
+    /// Returns the records that must still be copied from `real` to simulate the next change of `key`.
     pub(in crate::store) fn missing_records(&mut self, real: &Versions, key: &[u8], is_deletion: bool) -> Vec<Stored> {
         let rule = self.prefixes.longest_of(key);
         let mut keys = Vec::new();
@@ -75,7 +77,8 @@ impl Rehearsal {
         }
     }
 
-    /// Writes `value` to `key`, or deletes the key. Returns by how many bytes the versions of all keys have grown.
+    /// Simulates a write of `key`, or a deletion if `value` is `None`.
+    /// Returns the change in the total size of all versions, in bytes.
     pub(in crate::store) fn change(&mut self, key: &[u8], value: Option<&[u8]>, old: Option<&Stored>) -> i64 {
         let before = self.bytes();
         if let Some(old) = old.filter(|_| value.is_none() && self.versions.newest(key).is_none()) {

@@ -1,6 +1,7 @@
-//! Stores a value only once if a write puts it back, so that an undo fits into a nearly full prefix.
+//! Deduplicates the value when a write reverts a key to its previous value, so that an undo fits into a nearly full
+//! prefix.
 //!
-//! The older version gives up its copy. That is safe, because the versions of a key are always dropped oldest first.
+//! Only the newer version stores the value. This is safe, because a key's versions are always dropped oldest first.
 
 use std::mem;
 
@@ -17,26 +18,30 @@ impl Versions {
         self.change_with(key, 1, value).is_some()
     }
 
-    /// Drops the duplicate value of each key that `revision` has reverted to its previous value. Call this after the
-    /// last operation of a transaction, because that operation can change the key again.
+    /// Drops the duplicate value of each key that `revision` reverted to its previous value.
+    ///
+    /// Call this only at the end of a transaction, because until then another operation can change the key again.
     pub(in crate::store) fn share_reverted(&mut self, prefixes: &mut Prefixes, revision: u64) {
         for key in mem::take(&mut self.reverted) {
             let Some(newest) = self.change(&key, 0).and_then(Version::decode) else { continue };
             let Some(older) = self.change_with(&key, 2, &newest.value) else { continue };
             let shared = without_value(older, newest.value.len(), revision);
-            // Remove the record and insert a new one. An overwrite would not save a copy for a snapshot in progress.
+            // Remove and reinsert instead of overwriting, because only `remove` preserves the old record for a snapshot
+            // in progress.
             let dropped = self.table.remove(&KeyRange::key(shared.key().to_vec()));
             self.table.insert(&shared);
             prefixes.note_versions(&key, Size::of_record(&shared), dropped);
         }
     }
 
-    /// Returns the record of a change of `key`. `age` is 0 for the newest change. Repeats are not counted.
+    /// Returns the version record of `key` from `age` changes ago, where 0 is the newest. Writes that left the value
+    /// unchanged are not counted.
     fn change(&self, key: &[u8], age: usize) -> Option<&Stored> {
         self.table.map.range(&records_of_key(key)).rev().filter(|record| !is_repeat(record)).nth(age)
     }
 
-    /// Like [`Versions::change`], but only if the record has a copy of `value` that can be shared.
+    /// Like [`Versions::change`], but returns the record only if it stores `value`. Returns `None` if `value` is empty
+    /// or value sharing is disabled.
     pub(super) fn change_with(&self, key: &[u8], age: usize, value: &[u8]) -> Option<&Stored> {
         if !self.share_values || value.is_empty() {
             return None;
