@@ -222,7 +222,8 @@ impl BackupDisk {
         self.trace.count("fault.backup target");
     }
 
-    /// Adds a key, gives the leader time to upload a new snapshot, and checks that the new key alone restores the backup.
+    /// Adds an encryption key and gives the leader time to upload a new snapshot. Then checks that the backup can be
+    /// restored with only the new key.
     pub(crate) async fn rotate_key(&self) {
         let mut harm = self.harm.lock().await;
         self.change_key(true, &mut harm).await;

@@ -103,7 +103,7 @@ struct Host {
     bootstrap: bool,
     /// ID of the node whose data is on this host's disk. `None` until a node has started.
     node_id: Option<NodeId>,
-    /// Set if the node was started with etcd's flags.
+    /// The node's etcd-style flags, if it was started with them.
     etcd_flags: Option<EtcdFlags>,
     /// What the host's wall clock showed at the start of the simulation, as Unix time in milliseconds.
     clock_ms: Arc<AtomicU64>,
@@ -139,7 +139,7 @@ enum State {
     Ended(String),
 }
 
-/// The Redis port that the node on host 0 advertises. Each further host adds 1.
+/// The base Redis port. The node on host `n` advertises `REDIS_PORT + n`.
 pub const REDIS_PORT: u16 = 6000;
 
 /// A handle to a running node.
@@ -274,7 +274,7 @@ impl Cluster {
         Some(())
     }
 
-    /// Gives the backup a new key, and checks that it soon needs no other.
+    /// Rotates the backup's encryption key, and checks that a restore soon works without the old keys.
     pub async fn rotate_backup_key(&self) {
         if let Some(backup) = self.backup() {
             backup.rotate_key().await;
@@ -515,7 +515,8 @@ impl Cluster {
         self.hosts()[host].is_gone
     }
 
-    /// Makes the node on `host` leave the cluster through the admin API, unless it is the last. The node exits once it has left.
+    /// Makes the node on `host` leave the cluster through the admin API, unless it is the last member.
+    /// The node exits once it has left.
     pub async fn leave(&self, host: usize) -> Result<(), Status> {
         let running = self.running(host).ok_or_else(|| Status::unavailable("down"))?;
         let mut operator = running.operator();
@@ -576,7 +577,7 @@ impl Cluster {
         self.inner.trace.note(format_args!("node {host} is paused"));
     }
 
-    /// Makes the wall clock of `host` jump to the Unix time `time`. It runs on from there, also across restarts.
+    /// Sets the wall clock of `host` to the Unix time `time`. The clock keeps running from there, even across restarts.
     pub fn set_wall_clock(&self, host: usize, time: Duration) {
         let slot = &mut self.hosts()[host];
         slot.clock_ms.store(millis(time.saturating_sub(self.inner.epoch.elapsed())), Ordering::Relaxed);
@@ -618,7 +619,7 @@ impl Cluster {
         slot.excuse = None;
         slot.bootstrap = false;
         slot.node_id = None;
-        // These are the flags that `etcdctl member add` prints.
+        // If the node uses etcd's flags, switch to the flags that `etcdctl member add` prints for a new member.
         slot.etcd_flags = slot.etcd_flags.take().map(|_| EtcdFlags { is_existing: true, ..EtcdFlags::new(0..count) });
         drop(hosts);
         self.inner.trace.note(format_args!("host {host} gets an empty disk"));

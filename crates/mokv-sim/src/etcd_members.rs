@@ -35,7 +35,7 @@ pub struct EtcdFlags {
 }
 
 impl EtcdFlags {
-    /// Returns the flags of a new cluster on the hosts `listed`.
+    /// Returns the flags that bootstrap a new cluster from the hosts in `listed`.
     pub fn new(listed: impl IntoIterator<Item = usize>) -> Self {
         Self { listed: listed.into_iter().collect(), token: InitialCluster::DEFAULT_TOKEN, is_existing: false }
     }

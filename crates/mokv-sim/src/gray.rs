@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 /// Sync latency of a slow disk.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
 
-/// A lasting fault around one host, the victim. The other hosts are healthy and form a majority.
+/// A persistent fault that affects one host, the victim. The other hosts are healthy and form a majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Gray {
     /// The victim's process is paused.
@@ -24,17 +24,17 @@ pub enum Gray {
     CannotDial,
     /// The victim's incoming connections are blocked. Its outgoing connections keep working.
     CannotBeDialled,
-    /// Messages that fill more than one packet are lost on the victim's links.
+    /// The victim's links drop messages that are larger than one packet.
     LargePacketsLost,
-    /// Only the large messages to the victim are lost.
+    /// Like `LargePacketsLost`, but only for messages sent to the victim.
     LargePacketsLostInbound,
     /// The victim's links lose one message in five.
     Lossy,
     /// The link between the victim and the next host is cut.
     LinkCut,
-    /// The victim is cut off for one second in two.
+    /// The victim alternates between one second of isolation and one second of connectivity.
     Flapping,
-    /// The victim runs for a tenth of each second.
+    /// The victim's process is paused for 900 ms of every second.
     Starved,
     /// The victim's disk is slow.
     SlowDisk,

@@ -18,10 +18,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use crate::client::Client;
 use crate::run::World;
 
-/// Interval at which a write and a read begin on each node.
+/// Interval between probes. Each probe sends one write and one read to a node.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Length of a value that fills more than one packet.
+/// Size in bytes of a value that is too large for one packet.
 const LARGE_BYTES: usize = 2000;
 
 /// ID of the first probing client. Each probe gets its own client.
@@ -90,7 +90,8 @@ impl Probes<'_> {
         }
     }
 
-    /// Returns the longest time between two of the `moments`, counting the beginning and the end of the check.
+    /// Returns the longest interval between consecutive `moments`.
+    /// The start and end of the check also count as moments.
     fn longest_gap(&self, moments: impl Iterator<Item = Instant>) -> Duration {
         let mut moments: Vec<_> = moments.filter(|at| *at < self.end).chain([self.began, self.end]).collect();
         moments.sort();
@@ -119,7 +120,8 @@ impl Probes<'_> {
         Probe { began, is_ready, written, read }
     }
 
-    /// Watches the probes' keys on `host`, as the client library does, until the node ends the watch or the check is over.
+    /// Checks that a watch on `host` keeps up with the probes' writes. Watches the same way as the client library,
+    /// until the node closes the watch or the check ends.
     async fn check_watch(&self, host: usize) -> Result<(), String> {
         let Some(running) = self.world.cluster.running(host) else { return Ok(()) };
         let (publish, seen) = watch::channel(running.node.store().revision());

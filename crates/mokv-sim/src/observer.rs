@@ -336,12 +336,12 @@ impl Observer {
         ));
     }
 
-    /// Makes the reference store begin with restored data. Must be called before any node starts.
+    /// Initializes the reference store with restored data. Must be called before any node starts.
     pub(crate) fn begin_with(&self, restored: Loaded) {
         self.state().reference.store.replace(restored);
     }
 
-    /// Returns the ID that the etcd API has for the node `node_id`, according to the committed membership.
+    /// Returns the etcd member ID of `node_id`, according to the committed membership.
     pub fn member_id(&self, node_id: NodeId) -> Option<u64> {
         Some(self.state().reference.membership.membership().get_node(&node_id)?.etcd.as_ref()?.member_id)
     }
@@ -540,7 +540,8 @@ impl Reference {
             let Ok(found) = self.store.changes(Cursor::after(oldest.revision - 1), &range, whole) else { continue };
             let mut committed: BTreeMap<_, _> =
                 found.changes.into_iter().map(|one| (one.revision, one.new.map(|new| new.value))).collect();
-            // Of several writes that repeat a value, only the last is kept, and it does not count towards the limit.
+            // If consecutive writes leave the value unchanged, only the last is kept.
+            // That write does not count towards the version limit.
             let mut counted = kept.versions.len();
             for (repeat, first) in kept
                 .versions
@@ -561,7 +562,7 @@ impl Reference {
         Ok(())
     }
 
-    /// Returns whether `revision` deleted expired keys because `command` names them.
+    /// Returns whether `revision` is the implicit deletion of expired keys that runs before `command` accesses them.
     fn is_expiry_before(&self, command: &Command, revision: u64, now: Now) -> bool {
         let named = command.op.as_ref().map(named_keys).unwrap_or_default();
         let found = self.store.changes(Cursor::after(revision - 1), &KeyRange::all(), ChunkLimit::default());

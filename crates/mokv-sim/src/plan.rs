@@ -82,7 +82,7 @@ pub enum Fault {
     Transfer,
     /// A voter is removed from the cluster and rejoins with an empty disk.
     Reconfigure,
-    /// A machine or a link, usually the leader's, is half broken for a while. See [`Gray`].
+    /// A machine or a link, usually the leader's, partially fails for a while. See [`Gray`].
     Gray,
 }
 
@@ -123,9 +123,10 @@ pub enum Discovery {
     Alone,
     /// The nodes discover each other through gossip and bootstrap the cluster together.
     Expect,
-    /// The nodes run under etcd's flags, and all of them are in `--initial-cluster`.
+    /// The nodes start with etcd's flags, and `--initial-cluster` lists all nodes.
     Listed,
-    /// The nodes run under kubeadm's flags for etcd. The first forms the cluster, and `member add` brings the others.
+    /// The nodes start with the flags that kubeadm passes to etcd. The first node forms the cluster, and the others
+    /// join through `member add`.
     Kubeadm,
 }
 
@@ -196,11 +197,11 @@ pub struct Plan {
     pub backup: bool,
     /// Number of versions that the clients' keys begin to keep during the run, or 0 for none.
     pub keep_versions: u32,
-    /// Maximum number of keys under the clients' prefix, or 0 for no limit. The run sets it after the clients start.
+    /// Maximum number of keys under the clients' prefix, or 0 for no limit. The limit is set after the clients start.
     pub max_keys: u64,
-    /// Maximum total size of the keys, values and kept versions under that prefix, or 0 for no limit.
+    /// Maximum total size of the keys, values and kept versions under the clients' prefix, or 0 for no limit.
     pub max_bytes: u64,
-    /// A fault that lasts through a second phase, in which the run checks that the cluster keeps serving.
+    /// A fault to inject throughout a second phase of the run. That phase checks that the cluster keeps serving.
     pub lasting_fault: Option<Gray>,
     /// The client workload.
     pub load: Load,
@@ -318,12 +319,13 @@ impl Plan {
         if rng.random_bool(0.25) {
             plan.faults.push(Fault::Gray);
         }
-        // A full store refuses the writes that the second phase expects to succeed.
+        // Skip the lasting fault if there is a memory quota, because a full store would reject the writes of the
+        // liveness check.
         if rng.random_bool(0.1) && nodes > 2 && plan.memory_quota.is_none() {
             plan.lasting_fault = Some(one_of(rng, &Gray::ALL));
         }
-        // A log with tiny segments writes about one entry per sync. On slow disks, that is too few for the probes, and a
-        // write would also outlast the shorter timeouts.
+        // Use larger log segments and a longer timeout on slow disks. With tiny segments, the log writes about one
+        // entry per sync, which cannot keep up with the probes. A write would also exceed the shorter timeouts.
         if plan.lasting_fault == Some(Gray::KilledAmidSlowDisks) {
             (plan.segment_bytes, plan.request_timeout) = (1 << 20, OUTAGE_MAX);
         }

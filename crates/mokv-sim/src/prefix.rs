@@ -1,4 +1,5 @@
-//! Sets limits and kept versions for the prefix of the clients' keys, and checks that every node enforces the key limit.
+//! Configures limits and version retention for the clients' key prefix, and checks that every node enforces the key
+//! limit.
 
 use std::time::Duration;
 
@@ -12,13 +13,13 @@ use crate::plan::PAGE_KEYS;
 
 const PREFIX: &str = "key-";
 
-/// Delay before each attempt to set the rule. It lets the clients write some keys that are older than the rule.
+/// Delay before each attempt to set the prefix rule, so that the clients write some keys before the rule exists.
 const RULE_DELAY: Duration = Duration::from_millis(500);
 
 /// Interval between two checks of the nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sets the plan's rule, if it has one. Retries until the run stops.
+/// Sets the prefix limits and the number of kept versions, if the `Plan` has any. Retries until the run stops.
 pub(crate) async fn set_rule(cluster: &Cluster, stopped: &watch::Receiver<bool>) {
     let plan = cluster.plan();
     if plan.keep_versions == 0 && plan.max_keys == 0 && plan.max_bytes == 0 {

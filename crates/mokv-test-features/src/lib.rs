@@ -1,4 +1,4 @@
-//! Gives the tests of all crates the same features of their dependencies. This crate has no code.
+//! Unifies the Cargo features of dependencies across the tests of all crates. This crate has no code.
 //!
 //! Cargo enables only the features that the selected crates need. Without this shared development dependency,
 //! `cargo test -p mokv-server` would compile the server and most of its dependencies again after

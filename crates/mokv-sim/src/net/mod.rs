@@ -50,7 +50,7 @@ const WINDOW: usize = 64;
 /// Time it takes to detect a dead connection. Keepalive pings are sent every 2 s and time out after 3 s.
 const KEEP_ALIVE: std::ops::Range<Duration> = Duration::from_secs(3)..Duration::from_secs(5);
 
-/// Size in bytes above which a message needs a large packet.
+/// Maximum size in bytes of a message that still gets through a link that drops large packets.
 const SMALL_BYTES_MAX: usize = 1400;
 
 /// Initial TCP retransmission timeout. It doubles with each consecutive loss.
@@ -101,7 +101,7 @@ struct State {
     cut: BTreeSet<(usize, usize)>,
     /// Links on which a firewall refuses connections, as `(from, to)` pairs of hosts.
     refusing: BTreeSet<(usize, usize)>,
-    /// The `(from, to)` pairs of hosts for which a firewall blocks the connections that `from` opens.
+    /// The `(from, to)` host pairs where a firewall blocks connections opened by `from` to `to`.
     undiallable: BTreeSet<(usize, usize)>,
     /// The `(from, to)` links that lose large packets.
     narrow: BTreeSet<(usize, usize)>,
@@ -136,7 +136,7 @@ struct Connection {
     /// The host that opened the connection, and the host that accepted it. `None` for gossip, which has another port.
     ends: Option<(usize, usize)>,
     broken: Arc<AtomicBool>,
-    /// Whether a lost large packet holds up the connection.
+    /// Whether the connection is stalled because a large packet was dropped.
     is_held_up: Arc<AtomicBool>,
 }
 
@@ -228,7 +228,7 @@ impl Net {
         }
     }
 
-    /// Blocks the connections that `from` opens to `to`, old and new. Those that `to` opens keep working.
+    /// Blocks existing and new connections opened by `from` to `to`. Connections opened by `to` keep working.
     pub fn block_dialling(&self, from: usize, to: usize) {
         if self.state().undiallable.insert((from, to)) {
             let opened = connections(&self.state(), |key| (key.0, key.1) == (from, to));
@@ -241,7 +241,7 @@ impl Net {
         self.state().narrow.insert((from, to));
     }
 
-    /// Loses each message from one host to another with the probability `loss`.
+    /// Makes the link between two hosts drop each message sent by `from` with probability `loss`.
     pub fn lose(&self, from: usize, to: usize, loss: f64) {
         self.state().lossy.insert((from, to), loss);
     }
