@@ -101,7 +101,8 @@ impl Trust {
         if !is_node && matches!(self.nodes.audience, Audience::Nodes { .. }) {
             return anonymous(format!("your certificate {certificate} {}", self.nodes.lack()));
         }
-        // A host's name alone proves little, because the certificates of that host's clients often have it too.
+        // If nodes are identified by host name, also require the `serverAuth` usage, because client certificates on the
+        // same host often contain that name too.
         if is_node && matches!(&self.nodes.audience, Audience::Nodes { hosts } if !hosts.is_empty()) && !may_serve(end)
         {
             return anonymous(format!(
@@ -165,7 +166,7 @@ impl Trust {
     }
 }
 
-/// Returns whether a server may present the certificate, as every node does with its own.
+/// Returns whether the certificate allows the `serverAuth` usage. Every node needs it, because it acts as a TLS server.
 fn may_serve(certificate: &CertificateDer<'_>) -> bool {
     has_usage(certificate, |usage| usage.server_auth)
 }
