@@ -1,10 +1,10 @@
-//! Works out the TTL or lease that an earlier value gets back, for `mokv undo` and `mokv restore`.
+//! Determines which TTL or lease to set when `mokv undo` or `mokv restore` restores an earlier value.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mokv_client::{Client, Error, KeyRange, Pair, Recalled, Version};
 
-/// The TTL that the cluster reports for a value whose time has run out.
+/// The TTL that the cluster reports for a value that has already expired.
 const TTL_OVER: Duration = Duration::from_millis(1);
 
 /// When a key expires.
@@ -21,7 +21,7 @@ impl Expiry {
         pair.lease_id.map(Self::WithLease).or(pair.ttl.map(Self::After)).unwrap_or(Self::Never)
     }
 
-    /// Returns the expiry that `pair` would have now. `versions` begins with the version of `pair`.
+    /// Returns the expiry that `pair` would have now. `versions` is the key's history, starting at the write of `pair`.
     pub(super) async fn of_listed(client: &Client, mut pair: Pair, versions: &[Version]) -> Result<Self, Error> {
         // Subtract the time since the TTL was recorded. A version without a timestamp was recorded together with the
         // next version, so use that one's timestamp.
@@ -31,8 +31,8 @@ impl Expiry {
         pair.ttl = pair.ttl.map(|ttl| ttl.saturating_sub(age));
         let mut expiry = Self::of(&pair);
         if let Self::After(_) = expiry {
-            // Check whether the old value had an absolute expiry time. Try its last revision first, because older
-            // revisions may have been compacted.
+            // Check whether the old value had an absolute expiry time. First read the last revision at which the value
+            // was current, because older revisions may have been compacted.
             let read = |revision| client.get(&pair.key).at_revision(revision).found_with_end();
             let latest = read(versions.get(1).map_or(0, |next| next.revision - 1)).await;
             let is_same =
@@ -60,10 +60,10 @@ impl Expiry {
         if past.rolled_back {
             return Ok(None);
         }
-        // If `past` was looked up by timestamp, its revision may be too low.
+        // Use `past.revision` only if the lookup was by revision. A lookup by time may return too low a revision.
         let exact_revision = (past.time_ms == 0).then_some(past.revision);
-        // Try the shared history first, because it has every TTL renewal. Call `list`, because `get` would fall back
-        // to the kept versions, which may have an outdated TTL.
+        // Try the store's change history first, because it has every TTL renewal. Use `list`, because `get` would fall
+        // back to the key's kept versions, which may have an outdated TTL.
         if let Some(revision) = exact_revision
             && let Ok(mut list) = client.list(KeyRange::key(key)).at_revision(revision).await
             && let Ok(Some((pair, fixed_time))) = list.next_with_end().await
@@ -83,7 +83,7 @@ impl Expiry {
         Self::of_listed(client, pair, &versions).await.map(Some)
     }
 
-    /// Returns the time that is left, unless the key has a lease or never expires.
+    /// Returns the remaining TTL, or `None` if the key has a lease or never expires.
     pub(super) fn ttl(self) -> Option<Duration> {
         match self {
             Self::After(ttl) => Some(ttl),

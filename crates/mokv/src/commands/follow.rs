@@ -1,6 +1,7 @@
-//! The loop that `mokv pull` and `mokv run` share. It compares the newest state of a prefix with what is in service.
+//! The loop that `mokv pull` and `mokv run` share.
+//! It compares the latest keys under a prefix with the files or variables in use.
 //!
-//! A watch only signals that something has changed. The keys are then listed, so the revisions in between are skipped.
+//! The watch only signals that something has changed. The loop then lists the keys, skipping intermediate revisions.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,7 +21,7 @@ use crate::exit::Failure;
 use crate::output::note;
 use crate::output::pair::line_key_of;
 
-/// Delay before the next attempt to reach the cluster, and the shortest interval between comparisons of unchanged keys.
+/// Delay before retrying an unreachable cluster. Also the minimum interval between comparisons while no key changes.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Ratio of idle time to the time spent comparing files. It limits the CPU use for a large directory.
@@ -29,7 +30,7 @@ const REST_PER_COMPARISON: u32 = 50;
 /// Ratio of idle time to the time spent listing keys. It limits the load on the cluster for a busy prefix.
 const REST_PER_LISTING: u32 = 10;
 
-/// Interval at which a lasting problem is reported again.
+/// Interval at which the warning about a persistent problem is repeated.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The keys under a prefix at one revision.
@@ -43,7 +44,7 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// Lists the keys. Warns of each skipped key, unless it was skipped `before`.
+    /// Lists the keys under `prefix`. Skips non-UTF-8 keys, and warns about each one that is not in `before.skipped`.
     pub(super) async fn read(client: &Client, prefix: &str, before: &Self) -> Result<Self, Error> {
         let mut list = client.list(KeyRange::prefix(prefix)).await?;
         let mut keys = Self { revision: list.revision().unwrap_or_default(), ..Self::default() };
@@ -61,14 +62,14 @@ impl Keys {
     }
 }
 
-/// Follows the keys under a prefix in the background. After the first listing, it retries every error.
+/// Watches the keys under a prefix in the background. Once the first listing has succeeded, it retries on any error.
 pub(super) struct Follower {
     newest: watch::Receiver<Arc<Keys>>,
     task: JoinHandle<Error>,
 }
 
 impl Follower {
-    /// Reads the keys, and waits for as long as the cluster is unreachable.
+    /// Starts the background task and waits for the first listing. Keeps waiting while the cluster is unreachable.
     pub(super) async fn start(client: Client, prefix: &str) -> Result<Self, Failure> {
         let (sender, newest) = watch::channel(Arc::default());
         let source = Source {
@@ -89,8 +90,8 @@ impl Follower {
         self.newest.borrow_and_update().clone()
     }
 
-    /// Calls `compare` with the newest keys until it returns a difference. It is called immediately, after each change,
-    /// and periodically. This method is cancel safe.
+    /// Calls `compare` with the newest keys until it returns `Some`. Calls happen immediately, after each change, and
+    /// periodically. This method is cancel safe.
     pub(super) async fn next_difference<T>(&mut self, mut compare: impl FnMut(&Arc<Keys>) -> Option<T>) -> T {
         loop {
             let began = Instant::now();
@@ -113,18 +114,18 @@ impl Drop for Follower {
 
 /// The task that keeps a [`Follower`] up to date.
 struct Source {
-    /// The client of the cluster that was last followed.
+    /// The client for the cluster that is being watched. `switch` replaces it.
     client: Client,
     prefix: String,
     newest: watch::Sender<Arc<Keys>>,
-    /// IDs of the followed cluster and of those that it was restored from. Empty before the first listing.
+    /// IDs of the watched cluster and of the clusters that it was restored from. Empty before the first listing.
     lineage: BTreeSet<String>,
     /// The time at which each kind of error was last reported.
     problems: HashMap<Discriminant<Error>, Instant>,
 }
 
 impl Source {
-    /// Returns only if the first listing fails although the cluster is available.
+    /// Watches the keys and retries on errors. Returns only if the first listing fails while the cluster is available.
     async fn run(mut self) -> Error {
         loop {
             let Err(error) = self.follow().await;
@@ -187,13 +188,14 @@ impl Source {
         others.sort_by_key(|other| Reverse((other.is_in_place, self.is_restored(other))));
         let Some(other) = others.into_iter().next() else { return Err(error) };
         let id = &other.status.cluster_id;
-        // Any cluster may take over all addresses while the prefix is empty, because no file or variable can be lost.
+        // If the prefix was empty, accept even an unrelated cluster that has taken over all addresses, because no file
+        // or variable can be lost.
         let is_harmless = matches!(error, Error::OtherCluster(_)) && self.newest.borrow().values.is_empty();
         if other.is_in_place && self.is_restored(&other) {
             note(format_args!("the cluster was restored, and now has the ID {id}"));
             self.lineage.extend(lineage_of(&other.status));
         } else if self.lineage.is_empty() {
-            // Nothing has been followed yet. The first listing fills in the lineage.
+            // Accept any cluster, because no keys have been read yet. The first listing sets `lineage`.
         } else if other.is_in_place && is_harmless {
             self.lineage = lineage_of(&other.status);
         } else if other.is_in_place {
@@ -212,7 +214,8 @@ impl Source {
         Ok(())
     }
 
-    /// Returns whether `other` is new, and was restored from the followed cluster or from the same data.
+    /// Returns whether the given cluster is a new one that was restored from the watched cluster or from a common
+    /// ancestor.
     fn is_restored(&self, OtherCluster { status, .. }: &OtherCluster) -> bool {
         !self.lineage.contains(&status.cluster_id)
             && status.restored_from.iter().any(|ancestor| self.lineage.contains(ancestor))

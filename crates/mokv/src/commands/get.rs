@@ -17,7 +17,7 @@ use crate::output::{self, ResultOutput, TableFormat};
 /// Number of keys that are read at the same time.
 const CONCURRENT_READS: usize = 256;
 
-/// Maximum number of times that a read of several keys starts again at a newer revision.
+/// Maximum number of times that a multi-key read restarts at a newer revision.
 const RESTARTS_MAX: usize = 10;
 
 /// The result for one key, and its absolute expiry time if it has one.
@@ -101,7 +101,8 @@ impl GetArgs {
                 Err(Error::Compacted { .. }) if self.read.revision == 0 && restarts < RESTARTS_MAX => restarts += 1,
                 rest => return Ok([first].into_iter().chain(rest?).collect()),
             }
-            // Fetch the values while they are current, because a node may withhold them once they are replaced.
+            // Read the current values as a fallback for `read_at`, because a node may refuse to serve old values until
+            // the backup has been checked for purges.
             earlier = concurrently(gets.iter().cloned().map(Get::found_with_end)).await?;
         }
     }
@@ -141,7 +142,10 @@ async fn concurrently(reads: impl Iterator<Item: Future<Output = Result<Read, Er
     stream::iter(reads).buffered(CONCURRENT_READS).try_collect().await
 }
 
-/// Reads a key at `revision`. If that version is withheld, returns the `earlier` read, provided it has the same version.
+/// Reads a key at `revision`.
+///
+/// A node may refuse to serve old values until the backup has been checked for purges. In that case, falls back to
+/// `earlier` if it holds the same version of the key.
 async fn read_at(client: &Client, get: Get, revision: u64, earlier: Option<&Read>) -> Result<Read, Error> {
     let read = get.at_revision(revision).found_with_end().await;
     let earlier = earlier.filter(|_| read.as_ref().is_err_and(Error::is_withheld));

@@ -72,7 +72,7 @@ impl HistoryArgs {
         let client = self.cluster.client()?;
         if self.purge {
             match client.backup().await {
-                // The backup may have values of a key that has left no trace in memory.
+                // Purge even if the key has no versions in memory, because the backup may still have its values.
                 Ok(_) => return self.purge(&client).await,
                 Err(error @ Error::Unavailable(_)) => return Err(error.into()),
                 Err(_) => {}
@@ -113,7 +113,8 @@ impl HistoryArgs {
         Ok(())
     }
 
-    /// Returns the version that was current `at` a point in time. It has a time and a user only if it is among `listed`.
+    /// Returns the version that was current at the moment `at`.
+    /// Its timestamp and user are set only if the version is in `listed`.
     async fn version_at(&self, client: &Client, at: Moment, listed: Vec<Version>) -> Result<Version, Failure> {
         let past = recall(client, &self.key, true, at).await?.pairs.pop();
         let past = past.ok_or_else(|| Failure::not_found(format!("{} did not exist then", line_key(&self.key))))?;

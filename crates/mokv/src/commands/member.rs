@@ -167,7 +167,7 @@ pub(super) fn confirm_removal<'a>(members: &'a [Member], name: &str, yes: bool) 
     Ok(member)
 }
 
-/// Returns whether the cluster has no node but `member`. A member without a name has not started yet.
+/// Returns whether `member` is the cluster's only node. Ignores unnamed members, because they have not started yet.
 pub(super) fn is_last(member: &Member, members: &[Member]) -> bool {
     members.iter().all(|other| other.node_id == member.node_id || other.name.is_empty())
 }
@@ -191,7 +191,8 @@ fn consequence(member: &Member, members: &[Member]) -> String {
     if remaining == 0 {
         return format!("{} is the only voter, so it can be removed only if a learner can replace it.", member.name);
     }
-    // Autopilot keeps the number of voters odd, unless two remain. It changes only members that it knows from gossip.
+    // Predict what autopilot will do. It keeps the number of voters odd, unless only two remain. It promotes or demotes
+    // only members that it knows from gossip.
     let can_promote = others
         .iter()
         .filter(|other| other.last_heard_ms.is_none_or(|silent_ms| silent_ms < SILENT_MS_MAX))

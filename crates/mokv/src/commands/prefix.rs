@@ -101,11 +101,12 @@ impl PrefixArgs {
     }
 }
 
-/// Prints which versions would be dropped if `prefix` kept only `count` for each key. Fails unless the user confirms.
+/// Prints what would be dropped if `prefix` kept only `count` versions per key, and asks for confirmation. Fails if a
+/// required confirmation is not given.
 async fn confirm_loss(client: &Client, prefix: &str, count: u32, yes: bool) -> Result<(), Failure> {
     let rules = client.prefixes().await?;
     let Some(loss) = loss(&rules, prefix, count) else { return Ok(()) };
-    // A change to a nested rule needs no --yes, so that existing scripts keep working.
+    // Scripts may add or remove a rule nested under another rule without --yes, so that existing scripts keep working.
     let mut around = rules.iter().filter(|rule| rule.keep_versions > 0 && prefix.as_bytes().starts_with(&rule.prefix));
     let is_nested =
         if count == 0 { around.any(|rule| rule.prefix != prefix) } else { around.all(|rule| rule.prefix != prefix) };
@@ -117,7 +118,7 @@ async fn confirm_loss(client: &Client, prefix: &str, count: u32, yes: bool) -> R
     Ok(())
 }
 
-/// Describes the versions that would be dropped if `prefix` kept only `count` for each key. `rules` must be sorted.
+/// Describes what would be dropped if `prefix` kept only `count` versions per key. `rules` must be sorted.
 fn loss(rules: &[LimitedPrefix], prefix: &str, count: u32) -> Option<String> {
     let keeping = rules.iter().filter(|rule| rule.keep_versions > 0);
     let around = keeping.clone().filter(|rule| prefix.as_bytes().starts_with(&rule.prefix));
@@ -126,7 +127,7 @@ fn loss(rules: &[LimitedPrefix], prefix: &str, count: u32) -> Option<String> {
     let mut inner: Vec<_> =
         keeping.filter(|rule| rule.prefix.starts_with(prefix.as_bytes()) && rule.prefix != prefix).collect();
     inner.dedup_by(|longer, shorter| longer.prefix.starts_with(&shorter.prefix));
-    // Only a prefix that has a rule knows how many versions it has.
+    // Versions are counted per rule, so use the enclosing rule's count if `prefix` has no rule of its own.
     let own = rules.iter().find(|rule| rule.prefix == prefix).unwrap_or(deciding);
     let versions = own.versions.saturating_sub(inner.iter().map(|rule| rule.versions).sum());
     let inner: Vec<String> = inner.iter().map(|rule| readable(&rule.prefix)).collect();

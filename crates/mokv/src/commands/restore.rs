@@ -83,7 +83,8 @@ pub(crate) struct RestoreArgs {
     cluster: ClusterArgs,
 }
 
-/// The TTLs and leases that keys had at the restore point. Keys whose old version has left memory are not included.
+/// The TTLs and leases that keys had at the restore point.
+/// Omits keys whose old version is no longer in the cluster's memory.
 #[derive(Default)]
 struct Expiries {
     running: BTreeMap<Bytes, Expiry>,
@@ -92,7 +93,7 @@ struct Expiries {
 }
 
 impl Expiries {
-    /// Looks up the keys of `changes` that had a TTL or a lease in `past`.
+    /// Looks up the TTL or lease that each key in `changes` had at the restore point `past`.
     async fn read(client: &Client, past: &Recalled, changes: impl Iterator<Item = &Change>) -> Result<Self, Error> {
         let keys: BTreeSet<&Bytes> = changes.map(|change| &change.key).collect();
         let pairs = past.pairs.iter().filter(|pair| pair.ends && keys.contains(&pair.key));
@@ -122,7 +123,8 @@ impl Expiries {
         Ok(expiries)
     }
 
-    /// Returns whether the expiry that `change` needs is known and has not ended.
+    /// Returns whether `change` can be applied.
+    /// If the restored value had a TTL or a lease, that must be known and must not have expired.
     fn allow(&self, change: &Change) -> bool {
         change.new.as_ref().is_none_or(|new| !new.expires) || self.running.contains_key(&change.key)
     }
@@ -138,7 +140,8 @@ impl RestoreArgs {
                 return Err(Failure::usage("specify the restore point with --at TIME or --revision NUMBER"));
             }
         };
-        // Read the past first, because a backup can take minutes. The current keys should be listed as late as possible.
+        // Read the old values first, because reading a backup can take minutes, and the listing of the current keys
+        // should be as fresh as possible.
         let (prefix, is_key) = (self.key.as_deref().or(self.prefix.as_deref()).unwrap_or_default(), self.key.is_some());
         let past = recall(&client, prefix, is_key, at).await?;
         let wanted =
@@ -183,13 +186,15 @@ impl RestoreArgs {
         Err(skipped.err().map_or_else(|| Failure::refused(&message), |failure| failure.and(&message)))
     }
 
-    /// Returns whether the options ask for this kind of change.
+    /// Returns whether the command-line options select this kind of change.
     fn covers(&self, change: &Change) -> bool {
         self.exact || change.old.is_none() || (self.key.is_some() && change.new.is_some())
     }
 
-    /// Returns whether the key is left alone because of a TTL or a lease. Even `--expiring` skips such a key if it was
-    /// created after `past`, because it may be a lock that another client holds now.
+    /// Returns whether the key is skipped because it has or had a TTL or a lease.
+    ///
+    /// Even `--expiring` skips an expiring key created after the restore point, because it may be another client's
+    /// lock.
     fn skips_expiring(&self, change: &Change, past: &Recalled) -> bool {
         if self.expiring { change.create_revision > past.revision && !change.is_permanent() } else { change.expires() }
     }
@@ -287,7 +292,7 @@ impl RestoreArgs {
     }
 }
 
-/// Asks the cluster what a prefix or a single key held at a point in time. Fails if a single key was purged.
+/// Reads a prefix or a single key as of the moment `at`. For a single key, fails if the value was purged.
 pub(super) async fn recall(client: &Client, prefix: &str, is_key: bool, at: Moment) -> Result<Recalled, Failure> {
     let past = if is_key { client.recall_key(prefix, at).await } else { client.recall(prefix, at).await };
     let past = past.map_err(|error| match (at, &error) {

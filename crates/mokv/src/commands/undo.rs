@@ -73,7 +73,7 @@ struct Earlier {
     value: Bytes,
     /// The revision that wrote the value.
     revision: u64,
-    /// `None` if the key had a TTL or a lease whose details are unknown.
+    /// When the value expires. `None` if it had a TTL or a lease, but the details are no longer known.
     expiry: Option<Expiry>,
 }
 
@@ -134,7 +134,8 @@ impl UndoArgs {
             return Err(Failure::not_found(format!("revision {revision} does not exist: the newest is {newest}")));
         }
         let earlier = self.recall(client, Moment::Revision(revision)).await?;
-        // A mistyped revision must not delete the key.
+        // Fail if the revision is older than the key's known history, so that a mistyped revision cannot delete the
+        // key.
         if earlier.is_none() && versions.first().is_none_or(|oldest| oldest.revision > revision) {
             let key = line_key(&self.key);
             return Err(Failure::not_found(format!("{key} did not exist at revision {revision}: see `mokv history`")));
@@ -156,7 +157,7 @@ impl UndoArgs {
         let different = versions.iter().rposition(|version| value(version) != value(last));
         let repeats = &versions[different.map_or(0, |at| at + 1)..];
         let is_first_value = number(&repeats[0]) == 1;
-        // If the key never had another value, undo a change of its TTL rather than delete it.
+        // If the key never had another value, undo its last TTL change, if any, instead of deleting the key.
         if is_first_value && let Some(previous) = self.before_ttl_change(client, repeats, None).await? {
             return Ok(Some(previous));
         }
@@ -183,9 +184,9 @@ impl UndoArgs {
         )))
     }
 
-    /// Returns the state from before the last change of the key's TTL or lease, or `None` if the last write changed neither.
+    /// Returns the key's state before its last TTL or lease change, or `None` if the last write changed neither.
     ///
-    /// `repeats` lists the known writes of the current value. `recalled` is used if the list lacks the previous write.
+    /// `repeats` lists the known writes of the current value. `recalled` is the fallback if it has fewer than two.
     async fn before_ttl_change(
         &self,
         client: &Client,
@@ -194,7 +195,8 @@ impl UndoArgs {
     ) -> Result<Option<Earlier>, Failure> {
         let previous = match repeats {
             [] | [_] => recalled,
-            // Of several writes of one value, only the first and the last are kept.
+            // Look up the previous write, which is missing from `repeats`. When the same value is written several
+            // times, only the first and the last write are kept.
             [.., kept, last] if number(kept) + 1 < number(last) => {
                 let recalled = match client.recall_key(&self.key, Moment::Revision(last.revision - 1)).await {
                     Err(Error::Refused(_) | Error::Invalid(_)) => None,
@@ -209,7 +211,7 @@ impl UndoArgs {
         Ok(previous.filter(|previous| previous.expiry != Some(Expiry::Never) || expires))
     }
 
-    /// Returns the last value of the key, which has been missing since `revision` or earlier.
+    /// Returns the last value of a key that was deleted at or before `revision`.
     ///
     /// Searches the backup's snapshots from the newest to the oldest, until it finds the deletion.
     async fn before_deletion(&self, client: &Client, mut revision: u64) -> Result<Earlier, Failure> {
@@ -229,12 +231,12 @@ impl UndoArgs {
         )))
     }
 
-    /// Returns the value that the key held `at` a point in time.
+    /// Returns the value that the key had at the moment `at`.
     async fn recall(&self, client: &Client, at: Moment) -> Result<Option<Earlier>, Failure> {
         Earlier::recalled(client, &self.key, self.past(client, at).await?).await
     }
 
-    /// Asks the cluster about the key `at` a point in time. Fails if its value is unknown or was purged.
+    /// Reads the key as of the moment `at`. Fails if the value is unknown or was purged.
     async fn past(&self, client: &Client, at: Moment) -> Result<Recalled, Failure> {
         let key = line_key(&self.key);
         let past = client.recall_key(&self.key, at).await.map_err(|error| match error {
@@ -306,7 +308,7 @@ impl Earlier {
         Ok(Some(Self { value: pair.value, revision: pair.mod_revision, expiry }))
     }
 
-    /// Describes the first of `versions`, with the TTL that it would have left now.
+    /// Converts `versions[0]`, reducing its TTL by the time that has passed. Returns `None` for a deletion.
     async fn listed(client: &Client, versions: &[Version]) -> Result<Option<Self>, Failure> {
         let Some(pair) = versions[0].pair.clone() else { return Ok(None) };
         let expiry = Expiry::of_listed(client, pair.clone(), versions).await?;

@@ -80,9 +80,11 @@ pub(crate) fn check(level: &str) -> Result<(), Failure> {
     parse(level).map(drop).map_err(|reason| Failure::usage(format!("log-level: {reason}")))
 }
 
-/// Hides the error that openraft logs for each call that reaches it after it has stopped, because every clean stop has
-/// such calls. If Raft stops on a failure, that failure is logged separately. A filter that names
-/// `openraft::raft` shows these errors again.
+/// Log filter that hides openraft's errors about calls made after Raft has stopped, because every clean shutdown causes
+/// some.
+///
+/// If a failure stops Raft, that failure is logged separately.
+/// To see these errors, name `openraft::raft` in the filter.
 const CALLS_TO_STOPPED_RAFT: &str = "openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
 
 /// Parses the `log-level` setting into a filter. Audit events are included unless they are explicitly disabled.

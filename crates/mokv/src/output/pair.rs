@@ -66,7 +66,7 @@ pub(crate) struct Found {
     /// Approximate remaining TTL of the key, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     ttl_ms: Option<u64>,
-    /// The key's absolute end, in Unix milliseconds. Only set by `mokv get` and `mokv list`.
+    /// The key's absolute expiry time, in Unix milliseconds. Only set by `mokv get` and `mokv list`.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
     /// The consistency level at which the read was served. Only set by `mokv get`.

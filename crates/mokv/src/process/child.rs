@@ -47,7 +47,7 @@ pub(crate) struct ChildSignals {
     children: Signals,
     /// The termination signal that has been received, and when.
     ending: Option<(Signal, Instant)>,
-    /// Signals that are passed to a child, but never end this process.
+    /// Signals that are forwarded to the child, but never terminate this process.
     harmless: &'static [Signal],
 }
 
@@ -212,7 +212,8 @@ impl Run<'_> {
                 ControlFlow::Break(ended) => return ended.map(Some),
                 ControlFlow::Continue(order) => order,
             };
-            // After a termination signal, wait for the grace period, because the command may be shutting down.
+            // After a termination signal, delay `order` until the grace period ends, because the child may already be
+            // shutting down.
             while let Some((_, received)) = running.signals.ending.filter(|(_, received)| received.elapsed() < GRACE) {
                 if let ControlFlow::Break(ended) = running.ended_before(sleep_until(received + GRACE)).await {
                     return ended.map(Some);

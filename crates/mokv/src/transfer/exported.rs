@@ -31,7 +31,7 @@ struct Written {
 #[serde(deny_unknown_fields)]
 struct Read {
     key: Option<String>,
-    /// Present instead of `key` if the key is not valid UTF-8.
+    /// The base64-encoded key. Used instead of `key` if the key is not valid UTF-8.
     key_base64: Option<String>,
     value: Option<Box<RawValue>>,
     value_base64: Option<String>,
@@ -144,7 +144,7 @@ impl Exported {
         self.ttl.is_some() || self.end.is_some()
     }
 
-    /// Returns whether the key's absolute end has passed, according to this machine's clock.
+    /// Returns whether the key's absolute expiry time has passed, according to this machine's clock.
     pub(crate) fn has_ended(&self) -> bool {
         self.end.is_some_and(|end| end <= SystemTime::now())
     }

@@ -25,7 +25,7 @@ struct Survey {
     listed: Vec<BadLine>,
     bad_lines: u64,
     /// The records with the shortest key, the longest key, the largest value, the longest TTL, and the earliest and
-    /// latest end. If the cluster accepts these, it accepts all.
+    /// latest expiry time. If the cluster accepts these, it accepts all records.
     extremes: Option<[Record; 6]>,
 }
 

@@ -71,7 +71,8 @@ pub(super) async fn print(
 async fn stored(client: &Client, key: &[u8]) -> Result<Option<Pair>, Error> {
     match str::from_utf8(key) {
         Ok(key) => client.get(key).await,
-        // Only a write can name a binary key. One whose condition fails returns the pair, and changes nothing.
+        // Only writes accept binary keys, so read the key with a write whose condition always fails. That returns the
+        // current pair and changes nothing.
         Err(_) => Ok(client.set_binary(key, "").if_revision(NO_REVISION).previous().await?.previous),
     }
 }

@@ -49,8 +49,9 @@ pub(super) struct Directory {
     pub(super) path: PathBuf,
     /// The permissions of the files. Without them, new files follow the umask and existing files keep theirs.
     pub(super) mode: Option<Mode>,
-    /// The last known metadata of each file and folder, which gets its mode and owner back if it is created again. The
-    /// name of a folder ends in a slash, and that of the directory itself is empty.
+    /// The last known metadata of each file and folder, used to restore the mode and owner if it is recreated.
+    ///
+    /// Folder names end in a slash. The top-level directory has the empty name.
     seen: RefCell<BTreeMap<String, Stat>>,
 }
 
@@ -62,7 +63,7 @@ impl Directory {
         Self { path, mode, seen: RefCell::default() }
     }
 
-    /// Like [`regular_file`] for the last part of `name`, and remembers the result.
+    /// Calls [`regular_file`] on the last path component of `name`, and saves the metadata in `seen`.
     fn look(&self, parent: &OwnedFd, name: &str) -> Result<Option<Stat>, FileError> {
         Ok(regular_file(parent, components(name)?.1)?.inspect(|found| self.remember(name, *found)))
     }
@@ -106,7 +107,8 @@ impl Directory {
         Ok(true)
     }
 
-    /// Returns whether the file `name` is missing or differs from `value`. Returns `None` if it cannot be a file.
+    /// Returns whether the file `name` is missing or differs from `value`.
+    /// Returns `None` if `name` cannot be used for a regular file.
     pub(super) fn differs(&self, name: &str, value: &[u8]) -> Option<bool> {
         let is_current =
             components(name).and_then(|(folders, _)| self.is_current(&self.open(&folders, false)?, name, value));
@@ -168,7 +170,7 @@ impl Directory {
         Ok(opened)
     }
 
-    /// Gives a new folder the mode and owner that it had before it was removed, if they are known.
+    /// Restores the previous mode and owner of a recreated folder, if they are known.
     fn restore_folder(&self, created: &OwnedFd, name: &str) -> Result<(), Errno> {
         let Some(old) = self.seen.borrow().get(name).copied() else { return Ok(()) };
         keep_owner(created, &old, &self.path.join(name))?;
@@ -176,7 +178,8 @@ impl Directory {
     }
 }
 
-/// Gives the `new` file or folder the owner and the group of the `old` one at `path`, or prints a warning.
+/// Copies the owner and group from `old` to the file or folder `new`.
+/// Prints a warning about `path` if they cannot be set.
 fn keep_owner(new: &impl AsFd, old: &Stat, path: &Path) -> Result<(), Errno> {
     let (owner, group) = (Some(Uid::from_raw(old.st_uid)), Some(Gid::from_raw(old.st_gid)));
     // Fall back to changing only the group, because only root may change the owner.

@@ -1,4 +1,4 @@
-//! Compares the files of a directory with keys, and brings them in step.
+//! Compares the files in a directory with the keys, and updates the files to match.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;
@@ -18,15 +18,17 @@ use crate::output::{counted, note};
 pub(super) struct Files<'a> {
     pub(super) directory: Directory,
     pub(super) prefix: &'a str,
-    /// The files to remove once they have no key.
+    /// The managed files. Each is removed when its key no longer exists.
     pub(super) owned: BTreeSet<String>,
-    /// The keys at the start, until the first update. Their files may be local ones.
+    /// The key-value pairs read at startup. Cleared by the first update. Files with these names are not in `owned` yet,
+    /// because they may be the user's own files.
     pub(super) unproven: BTreeMap<String, Bytes>,
     /// Key names that are not usable as file names. Each is reported only once.
     pub(super) refused: BTreeSet<String>,
 }
 
-/// Iterates over the keys that stand for files. An empty key that ends in a slash is how Consul marks a folder.
+/// Iterates over the keys that represent files.
+/// Skips Consul's folder markers, which end in a slash and have an empty value.
 fn wanted(keys: &Keys) -> impl Iterator<Item = (&String, &Bytes)> {
     keys.values.iter().filter(|(name, value)| !(value.is_empty() && (name.is_empty() || name.ends_with('/'))))
 }
@@ -39,7 +41,8 @@ impl Files<'_> {
         wanted(keys).find(|(name, value)| differs(name, value)).map(|(name, _)| name)
     }
 
-    /// Takes over the file of each key that was deleted before the first update, if it has that key's value.
+    /// Handles keys that were deleted between startup and the first update. Marks such a key's file for removal only if
+    /// the contents match the key's value at startup.
     fn claim_deleted(&mut self, keys: &Keys) {
         for (name, value) in
             mem::take(&mut self.unproven).into_iter().filter(|(name, _)| !keys.values.contains_key(name))
@@ -55,7 +58,7 @@ impl Files<'_> {
         }
     }
 
-    /// Makes the files equal to `keys`. Fails if the file system does.
+    /// Writes and removes files so that the directory matches `keys`. Fails on a file system error.
     pub(super) fn update(&mut self, keys: &Keys) -> Result<(), Failure> {
         self.claim_deleted(keys);
         let (mut written, mut removed) = (0, 0);

@@ -162,7 +162,7 @@ impl PullArgs {
         }
     }
 
-    /// Writes all files, and only then runs the command, so that it never sees half a revision.
+    /// Writes all files before running the command, so that the command never sees a partial update.
     async fn install(&self, files: &mut Files<'_>, keys: &Keys, signals: &mut ChildSignals) -> Result<(), Failure> {
         files.update(keys)?;
         let ended = self.run_command(keys, signals).await;
@@ -213,7 +213,8 @@ impl PullArgs {
         })
     }
 
-    /// Runs the command or the check, as `name` says. With --watch, warns if it is slow and stops it at the timeout.
+    /// Runs the user's command or the --check command. `name` identifies it in messages. With --watch, warns if it is
+    /// slow and stops it at the timeout.
     async fn supervise(
         &self,
         name: &str,

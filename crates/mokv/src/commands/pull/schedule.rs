@@ -7,16 +7,16 @@ use tokio::time::Instant;
 
 use crate::commands::follow::Keys;
 
-/// The first and the longest delay before a step is repeated.
+/// The initial and the maximum retry delay.
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum number of consecutive checks without an install. Without this limit, keys that change during every check
-/// would never be installed.
+/// Maximum number of consecutive `--check` runs before the accepted keys are written to files. Without this limit, keys
+/// that change during every check would never be written.
 const CHECKS_MAX: u32 = 3;
 
 pub(super) enum Step {
-    /// Check these new keys, which may then go into service.
+    /// Run `--check` on these new keys before their files are written.
     Check(Arc<Keys>),
     /// Write the files of these keys, and run the command.
     Install(Arc<Keys>),

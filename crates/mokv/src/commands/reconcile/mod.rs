@@ -1,4 +1,4 @@
-//! Makes the keys under a prefix equal to a wanted state, for `mokv sync` and `mokv restore`.
+//! Updates the keys under a prefix to match a desired state, for `mokv sync` and `mokv restore`.
 //!
 //! All writes go into one transaction, unless they exceed its size limit. The transaction fails if any key under the
 //! prefix has changed since the listing. It is retried only if a new listing leads to the same writes.
@@ -17,23 +17,23 @@ use crate::exit::Failure;
 use crate::output::pair::{line_key, line_key_of_bytes};
 use crate::output::{counted, note};
 
-/// Maximum number of attempts for a transaction that conflicts only with writes to keys outside the plan.
+/// Maximum number of attempts for a transaction that fails only because other keys under the prefix keep changing.
 const ATTEMPTS_MAX: usize = 10;
 
 /// Number of keys in each transaction of a large restore. It is the nodes' default limit.
 const PART_KEYS: usize = 128;
 
-/// A revision that no key can have. A transaction with this condition is validated as usual, but writes nothing.
+/// A revision that no key can have. A transaction that requires this revision is validated, but writes nothing.
 const NO_REVISION: u64 = i64::MAX.unsigned_abs();
 
-/// The wanted state of a prefix or of a single key.
+/// The desired state of a prefix or of a single key.
 pub(super) struct Goal<'a> {
     pub(super) client: &'a Client,
     pub(super) prefix: &'a str,
     /// Whether `prefix` is a whole key.
     pub(super) is_key: bool,
     pub(super) wanted: BTreeMap<Bytes, Content>,
-    /// The TTL or lease of each wanted key that has one.
+    /// The TTL or lease to set, for each key that should expire.
     pub(super) expiries: BTreeMap<Bytes, Expiry>,
     /// Selects the differences to write.
     pub(super) selects: &'a dyn Fn(&Change) -> bool,
@@ -44,9 +44,9 @@ pub(super) struct Goal<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Split {
     Refuse,
-    /// Write it in parts, and stop if another client interferes.
+    /// Use several transactions, and stop if another client makes a conflicting change.
     Exclusive,
-    /// Write it in parts, and skip the keys that other clients change.
+    /// Use several transactions, and skip the keys that other clients change.
     BesideWriters,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Plan {
 enum Guard {
     /// The prefix is unchanged: it has `keys` keys, and none was written after `revision`.
     Prefix { revision: u64, keys: u64 },
-    /// The keys to write are as they were listed.
+    /// The keys to be written have not changed since they were listed.
     Keys,
     /// A condition that never holds, to find out whether the cluster accepts a transaction of this size.
     Probe,
@@ -82,7 +82,7 @@ pub(super) struct Progress {
 }
 
 impl Goal<'_> {
-    /// Lists the keys, and compares them with the wanted state.
+    /// Lists the keys, and compares them with the desired state.
     pub(super) async fn plan(&self) -> Result<Plan, Error> {
         let (revision, present) = if self.is_key {
             (None, Vec::from_iter(self.client.get(self.prefix).await?))
@@ -97,7 +97,8 @@ impl Goal<'_> {
 
     /// Writes the changes of `plan`. Returns `false` if it stopped because another client changed the keys.
     pub(super) async fn apply(&self, plan: &Plan, progress: &mut Progress) -> Result<bool, Failure> {
-        // A restore skips this check, so that an undo works whenever the cluster accepts it.
+        // `mokv restore` skips this stricter client-side check, so that it can undo a change whenever the cluster
+        // accepts the writes.
         if self.split != Split::BesideWriters {
             self.check_size_after_deletions(&plan.changes).await?;
         }
@@ -145,22 +146,25 @@ impl Goal<'_> {
         Ok(parts)
     }
 
-    /// Fails if `changes` would make a prefix exceed its size limit. A transaction is not refused for that if it also
-    /// deletes keys: its writes may use their space, although their kept versions still take it.
+    /// Fails if `changes` would make a prefix exceed its size limit.
+    ///
+    /// The cluster's own check misses this if a transaction also deletes keys. It counts the deleted keys' space as
+    /// free, although their kept versions still occupy it.
     async fn check_size_after_deletions(&self, changes: &[Change]) -> Result<(), Failure> {
         let (deletions, writes): (Vec<_>, Vec<_>) = changes.iter().partition(|change| change.new.is_none());
         if deletions.is_empty() || writes.is_empty() {
             return Ok(());
         }
         let forecast = self.forecast(deletions.iter().chain(&writes).map(|change| (&change.key, &change.new))).await;
-        // Without a forecast, the transaction's own check must do.
+        // If the forecast request failed, rely on the cluster's check of the transaction.
         match forecast.ok().and_then(|forecast| forecast.exceeded) {
             Some(limit) if limit.prefix_grows && !limit.is_key_count => Err(too_large(&limit)),
             _ => Ok(()),
         }
     }
 
-    /// Sorts `changes` so that the prefixes stay within their limits after each part. Fails if the result does not fit.
+    /// Sorts `changes` so that the prefixes stay within their limits after each transaction.
+    /// Fails if the final state would exceed a limit.
     async fn order_within_limits(&self, mut changes: Vec<Change>) -> Result<Vec<Change>, Failure> {
         changes.sort_by_key(|change| (change.new.is_some(), change.added_bytes() > 0));
         let grows = match self.forecast(changes.iter().map(|change| (&change.key, &change.new))).await {
@@ -181,7 +185,7 @@ impl Goal<'_> {
         Ok([first, last].concat())
     }
 
-    /// Warns if undoing `plan`, which has been written, would exceed a limit.
+    /// Warns if undoing `plan` would exceed a prefix limit. Call this after the plan has been applied.
     pub(super) async fn check_undo(&self, plan: &Plan) {
         let mut undo = Vec::from_iter(plan.changes.iter().map(|change| (&change.key, &change.old)));
         undo.sort_by_key(|(_, old)| old.is_some());
@@ -259,12 +263,13 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Writes `part` in one revision. Returns `false` if another client has interfered.
+    /// Writes `part` in one revision. Returns `false` on a conflict with another client's write.
     async fn write(&mut self, part: &[Change]) -> Result<bool, Error> {
         for _ in 0..ATTEMPTS_MAX {
             match self.attempt(part).await {
                 Ok(false) if self.guard != Guard::Keys && self.renew_guard().await? => {}
-                // The prefix may be too large to compare, or a member may run an older release.
+                // If the cluster rejects the condition on the whole prefix, check only the written keys. The prefix may
+                // be too large to compare, or a member may run an older release.
                 Err(Error::Invalid(why) | Error::Refused(why))
                     if self.guard != Guard::Keys && self.goal.send(part, Guard::Probe).await.is_ok() =>
                 {
@@ -277,8 +282,8 @@ impl Writer<'_> {
                 done => return done,
             }
         }
-        // Every conflict was on a key outside the plan. A restore therefore goes on, and checks only the keys that it
-        // writes.
+        // All attempts conflicted, but only on keys that the plan does not write. `mokv restore` therefore tries once
+        // more, checking only the keys that it writes.
         self.guard = Guard::Keys;
         Ok(self.goal.split == Split::BesideWriters && self.attempt(part).await?)
     }
@@ -299,7 +304,8 @@ impl Writer<'_> {
         Ok(true)
     }
 
-    /// Lists the keys again and updates the guard. Returns whether the rest of the plan is still correct.
+    /// Lists the keys again and updates the transaction's condition.
+    /// Returns whether the rest of the plan is still valid.
     async fn renew_guard(&mut self) -> Result<bool, Error> {
         let now = self.goal.plan().await?;
         let planned: BTreeSet<_> = self.plan.changes.iter().map(|change| (&change.key, change.mod_revision)).collect();
@@ -308,7 +314,8 @@ impl Writer<'_> {
             && now.changes.iter().all(|change| planned.contains(&(&change.key, change.mod_revision))))
     }
 
-    /// Writes `parts` in order, and halves a part that fails. Returns `false` if it stopped because of another client.
+    /// Writes `parts` in order. A rejected part is split in half and retried. Returns `false` if a conflict with
+    /// another client stopped the writes.
     async fn write_parts(&mut self, mut parts: VecDeque<&[Change]>) -> Result<bool, Error> {
         while let Some(part) = parts.pop_front() {
             match (self.write(part).await, part) {

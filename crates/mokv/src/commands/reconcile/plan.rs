@@ -1,4 +1,4 @@
-//! Compares the wanted state of some keys with their present state. This module does no I/O.
+//! Compares the desired state of some keys with their current state. This module does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ pub(crate) struct Content {
     pub(crate) expires: bool,
 }
 
-/// The write that brings one key into its wanted state.
+/// The write or deletion that brings one key into its desired state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Change {
     pub(crate) key: Bytes,

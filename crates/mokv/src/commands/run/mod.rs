@@ -123,9 +123,9 @@ impl RunArgs {
         Ok(variables)
     }
 
-    /// Brings `variables` up to date with `keys`, and returns whether a value has changed.
+    /// Updates `variables` from `keys`, and returns whether a value has changed.
     ///
-    /// No problem here stops the program, because a program with old values is better than none.
+    /// Errors only cause a warning, because running the program with old values is better than stopping it.
     fn update(&self, variables: &mut Variables, keys: &Keys) -> bool {
         match self.variables(keys, variables) {
             Ok(new) => {

@@ -27,7 +27,8 @@ pub(super) fn canonical(dir: &Path) -> Result<PathBuf, Failure> {
     fs::canonicalize(dir).map_err(|error| unreadable(dir, &error))
 }
 
-/// Reads the files below the canonical path `root`. Skips `.git`, and fails at anything else that cannot become a key.
+/// Reads the files under the canonical path `root`, except `.git` and whatever else `filter` skips. Fails if a file
+/// cannot be stored as a key.
 pub(super) fn read(root: &Path, filter: &Filter) -> Result<Files, Failure> {
     let (mut files, mut folders, mut volumes) = (Files::default(), vec![(String::new(), root.to_owned())], Vec::new());
     while let Some((folder, dir)) = folders.pop() {
@@ -56,7 +57,8 @@ pub(super) fn read(root: &Path, filter: &Filter) -> Result<Files, Failure> {
             }
         }
     }
-    // If Kubernetes updated the volume during the read, it deleted the old files, and the loop may have missed some.
+    // Fail if Kubernetes updated a volume during the read.
+    // An update deletes the old files, so the loop may have missed some.
     if let Some((dir, _)) = volumes.iter().find(|(dir, data)| volume_data(dir).as_ref() != Some(data)) {
         return Err(Failure::error(format!(
             "{} was updated while it was read. Nothing was written: run the command again",

@@ -1,4 +1,4 @@
-//! Decides which files `mokv sync` skips, and which ones it warns of.
+//! Decides which files `mokv sync` skips, and which ones it warns about.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,22 +14,22 @@ use crate::output::note;
 const LEFTOVERS: [&str; 11] =
     ["*~", "*.swp", "*.swo", ".*.sw?", ".#*", "\\#*#", "*.bak", "*.orig", "*.rej", ".DS_Store", "Thumbs.db"];
 
-/// The rules for skipping files below one directory. They also work for a key whose file does not exist.
+/// The rules for skipping files under one directory. They can also be applied to a key that has no local file.
 pub(super) struct Filter {
     root: PathBuf,
     excluded: Gitignore,
     leftovers: Gitignore,
-    /// The top of the git checkout that contains `root`, or else `root`.
+    /// The top-level directory of the git checkout that contains `root`, or `root` itself outside a checkout.
     top: PathBuf,
     /// The rules from `.git/info/exclude` and from the user's git configuration.
     general: [Gitignore; 2],
-    /// The `.gitignore` of each folder that has been looked at.
+    /// Cache of the parsed `.gitignore` of each folder.
     by_folder: RefCell<BTreeMap<PathBuf, Gitignore>>,
     skips_ignored: bool,
 }
 
 impl Filter {
-    /// `root` must be a canonical path, and `excluded` holds patterns in the syntax of `.gitignore`.
+    /// Creates a filter for `root`, which must be a canonical path. `excluded` holds patterns in `.gitignore` syntax.
     pub(super) fn new(root: &Path, excluded: &[String], skips_ignored: bool) -> Result<Self, Failure> {
         let top = root.ancestors().find(|folder| folder.join(".git").exists()).unwrap_or(root);
         let invalid = |error| Failure::usage(format!("invalid --exclude: {error}"));
@@ -53,7 +53,7 @@ impl Filter {
         })
     }
 
-    /// Returns whether the file or folder `name`, which is relative to the directory, is left out.
+    /// Returns whether to skip the file or folder `name`, which is relative to `root`.
     pub(super) fn skips(&self, name: &str, is_folder: bool) -> bool {
         name.split('/').any(|part| part == ".git")
             || self.paths(name, is_folder).any(|(path, is_folder)| self.excluded.matched(path, is_folder).is_ignore())
@@ -66,8 +66,8 @@ impl Filter {
             return Some("it matches git's ignore rules");
         }
         let (path, _) = self.paths(name, is_folder).last().filter(|_| !is_folder)?;
-        // Also check a link's target. Skip that for Kubernetes' `..data` links, which a pattern such as `.*` would
-        // match.
+        // Also check a symlink's target.
+        // Exempt Kubernetes' `..data` links, because a pattern such as `.*` would match their targets.
         let target = path.canonicalize().ok().filter(|target| *target != path);
         let target = target.as_ref().and_then(|target| target.strip_prefix(&self.root).ok()?.to_str());
         if target.is_some_and(|target| {
@@ -78,10 +78,10 @@ impl Filter {
         self.leftovers.matched(path, false).is_ignore().then_some("it looks like an editor's leftover")
     }
 
-    /// Iterates over the folders that lead to `name`, and then `name` itself. Each comes with whether it is a folder.
+    /// Yields `(path, is_folder)` for each parent folder of `name`, and then for `name` itself.
     fn paths(&self, name: &str, is_folder: bool) -> impl Iterator<Item = (PathBuf, bool)> {
         let folders = name.match_indices('/').map(|(end, _)| (&name[..end], true));
-        // The name of a key must not lead out of the directory.
+        // Yield nothing if `name` has an empty, `.` or `..` component, because a key's path must not escape `root`.
         let is_plain = name.split('/').all(|part| !matches!(part, "" | "." | ".."));
         folders
             .chain([(name, is_folder)])
@@ -89,7 +89,7 @@ impl Filter {
             .map(|(name, is_folder)| (self.root.join(name), is_folder))
     }
 
-    /// Applies git's rules. The nearest file that has a matching pattern decides.
+    /// Returns whether git ignores `path`. The nearest ignore file with a matching pattern takes precedence.
     fn git_ignores(&self, path: &Path, is_folder: bool) -> bool {
         let verdict = |rules: &Gitignore| {
             Some(rules.matched(path, is_folder)).filter(|found| !found.is_none()).map(|found| found.is_ignore())
@@ -103,7 +103,8 @@ impl Filter {
     }
 }
 
-/// Returns git's own directory for the checkout `top`. In a worktree or a submodule, `.git` is a file that names it.
+/// Returns the git directory of the checkout `top`.
+/// In a worktree or a submodule, `.git` is a file that points to that directory.
 fn git_dir(top: &Path) -> PathBuf {
     let link = fs::read_to_string(top.join(".git")).unwrap_or_default();
     let own = top.join(link.strip_prefix("gitdir:").unwrap_or(".git").trim());
@@ -132,7 +133,7 @@ fn read_rules(folder: &Path, name: impl AsRef<Path>) -> Gitignore {
     if bytes.contains(&b'\r') && !bytes.contains(&b'\n') {
         warn(&"git needs a line feed at the end of each line");
     }
-    // Like git, read on after a line that is not UTF-8.
+    // Decode lossily, so that a line with invalid UTF-8 does not disable the later patterns. Git also keeps reading.
     for line in String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines() {
         rules.add_line(None, line).err().inspect(|error| warn(error));
     }
