@@ -1,5 +1,5 @@
 //! Exports metrics under etcd's names, so that its alerts and dashboard keep working. A series is exported only if
-//! mökv measures the same thing. docs/etcd.md lists the others.
+//! mökv measures the same thing. docs/replace-etcd.md lists the others.
 
 use mokv_proto::cluster::Member;
 
