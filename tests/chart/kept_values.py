@@ -30,7 +30,7 @@ def find_dropping(text: str) -> list[str]:
     """Returns the upgrades in `text` that drop earlier values or keep an old chart's defaults."""
     found = []
     for match in UPGRADE.finditer(text.replace("\\\n", " ")):
-        words = set(match[1].split())
+        words = set(match[1].replace('"', " ").split())
         only_names_a_flag = words <= OVERRIDING
         if not only_names_a_flag and (KEEP not in words or words & OVERRIDING):
             found.append(match[0])
@@ -40,7 +40,8 @@ def find_dropping(text: str) -> list[str]:
 def check() -> int:
     for text, drops in SAMPLES:
         assert bool(find_dropping(text)) == drops, text
-    names = subprocess.check_output(["git", "ls-files", *FILES], cwd=ROOT, text=True).splitlines()
+    tracked = subprocess.check_output(["git", "ls-files", *FILES], cwd=ROOT, text=True).splitlines()
+    names = [name for name in tracked if (ROOT / name).exists()]
     assert "docs/kubernetes.md" in names, names
     found = [f"{name}: {command}" for name in names for command in find_dropping((ROOT / name).read_text())]
     assert not found, f"these upgrades need {KEEP}:\n" + "\n".join(found)
