@@ -62,15 +62,15 @@ def faults(cluster: Cluster, order: random.Random) -> Iterator[tuple[Scenario, l
 def disturb(cluster: Cluster, traffic: Traffic, minutes: float, seed: int) -> list[footprint.Sample]:
     """Injects the faults. After each, waits until all nodes and clients work, and samples the nodes' footprint."""
     samples, turns = [], int(minutes * 60 / FAULT_INTERVAL_SECONDS)
+    began = time.monotonic()
     for turn, (scenario, machines) in zip(range(turns), faults(cluster, random.Random(seed)), strict=False):
-        began = time.monotonic()
         print(f"{time.strftime('%T')} {turn + 1}/{turns} {scenario.name}, led by {machines[LEADER].name}", end=": ")
         with scenario.injected(machines):
             time.sleep(FAULT_SECONDS)
         cluster.repair()
         cluster.leader_first()
         traffic.wait_for_progress()
-        time.sleep(max(0, began + FAULT_INTERVAL_SECONDS - time.monotonic()))
+        time.sleep(max(0, began + (turn + 1) * FAULT_INTERVAL_SECONDS - time.monotonic()))
         samples.append(footprint.sample([machine.server for machine in machines]))
         print("; ".join(f"{name} {value:.0f}" for name, value in samples[-1].items()))
     return samples
