@@ -1,4 +1,4 @@
-"""A fake Kubernetes API server that serves one StatefulSet to Helm's `lookup` function in upgrade tests."""
+"""A fake Kubernetes API server that serves a release's StatefulSets to Helm's `lookup` function in upgrade tests."""
 
 import http.server
 import json
@@ -23,6 +23,7 @@ class ApiServer:
 
     def __init__(self) -> None:
         self.stateful_set: dict[str, Any] | None = None
+        self.read_replicas: dict[str, Any] | None = None
         api = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
@@ -54,8 +55,8 @@ class ApiServer:
     def find(self, path: str) -> dict[str, Any] | None:
         if path == "/apis/apps/v1":
             return GROUP
-        is_asked_for = path == "/apis/apps/v1/namespaces/default/statefulsets/mokv"
-        return self.stateful_set if is_asked_for else None
+        name = path.removeprefix("/apis/apps/v1/namespaces/default/statefulsets/")
+        return {"mokv": self.stateful_set, "mokv-replica": self.read_replicas}.get(name)
 
     def render(self, chart: Chart, values: dict[str, Any]) -> dict[str, str]:
         """Renders the chart as an upgrade of the release named mokv."""

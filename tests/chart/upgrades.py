@@ -77,7 +77,12 @@ def check_storage(chart: Chart) -> int:
     release = Release(chart, {"storage": "1Gi"})
     assert "patch pvc data-mokv-0" in (release.error({"storage": "2Gi"}) or "")
     assert release.error({"storage": "1024Mi"}) is None
-    return 1
+    assert "delete statefulset mokv --cascade" in (release.error({"storage": "2Gi"}) or "")
+    replicas = {"readReplicas": {"enabled": True}}
+    manifests = release.api.render(chart, replicas)["mokv/templates/read-replicas.yaml"]
+    release.api.read_replicas = next(yaml.safe_load_all(manifests))
+    assert "delete statefulset mokv mokv-replica --cascade" in (release.error({**replicas, "storage": "2Gi"}) or "")
+    return 2
 
 
 def check_replicas(chart: Chart) -> int:

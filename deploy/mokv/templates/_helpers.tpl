@@ -192,13 +192,18 @@ If you did not intend this change, add --reset-then-reuse-values. Without it, He
 {{- range $claim := dig "spec" "volumeClaimTemplates" list ($running | default dict) -}}
 {{- $size := dig "spec" "resources" "requests" "storage" "" $claim -}}
 {{- if and (eq $claim.metadata.name "data") (ne (include "mokv.bytes" $size) (include "mokv.bytes" $.Values.storage)) -}}
+{{- $sets := $name -}}
+{{- $replicaSet := include "mokv.setName" (merge (dict "IsReplica" true) $) -}}
+{{- if lookup "apps/v1" "StatefulSet" $.Release.Namespace $replicaSet -}}
+{{- $sets = printf "%s %s" $name $replicaSet -}}
+{{- end -}}
 {{- fail (printf `storage is %s, but this release's volumes were created with %s. An upgrade can't resize a StatefulSet's volumes. To expand them:
   1. Resize the volume of every pod. For the first pod, run:
      kubectl -n %s patch pvc data-%s-0 -p '{"spec":{"resources":{"requests":{"storage":"%s"}}}}'
-  2. Delete the StatefulSet, leaving its pods running:
+  2. Delete each StatefulSet, leaving its pods running:
      kubectl -n %s delete statefulset %s --cascade=orphan
   3. Repeat this Helm command with --reset-then-reuse-values --set replicas=%d
-%s` (toString $.Values.storage) $size $.Release.Namespace $name (toString $.Values.storage) $.Release.Namespace $name (int $running.spec.replicas) (include "mokv.droppedValuesHint" $)) -}}
+%s` (toString $.Values.storage) $size $.Release.Namespace $name (toString $.Values.storage) $.Release.Namespace $sets (int $running.spec.replicas) (include "mokv.droppedValuesHint" $)) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
