@@ -11,7 +11,7 @@ bootstrapExpect: ""
 leaderZone: ""
 
 # Additional nodes that hold all data and serve clients, but never vote. They get a StatefulSet and a Service of their
-# own, whose names end in -replica. To remove them, first set `count` to 0, so that they leave the cluster.
+# own, whose names end in -replica. Before you disable them or set `count` to 0, run `mokv leave` for each of them.
 readReplicas:
   enabled: false
   count: 2
@@ -71,7 +71,7 @@ resources:
 # value is ignored if there is no memory limit.
 memoryQuotaPercent:
 
-# TLS for client and peer connections. All nodes share one certificate. See docs/security.md.
+# TLS for client and peer connections. All nodes share one certificate. See docs/kubernetes.md.
 tls:
   # Name of an existing Secret that contains tls.crt, tls.key and ca.crt. The certificate must be valid for the name
   # node.mokv.internal, and must allow both server and client authentication.
