@@ -109,6 +109,20 @@ fn audit_file_ignores_log_level() {
 }
 
 #[test]
+fn a_login_is_recorded_if_the_client_hangs_up_before_the_refusal() {
+    let dir = tempfile::tempdir().expect("directory");
+    let file = dir.path().join("audit.jsonl");
+    let node = Node::with_boss(&file);
+    wait_until("the attempt is recorded", || {
+        let stream = node.send("POST /v3/auth/authenticate", "", r#"{"name": "boss", "password": "wrong"}"#);
+        // The node delays its refusal by 500 ms, so this client gives up first.
+        stream.sock.set_read_timeout(Some(Duration::from_millis(100))).expect("a timeout");
+        drop(BufReader::new(stream).lines().next());
+        users(&file) == ["boss"]
+    });
+}
+
+#[test]
 fn without_a_file_only_off_hides_events() {
     for (level, is_shown) in [("error", true), ("off", false)] {
         let node = Node::start(&["--log-level", level]);

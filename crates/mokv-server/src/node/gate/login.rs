@@ -1,4 +1,4 @@
-//! Logins and new passwords. Each attempt to log in gets an entry in the audit log.
+//! Logins and new passwords. Logins are recorded in the audit log.
 
 use std::time::Duration;
 
@@ -23,11 +23,11 @@ impl Gate {
         name: &[u8],
         password: &[u8],
     ) -> Result<(String, Duration), CallError> {
-        let result = async {
+        let login = async {
             let (name, password) = self.check_login(link, name, password)?;
             Ok(self.node.log_in(name, password, self.ip(), self.deadline).await?)
         };
-        self.audit_login(name, result.await)
+        self.audit_login(name, login).await
     }
 
     /// Verifies a password, and returns the user that the connection is now logged in as.
@@ -37,11 +37,11 @@ impl Gate {
         name: &[u8],
         password: &[u8],
     ) -> Result<Principal, CallError> {
-        let result = async {
+        let login = async {
             let (name, password) = self.check_login(link, name, password)?;
             Ok(self.node.log_in_connection(name, password, self.ip(), self.deadline).await?)
         };
-        self.audit_login(name, result.await)
+        self.audit_login(name, login).await
     }
 
     /// Hashes a new password for storage. Returns `None` if the password is empty.
@@ -71,24 +71,52 @@ impl Gate {
         }
     }
 
-    /// Writes a login attempt to the audit log. Skips attempts that were neither accepted nor refused, such as
-    /// timeouts.
-    fn audit_login<T>(&self, name: &[u8], result: Result<T, CallError>) -> Result<T, CallError> {
-        let name = String::from_utf8_lossy(&name[..name.len().min(NAME_BYTES_MAX)]);
-        // Quote names that contain whitespace, so that a client cannot pose as `(a node)`, the audit log's name for
-        // cluster nodes.
-        let name = if name.contains(char::is_whitespace) { format!("{name:?}").into() } else { name.into() };
-        let note = |result, detail: &str| {
-            audit(&Principal::User { name, password: 0 }, self.budget.connection().address(), "log in", result, detail);
-        };
+    /// Runs `login`, and writes its result to the audit log. Skips temporary errors, which clients retry.
+    async fn audit_login<T>(
+        &self,
+        name: &[u8],
+        login: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, CallError> {
+        let mut entry = LoginEntry { gate: self, name, is_pending: true };
+        let result = login.await;
+        entry.is_pending = false;
         match &result {
-            Ok(_) => note("ok", ""),
-            Err(CallError::TooLong(too_long)) => note("refused", &format!("{}: {too_long}", too_long.field)),
+            Ok(_) => entry.write("ok", ""),
+            Err(CallError::TooLong(too_long)) => entry.write("refused", &format!("{}: {too_long}", too_long.field)),
             Err(CallError::Request(RequestError::Unauthenticated(why) | RequestError::Refused(why))) => {
-                note("refused", why)
+                entry.write("refused", why);
             }
             Err(_) => {}
         }
         result
+    }
+}
+
+/// The audit log's entry for one login.
+///
+/// It is also written if the login is cancelled. Refusals are delayed, so a client could otherwise guess passwords
+/// without a trace, by hanging up early.
+struct LoginEntry<'a> {
+    gate: &'a Gate,
+    name: &'a [u8],
+    is_pending: bool,
+}
+
+impl LoginEntry<'_> {
+    fn write(&self, result: &str, detail: &str) {
+        let name = String::from_utf8_lossy(&self.name[..self.name.len().min(NAME_BYTES_MAX)]);
+        // Quote names that contain whitespace, so that a client cannot pose as `(a node)`, the audit log's name for
+        // cluster nodes.
+        let name = if name.contains(char::is_whitespace) { format!("{name:?}").into() } else { name.into() };
+        let address = self.gate.budget.connection().address();
+        audit(&Principal::User { name, password: 0 }, address, "log in", result, detail);
+    }
+}
+
+impl Drop for LoginEntry<'_> {
+    fn drop(&mut self) {
+        if self.is_pending {
+            self.write("unknown", "the client stopped waiting for the result");
+        }
     }
 }
