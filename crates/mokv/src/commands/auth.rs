@@ -57,8 +57,9 @@ impl AuthArgs {
             AuthCommand::Enable { report_only, cluster } => {
                 let client = cluster.client()?;
                 let mode = if report_only { AccessMode::ReportOnly } else { AccessMode::On };
-                client.change_access(AccessChange::SetMode(mode.into())).await?;
+                // Read the users first, because the caller may lose that permission with the change.
                 let rules = client.access_rules().await?;
+                client.change_access(AccessChange::SetMode(mode.into())).await?;
                 if !rules.users.iter().any(|user| user.roles.iter().any(|role| role == "root")) {
                     note("no user has the root role, so administering the cluster now requires a node certificate");
                 }

@@ -231,7 +231,8 @@ fn users_survive_restore_and_passwords_are_not_logged() {
     done(&["auth", "enable", "--report-only"], b"");
     let app = certs.make(&["create-client", "app"]);
     assert_eq!(server.ask(&["set", "k", "v", "--tls-dir", &app]).code, 0, "nothing is refused yet");
-    done(&["auth", "enable"], b"");
+    let enabled = server.ask(&["auth", "enable", "--tls-dir", &app]);
+    assert_eq!(enabled.code, 0, "the command succeeds although its caller loses access: {}", enabled.err);
     assert_eq!(server.ask(&["set", "k", "w", "--tls-dir", &app]).code, 5);
     let ca = certs.0.join("ca.crt");
     let as_alice = |server: &Server, password: &str, args: &[&str]| {
