@@ -21,6 +21,7 @@ Exit codes:
 lock, elect, watch, run and pull return the exit code of the command they run.";
 
 const START_ONE: &str = "is a node running on this machine? Set --endpoints or MOKV_ENDPOINTS to connect to a remote cluster, or run `mokv dev` to start a local one";
+const SHOW_CERTIFICATE: &str = "inspect a certificate with `mokv cert show HOST:PORT` or `mokv cert show FILE`";
 const ASK_OTHERS: &str = "list several nodes in --endpoints or MOKV_ENDPOINTS; only one of them needs to be reachable";
 const LOOK: &str = "run `mokv status` to see which nodes are ready. List all nodes in --endpoints or MOKV_ENDPOINTS so that commands can fail over";
 
@@ -66,6 +67,7 @@ impl Failure {
     pub(crate) fn unavailable(message: impl Display) -> Self {
         let message = message.to_string();
         let hint = match &message {
+            message if message.contains(CANNOT_CONNECT) && message.contains("certificate") => SHOW_CERTIFICATE,
             message if message.contains(&format!("127.0.0.1:8400: {CANNOT_CONNECT}")) => START_ONE,
             // The connection is also lost on a port that does not speak HTTP/2, such as the gossip port.
             message if message.contains(CONNECTION_LOST) || message.contains(METRICS_PORT) => OTHER_PORT,
@@ -202,6 +204,13 @@ impl From<io::Error> for Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rejected_certificate_is_not_blamed_on_a_missing_node() {
+        let hint = |cause| Failure::unavailable(format!("127.0.0.1:8400: {CANNOT_CONNECT}: {cause}")).hint;
+        assert_eq!(hint("the server's certificate has expired"), Some(SHOW_CERTIFICATE));
+        assert_eq!(hint("Connection refused"), Some(START_ONE));
+    }
 
     #[test]
     fn errors_map_to_documented_exit_codes() {
