@@ -42,7 +42,7 @@ pub(crate) struct RecoverArgs {
     data_dir: PathBuf,
 
     /// New name for the node
-    #[arg(long, value_name = "NAME", value_parser = parse_node_name)]
+    #[arg(long = "node-name", visible_alias = "name", value_name = "NAME", value_parser = parse_node_name)]
     name: Option<String>,
 
     /// Amount to add to the revision, so that new writes do not reuse the revision numbers of lost writes

@@ -31,7 +31,7 @@ pub(super) struct EtcdWayArgs {
 }
 
 impl EtcdWayArgs {
-    /// Returns the default for `--name`: "default" if an `--initial-` flag is given, as in etcdutl, or else the host
+    /// Returns the default for `--node-name`: "default" if an `--initial-` flag is given, as in etcdutl, or else the host
     /// name.
     pub(super) fn default_name(&self) -> String {
         if self.is_used() { "default".into() } else { host().hostname }
@@ -88,7 +88,7 @@ pub(super) fn after_listed_restore(cluster: &InitialCluster, name: &str) -> Stri
 pub(super) fn warning_of_single_restore(members: &InitialCluster, source: &str, data_dir: &Path) -> String {
     let dir = data_dir.display();
     let command =
-        |name| format!("\n  mokv snapshot restore {source} --data-dir {dir} --name {name} --initial-cluster {members}");
+        |name| format!("\n  mokv snapshot restore {source} --data-dir {dir} --node-name {name} --initial-cluster {members}");
     format!(
         "warning: another member could start alone and empty, if its --initial-cluster lists only itself, as on kubeadm's \
          first control plane.\n\

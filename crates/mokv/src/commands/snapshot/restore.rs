@@ -36,7 +36,7 @@ Examples:
                                                              start the restored node
   mokv --data-dir /var/lib/mokv --node-name node-1 --bind-addr 10.0.0.2:8401 --retry-join 10.0.0.1:8401
                                                              join from another machine with an empty data directory
-  mokv snapshot restore etcd.db --data-dir /var/lib/etcd --name a --initial-cluster a=https://a:2380,b=https://b:2380,c=https://c:2380
+  mokv snapshot restore etcd.db --data-dir /var/lib/etcd --node-name a --initial-cluster a=https://a:2380,b=https://b:2380,c=https://c:2380
                                                              restore one of three members for `mokv etcd`";
 
 /// Create the data directory of a new cluster from a backup
@@ -70,7 +70,7 @@ pub(crate) struct RestoreArgs {
     data_dir: PathBuf,
 
     /// Name of the new cluster's first node [default: the host name, or "default" with the --initial- flags]
-    #[arg(long, visible_alias = "node-name", value_name = "NAME", value_parser = parse_node_name)]
+    #[arg(long = "node-name", visible_alias = "name", value_name = "NAME", value_parser = parse_node_name)]
     name: Option<String>,
 
     /// Amount to add to the revision, so that new writes do not reuse revision numbers that clients have already seen.
