@@ -18,7 +18,7 @@ Exit codes:
   4  unavailable: the cluster did not respond in time, or the outcome of a write is unknown
   5  rejected: a condition was not met, or the cluster's current state does not allow the request
   6  sync --dry-run found differences
-lock, elect, watch, run and pull return the exit code of the command they run.";
+lock, elect, watch, run and pull return the exit code of the command they run, except pull --watch.";
 
 const START_ONE: &str = "is a node running on this machine? Set --endpoints or MOKV_ENDPOINTS to connect to a remote cluster, or run `mokv dev` to start a local one";
 const SHOW_CERTIFICATE: &str = "inspect a certificate with `mokv cert show HOST:PORT` or `mokv cert show FILE`";

@@ -37,7 +37,8 @@ fn parse_given_timeout(text: &str) -> Result<Duration, String> {
 /// Options for connecting to a cluster.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
-    /// Comma-separated addresses of one or more nodes. With https://, connections use TLS
+    /// Comma-separated addresses of one or more nodes. With https://, connections use TLS. plain:// allows a password
+    /// without TLS. Append ?routing=single to use only these addresses, as behind a proxy
     #[arg(long, env = "MOKV_ENDPOINTS", value_name = "HOST:PORT,...", default_value = ENDPOINTS, value_parser = parse_endpoints)]
     pub(crate) endpoints: Endpoints,
 

@@ -29,7 +29,7 @@ pub(crate) struct AuthArgs {
 
 #[derive(Debug, Subcommand)]
 enum AuthCommand {
-    /// Enable access control on all nodes. Every node must be configured to require TLS
+    /// Enable access control on all nodes. Every node must require TLS, or have the setting plain-clients
     Enable {
         /// Allow all requests, but log the ones that would be denied
         #[arg(long)]

@@ -145,9 +145,7 @@ impl DeleteArgs {
         note(format_args!("to read the deleted keys until they are compacted: `mokv list{range} --revision {before}`"));
         // `mokv restore` takes only a prefix. With a wider range, it could bring back keys that were deleted later.
         if let Some(prefix) = self.range.quoted_prefix() {
-            note(format_args!(
-                "to bring them back from a continuous backup: `mokv restore --prefix={prefix} --revision={before}`"
-            ));
+            note(format_args!("to bring them back: `mokv restore --prefix={prefix} --revision={before}`"));
         }
     }
 

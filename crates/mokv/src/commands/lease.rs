@@ -46,6 +46,7 @@ enum LeaseCommand {
     },
     /// Revoke a lease and delete its keys
     Revoke {
+        /// ID of the lease, as printed by `mokv lease grant`
         id: u64,
 
         #[command(flatten)]
@@ -53,6 +54,7 @@ enum LeaseCommand {
     },
     /// Renew a lease until Ctrl-C. The exit code is 3 if the lease no longer exists
     KeepAlive {
+        /// ID of the lease, as printed by `mokv lease grant`
         id: u64,
 
         /// Renew the lease once and exit
@@ -64,6 +66,7 @@ enum LeaseCommand {
     },
     /// Print the remaining TTL of a lease
     Ttl {
+        /// ID of the lease, as printed by `mokv lease grant`
         id: u64,
 
         /// Also print the keys attached to the lease

@@ -51,8 +51,8 @@ pub(crate) struct ListArgs {
     #[arg(long)]
     reverse: bool,
 
-    /// List only keys that match this pattern as a whole. * matches any text, including /. ? matches one character,
-    /// [a-c] one of a set, and [^a] any other
+    /// List only keys that match this pattern as a whole, including their prefix. * matches any text, even /.
+    /// ? matches one character, [a-c] one of a set, and [^a] any other
     #[arg(long = "match", value_name = "GLOB")]
     pattern: Option<KeyPattern>,
 

@@ -54,7 +54,8 @@ Examples:
   mokv import everything.jsonl.gz --endpoints 10.0.0.1:8400,10.0.0.2:8400,10.0.0.3:8400
 
 Each JSON line is {\"key\": ..., \"value\": ...} or {\"key\": ..., \"value_base64\": ...}. \"ttl_ms\" sets an optional TTL. \
-Keys that were attached to a lease are skipped and must be recreated by the lease holder. It is safe to repeat an import. \
+Keys that were attached to a lease are skipped and must be recreated by the lease holder. An import is not atomic. \
+You can repeat it, but that overwrites changes made in the meantime. \
 With several endpoints, the import continues even if a node fails.";
 
 /// Import key-value pairs from a file

@@ -42,7 +42,7 @@ pub(crate) struct SyncArgs {
     #[arg(value_parser = parse_folder)]
     prefix: String,
 
-    /// Also delete the keys that have no file. Refused if the directory or the prefix is empty
+    /// Also delete the keys that have no file. Refused if the directory has no files, or if PREFIX is ''
     #[arg(long)]
     delete: bool,
 
