@@ -148,8 +148,9 @@ fuzz: ## Fuzz each parser for SECONDS_EACH=600 (needs cargo-fuzz and a C++ compi
 compat: binary ## Test Python and Go clients of the original API against a real cluster (needs python3 and go; downloads gRPC)
 	tests/compat/run $(built)/debug/mokv
 
-readme: binary ## Run the shell blocks of README.md and docs/recipes.md against a real cluster (needs Linux, python3 and iproute2)
+readme: binary ## Run the shell blocks of README.md and docs/recipes.md, and the file of docs/settings.md, on real clusters (needs Linux, python3 and iproute2)
 	tests/readme/blocks $(built)/debug/mokv
+	tests/readme/production_settings.py $(built)/debug/mokv
 
 openapi: binary ## Test a node against its OpenAPI description (needs python3; downloads schemathesis)
 	tests/openapi/run $(built)/debug/mokv
