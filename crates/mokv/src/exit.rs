@@ -76,7 +76,8 @@ impl Failure {
         Self { code: 4, message, hint: Some(hint) }
     }
 
-    /// Creates a failure for a read of withheld values (exit code 4).
+    /// Creates a failure (exit code 4) for a read of old values that the node refuses to serve until the backup has
+    /// been checked for purges.
     pub(crate) fn withheld(message: impl Display) -> Self {
         Self { code: 4, message: message.to_string(), hint: None }
     }

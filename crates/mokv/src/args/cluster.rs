@@ -178,7 +178,7 @@ impl ClusterArgs {
         Ok(())
     }
 
-    /// Returns the flags and values with which a printed command reaches the same cluster. A password is left out.
+    /// Returns the connection flags and their values, for use in a command suggested to the user. Omits the password.
     pub(crate) fn options(&self) -> Vec<(&'static str, String)> {
         let TlsArgs { tls_dir, ca, cert, key, user: _, password: _ } = &self.tls;
         let is_implied = |endpoints: &String| endpoints == ENDPOINTS && env::var_os("MOKV_ENDPOINTS").is_none();

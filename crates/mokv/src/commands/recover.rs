@@ -16,8 +16,8 @@ use crate::input::confirm::confirm;
 use crate::output::facts::{Facts, founded};
 use crate::output::{self, TableOutput};
 
-/// A hint for users of etcd's flags. It is needed because older data directories do not record whether those flags were
-/// used.
+/// A hint for users of `mokv etcd`. It is appended to the regular instructions, because older data directories do not
+/// record whether the node was started with etcd's flags.
 const UNDER_ETCD_FLAGS: &str =
     "\nUnder `mokv etcd`, list all members in --initial-cluster instead, and set --initial-cluster-state existing.";
 

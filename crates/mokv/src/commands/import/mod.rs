@@ -242,8 +242,8 @@ struct Import {
     progress: Progress,
     /// Number of pairs that were skipped because they were attached to a lease.
     leased: u64,
-    /// Number of pairs that were written after their absolute end. They are not skipped, because this machine's clock
-    /// may be wrong.
+    /// Number of imported pairs whose expiry time had already passed. They are imported anyway, because this machine's
+    /// clock may be wrong.
     expired: u64,
     /// Number of pairs that had Consul's flags.
     flagged: u64,

@@ -1,4 +1,5 @@
-//! etcd's flags of `mokv snapshot restore`, and the next steps for a cluster that was started with etcd's flags.
+//! The etcdutl-compatible flags of `mokv snapshot restore`, and the instructions printed after restoring or recovering
+//! a cluster that uses etcd's flags.
 
 use std::path::Path;
 
@@ -57,7 +58,8 @@ impl EtcdWayArgs {
         for name in cluster.members().keys() {
             parse_node_name(name).map_err(|reason| invalid("initial-cluster", reason))?;
         }
-        // Only warn, because etcd accepts another spelling of the same address, such as a host's name.
+        // Only warn if the peer URLs differ from those in `--initial-cluster`, because etcd accepts different forms of
+        // the same address, such as a host name and its IP address.
         if let Some((given, listed)) = given.zip(cluster.members().get(name))
             && Url::sorted(&own) != *listed
         {
@@ -70,7 +72,7 @@ impl EtcdWayArgs {
     }
 }
 
-/// Returns the next steps after a restore with `--initial-cluster`.
+/// Returns the instructions to print after a restore with `--initial-cluster`.
 pub(super) fn after_listed_restore(cluster: &InitialCluster, name: &str) -> String {
     let others: Vec<&str> = cluster.members().keys().map(String::as_str).filter(|other| *other != name).collect();
     if others.is_empty() {
@@ -98,7 +100,7 @@ pub(super) fn warning_of_single_restore(members: &InitialCluster, source: &str, 
     )
 }
 
-/// Returns the next steps after `mokv recover` on one of `members`.
+/// Returns the instructions to print after `mokv recover` has run on one of `members`.
 pub(crate) fn after_recovery(members: &InitialCluster, data_dir: &Path, name: &str) -> String {
     format!(
         "start this member:        mokv etcd --name {name} --data-dir {} --initial-cluster {members}\n\

@@ -151,7 +151,7 @@ impl RestoreArgs {
         })
     }
 
-    /// Returns the arguments that select the same data again.
+    /// Returns the command-line arguments for restoring the same data on another member.
     fn source(&self) -> String {
         let words = [
             Some(self.file.display().to_string()),

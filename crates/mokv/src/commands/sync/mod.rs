@@ -145,7 +145,7 @@ impl SyncArgs {
         done
     }
 
-    /// Prints the changes, which were written in `revisions` unless this is a dry run.
+    /// Prints the changes and a summary. `revisions` lists the revisions that were written, and is empty in a dry run.
     fn report(&self, Plan { changes, left_out, .. }: &Plan, revisions: &[u64]) -> Result<(), Failure> {
         let printed = changes.iter().try_for_each(|change| {
             let key = line_key_of_bytes(&change.key);
@@ -184,7 +184,7 @@ impl SyncArgs {
 
     /// Prints the command that puts the prefix back to `revision`.
     fn print_undo(&self, plan: &Plan, revision: u64) {
-        // A separate word that begins with a dash would be taken for an option.
+        // Use `--prefix=VALUE` if the prefix starts with a dash, because it would otherwise be parsed as an option.
         let separator = if self.prefix.starts_with('-') { '=' } else { ' ' };
         let quoted = |word: &str| shlex::try_quote(word).unwrap_or_default().into_owned();
         let options: String =
@@ -200,7 +200,7 @@ impl SyncArgs {
     }
 }
 
-/// Prints one line for each of the first files, and the number of the others.
+/// Prints up to `NAMED_MAX` lines, one per file, followed by the number of files omitted.
 fn note_files(mut lines: impl Iterator<Item = String>) {
     lines.by_ref().take(NAMED_MAX).for_each(note);
     if let more @ 1.. = lines.count() {
