@@ -25,7 +25,7 @@ async function isFree(port) {
 }
 
 /** Returns a free base port, from a range that no other suite uses. */
-async function freePorts() {
+export async function freePorts() {
   for (let base = 19_000; base < 20_000; base += 100) {
     const free = await Promise.all(OFFSETS.map((offset) => isFree(base + offset)));
     if (free.every(Boolean)) return base;
@@ -37,7 +37,7 @@ async function freePorts() {
  * Returns the environment for a child process. Inherited MOKV_* variables are removed, because nodes reject unknown
  * settings.
  */
-function environment(more = {}) {
+export function environment(more = {}) {
   const kept = Object.entries(process.env).filter(([name]) => !name.startsWith("MOKV_"));
   return { ...Object.fromEntries(kept), ...more };
 }
@@ -79,8 +79,8 @@ export class Cluster {
   }
 
   /** Runs a `mokv` command to completion and returns its standard output. */
-  run(args, input = "") {
-    return execFileSync(BINARY, args, { env: this.environment, input, encoding: "utf8" });
+  run(args, input = "", variables = {}) {
+    return execFileSync(BINARY, args, { env: { ...this.environment, ...variables }, input, encoding: "utf8" });
   }
 
   /** Starts a long-running `mokv` command and returns the child process. */

@@ -199,7 +199,7 @@ pub mod messages {
     pub use mokv_proto::cluster::{ListMembersResponse, Member, Peer, PeerState, Role, StatusResponse};
     pub use mokv_proto::inspect::finding::Severity;
     pub use mokv_proto::inspect::{
-        BackupHealth, BackupSpan, DiagnoseResponse, Event, ExceededLimit, Finding, ForecastResponse, GetBackupResponse,
-        LimitedPrefix, NodeReport, Offender, PlannedWrite, PrefixUsage,
+        BackupHealth, BackupSpan, DiagnoseResponse, Event, ExceededLimit, Fault, Finding, ForecastResponse,
+        GetBackupResponse, LimitedPrefix, NodeReport, Offender, PlannedWrite, PrefixUsage,
     };
 }

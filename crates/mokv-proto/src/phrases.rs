@@ -21,6 +21,9 @@ pub const PROCESS_ENDED: &str = "has ended";
 /// Begins the `no_space` of a node's report if the cause is the disk, and not the memory quota.
 pub const DISK_IS_FULL: &str = "the disk of this node is full";
 
+/// Begins the reason why a node whose disk hangs is not ready.
+pub const DISK_IS_STALLED: &str = "the disk is stalled";
+
 /// A write was refused because a disk is full.
 pub const DISK_FULL: &str = "out of disk space";
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mokv_proto::phrases::DISK_IS_STALLED;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -158,7 +159,7 @@ impl ReadinessCheck {
     fn stalled_disk(&self) -> Option<String> {
         let pending = self.parts.log.writing_for();
         (pending > DISK_PATIENCE)
-            .then(|| format!("the disk is stalled: a write has been pending for {} s", pending.as_secs()))
+            .then(|| format!("{DISK_IS_STALLED}: a write has been pending for {} s", pending.as_secs()))
     }
 
     /// Returns a message about the disk if it is stalled, because that is the likely cause. Otherwise returns `why`.

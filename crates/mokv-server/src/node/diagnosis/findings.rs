@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mokv_proto::inspect::finding::Severity;
-use mokv_proto::inspect::{BackupHealth, Event, Finding, NodeReport, Offender};
-use mokv_proto::phrases::{COMPACTED, DISK_IS_FULL, NEW_CLUSTER, PROCESS_ENDED};
+use mokv_proto::inspect::{BackupHealth, Event, Fault, Finding, NodeReport, Offender};
+use mokv_proto::phrases::{COMPACTED, DISK_IS_FULL, DISK_IS_STALLED, NEW_CLUSTER, PROCESS_ENDED};
 
 use crate::types::majority;
 use crate::types::units::timestamp;
@@ -109,6 +109,10 @@ fn passes(from: &NodeReport, to: &NodeReport) -> bool {
     is_reached || from.node_id == to.node_id
 }
 
+fn has_stalled_disk(node: &NodeReport) -> bool {
+    node.not_ready_reason.starts_with(DISK_IS_STALLED)
+}
+
 /// Returns all problems detected in the cluster, most severe first.
 pub fn findings(view: &View<'_>) -> Vec<Finding> {
     let mut found: Vec<Finding> = Vec::new();
@@ -127,7 +131,14 @@ pub fn findings(view: &View<'_>) -> Vec<Finding> {
     found.extend(versions(view));
     found.extend(elections(view));
     for node in view.nodes {
-        found.extend(if node.answers { of_node(view, node) } else { vec![silent(view, node)] });
+        if node.answers {
+            found.extend(no_space(node));
+            found.extend(of_node(view, node));
+            found.extend(delays(view, node));
+            found.extend(broken_links(view, node));
+        } else {
+            found.push(silent(view, node));
+        }
     }
     found.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     found
@@ -137,11 +148,13 @@ fn finding(kind: &str, severity: Severity, summary: String) -> Finding {
     Finding { kind: kind.into(), severity: severity.into(), summary, ..Finding::default() }
 }
 
-/// Builder methods that add evidence, suggested commands and affected nodes to a `Finding`.
+/// Builder methods that add evidence, suggested commands, affected nodes and faults to a `Finding`.
 trait Details {
     fn because(self, evidence: impl IntoIterator<Item = String>) -> Self;
     fn helped_by(self, command: &str) -> Self;
     fn on<'a>(self, nodes: impl IntoIterator<Item = &'a NodeReport>) -> Self;
+    fn node_fault(self, node: &NodeReport, problem: &str) -> Self;
+    fn link_faults<'a>(self, links: impl IntoIterator<Item = [&'a NodeReport; 2]>, problem: &str) -> Self;
 }
 
 impl Details for Finding {
@@ -157,6 +170,18 @@ impl Details for Finding {
 
     fn on<'a>(mut self, nodes: impl IntoIterator<Item = &'a NodeReport>) -> Self {
         self.nodes.extend(nodes.into_iter().map(|node| node.name.clone()));
+        self
+    }
+
+    fn node_fault(mut self, node: &NodeReport, problem: &str) -> Self {
+        self.faults.push(Fault { node: node.name.clone(), to: String::new(), problem: problem.into() });
+        self
+    }
+
+    fn link_faults<'a>(mut self, links: impl IntoIterator<Item = [&'a NodeReport; 2]>, problem: &str) -> Self {
+        for [from, to] in links {
+            self.faults.push(Fault { node: from.name.clone(), to: to.name.clone(), problem: problem.into() });
+        }
         self
     }
 }
@@ -185,11 +210,14 @@ fn no_leader(view: &View<'_>) -> Option<Finding> {
     if voters == 0 {
         return Some(finding("no_leader", Severity::Critical, "No cluster has formed yet".into()).because(reasons));
     }
+    let stalled: Vec<&NodeReport> = view.voters().filter(|node| has_stalled_disk(node)).collect();
     let summary = if up < needed {
         let silent = names(silent.clone());
         format!(
             "No leader: {up} of {voters} voters answer, and {needed} are needed. Start {silent}, or check the network"
         )
+    } else if up < needed + stalled.len() {
+        format!("No leader: too few voters can write, because the disk is stalled on {}", names(stalled))
     } else {
         format!(
             "No leader, although {up} of {voters} voters are up: an election is in progress, or they cannot reach each other"
@@ -207,6 +235,7 @@ fn no_progress(view: &View<'_>) -> Option<Finding> {
     Some(
         finding("no_progress", Severity::Critical, summary)
             .because(others.filter_map(|node| view.weakness(node)))
+            .node_fault(leader, "writes are stuck")
             .on([leader]),
     )
 }
@@ -372,7 +401,9 @@ fn silent(view: &View<'_>, node: &NodeReport) -> Finding {
     if !reached_by.is_empty() {
         let summary =
             format!("{} is reachable from {}, but not from the queried node", node.name, names(reached_by.clone()));
+        let cut_off = view.answering().filter(|other| !other.reaches.contains(&node.node_id));
         return finding("unreachable", Severity::Warning, summary)
+            .link_faults(cut_off.map(|other| [other, node]), "unreachable")
             .because(heard)
             .because([format!("check the network path to {}", node.rpc_addr)])
             .on([node]);
@@ -382,11 +413,15 @@ fn silent(view: &View<'_>, node: &NodeReport) -> Finding {
         let summary = format!(
             "{name} is running, but no node can connect to it: check the firewall for connections to {rpc_addr}"
         );
-        return finding("silent_node", Severity::Warning, summary).because(heard).on([node]);
+        return finding("silent_node", Severity::Warning, summary)
+            .node_fault(node, "running, but unreachable")
+            .because(heard)
+            .on([node]);
     }
     let summary =
         format!("{name} does not answer at {rpc_addr}: start the node, restart it if it is hung, or check the network");
-    let found = finding("silent_node", Severity::Warning, summary).because(heard).on([node]);
+    let found =
+        finding("silent_node", Severity::Warning, summary).node_fault(node, "not responding").because(heard).on([node]);
     // Suggest removing the member only if there is a leader, because membership changes require one.
     match view.leader() {
         Some(_) => found.helped_by(&format!("mokv member remove {name}    # only if it is lost for good")),
@@ -394,13 +429,20 @@ fn silent(view: &View<'_>, node: &NodeReport) -> Finding {
     }
 }
 
+fn no_space(node: &NodeReport) -> Option<Finding> {
+    if node.no_space.is_empty() {
+        return None;
+    }
+    let problem = if node.no_space.starts_with(DISK_IS_FULL) { "full disk" } else { "memory quota reached" };
+    let summary = format!("{} refuses writes: {}", node.name, node.no_space);
+    Some(finding("no_space", Severity::Critical, summary).node_fault(node, problem).on([node]))
+}
+
 fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     let name = &node.name;
     let mut found = Vec::new();
     let mut add = |kind: &str, severity, summary| found.push(finding(kind, severity, summary).on([node]));
-    if !node.no_space.is_empty() {
-        add("no_space", Severity::Critical, format!("{name} refuses writes: {}", node.no_space));
-    } else {
+    if node.no_space.is_empty() {
         let used = node.disk_bytes.saturating_sub(node.disk_free_bytes);
         if let Some(percent) = percent(used, node.disk_bytes).filter(|percent| *percent >= NEARLY_FULL) {
             let summary = format!("The disk of {name} is {percent} % full. Writes will be rejected once it is full");
@@ -418,12 +460,6 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
             left => (Severity::Warning, format!("expires in {} days", left / DAY_MS)),
         };
         add("certificate", severity, format!("The certificate of {name} {when}: renew it with `mokv cert`"));
-    }
-    if !node.ready && view.leader().is_some() && node.uptime_ms > STARTING_MS {
-        add("not_ready", Severity::Warning, format!("{name} is not serving requests: {}", node.not_ready_reason));
-    }
-    if node.behind_ms > 0 && view.leader().is_some_and(|leader| leader.behind_ms == 0) {
-        add("lag", Severity::Warning, format!("{name} is {} s behind the leader's log", node.behind_ms / 1000));
     }
     if !node.warning.is_empty() {
         add("warning", Severity::Warning, format!("{name}: {}", node.warning));
@@ -444,14 +480,41 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
         );
         add("clock", Severity::Warning, summary);
     }
+    found
+}
+
+/// Reports a node that is not ready, lags behind or has a slow disk.
+fn delays(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
+    let name = &node.name;
+    let mut found = Vec::new();
+    let warning = |kind: &str, summary: String, problem: &str| {
+        finding(kind, Severity::Warning, summary).node_fault(node, problem).on([node])
+    };
+    // Always report a stalled disk, because it may be the reason why there is no leader.
+    let is_stalled = has_stalled_disk(node);
+    if is_stalled || (!node.ready && view.leader().is_some() && node.uptime_ms > STARTING_MS) {
+        let summary = format!("{name} is not serving requests: {}", node.not_ready_reason);
+        found.push(warning("not_ready", summary, if is_stalled { "stalled disk" } else { "not ready" }));
+    }
+    if node.behind_ms > 0 && view.leader().is_some_and(|leader| leader.behind_ms == 0) {
+        let behind = format!("{} s behind", node.behind_ms / 1000);
+        found.push(warning("lag", format!("{name} is {behind} the leader's log"), &behind));
+    }
     if node.sync_p99_us >= SLOW_SYNC_US {
         let summary = format!(
             "The disk of {name} is slow: its p99 sync latency was {} ms in the last minute. Each write waits until a majority of the voters have synced it",
             node.sync_p99_us / 1000
         );
         let advice = "look for other programs that write to this disk, or move the data directory to a faster one";
-        found.push(finding("slow_disk", Severity::Warning, summary).because([advice.into()]).on([node]));
+        found.push(warning("slow_disk", summary, "slow disk").because([advice.into()]));
     }
+    found
+}
+
+/// Reports the nodes that `node` cannot reach, or can reach only with small messages.
+fn broken_links(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
+    let name = &node.name;
+    let mut found = Vec::new();
     let missed = |other: &&NodeReport| other.node_id != node.node_id && !node.reaches.contains(&other.node_id);
     let missed: Vec<&NodeReport> = view.answering().filter(missed).collect();
     if !missed.is_empty() {
@@ -460,7 +523,10 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
             names(missed.clone()),
             REACH_TIMEOUT.as_millis()
         );
-        found.push(finding("unreachable", Severity::Warning, summary).on([node]).on(missed));
+        let links = missed.iter().map(|other| [node, *other]);
+        found.push(
+            finding("unreachable", Severity::Warning, summary).link_faults(links, "unreachable").on([node]).on(missed),
+        );
     }
     let narrow: Vec<_> =
         view.nodes.iter().filter(|other| node.loses_large_packets_to.contains(&other.node_id)).collect();
@@ -469,7 +535,13 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
             "Small messages from {name} reach {}, but a large one did not: check the MTU on that path",
             names(narrow.clone())
         );
-        found.push(finding("large_packets", Severity::Warning, summary).on([node]).on(narrow));
+        let links = narrow.iter().map(|other| [node, *other]);
+        found.push(
+            finding("large_packets", Severity::Warning, summary)
+                .link_faults(links, "loses large packets")
+                .on([node])
+                .on(narrow),
+        );
     }
     found
 }
@@ -736,6 +808,36 @@ mod tests {
             let found = kinds(&nodes, &[]);
             assert!(found.contains(&kind.to_owned()), "{kind}: {found:?}");
         }
+    }
+
+    fn faults(nodes: &[NodeReport]) -> Vec<[String; 3]> {
+        let faults = findings(&view(nodes, &[])).into_iter().flat_map(|finding| finding.faults);
+        faults.map(|fault| [fault.node, fault.to, fault.problem]).collect()
+    }
+
+    #[test]
+    fn a_fault_names_the_node_or_the_direction_of_the_link() {
+        for (third, to, problem) in [
+            (NodeReport { sync_p99_us: 250_000, ..node(3) }, "", "slow disk"),
+            (NodeReport { no_space: DISK_IS_FULL.into(), ..node(3) }, "", "full disk"),
+            (NodeReport { behind_ms: 3000, ..node(3) }, "", "3 s behind"),
+            (NodeReport { reaches: vec![1, 3], ..node(3) }, "node-2", "unreachable"),
+            (NodeReport { loses_large_packets_to: vec![1], ..node(3) }, "node-1", "loses large packets"),
+        ] {
+            assert_eq!(faults(&[node(1), node(2), third]), [["node-3", to, problem]]);
+        }
+        let apart = |id| NodeReport { reaches: vec![1, 2], ..node(id) };
+        assert_eq!(faults(&[node(1), apart(2), silent_node(3)]), [["node-2", "node-3", "unreachable"]]);
+        assert_eq!(faults(&[apart(1), apart(2), silent_node(3)]), [["node-3", "", "not responding"]]);
+    }
+
+    #[test]
+    fn a_stalled_disk_is_reported_without_a_leader() {
+        let unready = |id, reason: &str| NodeReport { ready: false, not_ready_reason: reason.into(), ..node(id) };
+        let nodes = [unready(1, "no leader"), unready(2, DISK_IS_STALLED), unready(3, DISK_IS_STALLED)];
+        assert_eq!(faults(&nodes), [["node-2", "", "stalled disk"], ["node-3", "", "stalled disk"]]);
+        let found = no_leader(&view(&nodes, &[])).expect("a finding");
+        assert!(found.summary.ends_with("the disk is stalled on node-2, node-3"), "{found:?}");
     }
 
     #[test]

@@ -25,6 +25,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("diff.js", SCRIPT, include_str!("ui/diff.js")),
     ("dom.js", SCRIPT, include_str!("ui/dom.js")),
     ("editor.js", SCRIPT, include_str!("ui/editor.js")),
+    ("faults.js", SCRIPT, include_str!("ui/faults.js")),
     ("format.js", SCRIPT, include_str!("ui/format.js")),
     ("frame.js", SCRIPT, include_str!("ui/frame.js")),
     ("health.js", SCRIPT, include_str!("ui/health.js")),

@@ -1,6 +1,6 @@
 //! Handles `GET /v1/findings`, which returns detected problems, the status of each node, and recent events.
 
-use mokv_proto::inspect::{BackupHealth, DiagnoseRequest, Event, Finding, LoadSample, NodeReport};
+use mokv_proto::inspect::{BackupHealth, DiagnoseRequest, Event, Fault, Finding, LoadSample, NodeReport};
 use serde_json::{Value, json};
 
 use super::HttpService;
@@ -27,7 +27,19 @@ fn finding(finding: &Finding) -> Value {
         "evidence": evidence,
         "commands": commands,
         "nodes": nodes,
+        "faults": finding.faults.iter().map(fault).collect::<Vec<_>>(),
     })
+}
+
+fn fault(fault: &Fault) -> Value {
+    let Fault { node, to, problem } = fault;
+    json!({ "node": node, "to": (!to.is_empty()).then_some(to), "problem": problem })
+}
+
+/// Returns the IDs of the members that the node reaches, or `None` if the node has sent no report. The report of an
+/// old release is a substitute without a time, and its links are only assumed.
+fn reaches(node: &NodeReport) -> Option<Vec<String>> {
+    (node.wall_time_ms > 0).then(|| node.reaches.iter().map(u64::to_string).collect())
 }
 
 fn node(node: &NodeReport) -> Value {
@@ -44,6 +56,7 @@ fn node(node: &NodeReport) -> Value {
         "not_ready_reason": node.not_ready_reason,
         "warning": node.warning,
         "no_space": node.no_space,
+        "reaches": reaches(node),
         "lag": node.lag,
         "heard_ms": node.heard_ms,
         "revision": node.revision,

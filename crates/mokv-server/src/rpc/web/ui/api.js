@@ -13,6 +13,8 @@ export class Problem extends Error {
   }
 }
 
+export const noAnswer = () => new Problem(0, "NO_ANSWER", "This node is not responding");
+
 let loginRequired = () => {};
 
 /** Registers a callback that runs when a request fails because the user is not logged in. */
@@ -44,7 +46,7 @@ export async function send(method, url, { headers, body, signal } = {}) {
     response = await fetch(url, { method, headers, body, signal: either, cache: "no-store" });
   } catch (error) {
     if (signal?.aborted) throw error;
-    throw new Problem(0, "NO_ANSWER", "This node is not responding");
+    throw noAnswer();
   }
   if (response.ok) return response;
   const problem = await response.json().catch(() => ({}));

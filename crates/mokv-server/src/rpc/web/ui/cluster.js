@@ -1,15 +1,19 @@
 // Polls the cluster diagnostics, the same data that `mokv doctor` shows. All screens share one polling loop.
 
-import { getJson } from "./api.js";
+import { getJson, noAnswer } from "./api.js";
 import { repeat } from "./refresh.js";
 
 const INTERVAL_MS = 2_000;
+
+/** Time without an answer after which the last poll is out of date. A node waits only 1 s for the other nodes. */
+const OVERDUE_MS = 5_000;
 
 /**
  * @typedef {{
  *   findings: any[], nodes: any[], events: any[], voters: number, tolerates: number,
  *   problem: Error | null, read_ms: number,
- * }} Cluster `read_ms` is the time of the last successful poll. `problem` is set if the latest poll failed.
+ * }} Cluster `read_ms` is the time of the last successful poll. `problem` is set if the latest poll failed or
+ * is overdue.
  */
 
 /** @type {Cluster} */
@@ -33,15 +37,19 @@ export function newestCluster() {
 
 export function readCluster(signal) {
   newest = UNKNOWN;
-  const read = async () => {
-    try {
-      const answer = await getJson("findings", {}, signal);
-      newest = { ...UNKNOWN, ...answer, read_ms: Date.now() };
-    } catch (problem) {
-      if (signal.aborted) return;
-      newest = { ...newest, problem };
-    }
+  const publish = (cluster) => {
+    if (signal.aborted) return;
+    newest = cluster;
     readers.forEach((reader) => reader(newest));
+  };
+  const read = async () => {
+    const overdue = setTimeout(() => publish({ ...newest, problem: noAnswer() }), OVERDUE_MS);
+    const cluster = await getJson("findings", {}, signal).then(
+      (answer) => ({ ...UNKNOWN, ...answer, read_ms: Date.now() }),
+      (problem) => ({ ...newest, problem }),
+    );
+    clearTimeout(overdue);
+    publish(cluster);
   };
   repeat(read, INTERVAL_MS, signal);
 }

@@ -4,6 +4,7 @@ import { showCharts } from "./charts.js";
 import { onCluster } from "./cluster.js";
 import { command } from "./dialog.js";
 import { h, table, update } from "./dom.js";
+import { faultNames, faultTable } from "./faults.js";
 import { bytes, count, duration, rate, time } from "./format.js";
 
 const SEVERITIES = { critical: "Critical", warning: "Warning", info: "Note" };
@@ -21,20 +22,25 @@ export function show(place, _, { signal }) {
 }
 
 function content(cluster) {
-  const { findings, events, problem, read_ms } = cluster;
+  const { findings, events, problem } = cluster;
+  const faults = problem ? [] : faultNames(cluster);
   return [
     h("h1", { "data-key": "headline", class: `headline ${mood(cluster)}` }, headline(cluster)),
-    h("p.quiet", { "data-key": "summary" }, summary(cluster), problem && ` As of ${time(read_ms)} UTC.`),
+    faults.length > 0 &&
+      h("p.faults", { "data-key": "faults" }, h("strong.critical", "Slow or failing: "), faults.join(", ")),
+    h("p.quiet", { "data-key": "summary" }, summary(cluster)),
     h(
       "dl.figures",
       { "data-key": "figures" },
       figures(cluster).map(([name, value]) => h("div", h("dt", name), h("dd", value))),
     ),
+    h("h2", { "data-key": "links-title" }, "Nodes and links"),
+    h("section.links", { "data-key": "links", tabindex: 0, "aria-label": "Nodes and links" }, faultTable(cluster)),
     h("h2", { "data-key": "findings-title" }, "Findings"),
     h(
       "section",
       { "data-key": "findings" },
-      findings.length > 0 ? findings.map(finding) : h("p.quiet", "Nothing needs attention."),
+      findings.length > 0 ? findings.map(finding) : h("p.quiet", problem ? "Unknown." : "Nothing needs attention."),
     ),
     h("h2", { "data-key": "load-title" }, "Last 15 minutes"),
     h("section", { "data-key": "load" }, showCharts(cluster)),
@@ -52,7 +58,8 @@ function hasCritical(findings) {
   return findings.some((finding) => finding.severity === "critical");
 }
 
-function headline({ findings, nodes, voters, tolerates }) {
+function headline({ findings, nodes, voters, tolerates, problem }) {
+  if (problem) return "The cluster's health is unknown";
   if (!leaderOf(nodes)) return "No leader: writes fail";
   if (hasCritical(findings)) return "Some requests fail, or data is at risk";
   if (voters === 1) return "Single node: if it fails, the cluster is down";
@@ -60,19 +67,22 @@ function headline({ findings, nodes, voters, tolerates }) {
   return `The cluster can tolerate ${tolerates === 1 ? "one node failure" : `${tolerates} node failures`}`;
 }
 
-function mood({ findings, nodes, voters, tolerates }) {
+function mood({ findings, nodes, voters, tolerates, problem }) {
+  if (problem) return "warning";
   if (!leaderOf(nodes) || hasCritical(findings)) return "critical";
   return tolerates === 0 && voters > 1 ? "warning" : "good";
 }
 
-function summary({ nodes, voters }) {
+function summary({ nodes, voters, problem, read_ms }) {
+  if (problem) return ["The figures below are from ", h("time", time(read_ms)), "."];
   const silent = nodes.filter((node) => node.answers === false).map((node) => node.name);
   if (silent.length === 0)
     return voters === 1 ? "Run three nodes to tolerate the failure of one." : `All ${voters} voters are responding.`;
-  return `No response from ${silent.join(", ")}. The cluster has ${voters} voters.`;
+  const doubt = leaderOf(nodes) ? "" : " This node may itself be cut off, so check the console of another node too.";
+  return `No response from ${silent.join(", ")}. The cluster has ${voters} voters.${doubt}`;
 }
 
-function figures({ nodes, events }) {
+function figures({ nodes, events, problem }) {
   const leader = leaderOf(nodes);
   // Use the earliest report of this term's election. Every node reports it, and events are sorted newest first.
   const elected = events.findLast((event) => event.kind === "leader" && event.term === leader?.term);
@@ -84,7 +94,7 @@ function figures({ nodes, events }) {
     ["Write latency, p99", duration(leader?.write_p99_us && leader.write_p99_us / 1000)],
     ["Keys", count(leader?.keys)],
     ["Data size", bytes(leader?.memory_bytes)],
-    ["Backup", backupState(leader, nodes)],
+    ["Backup", backupState(problem ? undefined : leader, nodes)],
   ];
 }
 
@@ -139,5 +149,5 @@ function eventTable(events) {
       key: `${time_ms} ${text}`,
       cells: [h("time", time(time_ms)), count(term || null), [...nodes].sort().join(", "), wording(kind, text)],
     }));
-  return table("Events, newest first", ["Time (UTC)", "#Term", "Reported by", "Event"], rows, "log");
+  return table("Events, newest first", ["Time (UTC)", "#Term", "Reported by", "Event"], rows, "log cards");
 }

@@ -89,7 +89,7 @@ function timeForm(compare) {
 function changeTable(rows, isKept) {
   const columns = ["#Revision", "Time (UTC)", "User", "Change", "Value"];
   if (!isKept) [columns, ...rows.map(({ cells }) => cells)].forEach((cells) => cells.splice(1, 2));
-  return table("Changes, newest first", columns, rows, "log");
+  return table("Changes, newest first", columns, rows, "log cards");
 }
 
 function extent({ changes, more, oldest_revision, keep_versions }) {

@@ -83,7 +83,7 @@ export function show(place, parameters, { access, signal }) {
     pause,
     h("p", state, " ", number),
   );
-  const changes = table("Changes, newest first", COLUMNS, [], "log");
+  const changes = table("Changes, newest first", COLUMNS, [], "log cards");
   changes.tBodies[0].replaceWith(body);
   place.append(h("h1", "Watch"), form, changes);
   const timer = setInterval(flush, INTERVAL_MS);
@@ -98,11 +98,14 @@ function changeRow(change, now) {
   const folder = key?.slice(0, key.lastIndexOf("/") + 1);
   const name =
     key === undefined ? nameOf(change) : h("a.name", { href: linkTo("keys", { prefix: folder, key }) }, nameOf(change));
-  return h(
+  const element = h(
     "tr",
     h("td", h("time", time(now))),
     h("td.number", change.mod_revision),
     h("td", { class: what }, what),
     h("td", name),
   );
+  // Label the cells, because narrow screens hide the column titles.
+  COLUMNS.forEach((title, at) => element.cells[at].setAttribute("data-label", title.replace("#", "")));
+  return element;
 }
