@@ -80,6 +80,7 @@ test("every screen is accessible, in light and dark, on desks and phones", async
       if (!screen.includes(" ")) await page.goto("about:blank").then(() => page.goto(`${url}#${screen}`));
       await show(page);
       await assertAccessible(page, `${screen}, ${JSON.stringify(look)}`);
+      assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${screen} is too wide`);
     }
     await person.close();
   }
@@ -333,6 +334,49 @@ test("a value is saved as it was, or is only for download", async () => {
     assert.equal((await download).suggestedFilename().replace(/\.txt$/, ""), key.split("/")[1]);
     assert.equal(await button(page, "Show value").count(), 0);
   }
+  await person.close();
+});
+
+test("the editor wraps long lines, and saves them unbroken", async () => {
+  const long = `${"word ".repeat(100)}${"x".repeat(500)}`;
+  const person = await browser.person();
+  const page = await person.newPage();
+  const field = page.locator("textarea");
+  const overflow = () => field.evaluate((area) => area.scrollWidth - area.clientWidth);
+  await page.goto(`${url}#keys?new=long`);
+  await field.fill(long);
+  assert.equal(await overflow(), 0);
+  await button(page, "Create").click();
+  await button(page, "Edit").click();
+  await field.press("Control+End");
+  await page.keyboard.type("!");
+  assert.equal(await overflow(), 0);
+  await button(page, "Save").click();
+  await button(page, "Edit").waitFor();
+  assert.equal(await store.get("long"), `${long}!`);
+  await person.close();
+});
+
+test("usage has the same folders as the key list", async () => {
+  await store.putAll(["mix/a:b/1", "mix/a:b/2", "mix/a:c:1", "mix/a/b:1", "mix/plain"], "x");
+  const person = await browser.person();
+  const page = await person.newPage();
+  const rows = async () => {
+    const table = page.getByRole("table", { name: "Usage by prefix" });
+    await table.waitFor();
+    const text = (rows) => rows.map(({ cells }) => `${cells[0].textContent} ${cells[1].textContent}`);
+    return (await table.locator("tbody tr").evaluateAll(text)).sort();
+  };
+  await page.goto(`${url}#usage?prefix=mix/`);
+  assert.deepEqual(await rows(), ["keys directly under mix/ 1", "mix/a/ 1", "mix/a: 3"]);
+  await link(page, "mix/a:").click();
+  await link(page, "mix/a:c:").waitFor();
+  assert.deepEqual(await rows(), ["mix/a:b/ 2", "mix/a:c: 1"]);
+
+  // Other clients of the API still get groups at slashes only.
+  const { items } = await (await fetch(`${store.url}/v1/usage?prefix=mix/`)).json();
+  assert.deepEqual(items.map((item) => item.prefix).sort(), ["mix/", "mix/a/", "mix/a:b/"]);
+  assert.equal((await fetch(`${store.url}/v1/usage?delimiters=123456789`)).status, 400);
   await person.close();
 });
 
