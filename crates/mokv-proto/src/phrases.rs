@@ -18,7 +18,7 @@ pub const NEW_CLUSTER: &str = "this new cluster";
 /// A journal event says that the leader's process is gone.
 pub const PROCESS_ENDED: &str = "has ended";
 
-/// Begins the `no_space` of a node's report if the cause is the disk, and not the memory quota.
+/// Prefix of the `NodeReport::no_space` message when the cause is a full disk rather than the memory quota.
 pub const DISK_IS_FULL: &str = "the disk of this node is full";
 
 /// Begins the reason why a node whose disk hangs is not ready.
@@ -36,6 +36,6 @@ pub const ETCD_QUOTA: &str = "mvcc: database space exceeded";
 /// Prefix of the text that `mokv doctor` shows for a call that needed a compacted revision.
 pub const COMPACTED: &str = "compacted:";
 
-/// The reason why a node does not serve old values after its start.
+/// Error message of a node that has just started and cannot serve old values yet, because they may have been purged.
 pub const WITHHELD: &str =
     "old values are withheld until the backup has been checked for purges: see `mokv backup status`";
