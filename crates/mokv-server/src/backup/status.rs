@@ -134,7 +134,7 @@ impl Backup {
             {
                 drop(is_done.await);
             }
-            // If the check found a fork, also wait for the first upload to the new folder.
+            // If the check moved the backup to a new folder, loop again to wait for the first upload to that folder.
             if self.line() == line || !self.node().raft().is_leader() {
                 return;
             }
@@ -155,7 +155,7 @@ impl Backup {
         match self.node().ask_about_backup(node_id, leader.rpc_addr, request, deadline).await {
             Some(Ok(answer)) => answer,
             Some(Err(status)) if status.code() == Code::Unimplemented => self.judge_older_leader().await,
-            Some(Err(status)) => self.unknown(format!("the leader {} cannot tell: {}", leader.name, status.message())),
+            Some(Err(status)) => self.unknown(format!("cannot query the leader {}: {}", leader.name, status.message())),
             None => self.unknown(format!("the leader {} does not answer", leader.name)),
         }
     }
@@ -172,7 +172,7 @@ impl Backup {
                 }
                 let line = self.line();
                 self.request(upload, damaged).await;
-                // A move to a new folder cancels the request.
+                // Retry if the backup moved to a new folder, because the move cancels the request.
                 if self.line() != line {
                     self.request(upload, Vec::new()).await;
                 }
@@ -265,14 +265,15 @@ impl Backup {
         ))
     }
 
-    /// Returns the leader's advice on lost purges, for one day after it was given.
+    /// Returns the leader's warning about purges that a restore or disk rollback may have undone. The warning expires
+    /// after one day.
     fn purge_warning(&self) -> Option<String> {
         let access = self.node().store().access();
         let record = access.rules().backup().filter(|record| !record.purge_advice.is_empty())?;
         (self.now_ms().abs_diff(record.purge_advice_ms) < DAY_MS).then(|| record.purge_advice.clone())
     }
 
-    /// Returns a warning if a rollback or a restore made a purged value current within the last day.
+    /// Returns a warning if a disk rollback or a restore may have brought back a purged value within the last day.
     fn revived_warning(&self) -> Option<String> {
         let (purges, now_ms) = (self.node().store().purges(), self.now_ms());
         let is_recent = purges.revived().any(|purge| now_ms.abs_diff(purge.time_ms) < DAY_MS);

@@ -1,8 +1,8 @@
-//! Decides which cluster's backup to restore from a location.
+//! Decides which cluster's backup to restore when a backup location holds several.
 //!
-//! A restored cluster gets a new ID and a new folder, so a location can hold a line of clusters that succeeded each
-//! other. A cluster whose disks were rolled back gets a new folder too. A location can also hold clusters that
-//! have nothing to do with each other. Then only the operator can choose.
+//! A restored cluster gets a new ID and a new backup folder, so a location can hold a chain of clusters, each replacing
+//! the previous one. A cluster whose disks were rolled back also gets a new folder. If a location holds unrelated
+//! clusters, the operator must choose one.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::backup::{BackupError, Moment};
 use crate::node::Node;
 use crate::types::units::{millis, timestamp};
 
-/// Interval at which an idle leader writes a note to show that the cluster is still running.
+/// Interval at which an idle leader uploads a heartbeat (`Note::Alive`) to show that the cluster is still running.
 pub(in crate::backup) const ALIVE_INTERVAL: Duration = Duration::from_secs(50);
 
 /// A cluster counts as stopped if it has written nothing to the backup for this long.
@@ -26,7 +26,7 @@ pub(in crate::backup) const SILENCE_MAX: Duration = Duration::from_secs(180);
 /// sign of one.
 pub(in crate::backup) const RESTORED_REVISION_MIN: u64 = 1_000_000_000;
 
-/// Maximum number of ancestors that a cluster remembers.
+/// Maximum number of ancestors (backup folders used before a restore or disk rollback) that a cluster records.
 const ANCESTORS_MAX: usize = 32;
 
 /// Number of folders that are listed at the same time.
@@ -38,10 +38,11 @@ pub(in crate::backup) struct Cluster {
     /// The cluster's ID, or an empty string if the location itself is the cluster's folder.
     pub(in crate::backup) id: String,
     ancestors: Vec<String>,
-    /// The folder that this one has forked from, and the last revision that both share.
+    /// The backup folder that the cluster used before a disk rollback, and the last revision that both folders share.
     fork: Option<(String, u64)>,
     began_ms: u64,
-    /// Timestamp of the newest [`Note::Origin`]. It is later than `began_ms` if an ancestor's clock was ahead.
+    /// Timestamp of the newest [`Note::Origin`], which names a cluster that this cluster descends from. It is later
+    /// than `began_ms` if that ancestor's clock was ahead.
     origin_ms: u64,
     /// Time and revision of the oldest snapshot, or `None` if the folder has lost all snapshots.
     oldest: Option<(u64, u64)>,
@@ -49,12 +50,12 @@ pub(in crate::backup) struct Cluster {
     pub(in crate::backup) last_ms: u64,
     /// Time and revision of the last write in the backup.
     newest: (u64, u64),
-    /// Whether the cluster writes notes while it is idle. Older releases do not, so their idle clusters look stopped.
+    /// Whether the cluster uploads heartbeats while idle. Older releases do not, so their idle clusters look stopped.
     notes_life: bool,
 }
 
 impl Cluster {
-    /// Lists the folder of the cluster `id`. Returns `None` if that cluster never completed a backup.
+    /// Summarizes the backup folder of the cluster `id`. Returns `None` if that cluster never completed a backup.
     pub(in crate::backup) async fn read(target: &dyn Target, id: String) -> Result<Option<Self>, TargetError> {
         let mut cluster = Self { id, began_ms: u64::MAX, ..Self::default() };
         let folder = cluster.folder();
@@ -94,10 +95,11 @@ impl Cluster {
             || (was_restored && !earlier.notes_life && earlier.last_ms <= self.began_ms)
     }
 
-    /// Returns whether this cluster has replaced `earlier`: both have the same data, and `earlier` stopped first.
+    /// Returns whether this cluster has replaced `earlier`. The two must have a common origin. In addition, `earlier`
+    /// must have stopped before this cluster took over, unless this cluster forked from it.
     pub(in crate::backup) fn succeeds(&self, earlier: &Self) -> bool {
-        // Allow for an ancestor whose clock was ahead, but only by a few minutes. A lost note is rewritten with a later
-        // time, which must not count.
+        // Use `origin_ms` to allow for an ancestor whose clock was ahead. Cap the adjustment at `SILENCE_MAX`, because
+        // a lost `Note::Origin` is uploaded again with a later timestamp, which is not the time of the takeover.
         let took_over_ms = self.origin_ms.clamp(self.began_ms, self.began_ms.saturating_add(millis(SILENCE_MAX)));
         self.id != earlier.id
             && self.is_related(earlier)
@@ -131,7 +133,8 @@ impl Cluster {
             }
     }
 
-    /// Fails if `moment` is more than `silence_max` after the cluster's last upload. The backup may lack writes then.
+    /// Checks that `moment` is at most `silence_max` after the cluster's last upload. For any later time, the backup
+    /// may be missing writes.
     pub(in crate::backup) fn check_reaches(&self, moment: Moment, silence_max: Duration) -> Result<(), BackupError> {
         match moment {
             Moment::Time(wanted) if self.notes_life && wanted > self.last_ms.saturating_add(millis(silence_max)) => {
@@ -146,7 +149,7 @@ impl Cluster {
 #[derive(Debug, Default)]
 pub(in crate::backup) struct Location {
     name: String,
-    /// The top-level folders, including markers and those of other programs.
+    /// Names of all top-level folders, including marker folders (see `target::marker`) and folders of other programs.
     pub(in crate::backup) folders: Vec<String>,
     pub(in crate::backup) clusters: Vec<Cluster>,
 }
@@ -158,8 +161,8 @@ impl Location {
         let clusters = stream::iter(ids).map(|id| Cluster::read(target, id)).buffered(CONCURRENT_FOLDERS);
         let clusters: Vec<Option<Cluster>> = clusters.try_collect().await?;
         let mut clusters: Vec<Cluster> = clusters.into_iter().flatten().collect();
-        // The location may point at a single cluster's folder. Check this last, because other programs also name
-        // folders `base`.
+        // The location may itself be a single cluster's backup folder. Check this last, because a folder named `base`
+        // could also belong to another program.
         if clusters.is_empty() && folders.iter().any(|folder| ["base", "notes"].contains(&folder.as_str())) {
             clusters.extend(Cluster::read(target, String::new()).await?);
         }
@@ -170,7 +173,7 @@ impl Location {
         format!("{}/{}", self.name.trim_end_matches('/'), cluster.id)
     }
 
-    /// Returns the only cluster that no other has replaced.
+    /// Returns the latest cluster, meaning the one that has not been replaced. Fails if there is more than one.
     pub(in crate::backup) fn latest(&self) -> Result<&Cluster, BackupError> {
         let is_latest = |cluster: &&Cluster| !self.clusters.iter().any(|later| later.succeeds(cluster));
         let mut latest: Vec<&Cluster> = self.clusters.iter().filter(is_latest).collect();
@@ -221,7 +224,8 @@ impl Location {
             Moment::Time(time_ms) => (cluster.descends_from(other) && time_ms <= other.last_ms, other.began_ms),
             Moment::Newest | Moment::Revision(_) => (false, other.oldest.map_or(0, |(_, revision)| revision)),
         };
-        // Both branches of a fork use the same revision numbers, so choose the branch that `cluster` descends from.
+        // After a disk rollback, the old and new backup folders use the same revision numbers. Choose the branch that
+        // `cluster` descends from.
         let is_abandoned = |other: &Cluster| {
             let takes_over =
                 |later: &Cluster| later.forked_from(other) && cluster.descends_from(later) && later.existed_at(moment);
@@ -231,7 +235,8 @@ impl Location {
         let found = earlier().filter(|other| other.existed_at(moment) && !is_abandoned(other)).max_by_key(rank);
         let begin = || earlier().chain([cluster]).filter_map(|other| Some(other.oldest?.0)).min().unwrap_or(0);
         let found = found.ok_or_else(|| BackupError::TooEarly(begin()))?;
-        // The revision is ambiguous if `cluster` descends from neither folder of a fork.
+        // Fail if a folder that forked from `found` also has this revision, because the revision is then ambiguous.
+        // There is no ambiguity if `cluster` is one of the forks or descends from one.
         let forks = || self.clusters.iter().filter(|later| later.forked_from(found));
         let is_decided = forks().any(|fork| fork == cluster || cluster.descends_from(fork));
         match (moment, forks().find(|fork| !is_decided && fork.existed_at(moment))) {
@@ -244,7 +249,7 @@ impl Location {
         }
     }
 
-    /// Lists the location that holds `target`, if `target` is the folder of a single cluster.
+    /// Lists the backups in the parent directory of `target`, if `target` is a single cluster's backup folder.
     pub(in crate::backup) async fn around(target: &dyn Target) -> Self {
         let Some(parent) = target.parent() else { return Self::default() };
         Self::read(&*parent).await.unwrap_or_else(|error| {
@@ -253,19 +258,19 @@ impl Location {
         })
     }
 
-    /// Returns the highest revision that any cluster here is known to have given out.
+    /// Returns the highest revision in any backup in this location.
     pub(in crate::backup) fn highest_revision(&self) -> u64 {
         self.clusters.iter().map(|cluster| cluster.newest.1).max().unwrap_or(0)
     }
 
-    /// Returns the path of a cluster here that has replaced `source`, whose ID is `id`.
+    /// Returns the backup path of the newest cluster that has replaced `source`. `id` is the cluster ID of `source`.
     pub(in crate::backup) fn successor_of(&self, source: &Cluster, id: &str) -> Option<String> {
         let source = Cluster { id: id.to_owned(), ..source.clone() };
         let is_heir = |later: &&Cluster| !later.id.is_empty() && later.succeeds(&source);
         self.clusters.iter().filter(is_heir).max_by_key(|later| later.began_ms).map(|later| self.path(later))
     }
 
-    /// Returns the path of another backup of `source`, whose ID is `id`, if that backup has later writes.
+    /// Returns the path of another backup of the cluster `id`, if that backup has later writes than `source`.
     pub(in crate::backup) fn newer_backup_of(&self, source: &Cluster, id: &str) -> Option<String> {
         let (time_ms, revision) = source.newest;
         let is_newer = |other: &&Cluster| other.id == id && (other.newest.1, other.newest.0) > (revision, time_ms);
@@ -319,12 +324,13 @@ pub(in crate::backup) fn hand_on(record: &mut BackupRecord, heir: &str) {
     }
 }
 
-/// Returns the cluster's record of its backup. A restored cluster takes over the record of its source.
+/// Returns this cluster's `BackupRecord`. A restored cluster inherits the record of the cluster it was restored from.
 pub(in crate::backup) fn own_record(node: &Node, cluster_id: &str) -> BackupRecord {
     let mut record = node.store().access().rules().backup().cloned().unwrap_or_default();
     if record.cluster_id != cluster_id {
         let origin = node.data_dir().identity().origin.map(|origin| origin.source_cluster_id);
-        // A snapshot in etcd's format has no record, and only the store knows which cluster wrote it.
+        // Look up the source cluster in the store's timeline if there is no `BackupRecord`, which is the case after
+        // restoring a snapshot in etcd's format.
         let gaps = if record.cluster_id.is_empty() { node.store().timeline().gaps } else { Vec::new() };
         let sources = gaps.into_iter().map(|gap| gap.source_cluster_id).chain(origin);
         if let Some(source) = sources.rev().find(|id| is_cluster_id(id)) {
@@ -335,7 +341,7 @@ pub(in crate::backup) fn own_record(node: &Node, cluster_id: &str) -> BackupReco
     record
 }
 
-/// Moves the backup to the folder `line`, and adds the previous folder to the ancestors.
+/// Sets the backup folder in `record` to `line`, and adds the previous folder to the record's ancestors.
 pub(in crate::backup) fn begin_line(record: &mut BackupRecord, line: &str, shared_revision: u64) {
     let parent = line_of(record).to_owned();
     record.ancestors.splice(..0, Some(parent).filter(|id| is_cluster_id(id)));
@@ -343,17 +349,18 @@ pub(in crate::backup) fn begin_line(record: &mut BackupRecord, line: &str, share
     (record.line, record.shared_revision) = (line.to_owned(), shared_revision);
 }
 
-/// Returns whether the cluster started its current folder only because a running disk copy had closed the previous one.
+/// Returns whether the cluster moved to its current backup folder without losing writes. This happens when a second
+/// cluster, started from a copy of the disks, marks the previous folder as closed.
 pub(in crate::backup) fn moved_without_loss(record: &BackupRecord) -> bool {
     !record.line.is_empty() && record.forks.last().is_some_and(|gap| gap.after_ms == gap.until_ms)
 }
 
-/// Returns the name of the folder that the cluster of `record` backs up to.
+/// Returns the name of the current backup folder according to `record`.
 pub(in crate::backup) fn line_of(record: &BackupRecord) -> &str {
     if record.line.is_empty() { &record.cluster_id } else { &record.line }
 }
 
-/// Returns the name of the folder that the cluster of `node` backs up to, or `None` if the node has not joined one.
+/// Returns the name of the cluster's current backup folder, or `None` if `node` has not joined a cluster.
 pub(in crate::backup) fn own_line(node: &Node) -> Option<String> {
     let (cluster_id, access) = (node.data_dir().identity().cluster_id?, node.store().access());
     let record = access.rules().backup().filter(|record| record.cluster_id == cluster_id);

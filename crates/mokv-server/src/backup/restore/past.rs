@@ -77,7 +77,7 @@ impl Past<'_> {
         forks.any(|fork| self.timeline.last_ms > fork.after_ms && time_ms < fork.until_ms)
     }
 
-    /// Frees the store, and then lets the next read begin.
+    /// Frees this copy of the store, and then releases the lock so that the next request can load a copy.
     pub async fn close(self) {
         self.backup.room().free(self.store).await;
     }
@@ -142,12 +142,12 @@ impl Backup {
     /// Returns whether a backup that ends at `last` has every write up to `moment`. `now_ms` is the leader's time.
     async fn covers(&self, moment: Moment, last: End, now_ms: u64) -> Result<bool, BackupError> {
         let time_ms = match moment {
-            // This moment means whatever the backup has now.
+            // `Newest` means the latest state in the backup, so it is always covered.
             Moment::Newest => return Ok(true),
             Moment::Revision(wanted) => return Ok(last.revision >= wanted),
             Moment::Time(time_ms) => time_ms,
         };
-        // Ignore a timestamp in the future, because a wrong clock wrote it.
+        // Do not trust a backup timestamp that is in the future, because it came from an incorrect clock.
         if last.time_ms <= time_ms || last.time_ms > now_ms + SKEW_MS {
             return Ok(false);
         }
@@ -161,7 +161,8 @@ impl Backup {
         }
     }
 
-    /// Returns the folder that holds `moment`: this cluster's own, or that of a cluster which it was restored from.
+    /// Returns the backup folder that covers `moment`. It belongs either to this cluster or to a predecessor, such as
+    /// the cluster that this cluster was restored from.
     async fn folder_at(&self, moment: Moment, own: String, outline: &Outline) -> Result<String, BackupError> {
         if !outline.catalog.bases_for(moment).is_empty() {
             return Ok(own);
@@ -198,8 +199,10 @@ impl Backup {
         self.node().state_barrier(Freshness::LINEARIZABLE, Instant::now() + CAUGHT_UP_WITHIN).await.is_ok()
     }
 
-    /// Returns the purges that this node may be missing. That is the backup's own list if no leader has checked the
-    /// backup yet. Otherwise the node catches up with the leader, and the list is empty.
+    /// Returns the purges that this node may not have applied, by reading the list of purges in the backup.
+    ///
+    /// Returns an empty list instead if the leader has checked the backup and this node catches up with the leader in
+    /// time.
     async fn uploaded_purges(&self) -> Result<Purges, BackupError> {
         let is_checked = self.ask_leader(BackupRequest::default()).await.index > 0;
         if is_checked && self.try_catch_up().await {
@@ -235,7 +238,9 @@ impl Backup {
         let Restored { store, time_ms, .. } = restoring.load(moment).await?;
         if matches!(moment, Moment::Revision(_)) && self.is_of_lost_history(&store) {
             self.room().free(store).await;
-            return Err(BackupError::Local("the backup has that revision only from a history that this cluster does not continue: name a time instead".into()));
+            return Err(BackupError::Local(
+                "the backup of that revision has diverged from this cluster's history: name a time instead".into(),
+            ));
         }
         let (timeline, live) = (store.timeline(), self.node().store().purges());
         let unknown_ms =

@@ -1,4 +1,4 @@
-//! Keeps purges in force across a rollback of the disks, or a restore to a time before them.
+//! Records purges in the backup, and repeats them if a disk rollback or a restore to an earlier time has undone them.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -47,29 +47,34 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Repeats the purges that a rollback or a restore has undone, as listed in the older backup folders.
+    /// Repeats the purges that a disk rollback or a restore has undone. Reads them from the older backup folders.
     ///
-    /// Call this before uploading the first snapshot. From then on, `mokv restore` can read those folders.
+    /// Call this before uploading the first snapshot, because `mokv restore` can read the older folders once that
+    /// snapshot exists.
     pub(super) async fn repeat_lost_purges(&self) -> Result<(), BackupError> {
         let (node, record) = (self.backup.node(), self.record());
         let is_after_start = node.withheld().is_unchecked();
         let mut lost = self.backup.find_lost_purges(&record.ancestors, &self.line).await?;
-        // A cluster that kept running has lost no purge, and must not repeat those of a test copy. It only warns.
+        // If this cluster kept running, it has lost no purges, so only warn about missing backup folders. The purges
+        // found may come from a test copy of the cluster, and must not be repeated here.
         if moved_without_loss(&record) && !is_after_start {
             lost = LostPurges { missing_lines: lost.missing_lines, ..LostPurges::default() };
         }
         if lost.unknown_until_ms <= record.purges_unknown_until_ms {
             lost.unknown_until_ms = 0;
         }
-        // Warn of a missing folder only once. A restore to a time before that warning shows it again.
+        // Warn only once about a missing backup folder. The warning reappears if the cluster is restored to a time
+        // before the warning was recorded.
         if lost.missing_lines.iter().all(|line| record.purge_advice.contains(line)) {
             lost.missing_lines.clear();
         }
-        // Find all revived values before the first purge, because a purge compacts the history that this search needs.
+        // Search for purged values that have come back. Do this before repeating any purge, because a purge compacts
+        // the history that the search needs.
         let revived = self.backup.find_revived(&lost, record.ancestors.first().unwrap_or(&self.line)).await;
         let needs_manual_purge = !revived.is_empty() && !self.reaches(REVIVED_VALUES).await?;
         let is_unchecked = is_after_start && self.had_record && !lost.has_folders && !self.has_list().await?;
-        // Record the advice before repeating the purges. If the leader changed in between, the advice would be lost.
+        // Record the advice for the operator before repeating the purges. In the opposite order, a leader change
+        // between the two steps would lose the advice.
         self.record_advice(advice(&lost, is_unchecked, needs_manual_purge), lost.unknown_until_ms).await?;
         for (key, purges) in &lost.by_key {
             let original_ms = purges.iter().map(purged_by_user_ms).max();
@@ -88,7 +93,8 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Copies a [`Note::UnknownPurges`] into the replicated state, once all members have been upgraded.
+    /// Records in the replicated state up to what time the list of purges is incomplete, once all members have been
+    /// upgraded. The time comes from a [`Note::UnknownPurges`] in the backup.
     pub(super) async fn record_unknown_purges(&self, notes: &[Note]) -> Result<(), BackupError> {
         let unknown_until_ms = self.backup.purges_unknown_until_ms(notes);
         if unknown_until_ms <= self.backup.purges_unknown_until_ms(&[]) {
@@ -107,12 +113,12 @@ impl Shipper<'_> {
         self.backup.inner.ledger.send_modify(|ledger| ledger.purge_advice = advice);
     }
 
-    /// Returns whether this cluster's folder has a list of purges.
+    /// Returns whether this cluster's backup folder contains a list of purged keys.
     async fn has_list(&self) -> Result<bool, BackupError> {
         Ok(Outline::read(&**self.backup.target(), &self.folder, u64::MAX).await?.purges().is_some())
     }
 
-    /// Waits briefly for the feature `level`, and returns whether the cluster has it.
+    /// Waits up to `TIMEOUT` for the cluster to reach the given feature level, and returns whether it did.
     async fn reaches(&self, level: u32) -> Result<bool, BackupError> {
         match self.backup.node().require_level(level, "purges", Instant::now() + TIMEOUT).await {
             Err(RequestError::Refused(_)) => Ok(false),
@@ -126,7 +132,8 @@ impl Shipper<'_> {
             return Ok(());
         }
         tracing::warn!("{advice}");
-        // A member of an older release cannot store the advice. That must not hold up the backup.
+        // Keep the advice in memory if a member runs an older release that cannot store it, so that the backup does not
+        // have to wait for the upgrade.
         if !self.reaches(RECORDED_PURGES).await? {
             self.show_advice(Some(advice));
             if unknown_until_ms > 0 {
