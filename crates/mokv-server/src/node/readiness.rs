@@ -149,8 +149,8 @@ impl ReadinessCheck {
             false if self.parts.log.has_room() => "the node is missing recent writes",
             false => "the disk is full, so the node is missing recent writes",
         };
-        // Report `Behind`, which ends the watches, only if committed entries are missing. Otherwise the watches are
-        // still current.
+        // Report `Behind` only if committed entries have not been applied, because that state ends the clients'
+        // watches. If all are applied, the watches are still up to date.
         let misses_commits = raft.progress().committed > progress.borrow().applied.map_or(0, |at| at.index);
         let why = self.with_disk(why.into());
         Err(if misses_commits { Readiness::Behind(why) } else { Readiness::NotReady(why) })
@@ -162,7 +162,8 @@ impl ReadinessCheck {
             .then(|| format!("{DISK_IS_STALLED}: a write has been pending for {} s", pending.as_secs()))
     }
 
-    /// Returns a message about the disk if it is stalled, because that is the likely cause. Otherwise returns `why`.
+    /// Returns the reason to report for not being ready. A stalled disk takes precedence over `why`, because it is the
+    /// likely root cause.
     fn with_disk(&self, why: String) -> String {
         self.stalled_disk().unwrap_or(why)
     }

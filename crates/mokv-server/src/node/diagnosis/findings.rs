@@ -95,15 +95,15 @@ impl<'a> View<'a> {
         let is_leader = |node: &NodeReport| self.leader().is_some_and(|leader| leader.node_id == node.node_id);
         let healthy = self.voters().filter(|node| self.weakness(node).is_none());
         let (leader, followers): (Vec<_>, Vec<_>) = healthy.partition(|node| is_leader(node));
-        // If the leader fails, a follower must win an election. So count only the followers that the best-connected one
-        // can reach.
+        // Count only the followers that the best-connected follower can reach, because a follower needs their votes to
+        // win an election if the leader fails.
         let reached = |node: &&NodeReport| followers.iter().filter(|other| passes(node, other)).count();
         let connected = leader.len() + followers.iter().map(reached).max().unwrap_or(0);
         connected.saturating_sub(majority(self.voters().count()))
     }
 }
 
-/// Returns whether messages of any size pass from one node to another.
+/// Returns whether `from` can reach `to` with both small and large messages.
 fn passes(from: &NodeReport, to: &NodeReport) -> bool {
     let is_reached = from.reaches.contains(&to.node_id) && !from.loses_large_packets_to.contains(&to.node_id);
     is_reached || from.node_id == to.node_id
@@ -287,8 +287,8 @@ fn compacted_clients(view: &View<'_>) -> Option<Finding> {
     )
 }
 
-/// Builds a finding from the reported calls that match `is_meant`. `summary` completes a sentence like "3 requests
-/// were".
+/// Builds a finding from the reported client calls that match the predicate `is_meant`. `summary` is appended to a
+/// count such as "3 requests were".
 fn of_calls(view: &View<'_>, kind: &str, summary: &str, is_meant: impl Fn(&Offender) -> bool) -> Option<Finding> {
     let all = view.nodes.iter().flat_map(|node| node.offenders.iter().map(move |one| (node, one)));
     let mut all: Vec<_> = all.filter(|(_, offender)| is_meant(offender)).collect();
@@ -620,7 +620,8 @@ fn is_about(event: &Event, other: &Event) -> bool {
     event.time_ms.abs_diff(other.time_ms) < RELATED_WITHIN_MS
 }
 
-/// Returns whether `event` began before `election`. A stall is timestamped when it ends, which can be long after.
+/// Returns whether `event` began before `election`. Subtracts the event's duration, because a stall is timestamped when
+/// it ends, possibly long after the election.
 fn precedes(event: &Event, election: &Event) -> bool {
     event.time_ms.saturating_sub(event.duration_ms) < election.time_ms + CLOCK_SLACK_MS
 }
@@ -640,7 +641,7 @@ fn stall_before<'a>(view: &View<'_>, events: &[&'a Event], election: &Event) -> 
 
 fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
     let [old, new] = [before, after].map(|event| event.text.trim_end_matches(" leads"));
-    // What happened before the old leader took over cannot explain why it was replaced.
+    // Ignore events from before the old leader was elected, because they cannot explain why it was replaced.
     let mut events: Vec<&Event> = view.events.iter().filter(|event| event.time_ms > before.time_ms).collect();
     let reason = cause(view, old, &events, after);
     let summary = format!("{new} took over from {old} at {}: {reason}", timestamp(after.time_ms));
@@ -653,14 +654,15 @@ fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
     finding("election", Severity::Info, summary).because(around)
 }
 
-/// Says why `election` replaced the leader `old`, as far as `events` show.
+/// Returns the likely cause of the `election` that replaced the leader `old`, based on `events`.
 fn cause(view: &View<'_>, old: &str, events: &[&Event], election: &Event) -> String {
     let report = view.answering().find(|node| node.name == old);
     let kept_running = report.is_some_and(|node| view.now_ms.saturating_sub(node.uptime_ms) < election.time_ms);
     let has_ended = format!("leader {old} {PROCESS_ENDED}");
     let is_exit = |event: &Event| event.kind == "no_leader" && event.text.ends_with(&has_ended);
     let exit = events.iter().find(|event| is_exit(event) && is_about(event, election) && precedes(event, election));
-    // A firewall that refuses connections looks like an exit to the followers.
+    // Ignore a reported exit if the old leader kept running. Followers cannot distinguish a process exit from a
+    // firewall that refuses connections.
     if let Some(exit) = exit.filter(|_| !kept_running) {
         return exit.text.clone();
     }

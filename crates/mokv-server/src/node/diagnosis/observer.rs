@@ -38,7 +38,7 @@ pub async fn observe(node: Node, clock: WallClock) {
             changed = leadership.changed() => if changed.is_err() { return },
             changed = readiness.changed() => if changed.is_err() { return },
             () = sleep_until(next) => {
-                // Read the clock once, so that a stall during this tick counts towards the next.
+                // Read the clock only once, so that the next tick detects any stall that occurs during this tick.
                 let now = Instant::now();
                 observer.tick(now - next);
                 next = now + TICK;

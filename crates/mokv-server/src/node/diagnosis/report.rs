@@ -29,7 +29,8 @@ use crate::types::units::{micros, millis};
 /// Timeout for fetching a member's health report, including the time the member spends probing its peers.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Timeout for a large ping. It allows for a new connection and two retransmissions, if the round trip is below `NEAR`.
+/// Timeout for a ping with a large payload. It leaves time to connect and retransmit twice, provided that the
+/// round-trip time is below `NEAR`.
 const LARGE_PING_TIMEOUT: Duration = Duration::from_millis(800);
 const NEAR: Duration = Duration::from_millis(50);
 
@@ -123,8 +124,8 @@ impl Node {
         if member.node_id == self.node_id() || self.identity_of(member, began + REACH_TIMEOUT).await.is_some() {
             return Some(began.elapsed());
         }
-        // A lost large packet can block the connection used above. Fall back on the pings, which use another
-        // connection.
+        // Fall back to the round-trip time measured by pings, because a lost large packet can block the connection used
+        // above. Pings use a separate connection.
         let link = self.raft().links().to(member.node_id).filter(|link| link.answered > Some(began))?;
         Some(link.round_trip()).filter(|_| link.large_silent_since.is_some())
     }
@@ -207,7 +208,8 @@ impl Node {
         }
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
         let sees_clients = self.may(principal, &Needs::role(ROOT));
-        // A ping that the member sent just before it died may still arrive after the diagnosis has begun.
+        // Count only pings received more than `REACH_TIMEOUT` after the diagnosis began. An earlier ping may have been
+        // sent just before the member died.
         let has_pinged =
             |member| self.raft().links().to(member).is_some_and(|link| link.called > began + REACH_TIMEOUT);
         for node in &mut nodes {
