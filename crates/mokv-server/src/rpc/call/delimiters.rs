@@ -6,10 +6,10 @@ use tonic::Status;
 
 use super::status;
 
-/// Maximum number of delimiters, apart from the first.
+/// Maximum number of entries in a request's `other_delimiters`.
 const OTHER_DELIMITERS_MAX: usize = 8;
 
-/// The texts that end the name of a folder.
+/// The separators, such as `/`, that end a folder name within a key.
 #[derive(Debug)]
 pub(in crate::rpc) struct Delimiters(Vec<String>);
 

@@ -37,7 +37,8 @@ const CHUNK_KEYS: usize = 16;
 /// Time after which a filtered page ends, even if it is not full. The client then sees its first results early.
 const FILTER_TIME_MAX: Duration = Duration::from_millis(200);
 
-/// Maximum sizes of a pattern and of a chunk of keys. Both are small, because matching time grows with their product.
+/// Size limits for a glob pattern and for each chunk of keys matched against it. Both are small, because matching time
+/// grows with the product of the two sizes.
 const PATTERN_BYTES_MAX: usize = 256;
 const PATTERN_CHUNK_BYTES: usize = 64 << 10;
 

@@ -152,7 +152,8 @@ impl<S: HttpService> Caller<S> {
         })
     }
 
-    /// Checks that the client may call the gRPC method at `path`, and returns its gate.
+    /// Checks that the client may call the gRPC method at `path`. Returns a `Gate`, the client's handle to the node's
+    /// data.
     pub(super) async fn admit(&self, node: &Node, path: &str) -> Result<Gate, Problem> {
         let headers = self.authorization.iter().map(|value| (AUTHORIZATION, value.clone())).collect();
         let link = Link::of_connection(node, self.connection.as_ref());

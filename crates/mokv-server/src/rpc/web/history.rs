@@ -75,7 +75,7 @@ pub(super) async fn of_key<S: HttpService>(
     }
     let (bytes_max, newest_first) = (web.node.limits().answer_bytes_max(), VecDeque::new());
     let mut found = Versions { key, with_values, limit, bytes_max, newest_first, value_bytes: 0, more: false };
-    // Each value is held up to three times: encoded, decoded, and in the list of versions.
+    // Reserve memory for three copies of each value: encoded, decoded, and in the list of versions.
     let value_bytes = if with_values { 3 * bytes_max } else { 0 };
     let gate = caller.admit(&web.node, "/mokv.inspect.v1.Inspect/ListVersions").await?;
     let _memory = gate.reserve_all_results(value_bytes + limit * (found.key.len() + EVENT_BYTES)).await?;
@@ -95,7 +95,8 @@ pub(super) async fn of_key<S: HttpService>(
     caller.respond(to_json).await
 }
 
-/// Responds with the version that `request` selects. The list of changes is empty if the key did not exist then.
+/// Responds with the key's version at the requested time or revision. The `changes` list is empty if the key did not
+/// exist at that point.
 async fn version_at<S: HttpService>(
     caller: &Caller<S>,
     request: ReadPastRequest,

@@ -21,7 +21,7 @@ pub(super) struct Object {
     kind: MessageDescriptor,
     /// The number of the latest field, and whether it is a list.
     latest: Option<(u32, bool)>,
-    /// The nested object that is still incomplete, and the number of its bytes that are yet to come.
+    /// The nested object that is being written, and the number of protobuf bytes that it still needs.
     open: Option<(Box<Object>, usize)>,
 }
 
@@ -31,8 +31,10 @@ impl Object {
         Self { kind, latest: None, open: None }
     }
 
-    /// Appends protobuf fields. Only a nested message may be split across calls. The items of a list must be adjacent,
-    /// as prost encodes them.
+    /// Converts encoded protobuf `fields` to JSON and appends them to `text`.
+    ///
+    /// Only a nested message may be split across calls. The items of a repeated field must be adjacent, which is how
+    /// prost encodes them.
     pub(super) fn add(&mut self, mut fields: Bytes, text: &mut Vec<u8>) -> Result<(), Status> {
         while !fields.is_empty() {
             if let Some((object, missing)) = self.open.take() {
