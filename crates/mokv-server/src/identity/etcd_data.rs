@@ -54,7 +54,8 @@ pub(crate) async fn check(disk: &dyn Disk, data_dir: &Path) -> Result<(), Identi
 }
 
 impl DataDir {
-    /// Creates an empty file where etcd expects its directory, which makes etcd refuse to start here.
+    /// Prevents etcd from starting on this data directory, by creating an empty file in place of its `member`
+    /// directory.
     pub(crate) async fn keep_etcd_out(&self) {
         let (disk, dir) = (self.disk(), self.path().to_owned());
         let creating = self.inner.tasks.run_disk("identity", async move {
@@ -87,8 +88,8 @@ async fn is_restored(disk: &dyn Disk, dir: &Path) -> bool {
     if let Ok(bytes) = disk::read(disk, &dir.join(FILE)).await {
         return file::decode(&bytes).is_ok_and(|identity| identity.origin.is_some());
     }
-    // The identity file is missing during a restore, and unreadable if the restore ran as root. Fall back to file
-    // names.
+    // Fall back to checking file names, because the identity file is missing during a restore, and is unreadable if the
+    // restore ran as root.
     let paths = entries(disk, dir).await;
     let has = |name| paths.contains(&dir.join(name));
     has(MEMBER) && (has(RESTORING) || has(FILE))

@@ -17,8 +17,8 @@ pub fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Formats a Unix time in milliseconds for messages, such as `2026-12-22T12:03:10.250Z`. The commands' `--at` reads
-/// this form as the same moment in any time zone.
+/// Formats a Unix time in milliseconds for messages, such as `2026-12-22T12:03:10.250Z`. The result is in UTC, so users
+/// can pass it to `--at` in any time zone.
 pub fn timestamp(time_ms: u64) -> String {
     let time = i64::try_from(time_ms).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default();
     time.to_rfc3339_opts(SecondsFormat::Millis, true)
