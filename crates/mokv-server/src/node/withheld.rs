@@ -77,8 +77,7 @@ impl Withheld {
         Some(state.oldest_served()).filter(|oldest| state.is_overdue && (1..ALL).contains(oldest))
     }
 
-    /// Returns whether all old revisions have been blocked for too long, because this node has not caught up with a
-    /// leader.
+    /// Returns whether reads of old revisions have timed out waiting for this node to catch up with a leader.
     pub(crate) fn is_all_overdue(&self) -> bool {
         let state = *self.0.borrow();
         state.is_overdue && state.oldest_served() == ALL

@@ -49,8 +49,8 @@ impl Default for RaftOptions {
 impl RaftOptions {
     /// Returns how long the leader may be unresponsive before the followers try to replace it.
     ///
-    /// `suspect_after` is ignored if read leases are enabled, because a faster failover makes stale reads more likely.
-    /// A leader whose clock stopped during a pause still trusts its lease when it resumes.
+    /// With read leases, this is a full election timeout instead of `suspect_after`. A paused leader may still trust
+    /// its lease when it resumes, so replacing it sooner would make stale reads more likely.
     pub fn patience(&self) -> Duration {
         let quick = self.suspect_after.filter(|_| self.lease.length.is_zero() || mutant!(LeaseHolderSuspectedEarly));
         quick.unwrap_or(self.election_timeout_max + self.election_timeout_min)

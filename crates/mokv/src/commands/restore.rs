@@ -167,7 +167,7 @@ impl RestoreArgs {
         let (known, purged_but_present): (Vec<_>, Vec<_>) = plan.left_out.drain(..).partition(is_known);
         plan.left_out = known;
         self.preview(&past, &plan)?;
-        // Report a purged key only if it would have been restored. An existing key is restored only with --exact.
+        // Warn of purged keys, which cannot be restored. Without --exact, only missing keys need the warning.
         let mut purged = past.purged.clone();
         purged.retain(|key| self.exact || purged_but_present.iter().all(|change| change.key != key));
         name_skipped(&purged, "whose earlier values were purged", usize::MAX);

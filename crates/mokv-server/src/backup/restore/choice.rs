@@ -14,7 +14,7 @@ use crate::node::Node;
 /// Interval at which a running node checks which backup a restore would choose.
 const REHEARSAL_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Delay before the first check, and between checks while there is a warning.
+/// Delay before the node first tests which backup `restore-from` would choose. Also the retry interval if that test fails.
 const REHEARSAL_RETRY: Duration = Duration::from_secs(30);
 
 /// The backup that a restore starts from.

@@ -211,7 +211,7 @@ impl Backup {
         let folder = self.folder().unwrap_or_default();
         let outline = Outline::read(&**self.target(), &folder, u64::MAX).await?;
         self.purges_in(&folder, &outline).await.map(|found| found.list).map_err(|error| {
-            BackupError::Local(format!("no leader has checked the backup, and its purges cannot be read: {error}"))
+            BackupError::Local(format!("cannot read the backup's list of purged keys, which restores need: {error}"))
         })
     }
 

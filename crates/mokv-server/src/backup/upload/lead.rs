@@ -175,8 +175,7 @@ impl Shipper<'_> {
             let wants_upload = asked.iter().any(|request| request.upload);
             let is_urgent = wants_upload || (backoff.is_none() && !self.suspects.is_empty());
             let checks = began >= check_at || is_urgent || (!asked.is_empty() && began >= rested_at);
-            // After a failure, upload with every check, because only a successful upload shows that the backup works
-            // again.
+            // After a failure, also retry the upload at each health check. Only a successful upload clears the failure.
             let uploads = began >= upload_at || is_urgent || (checks && backoff.is_some());
             if !checks && !uploads {
                 continue;

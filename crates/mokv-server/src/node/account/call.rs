@@ -27,7 +27,7 @@ const JSON_TIMES: usize = 4;
 /// Results up to this size need no memory reservation, because each call already reserves [`CALL_BYTES`].
 pub(crate) const SMALL_RESULT_BYTES: usize = 1 << 10;
 
-/// A call that reserves at least this many bytes is reported as the cause if its connection is closed to free memory.
+/// When the node closes a connection to free memory, it blames only calls that reserved at least this many bytes.
 const BLAMED_BYTES: usize = 16 << 10;
 
 /// Parsing JSON can take this many times as long as formatting it.
