@@ -34,7 +34,11 @@ fn describe(arg: &Arg) -> String {
     if !values.is_empty() && arg.get_action().takes_values() {
         text += &format!(". One of {}", values.join(", "));
     }
-    if let ([default], true) = (arg.get_default_values(), arg.get_action().takes_values()) {
+    for alias in arg.get_visible_aliases().unwrap_or_default() {
+        text += &format!(". Also called `--{alias}`");
+    }
+    let shows_default = arg.get_action().takes_values() && !arg.is_hide_default_value_set();
+    if shows_default && let [default] = arg.get_default_values() {
         text += &format!(". Default: `{}`", default.display());
     }
     if let Some(variable) = arg.get_env() {
@@ -111,4 +115,11 @@ fn reference_of_the_commands_is_current() {
         fs::read_to_string(PAGE).is_ok_and(|old| old == page),
         "docs/commands.md is outdated: run `make reference`"
     );
+}
+
+#[test]
+fn every_argument_has_a_meaning_and_no_default_is_blank() {
+    let page = page().expect("a String grows as needed");
+    let blank: Vec<_> = page.lines().filter(|row| row.ends_with("|  |") || row.contains("Default: ``")).collect();
+    assert!(blank.is_empty(), "{blank:#?}");
 }
