@@ -89,8 +89,9 @@ pub(super) fn after_listed_restore(cluster: &InitialCluster, name: &str) -> Stri
 /// backup.
 pub(super) fn warning_of_single_restore(members: &InitialCluster, source: &str, data_dir: &Path) -> String {
     let dir = data_dir.display();
-    let command =
-        |name| format!("\n  mokv snapshot restore {source} --data-dir {dir} --node-name {name} --initial-cluster {members}");
+    let command = |name| {
+        format!("\n  mokv snapshot restore {source} --data-dir {dir} --node-name {name} --initial-cluster {members}")
+    };
     format!(
         "warning: another member could start alone and empty, if its --initial-cluster lists only itself, as on kubeadm's \
          first control plane.\n\
