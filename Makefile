@@ -3,7 +3,7 @@
 .DEFAULT_GOAL := quickstart
 .PHONY: help check fix reference binary verify test lint lint-variants lint-scripts docs oldest-rust deny past-model sim soak mutants \
 	faults root-faults interop upgrade fuzz compat readme openapi redis-clients etcd-clients etcd-agreement console \
-	example bench compare compare-all loads failover hostile gray stability histories endurance
+	example bench compare compare-all loads failover hostile gray stability histories endurance figures
 
 # Number of seeds for `make sim`. Set SEED to replay a single seed instead.
 SEEDS ?= 500
@@ -36,7 +36,7 @@ need = @command -v $(1) >/dev/null || { echo "$(1) is missing: $(2)" >&2; exit 1
 # Builds an optimised mokv, and mokv-check beside it.
 build_with_checker = cargo build --locked --release --bin mokv --bin mokv-check --workspace
 
-compare = tests/compare/compare.py $(built)/production/mokv --write docs/performance.md
+compare = tests/compare/compare.py $(built)/production/mokv --write docs/benchmarks.md
 histories = tests/compare/histories.py $(built)/release/mokv $(ARGS)
 
 ##@ Editing
@@ -115,8 +115,8 @@ root-faults: ## Run only the fault tests that need root, which `make test` leave
 	RUST_TEST_THREADS=2 cargo test --workspace --test processes --locked -- --ignored faults::
 
 gray: ## Measure how long half-broken machines and links stop mökv and etcd (needs root; ARGS=leader-paused runs one fault)
-	$(build_with_checker)
-	tests/compare/gray.py $(built)/release/mokv $(ARGS)
+	cargo build --locked --profile production
+	tests/compare/gray.py $(built)/production/mokv $(ARGS)
 
 stability: ## Check that busy cores, slow disks and a slow network cause no election, and measure idle CPU use (needs root)
 	$(build_with_checker)
@@ -130,8 +130,8 @@ histories: ## Check linearizability under the faults of `make gray`, with and wi
 	$(if $(OLD),$(histories) --old $(OLD) --read-lease 200ms)
 
 endurance: ## Run six nodes for an hour with every feature on, clients of every API and a fault every 20 s (needs root)
-	$(build_with_checker)
-	tests/endurance/run $(built)/release/mokv $(ARGS)
+	cargo build --locked --profile production
+	tests/endurance/run $(built)/production/mokv $(ARGS)
 
 interop: ## Test gossip against HashiCorp Serf (apt-get install serf)
 	cargo test --workspace --test serf --locked interop::
@@ -177,7 +177,7 @@ example: binary ## Run the example that embeds a node, and check that it keeps i
 bench: ## Run the benchmarks
 	cargo bench --workspace
 
-compare: ## Compare mökv with etcd and Redis from the PATH, and update docs/performance.md (OLD=path also prints another mökv)
+compare: ## Compare mökv with etcd and Redis from the PATH, and update docs/benchmarks.md (OLD=path also prints another mökv)
 	cargo build --locked --profile production
 	$(compare) $(if $(OLD),--beside $(OLD))
 
@@ -187,7 +187,7 @@ compare-all: compare ## Also measure five nodes, delays of 1 and 5 ms (needs roo
 	$(compare) --seconds 1 --delay 5 --only '^(Put|Range)(, follower)?/'
 	$(compare) --seconds 1 --read-lease 20ms --only '^Range/(1|64)$$'
 	$(compare) --seconds 1 --read-lease 20ms --delay 5 --only '^Range/(1|64)$$'
-	tests/compare/growth.py $(built)/production/mokv --write docs/performance.md
+	tests/compare/growth.py $(built)/production/mokv --write docs/benchmarks.md
 
 loads: ## Run the loads of Kubernetes, registries and locks on mökv and etcd, and update their plot (needs root, go and etcd)
 	cargo build --locked --profile production
@@ -198,8 +198,12 @@ failover: ## Compare the time without writes and the lost writes of Redis with S
 	$(build_with_checker)
 	$$(tests/venv failover redis==8.2.1)/bin/python tests/compare/lost_writes.py $(built)/release/mokv --write docs/redis.md
 
-hostile: ## Send expensive requests to mökv and etcd beside a well-behaved client, and update docs/performance.md
+hostile: ## Send expensive requests to mökv and etcd beside a well-behaved client, and update docs/fault-benchmarks.md
 	cargo build --locked --profile production
-	tests/compare/hostile.py $(built)/production/mokv --write docs/performance.md
+	tests/compare/hostile.py $(built)/production/mokv --write docs/fault-benchmarks.md
+
+figures: compare-all loads hostile ## Measure all tables and plots of docs/performance.md on one build (needs root; takes 2 hours)
+	$(MAKE) gray ARGS='--write docs/fault-benchmarks.md --plot docs/images/faults.svg'
+	for run in 1 2 3 4 5; do tests/compare/failover $(built)/production/mokv || exit; done
 
 include deploy/targets.mk

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares mökv, etcd and Redis with one load generator, `mokv bench`, and prints the tables of docs/performance.md.
+"""Compares mökv, etcd and Redis with one load generator, `mokv bench`, and prints the tables of docs/benchmarks.md.
 
 All stores run on this machine. They take turns in each round, and the tables show the medians of the rounds.
 `etcd` and `redis-server` are taken from the PATH. A store that is not installed is left out.
@@ -60,8 +60,8 @@ WORKLOADS = [
     Workload("Put of 64 KiB", 16, "set --keys 10 --value-size 65536"),
 ]
 
-# The rows of the summary at the top of the page, by workload name and callers.
-SUMMARY = {
+# The titles of the plotted rows, by workload name and callers.
+PLOTTED = {
     ("Put", 1): "writes, 1 caller",
     ("Put", 64): "writes, 64 callers",
     ("Range", 1): "reads, 1 caller",
@@ -69,7 +69,7 @@ SUMMARY = {
     ("events, 1,000 watchers", 1): "events to 1,000 watchers",
 }
 
-# The summary's plot, relative to the page.
+# The plot's path, relative to the page.
 PLOT = "images/throughput.svg"
 
 
@@ -146,19 +146,21 @@ def full_table(comparison: Comparison, names: list[str]) -> str:
     return text
 
 
-def write_summary(comparison: Comparison, names: list[str], page: Path) -> None:
-    """Replaces the page's summary and its plot. Does nothing unless all rows of the summary were measured."""
+def ratio_table(comparison: Comparison, names: list[str]) -> str:
+    """Formats the results without absolute speeds, which cannot be compared with those of another run."""
+    rows = []
+    for workload, results in comparison.results.items():
+        latencies = [f"{results[name].p99_ms:.1f}" if name in results else "" for name in names]
+        rows.append([workload.name, str(workload.callers), *ratios(results, names), *latencies])
+    return table(["", "callers", *ratio_titles(names), *(f"{name}: p99 ms" for name in names)], rows)
+
+
+def write_plot(comparison: Comparison, names: list[str], page: Path) -> None:
+    """Replaces the plot beside the page. Does nothing unless all of its rows were measured."""
     measured = {(workload.name, workload.callers): results for workload, results in comparison.results.items()}
-    if not SUMMARY.keys() <= measured.keys():
-        return
-    rows, bars = [], {}
-    for workload, title in SUMMARY.items():
-        bars[title] = {name: measured[workload][name].per_second for name in names}
-        rows.append([title, *(f"{speed:,.0f}" for speed in bars[title].values()), *ratios(measured[workload], names)])
-    summary = table(["per second", *names, *ratio_titles(names)], rows)
-    replace(f"{summary}\n\n![The same figures as a bar chart]({PLOT})", page, "summary")
-    (page.parent / PLOT).parent.mkdir(exist_ok=True)
-    (page.parent / PLOT).write_text(bar_chart(bars))
+    if PLOTTED.keys() <= measured.keys():
+        bars = {title: {name: measured[key][name].per_second for name in names} for key, title in PLOTTED.items()}
+        (page.parent / PLOT).write_text(bar_chart(bars))
 
 
 def is_headline(options: argparse.Namespace) -> bool:
@@ -172,6 +174,8 @@ def start_stores(options: argparse.Namespace, work: Path, hosts: list[network.Ho
     yield start_mokv(options.mokv, "mökv", work, hosts, leases, has_redis=True)
     for number, binary in enumerate(options.beside):
         yield start_mokv(binary, binary.name, work, hosts)
+    if options.nodes > 3:
+        yield start_mokv(options.mokv, "three-node mökv", work, hosts[:3], leases)
     if shutil.which("etcd"):
         yield start_etcd(work, hosts)
     else:
@@ -202,9 +206,11 @@ def report(comparison: Comparison, names: list[str], options: argparse.Namespace
         # `start_stores` puts the --beside binaries right after mökv.
         names = [names[0], *names[1 + len(options.beside) :]]
         section = f"{options.nodes} nodes, {options.delay:g} ms{', read lease' if options.read_lease else ''}"
-        replace(full_table(comparison, names), options.write, section)
         if is_headline(options):
-            write_summary(comparison, names, options.write)
+            replace(full_table(comparison, names), options.write, section)
+            write_plot(comparison, names, options.write)
+        else:
+            replace(ratio_table(comparison, names), options.write, section)
 
 
 def main() -> None:
@@ -220,7 +226,7 @@ def main() -> None:
     parser.add_argument(
         "--only", default="", help="regular expression that selects rows: NAME/CALLERS, or 'Redis port'"
     )
-    parser.add_argument("--write", type=Path, help="page whose tables are replaced: docs/performance.md")
+    parser.add_argument("--write", type=Path, help="page whose tables are replaced: docs/benchmarks.md")
     options = parser.parse_args()
     if len({binary.name for binary in options.beside}) < len(options.beside):
         parser.error("the --beside binaries need different file names, which become their column titles")

@@ -20,6 +20,7 @@ from pathlib import Path
 import scenarios
 from machines import Machine, command_line, highest_term, is_leading, node_flags, start_cluster
 from page import publish, table
+from plot import outage_chart
 from probes import READ, WRITE, Probes
 from scenarios import SCENARIOS, Aim, Scenario
 from stores import encoded
@@ -136,11 +137,14 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=20, help="how long each fault lasts (20)")
     parser.add_argument("--store", choices=["mokv", "etcd", "both"], default="both", help="what to measure (both)")
     parser.add_argument("--write", type=Path, help="page whose section 'gray' is replaced with the table")
+    parser.add_argument("--plot", type=Path, help="SVG file that receives a plot of both stores")
     options = parser.parse_intermixed_args()
     has_mokv, has_etcd = options.store != "etcd", options.store != "mokv"
     if has_etcd and not shutil.which("etcd"):
         parser.error("etcd is not on the PATH: install it, or pass --store mokv")
-    rows, missed, etcd_name = [], [], "etcd"
+    if options.plot and options.store != "both":
+        parser.error("--plot needs both stores")
+    rows, missed, outages, etcd_name = [], [], {}, "etcd"
     for scenario in options.scenarios or SCENARIOS:
         row = [scenario.name]
         if has_mokv:
@@ -154,10 +158,14 @@ def main() -> None:
             etcd_name = theirs.store if theirs else etcd_name
             row += theirs.cells() if theirs else ["run failed", "", ""]
         rows.append(row)
+        if options.plot and ours and theirs:
+            outages[scenario.name] = [(result.writes.seconds, str(result.writes)) for result in (ours, theirs)]
     head = ["fault"]
     head += ["mökv: no write, s", "no read, s", "new terms", "aim, s", "result"] if has_mokv else []
     head += [f"{etcd_name}: no write, s", "no read, s", "new terms"] if has_etcd else []
     publish(table(head, rows), options.write, "gray")
+    if options.plot:
+        options.plot.write_text(outage_chart(outages))
     if missed:
         raise SystemExit(f"mökv failed in: {' '.join(missed)}")
 

@@ -236,7 +236,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("mokv", type=Path, help="the binary to measure")
     parser.add_argument("--pairs", type=int, default=10_000_000, help="size of the large cluster (10 million)")
-    parser.add_argument("--write", type=Path, help="page whose table is replaced: docs/performance.md")
+    parser.add_argument("--write", type=Path, help="page whose table is replaced: docs/benchmarks.md")
     options = parser.parse_args()
     if options.pairs <= SMALL:
         parser.error(f"--pairs must be larger than {SMALL}")

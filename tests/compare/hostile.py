@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Sends expensive requests to three nodes, and measures what a well-behaved client notices.
 
-Prints the table of docs/performance.md. etcd gets the same requests if it is on the PATH. A node that exceeds its memory
+Prints the table of docs/fault-benchmarks.md. etcd gets the same requests if it is on the PATH. A node that exceeds its memory
 cap is killed and started again, as in a container.
 """
 

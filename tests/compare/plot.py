@@ -41,11 +41,7 @@ def ratio_chart(ratios: dict[str, tuple[float, float]]) -> str:
     title = "How many times better than etcd: speed (upper bar), and the servers' CPU time (lower bar)"
     parts = [text(MARGIN, MARGIN, title)]
     for doublings in range(-1, 8):
-        x = one + doublings * per_doubling
-        parts += [
-            text(x, top - LINE_HEIGHT, f"{2**doublings:g}", ' text-anchor="middle"'),
-            f'<line x1="{x}" x2="{x}" y1="{top}" y2="{bottom}" stroke="{"#e5e7eb" if doublings else "black"}"/>',
-        ]
+        parts += grid_line(one + doublings * per_doubling, top, bottom, f"{2**doublings:g}", is_origin=not doublings)
     for number, (row, pair) in enumerate(ratios.items()):
         y = top + number * LINE_HEIGHT
         ends = [one + round(per_doubling * max(-2, min(6.5, math.log2(ratio)))) for ratio in pair]
@@ -54,6 +50,31 @@ def ratio_chart(ratios: dict[str, tuple[float, float]]) -> str:
             parts.append(f'<rect {box} fill="{colour if end >= one else LOSS_COLOUR}"/>')
         parts += [text(MARGIN, y, row), text(max(one, *ends) + 6, y, f"{pair[0]:.1f} / {pair[1]:.1f}")]
     return document(parts, bottom + MARGIN)
+
+
+def outage_chart(outages: dict[str, list[tuple[float, str]]]) -> str:
+    """Draws mökv's and etcd's outage for each fault. Each is given in seconds and as text. Long bars are cut off."""
+    zero, per_second, seconds_max, bar_height = 210, 70, 6, 7
+    top, bottom = MARGIN + 2 * LINE_HEIGHT, MARGIN + (2 + len(outages)) * LINE_HEIGHT
+    parts = [text(MARGIN, MARGIN, "Longest time without a write, in seconds: mökv (upper bar) and etcd (lower bar)")]
+    for second in range(seconds_max):
+        parts += grid_line(zero + second * per_second, top, bottom, str(second), is_origin=not second)
+    for number, (fault, pair) in enumerate(outages.items()):
+        y = top + number * LINE_HEIGHT
+        widths = [round(per_second * min(seconds, seconds_max)) for seconds, _ in pair]
+        for place, (width, colour) in enumerate(zip(widths, (FIRST_COLOUR, OTHER_COLOUR), strict=True)):
+            box = f'x="{zero}" y="{y + 3 + place * bar_height}" width="{width}" height="{bar_height}"'
+            parts.append(f'<rect {box} fill="{colour}"/>')
+        parts += [text(MARGIN, y, fault), text(zero + max(widths) + 6, y, " / ".join(label for _, label in pair))]
+    return document(parts, bottom + MARGIN)
+
+
+def grid_line(x: int, top: int, bottom: int, label: str, *, is_origin: bool) -> list[str]:
+    """Draws a vertical line with a label above it."""
+    return [
+        text(x, top - LINE_HEIGHT, label, ' text-anchor="middle"'),
+        f'<line x1="{x}" x2="{x}" y1="{top}" y2="{bottom}" stroke="{"black" if is_origin else "#e5e7eb"}"/>',
+    ]
 
 
 def document(parts: list[str], y: int) -> str:
