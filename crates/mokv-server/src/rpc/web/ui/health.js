@@ -91,7 +91,7 @@ function figures({ nodes, events, problem }) {
     ["Time since election", duration(elected && Math.max(0, Date.now() - elected.time_ms))],
     ["Raft term", count(leader?.term)],
     ["Writes per second", rate(leader?.writes_per_second)],
-    ["Write latency, p99", duration(leader?.write_p99_us && leader.write_p99_us / 1000)],
+    ["Write latency, p99", duration(leader?.write_p99_us ? leader.write_p99_us / 1000 : null)],
     ["Keys", count(leader?.keys)],
     ["Data size", bytes(leader?.memory_bytes)],
     ["Backup", backupState(problem ? undefined : leader, nodes)],
