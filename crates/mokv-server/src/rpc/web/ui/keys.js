@@ -115,7 +115,7 @@ function toolbar({ prefix, search }, access) {
         name: "target",
         type: "search",
         value: search,
-        placeholder: "Key, prefix, part or pattern",
+        placeholder: "Key, prefix or pattern",
         "aria-label": "Go to a key or prefix",
         autocapitalize: "none",
         autocomplete: "off",
