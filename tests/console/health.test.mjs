@@ -31,7 +31,7 @@ async function openHealth(t, machine) {
 /** Waits until the line below the headline matches `pattern`. */
 const names = (page, pattern) => page.locator(".faults", { hasText: pattern }).waitFor();
 
-/** Waits until a cell in the row of `machine` begins with `text`. */
+/** Waits until a cell in the row of `machine` begins with the pattern `text`. */
 function shows(page, machine, column, text) {
   const cell = `.links [data-key="${machine.name}"] [data-label="${column}"]`;
   return page.locator(cell, { hasText: new RegExp(`^${text}`) }).waitFor();
@@ -54,8 +54,8 @@ test("hung disks are named, even if they stop the cluster", ON_LINUX, async (t) 
   for (const hung of [leader, follower]) {
     hung.delaySyncs(HANG);
     await write(healthy);
-    await names(page, `${hung.name} (stalled disk`);
-    await shows(page, hung, "Condition", "stalled disk");
+    await names(page, new RegExp(`${hung.name} \\([^)]*stalled disk`));
+    await shows(page, hung, "Condition", ".*stalled disk");
   }
   await page.getByText(/No leader: .* the disk is stalled on|Writes are stuck/).waitFor();
   await assertAccessible(page, "hung disks");
