@@ -1,4 +1,4 @@
-// Takes the pictures in docs/images from a real three-node cluster. It takes about two minutes.
+// Takes the pictures in docs/images from real three-node clusters. It needs Linux, and takes about two minutes.
 //
 // usage: BINARY=target/release/mokv CHROMIUM=/usr/bin/chromium node tests/console/pictures.mjs
 //
@@ -10,6 +10,7 @@ import { fileURLToPath } from "node:url";
 
 import { Browser } from "./browser.mjs";
 import { Cluster, Store } from "./cluster.mjs";
+import { HANG, startMachines } from "./machines.mjs";
 
 const IMAGES = fileURLToPath(new URL("../../docs/images/", import.meta.url));
 
@@ -60,7 +61,7 @@ async function takePictures(page, url) {
   };
   await page.goto(`${url}#health`);
   await page.getByText("All 3 voters are responding.").waitFor();
-  await take("overview", 800);
+  await take("overview", 900);
 
   await page.goto(`${url}#nodes`);
   await page.getByRole("button", { name: "node-2" }).waitFor();
@@ -71,7 +72,7 @@ async function takePictures(page, url) {
   await page.getByText("History", { exact: true }).click();
   const compare = page.getByRole("button", { name: /^Compare or restore/ }).first();
   await compare.waitFor();
-  await take("keys", 610);
+  await take("keys", 635);
 
   await compare.click();
   await page.getByRole("button", { name: /^Restore revision/ }).waitFor();
@@ -80,6 +81,22 @@ async function takePictures(page, url) {
   const { x, y, width, height } = await page.getByRole("dialog").boundingBox();
   const clip = { x: x + 6, y: y + 6, width: width - 12, height: height - 12 };
   await page.screenshot({ path: `${IMAGES}console-restore.png`, clip });
+}
+
+async function takeFaults(browser, page) {
+  let stop;
+  try {
+    const [leader, one, other] = await startMachines({ after: (cleanUp) => (stop = cleanUp) });
+    one.cutFrom.add(other);
+    other.delaySyncs(HANG);
+    await new Store(leader.url).put(CONFIG_KEY, settings(8, "5s"));
+    await page.setViewportSize({ width: WIDTH, height: 475 });
+    await page.goto(await browser.consoleOf(leader.url));
+    await page.locator(".faults", { hasText: "stalled disk" }).waitFor();
+    await page.screenshot({ path: `${IMAGES}console-faults.png` });
+  } finally {
+    await stop?.();
+  }
 }
 
 mkdirSync(IMAGES, { recursive: true });
@@ -98,6 +115,7 @@ try {
   browser = await Browser.start();
   const person = await browser.person({ viewport: { width: WIDTH, height: 680 }, colorScheme: "light" });
   await takePictures(await person.newPage(), await browser.consoleOf(cluster.urls[0]));
+  await takeFaults(browser, await person.newPage());
   browser.assertNoFaults();
 } finally {
   writing.abort();
