@@ -210,6 +210,15 @@ fn no_leader(view: &View<'_>) -> Option<Finding> {
     if voters == 0 {
         return Some(finding("no_leader", Severity::Critical, "No cluster has formed yet".into()).because(reasons));
     }
+    let is_followed =
+        |leader: &&&NodeReport| view.answering().any(|node| node.ready && node.leader_id == leader.node_id);
+    if let Some(leader) = silent.iter().find(is_followed) {
+        let summary = format!(
+            "No leader answered: {} has just failed, or the link to it is slow or broken. Try again, or ask another node",
+            leader.name
+        );
+        return Some(finding("no_leader", Severity::Critical, summary).because(reasons).on(silent));
+    }
     let stalled: Vec<&NodeReport> = view.voters().filter(|node| has_stalled_disk(node)).collect();
     let summary = if up < needed {
         let silent = names(silent.clone());
@@ -831,6 +840,13 @@ mod tests {
         let apart = |id| NodeReport { reaches: vec![1, 2], ..node(id) };
         assert_eq!(faults(&[node(1), apart(2), silent_node(3)]), [["node-2", "node-3", "unreachable"]]);
         assert_eq!(faults(&[apart(1), apart(2), silent_node(3)]), [["node-3", "", "not responding"]]);
+    }
+
+    #[test]
+    fn recovery_is_not_suggested_while_a_node_follows_the_silent_leader() {
+        let nodes = [silent_node(1), silent_node(2), NodeReport { leader_id: 1, ..node(3) }];
+        let found = no_leader(&view(&nodes, &[])).expect("a finding");
+        assert!(found.summary.starts_with("No leader answered: node-1") && found.commands.is_empty(), "{found:?}");
     }
 
     #[test]

@@ -26,8 +26,9 @@ use crate::store::KeyRange;
 use crate::store::access::{Needs, Principal, ROOT};
 use crate::types::units::{micros, millis};
 
-/// Timeout for fetching a member's health report, including the time the member spends probing its peers.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for fetching a member's health report. It covers the member's slowest probe of its peers, plus the longest
+/// round trip that counts as reachable.
+const REPORT_TIMEOUT: Duration = LARGE_PING_TIMEOUT.saturating_add(REACH_TIMEOUT);
 
 /// Timeout for a ping with a large payload. It leaves time to connect and retransmit twice, provided that the
 /// round-trip time is below `NEAR`.

@@ -5,7 +5,7 @@ import { repeat } from "./refresh.js";
 
 const INTERVAL_MS = 2_000;
 
-/** Time without an answer after which the last poll is out of date. A node waits only 1 s for the other nodes. */
+/** Time without an answer after which the last poll is out of date. A node waits about 1 s for the other nodes. */
 const OVERDUE_MS = 5_000;
 
 /**

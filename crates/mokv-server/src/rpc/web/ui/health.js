@@ -60,7 +60,7 @@ function hasCritical(findings) {
 
 function headline({ findings, nodes, voters, tolerates, problem }) {
   if (problem) return "The cluster's health is unknown";
-  if (!leaderOf(nodes)) return "No leader: writes fail";
+  if (!leaderOf(nodes)) return nodes.some((node) => node.ready) ? "No leader answered" : "No leader: writes fail";
   if (hasCritical(findings)) return "Some requests fail, or data is at risk";
   if (voters === 1) return "Single node: if it fails, the cluster is down";
   if (tolerates === 0) return "If one more node fails, writes stop";
