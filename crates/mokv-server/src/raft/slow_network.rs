@@ -12,6 +12,11 @@ const IN_A_ROW: u32 = 5;
 /// Minimum interval between repeated warnings about a slow network.
 const TOLD_AGAIN: Duration = Duration::from_secs(600);
 
+/// Returns whether a round trip takes over half of the heartbeat interval. The other half is for the follower's disk.
+pub(super) fn is_slow(round_trip: Duration, heartbeat_interval: Duration) -> bool {
+    round_trip > heartbeat_interval / 2
+}
+
 /// Detects a slow network by comparing round-trip times with the heartbeat interval.
 #[derive(Debug)]
 pub(super) struct SlowNetwork {
@@ -27,8 +32,7 @@ impl SlowNetwork {
 
     /// Records the slowest round-trip time of one polling round. Returns `true` if the caller should log a warning.
     pub(super) fn measured(&mut self, longest: Duration, now: Instant) -> bool {
-        // Allow the network only half of the heartbeat interval, leaving the rest for the follower's disk.
-        self.slow = if longest > self.heartbeat_interval / 2 { self.slow + 1 } else { 0 };
+        self.slow = if is_slow(longest, self.heartbeat_interval) { self.slow + 1 } else { 0 };
         let is_due = self.slow >= IN_A_ROW && self.told.is_none_or(|told| now - told >= TOLD_AGAIN);
         if is_due {
             self.told = Some(now);

@@ -72,6 +72,24 @@ fn leader_is_replaced(fault: Gray, outage_ms: u64) {
 }
 
 #[test]
+fn the_doctor_names_slow_links_and_still_finds_the_leader() {
+    each_seed(SEEDS, plan, |world| async move {
+        let leader = rested(&world).await?;
+        let (far, third) = ((leader + 1) % 3, (leader + 2) % 3);
+        for (from, to) in [(far, leader), (leader, far), (far, third), (third, far)] {
+            world.cluster.net().slow_down(from, to, Duration::from_millis(150));
+        }
+        sleep(Duration::from_secs(30)).await;
+        let node = world.cluster.running(far).ok_or("the follower is down")?.node.clone();
+        let findings = node.diagnose(&Principal::Node).await.findings;
+        let faults = findings.iter().flat_map(|finding| &finding.faults);
+        let problems: Vec<&str> = faults.map(|fault| fault.problem.as_str()).collect();
+        let has_leader = findings.iter().all(|finding| finding.kind != "no_leader");
+        ensure(has_leader && problems == ["slow"; 4], format_args!("the findings are {findings:?}"))
+    });
+}
+
+#[test]
 fn a_leader_that_cannot_dial_is_replaced() {
     leader_is_replaced(Gray::CannotDial, 1000);
 }

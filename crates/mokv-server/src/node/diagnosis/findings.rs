@@ -136,6 +136,7 @@ pub fn findings(view: &View<'_>) -> Vec<Finding> {
             found.extend(of_node(view, node));
             found.extend(delays(view, node));
             found.extend(broken_links(view, node));
+            found.extend(slow_links(view, node));
         } else {
             found.push(silent(view, node));
         }
@@ -518,6 +519,23 @@ fn delays(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
         found.push(warning("slow_disk", summary, "slow disk").because([advice.into()]));
     }
     found
+}
+
+/// Reports the slow links of a voter. A read replica may be far away, because writes do not wait for it.
+fn slow_links(view: &View<'_>, node: &NodeReport) -> Option<Finding> {
+    let is_slow = |other: &&NodeReport| node.slow_links_to.contains(&other.node_id) && passes(node, other);
+    let far: Vec<&NodeReport> = view.voters().filter(is_slow).collect();
+    if far.is_empty() || !node.votes {
+        return None;
+    }
+    let summary = format!(
+        "A round trip from {} to {} takes over half of heartbeat-interval, which can delay writes: check the network",
+        node.name,
+        names(far.clone())
+    );
+    let advice = "if the distance is intended, raise heartbeat-interval and the election timeouts";
+    let found = finding("slow_link", Severity::Warning, summary).because([advice.into()]);
+    Some(found.link_faults(far.iter().map(|other| [node, *other]), "slow").on([node]).on(far))
 }
 
 /// Reports the nodes that `node` cannot reach, or can reach only with small messages.

@@ -149,6 +149,7 @@ impl Node {
             election_timeout_ms: millis(self.options().raft.election_timeout_max),
             patience_ms: millis(self.raft().links().patience()),
             redis_time_ahead_ms: self.script_time_ahead().map_or(0, millis),
+            slow_links_to: self.raft().slow_links(),
             has_leader,
             behind_ms: behind_ms(status.lag),
             load: self.recent().load(now),

@@ -23,6 +23,7 @@ use tonic::Status;
 
 use self::link::Timing;
 pub use self::link::{Link, Quality};
+use super::slow_network::is_slow;
 use super::types::{MemberInfo, NodeId};
 use super::{Leader, Raft, RaftOptions};
 use crate::environment::lock::Locked;
@@ -189,6 +190,13 @@ impl Raft {
             }
             sleep(self.links.timing.interval).await;
         }
+    }
+
+    /// Returns the voters whose round-trip time is too long for the heartbeat interval.
+    pub(crate) fn slow_links(&self) -> Vec<NodeId> {
+        let mut links = self.links.all();
+        links.retain(|_, link| is_slow(link.round_trip(), self.heartbeat_interval()));
+        links.into_keys().collect()
     }
 
     /// Returns the name and address of `node` if this node pings it.
