@@ -123,6 +123,19 @@ fn a_login_is_recorded_if_the_client_hangs_up_before_the_refusal() {
 }
 
 #[test]
+fn a_login_is_recorded_if_the_node_cannot_decide_it() {
+    let dir = directory();
+    let (file, node_dir) = (dir.path().join("audit.jsonl"), Certs::new(dir.path(), "ca").make(&["create-node", "n"]));
+    // This node has no cluster, so it has no leader either.
+    let more = ["--tls-dir", &node_dir, "--audit-log", file.to_str().expect("UTF-8"), "--request-timeout", "1s"];
+    let server = Server::start_at(free_ports(3), &dir.path().join("data"), &more, &[]);
+    wait_until("the node listens", || TcpStream::connect(server.endpoint()).is_ok());
+    let node = Node { server, node_dir, user_dir: String::new(), _dir: dir };
+    assert_ne!(node.status("POST /v3/auth/authenticate", "", r#"{"name": "eve", "password": "wrong"}"#), "200");
+    wait_until("the attempt is recorded", || users(&file) == ["eve"]);
+}
+
+#[test]
 fn without_a_file_only_off_hides_events() {
     for (level, is_shown) in [("error", true), ("off", false)] {
         let node = Node::start(&["--log-level", level]);

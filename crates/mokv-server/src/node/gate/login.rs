@@ -71,7 +71,7 @@ impl Gate {
         }
     }
 
-    /// Runs `login`, and writes its result to the audit log. Skips temporary errors, which clients retry.
+    /// Runs `login`, and writes its result to the audit log.
     async fn audit_login<T>(
         &self,
         name: &[u8],
@@ -86,7 +86,8 @@ impl Gate {
             Err(CallError::Request(RequestError::Unauthenticated(why) | RequestError::Refused(why))) => {
                 entry.write("refused", why);
             }
-            Err(_) => {}
+            // Record temporary errors too, because a node without a leader reports a wrong password as one.
+            Err(error) => entry.write("unknown", &error.to_string()),
         }
         result
     }
