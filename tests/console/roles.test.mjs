@@ -117,3 +117,13 @@ test("root sees everything, and logs out", async () => {
   await page.getByLabel("Password").waitFor();
   await page.context().close();
 });
+
+test("without a majority, the login form says what to do instead", async (t) => {
+  t.after(cluster.pauseFollowers());
+  const page = await logIn("ann");
+  await page
+    .getByRole("alert")
+    .getByText(/mokv doctor --tls-dir/)
+    .waitFor();
+  await page.context().close();
+});

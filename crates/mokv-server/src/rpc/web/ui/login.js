@@ -4,6 +4,9 @@ import { postJson } from "./api.js";
 import { notice } from "./dialog.js";
 import { h } from "./dom.js";
 
+const NEEDS_MAJORITY =
+  "A login needs a majority of the voters. Try another node, or run `mokv doctor --tls-dir DIR` with a certificate.";
+
 /** Shows the login form in `place` and calls `done` after a successful login. */
 export function showLogin(place, done) {
   const problem = h("div");
@@ -15,7 +18,7 @@ export function showLogin(place, done) {
       await postJson("login", { user: user.value, password: password.value });
       done();
     } catch (error) {
-      problem.replaceChildren(notice(error.message));
+      problem.replaceChildren(notice(error.status >= 503 ? `${NEEDS_MAJORITY} (${error.message})` : error.message));
       password.select();
     }
   };
