@@ -212,7 +212,8 @@ pub(crate) fn next_commands(data_dir: &Path, name: &str) -> String {
     let dir = data_dir.display();
     format!(
         "start this node:        mokv --data-dir {dir} --node-name {name} --bind-addr THIS_IP:8401\n\
-         start each other node:  mokv --data-dir EMPTY_DIR --node-name OTHER_NAME --bind-addr OTHER_IP:8401 --retry-join THIS_IP:8401"
+         start each other node:  mokv --data-dir EMPTY_DIR --node-name OTHER_NAME --bind-addr OTHER_IP:8401 --retry-join THIS_IP:8401\n\
+         Add your --config-file or other settings to both commands, or the nodes run without TLS and backup."
     )
 }
 
