@@ -24,6 +24,9 @@ use crate::backup::target::{KeyIds, Listed, Object, Target, TargetError, TargetF
 
 const MAGIC: &[u8; 8] = b"mokvseal";
 
+const MISSING_KEY: &str = "the object is encrypted, but there is no backup.key: name its directory in the setting \
+                           backup-secrets, or with `mokv snapshot restore --secrets`";
+
 pub(in crate::backup) const DECRYPTION_FAILED: &str =
     "decryption failed: the object was altered, or its key is not in backup.key";
 
@@ -142,10 +145,7 @@ impl Target for Sealed {
         Box::pin(async move {
             let bytes = self.target.get(name).await?;
             match (&self.keys, bytes.starts_with(MAGIC)) {
-                (None, true) => {
-                    Err(self
-                        .failed(name, "the object is encrypted, but the backup-secrets directory has no backup.key"))
-                }
+                (None, true) => Err(self.failed(name, MISSING_KEY)),
                 (Some(keys), is_sealed) if is_sealed || !self.allows_unencrypted => {
                     Ok(keys.open(proven_name(name), bytes))
                 }
