@@ -1,8 +1,8 @@
 //! Implements the `mokv auth` command.
 
 use clap::{Args, Subcommand};
-use mokv_client::Client;
 use mokv_client::messages::{AccessChange, AccessMode};
+use mokv_client::{Client, Error};
 use serde::Serialize;
 
 use crate::args::cluster::ClusterArgs;
@@ -58,9 +58,13 @@ impl AuthArgs {
                 let client = cluster.client()?;
                 let mode = if report_only { AccessMode::ReportOnly } else { AccessMode::On };
                 // Read the users first, because the caller may lose that permission with the change.
-                let rules = client.access_rules().await?;
+                let lacks_root = match client.access_rules().await {
+                    // Send the change anyway, so that the audit log shows what was attempted.
+                    Err(Error::PermissionDenied(_)) => false,
+                    rules => !rules?.users.iter().any(|user| user.roles.iter().any(|role| role == "root")),
+                };
                 client.change_access(AccessChange::SetMode(mode.into())).await?;
-                if !rules.users.iter().any(|user| user.roles.iter().any(|role| role == "root")) {
+                if lacks_root {
                     note("no user has the root role, so administering the cluster now requires a node certificate");
                 }
                 Ok(())

@@ -136,6 +136,17 @@ fn a_login_is_recorded_if_the_node_cannot_decide_it() {
 }
 
 #[test]
+fn a_refused_change_of_the_access_mode_is_recorded_as_a_change() {
+    let dir = tempfile::tempdir().expect("directory");
+    let file = dir.path().join("audit.jsonl");
+    let node = Node::with_boss(&file);
+    node.as_node(&["user", "add", "app"]).expect("a user without roles");
+    assert_eq!(node.server.ask(&["auth", "enable", "--report-only", "--tls-dir", &node.user_dir]).code, 5);
+    let is_refusal = |line: &str| line.contains("Auth/Change") && line.contains("refused");
+    wait_until("the refusal is recorded", || fs::read_to_string(&file).is_ok_and(|log| log.lines().any(is_refusal)));
+}
+
+#[test]
 fn without_a_file_only_off_hides_events() {
     for (level, is_shown) in [("error", true), ("off", false)] {
         let node = Node::start(&["--log-level", level]);
