@@ -177,6 +177,20 @@ fn a_restored_cluster_keeps_revisions_reaches_earlier_moments_and_reuses_none() 
 }
 
 #[test]
+fn the_backup_does_not_fail_while_a_restored_node_looks_for_other_copies() {
+    let site = Site::new();
+    let first = site.start("first", &[]);
+    store(&first, "k");
+    await_safe(&first);
+    first.stop();
+    assert_eq!(site.restore("n0", &[]).code, 0);
+    let restored = site.start_member(free_ports(9), "", 0);
+    await_safe(&restored);
+    let log = restored.stop_and_say();
+    assert!(!log.contains("backup upload failed"), "{log}");
+}
+
+#[test]
 fn unencrypted_objects_need_an_encrypted_successor_or_a_flag() {
     let site = Site::new();
     let server = site.start("a", &[]);

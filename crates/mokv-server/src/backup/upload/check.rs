@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mokv_proto::internal::BackupRecord;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::backup::format::clock::DAY_MS;
 use crate::backup::format::names::{BaseName, LogName, Note, log_path, note_path, part_path};
@@ -14,12 +14,13 @@ use crate::backup::restore::source::fetch;
 use crate::backup::target::listing::{Outline, logs_after};
 use crate::backup::target::{KeyIds, Object, closed, marker};
 use crate::backup::upload::fork::{Evidence, ForkPoint};
-use crate::backup::upload::lead::Shipper;
+use crate::backup::upload::lead::{POLL, Shipper};
 use crate::backup::upload::ledger::Ledger;
 use crate::backup::{BackupError, Catalog, End};
 use crate::environment::mutants::mutant;
 use crate::store::access::{Principal, Rules};
 use crate::store::features::PERMISSIONS;
+use crate::types::error::RequestError;
 
 /// Timeout for writing the `BackupRecord` through Raft.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,7 +53,14 @@ impl Shipper<'_> {
             }
             Ok(())
         };
-        let recorded = node.change_rules(&Principal::Node, edit, Instant::now() + RECORD_TIMEOUT).await;
+        let deadline = Instant::now() + RECORD_TIMEOUT;
+        let recorded = loop {
+            match node.change_rules(&Principal::Node, edit, deadline).await {
+                // Retry, because a restored node refuses writes for its first few seconds.
+                Err(RequestError::Unavailable { .. }) if Instant::now() + POLL < deadline => sleep(POLL).await,
+                recorded => break recorded,
+            }
+        };
         recorded.map_err(|error| BackupError::Local(format!("failed to record the backup's location: {error}")))
     }
 
