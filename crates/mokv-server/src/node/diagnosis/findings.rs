@@ -478,7 +478,11 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
         add("blocked_change", Severity::Warning, format!("The leader {name} reports: {blocked}"));
     }
     if !node.backup_warning.is_empty() {
-        add("backup_warning", Severity::Warning, format!("The backup needs attention: {}", node.backup_warning));
+        add(
+            "backup_warning",
+            Severity::Warning,
+            format!("The backup needs attention: {} (reported by {name})", node.backup_warning),
+        );
     }
     let ahead = node.clock_ahead_ms - median(view.answering().map(|node| node.clock_ahead_ms).collect());
     if ahead.abs() > CLOCK_MS {
