@@ -52,7 +52,7 @@ pub(crate) struct ListArgs {
     reverse: bool,
 
     /// List only keys that match this pattern as a whole, including their prefix. * matches any text, even /.
-    /// ? matches one character, [a-c] one of a set, and [^a] any other
+    /// ? matches one character, [a-c] one of a set, and [^a] any other. Braces have no special meaning
     #[arg(long = "match", value_name = "GLOB")]
     pattern: Option<KeyPattern>,
 
