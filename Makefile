@@ -202,7 +202,7 @@ hostile: ## Send expensive requests to mökv and etcd beside a well-behaved clie
 	cargo build --locked --profile production
 	tests/compare/hostile.py $(built)/production/mokv --write docs/fault-benchmarks.md
 
-figures: compare-all loads hostile ## Measure all tables and plots of docs/performance.md on one build (needs root; takes 2 hours)
+figures: compare-all loads hostile failover ## Measure all tables and plots of docs/performance.md on one build (needs root; takes 2 hours)
 	$(MAKE) gray ARGS='--write docs/fault-benchmarks.md --plot docs/images/faults.svg'
 	for run in 1 2 3 4 5; do tests/compare/failover $(built)/production/mokv || exit; done
 
