@@ -131,7 +131,8 @@ fn a_login_is_recorded_if_the_node_cannot_decide_it() {
     let server = Server::start_at(free_ports(3), &dir.path().join("data"), &more, &[]);
     wait_until("the node listens", || TcpStream::connect(server.endpoint()).is_ok());
     let node = Node { server, node_dir, user_dir: String::new(), _dir: dir };
-    assert_ne!(node.status("POST /v3/auth/authenticate", "", r#"{"name": "eve", "password": "wrong"}"#), "200");
+    let json = "content-type: application/json\r\n";
+    assert_eq!(node.status("POST /v1/login", json, r#"{"user": "eve", "password": "wrong"}"#), "503");
     wait_until("the attempt is recorded", || users(&file) == ["eve"]);
 }
 
