@@ -35,6 +35,9 @@ const REPORT_TIMEOUT: Duration = LARGE_PING_TIMEOUT.saturating_add(REACH_TIMEOUT
 const LARGE_PING_TIMEOUT: Duration = Duration::from_millis(800);
 const NEAR: Duration = Duration::from_millis(50);
 
+/// Maximum number of round trips for a call on a new connection, including the handshakes of TCP, TLS and HTTP/2.
+const FIRST_CALL_ROUND_TRIPS: u32 = 4;
+
 /// Maximum number of events included in a diagnosis.
 const EVENTS_MAX: usize = 1000;
 
@@ -125,10 +128,11 @@ impl Node {
         if member.node_id == self.node_id() || self.identity_of(member, began + REACH_TIMEOUT).await.is_some() {
             return Some(began.elapsed());
         }
-        // Fall back to the round-trip time measured by pings, because a lost large packet can block the connection used
-        // above. Pings use a separate connection.
+        // Fall back to the pings, which have their own open connection. The call above also fails on a working link if a
+        // lost large packet blocks its connection, or if the member is too far away to connect in time.
         let link = self.raft().links().to(member.node_id).filter(|link| link.answered > Some(began))?;
-        Some(link.round_trip()).filter(|_| link.large_silent_since.is_some())
+        let is_far = FIRST_CALL_ROUND_TRIPS * link.round_trip() > REACH_TIMEOUT;
+        (is_far || link.large_silent_since.is_some()).then(|| link.round_trip())
     }
 
     fn own_report(&self) -> NodeReport {
