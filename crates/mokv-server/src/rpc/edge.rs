@@ -45,6 +45,10 @@ use crate::rpc::metrics::GrpcMetrics;
 use crate::rpc::metrics::grpc::{Call, CallType};
 use crate::store::access::Principal;
 
+/// Extra time before an unauthenticated call is cut off. It lets the handler time out first, because only the handler's
+/// error names the cause.
+const STRANGER_GRACE: Duration = Duration::from_secs(1);
+
 /// Header that lists the compression formats the client accepts. Python and C++ clients always offer gzip, even when
 /// compression is not worthwhile.
 const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
@@ -237,7 +241,7 @@ impl Edge {
             ))
         };
         let request = request.map(|body| Body::new(Limited::new(body, STRANGER_REQUEST_BYTES_MAX).map_err(too_large)));
-        let handler = timeout(self.node.limits().request_timeout, self.handle(principal, request));
+        let handler = timeout(self.node.limits().request_timeout + STRANGER_GRACE, self.handle(principal, request));
         Box::pin(async move { handler.await.unwrap_or_else(|_| Err(CallError::DeadlineExceeded.into())) })
     }
 

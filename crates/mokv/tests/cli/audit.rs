@@ -129,7 +129,6 @@ fn a_login_is_recorded_if_the_node_cannot_decide_it() {
     // This node has no cluster, so it has no leader either.
     let more = ["--tls-dir", &node_dir, "--audit-log", file.to_str().expect("UTF-8"), "--request-timeout", "1s"];
     let server = Server::start_at(free_ports(3), &dir.path().join("data"), &more, &[]);
-    wait_until("the node listens", || TcpStream::connect(server.endpoint()).is_ok());
     let node = Node { server, node_dir, user_dir: String::new(), _dir: dir };
     let json = "content-type: application/json\r\n";
     assert_eq!(node.status("POST /v1/login", json, r#"{"user": "eve", "password": "wrong"}"#), "503");

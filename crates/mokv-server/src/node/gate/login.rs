@@ -117,7 +117,7 @@ impl LoginEntry<'_> {
 impl Drop for LoginEntry<'_> {
     fn drop(&mut self) {
         if self.is_pending {
-            self.write("unknown", "the client stopped waiting for the result");
+            self.write("unknown", "the call was cancelled before it had a result");
         }
     }
 }
