@@ -36,7 +36,7 @@ def bar_chart(groups: dict[str, dict[str, float]]) -> str:
 
 def ratio_chart(ratios: dict[str, tuple[float, float]]) -> str:
     """Draws two bars for each row, which start at a ratio of 1 on a logarithmic axis. Ratios below 1 are red."""
-    one, per_doubling, bar_height = 300, 50, 7
+    one, per_doubling = 300, 50
     top, bottom = MARGIN + 2 * LINE_HEIGHT, MARGIN + (2 + len(ratios)) * LINE_HEIGHT
     title = "How many times better than etcd: speed (upper bar), and the servers' CPU time (lower bar)"
     parts = [text(MARGIN, MARGIN, title)]
@@ -45,28 +45,31 @@ def ratio_chart(ratios: dict[str, tuple[float, float]]) -> str:
     for number, (row, pair) in enumerate(ratios.items()):
         y = top + number * LINE_HEIGHT
         ends = [one + round(per_doubling * max(-2, min(6.5, math.log2(ratio)))) for ratio in pair]
-        for place, (end, colour) in enumerate(zip(ends, (FIRST_COLOUR, OTHER_COLOUR), strict=True)):
-            box = f'x="{min(one, end)}" y="{y + 3 + place * bar_height}" width="{abs(end - one)}" height="{bar_height}"'
-            parts.append(f'<rect {box} fill="{colour if end >= one else LOSS_COLOUR}"/>')
-        parts += [text(MARGIN, y, row), text(max(one, *ends) + 6, y, f"{pair[0]:.1f} / {pair[1]:.1f}")]
+        parts += bar_pair(y, one, ends, row, f"{pair[0]:.1f} / {pair[1]:.1f}")
     return document(parts, bottom + MARGIN)
 
 
 def outage_chart(outages: dict[str, list[tuple[float, str]]]) -> str:
     """Draws mökv's and etcd's outage for each fault. Each is given in seconds and as text. Long bars are cut off."""
-    zero, per_second, seconds_max, bar_height = 210, 70, 6, 7
+    zero, per_second, seconds_max = 210, 70, 6
     top, bottom = MARGIN + 2 * LINE_HEIGHT, MARGIN + (2 + len(outages)) * LINE_HEIGHT
     parts = [text(MARGIN, MARGIN, "Longest time without a write, in seconds: mökv (upper bar) and etcd (lower bar)")]
     for second in range(seconds_max):
         parts += grid_line(zero + second * per_second, top, bottom, str(second), is_origin=not second)
     for number, (fault, pair) in enumerate(outages.items()):
         y = top + number * LINE_HEIGHT
-        widths = [round(per_second * min(seconds, seconds_max)) for seconds, _ in pair]
-        for place, (width, colour) in enumerate(zip(widths, (FIRST_COLOUR, OTHER_COLOUR), strict=True)):
-            box = f'x="{zero}" y="{y + 3 + place * bar_height}" width="{width}" height="{bar_height}"'
-            parts.append(f'<rect {box} fill="{colour}"/>')
-        parts += [text(MARGIN, y, fault), text(zero + max(widths) + 6, y, " / ".join(label for _, label in pair))]
+        ends = [zero + round(per_second * min(seconds, seconds_max)) for seconds, _ in pair]
+        parts += bar_pair(y, zero, ends, fault, " / ".join(label for _, label in pair))
     return document(parts, bottom + MARGIN)
+
+
+def bar_pair(y: int, origin: int, ends: list[int], name: str, figures: str) -> list[str]:
+    """Draws one row with two bars that start at `origin`. A bar that points left is red."""
+    parts, height = [], 7
+    for place, (end, colour) in enumerate(zip(ends, (FIRST_COLOUR, OTHER_COLOUR), strict=True)):
+        box = f'x="{min(origin, end)}" y="{y + 3 + place * height}" width="{abs(end - origin)}" height="{height}"'
+        parts.append(f'<rect {box} fill="{colour if end >= origin else LOSS_COLOUR}"/>')
+    return [*parts, text(MARGIN, y, name), text(max(origin, *ends) + 6, y, figures)]
 
 
 def grid_line(x: int, top: int, bottom: int, label: str, *, is_origin: bool) -> list[str]:
