@@ -18,7 +18,7 @@ use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::store::Position;
 
-/// Lag limit for a node that is still making progress, as a multiple of the limit for a stalled node.
+/// A node that is still making progress may lag this many times longer than a stalled node.
 const BEHIND_TIMES: u32 = 4;
 
 /// Number of disk syncs to allow for in the lag limit. An entry may wait for the sync in progress, and then for its

@@ -134,7 +134,7 @@ impl Pairs {
                 }
                 // The branch of this nested transaction depends on the operations before it, so assume the worst.
                 Some(txn_op::Op::Txn(nested)) => changes.set_all(nested),
-                // Ignore the space that `DeleteKeys` frees, because its transaction never contains another write.
+                // `DeleteKeys` is always the only write in its transaction, so no write needs the space that it frees.
                 Some(txn_op::Op::DeleteKeys(_) | txn_op::Op::Get(_) | txn_op::Op::Scan(_)) | None => {}
             }
         }

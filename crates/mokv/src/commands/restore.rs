@@ -193,8 +193,8 @@ impl RestoreArgs {
 
     /// Returns whether the key is skipped because it has or had a TTL or a lease.
     ///
-    /// Even `--expiring` skips an expiring key created after the restore point, because it may be another client's
-    /// lock.
+    /// With `--expiring`, such a key is skipped only if it was created after the restore point. It may be another
+    /// client's lock, so it must not be deleted.
     fn skips_expiring(&self, change: &Change, past: &Recalled) -> bool {
         if self.expiring { change.create_revision > past.revision && !change.is_permanent() } else { change.expires() }
     }

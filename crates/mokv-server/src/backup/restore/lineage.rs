@@ -95,8 +95,10 @@ impl Cluster {
             || (was_restored && !earlier.notes_life && earlier.last_ms <= self.began_ms)
     }
 
-    /// Returns whether this cluster has replaced `earlier`. The two must have a common origin. In addition, `earlier`
-    /// must have stopped before this cluster took over, unless this cluster forked from it.
+    /// Returns whether this cluster has replaced `earlier`. That requires a common origin, and one of these:
+    ///
+    /// - `earlier` stopped before this cluster took over.
+    /// - This cluster forked from `earlier`.
     pub(in crate::backup) fn succeeds(&self, earlier: &Self) -> bool {
         // Use `origin_ms` to allow for an ancestor whose clock was ahead. Cap the adjustment at `SILENCE_MAX`, because
         // a lost `Note::Origin` is uploaded again with a later timestamp, which is not the time of the takeover.
@@ -341,7 +343,7 @@ pub(in crate::backup) fn own_record(node: &Node, cluster_id: &str) -> BackupReco
     record
 }
 
-/// Sets the backup folder in `record` to `line`, and adds the previous folder to the record's ancestors.
+/// Switches `record` to a new backup folder, whose name is `line`. The previous folder becomes an ancestor.
 pub(in crate::backup) fn begin_line(record: &mut BackupRecord, line: &str, shared_revision: u64) {
     let parent = line_of(record).to_owned();
     record.ancestors.splice(..0, Some(parent).filter(|id| is_cluster_id(id)));

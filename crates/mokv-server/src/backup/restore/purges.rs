@@ -168,8 +168,7 @@ impl Backup {
         }
         for (line, is_closed) in known {
             let is_missing = related.outlines.get(&line).is_none_or(|outline| outline.notes.is_empty());
-            // Ignore a missing backup folder if a newer one has replaced it, because the newer one lists the same
-            // purges.
+            // A closed folder is not needed, because its purges were copied to the folder that replaced it.
             if is_missing && !is_closed && !lines.contains(&line) {
                 related.missing.push(line);
             }

@@ -170,8 +170,8 @@ impl CallBudget {
 
     async fn queue(&self, bytes: usize, length: usize) -> Result<Admitted, CallError> {
         let connection = self.connection();
-        // Unread requests fill the connection's HTTP/2 window. Keep one stream's window free, or the request that is
-        // granted memory next could never be received.
+        // Queued requests are not read, so they use up the connection's HTTP/2 flow-control window. Leave room for one
+        // stream, because a full window would block the next admitted request too.
         let (windows, held) = (Windows::of(connection.account()), connection.held(Part::Queued));
         let unread = length.min(windows.stream);
         let leaves_room = held + unread <= windows.connection - windows.stream;

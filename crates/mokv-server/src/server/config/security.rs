@@ -54,7 +54,7 @@ impl Security {
         let has_peer_port = settings.get("etcd-flags").is_some();
         let (plain, plain_listen) = settings.required("plain-clients", |text| plain_clients(text, has_peer_port))?;
         let tls = tls(settings)?;
-        // If Raft has a separate port, plaintext clients cannot impersonate a node, so they may log in.
+        // Allow logins without TLS if Raft has its own port, because the client port then accepts no Raft messages.
         let is_plain_by_scheme = has_peer_port && tls.files.is_empty() && plain == PlainClients::None;
         let clients = clients(settings, if is_plain_by_scheme { PlainClients::All } else { plain })?;
         let peer_tls = peer_tls(settings, &tls)?;

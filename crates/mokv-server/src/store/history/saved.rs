@@ -145,8 +145,8 @@ impl Store {
         let history = &mut state.pairs.history;
         drop(history.fit(data_bytes));
         history.advance_to(ClusterTime::from_millis(head.time_ms));
-        // Until the import finishes, the history starts at the snapshot. The snapshot's time is unknown, so use an
-        // upper bound, which never overstates the history's age.
+        // Until the import finishes, the history starts at the snapshot. We do not know when the snapshot was taken.
+        // Assume the latest possible time, so that the history never claims to reach back further than it does.
         history.since =
             ClusterTime::from_millis(if revision <= head.oldest { head.oldest_time_ms } else { head.time_ms });
         (head.oldest < revision && revision <= head.revision).then(|| HistoryLoader {

@@ -50,7 +50,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Returns the next step, if one is due. `needs_repair` says whether the files differ from the given keys.
+    /// Returns the next step, if one is due. `needs_repair(keys)` returns true if the files no longer match `keys`.
     pub(super) fn next(&mut self, newest: &Arc<Keys>, needs_repair: impl FnOnce(&Keys) -> bool) -> Option<Step> {
         let is_newest = |keys: &Option<Arc<Keys>>| {
             keys.as_ref().is_some_and(|keys| Arc::ptr_eq(keys, newest) || keys.values == newest.values)
