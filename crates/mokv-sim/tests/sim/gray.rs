@@ -71,21 +71,40 @@ fn leader_is_replaced(fault: Gray, outage_ms: u64) {
     });
 }
 
+/// Gives one follower a round-trip time of 300 ms, lets the nodes measure it, and returns the follower's host.
+async fn slow_down_follower(world: &World, leader: usize) -> usize {
+    let (far, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    for (from, to) in [(far, leader), (leader, far), (far, third), (third, far)] {
+        world.cluster.net().slow_down(from, to, Duration::from_millis(150));
+    }
+    sleep(Duration::from_secs(30)).await;
+    far
+}
+
 #[test]
 fn the_doctor_names_slow_links_and_still_finds_the_leader() {
     each_seed(SEEDS, plan, |world| async move {
         let leader = rested(&world).await?;
-        let (far, third) = ((leader + 1) % 3, (leader + 2) % 3);
-        for (from, to) in [(far, leader), (leader, far), (far, third), (third, far)] {
-            world.cluster.net().slow_down(from, to, Duration::from_millis(150));
-        }
-        sleep(Duration::from_secs(30)).await;
+        let far = slow_down_follower(&world, leader).await;
         let node = world.cluster.running(far).ok_or("the follower is down")?.node.clone();
         let findings = node.diagnose(&Principal::Node).await.findings;
         let faults = findings.iter().flat_map(|finding| &finding.faults);
         let problems: Vec<&str> = faults.map(|fault| fault.problem.as_str()).collect();
         let has_leader = findings.iter().all(|finding| finding.kind != "no_leader");
         ensure(has_leader && problems == ["slow"; 4], format_args!("the findings are {findings:?}"))
+    });
+}
+
+#[test]
+fn the_first_diagnosis_reaches_a_distant_voter_between_rare_pings() {
+    let plan = |seed| Plan { heartbeat: Duration::from_millis(700), ..plan(seed) };
+    each_seed(0..6, plan, |world| async move {
+        let leader = rested(&world).await?;
+        let far = slow_down_follower(&world, leader).await;
+        let node = world.cluster.running(far).ok_or("the follower is down")?.node.clone();
+        let nodes = node.diagnose_with_retry(&Principal::Node, Instant::now() + LASTING).await.nodes;
+        let reached: Vec<usize> = nodes.iter().map(|node| node.reaches.len()).collect();
+        ensure(reached == [3; 3], format_args!("the nodes reach {reached:?} members"))
     });
 }
 

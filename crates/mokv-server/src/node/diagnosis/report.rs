@@ -11,7 +11,7 @@ use mokv_proto::inspect::{Event, Finding, NodeReport};
 use mokv_proto::internal::{Progress, ReportRequest, ReportResponse};
 use mokv_proto::phrases::DISK_IS_FULL;
 use rustix::fs::statvfs;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Code;
 
 use super::findings::{NEARLY_FULL, REACH_TIMEOUT, View, findings};
@@ -54,6 +54,20 @@ pub struct Diagnosis {
     pub voters: usize,
     /// Number of additional voters that can fail without the cluster losing quorum.
     pub tolerates: usize,
+}
+
+impl Diagnosis {
+    /// Returns whether a probe failed to reach a member that shows other signs of life.
+    fn misses_live_member(&self) -> bool {
+        let answering = || self.nodes.iter().filter(|node| node.answers);
+        self.nodes.iter().any(|member| {
+            let reaches = |node: &NodeReport| node.reaches.contains(&member.node_id);
+            let follows = |node: &NodeReport| node.has_leader && node.leader_id == member.node_id;
+            let hears = |node: &NodeReport| member.heard_ms.is_some_and(|ago| ago < node.election_timeout_ms);
+            let is_alive = answering().any(|node| reaches(node) || follows(node) || hears(node));
+            is_alive && !(member.answers && answering().all(reaches))
+        })
+    }
 }
 
 impl Sample {
@@ -190,6 +204,16 @@ impl Node {
             uptime_ms: millis(self.inner.notes.started.elapsed()),
             ..NodeReport::default()
         }
+    }
+
+    /// Like [`Node::diagnose`], but checks again before it calls a live member unreachable. The first probe of a distant
+    /// member can time out while its connection is still being opened.
+    pub async fn diagnose_with_retry(&self, principal: &Principal, deadline: Instant) -> Diagnosis {
+        let first = self.diagnose(principal).await;
+        if !first.misses_live_member() {
+            return first;
+        }
+        timeout_at(deadline, self.diagnose(principal)).await.unwrap_or(first)
     }
 
     /// Collects health reports from all members and analyzes them for problems. Leaves out the prefixes and clients

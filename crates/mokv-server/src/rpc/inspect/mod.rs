@@ -56,7 +56,8 @@ impl InspectService {
         request: Request<DiagnoseRequest>,
     ) -> Result<Response<DiagnoseResponse>, Status> {
         let gate = gate_of(&self.node, &request);
-        let Diagnosis { findings, mut nodes, events, voters, tolerates } = self.node.diagnose(gate.principal()).await;
+        let Diagnosis { findings, mut nodes, events, voters, tolerates } =
+            self.node.diagnose_with_retry(gate.principal(), gate.deadline()).await;
         if !self.node.may_see_fingerprints(gate.principal()) {
             nodes.iter_mut().for_each(|node| node.state_hash.clear());
         }
