@@ -63,6 +63,8 @@ pub(super) async fn begin(node: Node) {
             // The cluster has not formed yet. Retry without logging, because the readiness check already reports the
             // missing leader.
             Err(RequestError::NoLeader { .. } | RequestError::ReadTimeout { .. }) => {}
+            // A restored node refuses writes for its first few seconds, but its permissions are already on.
+            Err(_) if node.store().has_permissions() => {}
             Err(error) => {
                 let error = error.to_string();
                 if error != last_error {
