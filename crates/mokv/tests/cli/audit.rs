@@ -133,6 +133,8 @@ fn a_login_is_recorded_if_the_node_cannot_decide_it() {
     let json = "content-type: application/json\r\n";
     assert_eq!(node.status("POST /v1/login", json, r#"{"user": "eve", "password": "wrong"}"#), "503");
     wait_until("the attempt is recorded", || users(&file) == ["eve"]);
+    assert_eq!(node.status("POST /v3/auth/authenticate", "", r#"{"name": "ida", "password": "wrong"}"#), "503");
+    wait_until("the attempt through etcd's API is recorded", || users(&file) == ["eve", "ida"]);
 }
 
 #[test]

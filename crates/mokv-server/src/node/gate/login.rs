@@ -71,6 +71,18 @@ impl Gate {
         }
     }
 
+    /// Runs a `step` that precedes the login of `name`. If the step fails or is cancelled, audits the login as undecided.
+    pub(crate) async fn before_login<T>(
+        &self,
+        name: &[u8],
+        step: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<T, RequestError> {
+        let mut entry = LoginEntry { gate: self, name, is_pending: true };
+        let result = step.await;
+        entry.is_pending = false;
+        result.inspect_err(|error| entry.write("unknown", &error.to_string()))
+    }
+
     /// Runs `login`, and writes its result to the audit log.
     async fn audit_login<T>(
         &self,

@@ -120,10 +120,10 @@ impl Auth for Etcd {
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
         let gate = self.gate(&request);
-        if gate.rules().await?.rules().mode() == Mode::Off {
+        let AuthenticateRequest { name, password } = request.get_ref();
+        if gate.before_login(name.as_bytes(), gate.rules()).await?.rules().mode() == Mode::Off {
             return Err(error::refused("authentication is not enabled"));
         }
-        let AuthenticateRequest { name, password } = request.get_ref();
         match gate.log_in(Link::of(&self.node, request.extensions()), name.as_bytes(), password.as_bytes()).await {
             Ok((token, _)) => Ok(Response::new(AuthenticateResponse { header: self.present_header(), token })),
             Err(CallError::TooLong(_) | CallError::Request(RequestError::Unauthenticated(_))) => {
