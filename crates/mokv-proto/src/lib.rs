@@ -33,6 +33,9 @@ impl api::SetRequest {
     }
 }
 
+/// Name of the metadata with which `LogIn` fails during an outage, instead of waiting for a leader.
+pub const FAIL_FAST: &str = "mokv-fail-fast";
+
 mod mokv {
     pub mod auth {
         pub mod v1 {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use mokv_proto::FAIL_FAST;
 use mokv_proto::auth::LogInRequest;
 use mokv_proto::auth::auth_client::AuthClient;
 use tokio::time::Instant;
@@ -88,6 +89,8 @@ impl Login {
         let Account { user, password, .. } = &*self.account;
         let mut request = Request::new(LogInRequest { user: user.clone(), password: password.clone() });
         name_cluster(request.metadata_mut().as_mut());
+        // The probes of a node wait for this login. If the login waited for a leader, the node would seem to hang.
+        request.metadata_mut().as_mut().insert(FAIL_FAST, HeaderValue::from_static("true"));
         let answer = AuthClient::new(node.clone()).log_in(request).await?.into_inner();
         let mut header = HeaderValue::try_from(format!("Bearer {}", answer.token))
             .map_err(|_| Status::internal("the server's auth token is not a valid header value"))?;

@@ -2,6 +2,7 @@
 //!
 //! This module only converts requests and responses. The node stores the access rules and applies changes to them.
 
+use mokv_proto::FAIL_FAST;
 use mokv_proto::auth::auth_server::Auth;
 use mokv_proto::auth::change_request::Change;
 use mokv_proto::auth::{
@@ -35,7 +36,11 @@ impl Auth for AuthService {
     async fn log_in(&self, request: Request<LogInRequest>) -> Result<Response<LogInResponse>, Status> {
         let LogInRequest { user, password } = request.get_ref();
         let link = Link::of(&self.node, request.extensions());
-        let (token, ttl) = gate_of(&self.node, &request).log_in(link, user.as_bytes(), password.as_bytes()).await?;
+        let gate = gate_of(&self.node, &request);
+        if request.metadata().contains_key(FAIL_FAST) {
+            gate.before_login(user.as_bytes(), async { self.node.check_leader_for_login() }).await?;
+        }
+        let (token, ttl) = gate.log_in(link, user.as_bytes(), password.as_bytes()).await?;
         Ok(Response::new(LogInResponse { token, ttl_ms: millis(ttl) }))
     }
 

@@ -5,7 +5,8 @@ use std::path::Path;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::cli::{Ended, free_ports, mokv, wait_until};
+use crate::cli::tls::Certs;
+use crate::cli::{Ended, free_ports, mokv, run_with_stdin, wait_until};
 use crate::support::server::Server;
 
 /// Simulates `kubectl port-forward`, where a node is reachable through the endpoint but not at its advertised address.
@@ -51,4 +52,17 @@ fn bench_waits_for_unavailable_node() {
     assert_eq!(ended.code, 0, "{}{}", ended.out, ended.err);
     assert!(ended.out.contains(" 0 failed; checked"), "{}", ended.out);
     server.stop();
+}
+
+#[test]
+fn a_user_with_a_password_learns_that_the_node_has_no_leader() {
+    let dir = tempfile::tempdir().expect("directory");
+    let node_dir = Certs::new(dir.path(), "ca").make(&["create-node", "n"]);
+    // This node has no cluster, so it has no leader either.
+    let server = Server::start_at(free_ports(3), &dir.path().join("data"), &["--tls-dir", &node_dir], &[]);
+    let ca = format!("{node_dir}/ca.crt");
+    let doctor = ["doctor", "--cacert", &ca, "--user", "ann:secret", "--endpoints", server.endpoint()];
+    wait_until("the error names the cause", || {
+        run_with_stdin(&doctor, b"").err.contains("it has no leader, and a login needs one")
+    });
 }

@@ -135,6 +135,16 @@ impl Node {
         Ok((sign(access.token_key(), &token), TOKEN_TTL))
     }
 
+    /// Fails if this node has had no leader for longer than an election takes.
+    pub(crate) fn check_leader_for_login(&self) -> Result<(), RequestError> {
+        if !self.has_outage() || self.status().has_leader() {
+            return Ok(());
+        }
+        let reason =
+            "it has no leader, and a login needs one. `mokv doctor --tls-dir DIR` works with a certificate instead";
+        Err(RequestError::Unavailable { reason: reason.into() })
+    }
+
     /// Like [`Node::log_in`], but returns no token.
     ///
     /// Without a leader, the password is checked against this node's copy of the rules. A match logs the client in,
