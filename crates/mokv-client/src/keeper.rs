@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use mokv_proto::api::{KeepLeaseAliveRequest, KeepLeaseAliveResponse};
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, Streaming};
 
@@ -28,6 +28,8 @@ const RENEWALS_PER_TTL: u32 = 3;
 const SILENCES_PER_TTL: u32 = 4;
 /// Upper bound on the timeout for a lease renewal, regardless of the TTL.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// How long to keep reading a stream after switching to another node. It matches a node's default `request-timeout`.
+const LATE_MAX: Duration = Duration::from_secs(10);
 /// Delay before reconnecting after a failure, to avoid flooding a cluster that has no leader.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -138,12 +140,16 @@ type Questions = mpsc::UnboundedSender<KeepLeaseAliveRequest>;
 
 /// Methods that run in the background renewal task.
 impl Keeper {
-    async fn run(&self, nodes: Arc<Nodes>) {
+    async fn run(self: Arc<Self>, nodes: Arc<Nodes>) {
+        let mut late_readers = JoinSet::new();
         while let Some(silence) = self.silence() {
             match self.open(&nodes, silence).await {
-                Ok((questions, opened)) => {
-                    if let Ended::NodeFailed = self.keep(&questions, opened.stream).await {
+                Ok((questions, mut opened)) => {
+                    if let Ended::NodeFailed = self.keep(&questions, &mut opened.stream).await {
                         opened.source.avoid();
+                        let pending = self.lock().schedule.pending();
+                        late_readers.spawn(timeout(LATE_MAX, self.clone().read_late(opened.stream, pending)));
+                        while late_readers.try_join_next().is_some() {}
                         sleep(PAUSE).await;
                     }
                 }
@@ -183,7 +189,7 @@ impl Keeper {
     }
 
     /// Sends renewals and processes their responses until the node fails or no leases are left.
-    async fn keep(&self, questions: &Questions, mut answers: Streaming<KeepLeaseAliveResponse>) -> Ended {
+    async fn keep(&self, questions: &Questions, answers: &mut Streaming<KeepLeaseAliveResponse>) -> Ended {
         loop {
             let wake_at = match self.ask(questions) {
                 Ok(wake_at) => wake_at,
@@ -203,6 +209,21 @@ impl Keeper {
                 () = self.changed.notified() => {}
                 () = sleep_until(wake_at) => {}
             }
+        }
+    }
+
+    /// Reads the responses to renewals that have timed out. If the whole cluster is slow, every renewal times out, and
+    /// only these late responses keep the leases alive.
+    async fn read_late(
+        self: Arc<Self>,
+        mut answers: Streaming<KeepLeaseAliveResponse>,
+        mut pending: BTreeMap<u64, Renewal>,
+    ) {
+        while let Ok(Some(answer)) = answers.message().await {
+            let Some(renewal) = pending.remove(&answer.lease_id) else { continue };
+            let mut state = self.lock();
+            state.schedule.apply(renewal, Duration::from_millis(answer.ttl_ms), Instant::now());
+            state.publish();
         }
     }
 
@@ -236,6 +257,14 @@ struct Schedule {
     /// Maps each lease ID to the time at which its pending renewal was sent. An entry may remain after its lease is
     /// released.
     asked: BTreeMap<u64, Instant>,
+}
+
+/// A renewal that has been sent, but not yet answered.
+#[derive(Debug, Clone, Copy)]
+struct Renewal {
+    id: u64,
+    generation: u64,
+    asked: Instant,
 }
 
 #[derive(Debug)]
@@ -327,9 +356,26 @@ impl Schedule {
         due
     }
 
+    fn renewal(&self, id: u64) -> Option<Renewal> {
+        Some(Renewal { id, generation: self.kept.get(&id)?.generation, asked: *self.asked.get(&id)? })
+    }
+
+    /// Returns the unanswered renewals of the current stream, by lease ID.
+    fn pending(&self) -> BTreeMap<u64, Renewal> {
+        self.asked.keys().filter_map(|id| Some((*id, self.renewal(*id)?))).collect()
+    }
+
+    /// Records a response on the current stream.
     fn answered(&mut self, id: u64, ttl: Duration, now: Instant) {
-        let Some(asked) = self.asked.remove(&id) else { return };
-        let Some(kept) = self.kept.get_mut(&id) else { return };
+        if let Some(renewal) = self.renewal(id) {
+            self.apply(renewal, ttl, now);
+        }
+        self.asked.remove(&id);
+    }
+
+    /// Updates a lease with the `ttl` that a node returned for a renewal.
+    fn apply(&mut self, Renewal { id, generation, asked }: Renewal, ttl: Duration, now: Instant) {
+        let Some(kept) = self.kept.get_mut(&id).filter(|kept| kept.generation == generation) else { return };
         // Stop renewing the lease if it no longer exists, which the server reports as a zero TTL. Also stop if the
         // lease has expired locally, because the application may already have seen it as lost.
         if ttl.is_zero() || kept.certain_until <= now {
@@ -423,6 +469,22 @@ mod tests {
         // The TTL is measured from the renewal sent on the new stream (5 s + 9 s).
         schedule.answered(7, TTL, clock.at(6));
         assert_eq!(schedule.life(7), Life::Until(clock.at(14)));
+    }
+
+    #[test]
+    fn late_response_counts_from_its_own_request_and_only_for_its_own_lease() {
+        let (clock, mut schedule) = one_lease();
+        schedule.take_due(clock.at(3));
+        let late = schedule.pending()[&7];
+        schedule.begin(clock.at(5));
+        schedule.take_due(clock.at(5));
+        schedule.apply(late, TTL, clock.at(6));
+        assert_eq!(schedule.life(7), Life::Until(clock.at(3 + 9)));
+
+        schedule.lose(7);
+        schedule.add(7, TTL / 3, clock.at(9), clock.at(6));
+        schedule.apply(late, TTL, clock.at(7));
+        assert_eq!(schedule.life(7), Life::Until(clock.at(9)), "the ID now belongs to another lease");
     }
 
     #[test]

@@ -32,6 +32,9 @@ use tonic::{Code, Request, Response, Status, Streaming, transport};
 use tonic_types::{ErrorDetails, StatusExt};
 use tower::util::MapResponseLayer;
 
+/// The TTL of every lease of the fake server.
+const LEASE_TTL_MS: u64 = 600_000;
+
 /// A fault that the fake server injects into an operation.
 enum Trouble {
     /// Reject the operation without applying it.
@@ -76,6 +79,8 @@ struct Fake {
     reads: Arc<AtomicUsize>,
     sessions: Arc<AtomicU64>,
     servers: Arc<Mutex<Vec<Server>>>,
+    /// Number of keepalive streams opened.
+    keep_alives: Arc<AtomicUsize>,
 }
 
 impl Fake {
@@ -169,6 +174,10 @@ impl Fake {
             Operation::OpenSession(_) => {
                 let client_id = self.sessions.fetch_add(1, Ordering::SeqCst) + 1;
                 Ok(Answer::OpenSession(OpenSessionResponse { client_id }))
+            }
+            Operation::GetLease(api::GetLeaseRequest { lease_id, .. }) => {
+                let (ttl_ms, remaining_ms) = (LEASE_TTL_MS, LEASE_TTL_MS / 10);
+                Ok(Answer::GetLease(api::GetLeaseResponse { lease_id, ttl_ms, remaining_ms, ..Default::default() }))
             }
             _ => Err(Status::unimplemented("not supported by the fake server")),
         }
@@ -363,11 +372,21 @@ impl Kv for Fake {
         Err(Status::unimplemented("watch"))
     }
 
+    /// Answers a renewal only after the client has lost patience and opened another stream.
     async fn keep_lease_alive(
         &self,
-        _: Request<Streaming<api::KeepLeaseAliveRequest>>,
+        request: Request<Streaming<api::KeepLeaseAliveRequest>>,
     ) -> Result<Response<Self::KeepLeaseAliveStream>, Status> {
-        Err(Status::unimplemented("keep_lease_alive"))
+        let streams = self.keep_alives.clone();
+        let number = streams.fetch_add(1, Ordering::SeqCst) + 1;
+        let answers = tokio_stream::StreamExt::then(request.into_inner(), move |renewal| {
+            let streams = streams.clone();
+            async move {
+                until("another stream", || streams.load(Ordering::SeqCst) > number).await;
+                Ok(api::KeepLeaseAliveResponse { lease_id: renewal?.lease_id, ttl_ms: LEASE_TTL_MS })
+            }
+        });
+        Ok(Response::new(Box::pin(answers)))
     }
 }
 
@@ -810,6 +829,12 @@ async fn hung_node_is_avoided_until_it_recovers() {
         client.set("d", "1").await.unwrap();
         assert!(began.elapsed() < Duration::from_secs(20), "the recovered node was never used again");
     }
+}
+
+#[tokio::test]
+async fn slow_renewals_keep_a_lease_alive() {
+    let lease = connect(&[&Fake::new().start().await]).keep_lease_alive(7).await.unwrap();
+    until("a renewal", || lease.certain_for() > lease.ttl() / 2).await;
 }
 
 #[tokio::test]
