@@ -147,7 +147,7 @@ impl Keeper {
                 Ok((questions, mut opened)) => {
                     if let Ended::NodeFailed = self.keep(&questions, &mut opened.stream).await {
                         opened.source.avoid();
-                        let pending = self.lock().schedule.pending();
+                        let pending = self.lock().schedule.asked.clone();
                         late_readers.spawn(timeout(LATE_MAX, self.clone().read_late(opened.stream, pending)));
                         while late_readers.try_join_next().is_some() {}
                         sleep(PAUSE).await;
@@ -254,9 +254,8 @@ enum Ended {
 struct Schedule {
     kept: BTreeMap<u64, Kept>,
     generations: u64,
-    /// Maps each lease ID to the time at which its pending renewal was sent. An entry may remain after its lease is
-    /// released.
-    asked: BTreeMap<u64, Instant>,
+    /// The unanswered renewals of the current stream, by lease ID. An entry may remain after its lease is released.
+    asked: BTreeMap<u64, Renewal>,
 }
 
 /// A renewal that has been sent, but not yet answered.
@@ -349,28 +348,18 @@ impl Schedule {
         for (id, kept) in &mut self.kept {
             if kept.due <= now && !self.asked.contains_key(id) {
                 kept.due = now + kept.interval();
-                self.asked.insert(*id, now);
+                self.asked.insert(*id, Renewal { id: *id, generation: kept.generation, asked: now });
                 due.push(*id);
             }
         }
         due
     }
 
-    fn renewal(&self, id: u64) -> Option<Renewal> {
-        Some(Renewal { id, generation: self.kept.get(&id)?.generation, asked: *self.asked.get(&id)? })
-    }
-
-    /// Returns the unanswered renewals of the current stream, by lease ID.
-    fn pending(&self) -> BTreeMap<u64, Renewal> {
-        self.asked.keys().filter_map(|id| Some((*id, self.renewal(*id)?))).collect()
-    }
-
     /// Records a response on the current stream.
     fn answered(&mut self, id: u64, ttl: Duration, now: Instant) {
-        if let Some(renewal) = self.renewal(id) {
+        if let Some(renewal) = self.asked.remove(&id) {
             self.apply(renewal, ttl, now);
         }
-        self.asked.remove(&id);
     }
 
     /// Updates a lease with the `ttl` that a node returned for a renewal.
@@ -387,7 +376,7 @@ impl Schedule {
 
     /// Returns the earliest time at which a pending renewal times out.
     fn silent_at(&self) -> Option<Instant> {
-        let silent_at = |(id, kept): (&u64, &Kept)| Some(*self.asked.get(id)? + kept.silence());
+        let silent_at = |(id, kept): (&u64, &Kept)| Some(self.asked.get(id)?.asked + kept.silence());
         self.kept.iter().filter_map(silent_at).min()
     }
 
@@ -475,7 +464,7 @@ mod tests {
     fn late_response_counts_from_its_own_request_and_only_for_its_own_lease() {
         let (clock, mut schedule) = one_lease();
         schedule.take_due(clock.at(3));
-        let late = schedule.pending()[&7];
+        let late = schedule.asked[&7];
         schedule.begin(clock.at(5));
         schedule.take_due(clock.at(5));
         schedule.apply(late, TTL, clock.at(6));
@@ -503,14 +492,14 @@ mod tests {
     }
 
     #[test]
-    fn pending_renewal_keeps_its_send_time_when_a_lease_is_added_again() {
+    fn pending_renewal_does_not_extend_a_new_lease_with_the_same_id() {
         let (clock, mut schedule) = one_lease();
         schedule.take_due(clock.at(3));
         assert!(schedule.release(7, 1));
         schedule.add(7, TTL, clock.at(10), clock.at(4));
         assert_eq!(schedule.take_due(clock.at(8)), [], "only one renewal may be pending");
         schedule.answered(7, TTL, clock.at(8));
-        assert_eq!(schedule.life(7), Life::Until(clock.at(12)));
+        assert_eq!(schedule.life(7), Life::Until(clock.at(10)));
         assert_eq!(schedule.take_due(clock.at(8)), [7]);
     }
 
