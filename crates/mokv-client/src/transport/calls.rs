@@ -374,6 +374,7 @@ impl Nodes {
             drop(in_flight);
             self.heed(node, &failure);
             tracing::debug!(address = connection.address, ?failure, "request attempt failed");
+            retry.note_duration(&failure, began.elapsed(), until - began);
             match retry.failed(node, &connection.address, failure, Instant::now()) {
                 Next::Again | Next::After(_) => {}
                 Next::GiveUp(error) => return Err(Unanswered::Failed(error)),

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use crate::error::{Error, Failure};
 use crate::transport::routes::NodeRef;
 
-/// Timeout for the first attempt of a read. It doubles each time an attempt times out.
+/// Timeout for the first attempt of a read. It doubles each time an attempt runs out of time.
 const READ_TRY: Duration = Duration::from_secs(1);
 /// Timeout for the first attempt of a write.
 ///
@@ -101,6 +101,8 @@ pub(crate) struct Retry {
     late: u32,
     /// Number of attempts that had timed out when the current round began.
     late_before_round: u32,
+    /// Number of attempts that a node gave up shortly before their timeout.
+    nearly_late: u32,
     /// Whether an earlier attempt may have taken effect.
     is_unknown: bool,
     /// Whether at least one node has accepted a connection.
@@ -121,6 +123,7 @@ impl Retry {
             rounds: 0,
             late: 0,
             late_before_round: 0,
+            nearly_late: 0,
             is_unknown: false,
             is_somebody_there: false,
             strangers: 0,
@@ -151,7 +154,14 @@ impl Retry {
         if is_alone || self.patience == RetryPolicy::OnceEach {
             return self.limit.deadline;
         }
-        (now + first.saturating_mul(1 << self.late.min(10))).min(self.limit.deadline)
+        (now + first.saturating_mul(1 << (self.late + self.nearly_late).min(10))).min(self.limit.deadline)
+    }
+
+    /// Gives later attempts more time if a node reported `failure` after most of the `allowed` time. A slow node does
+    /// not let an attempt time out: it responds with an error just before the deadline.
+    pub(crate) fn note_duration(&mut self, failure: &Failure, spent: Duration, allowed: Duration) {
+        let is_response = matches!(failure, Failure::Unknown(_) | Failure::NotReady(_) | Failure::Unavailable(_));
+        self.nearly_late += u32::from(is_response && spent >= allowed - allowed / 4);
     }
 
     /// Records a failed attempt and decides what to do next.

@@ -45,6 +45,8 @@ enum Trouble {
     Hang,
     /// Apply the operation and respond after this delay.
     Tarry(Duration),
+    /// Report an unknown outcome just before the operation's timeout, as a node with a slow disk does.
+    RunOutOfTime,
     /// Apply the operation, then close the stream without responding.
     EndStream,
 }
@@ -196,6 +198,11 @@ impl Fake {
                 Err(Status::data_loss("end"))
             }
             Some(Trouble::Hang) => std::future::pending().await,
+            Some(Trouble::RunOutOfTime) => {
+                let timeout = self.writes.lock().unwrap().last().unwrap().timeout;
+                tokio::time::sleep(timeout * 9 / 10).await;
+                Err(unknown())
+            }
             Some(Trouble::Tarry(time)) => {
                 tokio::time::sleep(time).await;
                 Ok(act())
@@ -829,6 +836,17 @@ async fn hung_node_is_avoided_until_it_recovers() {
         client.set("d", "1").await.unwrap();
         assert!(began.elapsed() < Duration::from_secs(20), "the recovered node was never used again");
     }
+}
+
+#[tokio::test]
+async fn a_retry_gets_more_time_if_the_node_ran_out_of_it() {
+    let fake = Fake::with_troubles([Trouble::RunOutOfTime]);
+    let addresses = [fake.start().await, fake.start().await];
+    let addresses = addresses.each_ref().map(String::as_str);
+    fake.lists(&addresses);
+    connect(&addresses).set("k", "v").timeout(Duration::from_secs(60)).await.unwrap();
+    let timeouts: Vec<_> = fake.writes.lock().unwrap().iter().map(|write| write.timeout).collect();
+    assert!(timeouts[1] > timeouts[0] * 3 / 2, "{timeouts:?}");
 }
 
 #[tokio::test]
