@@ -66,8 +66,10 @@ impl Failure {
     /// Creates a "cluster unavailable" failure (exit code 4), with a hint based on the error message.
     pub(crate) fn unavailable(message: impl Display) -> Self {
         let message = message.to_string();
+        // The message has one reason for each node.
+        let is_about_tls = |reason: &str| reason.contains(CANNOT_CONNECT) && reason.contains("certificate");
         let hint = match &message {
-            message if message.contains(CANNOT_CONNECT) && message.contains("certificate") => SHOW_CERTIFICATE,
+            message if message.split("; ").any(is_about_tls) => SHOW_CERTIFICATE,
             message if message.contains(&format!("127.0.0.1:8400: {CANNOT_CONNECT}")) => START_ONE,
             // The connection is also lost on a port that does not speak HTTP/2, such as the gossip port.
             message if message.contains(CONNECTION_LOST) || message.contains(METRICS_PORT) => OTHER_PORT,
@@ -211,6 +213,7 @@ mod tests {
         let hint = |cause| Failure::unavailable(format!("127.0.0.1:8400: {CANNOT_CONNECT}: {cause}")).hint;
         assert_eq!(hint("the server's certificate has expired"), Some(SHOW_CERTIFICATE));
         assert_eq!(hint("Connection refused"), Some(START_ONE));
+        assert_eq!(hint("Connection refused; 127.0.0.1:8410: no leader, so use a certificate"), Some(START_ONE));
     }
 
     #[test]
