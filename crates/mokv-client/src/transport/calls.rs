@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -40,6 +40,10 @@ pub(crate) const REQUEST_BYTES_MAX: u32 = (8 << 20) + (64 << 10);
 pub(crate) const ANSWER_BYTES_MAX: u32 = 2 * REQUEST_BYTES_MAX;
 /// Timeout for the probes that the client sends to discover nodes and check their health.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A node counts as distant if a probe takes this long, including any time for connecting.
+const DISTANT: Duration = Duration::from_millis(200);
+/// Timeout for connecting to a distant node in advance.
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Short timeouts, used for watches and for the first attempt of most calls. They detect a frozen node within 1.8 s.
 const BRISK: Patience = Patience { silence: Duration::from_millis(400), probe: PROBE_TIMEOUT };
 /// Long timeouts, used for retries and for calls that cannot be repeated. They keep a slow node from failing a call.
@@ -110,6 +114,20 @@ struct Connection {
     probing: tokio::sync::Mutex<Option<Instant>>,
     /// Number of requests that have timed out since the last successful response.
     unanswered: AtomicU32,
+    /// Whether [`Connection::warm_up_streams`] has been called.
+    is_warmed_up: AtomicBool,
+}
+
+impl Connection {
+    /// Connects the channel for streams in the background. Connecting takes up to three round trips, so a short lease
+    /// could expire if its first renewal had to wait for it.
+    fn warm_up_streams(&self) {
+        if !self.is_warmed_up.swap(true, Ordering::Relaxed) {
+            let mut streams = kv(&self.streams);
+            // Ignore a failure, because the next stream connects again.
+            tokio::spawn(async move { drop(timeout(WARM_UP_TIMEOUT, streams.get_servers(())).await) });
+        }
+    }
 }
 
 /// The reason why a call did not succeed.
@@ -428,6 +446,7 @@ impl Nodes {
             heard: Heard::never(),
             probing: tokio::sync::Mutex::default(),
             unanswered: AtomicU32::new(0),
+            is_warmed_up: AtomicBool::new(false),
         });
         state.connections.insert(node, connection.clone());
         Some(connection)
@@ -498,6 +517,9 @@ impl Nodes {
                 let mut state = self.lock();
                 match answered {
                     Ok(Ok(list)) => {
+                        if began.elapsed() >= DISTANT {
+                            connection.warm_up_streams();
+                        }
                         state.routes.measured(node, began.elapsed());
                         return state.learn(node, &connection, list.into_inner());
                     }

@@ -3,8 +3,9 @@
 mod documents;
 mod first_version;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::IntoFuture;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -83,6 +84,10 @@ struct Fake {
     servers: Arc<Mutex<Vec<Server>>>,
     /// Number of keepalive streams opened.
     keep_alives: Arc<AtomicUsize>,
+    /// Delay before each response to a probe.
+    probe_delay: Option<Duration>,
+    /// The client addresses of the connections that have carried a probe.
+    probed_from: Arc<Mutex<BTreeSet<SocketAddr>>>,
 }
 
 impl Fake {
@@ -363,7 +368,11 @@ impl Kv for Fake {
         Ok(response)
     }
 
-    async fn get_servers(&self, _: Request<()>) -> Result<Response<GetServersResponse>, Status> {
+    async fn get_servers(&self, request: Request<()>) -> Result<Response<GetServersResponse>, Status> {
+        self.probed_from.lock().unwrap().extend(request.remote_addr());
+        if let Some(delay) = self.probe_delay {
+            tokio::time::sleep(delay).await;
+        }
         self.stand_still().await;
         Ok(Response::new(GetServersResponse { servers: self.servers.lock().unwrap().clone() }))
     }
@@ -847,6 +856,14 @@ async fn a_retry_gets_more_time_if_the_node_ran_out_of_it() {
     connect(&addresses).set("k", "v").timeout(Duration::from_secs(60)).await.unwrap();
     let timeouts: Vec<_> = fake.writes.lock().unwrap().iter().map(|write| write.timeout).collect();
     assert!(timeouts[1] > timeouts[0] * 3 / 2, "{timeouts:?}");
+}
+
+#[tokio::test]
+async fn a_distant_node_gets_its_connection_for_streams_in_advance() {
+    let fake = Fake { probe_delay: Some(Duration::from_millis(250)), ..Fake::new() };
+    let client = connect(&[&fake.start().await]);
+    client.get("k").await.unwrap();
+    until("a second connection", || fake.probed_from.lock().unwrap().len() == 2).await;
 }
 
 #[tokio::test]
