@@ -54,7 +54,7 @@ impl IntoFuture for GrantLease {
             let ttl = Duration::from_millis(granted.ttl_ms);
             // The client counts the TTL from when it sent the request, so a slow response makes the lease look almost
             // expired. In that case, ask the server how much time is really left.
-            if asked.elapsed() > ttl / 2 {
+            if asked.elapsed() > ttl / 3 {
                 return client.keep_lease_alive(granted.lease_id).await;
             }
             Ok(Lease::new(&client, granted.lease_id, ttl, asked + ttl))
