@@ -40,7 +40,7 @@ pub(crate) const REQUEST_BYTES_MAX: u32 = (8 << 20) + (64 << 10);
 pub(crate) const ANSWER_BYTES_MAX: u32 = 2 * REQUEST_BYTES_MAX;
 /// Timeout for the probes that the client sends to discover nodes and check their health.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node counts as distant if a probe takes this long, including any time for connecting.
+/// A node counts as distant if a probe or the first call takes this long, including any time for connecting.
 const DISTANT: Duration = Duration::from_millis(200);
 /// Timeout for connecting to a distant node in advance.
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -362,7 +362,8 @@ impl Nodes {
             };
             let node = in_flight.node;
             let until = retry.until(began, is_alone);
-            let is_trusted = effect != Effect::Write || connection.heard.is_ever();
+            let is_first = !connection.heard.is_ever();
+            let is_trusted = effect != Effect::Write || !is_first;
             // If there is no other node to fall back to, let the health check use all of the remaining time.
             let heard_until = if is_alone { until } else { until.min(began + PROBE_TIMEOUT) };
             let sent = match if is_trusted { Ok(()) } else { self.hear(node, &connection, heard_until).await } {
@@ -380,6 +381,9 @@ impl Nodes {
                 Ok(answer) => {
                     in_flight.ended = Ended::Answered;
                     connection.unanswered.store(0, Ordering::Relaxed);
+                    if is_first && began.elapsed() >= DISTANT {
+                        connection.warm_up_streams();
+                    }
                     return Ok(answer);
                 }
                 Err(failure) => failure,

@@ -86,6 +86,8 @@ struct Fake {
     keep_alives: Arc<AtomicUsize>,
     /// Delay before each response to a probe.
     probe_delay: Option<Duration>,
+    /// Delay before each response to a read.
+    read_delay: Option<Duration>,
     /// The client addresses of the connections that have carried a probe.
     probed_from: Arc<Mutex<BTreeSet<SocketAddr>>>,
 }
@@ -157,6 +159,9 @@ impl Fake {
         self.stand_still().await;
         match operation {
             Operation::Get(GetRequest { key, .. }) => {
+                if let Some(delay) = self.read_delay {
+                    tokio::time::sleep(delay).await;
+                }
                 self.reads.fetch_add(1, Ordering::SeqCst);
                 let found = self.pairs.lock().unwrap().get(&key).cloned();
                 let value = found.ok_or_else(|| Status::not_found(format!("no value for key: {key}")))?;
@@ -864,6 +869,14 @@ async fn a_distant_node_gets_its_connection_for_streams_in_advance() {
     let client = connect(&[&fake.start().await]);
     client.get("k").await.unwrap();
     until("a second connection", || fake.probed_from.lock().unwrap().len() == 2).await;
+}
+
+#[tokio::test]
+async fn a_slow_first_call_connects_for_streams_even_if_the_client_sends_no_probes() {
+    let fake = Fake { read_delay: Some(Duration::from_millis(250)), ..Fake::new() };
+    let client = Client::connect(&format!("{}?routing=single", fake.start().await)).unwrap();
+    client.get("k").await.unwrap();
+    until("the connection for streams", || fake.probed_from.lock().unwrap().len() == 1).await;
 }
 
 #[tokio::test]
