@@ -97,8 +97,14 @@ where
     F: Future<Output = Result<A, Status>> + Send + 'static,
 {
     let (pace, keep_alive) = (Pace::default(), Arc::new(keep_alive));
-    let answers = requests.map(move |request| {
-        let kept = gate.budget().keep_briefly(KEEP_ALIVE_BYTES);
+    let budget = gate.budget().clone();
+    // Stop reading after a refusal. Later requests would take memory until the stream ends, and never be answered.
+    let admitted = requests.scan(false, move |is_refused, request| {
+        let kept = (!*is_refused).then(|| budget.keep_briefly(KEEP_ALIVE_BYTES));
+        *is_refused |= matches!(kept, Some(Err(_)));
+        std::future::ready(kept.map(|kept| (request, kept)))
+    });
+    let answers = admitted.map(move |(request, kept)| {
         let (gate, pace, keep_alive) = (gate.renewed(), pace.clone(), keep_alive.clone());
         // Create the future inside the async block. Capturing it from outside would double the block's size.
         async move {
