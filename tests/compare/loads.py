@@ -67,14 +67,17 @@ def calls(path: str, message: bytes, at_once: int = 1, *, compressed: bool = Fal
     return run
 
 
-def unread(path: str, body: bytes, count: int, *, ends: bool = True) -> Callable[[Address], None]:
-    """Makes `count` gRPC calls, and reads no response."""
+def unread(path: str, body: bytes, count: int, *, ends: bool = True, connections: int = 1) -> Callable[[Address], None]:
+    """Makes `count` gRPC calls on each connection, and reads no response."""
 
     def run(address: Address) -> None:
-        connection = Connection(*address, reads=False)
-        with connection.socket, connection.input:
-            for _ in range(count):
-                connection.call(path, body, ends=ends)
+        with contextlib.ExitStack() as stack:
+            for _ in range(connections):
+                connection = Connection(*address, reads=False)
+                stack.enter_context(connection.socket)
+                stack.enter_context(connection.input)
+                for _ in range(count):
+                    connection.call(path, body, ends=ends)
             while True:
                 connection.receive()
 
@@ -183,6 +186,14 @@ SOME = field(1, b"k/") + field(2, b"k/09")
 BY_AGE = field(5, 2) + field(6, 3)
 EMPTY_OPERATIONS = b"\x12\0" * (MIB // 2)
 EMPTY_JSON = "{}," * (MIB // 3) + "{}"
+# Two transactions, as operations of a pipeline.
+LIST = field(8, field(2, field(5, field(1, b"k/"))))
+MANY_GETS = field(8, field(2, field(4, field(1, b"v/000001"))) * 128)
+
+
+def many_pipelines(operation: bytes, count: int) -> Callable[[Address], None]:
+    """Sends an operation `count` times on each of many connections, and reads no response."""
+    return unread(PIPELINE, framed(pipeline(operation, count)), 1, connections=MANY_CONNECTIONS // CONNECTIONS)
 
 
 def compare(end: bytes) -> bytes:
@@ -247,10 +258,13 @@ LOADS = [
     Load("List of 40 MB, never read", unread("/api.KV/List", framed(field(1, b"v/")), 200), is_native=True),
     Load("Pipeline of 500,000 empty operations", calls(PIPELINE, b"\n\0" * (MIB // 2)), is_native=True),
     Load("Pipeline of 4,000 counts", calls(PIPELINE, pipeline(field(9, field(1, b"k/")), 4000)), is_native=True),
+    Load("Pipeline of 4,000 lists, never read", unread(PIPELINE, framed(pipeline(LIST, 4000)), 4), is_native=True),
+    Load("6,400 pipelines, never read", unread(PIPELINE, framed(pipeline(LIST, 30)) * 30, 400), is_native=True),
+    Load("Pipelines of lists, never read, on 3,000 connections", many_pipelines(LIST, 1000), is_native=True),
+    Load("Pipelines of large Txns, never read, on 3,000 connections", many_pipelines(MANY_GETS, 20), is_native=True),
     Load(
-        "Pipeline of 4,000 lists, never read",
-        unread(PIPELINE, framed(pipeline(field(8, field(2, field(5, field(1, b"k/")))), 4000)), 4),
-        is_native=True,
+        "6,400 keep-alive streams, never read",
+        unread("/etcdserverpb.Lease/LeaseKeepAlive", framed(field(1, LEASE)) * 2000, 400),
     ),
     Load(
         "listing watches as JSON, never read", unread_pages("/v1/watch?prefix=k/&list=1&values=1", 10), is_native=True

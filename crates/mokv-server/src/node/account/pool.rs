@@ -27,6 +27,9 @@ pub(super) const SMALL_BYTES_MAX: usize = 256 << 10;
 /// that get it.
 const RESERVE_SHARE: usize = 2;
 
+/// A connection that holds at most `1 / GROWING_SHARE` of what is left of the reserve can double that within the reserve.
+const GROWING_SHARE: usize = 4 * RESERVE_SHARE;
+
 /// In a part without a queue, a client may hold this many times what is still free. One client can take nearly
 /// everything, and there is still room for one that holds less.
 const TIMES_FREE_MAX: usize = 8;
@@ -206,8 +209,11 @@ impl ConnectionBudget {
     }
 
     /// Returns whether more of `part` is in use than there is, and this connection holds more than a little of it.
+    /// The less is left of the reserve, the less counts as a little, so that many connections together stay within it.
     pub fn is_overdrawn(&self, part: Part) -> bool {
-        self.held(part) > SMALL_BYTES_MAX && self.is_used_up(part)
+        let reserve = &self.pool(part).reserve;
+        let left = || reserve.capacity - reserve.used.load(Relaxed);
+        self.is_used_up(part) && self.held(part) > SMALL_BYTES_MAX.min(left() / GROWING_SHARE)
     }
 
     /// Returns whether all connections together use more than half of the memory pool for `part`.

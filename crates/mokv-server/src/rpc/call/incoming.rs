@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 
 use super::arguments::Arguments;
 use super::shape::{self, Shape};
-use crate::node::account::{CallBudget, Reservation};
+use crate::node::account::{CallBudget, Part, Reservation};
 use crate::node::{CallError, Limits};
 
 /// Header that says how the messages of a call are compressed.
@@ -35,6 +35,9 @@ const REQUEST_TIMES: usize = 3;
 /// A pipeline message is decoded in pieces of at most this many operations and bytes.
 const PIECE_OPERATIONS_MAX: usize = 1024;
 const PIECE_BYTES_MAX: usize = 64 << 10;
+
+/// The most memory that a pipeline's operation takes beside its keys and values, unless it is a large transaction.
+const OPERATION_BYTES_MAX: usize = 8 << 10;
 
 /// The decoded messages of a streaming request.
 pub(in crate::rpc) type Requests<Q> = BoxStream<'static, Result<Q, Status>>;
@@ -116,13 +119,11 @@ impl Incoming {
                 let Some(message) = incoming.message().await? else { return Ok(None) };
                 rest = message;
             }
-            let piece = match rest.len() <= 2 * PIECE_OPERATIONS_MAX {
-                true => std::mem::take(&mut rest),
-                false => rest.split_to(shape::leading_fields(&rest, PIECE_OPERATIONS_MAX, PIECE_BYTES_MAX)),
+            let piece = match incoming.budget.connection().is_used_up(Part::Requests) {
+                // Boxed, to keep every stream small.
+                true => Box::pin(incoming.reserved_piece(&mut rest)).await?,
+                false => incoming.full_piece(&mut rest)?,
             };
-            if piece.len() > PIECE_BYTES_MAX {
-                incoming.parts_bytes(&piece)?;
-            }
             if rest.is_empty() {
                 // The pipeline charges for the operations that it has taken.
                 (rest, incoming.reserved) = (Bytes::new(), None);
@@ -130,6 +131,36 @@ impl Incoming {
             Ok(Some((decode(piece)?, (incoming, rest))))
         });
         pieces.boxed()
+    }
+
+    /// Takes the largest possible piece from the start of `rest`. Its operations may overdraw the account.
+    fn full_piece(&self, rest: &mut Bytes) -> Result<Bytes, Status> {
+        let piece = match rest.len() <= 2 * PIECE_OPERATIONS_MAX {
+            true => std::mem::take(rest),
+            false => rest.split_to(shape::leading_fields(rest, PIECE_OPERATIONS_MAX, PIECE_BYTES_MAX)),
+        };
+        if piece.len() > PIECE_BYTES_MAX {
+            self.parts_bytes(&piece)?;
+        }
+        Ok(piece)
+    }
+
+    /// Takes as many operations from the start of `rest` as the message's reservation covers, but at least one. Waits
+    /// for memory if they are large transactions.
+    async fn reserved_piece(&mut self, rest: &mut Bytes) -> Result<Bytes, Status> {
+        let reserved_bytes = self.reserved.as_ref().map_or(0, Reservation::bytes);
+        let operations = (reserved_bytes / OPERATION_BYTES_MAX).clamp(1, PIECE_OPERATIONS_MAX);
+        let piece = rest.split_to(shape::leading_fields(rest, operations, PIECE_BYTES_MAX));
+        let parts_bytes = self.parts_bytes(&piece)?;
+        if parts_bytes > reserved_bytes.max(OPERATION_BYTES_MAX) {
+            // Never wait while holding memory of the same pool.
+            self.reserved = None;
+            let length = reserved_bytes / REQUEST_TIMES;
+            let reservation = self.budget.admit_read(reserved_bytes + parts_bytes, length).await?;
+            // The pipeline charges for the operations itself.
+            self.reserved.insert(reservation).resize(reserved_bytes);
+        }
+        Ok(piece)
     }
 
     /// Reads and decompresses the next message. Returns `None` at the end of the request.

@@ -50,7 +50,7 @@ impl Running {
         EtcdClient::new(self.channel().await).max_decoding_message_size(usize::MAX)
     }
 
-    async fn until(&self, what: &str, holds: impl Fn(&Self) -> bool) {
+    pub(super) async fn until(&self, what: &str, holds: impl Fn(&Self) -> bool) {
         let polling = async {
             while !holds(self) {
                 sleep(Duration::from_millis(10)).await;

@@ -13,6 +13,7 @@ mod list;
 mod login;
 mod pipeline;
 mod server;
+mod stream_memory;
 mod txn;
 mod watch;
 

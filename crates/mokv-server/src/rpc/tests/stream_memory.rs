@@ -1,0 +1,79 @@
+//! Tests that pipelines and keep-alive streams take little more once the node's account is used up.
+
+use futures_util::{StreamExt, stream};
+use mokv_proto::api::pipeline_operation::Operation;
+use mokv_proto::api::pipeline_result::Result as OperationResult;
+use mokv_proto::api::{self, PipelineOperation, PipelineRequest};
+use tokio::sync::watch;
+use tonic::Code;
+
+use super::{Running, Setup, get};
+use crate::node::account::{Part, PartStats};
+use crate::rpc::kv::lease::keep_alives;
+
+const ACCOUNT_BYTES: usize = 16 << 20;
+
+async fn small_node() -> Running {
+    Running::start(Setup { account_bytes: ACCOUNT_BYTES, ..Setup::default() }).await
+}
+
+fn requests(server: &Running) -> PartStats {
+    server.node.account().stats()[Part::Requests as usize]
+}
+
+fn of(operation: Operation) -> PipelineOperation {
+    PipelineOperation { operation: Some(operation), ..PipelineOperation::default() }
+}
+
+#[tokio::test]
+async fn many_pipelines_stay_within_the_account_and_all_finish() {
+    for (connections, streams_each) in [(1, 300), (100, 3)] {
+        let server = small_node().await;
+        // The reads wait for the first write. The empty operation is answered at once, which shows that a stream runs.
+        let mut operations = vec![of(Operation::Get(api::GetRequest { min_revision: 1, ..get("k") })); 50];
+        operations[0] = PipelineOperation::default();
+        let (request, mut streams) = (PipelineRequest { operations }, Vec::new());
+        for _ in 0..connections {
+            let mut kv = server.kv().await;
+            for _ in 0..streams_each {
+                let mut answers = kv.pipeline(stream::iter([request.clone()])).await.expect("a stream").into_inner();
+                answers.message().await.expect("the first result");
+                assert!(requests(&server).used < ACCOUNT_BYTES / 3, "{:?}", requests(&server));
+                streams.push(answers);
+            }
+        }
+        server.fill([("k", "v")]).await;
+        let results = stream::select_all(streams).flat_map(|answer| stream::iter(answer.expect("results").results));
+        assert_eq!(results.count().await, 300 * 49);
+    }
+}
+
+#[tokio::test]
+async fn large_pipelined_transaction_waits_for_memory_but_a_read_does_not() {
+    let server = small_node().await;
+    server.fill([("k", "v")]).await;
+    let others: Vec<_> = (0..50).map(|_| server.node.account().open(None).charge(Part::Requests, 100 << 10)).collect();
+    let then = vec![api::TxnOp { op: Some(api::txn_op::Op::Get(get("k"))) }; 128];
+    let txn = Operation::Txn(api::TxnRequest { then, ..api::TxnRequest::default() });
+    let request = PipelineRequest { operations: vec![of(Operation::Get(get("k"))), of(txn)] };
+    let answers = server.kv().await.pipeline(stream::iter([request])).await.expect("a stream").into_inner();
+    let mut results = answers.flat_map(|answer| stream::iter(answer.expect("results").results));
+
+    assert!(matches!(results.next().await.expect("the read").result, Some(OperationResult::Get(_))));
+    server.until("the transaction waits", |server| requests(server).waiting == 1).await;
+    drop(others);
+    assert!(matches!(results.next().await.expect("the transaction").result, Some(OperationResult::Txn(_))));
+}
+
+#[tokio::test]
+async fn keep_alive_stream_stops_reading_at_its_first_refusal() {
+    let server = small_node().await;
+    let gate = server.gate();
+    let _all = gate.budget().connection().charge(Part::Calls, ACCOUNT_BYTES);
+    let (count, read) = watch::channel(0);
+    let requests = stream::repeat(Ok(())).inspect(move |_| count.send_modify(|read| *read += 1));
+    let (_stop, stopping) = watch::channel(false);
+    let mut answers = keep_alives(gate, requests.boxed(), async |_, _, ()| Ok(()), stopping);
+    assert_eq!(answers.next().await.expect("an answer").expect_err("refused").code(), Code::Unavailable);
+    assert!(*read.borrow() <= 2, "{} requests were read", *read.borrow());
+}
