@@ -28,7 +28,10 @@ from typing import Any
 from loads import CONNECTIONS, LOADS, MIB, Address, Load, fill
 from network import Host
 from page import publish, table
-from stores import Server, Store, encoded, start_etcd, start_mokv, wait_for
+from stores import Server, Store, encoded, start_etcd, start_mokv
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
+from harness import Timeout, wait_for
 
 BUDGET_MIB = 256
 # mökv's budget is 90% of its limit. etcd has no budget, so its cap only protects the machine.
@@ -36,6 +39,7 @@ MOKV_CAP_MIB = BUDGET_MIB * 10 // 9
 ETCD_CAP_MIB = 2048
 LOCK_TTL = 3
 PATIENCE = 10
+RECOVERY_SECONDS = 60
 
 
 @dataclasses.dataclass
@@ -48,13 +52,16 @@ class Result:
     elections: int = 0
     kills: int = 0
     peak_mib: float = 0
+    is_down: bool = False
 
     def cells(self) -> list[str]:
         """Formats the result for the table."""
         seconds = sorted(self.seconds) or [PATIENCE]
         counts = {"elections": self.elections, "lost locks": self.lost_locks}
         counts |= {"failed calls": self.failed_calls, "kills": self.kills}
-        harm = ", ".join(f"{name}: {count}" for name, count in counts.items() if count) or "none"
+        harms = [f"{name}: {count}" for name, count in counts.items() if count]
+        harms += [f"no status after {RECOVERY_SECONDS} s"] if self.is_down else []
+        harm = ", ".join(harms) or "none"
         p99, slowest = seconds[len(seconds) * 99 // 100], seconds[-1]
         return [f"{p99 * 1000:,.0f}", f"{slowest * 1000:,.0f}", f"{self.peak_mib:,.0f}", harm]
 
@@ -160,7 +167,7 @@ def attack(load: Load | None, addresses: list[Address], go: multiprocessing.sync
 
 def term(store: Store) -> int:
     """Waits for a leader and returns its term."""
-    return wait_for("a term", lambda: int(store.leader().call("maintenance/status", {})["raftTerm"]))
+    return wait_for("a term", lambda: int(store.leader(RECOVERY_SECONDS).call("maintenance/status", {})["raftTerm"]))
 
 
 def measure(store: Store, load: Load | None, seconds: float, cap_mib: int) -> Result:
@@ -191,7 +198,10 @@ def measure(store: Store, load: Load | None, seconds: float, cap_mib: int) -> Re
         attacker.kill()
         attacker.join()
         neighbour.stop()
-    result.elections = term(store) - first_term
+    try:
+        result.elections = term(store) - first_term
+    except Timeout:
+        result.is_down = True
     return result
 
 
@@ -214,7 +224,7 @@ def run_all(start: Callable[[Path], Store], loads: list[Load], seconds: float, c
                 print(store.name, name, *results[name].cells(), sep="\t", file=sys.stderr)
                 # If a node is still busy, use a new cluster, so that the next load is not blamed. A restart would not
                 # do, because it replays the load from the log.
-                if (load and load.leaves_data) or not is_idle(store):
+                if (load and load.leaves_data) or results[name].is_down or not is_idle(store):
                     break
         if not waiting:
             return store.name, results

@@ -76,12 +76,12 @@ class Store:
         for server in self.servers:
             server.kill()
 
-    def leader(self) -> Server:
+    def leader(self, seconds: float = 300) -> Server:
         """Waits until all servers are up, and returns the leader."""
         wait_for(f"{self.name} to start", lambda: all(server.is_listening() for server in self.servers))
         if len(self.servers) == 1:
             return self.servers[0]
-        return wait_for(f"a leader of {self.name}", lambda: next(filter(Server.is_leader, self.servers), None))
+        return wait_for(f"a leader of {self.name}", lambda: next(filter(Server.is_leader, self.servers), None), seconds)
 
     def followers(self) -> list[Server]:
         """Returns all servers except the leader."""
