@@ -195,8 +195,9 @@ loads: ## Run the loads of Kubernetes, registries and locks on mökv and etcd, a
 
 failover: ## Compare the time without writes and the lost writes of Redis with Sentinel and mökv, and update docs/redis.md (needs root)
 	$(call need,redis-server,apt-get install redis-server)
-	$(build_with_checker)
-	$$(tests/venv failover redis==8.2.1)/bin/python tests/compare/lost_writes.py $(built)/release/mokv --write docs/redis.md
+	cargo build --locked --profile production
+	cargo build --locked --profile production -p mokv-check
+	$$(tests/venv failover redis==8.2.1)/bin/python tests/compare/lost_writes.py $(built)/production/mokv --write docs/redis.md
 
 hostile: ## Send expensive requests to mökv and etcd beside a well-behaved client, and update docs/fault-benchmarks.md
 	cargo build --locked --profile production
