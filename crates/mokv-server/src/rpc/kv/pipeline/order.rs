@@ -91,6 +91,10 @@ impl Order {
             }
         }
         self.release(&mut started);
+        if self.held.is_empty() {
+            // An idle stream must not keep memory that is not charged.
+            self.held.shrink_to_fit();
+        }
         started
     }
 
