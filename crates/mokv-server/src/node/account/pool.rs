@@ -27,8 +27,9 @@ pub(super) const SMALL_BYTES_MAX: usize = 256 << 10;
 /// that get it.
 const RESERVE_SHARE: usize = 2;
 
-/// A connection that holds at most `1 / GROWING_SHARE` of what is left of the reserve can double that within the reserve.
-const GROWING_SHARE: usize = 4 * RESERVE_SHARE;
+/// A reservation can grow to `1 / GROWING_SHARE` of what is left of the reserve. That is half of a connection's share,
+/// because [`Reservation::resize`] briefly holds both the old and the new amount.
+const GROWING_SHARE: usize = 2 * RESERVE_SHARE;
 
 /// In a part without a queue, a client may hold this many times what is still free. One client can take nearly
 /// everything, and there is still room for one that holds less.
@@ -209,11 +210,16 @@ impl ConnectionBudget {
     }
 
     /// Returns whether more of `part` is in use than there is, and this connection holds more than a little of it.
-    /// The less is left of the reserve, the less counts as a little, so that many connections together stay within it.
+    /// That threshold shrinks as the reserve fills, so that many connections together cannot exceed the reserve.
     pub fn is_overdrawn(&self, part: Part) -> bool {
+        self.is_used_up(part) && self.held(part) > SMALL_BYTES_MAX.min(self.spare_bytes(part))
+    }
+
+    /// Returns by how many bytes this connection's reservations can grow within the reserve of `part`.
+    pub fn spare_bytes(&self, part: Part) -> usize {
         let reserve = &self.pool(part).reserve;
-        let left = || reserve.capacity - reserve.used.load(Relaxed);
-        self.is_used_up(part) && self.held(part) > SMALL_BYTES_MAX.min(left() / GROWING_SHARE)
+        let left = reserve.capacity - reserve.used.load(Relaxed);
+        (left / GROWING_SHARE).saturating_sub(self.held(part))
     }
 
     /// Returns whether all connections together use more than half of the memory pool for `part`.

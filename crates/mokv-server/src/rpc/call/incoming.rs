@@ -36,8 +36,11 @@ const REQUEST_TIMES: usize = 3;
 const PIECE_OPERATIONS_MAX: usize = 1024;
 const PIECE_BYTES_MAX: usize = 64 << 10;
 
-/// The most memory that a pipeline's operation takes beside its keys and values, unless it is a large transaction.
-const OPERATION_BYTES_MAX: usize = 8 << 10;
+/// The most memory that a pipeline's operation takes, apart from its parts.
+const OPERATION_BYTES: usize = 4 << 10;
+
+/// A piece that needs at most this much memory never waits for it. Only a transaction with many parts needs more.
+const SMALL_PIECE_BYTES: usize = 12 << 10;
 
 /// The decoded messages of a streaming request.
 pub(in crate::rpc) type Requests<Q> = BoxStream<'static, Result<Q, Status>>;
@@ -66,6 +69,8 @@ pub(in crate::rpc) struct Incoming {
     shape: Shape,
     limits: Limits,
     uses_gzip: bool,
+    /// The size of the message that is being split into pieces.
+    length: usize,
     /// The memory of the latest message.
     reserved: Option<Reservation>,
     /// Captures the request's arguments for the audit log. `None` if they are not logged.
@@ -74,7 +79,17 @@ pub(in crate::rpc) struct Incoming {
 
 impl Incoming {
     pub(in crate::rpc) fn new(body: Body, budget: CallBudget, shape: Shape, limits: Limits, uses_gzip: bool) -> Self {
-        Self { body, unread: Bytes::new(), budget, shape, limits, uses_gzip, reserved: None, arguments: None }
+        Self {
+            body,
+            unread: Bytes::new(),
+            budget,
+            shape,
+            limits,
+            uses_gzip,
+            length: 0,
+            reserved: None,
+            arguments: None,
+        }
     }
 
     pub(in crate::rpc) fn recorded_in(self, arguments: Option<&Arguments>) -> Self {
@@ -117,11 +132,12 @@ impl Incoming {
         let pieces = stream::try_unfold((self, Bytes::new()), async |(mut incoming, mut rest)| {
             if rest.is_empty() {
                 let Some(message) = incoming.message().await? else { return Ok(None) };
+                incoming.length = message.len();
                 rest = message;
             }
             let piece = match incoming.budget.connection().is_used_up(Part::Requests) {
                 // Boxed, to keep every stream small.
-                true => Box::pin(incoming.reserved_piece(&mut rest)).await?,
+                true => Box::pin(incoming.affordable_piece(&mut rest)).await?,
                 false => incoming.full_piece(&mut rest)?,
             };
             if rest.is_empty() {
@@ -145,22 +161,38 @@ impl Incoming {
         Ok(piece)
     }
 
-    /// Takes as many operations from the start of `rest` as the message's reservation covers, but at least one. Waits
-    /// for memory if they are large transactions.
-    async fn reserved_piece(&mut self, rest: &mut Bytes) -> Result<Bytes, Status> {
+    /// Takes as many operations from the start of `rest` as there is memory for, but at least one. Waits for memory if
+    /// that one is a large transaction.
+    async fn affordable_piece(&mut self, rest: &mut Bytes) -> Result<Bytes, Status> {
         let reserved_bytes = self.reserved.as_ref().map_or(0, Reservation::bytes);
-        let operations = (reserved_bytes / OPERATION_BYTES_MAX).clamp(1, PIECE_OPERATIONS_MAX);
-        let piece = rest.split_to(shape::leading_fields(rest, operations, PIECE_BYTES_MAX));
-        let parts_bytes = self.parts_bytes(&piece)?;
-        if parts_bytes > reserved_bytes.max(OPERATION_BYTES_MAX) {
-            // Never wait while holding memory of the same pool.
+        let available = reserved_bytes.max(self.budget.connection().spare_bytes(Part::Requests));
+        let (length, needed) = self.leading_operations(rest, available)?;
+        if needed > available.max(SMALL_PIECE_BYTES) {
+            // Give the message's memory back before waiting. Operations in flight keep running, and free theirs.
             self.reserved = None;
-            let length = reserved_bytes / REQUEST_TIMES;
-            let reservation = self.budget.admit_read(reserved_bytes + parts_bytes, length).await?;
-            // The pipeline charges for the operations itself.
+            let reservation = self.budget.admit_read(reserved_bytes + needed, self.length).await?;
+            // The pipeline charges for the operation itself.
             self.reserved.insert(reservation).resize(reserved_bytes);
         }
-        Ok(piece)
+        Ok(rest.split_to(length))
+    }
+
+    /// Finds the longest piece at the start of `rest` that needs at most `available` bytes of memory, or else the first
+    /// operation. Returns its length and the memory that it needs.
+    fn leading_operations(&self, rest: &[u8], available: usize) -> Result<(usize, usize), Status> {
+        let (mut length, mut needed) = (0, 0);
+        for _ in 0..PIECE_OPERATIONS_MAX {
+            let end = length + shape::leading_fields(&rest[length..], 1, usize::MAX);
+            if end == length || (length > 0 && end > PIECE_BYTES_MAX) {
+                break;
+            }
+            let more = OPERATION_BYTES + self.parts_bytes(&rest[length..end])?;
+            if length > 0 && needed + more > available {
+                break;
+            }
+            (length, needed) = (end, needed + more);
+        }
+        Ok((length, needed))
     }
 
     /// Reads and decompresses the next message. Returns `None` at the end of the request.

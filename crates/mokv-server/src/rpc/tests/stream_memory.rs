@@ -1,4 +1,6 @@
-//! Tests that pipelines and keep-alive streams take little more once the node's account is used up.
+//! Tests that pipelines and keep-alive streams take little more memory once the node's account is used up.
+
+use std::future::ready;
 
 use futures_util::{StreamExt, stream};
 use mokv_proto::api::pipeline_operation::Operation;
@@ -25,6 +27,11 @@ fn of(operation: Operation) -> PipelineOperation {
     PipelineOperation { operation: Some(operation), ..PipelineOperation::default() }
 }
 
+fn large_transaction() -> PipelineOperation {
+    let then = vec![api::TxnOp { op: Some(api::txn_op::Op::Get(get("k"))) }; 128];
+    of(Operation::Txn(api::TxnRequest { then, ..api::TxnRequest::default() }))
+}
+
 #[tokio::test]
 async fn many_pipelines_stay_within_the_account_and_all_finish() {
     for (connections, streams_each) in [(1, 300), (100, 3)] {
@@ -44,8 +51,20 @@ async fn many_pipelines_stay_within_the_account_and_all_finish() {
         }
         server.fill([("k", "v")]).await;
         let results = stream::select_all(streams).flat_map(|answer| stream::iter(answer.expect("results").results));
-        assert_eq!(results.count().await, 300 * 49);
+        let reads = results.filter(|one| ready(matches!(one.result, Some(OperationResult::Get(_)))));
+        assert_eq!(reads.count().await, 300 * 49);
     }
+}
+
+#[tokio::test]
+async fn long_message_of_large_transactions_finishes_while_another_client_overdraws() {
+    let server = Running::start(Setup { account_bytes: 8 * ACCOUNT_BYTES, ..Setup::default() }).await;
+    let _other = server.node.account().open(None).charge(Part::Requests, 8 * ACCOUNT_BYTES);
+    let request = PipelineRequest { operations: vec![large_transaction(); 200] };
+    let answers = server.kv().await.pipeline(stream::iter([request])).await.expect("a stream").into_inner();
+    let results = answers.flat_map(|answer| stream::iter(answer.expect("results").results));
+    let done = results.filter(|one| ready(matches!(one.result, Some(OperationResult::Txn(_)))));
+    assert_eq!(done.count().await, 200);
 }
 
 #[tokio::test]
@@ -53,9 +72,7 @@ async fn large_pipelined_transaction_waits_for_memory_but_a_read_does_not() {
     let server = small_node().await;
     server.fill([("k", "v")]).await;
     let others: Vec<_> = (0..50).map(|_| server.node.account().open(None).charge(Part::Requests, 100 << 10)).collect();
-    let then = vec![api::TxnOp { op: Some(api::txn_op::Op::Get(get("k"))) }; 128];
-    let txn = Operation::Txn(api::TxnRequest { then, ..api::TxnRequest::default() });
-    let request = PipelineRequest { operations: vec![of(Operation::Get(get("k"))), of(txn)] };
+    let request = PipelineRequest { operations: vec![of(Operation::Get(get("k"))), large_transaction()] };
     let answers = server.kv().await.pipeline(stream::iter([request])).await.expect("a stream").into_inner();
     let mut results = answers.flat_map(|answer| stream::iter(answer.expect("results").results));
 
