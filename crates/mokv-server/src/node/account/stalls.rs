@@ -56,7 +56,11 @@ fn check(budgets: &[ConnectionBudget], queues: &[Option<Sample<u64>>], suspects:
     for (part, sample) in Part::ALL.into_iter().zip(queues) {
         let Some((_, since)) = sample else { continue };
         let holders = budgets.iter().filter(|budget| budget.held(part) > 0).filter(waits_for_client);
-        for budget in holders.clone().filter(|budget| budget.held(part) > SMALL_BYTES_MAX) {
+        // Many pipelines can use up the memory for requests, although each holds little of it.
+        let holds_much = |budget: &&ConnectionBudget| {
+            budget.held(part) > SMALL_BYTES_MAX || (part == Part::Requests && budget.is_overdrawn(part))
+        };
+        for budget in holders.clone().filter(holds_much) {
             let moved = budget.0.moved.load(Relaxed);
             let sample = earlier.get(&budget.0.id).filter(|sample| moved.wrapping_sub(sample.0) < MOVED_BYTES_MIN);
             let sample = sample.copied().unwrap_or((moved, now));

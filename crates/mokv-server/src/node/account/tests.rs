@@ -156,6 +156,17 @@ async fn only_a_stalled_client_is_evicted_and_only_if_others_wait() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn many_small_stalled_clients_are_evicted_together() {
+    let account = account();
+    let (stalled, waiting) = ([(); 200].map(|()| account.open(None)), account.open(None));
+    let _held = stalled.each_ref().map(|one| [one.charge(Part::Requests, MIB / 10), one.charge(Part::Responses, 1)]);
+    let mut waiter = pin!(waiting.reserve(Part::Requests, MIB));
+    assert!(waiter.as_mut().now_or_never().is_none());
+    sleep(2 * STALL).await;
+    assert!(stalled.iter().all(|one| one.evicted().now_or_never().is_some()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn client_that_waits_for_the_cluster_is_not_evicted() {
     let account = account();
     let (writer, waiting) = (account.open(None), account.open(None));
