@@ -27,6 +27,9 @@ const JSON_TIMES: usize = 4;
 /// Results up to this size need no memory reservation, because each call already reserves [`CALL_BYTES`].
 pub(crate) const SMALL_RESULT_BYTES: usize = 1 << 10;
 
+/// Undecoded data up to this size counts as part of its call. More would crowd out other calls, so it is borrowed.
+const SMALL_READ_AHEAD_BYTES: usize = 16 << 10;
+
 /// When the node closes a connection to free memory, it blames only calls that reserved at least this many bytes.
 const BLAMED_BYTES: usize = 16 << 10;
 
@@ -148,6 +151,14 @@ impl CallBudget {
     /// Reserves memory for a short operation, such as a keep-alive. Fails immediately if not enough is free.
     pub(crate) fn keep_briefly(&self, bytes: usize) -> Result<Reservation, CallError> {
         self.connection().try_reserve(Part::Calls, bytes).ok_or(CallError::TooManyCalls)
+    }
+
+    /// Reserves memory for data that a stream has received but not yet decoded. Fails immediately if not enough is free.
+    pub(crate) fn keep_read_ahead(&self, bytes: usize) -> Result<Reservation, CallError> {
+        match bytes <= SMALL_READ_AHEAD_BYTES {
+            true => self.keep_briefly(bytes),
+            false => self.connection().try_borrow(bytes).ok_or(CallError::TooManyRequests),
+        }
     }
 
     /// Counts the call as a long-lived stream, and reserves an extra `bytes` until it ends. Fails immediately if not

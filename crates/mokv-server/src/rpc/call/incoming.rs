@@ -65,6 +65,8 @@ pub(in crate::rpc) struct Incoming {
     body: Body,
     /// What is left of the latest frame.
     unread: Bytes,
+    /// The memory of the further messages in `unread`. HTTP/2's flow control no longer counts them.
+    read_ahead: Option<Reservation>,
     budget: CallBudget,
     shape: Shape,
     limits: Limits,
@@ -82,6 +84,7 @@ impl Incoming {
         Self {
             body,
             unread: Bytes::new(),
+            read_ahead: None,
             budget,
             shape,
             limits,
@@ -213,6 +216,11 @@ impl Incoming {
         } else {
             self.take(length).await?
         };
+        if self.unread.is_empty() {
+            self.read_ahead = None;
+        } else if self.read_ahead.is_none() && self.needs_reservation(self.unread.len()) {
+            self.read_ahead = Some(self.budget.keep_read_ahead(self.unread.len())?);
+        }
         match flag {
             0 => Ok(Some(message)),
             1 if self.uses_gzip => Box::pin(self.decompress(message)).await.map(Some),
@@ -301,7 +309,7 @@ impl Incoming {
     async fn fill(&mut self) -> Result<bool, Status> {
         while self.unread.is_empty() {
             // Let go of the frame's buffer while the client is silent.
-            self.unread = Bytes::new();
+            (self.unread, self.read_ahead) = (Bytes::new(), None);
             let frame = if self.body.is_end_stream() { None } else { self.body.frame().await };
             match frame {
                 Some(Ok(frame)) => self.unread = frame.into_data().unwrap_or_default(),

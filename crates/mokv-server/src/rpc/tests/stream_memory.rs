@@ -2,15 +2,21 @@
 
 use std::future::ready;
 
+use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use http_body_util::Full;
 use mokv_proto::api::pipeline_operation::Operation;
 use mokv_proto::api::pipeline_result::Result as OperationResult;
 use mokv_proto::api::{self, PipelineOperation, PipelineRequest};
 use tokio::sync::watch;
 use tonic::Code;
+use tonic::body::Body;
 
 use super::{Running, Setup, get};
+use crate::node::Limits;
 use crate::node::account::{Part, PartStats};
+use crate::rpc::call::incoming::{Incoming, PREFIX_BYTES};
+use crate::rpc::call::shape::Shape;
 use crate::rpc::kv::lease::keep_alives;
 
 const ACCOUNT_BYTES: usize = 16 << 20;
@@ -93,4 +99,18 @@ async fn keep_alive_stream_stops_reading_at_its_first_refusal() {
     let mut answers = keep_alives(gate, requests.boxed(), async |_, _, ()| Ok(()), stopping);
     assert_eq!(answers.next().await.expect("an answer").expect_err("refused").code(), Code::Unavailable);
     assert!(*read.borrow() <= 2, "{} requests were read", *read.borrow());
+}
+
+#[tokio::test]
+async fn further_messages_of_a_frame_are_charged_until_they_are_read() {
+    let server = small_node().await;
+    let budget = server.gate().budget().clone();
+    let empty_messages = Body::new(Full::new(Bytes::from(vec![0; 1000 * PREFIX_BYTES])));
+    let shape = Shape::of_request("/api.KV/KeepLeaseAlive").expect("a method");
+    let incoming = Incoming::new(empty_messages, budget.clone(), shape, Limits::default(), false);
+    let mut requests = incoming.all::<api::KeepLeaseAliveRequest>();
+    requests.next().await.expect("a request").expect("valid");
+    assert_eq!(budget.connection().held(Part::Calls), 999 * PREFIX_BYTES);
+    assert_eq!(requests.by_ref().take(999).count().await, 999);
+    assert_eq!(budget.connection().held(Part::Calls), 0);
 }
