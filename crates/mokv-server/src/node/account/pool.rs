@@ -38,6 +38,9 @@ const TIMES_FREE_MAX: usize = 8;
 /// Bytes of [`Part::Calls`] and of [`Part::Streams`] that a connection gets even if the part is full.
 const ALLOWANCE_BYTES: usize = 4 * CALL_BYTES;
 
+/// Memory that the buffers of an idle connection take.
+const CONNECTION_BYTES: usize = 32 << 10;
+
 pub(super) struct Pool {
     reserve: Level,
     main: Level,
@@ -180,9 +183,12 @@ impl ConnectionBudget {
         })
     }
 
-    /// Reserves memory that streams do not need now. A quarter of [`Part::Streams`] always stays free for them.
+    /// Reserves memory that streams do not need now. A quarter of [`Part::Streams`] always stays free for them. Up to
+    /// another half stays free for the connections' buffers, which are not charged.
     pub fn try_borrow(&self, bytes: usize) -> Option<Reservation> {
-        self.take_share(Part::Streams, bytes, self.pool(Part::Streams).main.capacity / 4)
+        let capacity = self.pool(Part::Streams).main.capacity;
+        let buffers = (self.account().connections() * CONNECTION_BYTES).min(capacity / 2);
+        self.take_share(Part::Streams, bytes, capacity / 4 + buffers)
     }
 
     /// Takes memory of a part without a queue, if the client's share allows it and `left_min` bytes stay free.

@@ -25,6 +25,15 @@ fn used(account: &Account, part: Part) -> usize {
 }
 
 #[tokio::test]
+async fn waiting_requests_leave_room_for_the_buffers_of_many_connections() {
+    let account = account();
+    let one = account.open(None);
+    assert!(one.try_borrow(25 * MIB).is_some());
+    let _many: Vec<_> = (0..2000).map(|_| account.open(None)).collect();
+    assert!(one.try_borrow(10 * MIB).is_none() && one.try_borrow(8 * MIB).is_some());
+}
+
+#[tokio::test]
 async fn small_calls_pass_while_large_ones_wait() {
     let account = account();
     let (hog, other) = (account.open(None), account.open(None));
