@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tonic::Code;
 use tonic::body::Body;
 
+use super::pipeline::of;
 use super::{Running, Setup, get};
 use crate::node::Limits;
 use crate::node::account::{Part, PartStats};
@@ -27,10 +28,6 @@ async fn small_node() -> Running {
 
 fn requests(server: &Running) -> PartStats {
     server.node.account().stats()[Part::Requests as usize]
-}
-
-fn of(operation: Operation) -> PipelineOperation {
-    PipelineOperation { operation: Some(operation), ..PipelineOperation::default() }
 }
 
 fn large_transaction() -> PipelineOperation {
