@@ -214,6 +214,32 @@ async fn other_tasks_run_between_the_slices_of_a_busy_connection() {
     assert!(order.matches('s').count() == 20 && !order.contains("sss"), "{order}");
 }
 
+/// Repeats steps of these `lengths`, a second apart. Returns how many ran before one had to wait, or `None` after 100.
+async fn steps_before_waiting(lengths: &[Duration]) -> Option<usize> {
+    let budget = account().open(None);
+    for (steps, &length) in lengths.iter().cycle().take(100).enumerate() {
+        let step = poll_fn(|cx| {
+            budget.poll_in_turn(cx, &mut Duration::default(), |_| {
+                tokio::time::advance(length).now_or_never();
+                Poll::Ready(())
+            })
+        });
+        if step.now_or_never().is_none() {
+            return Some(steps);
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+    None
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_long_steps_add_up_when_they_are_far_apart() {
+    let (long, short) = (QUANTUM / 2, QUANTUM / 10);
+    assert_eq!(steps_before_waiting(&[long]).await, Some(2));
+    assert_eq!(steps_before_waiting(&[long, short]).await, Some(3));
+    assert_eq!(steps_before_waiting(&[short]).await, None);
+}
+
 #[tokio::test(start_paused = true)]
 async fn frequent_offender_is_not_pushed_out_by_many_rare_ones() {
     let account = account();

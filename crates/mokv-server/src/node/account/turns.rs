@@ -20,12 +20,15 @@ use crate::environment::lock::Locked;
 use crate::environment::runtime::yield_while_crowded;
 
 /// Time that a connection may use in one turn.
-pub(super) const QUANTUM: Duration = Duration::from_millis(1);
+pub(crate) const QUANTUM: Duration = Duration::from_millis(1);
 
-/// Time that a connection used more than this long ago no longer counts against it.
+/// Time that a connection used more than this long ago no longer counts against it, except for its long steps.
 const MEMORY: Duration = Duration::from_millis(20);
 
-/// A shorter step is not counted, so ordinary calls never wait for a turn.
+/// Steps of at least this length add up even if they are far apart, because a thousand connections may run in between.
+const LONG_STEP: Duration = Duration::from_micros(250);
+
+/// A shorter step is not counted, so ordinary calls rarely wait for a turn.
 const SHORT: Duration = Duration::from_micros(50);
 
 /// Once a call has used this much time, even its short steps are counted.
@@ -75,6 +78,8 @@ struct DebtState {
     /// Number of steps that `spent` covers.
     steps: u32,
     since: Option<Instant>,
+    /// Time of the long steps since the latest turn. See [`LONG_STEP`].
+    spent_in_long_steps: Duration,
     /// The connection's latest position in the queue. Each turn moves it back by the time used.
     position: Duration,
     /// The calls that wait for a turn. The connection is in the queue if and only if there are any.
@@ -128,7 +133,7 @@ async fn give_turns(account: Account) {
             let step = state.spent.checked_div(state.steps).unwrap_or_default();
             let fitting = QUANTUM.as_nanos().checked_div(step.as_nanos()).map_or(WOKEN_MAX, |steps| steps as usize + 1);
             let count = state.wakers.len().min(fitting).min(WOKEN_MAX);
-            (state.spent, state.steps) = (Duration::ZERO, 0);
+            (state.spent, state.spent_in_long_steps, state.steps) = (Duration::ZERO, Duration::ZERO, 0);
             budget.0.cpu_use.is_due.store(false, Ordering::Relaxed);
             if state.wakers.len() > count {
                 turns.push(&budget, &mut state);
@@ -187,8 +192,11 @@ impl ConnectionBudget {
         if state.since.is_none_or(|since| began - since > MEMORY) {
             (state.spent, state.steps, state.since) = (Duration::ZERO, 0, Some(began));
         }
+        if took >= LONG_STEP {
+            state.spent_in_long_steps += took;
+        }
         (state.spent, state.steps) = (state.spent + took, state.steps + 1);
-        self.0.cpu_use.is_due.fetch_or(state.spent >= QUANTUM, Ordering::Relaxed);
+        self.0.cpu_use.is_due.fetch_or(state.spent.max(state.spent_in_long_steps) >= QUANTUM, Ordering::Relaxed);
     }
 }
 
