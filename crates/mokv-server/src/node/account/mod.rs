@@ -31,6 +31,7 @@ pub(crate) use self::call::{Admitted, CallBudget, PARSE_SLOWDOWN, SMALL_RESULT_B
 pub use self::offenders::{Culprit, Offenders};
 use self::pool::Pool;
 pub use self::pool::Reservation;
+pub(crate) use self::turns::QUANTUM;
 use self::turns::{CpuUse, Turns};
 use crate::environment::lock::Locked;
 use crate::environment::runtime::Tasks;

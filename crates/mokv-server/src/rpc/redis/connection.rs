@@ -20,7 +20,7 @@ use super::session::{Action, Session};
 use super::socket::Socket;
 use super::step::Step;
 use crate::node::CallError;
-use crate::node::account::{CallBudget, Reservation};
+use crate::node::account::{CallBudget, QUANTUM, Reservation};
 use crate::rpc::metrics::redis::RedisMetrics;
 
 /// Maximum number of commands in one batch, and their maximum memory use in bytes.
@@ -135,6 +135,7 @@ impl Connection {
     /// Answers all requests that have arrived. Returns `false` if the connection must be closed.
     async fn serve_input(&mut self) -> io::Result<bool> {
         self.session.admit().await;
+        let mut reading_since = None;
         loop {
             let decoded = self.decoder.next(&mut self.socket.input, self.session.request_bytes_max());
             let action = match decoded {
@@ -149,7 +150,14 @@ impl Connection {
                 Ok(None) if !self.wait_for_memory().await => {
                     Action::Close(Some(Failure::from(CallError::TooManyRequests).into()))
                 }
-                Ok(None) if self.read_more().await? => continue,
+                Ok(None) if self.read_more().await? => {
+                    // The socket can hold megabytes, so let other tasks run between reads.
+                    if reading_since.get_or_insert_with(Instant::now).elapsed() >= QUANTUM {
+                        tokio::task::yield_now().await;
+                        reading_since = None;
+                    }
+                    continue;
+                }
                 Ok(None) => {
                     let incomplete = self.socket.input.len();
                     self.run_steps().await?;
