@@ -5,6 +5,10 @@ use crate::store::{FEW_LEASES_MAX, RecentHistory};
 /// Bytes of memory that a node needs even with an empty store, for its code, connections and in-flight requests.
 const BASE: u64 = 32 << 20;
 
+/// Bytes that a busy node takes beyond [`BASE`]. The recent history leaves them free. Raising `BASE` instead
+/// would lower the quota of existing clusters.
+const BUSY_MARGIN: u64 = 24 << 20;
+
 /// By default, the change history and the log cache each get at most `1 / CACHE_PART` of the memory budget.
 const CACHE_PART: u64 = 16;
 
@@ -100,11 +104,12 @@ impl MemoryPlan {
     }
 
     /// Returns how much extra memory the history may use to keep the last five minutes. With a memory budget, this is
-    /// the unused part of the quota.
+    /// the unused part of the quota, less up to [`BUSY_MARGIN`].
     pub(in crate::server) fn recent_history(&self, budget: Option<u64>) -> RecentHistory {
         let Some(budget) = budget else { return RecentHistory::UpTo(RECENT_HISTORY) };
         let for_data = budget.saturating_sub(BASE + self.history + self.log_cache) / STATES;
-        RecentHistory::SharedWithData(self.quota.map_or(for_data, |quota| quota.min(for_data)))
+        let shared = for_data.saturating_sub(BUSY_MARGIN);
+        RecentHistory::SharedWithData(self.quota.map_or(shared, |quota| quota.min(shared)))
     }
 
     /// Returns true if installing a snapshot while the store is full could exceed `budget`.
@@ -127,7 +132,8 @@ mod tests {
             let quota = plan.quota.expect("a quota");
             assert!(2 * quota + plan.history + plan.log_cache + BASE <= budget && quota > budget / 8, "{plan:?}");
             assert!(!plan.is_tight(budget), "{plan:?}");
-            assert_eq!(plan.recent_history(Some(budget)), RecentHistory::SharedWithData(quota));
+            let shared = quota.saturating_sub(24 * MIB);
+            assert_eq!(plan.recent_history(Some(budget)), RecentHistory::SharedWithData(shared));
         }
         assert_eq!(MemoryPlan::new(Some(1), None, None).quota, Some(CACHE_MIN / 2));
     }
