@@ -37,7 +37,7 @@ const PIECE_OPERATIONS_MAX: usize = 1024;
 const PIECE_BYTES_MAX: usize = 64 << 10;
 
 /// The most memory that a pipeline's operation takes, apart from its parts.
-const OPERATION_BYTES: usize = 4 << 10;
+const OPERATION_BYTES_MAX: usize = 4 << 10;
 
 /// A piece that needs at most this much memory never waits for it. Only a transaction with many parts needs more.
 const SMALL_PIECE_BYTES: usize = 12 << 10;
@@ -189,7 +189,7 @@ impl Incoming {
             if end == length || (length > 0 && end > PIECE_BYTES_MAX) {
                 break;
             }
-            let more = OPERATION_BYTES + self.parts_bytes(&rest[length..end])?;
+            let more = OPERATION_BYTES_MAX + self.parts_bytes(&rest[length..end])?;
             if length > 0 && needed + more > available {
                 break;
             }
