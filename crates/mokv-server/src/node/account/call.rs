@@ -157,7 +157,7 @@ impl CallBudget {
     pub(crate) fn keep_read_ahead(&self, bytes: usize) -> Result<Reservation, CallError> {
         match bytes <= SMALL_READ_AHEAD_BYTES {
             true => self.keep_briefly(bytes),
-            false => self.connection().try_borrow(bytes).ok_or(CallError::TooManyRequests),
+            false => self.connection().try_borrow_for_open_call(bytes).ok_or(CallError::TooManyRequests),
         }
     }
 

@@ -191,6 +191,12 @@ impl ConnectionBudget {
         self.take_share(Part::Streams, bytes, capacity / 4 + buffers)
     }
 
+    /// Like [`Self::try_borrow`], but may also use the first quarter of [`Part::Calls`], which watches cannot fill.
+    pub(super) fn try_borrow_for_open_call(&self, bytes: usize) -> Option<Reservation> {
+        let left_min = self.pool(Part::Calls).main.capacity / 4 * 3;
+        self.try_borrow(bytes).or_else(|| self.take_share(Part::Calls, bytes, left_min))
+    }
+
     /// Takes memory of a part without a queue, if the client's share allows it and `left_min` bytes stay free.
     fn take_share(&self, part: Part, bytes: usize, left_min: usize) -> Option<Reservation> {
         let main = &self.pool(part).main;

@@ -34,6 +34,15 @@ async fn waiting_requests_leave_room_for_the_buffers_of_many_connections() {
 }
 
 #[tokio::test]
+async fn leaked_watches_leave_a_pipeline_some_room_to_read_ahead() {
+    let account = account();
+    let _watches = account.open(None).charge(Part::Streams, 36 * MIB);
+    let pipeline = CallBudget::new(account.open(None), false);
+    assert!(pipeline.keep_read_ahead(MIB).is_ok());
+    assert!(pipeline.keep_read_ahead(4 * MIB).is_err());
+}
+
+#[tokio::test]
 async fn small_calls_pass_while_large_ones_wait() {
     let account = account();
     let (hog, other) = (account.open(None), account.open(None));
