@@ -25,7 +25,7 @@ const SWITCHES: &str = "\
 const IGNORED: [(&str, &str); 7] = [
     (
         "auto-compaction-mode auto-compaction-retention",
-        "mökv keeps five minutes of history, or more if it is small: set MOKV_HISTORY_SIZE to change that",
+        "mökv keeps at least five minutes of history if memory allows: set MOKV_HISTORY_SIZE for a fixed size",
     ),
     ("enable-v2", "etcd's v2 API is not served"),
     ("wal-dir", "the log is kept in the data directory"),
