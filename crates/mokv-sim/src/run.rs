@@ -30,7 +30,7 @@ use crate::trace::Trace;
 /// Maximum time for the cluster to recover after all faults have been cleared.
 pub const RECOVERY_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum outage while a machine or link is half broken. It is long enough for the slowest simulated cluster.
+/// A run fails if a lasting fault stops a healthy node for longer than this. The slowest simulated cluster needs less.
 pub(crate) const OUTAGE_MAX: Duration = Duration::from_secs(9);
 
 /// Timeout for the calls that verify that a node is serving requests.

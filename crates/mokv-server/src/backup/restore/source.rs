@@ -51,7 +51,7 @@ pub(in crate::backup) enum Position {
     BeforeGap(u64),
     /// At the end of the backup.
     End,
-    /// After either of these two entries. The requested time is ambiguous, because the leader's clock was set back.
+    /// The requested time occurs twice, because the leader's clock was set back. Holds the index of both positions.
     Either(u64, u64),
 }
 

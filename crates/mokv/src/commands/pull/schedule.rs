@@ -11,8 +11,8 @@ use crate::commands::follow::Keys;
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum number of consecutive `--check` runs before the accepted keys are written to files. Without this limit, keys
-/// that change during every check would never be written.
+/// After this many `--check` commands in a row, the keys that passed are written even if newer ones have arrived.
+/// Otherwise, keys that change during every check would never be written.
 const CHECKS_MAX: u32 = 3;
 
 pub(super) enum Step {
