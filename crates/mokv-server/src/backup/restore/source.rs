@@ -51,7 +51,7 @@ pub(in crate::backup) enum Position {
     BeforeGap(u64),
     /// At the end of the backup.
     End,
-    /// The requested time occurs twice, because the leader's clock was set back. Holds the index of both positions.
+    /// The requested time occurs twice, because the leader's clock was set back. Holds the earlier and the later index.
     Either(u64, u64),
 }
 

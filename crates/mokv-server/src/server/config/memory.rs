@@ -5,8 +5,8 @@ use crate::store::{FEW_LEASES_MAX, RecentHistory};
 /// Bytes of memory that a node needs even with an empty store, for its code, connections and in-flight requests.
 const BASE: u64 = 32 << 20;
 
-/// Bytes that a busy node takes beyond [`BASE`]. The recent history leaves them free. Raising `BASE` instead
-/// would lower the quota of existing clusters.
+/// Bytes of unused quota that the history must not borrow, because a busy node needs more memory than [`BASE`]. `BASE`
+/// itself cannot grow, because the quota is derived from it and would shrink on existing clusters.
 const BUSY_MARGIN: u64 = 24 << 20;
 
 /// By default, the change history and the log cache each get at most `1 / CACHE_PART` of the memory budget.
