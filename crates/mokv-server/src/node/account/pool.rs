@@ -198,7 +198,7 @@ impl ConnectionBudget {
     }
 
     /// Takes memory of a part without a queue, if the client's share allows it and `left_min` bytes stay free.
-    fn take_share(&self, part: Part, bytes: usize, left_min: usize) -> Option<Reservation> {
+    pub(super) fn take_share(&self, part: Part, bytes: usize, left_min: usize) -> Option<Reservation> {
         let main = &self.pool(part).main;
         let held_max = main.capacity.saturating_sub(main.used.load(Relaxed) + bytes) * TIMES_FREE_MAX;
         // Adding up a user's connections is slow, so do that only if the pool is nearly full.

@@ -1,15 +1,18 @@
 //! Lease queries and the lease keep-alive stream.
 
 use std::sync::Arc;
+use std::task::{Poll, ready};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, FuturesOrdered, Stream, StreamExt};
 use mokv_proto::api;
 use tokio::sync::watch;
 use tonic::Status;
 
 use super::convert;
 use super::operations::Operations;
+use crate::node::account::{CALL_BYTES, CallBudget, Reservation};
 use crate::node::leases::pace::Pace;
 use crate::node::{CallError, Gate};
 use crate::rpc::call::incoming::Requests;
@@ -23,8 +26,8 @@ use crate::types::units::millis;
 /// Maximum number of in-flight keep-alive requests per stream. At this limit, the server stops reading requests.
 const KEEP_ALIVES_MAX: usize = 256;
 
-/// Memory that a keep-alive takes while it is in flight.
-const KEEP_ALIVE_BYTES: usize = 2 << 10;
+/// Memory that a keep-alive takes while it is in flight, as measured with a heap profiler.
+const KEEP_ALIVE_BYTES: usize = 6 << 10;
 
 /// Memory that a key of typical length takes in a list of a lease's keys.
 const LISTED_KEY_BYTES: usize = 192;
@@ -97,24 +100,51 @@ where
     F: Future<Output = Result<A, Status>> + Send + 'static,
 {
     let (pace, keep_alive) = (Pace::default(), Arc::new(keep_alive));
-    let budget = gate.budget().clone();
-    // Stop reading after a refusal. Later requests would take memory until the stream ends, and never be answered.
-    let admitted = requests.scan(false, move |is_refused, request| {
-        let kept = (!*is_refused).then(|| budget.keep_briefly(KEEP_ALIVE_BYTES));
-        *is_refused |= matches!(kept, Some(Err(_)));
-        std::future::ready(kept.map(|kept| (request, kept)))
-    });
-    let answers = admitted.map(move |(request, kept)| {
+    let answers = in_order(gate.budget().clone(), requests, move |request, kept| {
         let (gate, pace, keep_alive) = (gate.renewed(), pace.clone(), keep_alive.clone());
         // Create the future inside the async block. Capturing it from outside would double the block's size.
-        async move {
-            let _kept = kept?;
+        Box::pin(async move {
+            let _kept = kept;
             let request = request.map_err(|status| status::of_library(&status).unwrap_or(status))?;
             keep_alive(gate, pace, request).await
-        }
+        })
     });
     let mut stop = stopping.clone();
     let stopped = async move { drop(stop.wait_for(|stopping| *stopping).await) };
     let end = stream::once(async move { stopping.borrow().then(|| Err(Status::from(CallError::Stopping))) });
-    answers.buffered(KEEP_ALIVES_MAX).take_until(stopped).chain(end.filter_map(std::future::ready)).boxed()
+    answers.take_until(stopped).chain(end.filter_map(std::future::ready)).boxed()
+}
+
+/// Starts as many keep-alives at a time as there is memory for, and returns their answers in order. A stream is refused
+/// only if a single keep-alive does not fit.
+fn in_order<Q, A>(
+    budget: CallBudget,
+    requests: Requests<Q>,
+    start: impl Fn(Result<Q, Status>, Reservation) -> BoxFuture<'static, Result<A, Status>>,
+) -> impl Stream<Item = Result<A, Status>> {
+    let (mut requests, mut next, mut in_flight) = (requests.fuse(), None, FuturesOrdered::new());
+    stream::poll_fn(move |cx| {
+        while in_flight.len() < KEEP_ALIVES_MAX {
+            if next.is_none()
+                && let Poll::Ready(request) = requests.poll_next_unpin(cx)
+            {
+                next = request;
+            }
+            let Some(request) = next.take() else { break };
+            let kept = match in_flight.len() {
+                // The charge for the call itself includes one small request.
+                0 => Some(budget.keep_briefly(KEEP_ALIVE_BYTES - CALL_BYTES)?),
+                count => budget.try_keep_another(KEEP_ALIVE_BYTES, count),
+            };
+            let Some(kept) = kept else {
+                next = Some(request);
+                break;
+            };
+            in_flight.push_back(start(request, kept));
+        }
+        match ready!(in_flight.poll_next_unpin(cx)) {
+            None if !requests.is_done() => Poll::Pending,
+            answer => Poll::Ready(answer),
+        }
+    })
 }

@@ -3,7 +3,7 @@
 use std::future::ready;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use http_body_util::Full;
 use mokv_proto::api::pipeline_operation::Operation;
 use mokv_proto::api::pipeline_result::Result as OperationResult;
@@ -110,4 +110,31 @@ async fn further_messages_of_a_frame_are_charged_until_they_are_read() {
     assert_eq!(budget.connection().held(Part::Calls), 999 * PREFIX_BYTES);
     assert_eq!(requests.by_ref().take(999).count().await, 999);
     assert_eq!(budget.connection().held(Part::Calls), 0);
+}
+
+#[tokio::test]
+async fn busy_keep_alive_streams_slow_down_and_leave_room_for_other_calls() {
+    let server = small_node().await;
+    let (_stop, stopping) = watch::channel(false);
+    let ((commit, committed), (count, started)) = (watch::channel(false), watch::channel(0));
+    let keep_alive = move |_, _, number: u32| {
+        let mut committed = committed.clone();
+        count.send_modify(|started| *started += 1);
+        async move { Ok(committed.wait_for(|committed| *committed).await.map(|_| number).expect("a sender")) }
+    };
+    let open =
+        |_| keep_alives(server.gate(), stream::iter(0..500).map(Ok).boxed(), keep_alive.clone(), stopping.clone());
+    let mut streams: Vec<_> = (0..8).map(open).collect();
+    for answers in &mut streams {
+        assert!(answers.next().now_or_never().is_none(), "a stream was refused");
+    }
+    let calls = server.node.account().stats()[Part::Calls as usize];
+    assert!((8..calls.capacity / (6 << 10)).contains(&started.borrow()), "{} have started", *started.borrow());
+    assert!(calls.used < calls.capacity / 8 * 7, "{calls:?}");
+
+    commit.send_replace(true);
+    for answers in streams {
+        let numbers: Vec<_> = answers.try_collect().await.expect("no refusal");
+        assert_eq!(numbers, Vec::from_iter(0..500));
+    }
 }
