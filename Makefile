@@ -202,6 +202,7 @@ failover: ## Compare the time without writes and the lost writes of Redis with S
 hostile: ## Send expensive requests to mökv and etcd beside a well-behaved client, and update docs/fault-benchmarks.md
 	cargo build --locked --profile production
 	tests/compare/hostile.py $(built)/production/mokv --write docs/fault-benchmarks.md
+	tests/compare/hostile.py $(built)/production/mokv --no-etcd --nearly-full
 
 figures: compare-all loads hostile failover ## Measure all tables and plots of docs/performance.md on one build (needs root; takes 2 hours)
 	$(MAKE) gray ARGS='--write docs/fault-benchmarks.md --plot docs/images/faults.svg'

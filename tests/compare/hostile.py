@@ -25,7 +25,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from loads import CONNECTIONS, LOADS, MIB, Address, Load, fill
+from loads import CONNECTIONS, LOADS, MIB, Address, Load, add_megabytes, fill
 from network import Host
 from page import publish, table
 from stores import Server, Store, encoded, start_etcd, start_mokv
@@ -37,6 +37,8 @@ BUDGET_MIB = 256
 # mökv's budget is 90% of its limit. etcd has no budget, so its cap only protects the machine.
 MOKV_CAP_MIB = BUDGET_MIB * 10 // 9
 ETCD_CAP_MIB = 2048
+# With the data of `fill`, this takes 96% of the budget's memory quota.
+NEARLY_FULL_MB = 39
 LOCK_TTL = 3
 PATIENCE = 10
 RECOVERY_SECONDS = 60
@@ -205,7 +207,9 @@ def measure(store: Store, load: Load | None, seconds: float, cap_mib: int) -> Re
     return result
 
 
-def run_all(start: Callable[[Path], Store], loads: list[Load], seconds: float, cap_mib: int) -> tuple[str, Results]:
+def run_all(
+    start: Callable[[Path], Store], loads: list[Load], seconds: float, cap_mib: int, extra_mb: int
+) -> tuple[str, Results]:
     """Runs the loads that a store has an API for. Returns the store's name and the results."""
     results: Results = {}
     waiting: list[Load | None] = [None, *loads]
@@ -214,6 +218,7 @@ def run_all(start: Callable[[Path], Store], loads: list[Load], seconds: float, c
             leader = store.leader()
             wait_for("a write", functools.partial(leader.call, "kv/put", {"key": encoded("x")}))
             fill((leader.host.address, leader.port))
+            add_megabytes((leader.host.address, leader.port), extra_mb)
             is_idle(store)
             while waiting:
                 load = waiting.pop(0)
@@ -252,6 +257,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=5, help="how long each load lasts")
     parser.add_argument("--only", default="", help="a regular expression for the names of the loads")
     parser.add_argument("--no-etcd", action="store_true")
+    parser.add_argument("--nearly-full", action="store_true", help="fill the store to 96%% of mökv's memory quota")
     parser.add_argument("--write", type=Path, help="the page whose table is replaced")
     arguments = parser.parse_args()
     loads, hosts = [load for load in LOADS if re.search(arguments.only, load.name)], [Host()] * 3
@@ -260,9 +266,10 @@ def main() -> None:
     os.environ["MOKV_MEMORY_BUDGET"] = f"{BUDGET_MIB}MiB"
     binary, seconds = arguments.mokv.resolve(), arguments.seconds
     start = functools.partial(start_mokv, binary, "mökv", hosts=hosts, has_redis=True)
-    runs = [run_all(start, loads, seconds, MOKV_CAP_MIB)]
+    extra_mb = NEARLY_FULL_MB if arguments.nearly_full else 0
+    runs = [run_all(start, loads, seconds, MOKV_CAP_MIB, extra_mb)]
     if shutil.which("etcd") and not arguments.no_etcd:
-        runs.append(run_all(lambda work: start_etcd(work, hosts), loads, seconds, ETCD_CAP_MIB))
+        runs.append(run_all(lambda work: start_etcd(work, hosts), loads, seconds, ETCD_CAP_MIB, extra_mb))
     results, ours = dict(runs), runs[0][1]
     head = [heading for name in results for heading in (f"{name}: p99, ms", "slowest, ms", "peak, MiB", "harm")]
     rows = [

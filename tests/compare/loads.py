@@ -53,6 +53,15 @@ def fill(address: Address) -> None:
     connection.finish()
 
 
+def add_megabytes(address: Address, count: int) -> None:
+    """Writes `count` MB under `a/`, which no load reads."""
+    connection = Connection(*address, reads=True)
+    for megabyte in range(count):
+        puts = (put(b"a/%d/%d" % (megabyte, n), b"v" * 10_000) for n in range(100))
+        connection.call(TXN, framed(b"".join(puts)))
+        connection.finish()
+
+
 def calls(path: str, message: bytes, at_once: int = 1, *, compressed: bool = False) -> Callable[[Address], None]:
     """Makes `at_once` gRPC calls, and reads their responses."""
     body = framed(gzip.compress(message) if compressed else message, is_compressed=compressed)
