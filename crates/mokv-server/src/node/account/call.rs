@@ -30,9 +30,6 @@ pub(crate) const SMALL_RESULT_BYTES: usize = 1 << 10;
 /// Undecoded data up to this size counts as part of its call. More would crowd out other calls, so it is borrowed.
 const SMALL_READ_AHEAD_BYTES: usize = 16 << 10;
 
-/// A stream starts another operation only if the free memory is this many times what its operations already take.
-const FREE_TIMES_MIN: usize = 4;
-
 /// When the node closes a connection to free memory, it blames only calls that reserved at least this many bytes.
 const BLAMED_BYTES: usize = 16 << 10;
 
@@ -154,12 +151,6 @@ impl CallBudget {
     /// Reserves memory for a short operation, such as a keep-alive. Fails immediately if not enough is free.
     pub(crate) fn keep_briefly(&self, bytes: usize) -> Result<Reservation, CallError> {
         self.connection().try_reserve(Part::Calls, bytes).ok_or(CallError::TooManyCalls)
-    }
-
-    /// Reserves memory for a short operation of a stream that already has `count` of them in flight. Returns `None` if
-    /// too little would stay free for other calls. Busy streams therefore slow down before any call is refused.
-    pub(crate) fn try_keep_another(&self, bytes: usize, count: usize) -> Option<Reservation> {
-        self.connection().take_share(Part::Calls, bytes, FREE_TIMES_MIN * count * bytes)
     }
 
     /// Reserves memory for data that a stream has received but not yet decoded. Fails immediately if not enough is free.

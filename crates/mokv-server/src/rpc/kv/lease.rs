@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::convert;
 use super::operations::Operations;
-use crate::node::account::{CALL_BYTES, CallBudget, Reservation};
+use crate::node::account::{CallBudget, Reservation};
 use crate::node::leases::pace::Pace;
 use crate::node::{CallError, Gate};
 use crate::rpc::call::incoming::Requests;
@@ -26,8 +26,12 @@ use crate::types::units::millis;
 /// Maximum number of in-flight keep-alive requests per stream. At this limit, the server stops reading requests.
 const KEEP_ALIVES_MAX: usize = 256;
 
-/// Memory that a keep-alive takes while it is in flight, as measured with a heap profiler.
-const KEEP_ALIVE_BYTES: usize = 6 << 10;
+/// Memory that a stream's first keep-alive in flight takes, beyond what is charged for the call.
+const FIRST_KEEP_ALIVE_BYTES: usize = 2 << 10;
+
+/// Memory that is charged for each further keep-alive in flight. It takes 6 KiB on its own node. The rest covers the
+/// leader, which needs 5 KiB for each keep-alive that one of its two followers forwards.
+const KEEP_ALIVE_BYTES: usize = 16 << 10;
 
 /// Memory that a key of typical length takes in a list of a lease's keys.
 const LISTED_KEY_BYTES: usize = 192;
@@ -132,9 +136,8 @@ fn in_order<Q, A>(
             }
             let Some(request) = next.take() else { break };
             let kept = match in_flight.len() {
-                // The charge for the call itself includes one small request.
-                0 => Some(budget.keep_briefly(KEEP_ALIVE_BYTES - CALL_BYTES)?),
-                count => budget.try_keep_another(KEEP_ALIVE_BYTES, count),
+                0 => Some(budget.keep_briefly(FIRST_KEEP_ALIVE_BYTES)?),
+                count => budget.connection().try_borrow_another(KEEP_ALIVE_BYTES, count),
             };
             let Some(kept) = kept else {
                 next = Some(request);
