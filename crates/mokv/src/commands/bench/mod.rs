@@ -180,6 +180,7 @@ impl BenchArgs {
             let written = file.write_all(drawn.as_bytes()).and_then(|()| file.replace());
             written.map_err(|error| write_failure(path, &error))?;
         }
+        let wrong = wrong.map(|wrong| format!("{wrong}. Check that no second benchmark writes under {PREFIX}"));
         match (wrong.or(missing), tally.first_failure()) {
             (Some(wrong), _) => Err(Failure::error(wrong)),
             (None, Some(error)) => {
