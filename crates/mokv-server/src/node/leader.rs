@@ -260,7 +260,8 @@ impl Node {
             }
             Call::KeepAlive(KeepAlive { lease_id }) => {
                 self.authorize(principal, || Needs::lease(*lease_id)).map_err(ForwardFailure::Refused)?;
-                Box::pin(self.keep_alive_as_leader(*lease_id)).await.map(lease_to_proto)
+                // Not boxed: it is only a little larger than a write, and thousands can be in flight.
+                self.keep_alive_as_leader(*lease_id).await.map(lease_to_proto)
             }
             Call::LeaseTime(AskLeaseTime { lease_id }) => {
                 lessor.lease_time(*lease_id).await.map(lease_to_proto).map_err(not_leader)
