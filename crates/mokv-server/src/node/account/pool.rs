@@ -35,9 +35,6 @@ const GROWING_SHARE: usize = 2 * RESERVE_SHARE;
 /// everything, and there is still room for one that holds less.
 const TIMES_FREE_MAX: usize = 8;
 
-/// A stream must leave this many times the memory of its operations for other streams to borrow.
-const FREE_TIMES_MIN: usize = 4;
-
 /// Bytes of [`Part::Calls`] and of [`Part::Streams`] that a connection gets even if the part is full.
 const ALLOWANCE_BYTES: usize = 4 * CALL_BYTES;
 
@@ -189,22 +186,9 @@ impl ConnectionBudget {
     /// Reserves memory that streams do not need now. A quarter of [`Part::Streams`] always stays free for them. Up to
     /// another half stays free for the connections' buffers, which are not charged.
     pub fn try_borrow(&self, bytes: usize) -> Option<Reservation> {
-        self.take_share(Part::Streams, bytes, self.not_for_borrowing())
-    }
-
-    /// Returns the bytes of [`Part::Streams`] that must stay free after borrowing.
-    fn not_for_borrowing(&self) -> usize {
         let capacity = self.pool(Part::Streams).main.capacity;
-        capacity / 4 + (self.account().connections() * CONNECTION_BYTES).min(capacity / 2)
-    }
-
-    /// Borrows memory for another operation of a stream that already has `count` of this size in flight. If watches
-    /// have taken that memory, uses the first half of [`Part::Calls`] instead.
-    pub(crate) fn try_borrow_another(&self, bytes: usize, count: usize) -> Option<Reservation> {
-        let for_other_streams = FREE_TIMES_MIN * count * bytes;
-        let take = |part, left_min| self.take_share(part, bytes, left_min + for_other_streams);
-        take(Part::Streams, self.not_for_borrowing())
-            .or_else(|| take(Part::Calls, self.pool(Part::Calls).main.capacity / 2))
+        let buffers = (self.account().connections() * CONNECTION_BYTES).min(capacity / 2);
+        self.take_share(Part::Streams, bytes, capacity / 4 + buffers)
     }
 
     /// Like [`Self::try_borrow`], but may also use the first quarter of [`Part::Calls`], which watches cannot fill.

@@ -26,12 +26,8 @@ use crate::types::units::millis;
 /// Maximum number of in-flight keep-alive requests per stream. At this limit, the server stops reading requests.
 const KEEP_ALIVES_MAX: usize = 256;
 
-/// Memory that a stream's first keep-alive in flight takes, beyond what is charged for the call.
-const FIRST_KEEP_ALIVE_BYTES: usize = 2 << 10;
-
-/// Memory that is charged for each further keep-alive in flight. It takes 6 KiB on its own node. The rest covers the
-/// leader, which needs 5 KiB for each keep-alive that one of its two followers forwards.
-const KEEP_ALIVE_BYTES: usize = 16 << 10;
+/// Memory that a keep-alive takes while it is in flight.
+const KEEP_ALIVE_BYTES: usize = 3 << 10;
 
 /// Memory that a key of typical length takes in a list of a lease's keys.
 const LISTED_KEY_BYTES: usize = 192;
@@ -135,15 +131,14 @@ fn in_order<Q, A>(
                 next = request;
             }
             let Some(request) = next.take() else { break };
-            let kept = match in_flight.len() {
-                0 => Some(budget.keep_briefly(FIRST_KEEP_ALIVE_BYTES)?),
-                count => budget.connection().try_borrow_another(KEEP_ALIVE_BYTES, count),
-            };
-            let Some(kept) = kept else {
-                next = Some(request);
-                break;
-            };
-            in_flight.push_back(start(request, kept));
+            match budget.keep_briefly(KEEP_ALIVE_BYTES) {
+                Ok(kept) => in_flight.push_back(start(request, kept)),
+                Err(refusal) if in_flight.is_empty() => return Poll::Ready(Some(Err(refusal.into()))),
+                Err(_) => {
+                    next = Some(request);
+                    break;
+                }
+            }
         }
         match ready!(in_flight.poll_next_unpin(cx)) {
             None if !requests.is_done() => Poll::Pending,

@@ -113,32 +113,27 @@ async fn further_messages_of_a_frame_are_charged_until_they_are_read() {
 }
 
 #[tokio::test]
-async fn busy_keep_alive_streams_slow_down_and_leave_room_for_other_calls() {
-    const STREAMS: usize = 50;
-    for leaked_watch_bytes in [0, ACCOUNT_BYTES] {
-        let server = small_node().await;
-        let _watches = server.node.account().open(None).charge(Part::Streams, leaked_watch_bytes);
-        let (_stop, stopping) = watch::channel(false);
-        let ((commit, committed), (count, started)) = (watch::channel(false), watch::channel(0));
-        let keep_alive = move |_, _, number: u32| {
-            let mut committed = committed.clone();
-            count.send_modify(|started| *started += 1);
-            async move { Ok(committed.wait_for(|committed| *committed).await.map(|_| number).expect("a sender")) }
-        };
-        let open =
-            |_| keep_alives(server.gate(), stream::iter(0..500).map(Ok).boxed(), keep_alive.clone(), stopping.clone());
-        let mut streams: Vec<_> = (0..STREAMS).map(open).collect();
-        for answers in &mut streams {
-            assert!(answers.next().now_or_never().is_none(), "a stream was refused");
-        }
-        let (calls, started) = (server.node.account().stats()[Part::Calls as usize], *started.borrow());
-        assert!((STREAMS + 10..500).contains(&started), "{started} have started");
-        assert!(calls.used < calls.capacity / 5 * 3, "{calls:?}");
+async fn busy_keep_alive_streams_wait_for_memory_and_are_not_refused() {
+    let server = small_node().await;
+    let (_stop, stopping) = watch::channel(false);
+    let ((commit, committed), (count, started)) = (watch::channel(false), watch::channel(0));
+    let keep_alive = move |_, _, number: u32| {
+        let mut committed = committed.clone();
+        count.send_modify(|started| *started += 1);
+        async move { Ok(committed.wait_for(|committed| *committed).await.map(|_| number).expect("a sender")) }
+    };
+    let open =
+        |_| keep_alives(server.gate(), stream::iter(0..500).map(Ok).boxed(), keep_alive.clone(), stopping.clone());
+    let mut streams: Vec<_> = (0..8).map(open).collect();
+    for answers in &mut streams {
+        assert!(answers.next().now_or_never().is_none(), "a stream was refused");
+    }
+    let started = *started.borrow();
+    assert!((256..700).contains(&started), "{started} keep-alives are in flight");
 
-        commit.send_replace(true);
-        for answers in streams {
-            let numbers: Vec<_> = answers.try_collect().await.expect("no refusal");
-            assert_eq!(numbers, Vec::from_iter(0..500));
-        }
+    commit.send_replace(true);
+    for answers in streams {
+        let numbers: Vec<_> = answers.try_collect().await.expect("no refusal");
+        assert_eq!(numbers, Vec::from_iter(0..500));
     }
 }
