@@ -234,6 +234,13 @@ impl ConnectionBudget {
         (left / GROWING_SHARE).saturating_sub(self.held(part))
     }
 
+    /// Returns whether this connection holds little of `part`, or less than is still free. Work that can wait should
+    /// start only then, so that the connection's other calls still fit.
+    pub(crate) fn has_headroom(&self, part: Part) -> bool {
+        let main = &self.pool(part).main;
+        self.held(part) <= main.capacity.saturating_sub(main.used.load(Relaxed)).max(ALLOWANCE_BYTES / 2)
+    }
+
     /// Returns whether all connections together use more than half of the memory pool for `part`.
     pub fn is_scarce(&self, part: Part) -> bool {
         let main = &self.pool(part).main;

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::convert;
 use super::operations::Operations;
-use crate::node::account::{CallBudget, Reservation};
+use crate::node::account::{CallBudget, Part, Reservation};
 use crate::node::leases::pace::Pace;
 use crate::node::{CallError, Gate};
 use crate::rpc::call::incoming::Requests;
@@ -115,8 +115,8 @@ where
     answers.take_until(stopped).chain(end.filter_map(std::future::ready)).boxed()
 }
 
-/// Starts as many keep-alives at a time as there is memory for, and returns their answers in order. A stream is refused
-/// only if a single keep-alive does not fit.
+/// Starts as many keep-alives at a time as there is memory for, and returns their answers in order. Refuses a keep-alive
+/// only if no other is in flight.
 fn in_order<Q, A>(
     budget: CallBudget,
     requests: Requests<Q>,
@@ -124,7 +124,9 @@ fn in_order<Q, A>(
 ) -> impl Stream<Item = Result<A, Status>> {
     let (mut requests, mut next, mut in_flight) = (requests.fuse(), None, FuturesOrdered::new());
     stream::poll_fn(move |cx| {
-        while in_flight.len() < KEEP_ALIVES_MAX {
+        let may_start =
+            |count| count == 0 || (count < KEEP_ALIVES_MAX && budget.connection().has_headroom(Part::Calls));
+        while may_start(in_flight.len()) {
             if next.is_none()
                 && let Poll::Ready(request) = requests.poll_next_unpin(cx)
             {

@@ -1,6 +1,6 @@
 //! Tests that pipelines and keep-alive streams take little more memory once the node's account is used up.
 
-use std::future::ready;
+use std::future::{pending, ready};
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
@@ -9,13 +9,13 @@ use mokv_proto::api::pipeline_operation::Operation;
 use mokv_proto::api::pipeline_result::Result as OperationResult;
 use mokv_proto::api::{self, PipelineOperation, PipelineRequest};
 use tokio::sync::watch;
-use tonic::Code;
 use tonic::body::Body;
+use tonic::{Code, Status};
 
 use super::pipeline::of;
 use super::{Running, Setup, get};
 use crate::node::Limits;
-use crate::node::account::{Part, PartStats};
+use crate::node::account::{CALL_BYTES, Part, PartStats};
 use crate::rpc::call::incoming::{Incoming, PREFIX_BYTES};
 use crate::rpc::call::shape::Shape;
 use crate::rpc::kv::lease::keep_alives;
@@ -136,4 +136,17 @@ async fn busy_keep_alive_streams_wait_for_memory_and_are_not_refused() {
         let numbers: Vec<_> = answers.try_collect().await.expect("no refusal");
         assert_eq!(numbers, Vec::from_iter(0..500));
     }
+}
+
+#[tokio::test]
+async fn busy_keep_alive_streams_leave_room_for_other_calls_of_their_connection() {
+    let server = small_node().await;
+    let (gate, (_stop, stopping)) = (server.gate(), watch::channel(false));
+    let unanswered = |_, _, ()| pending::<Result<(), Status>>();
+    let open = |_| keep_alives(gate.renewed(), stream::repeat(Ok(())).boxed(), unanswered, stopping.clone());
+    let mut streams: Vec<_> = (0..8).map(open).collect();
+    for answers in &mut streams {
+        assert!(answers.next().now_or_never().is_none(), "a stream was refused");
+    }
+    assert!(gate.budget().keep_briefly(50 * CALL_BYTES).is_ok());
 }
