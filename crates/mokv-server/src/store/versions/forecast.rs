@@ -27,7 +27,9 @@ impl Versions {
         let copied =
             old.filter(|_| newest.is_none() && keep > 1).map_or(0, |old| record_bytes(key, "", old.value().len()));
         let added = |value_bytes| record_bytes(key, &self.command.author.user, value_bytes) + copied;
-        let repeats = is_only_change && old.map(Stored::value) == Some(value);
+        // A write that keeps its value passes the stored bytes. Comparing them would let tiny requests stall the node.
+        let is_same = |current: &[u8]| std::ptr::eq(current, value) || current == value;
+        let repeats = is_only_change && old.map(Stored::value).is_some_and(is_same);
         if self.are_distinct && repeats && (newest.is_some() || copied > 0) {
             return (
                 added(0),
