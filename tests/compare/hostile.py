@@ -229,7 +229,7 @@ def run_all(
                 print(store.name, name, *results[name].cells(), sep="\t", file=sys.stderr)
                 # If a node is still busy, use a new cluster, so that the next load is not blamed. A restart would not
                 # do, because it replays the load from the log.
-                if (load and load.leaves_data) or results[name].is_down or not is_idle(store) or is_full(store):
+                if (load and load.leaves_data) or results[name].is_down or not is_idle(store):
                     break
         if not waiting:
             return store.name, results
@@ -243,11 +243,6 @@ def is_idle(store: Store) -> bool:
         if store.cpu_seconds() - before[0] < 0.1 and applied(store) == before[1]:
             return True
     return False
-
-
-def is_full(store: Store) -> bool:
-    """Returns whether the store has reached its quota, so that it refuses writes whatever the load."""
-    return bool(store.leader().call("maintenance/alarm", {}).get("alarms"))
 
 
 def applied(store: Store) -> int:
