@@ -24,6 +24,10 @@ const MEMBER_BYTES: u64 = 128;
 /// Minimum interval between sampled entry timestamps.
 const TIMES_APART: Duration = Duration::from_secs(1);
 
+/// A committed entry leaves the cache when it is this much older than the newest entry. Only a lagging follower still
+/// needs it.
+const CACHED_AGE_MAX: Duration = Duration::from_secs(3);
+
 /// Error returned when an appended entry does not have the next expected index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected log entry {expected}, but found entry {found}")]
@@ -288,9 +292,19 @@ impl Tail {
         self.end() - self.cache.len() as u64
     }
 
+    /// Returns the index below which all entries are committed and older than [`CACHED_AGE_MAX`].
+    fn aged_end(&self) -> u64 {
+        let (Some(committed), Some((_, newest))) = (self.committed, self.times.back()) else { return 0 };
+        let aged = self.times.iter().rfind(|(_, time)| *time + CACHED_AGE_MAX <= *newest);
+        aged.map_or(0, |(index, _)| committed.index.min(*index))
+    }
+
     fn evict(&mut self) {
-        while self.cache_bytes > self.cache_bytes_max && self.cache_first() < self.durable_end {
-            let first = self.cache_first();
+        let aged_end = self.aged_end();
+        for first in self.cache_first()..self.durable_end {
+            if first >= aged_end && self.cache_bytes <= self.cache_bytes_max {
+                break;
+            }
             self.cache_bytes -= self.bytes_of(first..first + 1);
             self.cache.pop_front();
         }
@@ -458,6 +472,21 @@ mod tests {
                 check(&tail, &model, start..start + len, bytes_max)?;
             }
         }
+    }
+
+    #[test]
+    fn old_entries_leave_the_cache_once_they_are_durable_and_committed() {
+        let (mut tail, place) = (Tail::new(u64::MAX), futures_executor::block_on(some_place()));
+        // The entries span 16 seconds.
+        (1..=40).for_each(|index| tail.append(entry(index, 1)).expect("the next entry"));
+        let mut first_cached = |durable: usize, committed: u64| {
+            tail.committed = Some(entry(committed, 1).log_id);
+            tail.durable(1, vec![place.clone(); durable]);
+            tail.read(1..41, u64::MAX).cached[0].log_id.index
+        };
+        assert_eq!(first_cached(5, 10), 6);
+        assert_eq!(first_cached(40, 10), 10);
+        assert!((25..=33).contains(&first_cached(40, 40)), "the last three seconds should stay");
     }
 
     #[test]
