@@ -176,6 +176,11 @@ impl ConnectionBudget {
         Poll::Pending
     }
 
+    /// Makes the connection wait for a turn before its next step.
+    pub(crate) fn end_turn(&self) {
+        self.0.cpu_use.is_due.store(true, Ordering::Relaxed);
+    }
+
     /// Records that a call has arrived, so that a flood of calls is read in turns, too.
     pub fn note_call(&self) {
         if self.has_many_calls() {

@@ -1,7 +1,10 @@
 //! Serves HTTP/1.1 connections from browsers, `curl` and load balancers.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use hyper::body::{Body as _, Incoming};
@@ -50,7 +53,13 @@ pub(super) async fn serve<I>(
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (info, is_stopping) = (connection.info(), stopping.clone());
+    // Whether the current poll of the connection has produced a response.
+    let has_answered = &AtomicBool::new(false);
     let answer = service_fn(move |request: Request<Incoming>| {
+        // This request was sent ahead. A thousand connections that each run many of those in a row would delay Raft.
+        if has_answered.load(Relaxed) {
+            info.open_account(&account).end_turn();
+        }
         let is_large = request.body().size_hint().exact().is_none_or(|length| length > SMALL_BODY_BYTES);
         let frees_buffer = is_large && account.connections() > account.bytes() / ACCOUNT_BYTES_PER_BUFFER;
         let mut request = request.map(Body::new);
@@ -58,6 +67,7 @@ pub(super) async fn serve<I>(
         let (answering, is_stopping) = (service.clone().call(request), is_stopping.clone());
         async move {
             let Ok(mut response) = answering.await;
+            has_answered.store(true, Relaxed);
             if frees_buffer || *is_stopping.borrow() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
@@ -72,10 +82,14 @@ pub(super) async fn serve<I>(
         .writev(true)
         .serve_connection(TokioIo::new(connection), answer);
     let mut connection = pin!(connection);
+    let serving = poll_fn(|cx| {
+        has_answered.store(false, Relaxed);
+        connection.as_mut().poll(cx)
+    });
     tokio::select! {
         biased;
         // Ignore connection errors, because they affect only this client.
-        _ = connection.as_mut() => return,
+        _ = serving => return,
         () = lingered(&mut stopping) => {}
     }
     connection.as_mut().graceful_shutdown();

@@ -74,9 +74,11 @@ async fn serve_one<I>(
 mod tests {
     use std::convert::Infallible;
     use std::future::{Ready, pending, poll_fn, ready};
-    use std::task::{Context, Poll};
+    use std::net::SocketAddr;
+    use std::task::{Context, Poll, Waker};
 
-    use tokio::net::TcpListener;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
     use tonic::body::Body;
     use tonic::codegen::Service;
     use tonic::codegen::http::{Request, Response};
@@ -86,11 +88,11 @@ mod tests {
     use crate::rpc::port::incoming::{self, Places};
     use crate::rpc::port::open_connections::{ConnectionInfo, OpenConnections};
 
-    /// Responds with the client's port in a header, and panics on the path `/panic`.
+    /// Responds with the client's port, and with whether the request must wait for a turn. Panics on the path `/panic`.
     #[derive(Clone)]
-    struct ClientPort;
+    struct Probe(Account);
 
-    impl Service<Request<Body>> for ClientPort {
+    impl Service<Request<Body>> for Probe {
         type Response = Response<Body>;
         type Error = Infallible;
         type Future = Ready<Result<Response<Body>, Infallible>>;
@@ -102,19 +104,51 @@ mod tests {
         fn call(&mut self, request: Request<Body>) -> Self::Future {
             assert_ne!(request.uri().path(), "/panic");
             let client = request.extensions().get().and_then(ConnectionInfo::address).expect("an address");
-            ready(Ok(Response::builder().header("port", client.port()).body(Body::empty()).expect("a response")))
+            let budget = ConnectionInfo::budget_of(request.extensions(), &self.0);
+            let waits = budget.poll_turn(&mut Context::from_waker(Waker::noop())).is_pending();
+            let response = Response::builder().header("port", client.port()).header("waits", waits.to_string());
+            ready(Ok(response.body(Body::empty()).expect("a response")))
         }
+    }
+
+    /// Serves a [`Probe`]. Dropping the returned sender closes the HTTP/1.1 connections.
+    async fn start() -> (SocketAddr, watch::Sender<bool>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+        let address = listener.local_addr().expect("address");
+        let connections = incoming::connections(listener, OpenConnections::default(), Places::new(8), None);
+        let (tasks, stopping) = (Tasks::from_os().expect("seed"), watch::Sender::new(false));
+        let account = Account::start(&tasks, 1 << 30);
+        tasks.spawn(serve(
+            connections,
+            tasks.clone(),
+            account.clone(),
+            Probe(account),
+            stopping.subscribe(),
+            pending(),
+        ));
+        (address, stopping)
+    }
+
+    #[tokio::test]
+    async fn only_a_request_that_was_sent_ahead_waits_for_a_turn() {
+        const REQUEST: &str = "GET / HTTP/1.1\r\nHost: test\r\n\r\n";
+        let (address, _serving) = start().await;
+        let mut client = TcpStream::connect(address).await.expect("connect");
+        let mut count_waiting = async |requests: usize| {
+            client.write_all(REQUEST.repeat(requests).as_bytes()).await.expect("write");
+            let mut responses = String::new();
+            while responses.matches("\r\n\r\n").count() < requests {
+                responses.push(client.read_u8().await.expect("a response").into());
+            }
+            responses.matches("waits: true").count()
+        };
+        assert_eq!([count_waiting(1).await, count_waiting(1).await, count_waiting(2).await], [0, 0, 1]);
     }
 
     #[tokio::test]
     async fn panic_while_routing_fails_one_request_and_keeps_the_connection() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
-        let endpoint = Endpoint::from_shared(format!("http://{}", listener.local_addr().expect("address")));
-        let connections = incoming::connections(listener, OpenConnections::default(), Places::new(8), None);
-        let (tasks, stopping) = (Tasks::from_os().expect("seed"), watch::Sender::new(false));
-        let account = Account::start(&tasks, 1 << 30);
-        tasks.spawn(serve(connections, tasks.clone(), account, ClientPort, stopping.subscribe(), pending()));
-
+        let (address, _serving) = start().await;
+        let endpoint = Endpoint::from_shared(format!("http://{address}"));
         let mut channel = endpoint.expect("a URI").connect().await.expect("connect");
         let mut port_seen_at = async |path: &str| {
             poll_fn(|cx| channel.poll_ready(cx)).await.expect("ready");
