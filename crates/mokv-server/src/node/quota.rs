@@ -137,7 +137,7 @@ impl Node {
             // Read the counter before the store's size. A write that is applied in between is then counted twice, which
             // is safe.
             let in_flight = counted.load(SeqCst);
-            let used = of_voter.map_or_else(|| store.data_bytes(), |(used, _)| used);
+            let used = of_voter.map_or_else(|| store.quota_bytes(), |(used, _)| used);
             let usage = Usage { used, in_flight, quota, slack: limits.request_bytes_max as u64 };
             match usage.decide(at_most, now) {
                 Decision::Refuse => return Some(Err(RequestError::QuotaExceeded { used, quota })),
@@ -154,7 +154,7 @@ impl Node {
     /// Returns `(used, quota)` in bytes if the store has reached its memory quota.
     pub(super) fn over_quota(&self) -> Option<(u64, u64)> {
         let quota = self.inner.options.memory_quota?;
-        let used = self.inner.store.data_bytes();
+        let used = self.inner.store.quota_bytes();
         (used >= quota).then_some((used, quota))
     }
 }

@@ -807,6 +807,12 @@ impl Store {
         self.shared.read().data_bytes() as u64
     }
 
+    /// Returns the part of [`Store::data_bytes`] that counts towards the memory quota. The results that sessions keep for
+    /// retries do not count: they have their own limit, and no operator could delete them.
+    pub(crate) fn quota_bytes(&self) -> u64 {
+        self.shared.read().quota_bytes() as u64
+    }
+
     /// Returns the total size of the keys, values and their metadata. A snapshot needs slightly more space for them.
     pub(crate) fn content_bytes(&self) -> u64 {
         self.shared.read().pairs.content_bytes() as u64
