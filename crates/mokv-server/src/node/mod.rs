@@ -239,9 +239,9 @@ impl Node {
         self.inner.store.feature_level()
     }
 
-    /// Returns the memory that the store takes.
+    /// Returns the memory that the store takes, apart from the sessions.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.inner.store.stats().memory_bytes
+        self.inner.store.bytes_without_sessions()
     }
 
     /// Returns the account of what clients cost this node.
@@ -367,7 +367,7 @@ impl Node {
             }),
             revision: stats.revision,
             keys: stats.keys,
-            memory_bytes: stats.memory_bytes,
+            memory_bytes: self.memory_bytes(),
             memory_quota_bytes: inner.options.memory_quota,
             state_hash: stats.state_hash.to_string(),
             sessions: stats.sessions,

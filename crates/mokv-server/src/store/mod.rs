@@ -807,10 +807,16 @@ impl Store {
         self.shared.read().data_bytes() as u64
     }
 
-    /// Returns the part of [`Store::data_bytes`] that counts towards the memory quota. The results that sessions keep for
-    /// retries do not count: they have their own limit, and no operator could delete them.
+    /// Returns the part of [`Store::data_bytes`] that counts towards the memory quota. Sessions do not count, because they
+    /// have their own limits, and no operator could delete them.
     pub(crate) fn quota_bytes(&self) -> u64 {
-        self.shared.read().quota_bytes() as u64
+        self.shared.read().pairs.data_bytes() as u64
+    }
+
+    /// Returns [`Stats::memory_bytes`] without the sessions. Operators compare this with the memory quota.
+    pub(crate) fn bytes_without_sessions(&self) -> u64 {
+        let state = self.shared.read();
+        (state.memory_bytes() - state.sessions.memory_bytes()) as u64
     }
 
     /// Returns the total size of the keys, values and their metadata. A snapshot needs slightly more space for them.

@@ -260,11 +260,6 @@ impl Sessions {
         self.by_client.len() * SESSION_BYTES + self.answers * ANSWER_BYTES + self.answers_bytes
     }
 
-    /// Returns the heap memory of the cached outcomes and the owner names, up to [`CACHED_BYTES_MAX`].
-    pub(super) fn results_bytes(&self) -> usize {
-        self.answers_bytes.min(CACHED_BYTES_MAX)
-    }
-
     /// Returns the next logical timestamp for the LRU order, which is the highest one in use plus 1.
     fn next_use(&self) -> u64 {
         self.by_use.last_key_value().map_or(1, |(newest, _)| newest + 1)

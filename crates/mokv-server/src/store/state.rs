@@ -312,10 +312,6 @@ impl State {
         self.pairs.data_bytes() + self.sessions.memory_bytes()
     }
 
-    pub(super) fn quota_bytes(&self) -> usize {
-        self.data_bytes() - self.sessions.results_bytes()
-    }
-
     pub(super) fn memory_bytes(&self) -> usize {
         let retired: usize = self.retired.values().map(Pairs::memory_bytes).sum();
         self.pairs.memory_bytes() + retired + self.sessions.memory_bytes()

@@ -78,7 +78,7 @@ impl Sample {
             commits: consensus.commits,
             writes: node.store().revision(),
             reads: node.read_sample().total(),
-            memory_bytes: node.store().stats().memory_bytes,
+            memory_bytes: node.memory_bytes(),
             is_ready: *node.readiness().borrow() == Readiness::Ready,
         }
     }

@@ -193,6 +193,22 @@ async fn a_full_store_still_deletes() {
 }
 
 #[tokio::test]
+async fn sessions_neither_fill_the_quota_nor_show_in_the_size_of_the_store() {
+    let server = Running::start(Setup { memory_quota: Some(20_000), ..Setup::default() }).await;
+    let (mut kv, write) = (server.kv().await, set("k", vec![0; 10_000]));
+    kv.set(write.clone()).await.expect("set");
+    let size = server.node.status().memory_bytes;
+    for _ in 0..50 {
+        let client_id = kv.open_session(api::OpenSessionRequest::default()).await.expect("open").into_inner().client_id;
+        let request_id = Some(RequestId { client_id, sequence: 1, first_unanswered: 1 });
+        kv.set(api::SetRequest { request_id, return_previous: true, ..write.clone() }).await.expect("same size");
+    }
+    assert!(server.node.store().data_bytes() > 500_000, "the sessions should keep the previous values");
+    assert_eq!(server.node.status().memory_bytes, size);
+    kv.set(set("l", "v")).await.expect("the keys take only half of the quota");
+}
+
+#[tokio::test]
 async fn values_are_never_in_messages() {
     let server = Running::start(Setup { memory_quota: Some(1), ..Setup::default() }).await;
     let mut kv = server.kv().await;

@@ -186,10 +186,8 @@ fn upgrade_evicts_the_largest_sessions_and_keeps_them_small() {
     };
     read_in_sessions(&mut log);
     assert!(log.store.data_bytes() > 100 << 20, "older entries should apply as before");
-    assert!(log.store.quota_bytes() > 80 << 20, "results without a limit should count");
     log.one(command::raise_level(TENANT_LIMITS));
     for _ in 0..2 {
-        assert!(log.store.quota_bytes() < 2 << 20, "results should not fill the quota");
         assert!(log.store.data_bytes() < (CACHED_BYTES_MAX + (2 << 20)) as u64, "{}", log.store.data_bytes());
         check_counters(&log.store);
         read_in_sessions(&mut log);
