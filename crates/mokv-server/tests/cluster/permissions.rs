@@ -214,7 +214,8 @@ async fn enabling_permissions_does_not_disrupt_authorized_clients() {
 async fn full_store_still_enforces_permissions() {
     let secure = Secure::start_with(now(), |options| options.memory_quota = Some(1)).await.permit_app().await;
     let app = secure.user("app");
-    let full = app.set("app/a", "1").await.expect_err("the store is full");
+    app.set("app/a", "1").await.expect("the store was empty");
+    let full = app.set("app/b", "1").await.expect_err("the store is full");
     assert!(full.to_string().contains("memory-quota"), "{full}");
     denied(app.delete("other").await);
     denied(app.get("other").await);
