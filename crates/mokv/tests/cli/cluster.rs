@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::TcpStream;
 
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::cli::{Ended, mokv, run_with_stdin, wait_until};
+use crate::support::child::{child_of, runs};
 use crate::support::dev::{Dev, PORTS_EACH, cluster_ports, directory};
+use crate::support::ports::is_free;
 
 #[test]
 fn a_cluster_survives_a_killed_leader_and_a_restart() {
@@ -157,16 +159,12 @@ fn nodes_exit_when_dev_is_killed() {
     let port = cluster_ports();
     let mut dev = Dev::start(dir.path(), port);
     assert_eq!(dev.ask(dev.address(0), &["set", "a", "1"]).code, 0);
+    let pids = [0, 1, 2].map(|node| child_of(dev.child.id(), &format!("node-{node}")).as_raw_nonzero().to_string());
     dev.child.kill().expect("a signal");
-    for node in 0..3 {
-        wait_until("the node has ended", || TcpStream::connect(dev.address(node)).is_err());
-    }
+    wait_until("the nodes have exited", || !pids.iter().any(|pid| runs(pid)));
 
     // A new `mokv dev` must be able to reuse the ports and data of the killed cluster.
-    wait_until("the ports are free", || {
-        let is_free = |node: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port + PORTS_EACH + 10 * node)).is_ok();
-        (0..3).all(is_free)
-    });
+    wait_until("the ports are free", || (port..port + 2 * PORTS_EACH).all(is_free));
     let dev = Dev::start(dir.path(), port);
     assert_eq!(dev.ask(dev.address(2), &["get", "a"]).out, "1");
 }

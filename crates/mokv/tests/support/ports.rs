@@ -16,14 +16,16 @@ pub(crate) fn free_ports(count: u16) -> u16 {
     let begin = u16::try_from(std::process::id() % u32::from(ports)).expect("a place");
     loop {
         let first = PORTS.start + (begin + NEXT.fetch_add(count, Ordering::Relaxed)) % ports;
-        let is_free = |port| {
-            let address = (Ipv4Addr::LOCALHOST, port);
-            TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
-        };
         if (first..first + count).all(is_free) {
             return first;
         }
     }
+}
+
+/// Returns whether `port` can be bound for both TCP and UDP.
+pub(crate) fn is_free(port: u16) -> bool {
+    let address = (Ipv4Addr::LOCALHOST, port);
+    TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
 }
 
 pub(crate) fn free_port() -> u16 {
