@@ -136,8 +136,8 @@ impl Retry {
         &self.tried
     }
 
-    /// Returns whether this attempt uses the short timeouts for detecting a frozen node. Retries and calls that cannot
-    /// be retried use the long timeouts, in case the nodes are just slow.
+    /// Returns whether this attempt uses the short timeouts that detect a frozen node. Only the first attempt of a
+    /// retryable call does. All other attempts use the long timeouts, in case the nodes are just slow.
     pub(crate) fn is_brisk(&self) -> bool {
         self.effect != Effect::Write && self.patience != RetryPolicy::OnceEach && self.reasons.is_empty()
     }

@@ -58,8 +58,10 @@ async fn run(backup: Backup) {
     }
 }
 
-/// Unblocks reads in two stages: new revisions once this node has caught up with the leader, and older revisions once
-/// another voter serves them.
+/// Unblocks reads in two stages:
+///
+/// - New revisions become readable once this node has caught up with the leader.
+/// - Older revisions become readable once another voter serves them, which shows that no purge was lost.
 async fn follow_cluster(backup: &Backup) {
     let (node, withheld) = (backup.node(), backup.node().withheld());
     tokio::select! {
@@ -91,7 +93,8 @@ async fn follow_voters(backup: &Backup) {
     while withheld.is_unchecked() {
         let mut answers = ask_voters(node);
         while let Some(answer) = answers.next().await {
-            // Catch up with the leader first, so that this node has every purge that the voter has.
+            // The other voter may have applied purges that this node has not. Catch up with the leader before serving
+            // the same old revisions, so that no purged value becomes readable.
             if let Some(oldest) = answer.ok().and_then(|answer| answer.withheld_before)
                 && oldest < withheld.unchecked_before()
                 && backup.try_catch_up().await

@@ -89,7 +89,7 @@ impl EtcdMode {
         self.options.has_peer_certificate && self.options.has_plain_peer_port && self.is_upgrading()
     }
 
-    /// Waits until Raft runs only on the peer URLs.
+    /// Waits until the upgrade from release `17572ca` is finished, which moves Raft off the client port.
     pub(crate) async fn upgraded(self) {
         // Waiting cannot fail, because `self` owns the sender.
         drop(self.is_upgrading.subscribe().wait_for(|is_upgrading| !is_upgrading).await);

@@ -146,8 +146,8 @@ impl Pairs {
 /// For a key whose old versions are kept, `kept_bytes` returns the size of the current pair. That size counts too,
 /// because the key's first version is a copy of that pair.
 pub(super) fn growth_max(op: &Op, value_bytes_max: usize, kept_bytes: impl Fn(&[u8]) -> Option<u64>) -> u64 {
-    // If a write keeps the current value, `value_bytes` is `None`. Assume the largest value then, because another write
-    // may replace it first.
+    // `value_bytes` is `None` for a write that keeps the key's current value. Count the largest allowed value for such
+    // a write, because an earlier write may still change the key.
     let of_key = |key: &[u8], value_bytes: Option<usize>| {
         let pair_bytes = |value_bytes: usize| (key.len() + value_bytes) as u64 + OVERHEAD_BYTES;
         let version_bytes =

@@ -209,7 +209,9 @@ impl Installing<'_> {
             .find(|level| copy.feature_level() >= *level)
             .unwrap_or(KEPT_VERSIONS);
         if rules.keeps_versions() && self.node.store().feature_level() < versions_level {
-            return Err(ReviveError::Interrupted("the backup has kept versions: upgrade all members to this release"));
+            return Err(ReviveError::Interrupted(
+                "the backup contains old versions of keys: upgrade all members to this release",
+            ));
         }
         if copy.purges().revived().next().is_some() && self.node.store().feature_level() < REVIVED_VALUES {
             return Err(ReviveError::Interrupted(

@@ -192,8 +192,8 @@ impl Retention<'_> {
             return Ok(());
         }
         let Some(this) = Cluster::read(self.target, self.line.to_owned()).await? else { return Ok(()) };
-        // Use the age of this cluster's oldest snapshot, because the backups that it descends from are at least that
-        // old.
+        // An ancestor's backup is at least as old as this cluster's oldest snapshot. The age of that snapshot therefore
+        // decides whether the ancestors have expired.
         let age_ms = own.ages(elapsed).first().copied().unwrap_or(0);
         for id in ancestors {
             let folder = format!("{id}/");

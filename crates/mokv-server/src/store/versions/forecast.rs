@@ -43,8 +43,8 @@ impl Versions {
         (added(if is_shared { 0 } else { value.len() }), pushed_out.unwrap_or(0))
     }
 
-    /// Returns the net bytes of kept versions that deleting the pairs in `deleted` would free, or 0 if the versions
-    /// would grow.
+    /// Returns by how many bytes the kept versions shrink if the pairs in `deleted` are deleted. A deletion is stored
+    /// as a version too, so the versions can also grow. The result is then 0.
     ///
     /// `is_written` returns whether the same command also writes a key.
     pub(in crate::store) fn freed<'a>(
