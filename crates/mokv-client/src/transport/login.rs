@@ -89,7 +89,8 @@ impl Login {
         let Account { user, password, .. } = &*self.account;
         let mut request = Request::new(LogInRequest { user: user.clone(), password: password.clone() });
         name_cluster(request.metadata_mut().as_mut());
-        // The probes of a node wait for this login. If the login waited for a leader, the node would seem to hang.
+        // Make the login fail instead of waiting for a leader. Probes wait for the login, so the node would otherwise
+        // seem to hang.
         request.metadata_mut().as_mut().insert(FAIL_FAST, HeaderValue::from_static("true"));
         let answer = AuthClient::new(node.clone()).log_in(request).await?.into_inner();
         let mut header = HeaderValue::try_from(format!("Bearer {}", answer.token))

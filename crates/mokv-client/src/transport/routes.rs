@@ -318,8 +318,8 @@ impl Routes {
         }
     }
 
-    /// Returns whether `endpoint` used to belong to the client's cluster, or `true` if nothing is known about any
-    /// endpoint. `advertised` is the address of the node that answers there now.
+    /// Returns whether `endpoint` used to belong to the client's cluster. Also returns `true` if no endpoint is known
+    /// to belong to the cluster. `advertised` is the address of the node that now answers at `endpoint`.
     pub(crate) fn had_node_at(&self, endpoint: &str, advertised: &str) -> bool {
         let given = || self.nodes.values().filter(|node| node.is_given);
         // Also compare advertised addresses, because `endpoint` may be an alias of a member that the client has never

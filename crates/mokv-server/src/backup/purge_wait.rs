@@ -25,8 +25,8 @@ use crate::node::Node;
 use crate::raft::Leader;
 use crate::types::NodeId;
 
-/// How long after startup reads of old values wait for the check for lost purges. After that, they fail instead. The
-/// timer restarts once the node has caught up with the leader.
+/// How long after startup a read of old values may wait for the check for lost purges. Later reads fail without
+/// waiting. The timer restarts once the node has caught up with the leader.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 
 /// Delay before this node checks the backup for lost purges itself. Usually the leader's check finishes first.

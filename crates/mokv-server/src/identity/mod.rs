@@ -393,8 +393,8 @@ impl DataDir {
     /// Returns [`IdentityError::NoLog`] or [`IdentityError::Io`].
     pub(crate) async fn check_log_is_kept(&self, is_log_file: fn(&str) -> bool) -> Result<(), IdentityError> {
         let identity = self.identity();
-        // Skip the check on a new node. Any other node must have a log, because a start is recorded only after the log
-        // is open, and a restore or recovery writes the log before the identity file.
+        // Skip the check on a new node. Every other node must have a log: a node records its start only after opening
+        // the log, and a restore or recovery writes the log before the identity file.
         if identity.incarnations == IncarnationHistory::default() && identity.origin.is_none() {
             return Ok(());
         }

@@ -185,9 +185,8 @@ impl PeerService {
         if request.pre_vote && self.node.raft().is_round_open() {
             return Ok(VoteResponse { vote: self.node.raft().greeting(0).vote, granted: false, last_log_id: None });
         }
-        // Raft normally refuses to vote shortly after a heartbeat. Bypass that rule if the leader has exited, is
-        // suspected of failing, or has not contacted this node since startup. To do so, mark the request as a
-        // leadership transfer.
+        // Raft normally refuses to vote shortly after a heartbeat, except in a leadership transfer. Mark the request as
+        // a transfer if the leader has exited, is suspected of failing, or has not contacted this node since startup.
         if let Some(leader) = self.node.failover().absent_leader() {
             if request.pre_vote {
                 return Ok(self.node.failover().would_vote(&request));

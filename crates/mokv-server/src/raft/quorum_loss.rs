@@ -58,8 +58,8 @@ impl Raft {
             let last = self.until_quorum_lost().await;
             tracing::debug!("no quorum has answered; holding back heartbeats, so that another node can be elected");
             network.set_quiet(true);
-            // Do not end the pause early again if that failed to restore the quorum last time. The voters may be
-            // answering pings without receiving heartbeats, so they need the full pause to hold an election.
+            // If ending the pause early did not restore the quorum last time, wait for the full pause now. The voters
+            // may answer pings without receiving heartbeats, and need the full pause to hold an election.
             let may_end_early = ended_early != Some(last);
             ended_early = tokio::select! {
                 biased;

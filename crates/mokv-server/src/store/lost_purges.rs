@@ -14,8 +14,8 @@ impl Store {
             .is_none_or(|known| known.time_ms != purge.time_ms && covers_until_ms(known) < purge.time_ms)
     }
 
-    /// Returns the current value of the key in `lost`, if that purge may have removed this value. `lost` is a purge
-    /// that a restore or a rollback has undone.
+    /// Returns the current value of the key in `lost`, if the value may be a purged one. `lost` is a purge that a
+    /// restore or a rollback has undone.
     pub(crate) fn suspect_value(&self, lost: &Purge) -> Option<Bytes> {
         self.get(&lost.key).record.map(|record| record.value).filter(|value| lost.revived || !spares(lost, value))
     }

@@ -100,8 +100,8 @@ impl Cluster {
     /// - `earlier` stopped before this cluster took over.
     /// - This cluster forked from `earlier`.
     pub(in crate::backup) fn succeeds(&self, earlier: &Self) -> bool {
-        // Use `origin_ms` to allow for an ancestor whose clock was ahead. Cap the adjustment at `SILENCE_MAX`, because
-        // a lost `Note::Origin` is uploaded again with a later timestamp, which is not the time of the takeover.
+        // The takeover time is `origin_ms`, which allows for an ancestor whose clock was ahead. A lost `Note::Origin`
+        // is uploaded again with a much later timestamp, so allow at most `SILENCE_MAX` after `began_ms`.
         let took_over_ms = self.origin_ms.clamp(self.began_ms, self.began_ms.saturating_add(millis(SILENCE_MAX)));
         self.id != earlier.id
             && self.is_related(earlier)
@@ -237,8 +237,9 @@ impl Location {
         let found = earlier().filter(|other| other.existed_at(moment) && !is_abandoned(other)).max_by_key(rank);
         let begin = || earlier().chain([cluster]).filter_map(|other| Some(other.oldest?.0)).min().unwrap_or(0);
         let found = found.ok_or_else(|| BackupError::TooEarly(begin()))?;
-        // Fail if a folder that forked from `found` also has this revision, because the revision is then ambiguous.
-        // There is no ambiguity if `cluster` is one of the forks or descends from one.
+        // A backup folder that forked from `found` may use the same revision number for other data. Fail if one does,
+        // because the revision is ambiguous. If `cluster` is such a fork or descends from one, the revision is not
+        // ambiguous.
         let forks = || self.clusters.iter().filter(|later| later.forked_from(found));
         let is_decided = forks().any(|fork| fork == cluster || cluster.descends_from(fork));
         match (moment, forks().find(|fork| !is_decided && fork.existed_at(moment))) {
@@ -351,8 +352,8 @@ pub(in crate::backup) fn begin_line(record: &mut BackupRecord, line: &str, share
     (record.line, record.shared_revision) = (line.to_owned(), shared_revision);
 }
 
-/// Returns whether the cluster moved to its current backup folder without losing writes. This happens when a second
-/// cluster, started from a copy of the disks, marks the previous folder as closed.
+/// Returns whether the cluster moved to its current backup folder without losing writes. A cluster moves like this if a
+/// copy of the cluster has closed the previous folder.
 pub(in crate::backup) fn moved_without_loss(record: &BackupRecord) -> bool {
     !record.line.is_empty() && record.forks.last().is_some_and(|gap| gap.after_ms == gap.until_ms)
 }

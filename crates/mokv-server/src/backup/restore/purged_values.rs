@@ -15,8 +15,8 @@ impl Backup {
     /// `parent` is the backup folder that was in use before that event. When in doubt, a key is included.
     pub(in crate::backup) async fn find_revived(&self, lost: &LostPurges, parent: &str) -> BTreeMap<Bytes, Bytes> {
         let store = self.node().store();
-        // Check whether the node has just started, as it normally has after a disk rollback. If a running VM was rolled
-        // back instead, the revision of the rollback is unknown.
+        // A node has normally just started after a disk rollback. The exception is a running VM that was rolled back.
+        // In that case, the revision of the rollback is unknown.
         let is_after_start = self.node().withheld().is_unchecked();
         let holds = |then: Option<Record>, value: &Bytes| then.is_some_and(|then| then.value == value);
         let (mut revived, mut undecided) = (BTreeMap::new(), BTreeMap::<u64, Vec<(Bytes, Bytes)>>::new());

@@ -72,8 +72,10 @@ enum ReviveError {
     Interrupted(&'static str),
 }
 
-/// Restores the backup in `target` if this node becomes the leader of a new cluster. If the cluster has its own backup
-/// in `backup_to`, the task then keeps checking that a future restore would find that backup.
+/// Restores the backup in `target` if this node becomes the leader of a new cluster.
+///
+/// If `backup_to` is set, keeps running afterwards, and checks that a future restore would find the cluster's own
+/// backup.
 pub async fn run(node: Node, target: Arc<dyn Target>, backup_to: Option<Arc<dyn Target>>) {
     restore_if_new(&node, &*target, backup_to.as_deref()).await;
     if let Some(backup_to) = backup_to {

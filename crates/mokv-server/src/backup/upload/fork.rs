@@ -156,8 +156,9 @@ impl Shipper<'_> {
             Ok(())
         };
         self.confirm_location().await?;
-        // Close the other backup folders, unless this leader's folder was closed while in use. In that case a copy of
-        // the cluster is running, and the two clusters would close each other's folders in an endless loop.
+        // Close the other backup folders. Skip this step if the leader's own folder was closed while in use, which
+        // means that a copy of the cluster is running. The two clusters would close each other's folders in an endless
+        // loop.
         if self.shipped.is_none() || !closed::is_closed(&**self.backup.target(), &self.line).await? {
             self.close_other_lines(&line).await?;
         }

@@ -55,8 +55,8 @@ impl Shipper<'_> {
         let (node, record) = (self.backup.node(), self.record());
         let is_after_start = node.withheld().is_unchecked();
         let mut lost = self.backup.find_lost_purges(&record.ancestors, &self.line).await?;
-        // If this cluster kept running, it has lost no purges, so only warn about missing backup folders. The purges
-        // found may come from a test copy of the cluster, and must not be repeated here.
+        // A cluster that kept running has lost no purges. Any purges found may come from a test copy of the cluster,
+        // and must not be repeated here. Keep only the warning about missing backup folders.
         if moved_without_loss(&record) && !is_after_start {
             lost = LostPurges { missing_lines: lost.missing_lines, ..LostPurges::default() };
         }
@@ -93,8 +93,8 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Records in the replicated state up to what time the list of purges is incomplete, once all members have been
-    /// upgraded. The time comes from a [`Note::UnknownPurges`] in the backup.
+    /// Copies the time in a [`Note::UnknownPurges`] from the backup into the replicated state. The list of purges is
+    /// incomplete up to that time. Nothing is copied until all members have been upgraded.
     pub(super) async fn record_unknown_purges(&self, notes: &[Note]) -> Result<(), BackupError> {
         let unknown_until_ms = self.backup.purges_unknown_until_ms(notes);
         if unknown_until_ms <= self.backup.purges_unknown_until_ms(&[]) {

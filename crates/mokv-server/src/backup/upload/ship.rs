@@ -98,8 +98,8 @@ impl Shipper<'_> {
             return Err(error);
         }
         tracing::info!(revision = base.revision, "uploaded a new snapshot to the backup");
-        // If log entries before the snapshot are still not uploaded, they can't be used, so continue from the snapshot.
-        // This leaves a gap in the backup.
+        // Continue the upload after the snapshot, even if earlier log entries were never uploaded. Those entries cannot
+        // be used any more, so the backup gets a gap.
         if self.shipped < Some(base.index) {
             (self.shipped, self.last) = (Some(base.index), None);
             ledger.send_modify(Ledger::forget_history);

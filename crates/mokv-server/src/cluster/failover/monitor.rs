@@ -226,8 +226,8 @@ impl Monitor {
         };
         raft.links().announce(if trouble.is_none() { leadership.term } else { 0 }, *self.stopping.borrow());
         let unserved_since = self.note_served(trouble.is_none(), now)?;
-        // Ignore other voters' health reports until one timeout after this node lost its leader. If the leader has
-        // failed, they need that long to notice.
+        // If the leader has failed, the other voters need one timeout to notice. Ignore their health reports for that
+        // long after this node lost its leader.
         let noticed = unserved_since.max(self.running_since) + patience;
         // If this node leads, only a voter in a later term proves that the cluster has moved on.
         let least_term = if leadership.is_leader() { leadership.term + 1 } else { 1 };

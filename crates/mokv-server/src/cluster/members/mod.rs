@@ -320,8 +320,8 @@ impl Membership {
             )));
         }
         if self.store.awaits_restore(self.restores) {
-            // Admit the node only if it will know not to serve the empty store before the restore. It learns that from
-            // its own `restore-from` setting or from the Raft log.
+            // A new node must not serve the empty store before the restore. Admit the node only if it will learn of the
+            // restore, either from its own `restore-from` setting or from the Raft log.
             let reason = match newcomer.restores {
                 None => Some("it runs an older release, so it can join only after the cluster's restore"),
                 Some(false) if self.store.restore() == Restore::None => Some("the cluster is preparing its restore"),

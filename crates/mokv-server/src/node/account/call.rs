@@ -27,7 +27,8 @@ const JSON_TIMES: usize = 4;
 /// Results up to this size need no memory reservation, because each call already reserves [`CALL_BYTES`].
 pub(crate) const SMALL_RESULT_BYTES: usize = 1 << 10;
 
-/// Undecoded data up to this size counts as part of its call. More would crowd out other calls, so it is borrowed.
+/// Maximum bytes of undecoded data that count towards the call's own memory. Larger amounts borrow unused memory, so
+/// that other calls still fit.
 const SMALL_READ_AHEAD_BYTES: usize = 16 << 10;
 
 /// When the node closes a connection to free memory, it blames only calls that reserved at least this many bytes.
@@ -204,8 +205,8 @@ impl CallBudget {
         Ok(connection.reserve(Part::Requests, bytes).await)
     }
 
-    /// Returns the full reservation for a request that has now been read. Waits for `bytes` of memory if `admitted`
-    /// covered only the reading.
+    /// Returns the memory reservation for a request that has been read. If `admitted` covered only the reading, first
+    /// waits until `bytes` can be reserved.
     pub(crate) async fn after_reading(&self, admitted: Admitted, bytes: usize) -> Reservation {
         match admitted {
             Admitted::Now(reservation) => reservation,

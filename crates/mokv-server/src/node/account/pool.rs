@@ -27,7 +27,7 @@ pub(super) const SMALL_BYTES_MAX: usize = 256 << 10;
 /// that get it.
 const RESERVE_SHARE: usize = 2;
 
-/// A reservation can grow to `1 / GROWING_SHARE` of what is left of the reserve. That is half of a connection's share,
+/// Limits a growing reservation to `1 / GROWING_SHARE` of the free reserve. The limit is half of a connection's share,
 /// because [`Reservation::resize`] briefly holds both the old and the new amount.
 const GROWING_SHARE: usize = 2 * RESERVE_SHARE;
 
@@ -183,8 +183,8 @@ impl ConnectionBudget {
         })
     }
 
-    /// Reserves memory that streams do not need now. A quarter of [`Part::Streams`] always stays free for them. Up to
-    /// another half stays free for the connections' buffers, which are not charged.
+    /// Borrows unused memory from [`Part::Streams`]. A quarter of that part always stays free for streams. Up to
+    /// another half stays free for connection buffers, which reserve no memory themselves.
     pub fn try_borrow(&self, bytes: usize) -> Option<Reservation> {
         let capacity = self.pool(Part::Streams).main.capacity;
         let buffers = (self.account().connections() * CONNECTION_BYTES).min(capacity / 2);
@@ -234,8 +234,8 @@ impl ConnectionBudget {
         (left / GROWING_SHARE).saturating_sub(self.held(part))
     }
 
-    /// Returns whether this connection holds little of `part`, or less than is still free. Work that can wait should
-    /// start only then, so that the connection's other calls still fit.
+    /// Returns whether this connection's use of `part` is small, or no larger than the free memory of `part`. Start
+    /// optional work only if this holds, so that the connection's other calls still fit.
     pub(crate) fn has_headroom(&self, part: Part) -> bool {
         let main = &self.pool(part).main;
         self.held(part) <= main.capacity.saturating_sub(main.used.load(Relaxed)).max(ALLOWANCE_BYTES / 2)

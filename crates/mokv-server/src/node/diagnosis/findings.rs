@@ -95,8 +95,8 @@ impl<'a> View<'a> {
         let is_leader = |node: &NodeReport| self.leader().is_some_and(|leader| leader.node_id == node.node_id);
         let healthy = self.voters().filter(|node| self.weakness(node).is_none());
         let (leader, followers): (Vec<_>, Vec<_>) = healthy.partition(|node| is_leader(node));
-        // Count only the followers that the best-connected follower can reach, because a follower needs their votes to
-        // win an election if the leader fails.
+        // Count only the followers that the best-connected follower can reach. If the leader fails, a candidate can get
+        // votes only from followers that it reaches.
         let reached = |node: &&NodeReport| followers.iter().filter(|other| passes(node, other)).count();
         let connected = leader.len() + followers.iter().map(reached).max().unwrap_or(0);
         connected.saturating_sub(majority(self.voters().count()))

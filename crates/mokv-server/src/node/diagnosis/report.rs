@@ -142,8 +142,8 @@ impl Node {
         if member.node_id == self.node_id() || self.identity_of(member, began + REACH_TIMEOUT).await.is_some() {
             return Some(began.elapsed());
         }
-        // Fall back to the pings, which have their own open connection. The call above also fails on a working link if a
-        // lost large packet blocks its connection, or if the member is too far away to connect in time.
+        // Fall back to the pings, which have their own open connection. The call above can fail on a working link for
+        // two reasons: a lost large packet blocks the connection, or the member is too far away to connect in time.
         let link = self.raft().links().to(member.node_id).filter(|link| link.answered > Some(began))?;
         let is_far = FIRST_CALL_ROUND_TRIPS * link.round_trip() > REACH_TIMEOUT;
         (is_far || link.large_silent_since.is_some()).then(|| link.round_trip())

@@ -100,8 +100,8 @@ impl Gate {
     async fn last_replacement(&self, range: &KeyRange, start: u64, from: u64, written_after: u64) -> u64 {
         let (store, newest) = (self.node.store(), self.node.store().revision());
         let (mut cursor, mut last) = (Cursor::after(from), start);
-        // Track writes that store the same value again, such as TTL renewals, because that value must stay hidden.
-        // Changes up to revision `skipped` were not searched, so assume that they were such writes.
+        // Track writes that store the same value again, such as TTL renewals, because such a value must stay hidden.
+        // Changes up to revision `skipped` were not searched, so assume that each of them stored the same value again.
         let (mut rewritten, mut skipped) = (BTreeSet::new(), from);
         while cursor.revision() < newest {
             let found = match store.changes(cursor, range, ChunkLimit::default()) {

@@ -164,8 +164,8 @@ impl Incoming {
         Ok(piece)
     }
 
-    /// Takes as many operations from the start of `rest` as there is memory for, but at least one. Waits for memory if
-    /// that one is a large transaction.
+    /// Takes operations from the start of `rest`, as many as fit into the available memory. Always takes the first
+    /// operation. If that operation is a large transaction, waits for memory.
     async fn affordable_piece(&mut self, rest: &mut Bytes) -> Result<Bytes, Status> {
         let reserved_bytes = self.reserved.as_ref().map_or(0, Reservation::bytes);
         let available = reserved_bytes.max(self.budget.connection().spare_bytes(Part::Requests));
@@ -180,8 +180,8 @@ impl Incoming {
         Ok(rest.split_to(length))
     }
 
-    /// Finds the longest piece at the start of `rest` that needs at most `available` bytes of memory, or else the first
-    /// operation. Returns its length and the memory that it needs.
+    /// Returns the length and the memory use of the longest piece at the start of `rest` that fits into `available`
+    /// bytes. The piece always includes the first operation, even if that operation does not fit.
     fn leading_operations(&self, rest: &[u8], available: usize) -> Result<(usize, usize), Status> {
         let (mut length, mut needed) = (0, 0);
         for _ in 0..PIECE_OPERATIONS_MAX {

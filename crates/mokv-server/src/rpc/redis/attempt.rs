@@ -152,8 +152,8 @@ pub(super) struct Attempt {
     script_time: Option<ScriptTime>,
     /// Whether the current `Step` has called `TIME`.
     step_has_time: bool,
-    /// Whether a command has read a key after this transaction gave it an absolute expiry time. Only the leader's
-    /// time can tell whether that key still exists.
+    /// Whether this transaction gave a key an absolute expiry time and then read the key. Only the leader knows whether
+    /// that time has already passed.
     has_read_new_end: bool,
     slots: BTreeMap<Bytes, Slot>,
     bulk: Option<Bulk>,

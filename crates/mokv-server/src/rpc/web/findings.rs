@@ -36,8 +36,8 @@ fn fault(fault: &Fault) -> Value {
     json!({ "node": node, "to": (!to.is_empty()).then_some(to), "problem": problem })
 }
 
-/// Returns the IDs of the members that the node reaches, or `None` if the node has sent no report. The report of an
-/// old release is a substitute without a time, and its links are only assumed.
+/// Returns the IDs of the members that the node reaches, or `None` if the node has sent no report. A node of an old
+/// release has only a placeholder report, which is recognised by its missing time.
 fn reaches(node: &NodeReport) -> Option<Vec<String>> {
     (node.wall_time_ms > 0).then(|| node.reaches.iter().map(u64::to_string).collect())
 }

@@ -25,8 +25,8 @@ const HEAD_BYTES: usize = 1 + 3 * 8 + 2;
 const EXPIRY: u8 = 1;
 /// Flag: the write repeated the value of the previous record, so the value is left out. Requires feature level 15.
 const REPEAT: u8 = 2;
-/// Flag: a dropped write between the previous version and this one added or removed the key's TTL or lease.
-/// Requires feature level 15.
+/// Flag: a write that added or removed the key's TTL or lease was dropped. That write came between the previous version
+/// and this version. Requires feature level 15.
 const HIDES_EXPIRY_CHANGE: u8 = 4;
 /// Flag: the TTL field holds an absolute deadline. Requires feature level 15.
 const ABSOLUTE: u8 = 8;

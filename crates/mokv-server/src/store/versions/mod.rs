@@ -139,8 +139,8 @@ impl Versions {
             self.coverage.lost_keys.note(key, revision);
             return self.remove(prefixes, key, &records_of_key(key));
         }
-        // If a transaction deletes a key and writes it again, the write's version replaces the deletion's. Record that
-        // this deletion has no kept version.
+        // If a transaction deletes a key and writes it again, only the write is kept as a version. Record that the
+        // deletion has no version.
         if old.is_none() && self.newest(key) == Some((revision, true)) {
             self.coverage.lost_keys.note(key, revision);
         }

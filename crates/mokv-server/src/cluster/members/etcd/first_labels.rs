@@ -59,8 +59,8 @@ pub(super) fn added_as(member: &Member, is_own_url: impl Fn(&String) -> bool, ch
     latest(changes.iter().filter(matches).filter_map(addition)).map(EarlyChange::kind)
 }
 
-/// Filters `urls` down to the URLs with the same scheme and host as `member`. The result is empty if the member's peer
-/// port is already known.
+/// Returns the URLs in `urls` that have the same scheme and host as `member`. Returns none unless the member's peer
+/// port is a guess.
 pub(super) fn urls_on_same_host(member: &Member, urls: &[String]) -> Vec<String> {
     if !member.info.etcd.as_ref().is_some_and(|label| label.has_guessed_port) {
         return Vec::new();

@@ -27,7 +27,7 @@ pub(super) enum Screen {
     Off,
     /// Reject commands that would exceed a prefix's limit. Stays in effect until a group runs without a rejection.
     Prefixes,
-    /// Reject commands that need more space. They get `error`, which the leader has just returned for the first `jobs`
+    /// Reject commands that need more space, with `error`. The leader has just returned this error for the first `jobs`
     /// jobs in the queue.
     NoSpace { error: RequestError, jobs: usize },
 }

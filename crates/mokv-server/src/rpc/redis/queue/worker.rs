@@ -135,8 +135,9 @@ impl Worker {
         let mut is_fresh = self.core.needs_barrier() || self.slow_turns.is_some() || self.had_time;
         let mut group = self.run_group(is_fresh).await?;
         is_fresh |= mutant!(RedisReadsStale);
-        // Run the group again on up-to-date data if no commit would detect a stale read. This applies to rejected
-        // commands, to read-only groups, and to `TIME`, because a script on another node may have seen a later time.
+        // Run the group again on up-to-date data if no commit would detect a stale read. Rejected commands and
+        // read-only groups are never committed. `TIME` needs up-to-date data too, because a script on another node may
+        // have seen a later time.
         let only_reads = !group.txn.compare.is_empty() && !self.core.must_commit(group.needs_commit);
         if !is_fresh && (group.has_refusal || only_reads || group.txn.script_time.is_some()) {
             is_fresh = true;
