@@ -25,8 +25,8 @@ use crate::node::Node;
 use crate::raft::Leader;
 use crate::types::NodeId;
 
-/// How long after startup a read of old values may wait for the check for lost purges. Later reads fail without
-/// waiting. The timer restarts once the node has caught up with the leader.
+/// How long after startup a read of old values may wait for the check that a rollback has undone no purge. Later reads
+/// fail without waiting. The timer restarts once the node has caught up with the leader.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 
 /// Delay before this node checks the backup for lost purges itself. Usually the leader's check finishes first.
@@ -61,7 +61,8 @@ async fn run(backup: Backup) {
 /// Unblocks reads in two stages:
 ///
 /// - New revisions become readable once this node has caught up with the leader.
-/// - Older revisions become readable once another voter serves them, which shows that no purge was lost.
+/// - Older revisions may hold purged values. They become readable once another voter has passed the check for such
+///   values.
 async fn follow_cluster(backup: &Backup) {
     let (node, withheld) = (backup.node(), backup.node().withheld());
     tokio::select! {

@@ -58,8 +58,9 @@ impl Raft {
             let last = self.until_quorum_lost().await;
             tracing::debug!("no quorum has answered; holding back heartbeats, so that another node can be elected");
             network.set_quiet(true);
-            // If ending the pause early did not restore the quorum last time, wait for the full pause now. The voters
-            // may answer pings without receiving heartbeats, and need the full pause to hold an election.
+            // Heartbeats normally resume as soon as a majority answers pings. If that did not restore the quorum last
+            // time, stay quiet for the full period. The voters may get pings but no heartbeats, and need the time to
+            // elect another leader.
             let may_end_early = ended_early != Some(last);
             ended_early = tokio::select! {
                 biased;

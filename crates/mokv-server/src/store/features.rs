@@ -92,5 +92,6 @@ pub const SHARED_VALUES: u32 = 16;
 /// it is replaced.
 pub const REVIVED_VALUES: u32 = 17;
 
-/// From this feature level on, a purge that is repeated after a rollback records the time of the original purge.
+/// A disk rollback can undo a purge, and the leader then repeats the purge. From this feature level on, the repeated
+/// purge records the time of the original one.
 pub const ORIGINAL_PURGE_TIMES: u32 = 18;

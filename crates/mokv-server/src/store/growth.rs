@@ -143,8 +143,8 @@ impl Pairs {
 
 /// Returns an upper bound on the bytes that `op` adds to the store, regardless of the writes applied before it.
 ///
-/// For a key whose old versions are kept, `kept_bytes` returns the size of the current pair. That size counts too,
-/// because the key's first version is a copy of that pair.
+/// If a key keeps old versions, a write may also copy the current pair into a version. The closure `kept_bytes` returns
+/// the size of that copy, or `None` if the key keeps no versions.
 pub(super) fn growth_max(op: &Op, value_bytes_max: usize, kept_bytes: impl Fn(&[u8]) -> Option<u64>) -> u64 {
     // `value_bytes` is `None` for a write that keeps the key's current value. Count the largest allowed value for such
     // a write, because an earlier write may still change the key.

@@ -212,8 +212,8 @@ impl Run<'_> {
                 ControlFlow::Break(ended) => return ended.map(Some),
                 ControlFlow::Continue(order) => order,
             };
-            // After a termination signal, delay `order` until the grace period ends, because the child may already be
-            // shutting down.
+            // A child that received a termination signal may already be shutting down. Give the child its grace period
+            // before carrying out the next `Order`.
             while let Some((_, received)) = running.signals.ending.filter(|(_, received)| received.elapsed() < GRACE) {
                 if let ControlFlow::Break(ended) = running.ended_before(sleep_until(received + GRACE)).await {
                     return ended.map(Some);

@@ -71,7 +71,8 @@ pub enum Note {
         time_ms: u64,
         /// Index of the last log entry in the backup.
         index: u64,
-        /// Log index of the newest snapshot. A new leader uses it to detect that the snapshot was deleted.
+        /// Log index of the newest snapshot. A new leader compares it with the snapshots in the backup, to notice if
+        /// that snapshot has gone missing.
         base: u64,
     },
     /// The cluster was restored from another cluster, directly or through further restores.

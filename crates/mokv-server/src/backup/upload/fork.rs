@@ -1,7 +1,8 @@
-//! Detects when the Raft log has diverged from the backup (a fork), and then moves the backup to a new folder.
+//! Detects a fork: the Raft log has diverged from the backup.
 //!
-//! After all disks were rolled back, the backup has entries that the cluster has lost. The cluster then backs up to a
-//! new folder, called a line, just as a restored cluster does. The old folder stays readable until it expires.
+//! A fork happens when all disks are rolled back, because the backup then has entries that the cluster has lost. The
+//! cluster starts a new backup folder, just as a restored cluster does. The old folder stays readable until it expires.
+//! The code calls each such folder a line.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -49,8 +49,8 @@ pub(in crate::backup) struct Ledger {
     pub(in crate::backup) history: Option<Vec<Span>>,
     /// Incremented whenever `history` is invalidated. A listing is discarded if this counter changed while it ran.
     pub(in crate::backup) breaks: u64,
-    /// Advice for the operator about lost purges. Kept here while it cannot be replicated, because a member runs an
-    /// older release.
+    /// Advice for the operator about purges that a rollback or restore has undone. The advice is normally replicated.
+    /// This field holds it while a member runs an older release that cannot store it.
     pub(in crate::backup) purge_advice: Option<String>,
     /// A warning that another backup folder lists purges that this cluster has not applied, or that its list is
     /// unreadable.

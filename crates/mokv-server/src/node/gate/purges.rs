@@ -17,8 +17,8 @@ use crate::store::{Change, ChunkLimit, Cursor, KeyRange};
 use crate::types::error::RequestError;
 
 impl Gate {
-    /// If `revision` predates this node's start, waits until the backup has been checked for lost purges. Fails on a
-    /// timeout.
+    /// If `revision` predates this node's start, waits until the backup has been checked for purges that a rollback has
+    /// undone. Fails on a timeout.
     pub(crate) async fn require_served(&self, revision: u64) -> Result<(), RequestError> {
         self.node.withheld().require(revision, self.deadline).await
     }

@@ -79,8 +79,8 @@ impl<P: Copy + Ord> FreshSince<P> {
         self.pending.push_back((began, index));
     }
 
-    /// Returns the last time at which the state at index `applied` was known to contain all acknowledged writes.
-    /// Returns `None` if this has not been confirmed since startup.
+    /// Returns when a node that has applied the log up to `applied` was last known to be up to date. Returns `None` if
+    /// this node has not been confirmed as up to date since startup.
     pub fn since(&mut self, applied: P) -> Option<Instant> {
         let covered = self.pending.iter().take_while(|(_, index)| *index <= applied).count();
         let last = self.pending.drain(..covered).next_back().map(|(began, _)| began);

@@ -67,8 +67,8 @@ pub(super) async fn recall(
 ) -> Result<PastStream, Status> {
     let fresh = gate.latest().await?;
     let query = Query { marks_purged: true, ..Query::new(&gate, request)? };
-    // Revisions from before this node started are unreadable until the backup has been checked for lost purges. A read
-    // at a time after the start does not have to wait, so use the current revision for it.
+    // Revisions from before this node started may hold purged values, and are unreadable until the backup has been
+    // checked. A query for a later time need not wait for that check, so use the current revision.
     let revision = match (query.moment, of.get()) {
         (Moment::Revision(revision), _) => revision,
         (Moment::Time(time_ms), Some(backup)) if backup.was_running_at(time_ms) => gate.node().revision(),

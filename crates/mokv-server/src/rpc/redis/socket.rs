@@ -58,7 +58,7 @@ impl Socket {
         self.poll_fill(cx, if is_short { SHORT_READ_BYTES } else { READ_BYTES })
     }
 
-    /// Returns the buffered input bytes that need a memory reservation. This is 0 if `read_ahead` already covers them.
+    /// Returns the number of buffered input bytes for which no memory is reserved yet.
     pub(super) fn uncharged_bytes(&self) -> usize {
         if self.read_ahead.is_empty() { self.input.len() } else { 0 }
     }

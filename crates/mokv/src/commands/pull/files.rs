@@ -20,8 +20,8 @@ pub(super) struct Files<'a> {
     pub(super) prefix: &'a str,
     /// The managed files. Each is removed when its key no longer exists.
     pub(super) owned: BTreeSet<String>,
-    /// The key-value pairs read at startup. The first update clears them. The files of these keys are not in `owned`
-    /// yet, because the user may have created them.
+    /// The key-value pairs read at startup, kept until the directory is first updated. A file named after one of these
+    /// keys may be the user's own, so it is not managed yet.
     pub(super) unproven: BTreeMap<String, Bytes>,
     /// Key names that are not usable as file names. Each is reported only once.
     pub(super) refused: BTreeSet<String>,

@@ -73,7 +73,8 @@ impl LeaseDeadlines {
         self.adopted
     }
 
-    /// Starts tracking a lease whose logged deadline has passed. Leases must be adopted in order of deadline and ID.
+    /// Starts tracking a lease whose deadline in the log has passed, so that the leader can decide whether it has
+    /// expired. Call this in order of deadline and ID.
     pub fn adopt(&mut self, lease: &Lease) {
         self.adopted = (lease.deadline, lease.id);
         self.learn(lease);

@@ -264,8 +264,8 @@ impl Watches {
         match opened {
             Ok((watch, kept)) => {
                 let mut one = One::new(create, watch, kept);
-                // A pending progress notification must also wait for the new watch, because clients apply it to all
-                // their watches.
+                // Clients apply a progress notification to all their watches. Hold back a pending notification until
+                // the new watch has caught up too.
                 if let Some(progress) = &mut self.progress {
                     progress.missing.insert(id);
                     one.asked = Some(newest);
