@@ -8,7 +8,7 @@
 
 /// The highest feature level that this release supports. When adding a command or a field, increment this value and add
 /// a named constant for the feature.
-pub const FEATURE_LEVEL: u32 = 18;
+pub const FEATURE_LEVEL: u32 = 19;
 
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
@@ -95,3 +95,6 @@ pub const REVIVED_VALUES: u32 = 17;
 /// A disk rollback can undo a purge, and the leader then repeats the purge. From this feature level on, the repeated
 /// purge records the time of the original one.
 pub const ORIGINAL_PURGE_TIMES: u32 = 18;
+
+/// From this feature level on, a purge evicts every session that has cached a purged value for a retry.
+pub const PURGED_SESSIONS: u32 = 19;

@@ -4,6 +4,7 @@
 //! records are passed to [`Superseded`], which keeps them only if a read view needs them. When no view is open, a write
 //! updates just one map entry.
 
+use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 
@@ -79,6 +80,8 @@ pub(super) struct Pairs {
     /// The keys that the write in progress has set or deleted while they held a revived value. That is a purged value
     /// that a restore or a rollback brought back.
     touched_revived: Vec<Bytes>,
+    /// The keys that the current command has purged.
+    pub(super) purged_keys: BTreeSet<Bytes>,
 }
 
 impl Pairs {
@@ -317,6 +320,7 @@ impl Pairs {
         let key = &request.key;
         let current = self.live.get(key).map(Stored::value);
         Arc::make_mut(&mut self.timeline.purges).add(request, current, self.revision, self.timeline.last_ms);
+        self.purged_keys.insert(key.clone());
         self.versions.purge(&mut self.prefixes, key)
     }
 

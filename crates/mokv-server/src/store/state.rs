@@ -6,7 +6,7 @@ use std::mem;
 
 use bytes::Bytes;
 use mokv_proto::internal::{
-    BeginRevisionsOutcome, Epoch, InstallOutcome, OpenSessionOutcome, PurgeVersions, PurgeVersionsOutcome,
+    BeginRevisionsOutcome, Epoch, InstallOutcome, OpenSessionOutcome, Pair, PurgeVersions, PurgeVersionsOutcome,
     RaiseLevelOutcome, RecordStartOutcome, SetAccessOutcome,
 };
 
@@ -16,7 +16,7 @@ use super::cluster_time::ClusterTime;
 use super::deadline::Now;
 use super::features::{
     DISTINCT_VERSIONS, EPOCHS, LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, ORIGINAL_PURGE_TIMES,
-    REVIVED_VALUES, SHARED_VALUES, TENANT_LIMITS, TIMELY_EXPIRY,
+    PURGED_SESSIONS, REVIVED_VALUES, SHARED_VALUES, TENANT_LIMITS, TIMELY_EXPIRY,
 };
 use super::leases::FEW_LEASES_MAX;
 use super::load::Loaded;
@@ -88,6 +88,13 @@ impl State {
     /// Executes one command from a log entry with the given `term` and `time`. Every command, even an invalid one,
     /// has the same outcome on all nodes.
     pub(super) fn execute(&mut self, command: &Command, op: &Op, term: u64, time: BatchTime) -> Outcome {
+        let outcome = self.execute_once(command, op, term, time);
+        self.purge_sessions();
+        outcome
+    }
+
+    /// Performs the command, unless it is refused or its session already has the outcome.
+    fn execute_once(&mut self, command: &Command, op: &Op, term: u64, time: BatchTime) -> Outcome {
         let now = Now { cluster_time: self.cluster_time, unix_ms: time.majority_ms };
         if self.feature_level >= TIMELY_EXPIRY && self.pairs.has_expired(now) && !mutant!(WriteSeesExpiredKey) {
             self.pairs.versions.begin(Author { user: String::new(), time_ms: time.wall_ms, is_expiry: true }, now);
@@ -199,6 +206,17 @@ impl State {
         if self.feature_level >= TENANT_LIMITS {
             self.sessions.trim();
         }
+    }
+
+    /// Evicts the sessions that have cached a value that the current command has purged. Otherwise a retry would return
+    /// the value, and every later snapshot would contain it.
+    fn purge_sessions(&mut self) {
+        let keys = mem::take(&mut self.pairs.purged_keys);
+        if keys.is_empty() || self.feature_level < PURGED_SESSIONS {
+            return;
+        }
+        let is_current = |pair: &Pair| self.pairs.get(&pair.key).is_some_and(|stored| stored.value() == pair.value);
+        self.sessions.evict_holding(|pair| keys.contains(&pair.key) && !pair.value.is_empty() && !is_current(pair));
     }
 
     /// Puts the prefix rules into force. They are stored with the access rules.

@@ -6,6 +6,7 @@ mod expiry;
 mod history;
 mod long_history;
 mod model;
+mod purged_sessions;
 mod range_deletes;
 mod rules;
 mod tenants;

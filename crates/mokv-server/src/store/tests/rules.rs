@@ -12,7 +12,7 @@ fn delete_outcome(existed: bool, revision: u64) -> OutcomeResult {
     OutcomeResult::Delete(DeleteOutcome { existed, revision, ..Default::default() })
 }
 
-fn open(log: &mut Log) -> u64 {
+pub(super) fn open(log: &mut Log) -> u64 {
     match log.one(command::open_session()) {
         OutcomeResult::OpenSession(OpenSessionOutcome { client_id }) => client_id,
         other => panic!("not opened: {other:?}"),
