@@ -96,5 +96,6 @@ pub const REVIVED_VALUES: u32 = 17;
 /// purge records the time of the original one.
 pub const ORIGINAL_PURGE_TIMES: u32 = 18;
 
-/// From this feature level on, a purge evicts every session that has cached a purged value for a retry.
+/// From this feature level on, a purge evicts every session that has cached a purged value for a retry. Reaching
+/// the level evicts every session that has cached any old value.
 pub const PURGED_SESSIONS: u32 = 19;

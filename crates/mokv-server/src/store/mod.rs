@@ -38,6 +38,7 @@ mod load;
 mod lost_purges;
 mod map;
 mod named_keys;
+mod old_values;
 mod pairs;
 mod prefixes;
 mod purges;

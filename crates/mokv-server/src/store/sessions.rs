@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use itertools::Itertools;
-use mokv_proto::internal::{self, Pair, TxnOutcome, txn_result};
+use mokv_proto::internal;
 use prost::Message;
 
 use super::hash;
 use super::leases::{owner, owner_bytes};
 use super::record::memory::{map_entry_bytes, outcome_bytes, vec_entry_bytes};
-use crate::store::command::{Outcome, OutcomeResult, Rejection, RequestId};
+use crate::store::command::{Outcome, Rejection, RequestId};
 
 /// Maximum number of sessions. Opening another session evicts one. The limit must be the same on all nodes.
 pub const SESSIONS_MAX: usize = 10_000;
@@ -213,12 +213,10 @@ impl Sessions {
         }
     }
 
-    /// Evicts every session whose cached outcomes contain a pair that `is_purged` selects.
-    pub(super) fn evict_holding(&mut self, is_purged: impl Fn(&Pair) -> bool) {
-        let has_purged = |session: &&Arc<Session>| {
-            session.answers.iter().any(|answer| outcome_has_pair(&answer.outcome, &is_purged))
-        };
-        for last_used in self.by_client.values().filter(has_purged).map(|session| session.last_used).collect_vec() {
+    /// Evicts every session that has cached an outcome for which `matches` returns `true`.
+    pub(super) fn evict_holding(&mut self, matches: impl Fn(&Outcome) -> bool) {
+        let holds = |session: &&Arc<Session>| session.answers.iter().any(|answer| matches(&answer.outcome));
+        for last_used in self.by_client.values().filter(holds).map(|session| session.last_used).collect_vec() {
             self.evict(last_used);
         }
     }
@@ -394,27 +392,6 @@ impl Session {
             .wrapping_add(self.answers_hash)
             .wrapping_add(owner)
     }
-}
-
-fn outcome_has_pair(outcome: &Outcome, matches: &impl Fn(&Pair) -> bool) -> bool {
-    match &outcome.result {
-        Some(OutcomeResult::Set(set)) => set.previous.iter().any(matches),
-        Some(OutcomeResult::Delete(delete)) => delete.previous.iter().any(matches),
-        Some(OutcomeResult::DeleteRange(range)) => range.previous.iter().any(matches),
-        Some(OutcomeResult::Txn(txn)) => txn_has_pair(txn, matches),
-        _ => false,
-    }
-}
-
-fn txn_has_pair(txn: &TxnOutcome, matches: &impl Fn(&Pair) -> bool) -> bool {
-    txn.results.iter().filter_map(|step| step.result.as_ref()).any(|result| match result {
-        txn_result::Result::Set(set) => set.previous.iter().any(matches),
-        txn_result::Result::Delete(delete) => delete.previous.iter().any(matches),
-        txn_result::Result::DeleteRange(range) => range.previous.iter().any(matches),
-        txn_result::Result::Get(got) => got.pair.iter().any(matches),
-        txn_result::Result::Scan(scan) => scan.pairs.iter().any(matches),
-        txn_result::Result::Txn(nested) => txn_has_pair(nested, matches),
-    })
 }
 
 /// Deep-copies a decoded outcome, so that it does not keep the whole snapshot block in memory.

@@ -6,7 +6,7 @@ use std::mem;
 
 use bytes::Bytes;
 use mokv_proto::internal::{
-    BeginRevisionsOutcome, Epoch, InstallOutcome, OpenSessionOutcome, Pair, PurgeVersions, PurgeVersionsOutcome,
+    BeginRevisionsOutcome, Epoch, InstallOutcome, OpenSessionOutcome, PurgeVersions, PurgeVersionsOutcome,
     RaiseLevelOutcome, RecordStartOutcome, SetAccessOutcome,
 };
 
@@ -177,6 +177,11 @@ impl State {
                 if self.feature_level < LOGGED_RENEWALS {
                     pairs.leases.note_renewals_in_memory();
                 }
+                // Earlier purges have left their values in the sessions. Treat every old value as purged, because the
+                // list of earlier purges may differ between nodes.
+                if self.feature_level < PURGED_SESSIONS && raise.level >= PURGED_SESSIONS {
+                    self.sessions.evict_holding(|outcome| pairs.has_old_value(outcome, |_| true));
+                }
                 self.feature_level = self.feature_level.max(raise.level);
                 self.trim_sessions();
                 Ok(OutcomeResult::RaiseLevel(RaiseLevelOutcome {}))
@@ -212,11 +217,9 @@ impl State {
     /// the value, and every later snapshot would contain it.
     fn purge_sessions(&mut self) {
         let keys = mem::take(&mut self.pairs.purged_keys);
-        if keys.is_empty() || self.feature_level < PURGED_SESSIONS {
-            return;
+        if !keys.is_empty() && self.feature_level >= PURGED_SESSIONS {
+            self.sessions.evict_holding(|outcome| self.pairs.has_old_value(outcome, |key| keys.contains(key)));
         }
-        let is_current = |pair: &Pair| self.pairs.get(&pair.key).is_some_and(|stored| stored.value() == pair.value);
-        self.sessions.evict_holding(|pair| keys.contains(&pair.key) && !pair.value.is_empty() && !is_current(pair));
     }
 
     /// Puts the prefix rules into force. They are stored with the access rules.

@@ -78,3 +78,15 @@ fn the_write_that_replaces_a_revived_value_evicts_sessions_with_that_value() {
         assert_eq!(log.one(retry), rejected(Rejection::SessionExpired));
     }
 }
+
+#[test]
+fn the_upgrade_evicts_sessions_with_a_value_that_was_purged_under_the_old_rules() {
+    let mut log = with_secret(PURGED_SESSIONS - 1);
+    let [(purged, _), (current, first)] =
+        [Op::Set(replace()), Op::Txn(body(get("other")))].map(|op| in_session(&mut log, op));
+    log.apply(&[command::purge_versions("key"), command::raise_level(PURGED_SESSIONS)]);
+    assert_eq!(log.one(purged), rejected(Rejection::SessionExpired));
+    // Only the first entry that reaches the level evicts sessions.
+    log.apply(&[command::set("other", "new"), command::raise_level(PURGED_SESSIONS)]);
+    assert_eq!(log.one(current), first);
+}

@@ -1,0 +1,34 @@
+//! Finds old values in a command's outcome. A value is old if its key has been changed or deleted since.
+//!
+//! A session caches outcomes for retries, so these values must follow the rules for purges too.
+
+use mokv_proto::internal::{Pair, TxnOutcome, txn_result};
+
+use super::command::{Outcome, OutcomeResult};
+use super::pairs::Pairs;
+
+impl Pairs {
+    /// Returns whether `outcome` contains an old value of a key that `is_wanted` selects.
+    pub(super) fn has_old_value(&self, outcome: &Outcome, is_wanted: impl Fn(&[u8]) -> bool) -> bool {
+        let is_current = |pair: &Pair| self.get(&pair.key).is_some_and(|stored| stored.value() == pair.value);
+        let is_old = |pair: &Pair| is_wanted(&pair.key) && !pair.value.is_empty() && !is_current(pair);
+        match &outcome.result {
+            Some(OutcomeResult::Set(set)) => set.previous.iter().any(is_old),
+            Some(OutcomeResult::Delete(delete)) => delete.previous.iter().any(is_old),
+            Some(OutcomeResult::DeleteRange(range)) => range.previous.iter().any(is_old),
+            Some(OutcomeResult::Txn(txn)) => has_pair(txn, &is_old),
+            _ => false,
+        }
+    }
+}
+
+fn has_pair(txn: &TxnOutcome, matches: &impl Fn(&Pair) -> bool) -> bool {
+    txn.results.iter().filter_map(|step| step.result.as_ref()).any(|result| match result {
+        txn_result::Result::Set(set) => set.previous.iter().any(matches),
+        txn_result::Result::Delete(delete) => delete.previous.iter().any(matches),
+        txn_result::Result::DeleteRange(range) => range.previous.iter().any(matches),
+        txn_result::Result::Get(got) => got.pair.iter().any(matches),
+        txn_result::Result::Scan(scan) => scan.pairs.iter().any(matches),
+        txn_result::Result::Txn(nested) => has_pair(nested, matches),
+    })
+}
