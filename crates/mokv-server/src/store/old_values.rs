@@ -4,8 +4,23 @@
 
 use mokv_proto::internal::{Pair, TxnOutcome, txn_result};
 
+use super::Store;
 use super::command::{Outcome, OutcomeResult};
 use super::pairs::Pairs;
+
+impl Store {
+    /// Returns whether `outcome` is from `revision` or earlier, and contains an old value.
+    pub(crate) fn has_old_value_until(&self, outcome: &Outcome, revision: u64) -> bool {
+        let created_at = match &outcome.result {
+            Some(OutcomeResult::Set(set)) => set.revision,
+            Some(OutcomeResult::Delete(delete)) => delete.revision,
+            Some(OutcomeResult::DeleteRange(range)) => range.revision,
+            Some(OutcomeResult::Txn(txn)) => txn.revision,
+            _ => return false,
+        };
+        created_at <= revision && self.shared.read().pairs.has_old_value(outcome, |_| true)
+    }
+}
 
 impl Pairs {
     /// Returns whether `outcome` contains an old value of a key that `is_wanted` selects.

@@ -10,12 +10,17 @@ use crate::support::shell::Shell;
 
 /// Sends a POST request to the etcd JSON API and returns the raw HTTP response.
 pub(crate) fn post(endpoint: &str, path: &str, body: &str) -> String {
+    post_with(endpoint, path, "", body)
+}
+
+/// Like [`post`], with more `headers`. Each must end with CRLF.
+pub(crate) fn post_with(endpoint: &str, path: &str, headers: &str, body: &str) -> String {
     let mut stream = TcpStream::connect(endpoint).expect("a connection");
     stream.set_read_timeout(Some(std::time::Duration::from_secs(120))).expect("a timeout");
     let length = body.len();
     write!(
         stream,
-        "POST {path} HTTP/1.1\r\nHost: {endpoint}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+        "POST {path} HTTP/1.1\r\nHost: {endpoint}\r\n{headers}Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
     )
     .expect("a listener");
     let mut answer = String::new();

@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 
 use crate::cli::backup_repair::{Site, await_safe, store};
 use crate::cli::formats::copy;
-use crate::cli::from_etcd::post;
+use crate::cli::from_etcd::{post, post_with};
 use crate::cli::past::compact;
 use crate::cli::undo::cluster_folder;
 use crate::cli::{free_ports, mokv, run, wait_until};
@@ -249,6 +249,47 @@ fn old_values_are_withheld_while_the_backup_cannot_be_checked() {
     mount(&site, &server);
     assert_eq!(server.say(&["history", "secret"]), "6\tput\tsecret\tnewer\n");
     assert!(!server.say(&["backup", "status"]).contains("purge"), "a value from after the start is not a purged one");
+    server.stop();
+}
+
+fn open_session(server: &Server) -> String {
+    let answer = post(server.endpoint(), "/v1/sessions", "");
+    let (_, id) = answer.split_once("client_id").expect("a session");
+    id.split(|c: char| !c.is_ascii_digit()).find(|digits| !digits.is_empty()).expect("an ID").to_owned()
+}
+
+/// Replaces the value of `key` as the first write of `session`. Returns the response, which has the previous value.
+fn swap(server: &Server, session: &str, key: &str) -> String {
+    let headers = format!("Content-Type: application/json\r\nMokv-Request: {session}/1/1\r\n");
+    let body = format!(r#"{{"then": [{{"set": {{"key": "{key}", "value": "new", "return_previous": true}}}}]}}"#);
+    post_with(server.endpoint(), "/v1/txn", &headers, &body)
+}
+
+#[test]
+fn a_retry_does_not_return_a_value_whose_purge_was_rolled_back() {
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    await_safe(&server);
+    let [of_secret, of_plain, later] = [(); 3].map(|()| open_session(&server));
+    for (session, key, value) in [(&of_secret, "secret", "leaked"), (&of_plain, "plain", "harmless")] {
+        server.say(&["set", key, value]);
+        assert!(swap(&server, session, key).contains(value));
+    }
+    server.say(&["set", "later", "current"]);
+    roll_back(&site, server, |server| {
+        store(server, "lost");
+        server.say(&["history", "secret", "--purge", "--yes"]);
+    });
+    unmount(&site);
+    let server = site.start("a", &[]);
+    wait_until("the status warns", || server.ask(&["backup", "status"]).out.contains("before revision 5 are withheld"));
+    let withheld = swap(&server, &of_secret, "secret");
+    assert!(withheld.contains("OUTCOME_UNKNOWN") && !withheld.contains("leaked"), "{withheld}");
+    assert!(swap(&server, &later, "later").contains("current"), "a new write should return the value that it replaced");
+
+    mount(&site, &server);
+    wait_until("the purge is repeated", || swap(&server, &of_secret, "secret").contains("SESSION_EXPIRED"));
+    wait_until("other retries work again", || swap(&server, &of_plain, "plain").contains("harmless"));
     server.stop();
 }
 

@@ -12,7 +12,7 @@ use tokio::task::yield_now;
 use super::Gate;
 use crate::node::error::CallError;
 use crate::store::access::Needs;
-use crate::store::command::{Command, Op};
+use crate::store::command::{Command, Op, Outcome};
 use crate::store::{Change, ChunkLimit, Cursor, KeyRange};
 use crate::types::error::RequestError;
 
@@ -66,6 +66,23 @@ impl Gate {
         }
         // Return a retryable error, because checking the backup for lost purges usually takes only a moment.
         if withholds { Err(RequestError::Unavailable { reason: WITHHELD.into() }) } else { Ok(()) }
+    }
+
+    /// Returns the revision up to which a cached outcome of `command` must not reveal old values, if there is one.
+    ///
+    /// Call this before the write. The check of the backup may finish between the write and its response.
+    pub(super) fn withheld_until(&self, command: &Command) -> Option<u64> {
+        command.id.map(|_| self.node.withheld().oldest_served()).filter(|start| *start > 0)
+    }
+
+    /// Fails if `outcome` was cached before this node started, and contains an old value that may have been purged.
+    ///
+    /// The error reports an unknown outcome, so that the client retries with the same request ID.
+    pub(super) fn unless_withheld(&self, outcome: Outcome, until: Option<u64>) -> Result<Outcome, RequestError> {
+        match until.is_some_and(|start| self.node.store().has_old_value_until(&outcome, start)) {
+            true => Err(RequestError::OutcomeUnknown { reason: WITHHELD.into() }),
+            false => Ok(outcome),
+        }
     }
 
     /// Returns whether a stored version of `key` must be hidden from clients because it may have been purged.

@@ -34,7 +34,9 @@ impl Gate {
     /// Writes several commands concurrently. Reserves no memory for results, so [`Gate::result_bytes`] must be 0 for
     /// each command.
     pub(crate) async fn write_all(&self, commands: Vec<Command>) -> Vec<Result<Outcome, RequestError>> {
-        if commands.iter().any(|command| self.missing_feature(command).is_some()) {
+        let needs_checks =
+            |command: &Command| self.missing_feature(command).is_some() || self.withheld_until(command).is_some();
+        if commands.iter().any(needs_checks) {
             return join_all(commands.into_iter().map(|command| self.replicate(command))).await;
         }
         let commands = commands.into_iter().map(|command| self.with_address(command)).collect();
@@ -45,7 +47,9 @@ impl Gate {
         if let Some((level, feature)) = self.missing_feature(&command) {
             Box::pin(self.node.require_level(level, feature, self.deadline)).await?;
         }
-        self.node.write(&self.principal, self.with_address(command), self.deadline).await
+        let withheld_until = self.withheld_until(&command);
+        let outcome = self.node.write(&self.principal, self.with_address(command), self.deadline).await?;
+        self.unless_withheld(outcome, withheld_until)
     }
 
     /// Returns the feature level and feature name that `command` requires, if the cluster has not reached that level
