@@ -164,7 +164,8 @@ fn rejected(rejection: Rejection) -> Status {
         Rejection::SessionExpired => plain(
             Code::Aborted,
             "SESSION_EXPIRED",
-            "the session is unknown: it was evicted or never opened; open another one",
+            "the session is unknown: it was evicted or never opened. Open another one. If this was a retry, read the key \
+             to see whether an earlier attempt took effect",
         ),
         Rejection::SequenceForgotten => plain(
             Code::Aborted,
