@@ -24,7 +24,6 @@ struct Model {
     /// A full copy of the data at each revision.
     revisions: Vec<Map>,
     sessions: BTreeMap<u64, internal::Session>,
-    uses: u64,
     cluster_time: u64,
     leases: BTreeMap<u64, internal::Lease>,
     access: internal::Access,
@@ -234,7 +233,6 @@ impl Model {
         Self {
             revisions: vec![Map::new()],
             sessions: BTreeMap::new(),
-            uses: 0,
             cluster_time: 0,
             leases: BTreeMap::new(),
             access: internal::Access::default(),
@@ -252,6 +250,21 @@ impl Model {
         self.revisions[self.revisions.len() - 1].clone()
     }
 
+    fn next_use(&self) -> u64 {
+        self.sessions.values().map(|session| session.last_used).max().unwrap_or(0) + 1
+    }
+
+    fn evict_sessions_with_old_values(&mut self) {
+        let now = self.now();
+        let is_old = |pair: &internal::Pair| {
+            !pair.value.is_empty() && now.get(&pair.key[..]).is_none_or(|current| current.value != pair.value)
+        };
+        self.sessions.retain(|_, session| {
+            let results = session.answers.iter().filter_map(|answer| answer.outcome.as_ref()?.result.as_ref());
+            !results.flat_map(returned_pairs).any(is_old)
+        });
+    }
+
     fn execute(&mut self, term: u64, command: &Command) -> OutcomeResult {
         let op = command.op.as_ref().expect("an operation");
         let named = named_keys(op);
@@ -266,11 +279,11 @@ impl Model {
             return rejected(Rejection::AccessChanged);
         }
         let Some(id) = &command.id else { return self.perform(term, op) };
+        let next_use = self.next_use();
         let Some(session) = self.sessions.get_mut(&id.client_id) else {
             return rejected(Rejection::SessionExpired);
         };
-        self.uses += 1;
-        session.last_used = self.uses;
+        session.last_used = next_use;
         let first_unanswered = session.first_unanswered.max(id.first_unanswered.min(id.sequence));
         session.first_unanswered = first_unanswered;
         session.answers.retain(|answer| answer.sequence >= first_unanswered);
@@ -281,7 +294,8 @@ impl Model {
             return answer.outcome.clone().and_then(|outcome| outcome.result).expect("an outcome");
         }
         let result = self.perform(term, op);
-        let session = self.sessions.get_mut(&id.client_id).expect("the session");
+        // Raising the feature level can evict the command's own session.
+        let Some(session) = self.sessions.get_mut(&id.client_id) else { return result };
         session.answers.push(Answer { sequence: id.sequence, outcome: Some(Outcome { result: Some(result.clone()) }) });
         session.answers.sort_by_key(|answer| answer.sequence);
         result
@@ -322,13 +336,12 @@ impl Model {
                 Ok(OutcomeResult::Expire(ExpireOutcome { revision: 0, deleted }))
             }
             Op::OpenSession(open) => {
-                self.uses += 1;
                 let mut client_id = open.client_id;
                 while client_id == 0 || self.sessions.contains_key(&client_id) {
                     client_id = self.next_client_id;
                     self.next_client_id += 1;
                 }
-                let (last_used, owner) = (self.uses, open.owner.clone());
+                let (last_used, owner) = (self.next_use(), open.owner.clone());
                 let session = internal::Session { client_id, last_used, first_unanswered: 1, answers: vec![], owner };
                 self.sessions.insert(client_id, session);
                 Ok(OutcomeResult::OpenSession(OpenSessionOutcome { client_id }))
@@ -348,6 +361,7 @@ impl Model {
             Op::RaiseLevel(_) => {
                 if !std::mem::replace(&mut self.has_level, true) {
                     self.leases.values_mut().for_each(|lease| lease.renewed_in_memory = true);
+                    self.evict_sessions_with_old_values();
                 }
                 Ok(OutcomeResult::RaiseLevel(RaiseLevelOutcome {}))
             }
@@ -393,6 +407,29 @@ impl Model {
         let map = &self.revisions[revision as usize];
         map.iter().filter(|(key, _)| inside(key)).map(|(_, pair)| pair.clone()).collect()
     }
+}
+
+fn returned_pairs(result: &OutcomeResult) -> Vec<&internal::Pair> {
+    match result {
+        OutcomeResult::Set(set) => set.previous.iter().collect(),
+        OutcomeResult::Delete(delete) => delete.previous.iter().collect(),
+        OutcomeResult::DeleteRange(range) => range.previous.iter().collect(),
+        OutcomeResult::Txn(txn) => txn_pairs(txn),
+        _ => Vec::new(),
+    }
+}
+
+fn txn_pairs(txn: &TxnOutcome) -> Vec<&internal::Pair> {
+    let results = txn.results.iter().filter_map(|step| step.result.as_ref());
+    let pairs = results.flat_map(|result| match result {
+        txn_result::Result::Set(set) => set.previous.iter().collect(),
+        txn_result::Result::Delete(delete) => delete.previous.iter().collect(),
+        txn_result::Result::DeleteRange(range) => range.previous.iter().collect(),
+        txn_result::Result::Get(got) => got.pair.iter().collect(),
+        txn_result::Result::Scan(scan) => scan.pairs.iter().collect(),
+        txn_result::Result::Txn(nested) => txn_pairs(nested),
+    });
+    pairs.collect()
 }
 
 /// Sets `revision` on an outcome and on all of its nested results.
