@@ -115,13 +115,12 @@ impl RejoinCheck {
         self.caller.check_takes_part()
     }
 
-    /// Returns `false` if the leader's term is lower than a term that another member reported at startup.
+    /// Returns the newest vote that another member reported at startup, if its term is higher than that of `leader`.
     ///
     /// Such a leader must be rejected. This node may have voted for a newer leader and then lost that vote in a disk
     /// rollback. Following the old leader would make this node part of two leaders' quorums.
-    pub fn is_current(&self, vote: Option<&Vote>) -> bool {
-        let newest = self.state.borrow().newest_vote;
-        newest.is_none_or(|newest| vote.is_some_and(|vote| vote.term >= newest.term))
+    pub fn higher_vote(&self, leader: Option<&Vote>) -> Option<Vote> {
+        self.state.borrow().newest_vote.filter(|newest| leader.is_none_or(|leader| leader.term < newest.term))
     }
 
     /// Returns a rejection if this node may already have voted in the requested term. This prevents a double vote if a
@@ -254,7 +253,8 @@ mod tests {
         assert!(rejoin_check.refusal(&asked(4), 5).is_some());
         assert!(rejoin_check.refusal(&asked(6), 5).is_none(), "a later term");
         assert!(rejoin_check.refusal(&asked(5), 6).is_none(), "the persisted term is already higher");
-        assert!(rejoin_check.is_current(vote(5).as_ref()) && !rejoin_check.is_current(vote(4).as_ref()));
+        assert_eq!(rejoin_check.higher_vote(vote(5).as_ref()), None);
+        assert_eq!(rejoin_check.higher_vote(vote(4).as_ref()), newest_vote);
     }
 
     /// A restarted node must delay voting, because the previous leader may still hold a read lease.

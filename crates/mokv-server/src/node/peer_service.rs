@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use mokv_proto::internal::admin_request::Change;
+use mokv_proto::internal::append_response::Result as AppendResult;
 use mokv_proto::internal::snapshot_chunk::Part;
 use mokv_proto::internal::{
     AdminRequest, AdminResponse, AdoptRequest, AdoptResponse, AppendRequest, AppendResponse, ClaimResponse,
     ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse, GreetRequest, IdentifyRequest, IdentifyResponse,
     LeaderTransferRequest, LeaderTransferResponse, LogId, PingRequest, PingResponse, ReportRequest, SnapshotChunk,
-    SnapshotHeader, SnapshotResponse, VoteRequest, VoteResponse,
+    SnapshotHeader, SnapshotResponse, Vote, VoteRequest, VoteResponse,
 };
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
@@ -64,20 +66,27 @@ impl PeerService {
 /// Holds back the leader's append requests while this node is short of disk space, is about to replace the
 /// leader, or is still checking at startup that its disk was not rolled back.
 ///
-/// The stream ends as soon as a request is rejected or only some of its entries are accepted.
-fn authorize(node: Node, admission: Admission, requests: MessageStream<AppendRequest>) -> MessageStream<AppendRequest> {
-    let admitted = stream::unfold(Some((requests, node, admission)), |state| async move {
-        let (mut requests, node, admission) = state?;
+/// The stream ends as soon as a request is rejected or only some of its entries are accepted. If the request is rejected
+/// because its leader is outdated, `outdated` first receives the higher vote.
+fn authorize(
+    node: Node,
+    admission: Admission,
+    requests: MessageStream<AppendRequest>,
+    outdated: oneshot::Sender<Vote>,
+) -> MessageStream<AppendRequest> {
+    let admitted = stream::unfold(Some((requests, node, admission, outdated)), |state| async move {
+        let (mut requests, node, admission, outdated) = state?;
         let request = requests.next().await?;
         if let Some(until) = node.failover().holds_back(request.vote) {
             sleep_until(until).await;
         }
         node.rejoin_check().over().await.ok()?;
-        if !node.rejoin_check().is_current(request.vote.as_ref()) {
+        if let Some(higher) = node.rejoin_check().higher_vote(request.vote.as_ref()) {
+            outdated.send(higher).ok();
             return None;
         }
         let (admitted, is_all) = admission.admit(request).await?;
-        Some((admitted, is_all.then_some((requests, node, admission))))
+        Some((admitted, is_all.then_some((requests, node, admission, outdated))))
     });
     admitted.boxed()
 }
@@ -86,8 +95,13 @@ fn authorize(node: Node, admission: Admission, requests: MessageStream<AppendReq
 impl Peer for PeerService {
     async fn append(&self, requests: MessageStream<AppendRequest>) -> Result<AnswerStream<AppendResponse>, Status> {
         let admission = Admission::new(self.node.log().clone(), self.node.raft().term_state().clone());
-        let answers = self.node.raft().append(authorize(self.node.clone(), admission.clone(), requests));
-        Ok(answers.inspect(move |_| admission.answered()).boxed())
+        let (outdated, mut higher_vote) = oneshot::channel();
+        let answers = self.node.raft().append(authorize(self.node.clone(), admission.clone(), requests, outdated));
+        // Send the higher vote to an outdated leader, so that it steps down. No other member may be left to tell it.
+        let rejection = stream::once(async move { higher_vote.try_recv() })
+            .flat_map(stream::iter)
+            .map(|vote| Ok(AppendResponse { result: Some(AppendResult::HigherVote(vote)) }));
+        Ok(answers.inspect(move |_| admission.answered()).chain(rejection).boxed())
     }
 
     async fn snapshot(&self, mut chunks: MessageStream<SnapshotChunk>) -> Result<SnapshotResponse, Status> {
@@ -96,7 +110,7 @@ impl Peer for PeerService {
         };
         let failed = |error: crate::raft::snapshot::SnapshotError| Status::unavailable(error.to_string());
         self.node.rejoin_check().over().await?;
-        if !self.node.rejoin_check().is_current(header.vote.as_ref()) {
+        if self.node.rejoin_check().higher_vote(header.vote.as_ref()).is_some() {
             return Err(Status::unavailable("snapshot rejected: a leader with a higher term exists"));
         }
         if let Some(answer) = self.has_already(&header)? {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use mokv_check::{Outcome, Read};
+use mokv_check::{Op, Outcome, Read};
 use mokv_sim::run::World;
 use tokio::time::{Instant, sleep};
 
-use crate::scenario::{Expected, SEEDS, client_at, each_seed, ensure, leader, set, three, until};
+use crate::scenario::{Expected, SEEDS, client_at, each_seed, ensure, leader, serves, set, three, until};
 
 /// Time limit for a request that should succeed or fail without blocking.
 const AT_ONCE: Duration = Duration::from_millis(100);
@@ -113,4 +113,46 @@ fn a_restarted_follower_replaces_a_silent_leader_within_an_election_timeout() {
         // The pre-vote and the vote each take a round trip.
         ensure(began.elapsed() < timeout + 4 * delay, format_args!("the election took {:?}", began.elapsed()))
     });
+}
+
+/// The restarted node has heard of a later term, so it rejects the old leader. It cannot win an election itself, because
+/// the old leader has the longer log. The third node is dead, so the old leader must learn the term from the rejection.
+#[test]
+fn a_restarted_node_tells_an_outdated_leader_of_the_later_term() {
+    each_seed(SEEDS, three, |world| async move {
+        let (cluster, old) = (&world.cluster, leader(&world).await?);
+        let followers @ [restarted, dead] = [1, 2].map(|step| (old + step) % 3);
+        let mut client = client_at(&world, old, 100);
+        set(&mut client, "key").await?;
+        cluster.isolate(old);
+        let unreplicated = Op::set("key", client.token());
+        client.with_timeout(AT_ONCE).write(unreplicated, false).await;
+        interrupt_election(&world, followers).await?;
+
+        followers.into_iter().for_each(|host| cluster.start(host));
+        until(&world, "both followers run", || followers.iter().all(|host| cluster.running(*host).is_some())).await?;
+        let running = cluster.running(restarted).ok_or("the restarted node")?;
+        running.node.rejoin_check().over().await.map_err(|status| status.to_string())?;
+        drop(running);
+        ensure(cluster.leader() == Some(old), "the old leader was replaced too early")?;
+        cluster.kill(dead);
+        cluster.net().heal();
+        serves(&world, restarted).await
+    });
+}
+
+/// Kills both `voters` after they have entered a new term, but before either has won the election.
+async fn interrupt_election(world: &World, voters: [usize; 2]) -> Expected {
+    let cluster = &world.cluster;
+    let delay_votes = |delay| {
+        cluster.net().slow_down(voters[0], voters[1], delay);
+        cluster.net().slow_down(voters[1], voters[0], delay);
+    };
+    let term_of = |host| cluster.running(host).map(|running| running.node.raft().term());
+    let old_term = term_of(voters[0]);
+    delay_votes(Duration::from_millis(60));
+    until(world, "a new term", || voters.iter().all(|host| term_of(*host) > old_term)).await?;
+    voters.into_iter().for_each(|host| cluster.kill(host));
+    delay_votes(Duration::ZERO);
+    Ok(())
 }
