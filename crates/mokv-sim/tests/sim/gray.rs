@@ -21,7 +21,9 @@ use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::scenario::{Expected, all_ready, client_at, each_seed, ensure, from_nothing, leader, planted, three, until};
+use crate::scenario::{
+    Expected, all_ready, client_at, each_seed, ensure, from_nothing, leader, node_id, planted, three, until,
+};
 
 const SEEDS: std::ops::Range<u64> = 0..2;
 
@@ -192,22 +194,38 @@ fn all_nodes_of_a_star_keep_serving() {
 }
 
 /// One of five voters is down, and two miss the leader's large packets. Those two are too few to elect a new leader.
-#[test]
-fn a_leader_that_commits_nothing_hands_over() {
+/// With `are_barred`, the three running followers have recently been unfit leaders.
+fn stuck_leader_hands_over(are_barred: bool, outage_ms: u64) {
     each_seed(
         0..1,
         |seed| Plan { nodes: 5, ..plan(seed) },
         |world| async move {
             let old = rested(&world).await?;
             let [dead, first, second, third] = [1, 2, 3, 4].map(|step| (old + step) % 5);
+            if are_barred {
+                let leading = world.cluster.running(old).ok_or("the leader is down")?;
+                for host in [first, second, third] {
+                    leading.node.raft().links().bar(node_id(&world, host)?);
+                }
+            }
             world.cluster.kill(dead);
             [first, second].into_iter().for_each(|to| world.cluster.net().lose_large_packets(old, to));
-            let bounds = Bounds { outage: Duration::from_millis(1500), untold: UNTOLD };
+            let bounds = Bounds { outage: Duration::from_millis(outage_ms), untold: UNTOLD };
             let kept = liveness::check(&world, &[first, second, third], bounds, LASTING).await;
             gray::heal(&world.cluster);
             kept
         },
     );
+}
+
+#[test]
+fn a_leader_that_commits_nothing_hands_over() {
+    stuck_leader_hands_over(false, 1500);
+}
+
+#[test]
+fn a_leader_that_commits_nothing_hands_over_to_a_barred_voter() {
+    stuck_leader_hands_over(true, 3300);
 }
 
 #[test]

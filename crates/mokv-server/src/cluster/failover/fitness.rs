@@ -2,8 +2,8 @@
 //!
 //! The leader compares itself with the other voters, so a fault that affects all of them causes no transfer. After a
 //! transfer, the old leader is barred from leading for a while. This keeps the leadership from moving back and forth.
-//! The bar is ignored only if one of the new leader's links stays down for a long time. Otherwise the unreachable voter
-//! would be out of service until the bar expires.
+//! The bar is ignored only if the new leader's commits stay stalled, or one of its links stays down for a long time.
+//! Otherwise the cluster or the unreachable voter would be out of service until the bar expires.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,6 +29,8 @@ enum Flaw {
     CutLinks,
     PoorLinks,
     SlowDisk,
+    /// Like `NoProgress`, but all voters that could take over are temporarily barred from leading.
+    LastingStall,
     /// Like `CutLinks`, but all voters with better links are temporarily barred from leading.
     LastingCut,
 }
@@ -41,14 +43,14 @@ impl Flaw {
             Self::NoProgress => patience / 2,
             Self::CutLinks => patience * 3 / 2,
             Self::PoorLinks => patience * 3,
-            Self::SlowDisk => patience * 5,
+            Self::SlowDisk | Self::LastingStall => patience * 5,
             Self::LastingCut => patience * 25,
         }
     }
 
     fn describe(self, leader: &str) -> String {
         match self {
-            Self::NoProgress => {
+            Self::NoProgress | Self::LastingStall => {
                 format!("the leader {leader} committed nothing, because too few voters got its entries")
             }
             Self::CutLinks | Self::LastingCut => {
@@ -109,15 +111,18 @@ impl Comparison {
         let faster =
             self.other_disks.iter().flatten().filter(|other| is_much_slower(self.disk_delay, **other, self.patience));
         let is_slow = faster.count() >= majority(self.other_disks.len() + 1);
+        let if_stuck = if self.is_stuck { u32::MAX } else { 0 };
         let limits = [
-            (Flaw::NoProgress, if self.is_stuck { u32::MAX } else { 0 }),
+            (Flaw::NoProgress, if_stuck),
             (Flaw::CutLinks, self.down_links),
             (Flaw::PoorLinks, self.bad_links),
             (Flaw::SlowDisk, if is_slow { u32::MAX } else { 0 }),
+            (Flaw::LastingStall, if_stuck),
             (Flaw::LastingCut, if mutant!(BarOutlastsCut) { 0 } else { self.down_links }),
         ];
         limits.into_iter().find_map(|(flaw, limit)| {
-            let candidates = if flaw == Flaw::LastingCut { &self.barred } else { &self.successors };
+            let ignores_bar = matches!(flaw, Flaw::LastingStall | Flaw::LastingCut);
+            let candidates = if ignores_bar { &self.barred } else { &self.successors };
             let better = candidates.iter().filter(|(_, doubtful)| *doubtful < limit);
             let better: BTreeSet<NodeId> = better.map(|(voter, _)| *voter).collect();
             (!better.is_empty()).then_some((flaw, better))
