@@ -3,7 +3,8 @@
 //! A starting node sends its incarnation to every member. A member that knows a later incarnation rejects the node as
 //! an outdated copy. The responses also contain:
 //! - The last entry that the node acknowledged to the leader. If that entry is missing from its disk, the node exits.
-//! - The member's latest vote. The node may have lost its own vote, so it grants none in that term or earlier.
+//! - The member's latest vote. The node may have lost its own vote, so it neither grants nor requests votes in that
+//!   term or earlier.
 //!
 //! Until all members respond or the check times out, the node does not vote, campaign, confirm reads or accept entries.
 //! The timeout is shorter than an election timeout, so unreachable members don't delay elections.
@@ -159,7 +160,8 @@ impl Check {
         }
         publish.send_modify(|state| (state.is_over, state.may_vote) = (true, true));
         if self.parts.caller.check_takes_part().is_ok() {
-            self.parts.raft.term_state().confirm_from(publish.borrow().newest_vote.map_or(0, |vote| vote.term));
+            let reported_term = publish.borrow().newest_vote.map_or(0, |vote| vote.term);
+            self.parts.raft.term_state().note_reported_term(reported_term);
             self.parts.raft.allow_elections();
         }
     }

@@ -331,6 +331,13 @@ impl MemberClient {
         pre_vote: bool,
         option: &RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
+        // A disk rollback may have erased this node's vote in a term that was reported at startup. Winning that term
+        // could give it two leaders. Return a refusal instead, which makes openraft continue above that term.
+        if let Some(reported) = self.term_state.reported_term()
+            && request.vote.leader_id.term <= reported
+        {
+            return Ok(VoteResponse::new(Vote::new(reported, self.node_id), None, false));
+        }
         let message = internal::VoteRequest {
             vote: Some(vote_to_proto(&request.vote)),
             last_log_id: request.last_log_id.as_ref().map(log_id_to_proto),

@@ -62,8 +62,8 @@ pub struct TermState {
 #[derive(Debug, Default)]
 struct State {
     term: u64,
-    /// The lowest term that this node may confirm, or `None` until its startup check is over.
-    confirms_from: Option<u64>,
+    /// The highest term that the other members reported in the startup check, or `None` until that check is over.
+    reported_term: Option<u64>,
     promise_until: Option<Duration>,
     hold_until: Option<Duration>,
     leading: Leading,
@@ -126,10 +126,15 @@ impl TermState {
         }
     }
 
-    /// Lets this node confirm `term` and later terms. Call this once the startup check is over, with the highest term
-    /// that the other members have reported.
-    pub fn confirm_from(&self, term: u64) {
-        self.lock().confirms_from = Some(term);
+    /// Records the highest term that the other members reported in the startup check. From now on, this node confirms
+    /// that term and later ones.
+    pub fn note_reported_term(&self, term: u64) {
+        self.lock().reported_term = Some(term);
+    }
+
+    /// Returns the highest term that the other members reported in the startup check, once that check is over.
+    pub(super) fn reported_term(&self) -> Option<u64> {
+        self.lock().reported_term
     }
 
     /// Answers one request of a confirmation round. Makes the requested promise if `may_promise` is set and this node's
@@ -137,7 +142,7 @@ impl TermState {
     pub fn confirm(&self, request: &ConfirmRequest, may_promise: bool) -> ConfirmResponse {
         let mut state = self.lock();
         let is_current = request.term == state.term || mutant!(ConfirmIgnoresTerm);
-        let confirmed = is_current && state.confirms_from.is_some_and(|from| request.term >= from);
+        let confirmed = is_current && state.reported_term.is_some_and(|reported| request.term >= reported);
         let wanted = Duration::from_micros(request.promise_us);
         let promised = confirmed && may_promise && !wanted.is_zero() && wanted <= self.lease.promise();
         if promised {
@@ -355,7 +360,7 @@ mod tests {
     fn node(node_id: NodeId, length: Duration) -> TermState {
         let clock = LeaseClock::Simulated { origin: Instant::now(), rate: 1.0 };
         let state = TermState::new(node_id, 2, LeaseOptions { length, clock }, Duration::ZERO);
-        state.confirm_from(0);
+        state.note_reported_term(0);
         state
     }
 
@@ -420,9 +425,9 @@ mod tests {
         let state = TermState::new(2, 2, LeaseOptions::default(), Duration::ZERO);
         let confirms = || state.confirm(&ConfirmRequest { term: 2, ..ConfirmRequest::default() }, false).confirmed;
         assert!(!confirms());
-        state.confirm_from(3);
+        state.note_reported_term(3);
         assert!(!confirms());
-        state.confirm_from(2);
+        state.note_reported_term(2);
         assert!(confirms());
     }
 

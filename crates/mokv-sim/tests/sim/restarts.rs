@@ -128,17 +128,49 @@ fn a_restarted_node_tells_an_outdated_leader_of_the_later_term() {
         let unreplicated = Op::set("key", client.token());
         client.with_timeout(AT_ONCE).write(unreplicated, false).await;
         interrupt_election(&world, followers).await?;
-
-        followers.into_iter().for_each(|host| cluster.start(host));
-        until(&world, "both followers run", || followers.iter().all(|host| cluster.running(*host).is_some())).await?;
-        let running = cluster.running(restarted).ok_or("the restarted node")?;
-        running.node.rejoin_check().over().await.map_err(|status| status.to_string())?;
-        drop(running);
+        start_and_greet(&world, followers).await?;
         ensure(cluster.leader() == Some(old), "the old leader was replaced too early")?;
         cluster.kill(dead);
         cluster.net().heal();
         serves(&world, restarted).await
     });
+}
+
+/// The rollback erases the node's vote, and the only member that knows of that term dies after reporting it. Winning the
+/// same term would make the node a second leader beside the one that it may have elected.
+#[test]
+fn a_rolled_back_node_does_not_win_a_term_that_was_reported_at_its_start() {
+    each_seed(SEEDS, three, |world| async move {
+        let (cluster, old) = (&world.cluster, leader(&world).await?);
+        let followers @ [rolled_back, dead] = [1, 2].map(|step| (old + step) % 3);
+        serves(&world, rolled_back).await?;
+        let image = cluster.disk(rolled_back).copy();
+        cluster.kill(old);
+        interrupt_election(&world, followers).await?;
+        cluster.set_disk(rolled_back, image);
+        start_and_greet(&world, followers).await?;
+        let reported = term_of(&world, dead);
+        cluster.kill(dead);
+        // Keep the old leader from campaigning, because the refusal would tell it of the reported term.
+        cluster.net().block_dialling(old, rolled_back);
+        cluster.start(old);
+        let won = term_of(&world, leader(&world).await?);
+        cluster.net().heal();
+        ensure(won > reported, format_args!("the node won term {won:?}, although {reported:?} was reported"))
+    });
+}
+
+fn term_of(world: &World, host: usize) -> Option<u64> {
+    world.cluster.running(host).map(|running| running.node.raft().term())
+}
+
+/// Starts both `voters`, and waits until the first has finished its startup check.
+async fn start_and_greet(world: &World, voters: [usize; 2]) -> Expected {
+    let cluster = &world.cluster;
+    voters.into_iter().for_each(|host| cluster.start(host));
+    until(world, "both voters run", || voters.iter().all(|host| cluster.running(*host).is_some())).await?;
+    let first = cluster.running(voters[0]).ok_or("the first voter is down")?;
+    first.node.rejoin_check().over().await.map_err(|status| status.to_string())
 }
 
 /// Kills both `voters` after they have entered a new term, but before either has won the election.
@@ -148,10 +180,9 @@ async fn interrupt_election(world: &World, voters: [usize; 2]) -> Expected {
         cluster.net().slow_down(voters[0], voters[1], delay);
         cluster.net().slow_down(voters[1], voters[0], delay);
     };
-    let term_of = |host| cluster.running(host).map(|running| running.node.raft().term());
-    let old_term = term_of(voters[0]);
+    let old_term = term_of(world, voters[0]);
     delay_votes(Duration::from_millis(60));
-    until(world, "a new term", || voters.iter().all(|host| term_of(*host) > old_term)).await?;
+    until(world, "a new term", || voters.iter().all(|host| term_of(world, *host) > old_term)).await?;
     voters.into_iter().for_each(|host| cluster.kill(host));
     delay_votes(Duration::ZERO);
     Ok(())
