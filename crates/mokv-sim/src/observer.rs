@@ -117,6 +117,11 @@ impl Survivor {
         self.entries.get(&id.index) == Some(&id.leader_id.term)
             || self.snapshot.is_some_and(|snapshot| snapshot.index >= id.index)
     }
+
+    /// Returns whether the leader of a later term has overwritten the entry `id`.
+    fn has_replaced(&self, id: &LogId) -> bool {
+        self.entries.range(..=id.index).next_back().is_some_and(|(_, term)| *term > id.leader_id.term)
+    }
 }
 
 impl Observer {
@@ -227,6 +232,9 @@ impl Observer {
         harness(async move {
             match image.recover().await {
                 Ok(survivor) if survivor.has(&claimed) => {}
+                // A read lease can hold back an acknowledgement until the next leader has overwritten the entry. That
+                // is as safe as a delay in the network, because no majority can have acknowledged such an entry.
+                Ok(survivor) if survivor.has_replaced(&claimed) => {}
                 Ok(survivor) => observer.trace.violate(format_args!(
                     "node {node_id} acknowledged entry {claimed}, but its durable log ends at {:?}",
                     survivor.entries.last_key_value()
