@@ -228,6 +228,30 @@ fn a_leader_that_commits_nothing_hands_over_to_a_barred_voter() {
     stuck_leader_hands_over(true, 3300);
 }
 
+/// One of five voters is down, and two miss everybody's large packets. No leader can commit the large entry.
+#[test]
+fn leadership_does_not_move_back_and_forth_if_no_leader_can_commit() {
+    each_seed(
+        0..1,
+        |seed| Plan { nodes: 5, ..plan(seed) },
+        |world| async move {
+            let (cluster, old) = (&world.cluster, rested(&world).await?);
+            let before = term(&world);
+            let [dead, first, second, healthy] = [1, 2, 3, 4].map(|step| (old + step) % 5);
+            cluster.kill(dead);
+            for from in [old, healthy] {
+                [first, second].into_iter().for_each(|to| cluster.net().lose_large_packets(from, to));
+            }
+            let large = Op::set("key", ".".repeat(4000));
+            client_at(&world, old, 100).with_timeout(UNTOLD).write(large, false).await;
+            sleep(4 * LASTING).await;
+            let elections = term(&world) - before;
+            gray::heal(cluster);
+            ensure(elections <= 1, format_args!("{elections} elections"))
+        },
+    );
+}
+
 #[test]
 fn a_half_broken_follower_causes_no_election() {
     for fault in Gray::ALL.into_iter().filter(|fault| ![Gray::KilledAmidSlowDisks, Gray::LinkCut].contains(fault)) {

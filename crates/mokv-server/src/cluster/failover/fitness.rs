@@ -2,7 +2,7 @@
 //!
 //! The leader compares itself with the other voters, so a fault that affects all of them causes no transfer. After a
 //! transfer, the old leader is barred from leading for a while. This keeps the leadership from moving back and forth.
-//! The bar is ignored only if the new leader's commits stay stalled, or one of its links stays down for a long time.
+//! The bar is ignored only if the new leader stops committing, or one of its links stays down for a long time.
 //! Otherwise the cluster or the unreachable voter would be out of service until the bar expires.
 
 use std::collections::BTreeSet;
@@ -29,10 +29,10 @@ enum Flaw {
     CutLinks,
     PoorLinks,
     SlowDisk,
-    /// Like `NoProgress`, but all voters that could take over are temporarily barred from leading.
-    LastingStall,
     /// Like `CutLinks`, but all voters with better links are temporarily barred from leading.
     LastingCut,
+    /// Like `NoProgress`, but all voters that could take over are temporarily barred from leading.
+    LastingStall,
 }
 
 impl Flaw {
@@ -68,6 +68,8 @@ struct Comparison {
     patience: Duration,
     /// Whether commits have stopped while a reachable voter reports that it has no working leader.
     is_stuck: bool,
+    /// Whether enough followers for a commit have acknowledged an entry in this term.
+    has_replicated: bool,
     disk_delay: Duration,
     down_links: u32,
     /// Number of links that are poor or down.
@@ -94,6 +96,7 @@ impl Comparison {
         Self {
             patience,
             is_stuck: is_stalled(node_id) && links.values().any(complains) && !mutant!(StuckLeaderStays),
+            has_replicated: raft.term_state().mark().is_some(),
             disk_delay: disk_delay(&raft.health()),
             down_links: raft.links().count_from(Quality::Down),
             bad_links: raft.links().count_from(Quality::Poor),
@@ -111,14 +114,14 @@ impl Comparison {
         let faster =
             self.other_disks.iter().flatten().filter(|other| is_much_slower(self.disk_delay, **other, self.patience));
         let is_slow = faster.count() >= majority(self.other_disks.len() + 1);
-        let if_stuck = if self.is_stuck { u32::MAX } else { 0 };
         let limits = [
-            (Flaw::NoProgress, if_stuck),
+            (Flaw::NoProgress, if self.is_stuck { u32::MAX } else { 0 }),
             (Flaw::CutLinks, self.down_links),
             (Flaw::PoorLinks, self.bad_links),
             (Flaw::SlowDisk, if is_slow { u32::MAX } else { 0 }),
-            (Flaw::LastingStall, if_stuck),
             (Flaw::LastingCut, if mutant!(BarOutlastsCut) { 0 } else { self.down_links }),
+            // A leader that was stuck from the start has inherited the stall, so handing back would not help.
+            (Flaw::LastingStall, if self.is_stuck && self.has_replicated { u32::MAX } else { 0 }),
         ];
         limits.into_iter().find_map(|(flaw, limit)| {
             let ignores_bar = matches!(flaw, Flaw::LastingStall | Flaw::LastingCut);
@@ -177,6 +180,7 @@ mod tests {
         let comparison = Comparison {
             patience: Duration::from_millis(400),
             is_stuck: false,
+            has_replicated: true,
             disk_delay: Duration::from_millis(own.0),
             down_links: own.1,
             bad_links: own.2,
