@@ -3,8 +3,8 @@
 //! A starting node sends its incarnation to every member. A member that knows a later incarnation rejects the node as
 //! an outdated copy. The responses also contain:
 //! - The last entry that the node acknowledged to the leader. If that entry is missing from its disk, the node exits.
-//! - The member's latest vote. The node may have lost its own vote, so it neither grants nor requests votes in that
-//!   term or earlier.
+//! - The member's latest vote. The node may have lost its own vote, so it neither grants a vote nor wins an
+//!   election in that term or earlier.
 //!
 //! Until all members respond or the check times out, the node does not vote, campaign, confirm reads or accept entries.
 //! The timeout is shorter than an election timeout, so unreachable members don't delay elections.
