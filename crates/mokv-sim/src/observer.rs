@@ -118,9 +118,9 @@ impl Survivor {
             || self.snapshot.is_some_and(|snapshot| snapshot.index >= id.index)
     }
 
-    /// Returns whether the leader of a later term has overwritten the entry `id`.
-    fn has_replaced(&self, id: &LogId) -> bool {
-        self.entries.range(..=id.index).next_back().is_some_and(|(_, term)| *term > id.leader_id.term)
+    /// Returns whether a leader of a term after `leader_term` has overwritten the entry `id`.
+    fn has_replaced(&self, id: &LogId, leader_term: u64) -> bool {
+        self.entries.range(..=id.index).next_back().is_some_and(|(_, term)| *term > leader_term)
     }
 }
 
@@ -215,9 +215,9 @@ impl Observer {
         }
     }
 
-    /// Records a follower's append acknowledgement. For a random sample, verifies that the acknowledged entry is
-    /// durable.
-    pub(crate) fn append_answer(&self, node_id: NodeId, host: usize, answer: &AppendResponse) {
+    /// Records a follower's acknowledgement to the leader of `leader_term`. For a random sample, verifies that the
+    /// acknowledged entry is durable.
+    pub(crate) fn append_answer(&self, node_id: NodeId, host: usize, leader_term: u64, answer: &AppendResponse) {
         let Some(append_response::Result::Matched(matched)) = &answer.result else { return };
         let Some(claimed) = matched.log_id.as_ref().map(log_id_from_proto) else { return };
         let mut state = self.state();
@@ -233,8 +233,8 @@ impl Observer {
             match image.recover().await {
                 Ok(survivor) if survivor.has(&claimed) => {}
                 // A read lease can hold back an acknowledgement until the next leader has overwritten the entry. That
-                // is as safe as a delay in the network, because no majority can have acknowledged such an entry.
-                Ok(survivor) if survivor.has_replaced(&claimed) => {}
+                // is as safe as a delay in the network, because such an entry cannot have been committed.
+                Ok(survivor) if survivor.has_replaced(&claimed, leader_term) => {}
                 Ok(survivor) => observer.trace.violate(format_args!(
                     "node {node_id} acknowledged entry {claimed}, but its durable log ends at {:?}",
                     survivor.entries.last_key_value()

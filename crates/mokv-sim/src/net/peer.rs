@@ -347,11 +347,13 @@ impl Peer for SimPeer {
     async fn append(&self, requests: MessageStream<AppendRequest>) -> Result<AnswerStream<AppendResponse>, Status> {
         let (net, observer) = (self.net.clone(), self.net.observer.clone());
         let (caller, node_id) = (self.caller.clone(), self.target.node_id);
+        let leader_term = Arc::new(AtomicU64::new(0));
         let on_request = {
-            let observer = observer.clone();
+            let (observer, leader_term) = (observer.clone(), leader_term.clone());
             move |way: &Way, request: &AppendRequest| {
                 net.trace.note(format_args!("{}>{} {}", way.from, way.to, describe::append(request)));
                 observer.append(way.from, request);
+                leader_term.store(request.vote.map_or(0, |vote| vote.term), Ordering::Relaxed);
                 if net.draw(|weather| weather.duplicate) {
                     let again = request.clone();
                     duplicate(&net, way.to, caller.clone(), node_id, "append", |service| async move {
@@ -371,7 +373,7 @@ impl Peer for SimPeer {
             // Report the response to the observer as soon as the follower sends it, even if it never reaches the
             // leader.
             if let Some(node_id) = node_id {
-                observer.append_answer(node_id, way.from, answer);
+                observer.append_answer(node_id, way.from, leader_term.load(Ordering::Relaxed), answer);
             }
         };
         self.streaming("Append", requests, on_request, on_answer, |service, requests| async move {
