@@ -12,6 +12,7 @@ pub(crate) mod backup_link;
 mod claims;
 mod compaction;
 pub mod diagnosis;
+mod divergence;
 mod error;
 pub mod forward;
 mod gate;
@@ -178,6 +179,8 @@ struct Inner {
     redis: OnceLock<Weak<dyn RedisSource>>,
     read_sample: ReadSample,
     draining: watch::Sender<bool>,
+    /// The error to exit with, once a leader's log has contradicted the applied entries.
+    diverged: watch::Sender<Option<String>>,
     /// Log index after which compaction keeps entries. Set by [`Node::hold_log`].
     log_hold: watch::Sender<Option<u64>>,
 }

@@ -85,6 +85,9 @@ fn authorize(
             outdated.send(higher).ok();
             return None;
         }
+        if node.fail_if_diverged(&request) {
+            return None;
+        }
         let (admitted, is_all) = admission.admit(request).await?;
         Some((admitted, is_all.then_some((requests, node, admission, outdated))))
     });

@@ -22,8 +22,8 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 impl Node {
     /// Waits for a fatal error and returns its description. The caller must then exit the process.
     ///
-    /// A fatal error is a Raft failure, a log failure, or rejection by peers because the data directory is an outdated
-    /// copy.
+    /// A fatal error is a Raft failure, a log failure, a leader that lacks applied entries, or rejection by peers
+    /// because the data directory is an outdated copy.
     pub async fn failed(&self) -> String {
         let mut leadership = self.inner.raft.leadership();
         let mut log = self.inner.log.status();
@@ -37,9 +37,12 @@ impl Node {
             let failed = log.wait_for(|now| now.failure.is_some() && !mutant!(LogFailureIgnored)).await;
             failed.ok().and_then(|now| now.failure.as_ref().map(ToString::to_string))
         };
+        let mut diverged = self.inner.diverged.subscribe();
+        let diverged = async { diverged.wait_for(Option::is_some).await.ok()?.clone() };
         tokio::select! {
             biased;
             why = self.refused() => why,
+            Some(why) = diverged => why,
             why = consensus => why,
             Some(why) = log => why,
             else => "the log writer stopped unexpectedly".into(),

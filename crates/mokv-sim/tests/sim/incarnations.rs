@@ -1,6 +1,10 @@
 //! Tests that the cluster rejects stale or cloned data directories.
 
+use futures_util::{StreamExt, stream};
+use mokv_proto::internal::{AppendRequest, LogId, Vote};
 use mokv_server::environment::disk::sim::SimDisk;
+use mokv_server::node::peer_service::PeerService;
+use mokv_server::peer::Peer;
 use mokv_sim::cluster::Excuse;
 use mokv_sim::run::World;
 use rand::RngExt;
@@ -144,6 +148,35 @@ fn a_restarted_leader_starts_no_election_during_its_startup_check() {
 
 planted! {
     planted_leader_restored: LeaderRestored by a_restarted_leader_starts_no_election_during_its_startup_check, "raised its term";
+}
+
+/// Only an undetected rollback elects such a leader, and the observer would report that. The test therefore sends the
+/// leader's request itself.
+#[test]
+fn a_node_exits_if_the_leader_lacks_an_entry_that_it_has_applied() {
+    each_seed(SEEDS, three, |world| async move {
+        let (cluster, leading) = (&world.cluster, leader(&world).await?);
+        let follower = (leading + 1) % 3;
+        serves(&world, follower).await?;
+        let node = cluster.running(follower).ok_or("the follower is down")?.node.clone();
+        let applied = node.store().stats().applied.ok_or("the follower has applied nothing")?;
+        let term = node.raft().term() + 1;
+        let request = AppendRequest {
+            vote: Some(Vote { term, node_id: node_id(&world, leading)?, committed: true }),
+            prev_log_id: Some(LogId { term, index: applied.index }),
+            ..AppendRequest::default()
+        };
+        cluster.excuse(follower, Excuse::Damage);
+        let answers = PeerService::new(node).append(stream::iter([request]).boxed()).await;
+        let answers: Vec<_> = answers.map_err(|status| status.to_string())?.collect().await;
+        ensure(answers.is_empty(), format_args!("the follower answered {answers:?}"))?;
+        until(&world, "the follower exits", || cluster.ended(follower).is_some()).await?;
+        let why = cluster.ended(follower).unwrap_or_default();
+        ensure(why.contains("has lost committed writes"), format_args!("unexpected error message: {why}"))?;
+        // The directory may hold the only copy of those writes, so it must still open.
+        cluster.start(follower);
+        serves(&world, follower).await
+    });
 }
 
 #[test]
