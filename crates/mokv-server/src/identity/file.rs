@@ -14,7 +14,7 @@
 //! - `cluster-id` is added when the node joins a cluster and never changes afterwards.
 //! - `incarnation` counts the node's starts. `starts` lists the random IDs of the most recent ones, oldest first
 //!   ([`IncarnationHistory`]). Both are absent before the first start.
-//! - `refused = REASON` permanently disables the directory after peers have detected that it is a stale copy.
+//! - `refused = REASON` keeps the node from starting again, for example because the directory is a stale copy.
 //! - `generation = 2` means that this is the second node to use the directory. Its data is in `log-2` and
 //!   `snapshots-2`.
 //! - `source-cluster-id = ID` is the cluster that this cluster was restored or recovered from. `grown = true` means

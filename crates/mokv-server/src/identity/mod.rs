@@ -285,14 +285,15 @@ impl DataDir {
         self.close().await;
     }
 
-    /// Opens and locks the data directory of an existing node without changing the node's name.
+    /// Opens and locks the data directory of an existing node without changing the node's name. The directory may be
+    /// marked unusable, so use this only to read its data.
     ///
     /// # Errors
     ///
     /// Returns [`IdentityError::NoNode`] if there is no identity file, or any error from [`DataDir::open`].
     pub async fn open_existing(tasks: &Tasks, disk: Arc<dyn Disk>, path: PathBuf) -> Result<Self, IdentityError> {
         match Self::name_in(tasks, disk.clone(), &path).await? {
-            Some(name) => Self::open(tasks, disk, path, &name).await,
+            Some(name) => Self::open_for(Use::Recover, tasks, disk, path, &name).await,
             None => Err(IdentityError::NoNode(path)),
         }
     }
@@ -639,8 +640,10 @@ fn numbered(name: &str, generation: u32) -> String {
 /// The purpose for which a data directory is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Use {
-    /// Start a node or read its data.
+    /// Start a node.
     Start,
+    /// Create a new cluster from the node's data.
+    Recover,
     /// Reset the directory of a node that has left its cluster.
     BeginAgain,
 }
@@ -681,14 +684,14 @@ async fn open(
         tracing::warn!(path = %path.display(), "the data directory is on an in-memory file system; this node will lose its log and votes on reboot");
     }
     let marker = path.join(LEFT);
-    if what == Use::Start && exists(&*disk, &marker).await.map_err(failed(&marker))? {
+    if what != Use::BeginAgain && exists(&*disk, &marker).await.map_err(failed(&marker))? {
         return Err(IdentityError::Left(path));
     }
     let file = path.join(FILE);
     let identity = match disk::read(&*disk, &file).await {
         Ok(bytes) => {
             let identity = decode(&file, &bytes)?;
-            if let Some(reason) = identity.refused {
+            if let Some(reason) = identity.refused.clone().filter(|_| what != Use::Recover) {
                 return Err(IdentityError::Refused { path: file, reason });
             }
             // Sync the directory, in case the previous process was killed right after renaming the identity file. The

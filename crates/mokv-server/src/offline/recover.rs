@@ -131,6 +131,11 @@ impl Survivor {
         &self.survey
     }
 
+    /// Returns why the data directory was marked unusable, or `None` if it was not.
+    pub fn why_unusable(&self) -> Option<String> {
+        self.data_dir.identity().refused
+    }
+
     /// Returns the old cluster's members and their peer URLs, with this node renamed to `name`. Returns `None` unless
     /// the cluster was started with etcd's flags.
     pub fn etcd_members(&self, name: &str) -> Option<InitialCluster> {

@@ -62,6 +62,9 @@ impl RecoverArgs {
         let tasks = Tasks::from_os().map_err(Failure::error)?;
         let survivor = Survivor::open(&tasks, Arc::new(OsDisk), self.data_dir.clone()).await.map_err(Failure::error)?;
         let survey = survivor.survey().clone();
+        if let Some(reason) = survivor.why_unusable() {
+            output::note(format_args!("This directory was marked unusable during an earlier run: {reason}."));
+        }
         output::note(consequences(&survey));
         if !self.i_understand_that_writes_may_be_lost {
             if !io::stdin().is_terminal() {
@@ -83,7 +86,7 @@ impl RecoverArgs {
         let made = survivor.recover(&initial_member).await.map_err(Failure::error)?;
         founded(Facts::default().fact("data_dir", self.data_dir.display()), &made).print(self.output.format)?;
         output::note(format_args!(
-            "{next}\nThe other members of the old cluster must also start with empty data directories."
+            "{next}\nTo join the new cluster, the other members of the old one must also start with empty data directories."
         ));
         Ok(())
     }
