@@ -13,7 +13,8 @@ use crate::store::Position;
 impl Node {
     /// Returns whether `request` contradicts the applied entries. If it does, the node fails.
     ///
-    /// The data directory is not marked unusable, because it may hold the only copy of the lost writes.
+    /// The data directory may hold the only copy of the lost writes. It is marked unusable, because the leader could
+    /// overwrite them with a snapshot after a restart.
     pub(super) fn fail_if_diverged(&self, request: &AppendRequest) -> bool {
         // Read the applied entry before the term, so that the term is at least that of the leader that committed it.
         let Some(applied) = self.store().progress().borrow().applied else { return false };
@@ -23,12 +24,17 @@ impl Node {
         let Some(leader) = request.vote.filter(|vote| vote.term >= self.raft().term_state().term()) else {
             return false;
         };
-        self.inner.diverged.send_replace(Some(format!(
-            "the cluster has lost committed writes: this node has applied entry {} of term {}, but the leader (node {}) \
-             has entry {} of term {}. A voter's data directory was probably restored from a copy. Keep this node's \
-             directory, because it may have the only copy of those writes, and let the node join as a new member",
-            applied.index, applied.term, leader.node_id, entry.index, entry.term,
-        )));
+        self.starts().refuse(&format!(
+            "the cluster has lost committed writes: this node has applied entry {} of term {}, but the leader {} has \
+             entry {} of term {}. A voter's data directory was probably restored from a copy. Move this node's directory \
+             away, and let the node join as a new member. Keep the directory, because it may have the only copy of \
+             those writes. To read them, run `mokv recover` on it and start it alone. Leave the other nodes as they are",
+            applied.index,
+            applied.term,
+            self.raft().name_of(leader.node_id),
+            entry.index,
+            entry.term,
+        ));
         true
     }
 }

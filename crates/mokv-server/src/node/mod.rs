@@ -179,8 +179,6 @@ struct Inner {
     redis: OnceLock<Weak<dyn RedisSource>>,
     read_sample: ReadSample,
     draining: watch::Sender<bool>,
-    /// The error to exit with, once a leader's log has contradicted the applied entries.
-    diverged: watch::Sender<Option<String>>,
     /// Log index after which compaction keeps entries. Set by [`Node::hold_log`].
     log_hold: watch::Sender<Option<u64>>,
 }

@@ -157,7 +157,6 @@ impl Node {
             redis: Default::default(),
             read_sample: ReadSample::default(),
             draining,
-            diverged: watch::Sender::default(),
             log_hold,
         };
         let node = Self { inner: Arc::new(inner) };

@@ -37,20 +37,17 @@ impl Node {
             let failed = log.wait_for(|now| now.failure.is_some() && !mutant!(LogFailureIgnored)).await;
             failed.ok().and_then(|now| now.failure.as_ref().map(ToString::to_string))
         };
-        let mut diverged = self.inner.diverged.subscribe();
-        let diverged = async { diverged.wait_for(Option::is_some).await.ok()?.clone() };
         tokio::select! {
             biased;
             why = self.refused() => why,
-            Some(why) = diverged => why,
             why = consensus => why,
             Some(why) = log => why,
             else => "the log writer stopped unexpectedly".into(),
         }
     }
 
-    /// Waits until a peer rejects this node, and returns the reason. The rejection is persisted, so that later starts
-    /// fail without contacting the peers.
+    /// Waits until this node must no longer take part in its cluster, and returns the reason. The reason is persisted,
+    /// so that later starts fail without contacting the peers.
     async fn refused(&self) -> String {
         let mut refused = self.starts().refused();
         // `wait_for` cannot fail, because `self` owns the sender.

@@ -1,9 +1,13 @@
 //! Tests that the cluster rejects stale or cloned data directories.
 
+use std::sync::Arc;
+
 use futures_util::{StreamExt, stream};
 use mokv_proto::internal::{AppendRequest, LogId, Vote};
 use mokv_server::environment::disk::sim::SimDisk;
+use mokv_server::environment::runtime::{DiskTasks, Tasks};
 use mokv_server::node::peer_service::PeerService;
+use mokv_server::offline::Survivor;
 use mokv_server::peer::Peer;
 use mokv_sim::cluster::Excuse;
 use mokv_sim::run::World;
@@ -160,7 +164,7 @@ fn a_node_exits_if_the_leader_lacks_an_entry_that_it_has_applied() {
         serves(&world, follower).await?;
         let node = cluster.running(follower).ok_or("the follower is down")?.node.clone();
         let applied = node.store().stats().applied.ok_or("the follower has applied nothing")?;
-        let term = node.raft().term() + 1;
+        let (term, dir) = (node.raft().term() + 1, node.data_dir().path().to_owned());
         let request = AppendRequest {
             vote: Some(Vote { term, node_id: node_id(&world, leading)?, committed: true }),
             prev_log_id: Some(LogId { term, index: applied.index }),
@@ -173,9 +177,14 @@ fn a_node_exits_if_the_leader_lacks_an_entry_that_it_has_applied() {
         until(&world, "the follower exits", || cluster.ended(follower).is_some()).await?;
         let why = cluster.ended(follower).unwrap_or_default();
         ensure(why.contains("has lost committed writes"), format_args!("unexpected error message: {why}"))?;
-        // The directory may hold the only copy of those writes, so it must still open.
-        cluster.start(follower);
-        serves(&world, follower).await
+        // The directory may hold the only copy of those writes. A restart would let the leader overwrite them.
+        let why = refused(&world, follower, cluster.disk(follower)).await?;
+        ensure(why.contains("was marked unusable"), format_args!("unexpected error message: {why}"))?;
+        let disk = Arc::new(cluster.disk(follower).copy());
+        let survivor = Survivor::open(&Tasks::new(1, DiskTasks::Inline), disk, dir).await;
+        let last = survivor.map_err(|error| error.to_string())?.survey().last;
+        ensure(last.index >= applied.index, format_args!("a recovery would end at entry {last}"))?;
+        replace(&world, follower).await
     });
 }
 
