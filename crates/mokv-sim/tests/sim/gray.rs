@@ -33,6 +33,9 @@ const LASTING: Duration = Duration::from_secs(6);
 /// Time within which a node reports that it has fallen behind, and ends its watches.
 const UNTOLD: Duration = Duration::from_secs(4);
 
+/// Time for which a leader is barred from leading after it was unfit for the first time.
+const FIRST_BAR: Duration = Duration::from_secs(60);
+
 /// Returns a plan with the default timing of a real node.
 fn plan(seed: u64) -> Plan {
     Plan { heartbeat: Duration::from_millis(150), segment_bytes: 1 << 20, snapshot_log_bytes: 1 << 20, ..three(seed) }
@@ -228,28 +231,57 @@ fn a_leader_that_commits_nothing_hands_over_to_a_barred_voter() {
     stuck_leader_hands_over(true, 3300);
 }
 
-/// One of five voters is down, and two miss everybody's large packets. No leader can commit the large entry.
+/// One of five voters is down, and two miss everybody's large packets, so no leader can commit the large entry. Then
+/// the links of the barred voter are repaired, but not those of the leader.
 #[test]
-fn leadership_does_not_move_back_and_forth_if_no_leader_can_commit() {
+fn a_stall_that_no_leader_can_end_delays_no_recovery_and_lengthens_no_bar() {
     each_seed(
         0..1,
         |seed| Plan { nodes: 5, ..plan(seed) },
         |world| async move {
             let (cluster, old) = (&world.cluster, rested(&world).await?);
-            let before = term(&world);
             let [dead, first, second, healthy] = [1, 2, 3, 4].map(|step| (old + step) % 5);
+            let spoil_links = |from| [first, second].map(|to| cluster.net().lose_large_packets(from, to));
             cluster.kill(dead);
-            for from in [old, healthy] {
-                [first, second].into_iter().for_each(|to| cluster.net().lose_large_packets(from, to));
-            }
+            spoil_links(old);
+            spoil_links(healthy);
             let large = Op::set("key", ".".repeat(4000));
             client_at(&world, old, 100).with_timeout(UNTOLD).write(large, false).await;
             sleep(4 * LASTING).await;
-            let elections = term(&world) - before;
-            gray::heal(cluster);
-            ensure(elections <= 1, format_args!("{elections} elections"))
+
+            let stuck = leader(&world).await?;
+            // Drop the leader's waiting packets, which the repair would otherwise deliver.
+            cluster.net().reset(stuck);
+            cluster.net().heal();
+            spoil_links(stuck);
+            let applied = || cluster.running(stuck).map(|running| running.node.store().stats().applied);
+            let before = applied();
+            let has_resumed = cluster.wait(Instant::now() + LASTING, || applied() > before).await;
+            cluster.net().heal();
+            ensure(has_resumed, "the commits have not resumed")?;
+            ensure(cluster.leader() != Some(stuck), "the commits have resumed without a new leader")?;
+            sleep(FIRST_BAR + LASTING).await;
+            ensure(!is_barred(&world, old) && !is_barred(&world, healthy), "a bar has grown during the stall")
         },
     );
+}
+
+#[test]
+fn a_bar_doubles_only_after_it_has_expired() {
+    each_seed(0..1, plan, |world| async move {
+        let (raft, id) = (world.cluster.running(0).ok_or("the node is down")?.node.raft().clone(), node_id(&world, 0)?);
+        raft.links().bar(id);
+        raft.links().bar(id);
+        sleep(FIRST_BAR).await;
+        ensure(!is_barred(&world, 0), "renewing the bar has lengthened it")?;
+        raft.links().bar(id);
+        sleep(FIRST_BAR).await;
+        ensure(is_barred(&world, 0), "the relapse has not doubled the bar")
+    });
+}
+
+fn is_barred(world: &World, host: usize) -> bool {
+    world.cluster.running(host).is_some_and(|running| running.node.raft().health().is_barred)
 }
 
 #[test]

@@ -2,8 +2,9 @@
 //!
 //! The leader compares itself with the other voters, so a fault that affects all of them causes no transfer. After a
 //! transfer, the old leader is barred from leading for a while. This keeps the leadership from moving back and forth.
-//! The bar is ignored only if the new leader stops committing, or one of its links stays down for a long time.
-//! Otherwise the cluster or the unreachable voter would be out of service until the bar expires.
+//! The bar is ignored only if the new leader commits nothing, or one of its links stays down for a long time.
+//! Otherwise the cluster or the unreachable voter would be out of service until the bar expires. While no leader can
+//! commit, the voters therefore take turns, so that writes resume as soon as one of them can.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -68,8 +69,6 @@ struct Comparison {
     patience: Duration,
     /// Whether commits have stopped while a reachable voter reports that it has no working leader.
     is_stuck: bool,
-    /// Whether enough followers for a commit have acknowledged an entry in this term.
-    has_replicated: bool,
     disk_delay: Duration,
     down_links: u32,
     /// Number of links that are poor or down.
@@ -96,7 +95,6 @@ impl Comparison {
         Self {
             patience,
             is_stuck: is_stalled(node_id) && links.values().any(complains) && !mutant!(StuckLeaderStays),
-            has_replicated: raft.term_state().mark().is_some(),
             disk_delay: disk_delay(&raft.health()),
             down_links: raft.links().count_from(Quality::Down),
             bad_links: raft.links().count_from(Quality::Poor),
@@ -114,14 +112,14 @@ impl Comparison {
         let faster =
             self.other_disks.iter().flatten().filter(|other| is_much_slower(self.disk_delay, **other, self.patience));
         let is_slow = faster.count() >= majority(self.other_disks.len() + 1);
+        let if_stuck = if self.is_stuck { u32::MAX } else { 0 };
         let limits = [
-            (Flaw::NoProgress, if self.is_stuck { u32::MAX } else { 0 }),
+            (Flaw::NoProgress, if_stuck),
             (Flaw::CutLinks, self.down_links),
             (Flaw::PoorLinks, self.bad_links),
             (Flaw::SlowDisk, if is_slow { u32::MAX } else { 0 }),
             (Flaw::LastingCut, if mutant!(BarOutlastsCut) { 0 } else { self.down_links }),
-            // A leader that was stuck from the start has inherited the stall, so handing back would not help.
-            (Flaw::LastingStall, if self.is_stuck && self.has_replicated { u32::MAX } else { 0 }),
+            (Flaw::LastingStall, if_stuck),
         ];
         limits.into_iter().find_map(|(flaw, limit)| {
             let ignores_bar = matches!(flaw, Flaw::LastingStall | Flaw::LastingCut);
@@ -180,7 +178,6 @@ mod tests {
         let comparison = Comparison {
             patience: Duration::from_millis(400),
             is_stuck: false,
-            has_replicated: true,
             disk_delay: Duration::from_millis(own.0),
             down_links: own.1,
             bad_links: own.2,

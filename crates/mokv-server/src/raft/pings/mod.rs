@@ -32,7 +32,6 @@ use crate::environment::runtime::Tasks;
 use crate::identity::incarnation::{Start, Starts};
 use crate::peer::is_refused;
 use crate::store::Position;
-use crate::types::backoff::Backoff;
 use crate::types::majority;
 use crate::types::units::micros;
 
@@ -46,7 +45,7 @@ const PEER_PING_HEARTBEATS: u32 = 2;
 const LARGE_PING_BYTES: usize = 10_000;
 
 /// Initial and maximum time for which an unhealthy leader is barred from leading again after being replaced. The time
-/// doubles with each replacement.
+/// doubles if the node is replaced again after its bar has expired.
 const BAR_MIN: Duration = Duration::from_secs(60);
 const BAR_MAX: Duration = Duration::from_secs(3600);
 
@@ -86,7 +85,7 @@ struct Bar {
     end: Instant,
     /// Identifies the node's process at the time of the ban. A restart lifts the ban.
     start: Option<Start>,
-    backoff: Backoff,
+    length: Duration,
 }
 
 impl Links {
@@ -157,8 +156,13 @@ impl Links {
     pub fn bar(&self, node: NodeId) {
         let (now, start, mut state) = (Instant::now(), self.starts.known(node), self.lock());
         let earlier = state.bars.remove(&node).filter(|bar| now < bar.end + BAR_MAX);
-        let mut backoff = earlier.map_or(Backoff::new(BAR_MIN, BAR_MAX), |bar| bar.backoff);
-        state.bars.insert(node, Bar { end: now + backoff.pause(), start, backoff });
+        let length = match earlier {
+            None => BAR_MIN,
+            // Only renew a bar that is still in force, because voters take turns while none of them can commit.
+            Some(bar) if now < bar.end && bar.start == start => bar.length,
+            Some(bar) => BAR_MAX.min(2 * bar.length),
+        };
+        state.bars.insert(node, Bar { end: now + length, start, length });
     }
 
     fn is_barred(&self, node: NodeId) -> bool {
