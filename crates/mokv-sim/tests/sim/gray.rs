@@ -266,6 +266,36 @@ fn a_stall_that_no_leader_can_end_delays_no_recovery_and_lengthens_no_bar() {
     );
 }
 
+/// Commits need a voter whose snapshot takes 10 s, and every change of leader would restart that transfer.
+#[test]
+fn voters_take_no_turns_while_one_of_them_receives_a_snapshot() {
+    each_seed(
+        0..1,
+        |seed| Plan { nodes: 5, ..plan(seed) },
+        |world| async move {
+            let (cluster, old) = (&world.cluster, rested(&world).await?);
+            let [dead, behind, narrow, healthy] = [1, 2, 3, 4].map(|step| (old + step) % 5);
+            let mut client = client_at(&world, old, 100).with_timeout(UNTOLD);
+            cluster.kill(behind);
+            for number in 0..45 {
+                client.write(Op::set(format!("key-{number}"), format!("{number:.<100}").repeat(1000)), false).await;
+            }
+            sleep(LASTING).await;
+            cluster.kill(dead);
+            cluster.net().set_bandwidth(450_000);
+            [old, healthy].into_iter().for_each(|from| cluster.net().lose_large_packets(from, narrow));
+            cluster.start(behind);
+            let applied = || cluster.running(healthy).map(|running| running.node.store().stats().applied);
+            let before = applied();
+            client.write(Op::set("key", ".".repeat(4000)), false).await;
+            ensure(applied() == before, "the commits have not stalled")?;
+            let has_resumed = cluster.wait(Instant::now() + 4 * LASTING, || applied() > before).await;
+            cluster.net().heal();
+            ensure(has_resumed, "the commits have not resumed")
+        },
+    );
+}
+
 #[test]
 fn a_bar_doubles_only_after_it_has_expired() {
     each_seed(0..1, plan, |world| async move {

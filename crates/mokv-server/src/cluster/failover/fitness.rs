@@ -69,6 +69,8 @@ struct Comparison {
     patience: Duration,
     /// Whether commits have stopped while a reachable voter reports that it has no working leader.
     is_stuck: bool,
+    /// Whether a reachable voter is so far behind that it needs a snapshot.
+    sends_snapshot: bool,
     disk_delay: Duration,
     down_links: u32,
     /// Number of links that are poor or down.
@@ -88,6 +90,8 @@ impl Comparison {
         let is_stalled = |node| raft.lag_of(node).is_none_or(|lag| lag.stalled >= patience + raft.majority_sync());
         let complains =
             |link: &Link| !link.is_silent(now) && link.health.is_some_and(|health| health.served_in_term == 0);
+        let applied = links.values().filter(|link| !link.is_silent(now)).filter_map(|link| link.health);
+        let least_applied = applied.map(|health| health.applied.map_or(0, |entry| entry.index)).min();
         // Skip voters whose replication has stalled, because a successor needs the leader's whole log.
         let able = links.iter().filter(|(voter, _)| raft.could_lead(**voter) && !is_stalled(**voter));
         let able = able.filter_map(|(voter, link)| Some((*voter, link.health?.doubtful_links)));
@@ -95,6 +99,7 @@ impl Comparison {
         Self {
             patience,
             is_stuck: is_stalled(node_id) && links.values().any(complains) && !mutant!(StuckLeaderStays),
+            sends_snapshot: least_applied.is_some_and(|index| index < raft.progress().purged),
             disk_delay: disk_delay(&raft.health()),
             down_links: raft.links().count_from(Quality::Down),
             bad_links: raft.links().count_from(Quality::Poor),
@@ -113,13 +118,15 @@ impl Comparison {
             self.other_disks.iter().flatten().filter(|other| is_much_slower(self.disk_delay, **other, self.patience));
         let is_slow = faster.count() >= majority(self.other_disks.len() + 1);
         let if_stuck = if self.is_stuck { u32::MAX } else { 0 };
+        // The snapshot may end the stall, and a new leader would have to send it from the start.
+        let is_worth_waiting = self.sends_snapshot && self.disk_delay < self.patience;
         let limits = [
             (Flaw::NoProgress, if_stuck),
             (Flaw::CutLinks, self.down_links),
             (Flaw::PoorLinks, self.bad_links),
             (Flaw::SlowDisk, if is_slow { u32::MAX } else { 0 }),
             (Flaw::LastingCut, if mutant!(BarOutlastsCut) { 0 } else { self.down_links }),
-            (Flaw::LastingStall, if_stuck),
+            (Flaw::LastingStall, if is_worth_waiting { 0 } else { if_stuck }),
         ];
         limits.into_iter().find_map(|(flaw, limit)| {
             let ignores_bar = matches!(flaw, Flaw::LastingStall | Flaw::LastingCut);
@@ -178,6 +185,7 @@ mod tests {
         let comparison = Comparison {
             patience: Duration::from_millis(400),
             is_stuck: false,
+            sends_snapshot: false,
             disk_delay: Duration::from_millis(own.0),
             down_links: own.1,
             bad_links: own.2,
