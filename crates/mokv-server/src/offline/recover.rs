@@ -89,7 +89,7 @@ impl Survivor {
     /// Returns an [`OfflineError`] if the directory is in use or unreadable, or if the node has nothing to recover.
     pub async fn open(tasks: &Tasks, disk: Arc<dyn Disk>, dir: PathBuf) -> Result<Self, OfflineError> {
         let data_dir = DataDir::open_existing(tasks, disk, dir.clone()).await?;
-        let Identity { node_id, name, cluster_id, .. } = data_dir.identity();
+        let Identity { node_id, name, cluster_id, refused, .. } = data_dir.identity();
         let cluster_id = cluster_id.ok_or_else(|| OfflineError::InNoCluster(dir.clone()))?;
 
         data_dir.check_log_is_kept(Log::owns_file).await?;
@@ -107,7 +107,7 @@ impl Survivor {
         let last = last_applied(&store).ok_or_else(|| OfflineError::Empty(dir.clone()))?;
         let members = members(&store).map_err(OfflineError::Apply)?;
         let others = members.iter().filter(|member| member.is_voter && member.node_id != node_id);
-        if others.count() == 0 {
+        if others.count() == 0 && refused.is_none() {
             return Err(OfflineError::OnlyVoter(dir));
         }
         let stats = store.stats();
