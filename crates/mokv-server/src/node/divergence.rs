@@ -28,7 +28,7 @@ impl Node {
             "the cluster has lost committed writes: this node has applied entry {} of term {}, but the leader {} has \
              entry {} of term {}. A voter's data directory was probably restored from a copy. Move this node's directory \
              away, and let the node join as a new member. Keep the directory, because it may have the only copy of \
-             those writes. To read them, run `mokv recover` on it and start it alone. Leave the other nodes as they are",
+             those writes. To read them, run `mokv recover` on it, and leave the other nodes as they are",
             applied.index,
             applied.term,
             self.raft().name_of(leader.node_id),

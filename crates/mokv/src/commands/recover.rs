@@ -21,6 +21,10 @@ use crate::output::{self, TableOutput};
 const UNDER_ETCD_FLAGS: &str =
     "\nUnder `mokv etcd`, list all members in --initial-cluster instead, and set --initial-cluster-state existing.";
 
+/// Advice for a directory that was marked unusable, because its old cluster has usually carried on without it.
+const BESIDE_OLD_CLUSTER: &str = "If the old cluster still runs, start only this node, at another address and without \
+`retry-join` or `backup-to`. Otherwise a later restore could take this node's backup for the old cluster's.";
+
 const EXAMPLES: &str = "\
 Use this command only if quorum is permanently lost. If a majority of the voters can be restarted, do that instead to avoid \
 losing data. First stop all nodes. Then run this command on each surviving data directory, without confirming, to find the \
@@ -62,7 +66,8 @@ impl RecoverArgs {
         let tasks = Tasks::from_os().map_err(Failure::error)?;
         let survivor = Survivor::open(&tasks, Arc::new(OsDisk), self.data_dir.clone()).await.map_err(Failure::error)?;
         let survey = survivor.survey().clone();
-        if let Some(reason) = survivor.why_unusable() {
+        let why_unusable = survivor.why_unusable();
+        if let Some(reason) = &why_unusable {
             output::note(format_args!("This directory was marked unusable during an earlier run: {reason}."));
         }
         output::note(consequences(&survey));
@@ -88,6 +93,9 @@ impl RecoverArgs {
         output::note(format_args!(
             "{next}\nTo join the new cluster, the other members of the old one must also start with empty data directories."
         ));
+        if why_unusable.is_some() {
+            output::note(BESIDE_OLD_CLUSTER);
+        }
         Ok(())
     }
 }
