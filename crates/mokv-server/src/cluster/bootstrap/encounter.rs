@@ -2,7 +2,7 @@
 //!
 //! Clusters never merge, and usually both keep running. To prevent a split brain, a cluster stops serving if it was
 //! created by accident in one of these ways:
-//! - A member of the other cluster lost its disk and started a new cluster.
+//! - A member of the other cluster lost its disk or was recovered, and started a new cluster.
 //! - A single node was restored from the same source as the other cluster.
 //!
 //! If both clusters are single restored nodes, both stop until an operator chooses one.
@@ -18,7 +18,7 @@ pub enum Fate {
     /// The cluster has one node and was never written to, so the node abandons it and joins the other cluster.
     Dissolves,
     /// The cluster stops serving clients but keeps its data. This happens if one of its nodes belonged to the other
-    /// cluster and then lost its disk. The string is that node's name.
+    /// cluster and then lost its disk or was recovered. The string is that node's name.
     StopsServing(String),
     /// The single-node cluster keeps its data but stops serving clients, because another cluster was restored from the
     /// same source.

@@ -507,10 +507,10 @@ impl Bootstrap {
 
 fn why_halted(lost: &str, theirs: &str) -> String {
     format!(
-        "{lost} lost its disk and formed a new cluster, but its original cluster {theirs} is reachable again. This cluster \
-         keeps its data but has stopped serving. To rejoin {theirs}, stop {lost}, move its data directory away and restart it. If you \
-         need the data written here, first save it with `mokv snapshot save`. To keep this cluster instead, remove {lost} from the \
-         other one (`mokv member remove {lost}`)"
+        "{lost} lost its disk or was recovered, and formed a new cluster. Its original cluster {theirs} is reachable, so this \
+         cluster keeps its data but has stopped serving. To rejoin {theirs}, stop {lost}, move its data directory away and \
+         restart it. If you need the data written here, first save it with `mokv snapshot save`. To keep this cluster instead, \
+         remove {lost} from the other one (`mokv member remove {lost}`)"
     )
 }
 
