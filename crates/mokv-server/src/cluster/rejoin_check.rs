@@ -4,7 +4,7 @@
 //! an outdated copy. The responses also contain:
 //! - The last entry that the node acknowledged to the leader. If that entry is missing from its disk, the node exits.
 //! - The member's latest vote. The node may have lost its own vote, so it neither grants a vote nor wins an
-//!   election in that term or earlier.
+//!   election in that term or earlier. The identity file keeps that term for later starts.
 //!
 //! Until all members respond or the check times out, the node does not vote, campaign, confirm reads or accept entries.
 //! The timeout is shorter than an election timeout, so unreachable members don't delay elections.
@@ -62,7 +62,7 @@ pub struct RejoinCheck {
 struct State {
     /// Maps each member that has responded to whether it is the leader.
     answers: BTreeMap<NodeId, bool>,
-    /// The most recent vote reported by any member.
+    /// The most recent vote reported by any member, in this start or an earlier one.
     newest_vote: Option<Vote>,
     is_over: bool,
     may_vote: bool,
@@ -81,7 +81,9 @@ impl RejoinCheck {
             patience: timeouts.election_timeout_min / PATIENCE_PART,
             lease: timeouts.election_timeout_max,
         };
-        let (publish, state) = watch::channel(State::default());
+        let reported_term = parts.data_dir.identity().reported_term.filter(|_| !mutant!(ReportedTermForgotten));
+        let newest_vote = reported_term.map(|term| Vote { term, node_id: parts.caller.node_id, committed: false });
+        let (publish, state) = watch::channel(State { newest_vote, ..State::default() });
         parts.tasks.spawn(check.introduce(publish));
         Self { state, caller: parts.caller.clone() }
     }
@@ -163,6 +165,16 @@ impl Check {
             let reported_term = publish.borrow().newest_vote.map_or(0, |vote| vote.term);
             self.parts.raft.term_state().note_reported_term(reported_term);
             self.parts.raft.allow_elections();
+            if reported_term > own_term {
+                self.save_reported_term(reported_term).await;
+            }
+        }
+    }
+
+    /// Saves `term` for the next start, at which the member that reported it may be unreachable.
+    async fn save_reported_term(&self, term: u64) {
+        if let Err(error) = self.parts.data_dir.amend(|identity| identity.reported_term = Some(term)).await {
+            tracing::error!(%error, "failed to write the identity file");
         }
     }
 

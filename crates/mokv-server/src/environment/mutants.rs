@@ -46,6 +46,7 @@ mod active {
                             | Self::ExpiredKeyHidden
                             | Self::RenewedKeyExpired
                             | Self::LeaderRestored
+                            | Self::ReportedTermForgotten
                             | Self::LeaderNeverQuiet
                             | Self::OldNewsRenewsTimer
                             | Self::LateVoteDropped
@@ -129,6 +130,8 @@ mod active {
         DamageTakenForTornTail,
         /// A restarted leader starts an election before checking that its disk has not been rolled back.
         LeaderRestored,
+        /// A restarted node forgets the term that was reported in an earlier startup check.
+        ReportedTermForgotten,
         /// The leader treats a rejected append request as successful.
         ConflictTakenForMatch,
         /// A failed append stream is reopened without backoff.

@@ -21,6 +21,7 @@
 //!   that other members have joined since.
 //! - `left-pod = UID` is the pod in which the previous node left its cluster.
 //! - `promise-ms = 25` is the longest promise for a read lease that this node has ever been set up to make.
+//! - `reported-term = 7` is a term that this node did not know until another member reported it in a startup check.
 //! - `early-change = KIND ID TIME CONFIRMED ADDRESS URL...` is a membership change during an upgrade of `mokv etcd`.
 //! - `crc32` covers all preceding lines.
 //!
@@ -73,6 +74,9 @@ pub struct Identity {
     /// The longest promise for a read lease that this node may have made. After a restart, it waits that long before it
     /// acknowledges entries.
     pub longest_promise: Duration,
+    /// The latest term that this node learned of in a [startup check](crate::cluster::rejoin_check). A disk rollback
+    /// may have erased its vote in that term.
+    pub reported_term: Option<u64>,
     /// Membership changes seen during an upgrade of a cluster that uses etcd's flags. Cleared when the upgrade ends.
     pub early_changes: Vec<EarlyChange>,
 }
@@ -93,6 +97,7 @@ impl Identity {
             origin,
             left_pod,
             longest_promise,
+            reported_term: None,
             early_changes: Vec::new(),
         }
     }
@@ -127,6 +132,9 @@ pub(super) fn encode(identity: &Identity) -> String {
     }
     if !identity.longest_promise.is_zero() {
         text.push_str(&format!("promise-ms = {}\n", identity.longest_promise.as_micros().div_ceil(1000)));
+    }
+    if let Some(term) = identity.reported_term {
+        text.push_str(&format!("reported-term = {term}\n"));
     }
     for EarlyChange { kind, node_id, time_ms, is_confirmed, rpc_addr, peer_urls } in &identity.early_changes {
         text.push_str(&format!(
@@ -198,6 +206,10 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Identity, DecodeError> {
             .map_or(Some(0), |millis| millis.parse().ok())
             .map(Duration::from_millis)
             .ok_or_else(|| damaged("the length of the promise is invalid"))?,
+        reported_term: field("reported-term")
+            .map(str::parse)
+            .transpose()
+            .map_err(|_| damaged("the reported term is invalid"))?,
         early_changes: fields("early-change")
             .map(decode_change)
             .collect::<Option<_>>()
@@ -244,6 +256,7 @@ mod tests {
         let incarnations = IncarnationHistory::default().next(11).next(u64::MAX);
         let identity = Identity {
             longest_promise: Duration::from_millis(25),
+            reported_term: Some(7),
             early_changes: vec![
                 EarlyChange { kind: 3, node_id: 8, ..EarlyChange::default() },
                 EarlyChange {

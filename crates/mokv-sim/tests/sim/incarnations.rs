@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::scenario::{
     Expected, PATIENCE, SEEDS, all_ready, each_seed, ensure, generator, leader, node_id, planted, progress, refused,
-    replace, serves, three, until,
+    replace, serves, term_of, three, until,
 };
 
 /// Number of times that a stale copy is started in isolation, so that its incarnation number overtakes the original's.
@@ -137,7 +137,7 @@ fn planted_first_vote_unasked() {
 fn a_restarted_leader_starts_no_election_during_its_startup_check() {
     each_seed(SEEDS, three, |world| async move {
         let (cluster, host) = (&world.cluster, leader(&world).await?);
-        let term = || cluster.running(host).map(|running| running.node.raft().term());
+        let term = || term_of(&world, host);
         let before = term();
         cluster.kill(host);
         cluster.isolate(host);

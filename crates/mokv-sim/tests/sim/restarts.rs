@@ -6,7 +6,9 @@ use mokv_check::{Op, Outcome, Read};
 use mokv_sim::run::World;
 use tokio::time::{Instant, sleep};
 
-use crate::scenario::{Expected, SEEDS, client_at, each_seed, ensure, leader, serves, set, three, until};
+use crate::scenario::{
+    Expected, SEEDS, client_at, each_seed, ensure, leader, planted, serves, set, term_of, three, until,
+};
 
 /// Time limit for a request that should succeed or fail without blocking.
 const AT_ONCE: Duration = Duration::from_millis(100);
@@ -136,32 +138,61 @@ fn a_restarted_node_tells_an_outdated_leader_of_the_later_term() {
     });
 }
 
-/// The rollback erases the node's vote, and the only member that knows of that term dies after reporting it. Winning the
-/// same term would make the node a second leader beside the one that it may have elected.
+/// Winning that term would make the node a second leader beside the one that it may have elected.
 #[test]
 fn a_rolled_back_node_does_not_win_a_term_that_was_reported_at_its_start() {
+    each_seed(SEEDS, three, |world| async move { Rollback::cause(&world).await?.wins_a_later_term(&world).await });
+}
+
+#[test]
+fn a_rolled_back_node_remembers_the_reported_term_after_another_restart() {
     each_seed(SEEDS, three, |world| async move {
-        let (cluster, old) = (&world.cluster, leader(&world).await?);
-        let followers @ [rolled_back, dead] = [1, 2].map(|step| (old + step) % 3);
-        serves(&world, rolled_back).await?;
-        let image = cluster.disk(rolled_back).copy();
-        cluster.kill(old);
-        interrupt_election(&world, followers).await?;
-        cluster.set_disk(rolled_back, image);
-        start_and_greet(&world, followers).await?;
-        let reported = term_of(&world, dead);
-        cluster.kill(dead);
-        // Keep the old leader from campaigning, because the refusal would tell it of the reported term.
-        cluster.net().block_dialling(old, rolled_back);
-        cluster.start(old);
-        let won = term_of(&world, leader(&world).await?);
-        cluster.net().heal();
-        ensure(won > reported, format_args!("the node won term {won:?}, although {reported:?} was reported"))
+        let (cluster, rollback) = (&world.cluster, Rollback::cause(&world).await?);
+        let saved = || cluster.running(rollback.host)?.node.data_dir().identity().reported_term;
+        until(&world, "the reported term is saved", || saved().is_some()).await?;
+        cluster.kill(rollback.host);
+        cluster.start(rollback.host);
+        rollback.wins_a_later_term(&world).await
     });
 }
 
-fn term_of(world: &World, host: usize) -> Option<u64> {
-    world.cluster.running(host).map(|running| running.node.raft().term())
+planted! {
+    planted_reported_term_forgotten: ReportedTermForgotten by a_rolled_back_node_remembers_the_reported_term_after_another_restart, "was reported";
+}
+
+/// A disk rollback has erased a node's vote. The only member that knew of that term has reported it and died.
+struct Rollback {
+    host: usize,
+    /// The leader of the term before. It is down.
+    old_leader: usize,
+    reported: Option<u64>,
+}
+
+impl Rollback {
+    async fn cause(world: &World) -> Expected<Self> {
+        let (cluster, old_leader) = (&world.cluster, leader(world).await?);
+        let followers @ [host, dead] = [1, 2].map(|step| (old_leader + step) % 3);
+        serves(world, host).await?;
+        let image = cluster.disk(host).copy();
+        cluster.kill(old_leader);
+        interrupt_election(world, followers).await?;
+        cluster.set_disk(host, image);
+        start_and_greet(world, followers).await?;
+        let reported = term_of(world, dead);
+        cluster.kill(dead);
+        Ok(Self { host, old_leader, reported })
+    }
+
+    /// Starts the old leader, and checks that the rolled-back node is elected above the reported term.
+    async fn wins_a_later_term(self, world: &World) -> Expected {
+        let (cluster, reported) = (&world.cluster, self.reported);
+        // Keep the old leader from campaigning, because the refusal would tell it of the reported term.
+        cluster.net().block_dialling(self.old_leader, self.host);
+        cluster.start(self.old_leader);
+        let won = term_of(world, leader(world).await?);
+        cluster.net().heal();
+        ensure(won > reported, format_args!("the node won term {won:?}, although {reported:?} was reported"))
+    }
 }
 
 /// Starts both `voters`, and waits until the first has finished its startup check.

@@ -147,6 +147,11 @@ pub(crate) fn node_id(world: &World, host: usize) -> Expected<NodeId> {
     world.cluster.node_id(host).ok_or_else(|| format!("host {host} has no node"))
 }
 
+/// Returns the term of the node on `host`, or `None` if it is not running.
+pub(crate) fn term_of(world: &World, host: usize) -> Option<u64> {
+    world.cluster.running(host).map(|running| running.node.raft().term())
+}
+
 /// Starts a node on `disk`, expects startup to fail, and returns the error message.
 pub(crate) async fn refused(world: &World, host: usize, disk: SimDisk) -> Expected<String> {
     world.cluster.set_disk(host, disk);
