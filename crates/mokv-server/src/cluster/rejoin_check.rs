@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
 
 use crate::environment::mutants::mutant;
+use crate::identity::DataDir;
 use crate::identity::incarnation::REMEDY;
 use crate::peer::{Caller, ConnectionClass, Target};
 use crate::raft::types::{LogId, NodeId, log_id_from_proto};
@@ -68,6 +69,12 @@ struct State {
     may_vote: bool,
 }
 
+impl State {
+    fn reported_term(&self) -> u64 {
+        self.newest_vote.map_or(0, |vote| vote.term)
+    }
+}
+
 impl RejoinCheck {
     /// Starts checking with the other members that this node's disk has not been rolled back. `last` is the last entry
     /// on disk, in either the log or a snapshot.
@@ -84,6 +91,7 @@ impl RejoinCheck {
         let reported_term = parts.data_dir.identity().reported_term.filter(|_| !mutant!(ReportedTermForgotten));
         let newest_vote = reported_term.map(|term| Vote { term, node_id: parts.caller.node_id, committed: false });
         let (publish, state) = watch::channel(State { newest_vote, ..State::default() });
+        parts.tasks.spawn(save_reported_terms(parts.data_dir.clone(), parts.raft.term(), state.clone()));
         parts.tasks.spawn(check.introduce(publish));
         Self { state, caller: parts.caller.clone() }
     }
@@ -162,19 +170,9 @@ impl Check {
         }
         publish.send_modify(|state| (state.is_over, state.may_vote) = (true, true));
         if self.parts.caller.check_takes_part().is_ok() {
-            let reported_term = publish.borrow().newest_vote.map_or(0, |vote| vote.term);
+            let reported_term = publish.borrow().reported_term();
             self.parts.raft.term_state().note_reported_term(reported_term);
             self.parts.raft.allow_elections();
-            if reported_term > own_term {
-                self.save_reported_term(reported_term).await;
-            }
-        }
-    }
-
-    /// Saves `term` for the next start, at which the member that reported it may be unreachable.
-    async fn save_reported_term(&self, term: u64) {
-        if let Err(error) = self.parts.data_dir.amend(|identity| identity.reported_term = Some(term)).await {
-            tracing::error!(%error, "failed to write the identity file");
         }
     }
 
@@ -206,6 +204,18 @@ impl Check {
             }
             state.answers.insert(member.node_id, answer.leads);
         });
+    }
+}
+
+/// Saves each reported term above `known` for the next start, at which the member that reported it may be unreachable.
+/// This is a task of its own, so that a slow disk does not delay the check.
+async fn save_reported_terms(data_dir: DataDir, mut known: u64, mut state: watch::Receiver<State>) {
+    while let Ok(term) = state.wait_for(|state| state.reported_term() > known).await.map(|state| state.reported_term())
+    {
+        known = term;
+        if let Err(error) = data_dir.amend(|identity| identity.reported_term = Some(term)).await {
+            tracing::error!(%error, "failed to write the identity file");
+        }
     }
 }
 
