@@ -28,6 +28,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
+use openraft::type_config::alias::SnapshotOf;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use prost::Message;
 use tokio::sync::{mpsc, watch};
@@ -388,6 +389,35 @@ impl MemberClient {
         Ok(result)
     }
 
+    async fn send_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: SnapshotOf<TypeConfig, SnapshotInfo>,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let header = internal::SnapshotHeader {
+            vote: Some(vote_to_proto(&vote)),
+            last_log_id: snapshot.meta.last_log_id.as_ref().map(log_id_to_proto),
+            membership: Some(stored_membership_to_proto(&snapshot.meta.last_membership)),
+            size: snapshot.snapshot.size,
+        };
+        let (progress, watched) = watch::channel(0);
+        let reader = self.snapshots.reader(&snapshot.snapshot).await;
+        let reader = reader.map_err(|error| unreachable(Status::unavailable(error.to_string())))?;
+        let chunks = Self::snapshot_chunks(header, reader, progress);
+        let idle = self.options.snapshot_idle_timeout;
+        let peer = self.peer();
+        match select(Box::pin(peer.snapshot(chunks)), Box::pin(stalled(watched, idle))).await {
+            Either::Left((answer, _)) => {
+                let answer = answer.inspect_err(|_| self.turn()).map_err(unreachable)?;
+                let vote = answer.vote.as_ref().map(vote_from_proto);
+                Ok(SnapshotResponse::new(
+                    vote.ok_or_else(|| malformed("the snapshot response is missing the `vote` field"))?,
+                ))
+            }
+            Either::Right(_) => Err(self.timed_out(RPCTypes::InstallSnapshot, idle).into()),
+        }
+    }
+
     /// Returns a stream of the snapshot's header followed by its data chunks. Reports the number of bytes sent through
     /// `progress`.
     fn snapshot_chunks(
@@ -517,7 +547,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotInfo>,
+        snapshot: SnapshotOf<TypeConfig, SnapshotInfo>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -525,30 +555,12 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         if let Either::Right((closed, _)) = select(Box::pin(self.quiet.over()), &mut cancel).await {
             return Err(closed.into());
         }
-        let header = internal::SnapshotHeader {
-            vote: Some(vote_to_proto(&vote)),
-            last_log_id: snapshot.meta.last_log_id.as_ref().map(log_id_to_proto),
-            membership: Some(stored_membership_to_proto(&snapshot.meta.last_membership)),
-            size: snapshot.snapshot.size,
+        let sent = match select(Box::pin(self.send_snapshot(vote, snapshot)), cancel).await {
+            Either::Left((sent, _)) => sent,
+            Either::Right((closed, _)) => return Err(closed.into()),
         };
-        let (progress, watched) = watch::channel(0);
-        let reader = self.snapshots.reader(&snapshot.snapshot).await;
-        let reader = reader.map_err(|error| unreachable(Status::unavailable(error.to_string())))?;
-        let chunks = Self::snapshot_chunks(header, reader, progress);
-        let idle = self.options.snapshot_idle_timeout;
-        let peer = self.peer();
-        let sending = select(Box::pin(peer.snapshot(chunks)), Box::pin(stalled(watched, idle)));
-        match select(sending, cancel).await {
-            Either::Left((Either::Left((answer, _)), _)) => {
-                let answer = answer.inspect_err(|_| self.turn()).map_err(unreachable)?;
-                let vote = answer.vote.as_ref().map(vote_from_proto);
-                Ok(SnapshotResponse::new(
-                    vote.ok_or_else(|| malformed("the snapshot response is missing the `vote` field"))?,
-                ))
-            }
-            Either::Left((Either::Right(_), _)) => Err(self.timed_out(RPCTypes::InstallSnapshot, idle).into()),
-            Either::Right((closed, _)) => Err(closed.into()),
-        }
+        self.term_state.note_snapshot(vote.leader_id.term, self.target, sent.is_err());
+        sent
     }
 
     async fn transfer_leader(

@@ -10,7 +10,7 @@
 //!   **hold**, during which the node neither sends nor counts acknowledgements. Every majority includes a node that has
 //!   promised or the old leader itself, so no later term commits anything while the lease lasts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -80,6 +80,8 @@ struct Leading {
     acknowledged: BTreeMap<NodeId, u64>,
     /// The last acknowledged log index of each member that still has disk space.
     with_room: BTreeMap<NodeId, u64>,
+    /// The members whose last snapshot transfer failed.
+    failed_snapshots: BTreeSet<NodeId>,
     mark: Option<u64>,
     /// Index of the last entry whose sync the leader has announced.
     announced: u64,
@@ -223,6 +225,22 @@ impl TermState {
     pub(super) fn acknowledged_with_room(&self) -> Option<u64> {
         let Leading { voters, with_room, .. } = &self.lock().leading;
         voters.iter().filter_map(|voter| with_room.get(voter).copied()).max()
+    }
+
+    /// Records how a snapshot transfer to `member` ended, which this node began as the leader of `term`.
+    pub(super) fn note_snapshot(&self, term: u64, member: NodeId, has_failed: bool) {
+        let mut state = self.lock();
+        if term == state.term {
+            match has_failed {
+                true => state.leading.failed_snapshots.insert(member),
+                false => state.leading.failed_snapshots.remove(&member),
+            };
+        }
+    }
+
+    /// Returns whether this term's last snapshot transfer to `member` failed.
+    pub(crate) fn has_snapshot_failed(&self, member: NodeId) -> bool {
+        self.lock().leading.failed_snapshots.contains(&member)
     }
 
     /// Returns the leader's mark, or `None` if this node has not raised it in this term.

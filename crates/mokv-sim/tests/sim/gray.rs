@@ -36,6 +36,9 @@ const UNTOLD: Duration = Duration::from_secs(4);
 /// Time for which a leader is barred from leading after it was unfit for the first time.
 const FIRST_BAR: Duration = Duration::from_secs(60);
 
+/// Time after which the leader has purged the entries that a dead member lacks.
+const LOG_PURGED: Duration = Duration::from_secs(12);
+
 /// Returns a plan with the default timing of a real node.
 fn plan(seed: u64) -> Plan {
     Plan { heartbeat: Duration::from_millis(150), segment_bytes: 1 << 20, snapshot_log_bytes: 1 << 20, ..three(seed) }
@@ -266,6 +269,75 @@ fn a_stall_that_no_leader_can_end_delays_no_recovery_and_lengthens_no_bar() {
     );
 }
 
+/// Kills `host`, and writes 4.5 MB. Once the others have purged their logs, it needs a snapshot.
+async fn leave_behind(world: &World, host: usize, leading: usize) {
+    let mut client = client_at(world, leading, 100).with_timeout(UNTOLD);
+    world.cluster.kill(host);
+    for number in 0..45 {
+        client.write(Op::set(format!("key-{number}"), format!("{number:.<100}").repeat(1000)), false).await;
+    }
+}
+
+/// Writes a large entry that does not commit within `stall`, and checks that `witness` applies it within `limit`.
+async fn commits_resume(world: &World, witness: usize, stall: Duration, limit: Duration) -> Expected {
+    let cluster = &world.cluster;
+    let applied = || cluster.running(witness).map(|running| running.node.store().stats().applied);
+    let (before, began) = (applied(), Instant::now());
+    let mut client = client_at(world, leader(world).await?, 101).with_timeout(stall);
+    client.write(Op::set("key", ".".repeat(4000)), false).await;
+    ensure(applied() == before, "the commits have not stalled")?;
+    let has_resumed = cluster.wait(began + limit, || applied() > before).await;
+    cluster.net().heal();
+    ensure(has_resumed, "the commits have not resumed")
+}
+
+/// Two of five voters are down. Commits need a third one, which needs a snapshot and misses the leader's large packets.
+#[test]
+fn a_leader_hands_over_if_commits_wait_for_a_snapshot_that_cannot_arrive() {
+    each_seed(
+        0..1,
+        |seed| Plan { nodes: 5, ..plan(seed) },
+        |world| async move {
+            let (cluster, old) = (&world.cluster, rested(&world).await?);
+            let [dead, also_dead, behind, healthy] = [1, 2, 3, 4].map(|step| (old + step) % 5);
+            leave_behind(&world, behind, old).await;
+            sleep(LOG_PURGED).await;
+            cluster.net().lose_large_packets(old, behind);
+            cluster.start(behind);
+            sleep(UNTOLD).await;
+            [dead, also_dead].into_iter().for_each(|host| cluster.kill(host));
+            commits_resume(&world, healthy, cluster.plan().heartbeat, LASTING).await
+        },
+    );
+}
+
+/// Two of five voters miss the leader's large packets, and the only able successor is barred.
+#[test]
+fn a_stuck_leader_does_not_wait_for_a_voter_that_cannot_store_its_snapshot() {
+    each_seed(
+        0..1,
+        |seed| Plan { nodes: 5, ..plan(seed) },
+        |world| async move {
+            let (cluster, old) = (&world.cluster, rested(&world).await?);
+            let [full, first, second, barred] = [1, 2, 3, 4].map(|step| (old + step) % 5);
+            leave_behind(&world, full, old).await;
+            sleep(LOG_PURGED).await;
+            let disk = cluster.disk(full);
+            disk.set_capacity(Some(disk.used() + 2_000_000));
+            cluster.start(full);
+            sleep(UNTOLD).await;
+            let leading = cluster.running(old).ok_or("the leader is down")?;
+            for host in [first, second, barred] {
+                leading.node.raft().links().bar(node_id(&world, host)?);
+            }
+            [first, second].into_iter().for_each(|to| cluster.net().lose_large_packets(old, to));
+            let resumed = commits_resume(&world, barred, cluster.plan().heartbeat, LASTING).await;
+            disk.set_capacity(None);
+            resumed
+        },
+    );
+}
+
 /// Commits need a voter whose snapshot takes 10 s, and every change of leader would restart that transfer.
 #[test]
 fn voters_take_no_turns_while_one_of_them_receives_a_snapshot() {
@@ -275,23 +347,13 @@ fn voters_take_no_turns_while_one_of_them_receives_a_snapshot() {
         |world| async move {
             let (cluster, old) = (&world.cluster, rested(&world).await?);
             let [dead, behind, narrow, healthy] = [1, 2, 3, 4].map(|step| (old + step) % 5);
-            let mut client = client_at(&world, old, 100).with_timeout(UNTOLD);
-            cluster.kill(behind);
-            for number in 0..45 {
-                client.write(Op::set(format!("key-{number}"), format!("{number:.<100}").repeat(1000)), false).await;
-            }
+            leave_behind(&world, behind, old).await;
             sleep(LASTING).await;
             cluster.kill(dead);
             cluster.net().set_bandwidth(450_000);
             [old, healthy].into_iter().for_each(|from| cluster.net().lose_large_packets(from, narrow));
             cluster.start(behind);
-            let applied = || cluster.running(healthy).map(|running| running.node.store().stats().applied);
-            let before = applied();
-            client.write(Op::set("key", ".".repeat(4000)), false).await;
-            ensure(applied() == before, "the commits have not stalled")?;
-            let has_resumed = cluster.wait(Instant::now() + 4 * LASTING, || applied() > before).await;
-            cluster.net().heal();
-            ensure(has_resumed, "the commits have not resumed")
+            commits_resume(&world, healthy, UNTOLD, 4 * LASTING).await
         },
     );
 }

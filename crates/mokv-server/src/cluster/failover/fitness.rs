@@ -6,7 +6,7 @@
 //! Otherwise the cluster or the unreachable voter would be out of service until the bar expires. While no leader can
 //! commit, the voters therefore take turns, so that writes resume as soon as one of them can.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
@@ -22,6 +22,10 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay before the leader retries a failed transfer.
 const TRY_AGAIN: Duration = Duration::from_secs(10);
+
+/// A link loses large packets if it has answered no large ping for this many ping timeouts. One timeout is too short,
+/// because a snapshot can fill a slow link.
+const LARGE_LOSS_TIMEOUTS: u32 = 5;
 
 /// A reason to hand over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,9 +71,10 @@ impl Flaw {
 #[derive(Debug)]
 struct Comparison {
     patience: Duration,
-    /// Whether commits have stopped while a reachable voter reports that it has no working leader.
+    /// Whether commits have stopped while a reachable voter reports that it has no working leader, or needs a snapshot
+    /// that cannot reach it.
     is_stuck: bool,
-    /// Whether a reachable voter is so far behind that it needs a snapshot.
+    /// Whether a reachable voter needs a snapshot, and nothing shows that the transfer fails.
     sends_snapshot: bool,
     disk_delay: Duration,
     down_links: u32,
@@ -87,19 +92,22 @@ impl Comparison {
     fn of(raft: &Raft, node_id: NodeId) -> Self {
         let (links, now) = (raft.links().all(), Instant::now());
         let patience = raft.links().patience();
-        let is_stalled = |node| raft.lag_of(node).is_none_or(|lag| lag.stalled >= patience + raft.majority_sync());
         let complains =
             |link: &Link| !link.is_silent(now) && link.health.is_some_and(|health| health.served_in_term == 0);
-        let applied = links.values().filter(|link| !link.is_silent(now)).filter_map(|link| link.health);
-        let least_applied = applied.map(|health| health.applied.map_or(0, |entry| entry.index)).min();
+        let loses_large_packets = |link: &Link| {
+            link.large_silent_since.is_some_and(|since| now - since >= LARGE_LOSS_TIMEOUTS * link.patience())
+        };
+        let behind = voters_that_need_a_snapshot(raft);
+        let is_unserved = links.values().any(complains) || behind.values().any(loses_large_packets);
+        let can_receive = |(voter, link)| !loses_large_packets(link) && !raft.term_state().has_snapshot_failed(voter);
         // Skip voters whose replication has stalled, because a successor needs the leader's whole log.
-        let able = links.iter().filter(|(voter, _)| raft.could_lead(**voter) && !is_stalled(**voter));
+        let able = links.iter().filter(|(voter, _)| raft.could_lead(**voter) && !is_stalled(raft, **voter));
         let able = able.filter_map(|(voter, link)| Some((*voter, link.health?.doubtful_links)));
         let (successors, barred) = able.partition(|(voter, _)| raft.is_fit_to_lead(*voter));
         Self {
             patience,
-            is_stuck: is_stalled(node_id) && links.values().any(complains) && !mutant!(StuckLeaderStays),
-            sends_snapshot: least_applied.is_some_and(|index| index < raft.progress().purged),
+            is_stuck: is_stalled(raft, node_id) && is_unserved && !mutant!(StuckLeaderStays),
+            sends_snapshot: behind.iter().map(|(voter, link)| (*voter, link)).any(can_receive),
             disk_delay: disk_delay(&raft.health()),
             down_links: raft.links().count_from(Quality::Down),
             bad_links: raft.links().count_from(Quality::Poor),
@@ -138,6 +146,19 @@ impl Comparison {
     }
 }
 
+/// Returns whether `node` lacks entries and makes no progress. For the leader, this means that commits have stopped.
+fn is_stalled(raft: &Raft, node: NodeId) -> bool {
+    raft.lag_of(node).is_none_or(|lag| lag.stalled >= raft.links().patience() + raft.majority_sync())
+}
+
+/// Returns the reachable voters that lack entries which this node has purged.
+fn voters_that_need_a_snapshot(raft: &Raft) -> BTreeMap<NodeId, Link> {
+    let (mut links, purged, now) = (raft.links().all(), raft.progress().purged, Instant::now());
+    let applied = |link: &Link| Some(link.health?.applied.map_or(0, |entry| entry.index));
+    links.retain(|_, link| !link.is_silent(now) && applied(link).is_some_and(|index| index < purged));
+    links
+}
+
 /// Transfers the leadership whenever this node leads and another voter would be a better leader.
 pub(super) async fn hand_over_if_unfit(raft: Raft, node_id: NodeId) {
     let mut leadership = raft.leadership();
@@ -160,6 +181,10 @@ async fn lasting_flaw(raft: &Raft, node_id: NodeId) -> (Flaw, BTreeSet<NodeId>) 
     let mut known: Option<(Flaw, Instant)> = None;
     loop {
         sleep(raft.heartbeat_interval()).await;
+        // A voter that waits for a snapshot does not test its link, because it cannot tell when the snapshot is overdue.
+        if is_stalled(raft, node_id) {
+            voters_that_need_a_snapshot(raft).into_keys().for_each(|voter| raft.links().test_large_packets(voter));
+        }
         let comparison = Comparison::of(raft, node_id);
         let Some((flaw, better)) = comparison.flaw() else {
             known = None;
