@@ -23,6 +23,7 @@ use crate::cluster::members::leave::LastMember;
 use crate::node::{Node, forward};
 use crate::peer::{Answer, AnswerStream, MessageStream, Peer, Question, admin_status};
 use crate::raft::admission::Admission;
+use crate::raft::network::SNAPSHOT_NOT_STORED;
 use crate::store::Position;
 use crate::store::features::FEATURE_LEVEL;
 
@@ -111,7 +112,7 @@ impl Peer for PeerService {
         let Some(Part::Header(header)) = chunks.next().await.and_then(|chunk| chunk.part) else {
             return Err(Status::invalid_argument("a snapshot stream must begin with a header"));
         };
-        let failed = |error: crate::raft::snapshot::SnapshotError| Status::unavailable(error.to_string());
+        let failed = |error: crate::raft::snapshot::SnapshotError| Status::new(SNAPSHOT_NOT_STORED, error.to_string());
         self.node.rejoin_check().over().await?;
         if self.node.rejoin_check().higher_vote(header.vote.as_ref()).is_some() {
             return Err(Status::unavailable("snapshot rejected: a leader with a higher term exists"));

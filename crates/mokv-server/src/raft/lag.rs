@@ -127,6 +127,14 @@ impl Raft {
         Some(goals.lag(self.answer_timeout() + transfer_time(bytes.unwrap_or(0)), sync, Instant::now()))
     }
 
+    /// Returns whether `member` has acknowledged every entry that this leader has applied.
+    pub(crate) fn has_applied_entries(&self, member: NodeId) -> bool {
+        let applied = self.applied.borrow().applied;
+        let metrics = self.raft.metrics();
+        let matched = metrics.borrow_watched().replication.as_ref().and_then(|matched| *matched.get(&member)?);
+        matched.map(|entry| position(log_id_to_proto(&entry))) >= applied
+    }
+
     pub(super) async fn measure_lags(self) {
         loop {
             self.sample_progress();

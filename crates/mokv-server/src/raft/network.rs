@@ -33,7 +33,7 @@ use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::commit_news;
 use super::election_round::{ElectionRound, ROUND_MAX};
@@ -73,6 +73,9 @@ impl Default for NetworkOptions {
         }
     }
 }
+
+/// The status code by which a member says that it could not store a snapshot. A broken connection never causes it.
+pub(crate) const SNAPSHOT_NOT_STORED: Code = Code::Aborted;
 
 /// Factory for the clients that openraft uses to reach other members.
 #[derive(Clone)]
@@ -408,6 +411,8 @@ impl MemberClient {
         let peer = self.peer();
         match select(Box::pin(peer.snapshot(chunks)), Box::pin(stalled(watched, idle))).await {
             Either::Left((answer, _)) => {
+                let is_refused = answer.as_ref().is_err_and(|status| status.code() == SNAPSHOT_NOT_STORED);
+                self.term_state.note_snapshot(vote.leader_id.term, self.target, is_refused);
                 let answer = answer.inspect_err(|_| self.turn()).map_err(unreachable)?;
                 let vote = answer.vote.as_ref().map(vote_from_proto);
                 Ok(SnapshotResponse::new(
@@ -555,12 +560,10 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         if let Either::Right((closed, _)) = select(Box::pin(self.quiet.over()), &mut cancel).await {
             return Err(closed.into());
         }
-        let sent = match select(Box::pin(self.send_snapshot(vote, snapshot)), cancel).await {
+        match select(Box::pin(self.send_snapshot(vote, snapshot)), cancel).await {
             Either::Left((sent, _)) => sent,
-            Either::Right((closed, _)) => return Err(closed.into()),
-        };
-        self.term_state.note_snapshot(vote.leader_id.term, self.target, sent.is_err());
-        sent
+            Either::Right((closed, _)) => Err(closed.into()),
+        }
     }
 
     async fn transfer_leader(

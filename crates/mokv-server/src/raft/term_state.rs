@@ -80,8 +80,8 @@ struct Leading {
     acknowledged: BTreeMap<NodeId, u64>,
     /// The last acknowledged log index of each member that still has disk space.
     with_room: BTreeMap<NodeId, u64>,
-    /// The members whose last snapshot transfer failed.
-    failed_snapshots: BTreeSet<NodeId>,
+    /// The members that could not store the last snapshot sent to them.
+    refused_snapshots: BTreeSet<NodeId>,
     mark: Option<u64>,
     /// Index of the last entry whose sync the leader has announced.
     announced: u64,
@@ -228,19 +228,19 @@ impl TermState {
     }
 
     /// Records how a snapshot transfer to `member` ended, which this node began as the leader of `term`.
-    pub(super) fn note_snapshot(&self, term: u64, member: NodeId, has_failed: bool) {
+    pub(super) fn note_snapshot(&self, term: u64, member: NodeId, is_refused: bool) {
         let mut state = self.lock();
         if term == state.term {
-            match has_failed {
-                true => state.leading.failed_snapshots.insert(member),
-                false => state.leading.failed_snapshots.remove(&member),
+            match is_refused {
+                true => state.leading.refused_snapshots.insert(member),
+                false => state.leading.refused_snapshots.remove(&member),
             };
         }
     }
 
-    /// Returns whether this term's last snapshot transfer to `member` failed.
-    pub(crate) fn has_snapshot_failed(&self, member: NodeId) -> bool {
-        self.lock().leading.failed_snapshots.contains(&member)
+    /// Returns whether `member` could not store the last snapshot that was sent to it in this term.
+    pub(crate) fn has_refused_snapshot(&self, member: NodeId) -> bool {
+        self.lock().leading.refused_snapshots.contains(&member)
     }
 
     /// Returns the leader's mark, or `None` if this node has not raised it in this term.

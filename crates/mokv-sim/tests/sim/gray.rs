@@ -358,6 +358,43 @@ fn voters_take_no_turns_while_one_of_them_receives_a_snapshot() {
     );
 }
 
+/// Commits need a voter that returns over a slow link, and all successors are barred. A new leader would start that
+/// voter's transfer again.
+fn stuck_leader_waits_for_catch_up(snapshot_log_bytes: u64) {
+    each_seed(
+        0..1,
+        |seed| Plan { nodes: 5, snapshot_log_bytes, ..plan(seed) },
+        |world| async move {
+            let (cluster, old) = (&world.cluster, rested(&world).await?);
+            let [dead, behind, narrow, healthy] = [1, 2, 3, 4].map(|step| (old + step) % 5);
+            leave_behind(&world, behind, old).await;
+            sleep(LOG_PURGED).await;
+            let leading = cluster.running(old).ok_or("the leader is down")?;
+            for host in [narrow, healthy] {
+                leading.node.raft().links().bar(node_id(&world, host)?);
+            }
+            cluster.kill(dead);
+            cluster.net().set_bandwidth(450_000);
+            [old, healthy].into_iter().for_each(|from| cluster.net().lose_large_packets(from, narrow));
+            cluster.start(behind);
+            let before = term(&world);
+            commits_resume(&world, healthy, UNTOLD, 4 * LASTING).await?;
+            ensure(term(&world) == before, "the leader has handed over")
+        },
+    );
+}
+
+#[test]
+fn a_stuck_leader_waits_for_a_voter_that_catches_up_from_the_log() {
+    stuck_leader_waits_for_catch_up(1 << 30);
+}
+
+/// The leader's attempts have failed while the voter was down.
+#[test]
+fn a_stuck_leader_waits_for_a_voter_that_catches_up_from_a_snapshot() {
+    stuck_leader_waits_for_catch_up(1 << 20);
+}
+
 #[test]
 fn a_bar_doubles_only_after_it_has_expired() {
     each_seed(0..1, plan, |world| async move {

@@ -4,11 +4,13 @@
 //! transfer, the old leader is barred from leading for a while. This keeps the leadership from moving back and forth.
 //! The bar is ignored only if the new leader commits nothing, or one of its links stays down for a long time.
 //! Otherwise the cluster or the unreachable voter would be out of service until the bar expires. While no leader can
-//! commit, the voters therefore take turns, so that writes resume as soon as one of them can.
+//! commit, the voters therefore take turns, so that writes resume as soon as one of them can. They take no turns while
+//! a voter may be catching up, because each new leader would start that transfer again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mokv_proto::internal::Health;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::environment::mutants::mutant;
@@ -23,8 +25,8 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before the leader retries a failed transfer.
 const TRY_AGAIN: Duration = Duration::from_secs(10);
 
-/// A link loses large packets if it has answered no large ping for this many ping timeouts. One timeout is too short,
-/// because a snapshot can fill a slow link.
+/// Number of ping timeouts without an answer to a large ping, after which a stalled leader hands over although no voter
+/// complains. One timeout is too short, because a snapshot can fill a slow link.
 const LARGE_LOSS_TIMEOUTS: u32 = 5;
 
 /// A reason to hand over.
@@ -71,11 +73,11 @@ impl Flaw {
 #[derive(Debug)]
 struct Comparison {
     patience: Duration,
-    /// Whether commits have stopped while a reachable voter reports that it has no working leader, or needs a snapshot
-    /// that cannot reach it.
+    /// Whether commits have stopped while a reachable voter reports that it has no working leader, or misses the
+    /// leader's large packets.
     is_stuck: bool,
-    /// Whether a reachable voter needs a snapshot, and nothing shows that the transfer fails.
-    sends_snapshot: bool,
+    /// Whether a voter lacks entries, and nothing shows that it cannot receive or store them.
+    has_voter_catching_up: bool,
     disk_delay: Duration,
     down_links: u32,
     /// Number of links that are poor or down.
@@ -92,22 +94,32 @@ impl Comparison {
     fn of(raft: &Raft, node_id: NodeId) -> Self {
         let (links, now) = (raft.links().all(), Instant::now());
         let patience = raft.links().patience();
+        let is_stalled = |node| raft.lag_of(node).is_none_or(|lag| lag.stalled >= patience + raft.majority_sync());
         let complains =
             |link: &Link| !link.is_silent(now) && link.health.is_some_and(|health| health.served_in_term == 0);
-        let loses_large_packets = |link: &Link| {
-            link.large_silent_since.is_some_and(|since| now - since >= LARGE_LOSS_TIMEOUTS * link.patience())
+        let misses_large_pings = |link: &Link, timeouts: u32| {
+            link.large_silent_since.is_some_and(|since| now - since >= timeouts * link.patience())
         };
-        let behind = voters_that_need_a_snapshot(raft);
-        let is_unserved = links.values().any(complains) || behind.values().any(loses_large_packets);
-        let can_receive = |(voter, link)| !loses_large_packets(link) && !raft.term_state().has_snapshot_failed(voter);
+        // A voter of an older release sends no health report, and answers a large ping without receiving all of it.
+        let can_store = |voter: NodeId, link: &Link| {
+            let has_working_disk = |health: Health| !health.declines_lead && disk_delay(&health) < patience;
+            link.health.is_some_and(has_working_disk) && !raft.term_state().has_refused_snapshot(voter)
+        };
+        let may_catch_up = |(voter, link): (&NodeId, &Link)| !misses_large_pings(link, 1) && can_store(*voter, link);
+        let lagging = lagging_voters(raft, patience);
+        let is_unserved =
+            links.values().any(complains) || lagging.values().any(|link| misses_large_pings(link, LARGE_LOSS_TIMEOUTS));
+        let is_stuck = is_stalled(node_id) && is_unserved && !mutant!(StuckLeaderStays);
         // Skip voters whose replication has stalled, because a successor needs the leader's whole log.
-        let able = links.iter().filter(|(voter, _)| raft.could_lead(**voter) && !is_stalled(raft, **voter));
+        let able = links.iter().filter(|(voter, _)| raft.could_lead(**voter) && !is_stalled(**voter));
+        // If commits have stopped, also skip voters that still lack committed entries. They cannot win an election.
+        let able = able.filter(|(voter, _)| !is_stuck || raft.has_applied_entries(**voter));
         let able = able.filter_map(|(voter, link)| Some((*voter, link.health?.doubtful_links)));
         let (successors, barred) = able.partition(|(voter, _)| raft.is_fit_to_lead(*voter));
         Self {
             patience,
-            is_stuck: is_stalled(raft, node_id) && is_unserved && !mutant!(StuckLeaderStays),
-            sends_snapshot: behind.iter().map(|(voter, link)| (*voter, link)).any(can_receive),
+            is_stuck,
+            has_voter_catching_up: lagging.iter().any(may_catch_up),
             disk_delay: disk_delay(&raft.health()),
             down_links: raft.links().count_from(Quality::Down),
             bad_links: raft.links().count_from(Quality::Poor),
@@ -126,8 +138,7 @@ impl Comparison {
             self.other_disks.iter().flatten().filter(|other| is_much_slower(self.disk_delay, **other, self.patience));
         let is_slow = faster.count() >= majority(self.other_disks.len() + 1);
         let if_stuck = if self.is_stuck { u32::MAX } else { 0 };
-        // The snapshot may end the stall, and a new leader would have to send it from the start.
-        let is_worth_waiting = self.sends_snapshot && self.disk_delay < self.patience;
+        let is_worth_waiting = self.has_voter_catching_up && self.disk_delay < self.patience;
         let limits = [
             (Flaw::NoProgress, if_stuck),
             (Flaw::CutLinks, self.down_links),
@@ -146,17 +157,23 @@ impl Comparison {
     }
 }
 
-/// Returns whether `node` lacks entries and makes no progress. For the leader, this means that commits have stopped.
-fn is_stalled(raft: &Raft, node: NodeId) -> bool {
-    raft.lag_of(node).is_none_or(|lag| lag.stalled >= raft.links().patience() + raft.majority_sync())
+/// Returns the reachable voters that have lacked an entry for at least `age`.
+fn lagging_voters(raft: &Raft, age: Duration) -> BTreeMap<NodeId, Link> {
+    let (mut links, now) = (raft.links().all(), Instant::now());
+    links.retain(|voter, link| !link.is_silent(now) && raft.lag_of(*voter).is_some_and(|lag| lag.behind >= age));
+    links
 }
 
-/// Returns the reachable voters that lack entries which this node has purged.
-fn voters_that_need_a_snapshot(raft: &Raft) -> BTreeMap<NodeId, Link> {
-    let (mut links, purged, now) = (raft.links().all(), raft.progress().purged, Instant::now());
-    let applied = |link: &Link| Some(link.health?.applied.map_or(0, |entry| entry.index));
-    links.retain(|_, link| !link.is_silent(now) && applied(link).is_some_and(|index| index < purged));
-    links
+/// Tests whether large packets reach the voters for which the commits are waiting.
+///
+/// A voter cannot take over until it has answered, which takes long on a lossy link. The test therefore begins early
+/// only if a barred voter could take over, because that transfer depends on the result.
+fn test_links_if_stalled(raft: &Raft, comparison: &Comparison) {
+    let overdue = comparison.patience / 4;
+    if raft.lag().stalled >= overdue + raft.majority_sync() {
+        let age = if comparison.barred.is_empty() { LARGE_LOSS_TIMEOUTS * comparison.patience } else { overdue };
+        lagging_voters(raft, age).into_keys().for_each(|voter| raft.links().test_large_packets(voter));
+    }
 }
 
 /// Transfers the leadership whenever this node leads and another voter would be a better leader.
@@ -181,11 +198,8 @@ async fn lasting_flaw(raft: &Raft, node_id: NodeId) -> (Flaw, BTreeSet<NodeId>) 
     let mut known: Option<(Flaw, Instant)> = None;
     loop {
         sleep(raft.heartbeat_interval()).await;
-        // A voter that waits for a snapshot does not test its link, because it cannot tell when the snapshot is overdue.
-        if is_stalled(raft, node_id) {
-            voters_that_need_a_snapshot(raft).into_keys().for_each(|voter| raft.links().test_large_packets(voter));
-        }
         let comparison = Comparison::of(raft, node_id);
+        test_links_if_stalled(raft, &comparison);
         let Some((flaw, better)) = comparison.flaw() else {
             known = None;
             continue;
@@ -210,7 +224,7 @@ mod tests {
         let comparison = Comparison {
             patience: Duration::from_millis(400),
             is_stuck: false,
-            sends_snapshot: false,
+            has_voter_catching_up: false,
             disk_delay: Duration::from_millis(own.0),
             down_links: own.1,
             bad_links: own.2,
