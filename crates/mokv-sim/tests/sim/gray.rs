@@ -55,6 +55,15 @@ async fn rested(world: &World) -> Expected<usize> {
     leader(world).await
 }
 
+/// Makes the leader on `leading` treat `hosts` as voters that were recently unfit to lead.
+fn bar(world: &World, leading: usize, hosts: &[usize]) -> Expected {
+    let running = world.cluster.running(leading).ok_or("the leader is down")?;
+    for host in hosts {
+        running.node.raft().links().bar(node_id(world, *host)?);
+    }
+    Ok(())
+}
+
 /// Checks the rules while `fault` lasts. Returns the number of elections.
 async fn endure(world: &World, fault: Gray, victim: usize, outage_ms: u64) -> Expected<u64> {
     let (before, healthy) = (term(world), fault.healthy(&world.cluster, victim));
@@ -209,10 +218,7 @@ fn stuck_leader_hands_over(are_barred: bool, outage_ms: u64) {
             let old = rested(&world).await?;
             let [dead, first, second, third] = [1, 2, 3, 4].map(|step| (old + step) % 5);
             if are_barred {
-                let leading = world.cluster.running(old).ok_or("the leader is down")?;
-                for host in [first, second, third] {
-                    leading.node.raft().links().bar(node_id(&world, host)?);
-                }
+                bar(&world, old, &[first, second, third])?;
             }
             world.cluster.kill(dead);
             [first, second].into_iter().for_each(|to| world.cluster.net().lose_large_packets(old, to));
@@ -326,10 +332,7 @@ fn a_stuck_leader_does_not_wait_for_a_voter_that_cannot_store_its_snapshot() {
             disk.set_capacity(Some(disk.used() + 2_000_000));
             cluster.start(full);
             sleep(UNTOLD).await;
-            let leading = cluster.running(old).ok_or("the leader is down")?;
-            for host in [first, second, barred] {
-                leading.node.raft().links().bar(node_id(&world, host)?);
-            }
+            bar(&world, old, &[first, second, barred])?;
             [first, second].into_iter().for_each(|to| cluster.net().lose_large_packets(old, to));
             let resumed = commits_resume(&world, barred, cluster.plan().heartbeat, LASTING).await;
             disk.set_capacity(None);
@@ -369,10 +372,7 @@ fn stuck_leader_waits_for_catch_up(snapshot_log_bytes: u64) {
             let [dead, behind, narrow, healthy] = [1, 2, 3, 4].map(|step| (old + step) % 5);
             leave_behind(&world, behind, old).await;
             sleep(LOG_PURGED).await;
-            let leading = cluster.running(old).ok_or("the leader is down")?;
-            for host in [narrow, healthy] {
-                leading.node.raft().links().bar(node_id(&world, host)?);
-            }
+            bar(&world, old, &[narrow, healthy])?;
             cluster.kill(dead);
             cluster.net().set_bandwidth(450_000);
             [old, healthy].into_iter().for_each(|from| cluster.net().lose_large_packets(from, narrow));
