@@ -127,12 +127,17 @@ impl Raft {
         Some(goals.lag(self.answer_timeout() + transfer_time(bytes.unwrap_or(0)), sync, Instant::now()))
     }
 
+    /// Returns the last entry that `member` has acknowledged, or `Some(None)` if it has acknowledged none. Returns
+    /// `None` unless this node is the leader of `member`.
+    pub(super) fn matched(&self, member: NodeId) -> Option<Option<Position>> {
+        let matched = *self.raft.metrics().borrow_watched().replication.as_ref()?.get(&member)?;
+        Some(matched.map(|entry| position(log_id_to_proto(&entry))))
+    }
+
     /// Returns whether `member` has acknowledged every entry that this leader has applied.
-    pub(crate) fn has_applied_entries(&self, member: NodeId) -> bool {
+    pub(crate) fn has_committed_entries(&self, member: NodeId) -> bool {
         let applied = self.applied.borrow().applied;
-        let metrics = self.raft.metrics();
-        let matched = metrics.borrow_watched().replication.as_ref().and_then(|matched| *matched.get(&member)?);
-        matched.map(|entry| position(log_id_to_proto(&entry))) >= applied
+        self.matched(member).flatten() >= applied
     }
 
     pub(super) async fn measure_lags(self) {

@@ -113,7 +113,7 @@ impl Comparison {
         // Skip voters whose replication has stalled, because a successor needs the leader's whole log.
         let able = links.iter().filter(|(voter, _)| raft.could_lead(**voter) && !is_stalled(**voter));
         // If commits have stopped, also skip voters that still lack committed entries. They cannot win an election.
-        let able = able.filter(|(voter, _)| !is_stuck || raft.has_applied_entries(**voter));
+        let able = able.filter(|(voter, _)| !is_stuck || raft.has_committed_entries(**voter));
         let able = able.filter_map(|(voter, link)| Some((*voter, link.health?.doubtful_links)));
         let (successors, barred) = able.partition(|(voter, _)| raft.is_fit_to_lead(*voter));
         Self {

@@ -312,8 +312,7 @@ impl Raft {
     /// Describes the entries that the sender of `request` has not acknowledged to this leader yet. Returns `None` if
     /// the sender needs a snapshot, because that transfer can take arbitrarily long.
     fn unacknowledged(&self, request: &PingRequest) -> Option<Unacknowledged> {
-        let matched = *self.raft.metrics().borrow_watched().replication.as_ref()?.get(&request.node_id)?;
-        let after = matched.map_or(request.last_index, |entry| entry.index);
+        let after = self.matched(request.node_id)?.map_or(request.last_index, |entry| entry.index);
         let bytes = self.log.next_append_bytes(after);
         let is_in_log = self.log.purged().is_none_or(|purged| purged.index <= after);
         (is_in_log && bytes > 0).then_some(Unacknowledged { after, bytes })
