@@ -97,18 +97,13 @@ impl Comparison {
         let is_stalled = |node| raft.lag_of(node).is_none_or(|lag| lag.stalled >= patience + raft.majority_sync());
         let complains =
             |link: &Link| !link.is_silent(now) && link.health.is_some_and(|health| health.served_in_term == 0);
-        let misses_large_pings = |link: &Link, timeouts: u32| {
-            link.large_silent_since.is_some_and(|since| now - since >= timeouts * link.patience())
+        let may_catch_up = |(voter, link): (NodeId, &Link)| {
+            let has_refused = raft.term_state().has_refused_snapshot(voter);
+            !misses_large_pings(link, 1, now) && can_store(link.health, patience) && !has_refused
         };
-        // A voter of an older release sends no health report, and answers a large ping without receiving all of it.
-        let can_store = |voter: NodeId, link: &Link| {
-            let has_working_disk = |health: Health| !health.declines_lead && disk_delay(&health) < patience;
-            link.health.is_some_and(has_working_disk) && !raft.term_state().has_refused_snapshot(voter)
-        };
-        let may_catch_up = |(voter, link): (&NodeId, &Link)| !misses_large_pings(link, 1) && can_store(*voter, link);
-        let lagging = lagging_voters(raft, patience);
-        let is_unserved =
-            links.values().any(complains) || lagging.values().any(|link| misses_large_pings(link, LARGE_LOSS_TIMEOUTS));
+        let lagging = lagging_voters(raft, &links, patience);
+        let is_unserved = links.values().any(complains)
+            || lagging.values().any(|link| misses_large_pings(link, LARGE_LOSS_TIMEOUTS, now));
         let is_stuck = is_stalled(node_id) && is_unserved && !mutant!(StuckLeaderStays);
         // Skip voters whose replication has stalled, because a successor needs the leader's whole log.
         let able = links.iter().filter(|(voter, _)| raft.could_lead(**voter) && !is_stalled(**voter));
@@ -119,7 +114,7 @@ impl Comparison {
         Self {
             patience,
             is_stuck,
-            has_voter_catching_up: lagging.iter().any(may_catch_up),
+            has_voter_catching_up: lagging.into_iter().any(may_catch_up),
             disk_delay: disk_delay(&raft.health()),
             down_links: raft.links().count_from(Quality::Down),
             bad_links: raft.links().count_from(Quality::Poor),
@@ -158,10 +153,23 @@ impl Comparison {
 }
 
 /// Returns the reachable voters that have lacked an entry for at least `age`.
-fn lagging_voters(raft: &Raft, age: Duration) -> BTreeMap<NodeId, Link> {
-    let (mut links, now) = (raft.links().all(), Instant::now());
-    links.retain(|voter, link| !link.is_silent(now) && raft.lag_of(*voter).is_some_and(|lag| lag.behind >= age));
-    links
+fn lagging_voters<'a>(raft: &Raft, links: &'a BTreeMap<NodeId, Link>, age: Duration) -> BTreeMap<NodeId, &'a Link> {
+    let reachable =
+        links.iter().filter(|(_, link)| !link.is_silent(Instant::now())).map(|(voter, link)| (*voter, link));
+    reachable.filter(|(voter, _)| raft.lag_of(*voter).is_some_and(|lag| lag.behind >= age)).collect()
+}
+
+/// Returns whether a large ping on `link` has been unanswered for this many ping timeouts.
+fn misses_large_pings(link: &Link, timeouts: u32, now: Instant) -> bool {
+    link.large_silent_since.is_some_and(|since| now - since >= timeouts * link.patience())
+}
+
+/// Returns whether a voter's health report shows that it can store entries.
+///
+/// A voter of an older release sends no report. It also answers a large ping without receiving all of it, so nothing
+/// shows that entries reach it.
+fn can_store(health: Option<Health>, patience: Duration) -> bool {
+    health.is_some_and(|health| !health.declines_lead && disk_delay(&health) < patience)
 }
 
 /// Tests whether large packets reach the voters for which the commits are waiting.
@@ -172,7 +180,9 @@ fn test_links_if_stalled(raft: &Raft, comparison: &Comparison) {
     let overdue = comparison.patience / 4;
     if raft.lag().stalled >= overdue + raft.majority_sync() {
         let age = if comparison.barred.is_empty() { LARGE_LOSS_TIMEOUTS * comparison.patience } else { overdue };
-        lagging_voters(raft, age).into_keys().for_each(|voter| raft.links().test_large_packets(voter));
+        lagging_voters(raft, &raft.links().all(), age)
+            .into_keys()
+            .for_each(|voter| raft.links().test_large_packets(voter));
     }
 }
 
@@ -233,6 +243,15 @@ mod tests {
             barred: Vec::new(),
         };
         comparison.flaw().map(|(flaw, better)| (flaw, better.into_iter().collect()))
+    }
+
+    #[test]
+    fn only_a_voter_that_reports_a_working_disk_can_store_entries() {
+        let stores = |health| can_store(health, Duration::from_millis(400));
+        assert!(stores(Some(Health::default())));
+        assert!(!stores(Some(Health { disk_delay_us: 400_000, ..Health::default() })), "the disk hangs");
+        assert!(!stores(Some(Health { declines_lead: true, ..Health::default() })), "the disk is full");
+        assert!(!stores(None), "the voter runs an older release");
     }
 
     #[test]
