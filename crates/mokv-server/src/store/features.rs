@@ -8,7 +8,7 @@
 
 /// The highest feature level that this release supports. When adding a command or a field, increment this value and add
 /// a named constant for the feature.
-pub const FEATURE_LEVEL: u32 = 19;
+pub const FEATURE_LEVEL: u32 = 20;
 
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
@@ -99,3 +99,7 @@ pub const ORIGINAL_PURGE_TIMES: u32 = 18;
 /// From this feature level on, a purge evicts every session that has cached a purged value for a retry. Reaching
 /// the level evicts every session that has cached any old value.
 pub const PURGED_SESSIONS: u32 = 19;
+
+/// A transaction that changes a key twice keeps only the last change as a version. From this feature level on, that
+/// version records whether the first change had dropped an earlier write.
+pub const MARKED_DROPS: u32 = 20;

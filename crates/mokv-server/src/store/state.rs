@@ -15,7 +15,7 @@ use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
 use super::deadline::Now;
 use super::features::{
-    DISTINCT_VERSIONS, EPOCHS, LOGGED_RENEWALS, MANY_LEASES, OMITTED_VALUES_MARKED, ORIGINAL_PURGE_TIMES,
+    DISTINCT_VERSIONS, EPOCHS, LOGGED_RENEWALS, MANY_LEASES, MARKED_DROPS, OMITTED_VALUES_MARKED, ORIGINAL_PURGE_TIMES,
     PURGED_SESSIONS, REVIVED_VALUES, SHARED_VALUES, TENANT_LIMITS, TIMELY_EXPIRY,
 };
 use super::leases::FEW_LEASES_MAX;
@@ -226,6 +226,7 @@ impl State {
     fn load_prefixes(&mut self) {
         self.pairs.versions.are_distinct = self.feature_level >= DISTINCT_VERSIONS;
         self.pairs.versions.share_values = self.feature_level >= SHARED_VALUES;
+        self.pairs.versions.mark_drops = self.feature_level >= MARKED_DROPS;
         if self.feature_level >= TENANT_LIMITS && !self.access.is_restoring() {
             self.pairs.set_prefixes(self.access.prefixes());
         }

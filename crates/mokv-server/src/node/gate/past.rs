@@ -96,7 +96,7 @@ impl Gate {
     /// Looks up the record of `key` at `revision` in the key's kept versions. Returns `None` if they do not cover that
     /// revision, and `Some(None)` if the key did not exist.
     pub(crate) fn version_at(&self, _: Fresh, key: &[u8], revision: u64) -> Result<Option<Option<Record>>, CallError> {
-        match self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.kept_record(key, revision))? {
+        match self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.exact_record(key, revision))? {
             Some(Some(kept)) if self.withholds_version(key, kept.create_revision, &kept.value) => {
                 Err(CallError::Withheld { oldest: self.node.revision() })
             }

@@ -6,6 +6,7 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use itertools::Itertools;
 use mokv_proto::internal::Gap;
 
 use crate::store::pairs::Pairs;
@@ -121,6 +122,20 @@ impl Store {
             PastState::Absent => Some(None),
             PastState::Purged => None,
         }
+    }
+
+    /// Like [`Store::kept_record`], but also returns `None` if only the value is certain.
+    ///
+    /// If a value is written several times in a row, only the first and the last write are kept. The writes in between
+    /// had revisions and version numbers of their own, and may have had other leases.
+    pub(crate) fn exact_record(&self, key: &[u8], revision: u64) -> Option<Option<Record>> {
+        let Some(record) = self.kept_record(key, revision)? else { return Some(None) };
+        let pairs = &self.shared.read().pairs;
+        let is_live = pairs.get(key).is_some_and(|live| live.mod_revision() == record.mod_revision);
+        let versions = pairs.versions.of_key(key);
+        let next = versions.iter().tuple_windows().find(|(_, then)| then.revision == record.mod_revision);
+        let has_no_gap = next.is_some_and(|(next, then)| !next.has_dropped_write_after(then));
+        (record.mod_revision == revision || is_live || has_no_gap).then_some(Some(record))
     }
 
     /// Reads the next chunk of `range` as of `revisions`. Returns `None` if any key's state is unknown, or if a key

@@ -7,7 +7,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::store::features::{DISTINCT_VERSIONS, KEPT_VERSIONS, REVIVED_VALUES, SHARED_VALUES};
+use crate::store::features::{DISTINCT_VERSIONS, KEPT_VERSIONS, MARKED_DROPS, REVIVED_VALUES, SHARED_VALUES};
 use crate::store::versions::DELETED_KEYS_MAX;
 
 const PREFIXES: [&str; 3] = ["a", "a\0", "b"];
@@ -285,6 +285,36 @@ fn a_version_has_its_time_user_and_ttl_and_is_part_of_the_hash() {
         log.store.versions(b"a").versions,
         [Version { revision: 2, is_expiry: true, ..Version::default() }, created]
     );
+}
+
+#[test]
+fn a_record_is_exact_unless_a_dropped_repeat_may_have_replaced_it() {
+    let mut log = Log::keeping("a", 5);
+    log.one(command::raise_level(DISTINCT_VERSIONS));
+    // Revision 2 is the only write of `a` that is dropped.
+    let writes = [("a", "1"), ("a", "1"), ("a", "1"), ("b", ""), ("a", "2"), ("b", ""), ("a", "2"), ("b", "")];
+    log.apply(&writes.map(|(key, value)| command::set(key, value)));
+    let written_at =
+        |revision| log.store.exact_record(b"a", revision).map(|record| record.expect("a key").mod_revision);
+    assert_eq!(
+        [1, 2, 3, 4, 5, 6, 7, 8].map(written_at),
+        [Some(1), None, Some(3), Some(3), Some(5), Some(5), Some(7), Some(7)]
+    );
+    assert_eq!(log.store.kept_record(b"a", 2).flatten().expect("a record").value, "1");
+}
+
+#[test]
+fn a_transaction_that_changes_a_key_twice_hides_a_dropped_repeat_only_under_the_old_rules() {
+    let ends: [&[Option<&str>]; 3] = [&[None], &[Some("2")], &[None, Some("1"), Some("1")]];
+    for (level, end, repeats) in itertools::iproduct!([MARKED_DROPS - 1, MARKED_DROPS], ends, [true, false]) {
+        let mut log = Log::keeping("a", 5);
+        log.one(command::raise_level(level));
+        log.apply(&[command::set("a", "1"), command::set(if repeats { "a" } else { "b" }, "1")]);
+        log.one(txn_of([Some("1")].iter().chain(end).map(|value| ("a", value.map(Bytes::from)))));
+        log.store.replace(reload(&log.checkpoint()).expect("a whole snapshot"));
+        let is_refused = log.store.exact_record(b"a", 2).is_none();
+        assert_eq!(is_refused, repeats && level == MARKED_DROPS, "level {level}, {end:?}, repeats: {repeats}");
+    }
 }
 
 #[test]

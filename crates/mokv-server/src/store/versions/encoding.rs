@@ -25,14 +25,15 @@ const HEAD_BYTES: usize = 1 + 3 * 8 + 2;
 const EXPIRY: u8 = 1;
 /// Flag: the write repeated the value of the previous record, so the value is left out. Requires feature level 15.
 const REPEAT: u8 = 2;
-/// Flag: a write that added or removed the key's TTL or lease was dropped. That write came between the previous version
-/// and this version. Requires feature level 15.
+/// Flag: see [`Version::hides_expiry_change`]. Requires feature level 15.
 const HIDES_EXPIRY_CHANGE: u8 = 4;
 /// Flag: the TTL field holds an absolute deadline. Requires feature level 15.
 const ABSOLUTE: u8 = 8;
 /// Flag: the value is omitted, because the key was set back to it two changes later (A, B, A).
 /// Requires feature level 16.
 const SHARED: u8 = 16;
+/// Flag: see [`Version::hides_write`]. Requires feature level 20.
+const HIDES_WRITE: u8 = 32;
 
 /// One write or deletion of a key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -61,6 +62,9 @@ pub struct Version {
     pub is_repeat: bool,
     /// Whether a dropped write between the previous version and this one added or removed the key's TTL or lease.
     pub hides_expiry_change: bool,
+    /// Whether a write between the previous version and this one was dropped. Set only if a transaction changed the key
+    /// twice. Otherwise the gap in `version` shows the dropped write.
+    pub hides_write: bool,
 }
 
 impl Version {
@@ -74,6 +78,11 @@ impl Version {
         self.ttl_ms > 0 || self.expires_at_ms > 0 || self.lease_id != 0
     }
 
+    /// Returns whether a write between the version `previous` and this one was dropped.
+    pub(in crate::store) fn has_dropped_write_after(&self, previous: &Self) -> bool {
+        self.hides_write || (self.is_repeat && self.version > previous.version + 1)
+    }
+
     /// Builds the record of this version of `key`, which is added at the revision `added`.
     pub(super) fn encode(&self, key: &[u8], added: u64) -> Stored {
         let user = &self.user.as_bytes()[..self.user.len().min(u16::MAX.into())];
@@ -84,6 +93,7 @@ impl Version {
             (self.is_repeat, REPEAT),
             (self.hides_expiry_change, HIDES_EXPIRY_CHANGE),
             (is_absolute, ABSOLUTE),
+            (self.hides_write, HIDES_WRITE),
         ];
         value.put_u8(flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).sum());
         let ttl_ms = if is_absolute { self.expires_at_ms } else { self.ttl_ms };
@@ -105,8 +115,8 @@ impl Version {
         let user_bytes = Some(usize::from(rest.get_u16())).filter(|bytes| *bytes <= rest.len())?;
         let user = String::from_utf8_lossy(&rest.split_to(user_bytes)).into_owned();
         let revision = revision_of(record);
-        let [is_expiry, is_repeat, hides_expiry_change] =
-            [EXPIRY, REPEAT, HIDES_EXPIRY_CHANGE].map(|flag| flags & flag != 0);
+        let [is_expiry, is_repeat, hides_expiry_change, hides_write] =
+            [EXPIRY, REPEAT, HIDES_EXPIRY_CHANGE, HIDES_WRITE].map(|flag| flags & flag != 0);
         let (ttl_ms, expires_at_ms) = if flags & ABSOLUTE == 0 { (ttl_ms, 0) } else { (0, ttl_ms) };
         Some(Self {
             revision,
@@ -121,6 +131,7 @@ impl Version {
             expires_at_ms,
             is_repeat,
             hides_expiry_change,
+            hides_write,
         })
     }
 

@@ -21,6 +21,7 @@ mod table;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use itertools::Itertools;
 use mokv_proto::internal;
 
 pub(super) use self::coverage::Coverage;
@@ -101,6 +102,8 @@ pub(super) struct Versions {
     pub(super) are_distinct: bool,
     /// Whether the cluster has the feature level [`SHARED_VALUES`](super::features::SHARED_VALUES).
     pub(super) share_values: bool,
+    /// Whether the cluster has the feature level [`MARKED_DROPS`](super::features::MARKED_DROPS).
+    pub(super) mark_drops: bool,
     /// The keys that the current revision may have reverted to their previous values.
     reverted: Vec<Bytes>,
 }
@@ -152,6 +155,9 @@ impl Versions {
         let Author { user, time_ms, is_expiry } = self.command.author.clone();
         let change = new.map(|new| self.version_of(new)).unwrap_or_default();
         let mut change = Version { revision, user, time_ms, is_expiry, ..change };
+        if self.mark_drops && self.newest(key).is_some_and(|(newest, _)| newest == revision) {
+            self.inherit_drops(key, &mut change);
+        }
         if self.are_distinct && new.map(Stored::value) == old.map(Stored::value) {
             self.make_repeat(prefixes, key, &mut change);
         }
@@ -165,6 +171,16 @@ impl Versions {
         self.list(prefixes, key);
         if new.is_none() {
             self.evict_deleted(prefixes, &prefixes.longest_of(key));
+        }
+    }
+
+    /// Marks `change` if writes were dropped just before the newest version of `key`. Call this before `change`
+    /// overwrites that version, which is the only evidence of those writes.
+    fn inherit_drops(&self, key: &[u8], change: &mut Version) {
+        let versions = self.table.map.range(&records_of_key(key)).rev().filter_map(Version::decode).next_tuple();
+        if let Some((overwritten, previous)) = versions {
+            change.hides_write = overwritten.has_dropped_write_after(&previous);
+            change.hides_expiry_change = overwritten.hides_expiry_change;
         }
     }
 
