@@ -47,6 +47,7 @@ mod active {
                             | Self::RenewedKeyExpired
                             | Self::LeaderRestored
                             | Self::ReportedTermForgotten
+                            | Self::SnapshotNotCompared
                             | Self::LeaderNeverQuiet
                             | Self::OldNewsRenewsTimer
                             | Self::LateVoteDropped
@@ -132,6 +133,8 @@ mod active {
         LeaderRestored,
         /// A restarted node forgets the term that was reported in an earlier startup check.
         ReportedTermForgotten,
+        /// A node accepts a snapshot without checking that it contains the node's applied entries.
+        SnapshotNotCompared,
         /// The leader treats a rejected append request as successful.
         ConflictTakenForMatch,
         /// A failed append stream is reopened without backoff.

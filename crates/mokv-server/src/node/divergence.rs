@@ -5,38 +5,60 @@
 
 use std::cmp::Ordering;
 
-use mokv_proto::internal::{AppendRequest, LogId};
+use mokv_proto::internal::{AppendRequest, Epoch, LogId, SnapshotHeader, Vote};
 
 use super::Node;
+use crate::environment::mutants::mutant;
 use crate::store::Position;
 
 impl Node {
     /// Returns whether `request` contradicts the applied entries. If it does, the node fails.
+    pub(super) fn fail_if_append_diverges(&self, request: &AppendRequest) -> bool {
+        let mut sent = request.prev_log_id.into_iter().chain(request.entries.iter().filter_map(|entry| entry.log_id));
+        self.fail_if_diverged(request.vote, |applied| sent.any(|entry| contradicts(entry, applied)))
+    }
+
+    /// Returns whether the snapshot of `header` contradicts the applied entries. If it does, the node fails.
+    pub(super) fn fail_if_snapshot_diverges(&self, header: &SnapshotHeader) -> bool {
+        let Some(last) = header.last_log_id.filter(|_| !mutant!(SnapshotNotCompared)) else { return false };
+        self.fail_if_diverged(header.vote, |applied| {
+            let shared_index = applied.index.min(last.index);
+            contradicts(last, applied) || differ_at(shared_index, &self.store().epochs(), &header.epochs)
+        })
+    }
+
+    /// Fails the node and returns true if the log of `leader` lacks the last applied entry, as told by `is_missing`.
     ///
     /// The data directory may hold the only copy of the lost writes. It is marked unusable, because the leader could
-    /// overwrite them with a snapshot after a restart.
-    pub(super) fn fail_if_diverged(&self, request: &AppendRequest) -> bool {
+    /// overwrite them after a restart.
+    fn fail_if_diverged(&self, leader: Option<Vote>, is_missing: impl FnOnce(Position) -> bool) -> bool {
         // Read the applied entry before the term, so that the term is at least that of the leader that committed it.
         let Some(applied) = self.store().progress().borrow().applied else { return false };
-        let mut sent = request.prev_log_id.into_iter().chain(request.entries.iter().filter_map(|entry| entry.log_id));
-        let Some(entry) = sent.find(|entry| contradicts(*entry, applied)) else { return false };
-        // An outdated leader may have entries that were never committed. Raft rejects its request.
-        let Some(leader) = request.vote.filter(|vote| vote.term >= self.raft().term_state().term()) else {
+        if !is_missing(applied) {
             return false;
-        };
+        }
+        // An outdated leader may have entries that were never committed. Raft rejects its request.
+        let Some(leader) = leader.filter(|vote| vote.term >= self.raft().term_state().term()) else { return false };
         self.starts().refuse(&format!(
-            "the cluster has lost committed writes: this node has applied entry {} of term {}, but the leader {} has \
-             entry {} of term {}. A voter's data directory was probably restored from a copy. Move this node's directory \
+            "the cluster has lost committed writes: this node has applied entry {} of term {}, but the leader {} has a \
+             different log. A voter's data directory was probably restored from a copy. Move this node's directory \
              away, and let the node join as a new member. Keep the directory, because it may have the only copy of \
              those writes. To read them, run `mokv recover` on it, and leave the other nodes as they are",
             applied.index,
             applied.term,
             self.raft().name_of(leader.node_id),
-            entry.index,
-            entry.term,
         ));
         true
     }
+}
+
+/// Returns whether two logs have different entries at `index`, judging by their epochs. Both logs must reach `index`.
+/// Returns false if one of the lists begins later.
+///
+/// Comparing the terms would not be enough, because the first election after a rollback usually reuses a term.
+fn differ_at(index: u64, own: &[Epoch], other: &[Epoch]) -> bool {
+    let id_in = |epochs: &[Epoch]| epochs.iter().rfind(|epoch| epoch.index <= index).map(|epoch| epoch.id);
+    id_in(own).zip(id_in(other)).is_some_and(|(own, other)| own != other)
 }
 
 /// Returns whether no log can contain both entries. Terms never decrease along a log.
@@ -58,5 +80,17 @@ mod tests {
         assert_eq!(at(4), [false, true, true]);
         assert_eq!(at(5), [false, false, false]);
         assert_eq!(at(6), [true, true, false]);
+    }
+
+    #[test]
+    fn two_logs_differ_from_the_first_epoch_that_they_do_not_share() {
+        let epochs = |starts: [(u64, u64); 2]| starts.map(|(index, id)| Epoch { index, id, ..Epoch::default() });
+        let own = epochs([(3, 10), (6, 11)]);
+        let first_difference = |other| (0..10).find(|index| differ_at(*index, &own, &epochs(other)));
+        assert_eq!(first_difference([(3, 10), (6, 11)]), None);
+        assert_eq!(first_difference([(3, 10), (6, 12)]), Some(6), "a term was reused");
+        assert_eq!(first_difference([(3, 10), (5, 12)]), Some(5));
+        assert_eq!(first_difference([(6, 11), (12, 13)]), None, "the other log has dropped its oldest epoch");
+        assert!(!differ_at(9, &own, &[]), "an older release sends no epochs");
     }
 }

@@ -86,7 +86,7 @@ fn authorize(
             outdated.send(higher).ok();
             return None;
         }
-        if node.fail_if_diverged(&request) {
+        if node.fail_if_append_diverges(&request) {
             return None;
         }
         let (admitted, is_all) = admission.admit(request).await?;
@@ -116,6 +116,9 @@ impl Peer for PeerService {
         self.node.rejoin_check().over().await?;
         if self.node.rejoin_check().higher_vote(header.vote.as_ref()).is_some() {
             return Err(Status::unavailable("snapshot rejected: a leader with a higher term exists"));
+        }
+        if self.node.fail_if_snapshot_diverges(&header) {
+            return Err(Status::unavailable("snapshot rejected: it lacks writes that this node has applied"));
         }
         if let Some(answer) = self.has_already(&header)? {
             return Ok(answer);

@@ -191,7 +191,15 @@ impl Raft {
             StateMachine::new(store.clone(), snapshots.clone(), caller.cluster_id.clone(), counters.clone());
         let awaited = state_machine.awaited();
         let election_round = ElectionRound::new(options.election_timeout_min);
-        let network = Network::new(caller, peers, snapshots, options.network, counters.clone(), term_state.clone());
+        let network = Network::new(
+            caller,
+            peers,
+            snapshots,
+            store.clone(),
+            options.network,
+            counters.clone(),
+            term_state.clone(),
+        );
         let network = network.respecting(election_round.clone());
         let reporting_log = log.reporting_to(term_state.clone(), election_round.clone());
         let raft = openraft::Raft::new(node_id, config, network.clone(), reporting_log, state_machine)

@@ -48,6 +48,7 @@ use crate::environment::mutants::mutant;
 use crate::peer::{AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Target};
 use crate::raft::metrics::ConsensusMetrics;
 use crate::raft::snapshot::{SnapshotInfo, SnapshotReader, Snapshots};
+use crate::store::Store;
 
 /// Timeout for a heartbeat, in heartbeat intervals. openraft sends no heartbeat while one is pending, so a lost heartbeat
 /// must fail before the follower's election timeout.
@@ -83,6 +84,7 @@ pub struct Network {
     caller: Caller,
     peers: Arc<dyn PeerNetwork>,
     snapshots: Snapshots,
+    store: Store,
     options: NetworkOptions,
     detours: Detours,
     quiet: Quiet,
@@ -121,13 +123,14 @@ impl Network {
         caller: Caller,
         peers: Arc<dyn PeerNetwork>,
         snapshots: Snapshots,
+        store: Store,
         options: NetworkOptions,
         counters: Arc<ConsensusMetrics>,
         term_state: TermState,
     ) -> Self {
         let election_round = ElectionRound::new(Duration::ZERO);
         let (detours, quiet) = (Detours::default(), Quiet::default());
-        Self { caller, peers, snapshots, options, detours, quiet, counters, term_state, election_round }
+        Self { caller, peers, snapshots, store, options, detours, quiet, counters, term_state, election_round }
     }
 
     /// Suppresses pre-vote requests while `election_round` reports a running election.
@@ -186,6 +189,7 @@ impl Network {
             reachable: None,
             heartbeats: Mutex::default(),
             snapshots: self.snapshots.clone(),
+            store: self.store.clone(),
             options: self.options,
             counters: self.counters.clone(),
             term_state: self.term_state.clone(),
@@ -229,6 +233,7 @@ pub struct MemberClient {
     /// The open heartbeat stream, kept for reuse if the last heartbeat succeeded.
     heartbeats: Mutex<Option<Heartbeats>>,
     snapshots: Snapshots,
+    store: Store,
     options: NetworkOptions,
     counters: Arc<ConsensusMetrics>,
     term_state: TermState,
@@ -402,6 +407,7 @@ impl MemberClient {
             last_log_id: snapshot.meta.last_log_id.as_ref().map(log_id_to_proto),
             membership: Some(stored_membership_to_proto(&snapshot.meta.last_membership)),
             size: snapshot.snapshot.size,
+            epochs: self.store.epochs(),
         };
         let (progress, watched) = watch::channel(0);
         let reader = self.snapshots.reader(&snapshot.snapshot).await;

@@ -44,7 +44,7 @@ fn network(world: &World, index: usize) -> Network {
     let node = world.node(index);
     let (caller, snapshots) = (world.impostor(STRANGER), node.snapshots().clone());
     let term_state = TermState::new(STRANGER, 0, LeaseOptions::default(), Duration::ZERO);
-    Network::new(caller, peers, snapshots, options, Arc::default(), term_state)
+    Network::new(caller, peers, snapshots, node.store().clone(), options, Arc::default(), term_state)
 }
 
 #[track_caller]

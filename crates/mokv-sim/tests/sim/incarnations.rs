@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
-use mokv_proto::internal::{AppendRequest, LogId, Vote};
+use mokv_proto::internal::snapshot_chunk::Part;
+use mokv_proto::internal::{AppendRequest, Epoch, LogId, SnapshotChunk, SnapshotHeader, Vote};
 use mokv_server::environment::disk::sim::SimDisk;
 use mokv_server::environment::runtime::{DiskTasks, Tasks};
 use mokv_server::node::peer_service::PeerService;
 use mokv_server::offline::Survivor;
 use mokv_server::peer::Peer;
+use mokv_server::store::features::EPOCHS;
 use mokv_sim::cluster::Excuse;
 use mokv_sim::run::World;
 use rand::RngExt;
@@ -154,38 +156,69 @@ planted! {
     planted_leader_restored: LeaderRestored by a_restarted_leader_starts_no_election_during_its_startup_check, "raised its term";
 }
 
-/// Only an undetected rollback elects such a leader, and the observer would report that. The test therefore sends the
-/// leader's request itself.
+/// Checks that a follower exits and keeps its data if a leader's log has the entry `other` in place of an applied one.
+///
+/// Only an undetected rollback elects such a leader, and the observer would report that. `send` therefore sends the
+/// leader's request itself, and fails if the follower accepts it.
+async fn exits_after(world: &World, send: impl AsyncFnOnce(PeerService, Vote, LogId) -> Expected) -> Expected {
+    let (cluster, leading) = (&world.cluster, leader(world).await?);
+    let follower = (leading + 1) % 3;
+    all_ready(world).await?;
+    let node = cluster.running(follower).ok_or("the follower is down")?.node.clone();
+    until(world, "the follower records epochs", || node.store().feature_level() >= EPOCHS).await?;
+    serves(world, follower).await?;
+    let applied = node.store().stats().applied.ok_or("the follower has applied nothing")?;
+    let (term, dir) = (node.raft().term() + 1, node.data_dir().path().to_owned());
+    let vote = Vote { term, node_id: node_id(world, leading)?, committed: true };
+    cluster.excuse(follower, Excuse::Damage);
+    send(PeerService::new(node), vote, LogId { term, index: applied.index }).await?;
+    until(world, "the follower exits", || cluster.ended(follower).is_some()).await?;
+    let why = cluster.ended(follower).unwrap_or_default();
+    ensure(why.contains("has lost committed writes"), format_args!("unexpected error message: {why}"))?;
+    // The directory may hold the only copy of those writes. A restart would let the leader overwrite them.
+    let why = refused(world, follower, cluster.disk(follower)).await?;
+    ensure(why.contains("was marked unusable"), format_args!("unexpected error message: {why}"))?;
+    let disk = Arc::new(cluster.disk(follower).copy());
+    let survivor = Survivor::open(&Tasks::new(1, DiskTasks::Inline), disk, dir).await;
+    let last = survivor.map_err(|error| error.to_string())?.survey().last;
+    ensure(last.index >= applied.index, format_args!("a recovery would end at entry {last}"))?;
+    replace(world, follower).await
+}
+
 #[test]
 fn a_node_exits_if_the_leader_lacks_an_entry_that_it_has_applied() {
     each_seed(SEEDS, three, |world| async move {
-        let (cluster, leading) = (&world.cluster, leader(&world).await?);
-        let follower = (leading + 1) % 3;
-        serves(&world, follower).await?;
-        let node = cluster.running(follower).ok_or("the follower is down")?.node.clone();
-        let applied = node.store().stats().applied.ok_or("the follower has applied nothing")?;
-        let (term, dir) = (node.raft().term() + 1, node.data_dir().path().to_owned());
-        let request = AppendRequest {
-            vote: Some(Vote { term, node_id: node_id(&world, leading)?, committed: true }),
-            prev_log_id: Some(LogId { term, index: applied.index }),
-            ..AppendRequest::default()
-        };
-        cluster.excuse(follower, Excuse::Damage);
-        let answers = PeerService::new(node).append(stream::iter([request]).boxed()).await;
-        let answers: Vec<_> = answers.map_err(|status| status.to_string())?.collect().await;
-        ensure(answers.is_empty(), format_args!("the follower answered {answers:?}"))?;
-        until(&world, "the follower exits", || cluster.ended(follower).is_some()).await?;
-        let why = cluster.ended(follower).unwrap_or_default();
-        ensure(why.contains("has lost committed writes"), format_args!("unexpected error message: {why}"))?;
-        // The directory may hold the only copy of those writes. A restart would let the leader overwrite them.
-        let why = refused(&world, follower, cluster.disk(follower)).await?;
-        ensure(why.contains("was marked unusable"), format_args!("unexpected error message: {why}"))?;
-        let disk = Arc::new(cluster.disk(follower).copy());
-        let survivor = Survivor::open(&Tasks::new(1, DiskTasks::Inline), disk, dir).await;
-        let last = survivor.map_err(|error| error.to_string())?.survey().last;
-        ensure(last.index >= applied.index, format_args!("a recovery would end at entry {last}"))?;
-        replace(&world, follower).await
+        exits_after(&world, async |follower, vote, other| {
+            let request = AppendRequest { vote: Some(vote), prev_log_id: Some(other), ..AppendRequest::default() };
+            let answers = follower.append(stream::iter([request]).boxed()).await;
+            let answers: Vec<_> = answers.map_err(|status| status.to_string())?.collect().await;
+            ensure(answers.is_empty(), format_args!("the follower answered {answers:?}"))
+        })
+        .await
     });
+}
+
+#[test]
+fn a_node_exits_if_a_snapshot_lacks_an_entry_that_it_has_applied() {
+    each_seed(SEEDS, three, |world| async move {
+        exits_after(&world, async |follower, vote, other| {
+            let header = SnapshotHeader {
+                vote: Some(vote),
+                last_log_id: Some(LogId { index: other.index + 1000, ..other }),
+                epochs: vec![Epoch { index: other.index, id: 1, ..Epoch::default() }],
+                ..SnapshotHeader::default()
+            };
+            let chunk = SnapshotChunk { part: Some(Part::Header(header)) };
+            let answer = follower.snapshot(stream::iter([chunk]).boxed()).await;
+            let is_rejected = answer.as_ref().is_err_and(|status| status.message().contains("lacks writes"));
+            ensure(is_rejected, format_args!("the follower began to receive the snapshot: {answer:?}"))
+        })
+        .await
+    });
+}
+
+planted! {
+    planted_snapshot_not_compared: SnapshotNotCompared by a_node_exits_if_a_snapshot_lacks_an_entry_that_it_has_applied, "began to receive";
 }
 
 #[test]
