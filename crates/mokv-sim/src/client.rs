@@ -249,8 +249,8 @@ impl Client {
         }
     }
 
-    /// Generates a transaction that sets many keys, so that pages fill up and split. Single writes are too slow for that,
-    /// because the clients also delete whole ranges.
+    /// Generates a transaction that sets many keys, so that the pages of the store's map fill up and split. Single
+    /// writes add keys too slowly for that, because the clients also delete whole ranges.
     fn many_sets(&mut self) -> Txn {
         let first = self.rng.random_range(0..self.load.keys - PAGE_KEYS / 2);
         let value = self.token().trim_end_matches('.').to_owned();

@@ -120,8 +120,8 @@ impl Probes<'_> {
         Probe { began, is_ready, written, read }
     }
 
-    /// Checks that a watch on `host` keeps up with the probes' writes. Watches the same way as the client library,
-    /// until the node closes the watch or the check ends.
+    /// Checks that a watch on `host` keeps up with the probes' writes, until the node closes the watch or the check
+    /// ends. The watch is opened the way the client library opens it.
     async fn check_watch(&self, host: usize) -> Result<(), String> {
         let Some(running) = self.world.cluster.running(host) else { return Ok(()) };
         let (publish, seen) = watch::channel(running.node.store().revision());

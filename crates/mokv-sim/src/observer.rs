@@ -118,7 +118,7 @@ impl Survivor {
             || self.snapshot.is_some_and(|snapshot| snapshot.index >= id.index)
     }
 
-    /// Returns whether a leader of a term after `leader_term` has overwritten the entry `id`.
+    /// Returns whether the entry `id` was overwritten by a leader whose term is higher than `leader_term`.
     fn has_replaced(&self, id: &LogId, leader_term: u64) -> bool {
         self.entries.range(..=id.index).next_back().is_some_and(|(_, term)| *term > leader_term)
     }
@@ -232,8 +232,9 @@ impl Observer {
         harness(async move {
             match image.recover().await {
                 Ok(survivor) if survivor.has(&claimed) => {}
-                // A read lease can hold back an acknowledgement until the next leader has overwritten the entry. That
-                // is as safe as a delay in the network, because such an entry cannot have been committed.
+                // A follower delays acknowledgements while an old leader's read lease may be valid. Meanwhile, a newer
+                // leader can overwrite the entry. That is as safe as a delay in the network, because an overwritten
+                // entry cannot have been committed.
                 Ok(survivor) if survivor.has_replaced(&claimed, leader_term) => {}
                 Ok(survivor) => observer.trace.violate(format_args!(
                     "node {node_id} acknowledged entry {claimed}, but its durable log ends at {:?}",
@@ -548,8 +549,8 @@ impl Reference {
             let Ok(found) = self.store.changes(Cursor::after(oldest.revision - 1), &range, whole) else { continue };
             let mut committed: BTreeMap<_, _> =
                 found.changes.into_iter().map(|one| (one.revision, one.new.map(|new| new.value))).collect();
-            // If consecutive writes leave the value unchanged, only the last is kept.
-            // That write does not count towards the version limit.
+            // Of several writes in a row that leave the value unchanged, only the last is kept as a version. That
+            // version does not count towards the version limit.
             let mut counted = kept.versions.len();
             for (repeat, first) in kept
                 .versions
@@ -570,7 +571,8 @@ impl Reference {
         Ok(())
     }
 
-    /// Returns whether `revision` is the implicit deletion of expired keys that runs before `command` accesses them.
+    /// Returns whether `revision` deleted expired keys that `command` names. The store deletes such keys just before it
+    /// applies the command.
     fn is_expiry_before(&self, command: &Command, revision: u64, now: Now) -> bool {
         let named = command.op.as_ref().map(named_keys).unwrap_or_default();
         let found = self.store.changes(Cursor::after(revision - 1), &KeyRange::all(), ChunkLimit::default());

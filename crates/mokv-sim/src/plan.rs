@@ -324,8 +324,9 @@ impl Plan {
         if rng.random_bool(0.1) && nodes > 2 && plan.memory_quota.is_none() {
             plan.lasting_fault = Some(one_of(rng, &Gray::ALL));
         }
-        // Use larger log segments and a longer timeout on slow disks. With tiny segments, the log writes about one
-        // entry per sync, which cannot keep up with the probes. A write would also exceed the shorter timeouts.
+        // Slow disks need larger log segments and a longer request timeout. With tiny segments, the log writes only
+        // about one entry per sync, which is too slow for the liveness probes. With a shorter timeout, writes would
+        // time out.
         if plan.lasting_fault == Some(Gray::KilledAmidSlowDisks) {
             (plan.segment_bytes, plan.request_timeout) = (1 << 20, OUTAGE_MAX);
         }

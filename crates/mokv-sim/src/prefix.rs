@@ -41,7 +41,8 @@ pub(crate) async fn set_rule(cluster: &Cluster, stopped: &watch::Receiver<bool>)
 
 /// Counts the keys under [`PREFIX`] on each node until the run stops, and compares the result with the node's counter.
 ///
-/// There may be too many keys when the limit is set. Once their number is within the limit, it must stay there.
+/// Also checks the key limit. The prefix may already exceed the limit when it is set. Once the number of keys is within
+/// the limit, it must stay there.
 pub(crate) async fn check(cluster: &Cluster, stopped: &watch::Receiver<bool>) {
     let trace = cluster.trace();
     let mut within_limit_since = u64::MAX;

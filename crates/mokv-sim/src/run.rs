@@ -30,7 +30,8 @@ use crate::trace::Trace;
 /// Maximum time for the cluster to recover after all faults have been cleared.
 pub const RECOVERY_MAX: Duration = Duration::from_secs(30);
 
-/// A run fails if a lasting fault stops a healthy node for longer than this. The slowest simulated cluster needs less.
+/// Maximum time that a healthy node may stop serving during a lasting fault. A longer outage fails the run. Even the
+/// slowest simulated cluster recovers sooner.
 pub(crate) const OUTAGE_MAX: Duration = Duration::from_secs(9);
 
 /// Timeout for the calls that verify that a node is serving requests.

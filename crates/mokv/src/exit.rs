@@ -66,7 +66,7 @@ impl Failure {
     /// Creates a "cluster unavailable" failure (exit code 4), with a hint based on the error message.
     pub(crate) fn unavailable(message: impl Display) -> Self {
         let message = message.to_string();
-        // The message has one reason for each node.
+        // The message lists one reason for each node, separated by semicolons.
         let is_about_tls = |reason: &str| reason.contains(CANNOT_CONNECT) && reason.contains("certificate");
         let hint = match &message {
             message if message.split("; ").any(is_about_tls) => SHOW_CERTIFICATE,
@@ -78,8 +78,8 @@ impl Failure {
         Self { code: 4, message, hint: Some(hint) }
     }
 
-    /// Creates a failure (exit code 4) for a read of old values that the node refuses to serve until the backup has
-    /// been checked for purges.
+    /// Creates the failure (exit code 4) for old values that are temporarily unreadable. A node serves them again once
+    /// the backup has been checked for purged keys.
     pub(crate) fn withheld(message: impl Display) -> Self {
         Self { code: 4, message: message.to_string(), hint: None }
     }

@@ -1,4 +1,5 @@
-//! Tracks restores and purges, so that reads of old revisions can refuse skipped revisions and purged values.
+//! Tracks restores and purges, so that the store can refuse to read a revision that a restore skipped, or a value that
+//! was purged.
 
 use std::sync::Arc;
 
@@ -20,8 +21,8 @@ pub(crate) struct Timeline {
 }
 
 impl Timeline {
-    /// Loads the timeline from a snapshot. Snapshots of earlier releases have none. In that case, assumes that a
-    /// restore may have skipped any revision before `unknown_until`.
+    /// Loads the timeline from a snapshot. A snapshot from an earlier release has no timeline, so any revision before
+    /// `unknown_until` is then treated as one that a restore may have skipped.
     pub(super) fn load(stored: Option<internal::Timeline>, unknown_until: u64) -> Self {
         let Some(internal::Timeline { last_ms, gaps, purges, .. }) = stored else {
             let gap = (unknown_until > 0).then(|| Gap { until_revision: unknown_until, ..Gap::default() });
@@ -39,7 +40,7 @@ impl Timeline {
         }
     }
 
-    /// Returns the revision that preceded `revision`, ignoring the revisions that a restore skipped.
+    /// Returns the revision before `revision`. If a restore skipped that revision, returns the last one before the gap.
     pub(super) fn before(&self, revision: u64) -> u64 {
         // Ignore the oldest gap if the list is full, because `add_gap` may have merged it with others. A merged gap
         // also spans revisions that did exist.

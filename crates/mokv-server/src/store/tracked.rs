@@ -1,4 +1,5 @@
-//! Follows one key while a backup is replayed, so that an undo finds the key's last change with a single replay.
+//! Tracks the changes of one key while a backup is replayed. An undo then needs only one replay to find the key's last
+//! change.
 
 use bytes::Bytes;
 

@@ -107,7 +107,7 @@ struct State {
     narrow: BTreeSet<(usize, usize)>,
     /// Probability of message loss on each lossy `(from, to)` link. It overrides the network-wide loss rate.
     lossy: BTreeMap<(usize, usize), f64>,
-    /// Whether streams for confirmation rounds can be opened.
+    /// Whether a leader can open the streams on which followers confirm its leadership for reads.
     carries_rounds: bool,
     /// Whether hostnames can be resolved.
     has_names: bool,
@@ -210,7 +210,7 @@ impl Net {
         });
     }
 
-    /// Limits the bandwidth of each link for log entries, forwarded requests and snapshots.
+    /// Limits the bandwidth of each link. The limit applies to log entries, forwarded requests and snapshots.
     pub fn set_bandwidth(&self, bytes_per_second: u64) {
         self.state().bandwidth = Some(bytes_per_second);
     }

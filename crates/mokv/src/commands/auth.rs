@@ -57,9 +57,9 @@ impl AuthArgs {
             AuthCommand::Enable { report_only, cluster } => {
                 let client = cluster.client()?;
                 let mode = if report_only { AccessMode::ReportOnly } else { AccessMode::On };
-                // Read the users first, because the caller may lose that permission with the change.
+                // Read the users first, because the caller may no longer be allowed to once access control is on.
                 let lacks_root = match client.access_rules().await {
-                    // Send the change anyway, so that the audit log shows what was attempted.
+                    // Even without permission, send the change, so that the audit log shows the attempt.
                     Err(Error::PermissionDenied(_)) => false,
                     rules => !rules?.users.iter().any(|user| user.roles.iter().any(|role| role == "root")),
                 };

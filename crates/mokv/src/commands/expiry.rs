@@ -23,16 +23,16 @@ impl Expiry {
 
     /// Returns the expiry that `pair` would have now. `versions` is the key's history, starting at the write of `pair`.
     pub(super) async fn of_listed(client: &Client, mut pair: Pair, versions: &[Version]) -> Result<Self, Error> {
-        // Subtract the time since the TTL was recorded. A version without a timestamp was recorded together with the
-        // next version, so use that one's timestamp.
+        // Subtract the time since the TTL was recorded. A value that was written before versions were kept has no
+        // timestamp. Its TTL was recorded at the key's next change, so use the time of that change.
         let written =
             versions.iter().find_map(|later| later.time_ms).map(|time_ms| UNIX_EPOCH + Duration::from_millis(time_ms));
         let age = written.and_then(|written| written.elapsed().ok()).unwrap_or_default();
         pair.ttl = pair.ttl.map(|ttl| ttl.saturating_sub(age));
         let mut expiry = Self::of(&pair);
         if let Self::After(_) = expiry {
-            // Check whether the old value had an absolute expiry time. First read the last revision at which the value
-            // was current, because older revisions may have been compacted.
+            // Read the old value to find out whether it had an absolute expiry time. Try the last revision at which the
+            // value was current first, because that revision is the least likely to be compacted.
             let read = |revision| client.get(&pair.key).at_revision(revision).found_with_end();
             let latest = read(versions.get(1).map_or(0, |next| next.revision - 1)).await;
             let is_same =
@@ -74,7 +74,8 @@ impl Expiry {
         let versions: Vec<Version> =
             versions.into_iter().skip_while(|version| version.revision != mod_revision).collect();
         let Some(pair) = versions.first().and_then(|version| version.pair.clone()) else { return Ok(None) };
-        // The expiry is unknown if the TTL was changed several times, because only the last change is kept.
+        // Of several TTL renewals in a row, only the last is kept. If any are missing, the expiry is known only at the
+        // revision that wrote the value.
         let next = versions.get(1).and_then(|next| next.pair.as_ref());
         let lacks_renewals = next.is_some_and(|next| next.value == pair.value && next.version > pair.version + 1);
         if lacks_renewals && exact_revision != Some(mod_revision) {

@@ -21,13 +21,16 @@ use crate::exit::Failure;
 use crate::output::note;
 use crate::output::pair::line_key_of;
 
-/// Delay before retrying an unreachable cluster. Also the minimum interval between comparisons while no key changes.
+/// Delay before retrying an unreachable cluster. While no key changes, it is also the minimum interval between two
+/// comparisons of the keys with the files or variables.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Ratio of idle time to the time spent comparing files. It limits the CPU use for a large directory.
+/// The pause after comparing the files is this many times as long as the comparison, within fixed bounds. This limits
+/// the CPU use for a large directory.
 const REST_PER_COMPARISON: u32 = 50;
 
-/// Ratio of idle time to the time spent listing keys. It limits the load on the cluster for a busy prefix.
+/// The pause after listing the keys is this many times as long as the listing, up to `INTERVAL`. This limits the load
+/// on the cluster for a busy prefix.
 const REST_PER_LISTING: u32 = 10;
 
 /// Interval at which the warning about a persistent problem is repeated.
@@ -125,7 +128,8 @@ struct Source {
 }
 
 impl Source {
-    /// Watches the keys and retries on errors. Returns only if the first listing fails while the cluster is available.
+    /// Watches the keys and retries on errors. Returns an error only before the first successful listing, and never
+    /// because the cluster is unreachable or was replaced.
     async fn run(mut self) -> Error {
         loop {
             let Err(error) = self.follow().await;
@@ -188,8 +192,8 @@ impl Source {
         others.sort_by_key(|other| Reverse((other.is_in_place, self.is_restored(other))));
         let Some(other) = others.into_iter().next() else { return Err(error) };
         let id = &other.status.cluster_id;
-        // If the prefix was empty, accept even an unrelated cluster that has taken over all addresses, because no file
-        // or variable can be lost.
+        // An unrelated cluster may have taken over all addresses. Switching to it is harmless if the prefix was empty,
+        // because no file or variable can then be lost.
         let is_harmless = matches!(error, Error::OtherCluster(_)) && self.newest.borrow().values.is_empty();
         if other.is_in_place && self.is_restored(&other) {
             note(format_args!("the cluster was restored, and now has the ID {id}"));
@@ -214,8 +218,8 @@ impl Source {
         Ok(())
     }
 
-    /// Returns whether the given cluster is a new one that was restored from the watched cluster or from a common
-    /// ancestor.
+    /// Returns whether the other cluster is new, and was restored from the watched cluster or from one of its
+    /// ancestors.
     fn is_restored(&self, OtherCluster { status, .. }: &OtherCluster) -> bool {
         !self.lineage.contains(&status.cluster_id)
             && status.restored_from.iter().any(|ancestor| self.lineage.contains(ancestor))

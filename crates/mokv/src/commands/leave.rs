@@ -46,8 +46,8 @@ impl LeaveArgs {
         };
         let members = client.members().await?;
         let member = confirm_removal(&members, &named, self.yes)?;
-        // Let the last member leave only if the user was warned that this ends the cluster. Otherwise the server must
-        // check again, because other members may have left since the prompt.
+        // If this is the last member, the user was already warned that the cluster ends. If not, the server must check
+        // that it is still not the last one, because other members may have left since the prompt.
         match is_last(member, &members) {
             true => client.leave(&member.node_id.to_string()).await?,
             false => client.leave_unless_last(&member.node_id.to_string()).await?,

@@ -172,7 +172,7 @@ pub(super) fn is_last(member: &Member, members: &[Member]) -> bool {
     members.iter().all(|other| other.node_id == member.node_id || other.name.is_empty())
 }
 
-/// A learner that has not answered the leader for this many milliseconds is not counted as a replacement voter.
+/// A learner is not expected to replace a voter if it has not answered the leader for this many milliseconds.
 const SILENT_MS_MAX: u64 = 1000;
 
 /// Describes how removing `member` would affect the cluster's fault tolerance.

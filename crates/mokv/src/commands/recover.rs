@@ -16,12 +16,13 @@ use crate::input::confirm::confirm;
 use crate::output::facts::{Facts, founded};
 use crate::output::{self, TableOutput};
 
-/// A hint for users of `mokv etcd`. It is appended to the regular instructions, because older data directories do not
-/// record whether the node was started with etcd's flags.
+/// A hint for users of `mokv etcd`, appended to the regular instructions. Other users see it too, because older data
+/// directories do not record whether the node was started with etcd's flags.
 const UNDER_ETCD_FLAGS: &str =
     "\nUnder `mokv etcd`, list all members in --initial-cluster instead, and set --initial-cluster-state existing.";
 
-/// Advice for a directory that was marked unusable, because its old cluster has usually carried on without it.
+/// Advice to print after recovering a data directory that was marked unusable. The old cluster of such a directory is
+/// usually still running.
 const BESIDE_OLD_CLUSTER: &str = "If the old cluster still runs, start only this node, at another address and without \
 `retry-join` or `backup-to`. Otherwise a later restore could take this node's backup for the old cluster's.";
 

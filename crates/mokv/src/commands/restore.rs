@@ -123,8 +123,8 @@ impl Expiries {
         Ok(expiries)
     }
 
-    /// Returns whether `change` can be applied.
-    /// If the restored value had a TTL or a lease, that must be known and must not have expired.
+    /// Returns whether `change` can be applied. A value that had a TTL or a lease can be restored only if its expiry is
+    /// known and has not passed.
     fn allow(&self, change: &Change) -> bool {
         change.new.as_ref().is_none_or(|new| !new.expires) || self.running.contains_key(&change.key)
     }
@@ -167,7 +167,8 @@ impl RestoreArgs {
         let (known, purged_but_present): (Vec<_>, Vec<_>) = plan.left_out.drain(..).partition(is_known);
         plan.left_out = known;
         self.preview(&past, &plan)?;
-        // Warn of purged keys, which cannot be restored. Without --exact, only missing keys need the warning.
+        // Warn about purged keys, because they cannot be restored. Without --exact, leave out the purged keys that
+        // currently exist.
         let mut purged = past.purged.clone();
         purged.retain(|key| self.exact || purged_but_present.iter().all(|change| change.key != key));
         name_skipped(&purged, "whose earlier values were purged", usize::MAX);

@@ -184,9 +184,11 @@ impl UndoArgs {
         )))
     }
 
-    /// Returns the key's state before its last TTL or lease change, or `None` if the last write changed neither.
+    /// Returns the key's state before its last write, to undo a change of its TTL or lease. Returns `None` if that
+    /// state is unknown, or if the key had no TTL or lease either before or after the write.
     ///
-    /// `repeats` lists the known writes of the current value. `recalled` is the fallback if it has fewer than two.
+    /// `repeats` lists the known writes of the current value. If there are fewer than two, `recalled` is used as the
+    /// earlier state.
     async fn before_ttl_change(
         &self,
         client: &Client,

@@ -80,11 +80,11 @@ pub(crate) fn check(level: &str) -> Result<(), Failure> {
     parse(level).map(drop).map_err(|reason| Failure::usage(format!("log-level: {reason}")))
 }
 
-/// Log filter that hides openraft's errors about calls made after Raft has stopped, because every clean shutdown causes
-/// some.
+/// Log filter that hides openraft's errors about calls made after Raft has stopped. Every clean shutdown causes such
+/// errors.
 ///
-/// If a failure stops Raft, that failure is logged separately.
-/// To see these errors, name `openraft::raft` in the filter.
+/// If a failure stops Raft, that failure is logged separately. To see the hidden errors, name `openraft::raft` in the
+/// filter.
 const CALLS_TO_STOPPED_RAFT: &str = "openraft::raft::raft_inner=off,openraft::raft::stream_append=off";
 
 /// Parses the `log-level` setting into a filter. Audit events are included unless they are explicitly disabled.

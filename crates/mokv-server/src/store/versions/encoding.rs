@@ -29,8 +29,8 @@ const REPEAT: u8 = 2;
 const HIDES_EXPIRY_CHANGE: u8 = 4;
 /// Flag: the TTL field holds an absolute deadline. Requires feature level 15.
 const ABSOLUTE: u8 = 8;
-/// Flag: the value is omitted, because the key was set back to it two changes later (A, B, A).
-/// Requires feature level 16.
+/// Flag: the value is left out, because the version two changes later stores the same value (A, B, A). Requires feature
+/// level 16.
 const SHARED: u8 = 16;
 /// Flag: see [`Version::hides_write`]. Requires feature level 20.
 const HIDES_WRITE: u8 = 32;
@@ -60,10 +60,11 @@ pub struct Version {
     pub expires_at_ms: u64,
     /// Whether the write left the value unchanged. Of several such writes in a row, only the last is kept.
     pub is_repeat: bool,
-    /// Whether a dropped write between the previous version and this one added or removed the key's TTL or lease.
+    /// Whether the key gained or lost its TTL or lease in a write that is no longer kept. That write came between the
+    /// previous version and this one.
     pub hides_expiry_change: bool,
-    /// Whether a write between the previous version and this one was dropped. Set only if a transaction changed the key
-    /// twice. Otherwise the gap in `version` shows the dropped write.
+    /// Whether a write between the previous version and this one is no longer kept. Usually a jump in `version` shows
+    /// that, so this flag is set only if a transaction changed the key twice.
     pub hides_write: bool,
 }
 

@@ -27,7 +27,8 @@ impl Versions {
         let copied =
             old.filter(|_| newest.is_none() && keep > 1).map_or(0, |old| record_bytes(key, "", old.value().len()));
         let added = |value_bytes| record_bytes(key, &self.command.author.user, value_bytes) + copied;
-        // A write that keeps its value passes the stored bytes. Comparing them would let tiny requests stall the node.
+        // Compare the pointers first. For a write with `keep_value`, `value` is the stored value itself. Such a request
+        // is tiny, but comparing a large value byte by byte could stall the node.
         let is_same = |current: &[u8]| std::ptr::eq(current, value) || current == value;
         let repeats = is_only_change && old.map(Stored::value).is_some_and(is_same);
         if self.are_distinct && repeats && (newest.is_some() || copied > 0) {
@@ -37,8 +38,8 @@ impl Versions {
             );
         }
         let pushed_out = self.surplus(key, keep - 1).map(|records| self.table.map.measure(&records, u64::MAX).bytes());
-        // A write that reverts the key can share the old version's value only if at least three versions are kept. With
-        // fewer, the write evicts that old version.
+        // If the write reverts the key (A, B, A), the two versions of A share one value. That requires keeping at least
+        // three versions. With fewer, the write evicts the first A.
         let is_shared = is_only_change && keep > 2 && self.would_revert(key, value);
         (added(if is_shared { 0 } else { value.len() }), pushed_out.unwrap_or(0))
     }

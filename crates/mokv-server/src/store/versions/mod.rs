@@ -174,8 +174,8 @@ impl Versions {
         }
     }
 
-    /// Marks `change` if writes were dropped just before the newest version of `key`. Call this before `change`
-    /// overwrites that version, which is the only evidence of those writes.
+    /// Copies to `change` what the newest version of `key` knows about earlier writes that are no longer kept. Call
+    /// this before `change` overwrites that version, or the only evidence of those writes is lost.
     fn inherit_drops(&self, key: &[u8], change: &mut Version) {
         let versions = self.table.map.range(&records_of_key(key)).rev().filter_map(Version::decode).next_tuple();
         if let Some((overwritten, previous)) = versions {
@@ -426,8 +426,8 @@ impl Versions {
 
 /// Returns the size limit for the kept versions of deleted keys under the prefix `rule`.
 ///
-/// It is at most half of the prefix's size limit.
-/// Otherwise these versions could fill the prefix, and deleting keys would free no space.
+/// The result is at most half of the prefix's own size limit. Otherwise the versions of deleted keys could fill the
+/// prefix, and deleting keys would free no space.
 fn deleted_bytes_max(prefixes: &Prefixes, rule: &[u8]) -> u64 {
     let limits = prefixes.of_key(rule).map(|prefix| prefix.rule.max_bytes).filter(|max| *max > 0);
     limits.map(|max| max / 2).fold(DELETED_BYTES_MAX, u64::min)

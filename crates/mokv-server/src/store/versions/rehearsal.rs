@@ -19,8 +19,8 @@ const RECORD_BYTES: usize = 64;
 
 /// A scratch copy of kept versions, for a dry run of a series of changes.
 ///
-/// Between changes, it retains only the versions of deleted keys, because a deletion can evict the versions of other
-/// deleted keys. A write affects only its own key.
+/// A written key's versions are discarded after the write, because they affect no other key. A deleted key's versions
+/// stay in the copy, because a later deletion of another key can evict them.
 pub(in crate::store) struct Rehearsal {
     versions: Versions,
     prefixes: Prefixes,
@@ -28,7 +28,8 @@ pub(in crate::store) struct Rehearsal {
     revision: u64,
     /// The prefixes for which the versions of all deleted keys have been copied.
     copied_rules: BTreeSet<Bytes>,
-    /// Total size of the versions that simulated deletions have created. All others share memory with the store.
+    /// Total size of the versions that simulated deletions have created. The other versions in the copy share their
+    /// memory with the store.
     created_bytes: usize,
 }
 

@@ -1,7 +1,7 @@
-//! Deduplicates the value when a write reverts a key to its previous value, so that an undo fits into a nearly full
-//! prefix.
+//! Stores a value only once if a write reverts a key to it (A, B, A), so that an undo fits into a nearly full prefix.
 //!
-//! Only the newer version stores the value. This is safe, because a key's versions are always dropped oldest first.
+//! Only the newer of the two versions stores the value. This is safe, because a key's versions are always dropped
+//! oldest first.
 
 use std::mem;
 
@@ -18,7 +18,7 @@ impl Versions {
         self.change_with(key, 1, value).is_some()
     }
 
-    /// Drops the duplicate value of each key that `revision` reverted to its previous value.
+    /// For each key that `revision` reverted (A, B, A), removes the value from the older version of A.
     ///
     /// Call this only at the end of a transaction, because until then another operation can change the key again.
     pub(in crate::store) fn share_reverted(&mut self, prefixes: &mut Prefixes, revision: u64) {

@@ -20,8 +20,8 @@ pub(super) struct Files<'a> {
     pub(super) prefix: &'a str,
     /// The managed files. Each is removed when its key no longer exists.
     pub(super) owned: BTreeSet<String>,
-    /// The key-value pairs read at startup, kept until the directory is first updated. A file named after one of these
-    /// keys may be the user's own, so it is not managed yet.
+    /// The keys and values that were read at startup, until the first update of the directory. Their files are not in
+    /// `owned` yet, because an existing file with the same name may belong to the user.
     pub(super) unproven: BTreeMap<String, Bytes>,
     /// Key names that are not usable as file names. Each is reported only once.
     pub(super) refused: BTreeSet<String>,
@@ -41,8 +41,8 @@ impl Files<'_> {
         wanted(keys).find(|(name, value)| differs(name, value)).map(|(name, _)| name)
     }
 
-    /// Handles keys that were deleted between startup and the first update. Marks such a key's file for removal only if
-    /// the contents match the key's value at startup.
+    /// Handles the keys that were deleted between startup and the first update. The file of such a key is marked for
+    /// removal only if it contains the key's value from startup. Any other file may belong to the user.
     fn claim_deleted(&mut self, keys: &Keys) {
         for (name, value) in
             mem::take(&mut self.unproven).into_iter().filter(|(name, _)| !keys.values.contains_key(name))

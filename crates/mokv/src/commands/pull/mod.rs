@@ -162,7 +162,7 @@ impl PullArgs {
         }
     }
 
-    /// Writes all files before running the command, so that the command never sees a partial update.
+    /// Writes all files and only then runs the user's command, so that the command never sees a partial update.
     async fn install(&self, files: &mut Files<'_>, keys: &Keys, signals: &mut ChildSignals) -> Result<(), Failure> {
         files.update(keys)?;
         let ended = self.run_command(keys, signals).await;

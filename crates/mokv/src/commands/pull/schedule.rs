@@ -11,14 +11,14 @@ use crate::commands::follow::Keys;
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// After this many `--check` commands in a row, the keys that passed are written even if newer ones have arrived.
-/// Otherwise, keys that change during every check would never be written.
+/// Maximum number of `--check` runs in a row while keys that have passed wait to be written. Without this limit, no
+/// files would be written if the keys changed during every check.
 const CHECKS_MAX: u32 = 3;
 
 pub(super) enum Step {
-    /// Run `--check` on these new keys before their files are written.
+    /// The keys are new. They must pass `--check` before their files are written.
     Check(Arc<Keys>),
-    /// Write the files of these keys, and run the command.
+    /// The keys were accepted. Their files must be written, and the user's command must run.
     Install(Arc<Keys>),
 }
 

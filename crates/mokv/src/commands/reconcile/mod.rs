@@ -17,7 +17,7 @@ use crate::exit::Failure;
 use crate::output::pair::{line_key, line_key_of_bytes};
 use crate::output::{counted, note};
 
-/// Maximum number of attempts for a transaction that fails only because other keys under the prefix keep changing.
+/// Maximum number of attempts for one transaction. It is retried if only unrelated keys under the prefix have changed.
 const ATTEMPTS_MAX: usize = 10;
 
 /// Number of keys in each transaction of a large restore. It is the nodes' default limit.
@@ -44,9 +44,9 @@ pub(super) struct Goal<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Split {
     Refuse,
-    /// Use several transactions, and stop if another client makes a conflicting change.
+    /// The change is split into several transactions. A conflicting write by another client stops the remaining ones.
     Exclusive,
-    /// Use several transactions, and skip the keys that other clients change.
+    /// The change is split into several transactions. Keys that other clients change meanwhile are skipped.
     BesideWriters,
 }
 
@@ -97,8 +97,8 @@ impl Goal<'_> {
 
     /// Writes the changes of `plan`. Returns `false` if it stopped because another client changed the keys.
     pub(super) async fn apply(&self, plan: &Plan, progress: &mut Progress) -> Result<bool, Failure> {
-        // `mokv restore` skips this stricter client-side check, so that it can undo a change whenever the cluster
-        // accepts the writes.
+        // This size check is stricter than the cluster's own. `mokv restore` skips it, so that an undo never fails here
+        // if the cluster would accept the writes.
         if self.split != Split::BesideWriters {
             self.check_size_after_deletions(&plan.changes).await?;
         }
@@ -148,8 +148,8 @@ impl Goal<'_> {
 
     /// Fails if `changes` would make a prefix exceed its size limit.
     ///
-    /// The cluster's own check misses this if a transaction also deletes keys. It counts the deleted keys' space as
-    /// free, although their kept versions still occupy it.
+    /// The cluster's own check is too lenient for a transaction that also deletes keys. The cluster counts their space
+    /// as free, although their kept versions still occupy it.
     async fn check_size_after_deletions(&self, changes: &[Change]) -> Result<(), Failure> {
         let (deletions, writes): (Vec<_>, Vec<_>) = changes.iter().partition(|change| change.new.is_none());
         if deletions.is_empty() || writes.is_empty() {

@@ -58,8 +58,8 @@ impl EtcdWayArgs {
         for name in cluster.members().keys() {
             parse_node_name(name).map_err(|reason| invalid("initial-cluster", reason))?;
         }
-        // Only warn if the peer URLs differ from those in `--initial-cluster`, because etcd accepts different forms of
-        // the same address, such as a host name and its IP address.
+        // Peer URLs that differ from those in `--initial-cluster` cause a warning, not an error. etcd accepts different
+        // forms of the same address, such as a host name and its IP address.
         if let Some((given, listed)) = given.zip(cluster.members().get(name))
             && Url::sorted(&own) != *listed
         {
@@ -85,8 +85,8 @@ pub(super) fn after_listed_restore(cluster: &InitialCluster, name: &str) -> Stri
     )
 }
 
-/// Returns the warning for restoring only one of several `members`. `source` holds the arguments that select the
-/// backup.
+/// Returns the warning to print if the backup is restored on only one of several `members`. `source` holds the
+/// command-line arguments that select the backup.
 pub(super) fn warning_of_single_restore(members: &InitialCluster, source: &str, data_dir: &Path) -> String {
     let dir = data_dir.display();
     let command = |name| {

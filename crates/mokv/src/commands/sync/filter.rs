@@ -66,8 +66,8 @@ impl Filter {
             return Some("it matches git's ignore rules");
         }
         let (path, _) = self.paths(name, is_folder).last().filter(|_| !is_folder)?;
-        // Also check a symlink's target.
-        // Exempt Kubernetes' `..data` links, because a pattern such as `.*` would match their targets.
+        // For a symlink, also check its target. Skip the targets in a Kubernetes volume, because their folder names
+        // start with `..`, and a pattern such as `.*` would match them all.
         let target = path.canonicalize().ok().filter(|target| *target != path);
         let target = target.as_ref().and_then(|target| target.strip_prefix(&self.root).ok()?.to_str());
         if target.is_some_and(|target| {
