@@ -62,7 +62,8 @@ macro_rules! questions {
                 form: Form(FormRequest) -> FormResponse,
                 /// Asks the leader to let the caller join, or to record the caller's client URLs.
                 announce: Announce(AnnounceRequest) -> AnnounceResponse,
-                /// Tells a node that its peer URL belongs to a member of the caller's cluster.
+                /// Tells a node that the caller's cluster lists it as a member, so that the node does not serve a
+                /// second cluster of its own.
                 claim: Claim(ClaimRequest) -> ClaimResponse,
             }
         }
@@ -166,7 +167,8 @@ pub enum ConnectionClass {
     Log,
     /// Heartbeats, confirmation rounds, votes and leadership transfers.
     Heartbeat,
-    /// Snapshot transfers, and large pings that test only the outgoing direction of a link.
+    /// The connection for snapshot transfers. It also carries large pings that test only the outgoing direction of a
+    /// link.
     Snapshot,
     /// The connection for forwarding client requests to the leader. It also carries join and admin requests.
     Forward,

@@ -88,7 +88,7 @@ pub struct NodeOptions {
     pub limits: Limits,
     /// Maximum size of the store in bytes. At this limit, writes that would grow the store are rejected.
     pub memory_quota: Option<u64>,
-    /// Maximum number of leases in the cluster while this node is the leader.
+    /// Maximum number of leases in the cluster. Only the leader's setting is enforced.
     pub leases_max: usize,
     /// Memory in bytes that the store and a copy loaded from the backup may use together.
     pub states_bytes_max: u64,
@@ -96,10 +96,10 @@ pub struct NodeOptions {
     pub memory_budget: Option<u64>,
     /// Memory in bytes for everything that clients cause, apart from the data that they store. See [`account`].
     pub account_bytes: usize,
-    /// Log growth in bytes that triggers a snapshot.
+    /// Minimum number of bytes by which the log must grow before the next snapshot is taken.
     ///
-    /// The effective threshold is at least a quarter of the store's size, or half if the key-value pairs are large. The
-    /// same amount of log is kept after a snapshot, so that lagging members can catch up.
+    /// A large store raises this threshold to a quarter of the store's size, or to half if its key-value pairs are
+    /// large. The same amount of log is kept after a snapshot, so that lagging members can catch up.
     pub snapshot_log_bytes: u64,
     /// Size of the change history in bytes. The history serves reads at older revisions, and watches that lag
     /// or start in the past.
@@ -111,8 +111,8 @@ pub struct NodeOptions {
     /// Whether this node deletes its data at the next start after leaving the cluster. If set, the node refuses to
     /// leave while it is the last member.
     pub rejoins_after_leave: bool,
-    /// Whether clients are prevented from impersonating a node. This holds if calls between nodes require a node
-    /// certificate, use a separate port, or are disabled.
+    /// Whether it is impossible for a client to pose as a node. True if calls between nodes require a node certificate,
+    /// use a separate port, or are disabled.
     pub requires_tls: bool,
     /// Whether this node refuses to have peers.
     pub is_standalone: bool,
@@ -120,8 +120,8 @@ pub struct NodeOptions {
     pub needs_root_user: bool,
     /// What this node asks of its clients' connections.
     pub clients: ClientPolicy,
-    /// The listen addresses that accept plaintext clients. If the list is empty, [`PlainClients::Loopback`] applies to
-    /// every listen address.
+    /// The listen addresses on which [`PlainClients::Loopback`] and `PlainClients::Listed` accept plaintext clients. An
+    /// empty list means all listen addresses.
     pub plain_listen: Vec<SocketAddr>,
     /// Whether to export metrics under etcd's names, too.
     pub has_etcd_metrics: bool,

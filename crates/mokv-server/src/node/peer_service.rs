@@ -64,11 +64,11 @@ impl PeerService {
     }
 }
 
-/// Holds back the leader's append requests while this node is short of disk space, is about to replace the
-/// leader, or is still checking at startup that its disk was not rolled back.
+/// Decides when the leader's append requests may reach Raft. A request waits while this node is short of disk space, is
+/// about to replace the leader, or is still checking at startup that its disk was not rolled back.
 ///
-/// The stream ends as soon as a request is rejected or only some of its entries are accepted. If the request is rejected
-/// because its leader is outdated, `outdated` first receives the higher vote.
+/// The stream ends as soon as a request is rejected or only some of its entries are accepted. If a request comes from
+/// an outdated leader, the higher vote is sent on `outdated` before the stream ends.
 fn authorize(
     node: Node,
     admission: Admission,
@@ -101,7 +101,8 @@ impl Peer for PeerService {
         let admission = Admission::new(self.node.log().clone(), self.node.raft().term_state().clone());
         let (outdated, mut higher_vote) = oneshot::channel();
         let answers = self.node.raft().append(authorize(self.node.clone(), admission.clone(), requests, outdated));
-        // Send the higher vote to an outdated leader, so that it steps down. No other member may be left to tell it.
+        // Send the higher vote to an outdated leader, so that it steps down. This node may be the only member that can
+        // still tell it.
         let rejection = stream::once(async move { higher_vote.try_recv() })
             .flat_map(stream::iter)
             .map(|vote| Ok(AppendResponse { result: Some(AppendResult::HigherVote(vote)) }));
@@ -206,8 +207,8 @@ impl PeerService {
         if request.pre_vote && self.node.raft().is_round_open() {
             return Ok(VoteResponse { vote: self.node.raft().greeting(0).vote, granted: false, last_log_id: None });
         }
-        // Raft normally refuses to vote shortly after a heartbeat, except in a leadership transfer. Mark the request as
-        // a transfer if the leader has exited, is suspected of failing, or has not contacted this node since startup.
+        // Do not delay the vote if the leader seems absent (see `absent_leader`). Raft refuses to vote shortly after a
+        // heartbeat, except in a leadership transfer, so mark the request as a transfer.
         if let Some(leader) = self.node.failover().absent_leader() {
             if request.pre_vote {
                 return Ok(self.node.failover().would_vote(&request));

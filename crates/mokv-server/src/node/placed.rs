@@ -10,13 +10,13 @@ pub struct Placed {
     pub number: u64,
     /// The term that the follower requires, if any. The write must not be proposed in another term.
     pub term: Option<u64>,
-    /// Channel for sending the write's log position to the follower. `None` if the follower must wait for the leader to
-    /// commit the write.
+    /// Channel that tells the follower the write's log position, so that the follower can commit the write without
+    /// waiting for the leader. `None` if the follower must wait.
     pub follower: Option<mpsc::UnboundedSender<Placement>>,
 }
 
 impl Placed {
-    /// Disables the follower's early commit for this write, but keeps the required `term`.
+    /// Drops the channel to the follower, which must then wait for the leader to commit the write. Keeps `term`.
     pub(super) fn untold(self) -> Self {
         Self { follower: None, ..self }
     }

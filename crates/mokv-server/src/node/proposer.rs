@@ -204,7 +204,8 @@ impl Proposer {
         self.propose_growing(group, placed, None).await
     }
 
-    /// Like [`Proposer::propose`], but holds the memory quota reservation `growth` until the commands are applied.
+    /// Like [`Proposer::propose`], for commands that have reserved memory quota. Holds the reservation, `growth`, until
+    /// the commands are applied.
     pub(super) async fn propose_growing(
         &self,
         group: Group,
@@ -355,8 +356,10 @@ impl Proposing {
         self.raft.counters().nearest().is_none_or(|nearest| nearest <= NEAR)
     }
 
-    /// Proposes `groups` as one batch in `term`. `forwarded` holds the writes that followers may commit early, each with its index
-    /// among the batch's commands.
+    /// Proposes `groups` as one batch in `term`.
+    ///
+    /// `forwarded` lists the writes that a follower has forwarded and may commit without waiting for the leader. Each
+    /// write is paired with its index among the batch's commands.
     async fn propose(
         &self,
         groups: Vec<Group>,

@@ -1,7 +1,7 @@
 //! Enforces the memory quota. The leader admits a write based on its growth: the bytes that it adds to the store.
 //!
 //! A write's growth depends on earlier writes, so each write in flight reserves its worst-case growth. If the total
-//! would exceed the quota, a new write waits for the earlier ones to finish, after which its exact growth is known.
+//! would exceed the quota, a new write waits for the earlier ones to finish. Its exact growth is then known.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -65,15 +65,15 @@ struct Usage {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
-    /// Propose the write, and reserve this many bytes while it is in flight.
+    /// The write may be proposed. It reserves this many bytes while it is in flight.
     Admit(u64),
     Wait,
     Refuse,
 }
 
 impl Usage {
-    /// Decides whether a write fits the quota. `at_most` is the most bytes that it could add to the store. `now`
-    /// computes the bytes that it would add if applied now.
+    /// Decides whether a write fits the quota. `at_most` is the most bytes that the write could add to the store. The
+    /// closure `now` computes how many bytes it would add to the store's current contents.
     fn decide(self, at_most: u64, now: impl FnOnce() -> u64) -> Decision {
         let Self { used, in_flight, quota, slack } = self;
         let limit = quota.saturating_add(slack);
@@ -91,11 +91,12 @@ impl Usage {
 }
 
 impl Node {
-    /// Reserves memory quota for `command`. Waits for the writes in flight if they determine whether it fits.
+    /// Reserves memory quota for `command`. Close to the quota, it may first have to wait for earlier writes to finish,
+    /// to learn whether `command` fits.
     pub(super) async fn admit_growth(&self, command: &Command) -> Result<Option<Growth>, RequestError> {
         match self.try_admit_growth(std::slice::from_ref(command), false) {
             Some(decided) => decided,
-            // Boxed, to keep the future of every write small.
+            // Box this rarely needed future, because it would otherwise enlarge every write's future.
             None => Box::pin(self.wait_for_growth(command)).await,
         }
     }

@@ -100,8 +100,9 @@ impl ReadinessCheck {
         halted.or(stopping).or(leadership.failure).or(stopped).or(outside).map_or(Ok(()), Err)
     }
 
-    /// Checks that this node has published its client URLs and, if it was added as a voter, has been promoted.
-    /// Operators rely on this when they replace members one at a time.
+    /// Checks that this node has finished joining its cluster, so that an operator can safely replace the next member.
+    ///
+    /// The node must have published its client URLs. A node that was added as a voter must also have been promoted.
     fn check_listed(&self) -> Result<(), String> {
         if self.etcd.as_ref().is_none_or(EtcdMode::is_upgrading) || self.shortage.borrow().of_disk {
             return Ok(());
@@ -149,8 +150,8 @@ impl ReadinessCheck {
             false if self.parts.log.has_room() => "the node is missing recent writes",
             false => "the disk is full, so the node is missing recent writes",
         };
-        // Report `Behind` only if committed entries have not been applied, because that state ends the clients'
-        // watches. If all are applied, the watches are still up to date.
+        // `Behind` ends the clients' watches, so report it only if a committed entry is still waiting to be applied.
+        // Otherwise, the watches are up to date.
         let misses_commits = raft.progress().committed > progress.borrow().applied.map_or(0, |at| at.index);
         let why = self.with_disk(why.into());
         Err(if misses_commits { Readiness::Behind(why) } else { Readiness::NotReady(why) })

@@ -53,10 +53,10 @@ impl HistoryFile {
         self.data_dir.snapshot_dir().join(FILE_NAME)
     }
 
-    /// Returns the ID of the node's latest start, which the history file must match.
+    /// Returns the ID of the node's latest start. The history file is loaded only if it was saved with this ID.
     ///
-    /// A mismatch means that an older release has run since the file was saved, and may have purged values that the
-    /// file still contains.
+    /// The node deletes the file at every start, so a different ID means that an older release has run in between. That
+    /// release may have purged values that the file still contains.
     fn start(&self) -> u64 {
         self.data_dir.identity().incarnations.start().number
     }
@@ -81,8 +81,8 @@ impl HistoryFile {
         }
     }
 
-    /// Loads the saved history into `store`, which must hold the snapshot. Then deletes the file. A failure is only
-    /// logged.
+    /// Loads the saved history into `store`, and then deletes the file. The snapshot must already be loaded into
+    /// `store`. A failure is only logged.
     pub(super) async fn load(&self, store: &Store) {
         let (disk, path, start, store) = (self.data_dir.disk(), self.path(), self.start(), store.clone());
         let loading = async move {

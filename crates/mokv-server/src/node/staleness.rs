@@ -41,7 +41,7 @@ impl Staleness {
 }
 
 impl Node {
-    /// Fails if a load balancer should send clients to another node. A short election does not make this fail.
+    /// Returns an error if a load balancer should send clients to another node. A short election causes no error.
     pub(crate) fn check_ready(&self) -> Result<(), RequestError> {
         self.inner.leader.refusal().map_or(Ok(()), Err)?;
         self.check_has_data()?;
@@ -77,7 +77,7 @@ impl Node {
     }
 }
 
-/// Returns a channel that says why the node is stale. It holds `None` until the node has been stale for `patience`.
+/// Returns a channel that says why the node is stale. Staleness is reported only after it has lasted for `patience`.
 pub(super) fn watch(
     tasks: &Tasks,
     readiness: watch::Receiver<Readiness>,

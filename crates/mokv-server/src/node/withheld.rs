@@ -1,7 +1,8 @@
-//! Tracks the old revisions that a node withholds from clients after startup, because they may contain purged values.
+//! Tracks the old revisions that clients may not read after startup, because they may contain purged values.
 //!
-//! A disk rollback can undo purges, so the backup must first be checked for purges that the node lacks.
-//! `backup/purge_wait.rs` decides which revisions to withhold, and `Gate` blocks the reads.
+//! A purge erases the old values of a key, but rolling back the disks brings them back. The node therefore
+//! blocks reads of old revisions until the backup has been checked for purges that were undone in this way.
+//! `backup/purge_wait.rs` decides which revisions to block, and `Gate` blocks the reads.
 
 use mokv_proto::phrases::WITHHELD;
 use tokio::sync::watch;
@@ -21,7 +22,7 @@ pub(crate) struct Withheld(watch::Sender<State>);
 #[derive(Clone, Copy, Default)]
 struct State {
     before: u64,
-    /// Whether checking the backup for purges is taking too long. If so, reads of unchecked revisions fail instead of
+    /// Whether the check of the backup for purges is overdue. If so, reads of unchecked revisions fail instead of
     /// waiting.
     is_overdue: bool,
     /// Whether this node serves old revisions without waiting until the backup has been checked for purges.
@@ -45,7 +46,7 @@ impl Withheld {
         self.0.send_modify(|state| state.before = state.before.min(revision));
     }
 
-    /// Sets whether checking the backup for purges is taking too long. If so, blocked reads fail instead of waiting.
+    /// Sets whether the check of the backup for purges is overdue. If so, blocked reads fail instead of waiting.
     pub(crate) fn set_overdue(&self, is_overdue: bool) {
         self.0.send_modify(|state| state.is_overdue = is_overdue);
     }
@@ -70,14 +71,15 @@ impl Withheld {
         self.0.borrow().before
     }
 
-    /// Returns the oldest readable revision if checking the backup for purges is taking too long. Returns `None`
-    /// otherwise, or if all revisions are still blocked.
+    /// Returns the oldest revision that clients may read while the check of the backup for purges is overdue. Returns
+    /// `None` if the check is not overdue, or if all or none of the old revisions are blocked.
     pub(crate) fn overdue_before(&self) -> Option<u64> {
         let state = *self.0.borrow();
         Some(state.oldest_served()).filter(|oldest| state.is_overdue && (1..ALL).contains(oldest))
     }
 
-    /// Returns whether reads of old revisions have timed out waiting for this node to catch up with a leader.
+    /// Returns whether all old revisions are still blocked, because this node has not caught up with a leader in time
+    /// after startup.
     pub(crate) fn is_all_overdue(&self) -> bool {
         let state = *self.0.borrow();
         state.is_overdue && state.oldest_served() == ALL
@@ -88,14 +90,14 @@ impl Withheld {
         drop(self.0.subscribe().wait_for(|state| state.before == 0).await);
     }
 
-    /// Waits until clients may read `revision`. Fails at `deadline`, or earlier if checking the backup for purges is
-    /// taking too long.
+    /// Waits until clients may read `revision`. Fails at `deadline`, or as soon as the check of the backup for purges
+    /// is overdue.
     pub(crate) async fn require(&self, revision: u64, deadline: Instant) -> Result<(), RequestError> {
         if revision >= self.oldest_served() {
             return Ok(());
         }
         let mut state = self.0.subscribe();
-        // Boxed, to keep the future of every read small.
+        // Box this rarely needed future, because it would otherwise enlarge every read's future.
         drop(
             Box::pin(timeout_at(
                 deadline,

@@ -46,8 +46,8 @@ impl FirstMembers<'_> {
     }
 }
 
-/// Returns the etcd metadata of each named member in the store's membership. Empty unless the cluster was started with
-/// etcd's flags.
+/// Returns the etcd metadata of the members in the store's membership, skipping members without a name. Empty unless
+/// the cluster was started with etcd's flags.
 pub(super) fn labels_in(store: &Store) -> Vec<EtcdLabel> {
     let Some(Ok(stored)) = store.checkpoint().map(|state| decode_membership(state.membership())) else {
         return Vec::new();

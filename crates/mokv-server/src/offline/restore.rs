@@ -101,8 +101,8 @@ pub async fn restore_from(
         labels,
         notes,
     } = read(tasks, disk, source).await?;
-    // The address stays empty, because it is unknown until the node starts. If the old cluster had several members,
-    // expect them to rejoin. If it had one member, this node replaces that member.
+    // This node's address stays empty, because it is unknown until the node starts. If the old cluster had several
+    // members, expect them to rejoin. If it had only one, this node replaces that member.
     let info = MemberInfo::new(initial_member.name.clone(), String::new());
     let expected = if labels.len() > 1 { &labels[..] } else { &[] };
     let skipped = initial_member.revisions_skipped;

@@ -28,7 +28,8 @@ impl Raft {
         let (synced, term_state, log) = (self.log.when_synced(batch), self.term_state.clone(), self.log.clone());
         async move {
             let entry = log_id_to_proto(&synced.await.ok()?);
-            // Use at most half of the follower's emergency disk space, to leave the rest for a new leader's entries.
+            // If the follower's disk fills up, the entries that it still lacks must fit into its emergency disk space.
+            // They may use only half of that space, because a new leader's entries need the rest.
             let fits = |index| log.bytes_since(index) <= log.allowance_bytes() / 2;
             let can_commit = term_state.acknowledged_with_room().is_some_and(fits) || mutant!(AnnounceAlways);
             (can_commit && term_state.announce(entry)).then_some(entry)

@@ -21,7 +21,8 @@ pub(super) const ROUND_MAX: Duration = Duration::from_secs(10);
 /// Tracks whether the last election in which this node voted is still running. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct ElectionRound {
-    /// The initial backoff. Each failed election gives the next one more time.
+    /// The initial backoff for the extra time that an election gets to finish. Each failed election increases that
+    /// time.
     first_backoff: Backoff,
     state: Arc<Mutex<State>>,
     /// The term of the latest vote. Updated before the vote is written to disk.
@@ -62,8 +63,10 @@ impl ElectionRound {
         }
     }
 
-    /// Records that `vote` has been written to disk. If there is no winner yet, the election counts as running for
-    /// twice the duration of the write, plus the backoff.
+    /// Records that `vote` has been written to disk.
+    ///
+    /// If the election has no winner yet, it counts as running for a limited time: twice the duration of the write,
+    /// plus extra time if earlier elections have failed.
     pub(super) fn end_save(&self, vote: &Vote) {
         let mut state = self.lock();
         let took = state.saving_since.take().map(|since| since.elapsed()).unwrap_or_default();

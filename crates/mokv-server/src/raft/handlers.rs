@@ -50,7 +50,8 @@ impl Raft {
             .vote
             .as_ref()
             .ok_or_else(|| tonic::Status::invalid_argument("the request is missing the `vote` field"))?;
-        // Older releases do not say which leader started a leadership transfer, so assume this node's current leader.
+        // Older releases do not say which leader started a leadership transfer. Assume that it was the leader that this
+        // node currently follows.
         let own_vote = || request.leadership_transfer.then(|| self.raft.metrics().borrow_watched().vote);
         let question = VoteRequest {
             vote: vote_from_proto(vote),

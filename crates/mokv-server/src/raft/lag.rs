@@ -18,11 +18,12 @@ use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::store::Position;
 
-/// A node that is still making progress may lag this many times longer than a stalled node.
+/// Multiplier of the lag limit for a node that is behind but still making progress. A stalled node gets the plain
+/// limit.
 const BEHIND_TIMES: u32 = 4;
 
-/// Number of disk syncs to allow for in the lag limit. An entry may wait for the sync in progress, and then for its
-/// own.
+/// The lag limit includes the time for this many disk syncs. An entry may wait for the sync in progress, and then for
+/// its own sync.
 const SYNCS: u32 = 2;
 
 /// Maximum number of log positions to track for one node. Newer ones are dropped, because the oldest determines the

@@ -66,7 +66,7 @@ pub struct Replacement {
     pub term: u64,
     /// What this node has observed.
     pub reason: String,
-    /// Whether the leader is being replaced because it is unhealthy, as opposed to having exited.
+    /// Whether this node has found the leader unhealthy. False if the leader has exited or handed over, for example.
     pub is_unfit: bool,
 }
 

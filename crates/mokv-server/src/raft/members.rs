@@ -186,8 +186,11 @@ pub enum ChangeError {
     /// This node is not the leader. The change had no effect.
     #[error("this node is not the leader")]
     NotLeader,
-    /// Another change is in progress, the membership has changed since the caller read it, or a new leader has not
-    /// committed its first entry yet. The request had no effect.
+    /// The request had no effect, for one of these reasons:
+    ///
+    /// - Another membership change is in progress.
+    /// - The membership has changed since the caller read it.
+    /// - A new leader has not committed its first entry yet.
     #[error("another membership change is in progress")]
     InProgress,
     /// The change is invalid for the current membership and had no effect.
@@ -216,8 +219,8 @@ impl Raft {
 
     /// Like [`Raft::initialize`], for nodes that were all restored to the same state with the membership `restored`.
     ///
-    /// openraft can initialize only an empty log. Instead, each node appends the same membership entry as if it came
-    /// from a leader with ID 0. No real node has that ID.
+    /// openraft can initialize only an empty log, and a restored log is not empty. Each node therefore appends the same
+    /// membership entry, as if it came from a leader with ID 0. No real node has that ID.
     pub(crate) async fn initialize_restored(
         &self,
         restored: &Members,
@@ -240,7 +243,8 @@ impl Raft {
         }
     }
 
-    /// Returns whether the latest or the committed membership has several members without a peer URL.
+    /// Returns whether the cluster has yet to switch its Raft traffic to etcd-style peer URLs. That is the case if two
+    /// or more members lack a peer URL, in either the latest or the committed membership.
     pub(crate) fn has_members_without_peer_urls(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -75,7 +75,7 @@ impl Default for NetworkOptions {
     }
 }
 
-/// The status code by which a member says that it could not store a snapshot. A broken connection never causes it.
+/// The status code that a member returns if it could not store a snapshot. A broken connection never yields this code.
 pub(crate) const SNAPSHOT_NOT_STORED: Code = Code::Aborted;
 
 /// Factory for the clients that openraft uses to reach other members.
@@ -340,8 +340,9 @@ impl MemberClient {
         pre_vote: bool,
         option: &RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        // A disk rollback may have erased this node's vote in a term that was reported at startup. Winning that term
-        // could give it two leaders. Return a refusal instead, which makes openraft continue above that term.
+        // Campaign only above the highest term that the other members reported when this node started. This node may
+        // already have voted in the terms up to that one, and a disk rollback may have erased the vote. Winning such a
+        // term could give the term two leaders. So fake a refusal, which makes openraft move on to a higher term.
         if let Some(reported) = self.term_state.reported_term()
             && request.vote.leader_id.term <= reported
         {

@@ -1,8 +1,8 @@
-//! Delays lease renewals slightly, so that renewals from many quiet streams share one log entry.
+//! Delays lease renewals slightly, so that renewals from many idle keep-alive streams share one log entry.
 //!
 //! Every renewal must be synced to the log, and one sync costs the same for one renewal as for hundreds. Renewals on an
-//! idle stream therefore wait for the next wall-clock tick, which all nodes reach at about the same time. Renewals on a
-//! busy stream never wait, because that would limit the stream's rate.
+//! idle stream therefore wait for the next tick: a multiple of `TICK` on the wall clock. All nodes reach a tick at
+//! about the same time. Renewals on a busy stream never wait, because that would limit the stream's rate.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::environment::lock::Locked;
 
-/// Maximum delay of a renewal. A stream counts as idle after the same time without traffic.
+/// Maximum delay of a renewal. Also the time without traffic after which a stream counts as idle.
 const TICK: Duration = Duration::from_millis(40);
 
 /// A renewal is never delayed if its lease expires sooner than this.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Maximum number of the leader's commit indexes to remember while waiting for this node to apply them. At the limit, a
+/// Maximum number of commit indexes from the leader that are remembered until this node applies them. At the limit, a
 /// new index overwrites the most recent one.
 const PENDING_MAX: usize = 16;
 

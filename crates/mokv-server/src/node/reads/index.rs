@@ -1,10 +1,10 @@
 //! Batches requests for the read index, which is the log index that a linearizable read must wait for.
 //!
-//! A request is called a round. A read cannot join a round that has already started, because the result could miss a
-//! recent write. Reads that arrive during a round share the next one.
+//! A round is one read index request, shared by a batch of reads. A read cannot join a round that has already started,
+//! because the result could miss a recent write. Reads that arrive during a round share the next one.
 //!
-//! Between nodes that are close to each other, the next round starts when the last has ended. That keeps batches large.
-//! Between distant nodes, waiting would cost a second round trip, so rounds overlap.
+//! If the nodes are close to each other, a round starts only after the previous one has ended. That keeps batches
+//! large. If they are far apart, rounds overlap, because waiting would cost a read a second network round trip.
 
 use std::future::Future;
 use std::time::Duration;
@@ -26,7 +26,7 @@ const QUEUE_MAX: usize = 64 * 1024;
 /// Round-trip time above which rounds overlap.
 const DISTANT: Duration = Duration::from_micros(750);
 
-/// Number of overlapping rounds that may start within one round trip.
+/// Maximum number of read index requests that may start within one network round-trip time.
 const ROUNDS_PER_TRIP: u32 = 16;
 
 /// Minimum time between the starts of overlapping rounds.
@@ -35,8 +35,8 @@ const GAP_MIN: Duration = Duration::from_micros(250);
 /// Maximum number of read index requests in flight. It is reached only if responses stop arriving.
 const ROUNDS_MAX: usize = 32;
 
-/// Length of a window for measuring the round-trip time. The estimate is the duration of the fastest request in the
-/// current or previous window.
+/// Length of one window for measuring the round-trip time. That time is estimated as the duration of the fastest
+/// request in the current or previous window.
 const PERIOD: Duration = Duration::from_secs(2);
 
 /// Whether a read index request (a round) may start before the previous one has finished.
@@ -44,7 +44,8 @@ const PERIOD: Duration = Duration::from_secs(2);
 pub enum Overlap {
     /// One round at a time.
     Never,
-    /// Rounds overlap if they take long because the nodes are far apart.
+    /// If the nodes are far apart, a read index request is slow. The next request may then start before the previous
+    /// one has finished.
     IfDistant,
 }
 
@@ -69,7 +70,8 @@ impl Pace {
         self.shortest[0] = Some(self.shortest[0].map_or(now - began, |shortest| shortest.min(now - began)));
     }
 
-    /// Returns when the next round may start, or `None` if it must wait for one of the rounds `in_flight` to end.
+    /// Returns when the next read index request may start, or `None` if a running request must finish first.
+    /// `in_flight` is the number of running requests.
     fn next_start(&self, in_flight: usize) -> Option<Instant> {
         if in_flight == 0 {
             return Some(self.last_began);

@@ -85,7 +85,7 @@ impl Node {
                 if self.inner.store.progress().borrow().covers(read_index) {
                     return Ok(());
                 }
-                // Box this rarely needed future, to keep the future of every read small.
+                // Box this rarely needed future, because it would otherwise enlarge every read's future.
                 Box::pin(self.await_applied(read_index, began, deadline)).await
             };
             tokio::select! {

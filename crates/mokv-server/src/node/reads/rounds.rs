@@ -2,7 +2,8 @@
 //! must apply before it serves a linearizable read.
 //!
 //! Concurrent requests are combined by two batchers:
-//! - `any` works on every node. It runs one confirmation round for each batch, and asks the leader if that fails.
+//! - `any` works on every node. It asks the leader for the index, and in parallel asks the voters to confirm the
+//!   leader's term. If this confirmation fails, it falls back to the `leader` batcher on the leader.
 //! - `leader` works only on the leader, and confirms its leadership with openraft's heartbeats.
 
 use std::sync::{Arc, Mutex};
@@ -76,7 +77,7 @@ impl ReadIndexRounds {
         &self.leader
     }
 
-    /// Returns the batcher that finds the log index that a linearizable read must wait for. It works on every node.
+    /// Returns the batcher that fetches read indexes on any node, whether or not the node is the leader.
     pub fn any(&self) -> &ReadIndexBatcher {
         &self.any
     }

@@ -55,8 +55,10 @@ struct Group {
 }
 
 impl Group {
-    /// Wakes the waiting watchers that `woken_by` selects. The closure maps a watcher's last read revision to the
-    /// revision to wake it for, or to `None` to leave it waiting.
+    /// Wakes the waiting watchers that `woken_by` selects.
+    ///
+    /// `woken_by` receives the last revision that a watcher has read. It returns the revision that the watcher must
+    /// read next, or `None` to leave the watcher waiting.
     fn wake(
         &mut self,
         states: &mut Slab<State>,

@@ -195,8 +195,8 @@ impl Shared {
     }
 }
 
-/// Runs one step of the search for compacted changes that a watcher has missed. If the search ends without finding any,
-/// returns the revision to resume from.
+/// Runs one step of `search`, which checks whether a compaction has removed changes that a watcher has not read yet.
+/// Fails if so. Once the search has ended without finding any, returns the revision after which the watcher resumes.
 fn poll_search(search: &mut Search, cx: &mut Context<'_>) -> Poll<Result<u64, Compacted>> {
     match search.step()? {
         Some(seen) => Poll::Ready(Ok(seen)),
@@ -216,7 +216,7 @@ pub struct Watcher {
     is_within: bool,
     /// Whether the watcher has read all changes so far. If so, its next poll waits in the hub.
     is_at_end: bool,
-    /// Progress of the check for missed changes after a compaction.
+    /// The running check of whether a compaction has removed changes that this watcher has not read yet.
     search: Option<Search>,
 }
 

@@ -128,7 +128,7 @@ pub(super) struct Nodes<'a> {
     buckets: BTreeMap<&'static str, Entries<'a>>,
     /// The root's entries for the complete buckets.
     headers: Vec<Element>,
-    /// The last node on each level of the current tree, starting with the leaf.
+    /// The node that is being filled on each level of the current B-tree, from the leaf upwards.
     levels: Vec<OpenNode>,
     encoded: VecDeque<Vec<u8>>,
     layout: Layout,
@@ -154,8 +154,8 @@ impl<'a> Nodes<'a> {
         let node = &mut self.levels[level];
         node.bytes += element.bytes();
         node.elements.push(element);
-        // Give each branch node at least two children, because bbolt panics when it deletes a key under a branch with
-        // only one.
+        // Give each branch node at least two children. bbolt panics when it deletes a key under a branch that has only
+        // one child.
         let elements_min = if level == 0 { 1 } else { 2 };
         if PAGE_HEADER_BYTES + node.bytes > NODE_BYTES && node.elements.len() >= 2 * elements_min {
             let full: Vec<_> = node.elements.drain(..node.elements.len() - elements_min).collect();

@@ -1,7 +1,8 @@
-//! Stores absolute expiry times in an etcd snapshot, in a bucket that etcd ignores.
+//! Stores the absolute expiry times of keys in an etcd snapshot, in a bucket that etcd ignores.
 //!
-//! In etcd, a key with an expiry time is attached to a lease instead. A restore into mökv replaces that lease with the
-//! original time. The times are indexed by revision, so overwriting a key in etcd invalidates its expiry time.
+//! etcd has no expiry times, so the snapshot also attaches each such key to a lease. A restore into mökv replaces that
+//! lease with the original time. Each time is stored under the revision that wrote its key. If etcd overwrites the key,
+//! the revision changes, and the time no longer applies.
 
 use std::collections::BTreeMap;
 

@@ -143,7 +143,7 @@ impl EtcdExport {
             (change, pair.encode_to_vec())
         });
         // `etcdutl` reads the store's revision from the last change in the file. If no key has the current revision,
-        // append a dummy deletion that has it. Clients never see the deletion, because its key is empty.
+        // append a dummy deletion at that revision. Clients never see the deletion, because its key is empty.
         let deletion = ([change_key(self.revision(), 0), b"t".into()].concat(), Vec::new());
         Box::new(puts.chain((self.pairs.last_revision() < self.revision()).then_some(deletion)))
     }

@@ -22,12 +22,12 @@ const DIGITS: usize = 20;
 
 /// How to allocate disk space for a new segment. Unwritten parts of the file always read as zeros.
 pub(super) enum Allocation {
-    /// Fills the file with zeros, which makes later syncs faster.
+    /// The file is filled with zeros, which makes later syncs faster.
     ///
-    /// The file grows in small steps, to avoid delaying concurrent syncs of the log. The channel holds the current
-    /// limit on the file's size, in bytes.
+    /// The file grows in small steps, to avoid delaying concurrent syncs of the log. The log writer uses the channel to
+    /// say how far the file may grow, in bytes.
     Zeros(watch::Receiver<u64>),
-    /// Reserves the space without writing to it, so that each byte is written only once.
+    /// The space is reserved but not filled, so that each byte is written only once.
     Reserved,
 }
 
@@ -108,7 +108,8 @@ impl Segment {
     }
 }
 
-/// Fills a file with `size` zeros. The file grows only as far as the value in `wanted`, which the log writer raises.
+/// Fills a file with zeros, up to `size` bytes. The log writer sets the pace: the file grows only as far as the current
+/// value of `wanted`.
 async fn fill(file: &dyn File, size: u64, mut wanted: watch::Receiver<u64>) -> io::Result<()> {
     let mut filled = 0;
     while filled + PIECE_BYTES < size {

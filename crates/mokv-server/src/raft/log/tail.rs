@@ -24,8 +24,8 @@ const MEMBER_BYTES: u64 = 128;
 /// Minimum interval between sampled entry timestamps.
 const TIMES_APART: Duration = Duration::from_secs(1);
 
-/// A committed entry leaves the cache when it is this much older than the newest entry. Only a lagging follower still
-/// needs it.
+/// Maximum age of a committed entry in the cache, measured against the newest entry. Only a lagging follower still
+/// needs older entries.
 const CACHED_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// Error returned when an appended entry does not have the next expected index.

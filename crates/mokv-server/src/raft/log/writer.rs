@@ -216,8 +216,8 @@ struct Group {
 /// before the current segment is half full.
 const PACE: u64 = 3;
 
-/// Average bytes per sync at which the log stops filling new segments with zeros. Zero-filling speeds up syncs, but at
-/// this size, writing every byte twice costs more than it saves.
+/// If the average sync writes at least this many bytes, new segments are not filled with zeros. Zero-filling speeds up
+/// syncs, but it writes every byte twice. With large syncs, that costs more than it saves.
 const LARGE_SYNC_BYTES: u64 = 32 << 10;
 
 /// Number of recent segments that stay in the operating system's page cache, including the one being written.
@@ -286,7 +286,7 @@ impl Writer {
             requests,
             segments: recovered.segments,
             offset: recovered.offset,
-            // The number of syncs before a restart is unknown, so assume one for each 4 KiB page.
+            // The number of times that this segment was synced before the restart is unknown. Assume once per 4 KiB.
             syncs: recovered.offset / 4096,
             last_record: recovered.last_record,
             synced_record: recovered.last_record,

@@ -1,7 +1,7 @@
 //! Estimates the current time on each voter's clocks from the readings in its ping responses.
 //!
-//! An estimate is the reading plus its age. The exact age is unknown: measuring it from when the ping was sent gives an
-//! upper bound, and measuring it from when the response arrived gives a lower bound.
+//! An estimate is the reading plus the reading's age. The exact age is unknown. It is at most the time since the ping
+//! was sent, and at least the time since the response arrived.
 
 use std::time::Duration;
 
@@ -44,9 +44,10 @@ pub(super) fn majority_time(
     times.get(if mutant!(OneClockDecides) { 0 } else { majority(voters) - 1 }).copied()
 }
 
-/// Returns an upper bound for the leader's clock readings at `now`, or `None` if no leader has answered recently.
+/// Returns an upper bound for the time on the leader's clocks at `now`. The leader expires keys by these clocks.
+/// Returns `None` if no leader has answered recently.
 ///
-/// The bound also holds for a later leader, because cluster time pauses during an election.
+/// The bound also holds for a later leader, because the replicated clock (cluster time) pauses during an election.
 pub(super) fn leader_time(samples: impl Iterator<Item = Sample>, now: Instant) -> Option<LeaderTime> {
     let recent = samples.filter(|sample| sample.is_recent(now));
     let of_leaders = recent.filter_map(|sample| Some((sample.clocks.leader?, micros(now - sample.sent))));

@@ -28,8 +28,8 @@ const POOR_SHARE: f64 = 0.1;
 /// a link `Poor`.
 const WEIGHT_MAX: f64 = 0.045;
 
-/// Maximum time to wait for stalled connections to recover, as a multiple of the ping timeout. Keepalive closes any
-/// connection that stalls for longer.
+/// Maximum extra time that the other connections get to recover after pings have stalled, as a multiple of the ping
+/// timeout. Keepalive closes any connection that stalls for longer.
 const RESUME_MAX: u32 = 5;
 
 /// The quality of a link, from best to worst. `Doubtful` separates good links from poor ones, so that small random
@@ -70,8 +70,10 @@ pub struct Link {
     pub is_refused: bool,
     /// When the last answer arrived.
     pub answered: Option<Instant>,
-    /// When all connections to the voter should have recovered from the last stall. TCP doubles its retransmission
-    /// timeout each time, so another connection may stall for twice as long as the pings did.
+    /// The time by which all connections to the voter should have recovered from the last stall.
+    ///
+    /// The other connections may stall for twice as long as the pings did, because TCP doubles its timeout after each
+    /// retransmission.
     pub resumed: Instant,
     /// When the last ping from the voter arrived.
     pub called: Instant,
@@ -79,7 +81,8 @@ pub struct Link {
     late_share: f64,
     /// The voter's latest health report. `None` if it has sent none yet, or runs an older version.
     pub health: Option<Health>,
-    /// The entries that the leader is waiting for this node to acknowledge, and when the leader first reported them.
+    /// The entries that this node has not acknowledged yet, according to the leader. The `Instant` is when the leader
+    /// first reported them.
     pub unacknowledged: Option<(Unacknowledged, Instant)>,
     pub(super) clocks: Option<Sample>,
     /// The voter's Redis port, as reported in its latest ping response.

@@ -44,12 +44,12 @@ const PEER_PING_HEARTBEATS: u32 = 2;
 /// Size of a large ping in bytes. It fills at least one full packet, even with jumbo frames.
 const LARGE_PING_BYTES: usize = 10_000;
 
-/// Initial and maximum time for which an unhealthy leader is barred from leading again after being replaced. The time
-/// doubles if the node is replaced again after its bar has expired.
+/// Initial and maximum length of the ban that keeps a replaced, unhealthy leader from leading again. The length doubles
+/// if the node is replaced again after its ban has expired.
 const BAR_MIN: Duration = Duration::from_secs(60);
 const BAR_MAX: Duration = Duration::from_secs(3600);
 
-/// A disk counts as much slower than another if its writes take at least this many times as long.
+/// A disk counts as much slower than another if its writes take more than this many times as long.
 const SLOWER_TIMES: u32 = 4;
 
 /// Returns a node's current disk latency, taking any write in progress into account.
@@ -74,7 +74,7 @@ pub struct Links {
 #[derive(Default)]
 struct State {
     links: BTreeMap<NodeId, Link>,
-    /// The nodes that were barred from leading because they were unhealthy leaders. May include this node.
+    /// The bans on nodes that were unhealthy leaders. This node may have one too.
     bars: BTreeMap<NodeId, Bar>,
     served_in_term: u64,
     is_stopping: bool,
@@ -158,7 +158,8 @@ impl Links {
         let earlier = state.bars.remove(&node).filter(|bar| now < bar.end + BAR_MAX);
         let length = match earlier {
             None => BAR_MIN,
-            // Only renew a bar that is still in force, because voters take turns while none of them can commit.
+            // If the ban is still in force, restart it without doubling its length. While no leader can commit, the
+            // leadership keeps moving between the voters, and doubling at each move would make their bans very long.
             Some(bar) if now < bar.end && bar.start == start => bar.length,
             Some(bar) => BAR_MAX.min(2 * bar.length),
         };
@@ -217,8 +218,8 @@ impl Raft {
         self.raft.metrics().borrow_watched().membership_config.membership().voter_ids().any(|voter| voter == node)
     }
 
-    /// Returns whether the voters whose links satisfy `counted` form a majority. This node is included if it is a
-    /// voter.
+    /// Returns whether `counted` is true for the links to a majority of the voters. If this node is a voter, it always
+    /// counts towards the majority.
     pub(crate) fn is_majority(&self, counted: impl Fn(&Link) -> bool) -> bool {
         let (own, links) = (usize::from(self.votes(self.node_id)), self.links.all());
         own + links.values().filter(|link| counted(link)).count() >= majority(own + links.len())
@@ -309,8 +310,8 @@ impl Raft {
         PingResponse { health: Some(self.health()), unacknowledged: self.unacknowledged(request), ..Default::default() }
     }
 
-    /// Describes the entries that the sender of `request` has not acknowledged to this leader yet. Returns `None` if
-    /// the sender needs a snapshot, because that transfer can take arbitrarily long.
+    /// Returns a summary of the entries that the sender of `request` has not acknowledged to this leader yet. Returns
+    /// `None` if the sender needs a snapshot, because that transfer can take arbitrarily long.
     fn unacknowledged(&self, request: &PingRequest) -> Option<Unacknowledged> {
         let after = self.matched(request.node_id)?.map_or(request.last_index, |entry| entry.index);
         let bytes = self.log.next_append_bytes(after);
