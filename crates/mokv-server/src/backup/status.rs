@@ -248,7 +248,7 @@ impl Backup {
         Some(record.forks.last()?.until_ms).filter(|fork_ms| self.now_ms().abs_diff(*fork_ms) < DAY_MS)
     }
 
-    /// Returns a warning for one day after the backup has moved to a new folder.
+    /// Returns a warning that the backup has moved to a new folder. The warning expires one day after the move.
     fn fork_warning(&self, ledger: &Ledger) -> Option<String> {
         let (fork_ms, access, target) = (self.recent_fork_ms()?, self.node().store().access(), self.target().name());
         let path = |line: &String| format!("{}/{line}", target.trim_end_matches('/'));
@@ -273,7 +273,8 @@ impl Backup {
         (self.now_ms().abs_diff(record.purge_advice_ms) < DAY_MS).then(|| record.purge_advice.clone())
     }
 
-    /// Returns a warning if a disk rollback or a restore may have brought back a purged value within the last day.
+    /// Returns a warning if a disk rollback or a restore may have brought back a purged value. The warning expires
+    /// after one day.
     fn revived_warning(&self) -> Option<String> {
         let (purges, now_ms) = (self.node().store().purges(), self.now_ms());
         let is_recent = purges.revived().any(|purge| now_ms.abs_diff(purge.time_ms) < DAY_MS);

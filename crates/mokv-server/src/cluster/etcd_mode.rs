@@ -41,8 +41,8 @@ pub(crate) struct Observations {
     pub(crate) refusal: Option<String>,
     /// Set if another cluster has reported that this node's peer URL belongs to one of its members.
     pub(crate) claim: Option<ClaimRequest>,
-    /// When this node last ignored a [`ClaimRequest`], and the sender's peer URLs. Used to warn that a second cluster
-    /// exists.
+    /// The time of the last [`ClaimRequest`] that this node ignored, and the peer URLs of the cluster that sent it.
+    /// Used to warn that a second cluster exists.
     pub(crate) rival: Option<(Instant, String)>,
     /// Whether this node received a Raft call on its client port before it had joined a cluster.
     pub(crate) is_called_on_client_port: bool,
@@ -74,7 +74,8 @@ impl EtcdMode {
         self.observations.locked()
     }
 
-    /// Returns whether the node still gossips and serves Raft on its client port, as release `17572ca` did.
+    /// Returns whether the node is still upgrading from release `17572ca`. Until the upgrade ends, the node gossips and
+    /// serves Raft on its client port, as that release does.
     pub fn is_upgrading(&self) -> bool {
         *self.is_upgrading.borrow()
     }

@@ -1,4 +1,4 @@
-//! Finds the purged values that a restore or a rollback has made current again.
+//! Finds the keys that hold a purged value again, because a restore or a disk rollback has undone the purge.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +12,12 @@ use crate::store::{Record, Store};
 impl Backup {
     /// Returns the key-value pairs whose purged value may have come back through a restore or a disk rollback.
     ///
-    /// `parent` is the backup folder that was in use before that event. When in doubt, a key is included.
+    /// `parent` is the backup folder that was in use before the restore or rollback. When in doubt, a key is included.
     pub(in crate::backup) async fn find_revived(&self, lost: &LostPurges, parent: &str) -> BTreeMap<Bytes, Bytes> {
         let store = self.node().store();
-        // A node has normally just started after a disk rollback. The exception is a running VM that was rolled back.
-        // In that case, the revision of the rollback is unknown.
+        // To rule out a key, the loop needs the revision that the store was rolled back to. That revision is known only
+        // if the node started after the rollback, which is the normal case. It is unknown if a running VM was rolled
+        // back.
         let is_after_start = self.node().withheld().is_unchecked();
         let holds = |then: Option<Record>, value: &Bytes| then.is_some_and(|then| then.value == value);
         let (mut revived, mut undecided) = (BTreeMap::new(), BTreeMap::<u64, Vec<(Bytes, Bytes)>>::new());
@@ -49,7 +50,8 @@ impl Backup {
     /// Restores `revision` from the backup folder named `line` into a temporary store. On failure, logs a warning and
     /// returns `None`.
     async fn load_state(&self, line: &str, revision: u64) -> Option<Store> {
-        // A restore makes the revision jump ahead, so look up the revision from before the jump.
+        // A restored cluster skips a range of revisions, and the old backup does not have them. If `revision` is the
+        // end of such a range, load the last revision before the range.
         let gap = self.node().store().timeline().gaps.into_iter().find(|gap| gap.until_revision == revision);
         let (folder, moment) = (format!("{line}/"), Moment::Revision(gap.map_or(revision, |gap| gap.after_revision)));
         let loaded = async { Restoring::open(&**self.target(), &folder, self.room()).await?.load(moment).await }.await;

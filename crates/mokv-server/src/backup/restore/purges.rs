@@ -36,7 +36,7 @@ pub(in crate::backup) struct LostPurges {
     pub(in crate::backup) is_rebuilt: bool,
     /// Whether the search found at least one backup folder to read purges from.
     pub(in crate::backup) has_folders: bool,
-    /// Names of backup folders whose purges are unknown, because the folder or its `Note` objects are missing.
+    /// Names of backup folders whose purges are unknown, because the folder or its marker objects (`Note`) are missing.
     pub(in crate::backup) missing_lines: Vec<String>,
 }
 
@@ -45,15 +45,15 @@ pub(in crate::backup) struct LostPurges {
 pub(in crate::backup) struct RelatedLines {
     /// Listings of the requested backup folders and their descendants, by folder name.
     pub(in crate::backup) outlines: BTreeMap<String, Outline>,
-    /// Names of backup folders that were created after a disk rollback or copy, but are now gone or have no `Note`
-    /// objects.
+    /// Names of backup folders that replaced a requested folder, directly or indirectly, and whose purges are lost.
+    /// Each folder is gone or has no marker objects (`Note`).
     missing: Vec<String>,
     /// Errors from listing the requested backup folders and their known descendants.
     pub(in crate::backup) errors: Vec<TargetError>,
     /// Errors from listing any other backup folders. These folders may be descendants too.
     pub(in crate::backup) other_errors: Vec<TargetError>,
-    /// Backup folders of restored clusters whose origin is unknown, because they have no `Note` objects. Maps each
-    /// folder name to the revision of its newest snapshot.
+    /// Backup folders of restored clusters that have no marker objects (`Note`), so it is unknown which backup they
+    /// were restored from. Maps each folder name to the revision of its newest snapshot.
     pub(in crate::backup) without_notes: BTreeMap<String, u64>,
 }
 
@@ -168,7 +168,8 @@ impl Backup {
         }
         for (line, is_closed) in known {
             let is_missing = related.outlines.get(&line).is_none_or(|outline| outline.notes.is_empty());
-            // A closed folder is not needed, because its purges were copied to the folder that replaced it.
+            // Do not report a missing folder if a newer folder has replaced (closed) it, because its purges were copied
+            // to the newer folder.
             if is_missing && !is_closed && !lines.contains(&line) {
                 related.missing.push(line);
             }
@@ -186,7 +187,8 @@ impl Backup {
         for (line, outline) in &related {
             let has_all = match fetch_list(&**self.target(), &format!("{line}/"), outline).await? {
                 Some(list) => !list.iter().any(|purge| node.store().lacks(purge)),
-                // Fail the check, because a descendant folder without any `Note` objects has lost its list of purges.
+                // A descendant folder should have marker objects (`Note`), including the list of purges. If it has
+                // none, the list was lost, so the check fails.
                 None if outline.notes.is_empty() && !lines.contains(line) => false,
                 None => !had_list(outline, if *line == own { node.store().feature_level() } else { 0 }),
             };
@@ -231,7 +233,7 @@ impl Backup {
                     if list.evicted_ms > known.evicted_ms { list.evicted_ms } else { 0 }
                 }
                 Err(error) => {
-                    // Skip a cluster that never completed a backup, because it cannot have uploaded a purge.
+                    // Skip the folder if its cluster never completed a backup, because it cannot contain a purge.
                     let Some(cluster) = Cluster::read(target, line.clone()).await? else { continue };
                     tracing::warn!(folder, %error, "cannot read the purges in a backup folder");
                     cluster.last_ms
@@ -242,8 +244,8 @@ impl Backup {
         Ok(lost)
     }
 
-    /// Returns the Unix time in milliseconds up to which the list of purged keys is incomplete, or 0 if it is complete.
-    /// `notes` must come from this cluster's backup folder.
+    /// Returns a Unix time in milliseconds. Purges before that time may be missing from the list of purged keys.
+    /// Returns 0 if the list is complete. `notes` must come from this cluster's backup folder.
     pub(in crate::backup) fn purges_unknown_until_ms(&self, notes: &[Note]) -> u64 {
         let recorded = self.node().store().access().rules().backup().map_or(0, |record| record.purges_unknown_until_ms);
         let noted = notes.iter().map(|note| if let Note::UnknownPurges(until_ms) = note { *until_ms } else { 0 });

@@ -74,7 +74,7 @@ enum ReviveError {
 
 /// Restores the backup in `target` if this node becomes the leader of a new cluster.
 ///
-/// If `backup_to` is set, keeps running afterwards, and checks that a future restore would find the cluster's own
+/// If `backup_to` is set, the task then keeps running to check that a future restore would find the cluster's own
 /// backup.
 pub async fn run(node: Node, target: Arc<dyn Target>, backup_to: Option<Arc<dyn Target>>) {
     restore_if_new(&node, &*target, backup_to.as_deref()).await;
@@ -149,8 +149,8 @@ async fn repeat_leader(node: &Node) {
     sleep(RETRY).await;
 }
 
-/// Installs the backup's latest state in the cluster. Returns the backup's revision, or `None` if this is a first
-/// installation.
+/// Restores the backup's latest state into the cluster, and returns the backup's revision. Returns `None` if there is
+/// no backup yet because the cluster is being set up for the first time.
 async fn revive(
     node: &Node,
     target: &dyn Target,
@@ -279,8 +279,8 @@ impl Installing<'_> {
     /// Moves the key-value pairs from `copy` into the cluster. Each batch is deleted from `copy` afterwards, to save
     /// memory.
     async fn install_pairs(&self, copy: &Store) -> Result<(), ReviveError> {
-        // Remove the prefix rules from `copy`. This frees the old versions of its keys, and keeps the deletes below
-        // from creating new versions.
+        // Remove the rules from `copy`, because a prefix rule can make it keep old versions of keys. This frees the
+        // existing versions, and keeps the deletes below from creating new ones.
         apply_to_copy(copy, command::set_access(copy.access().version(), internal::Access::default()));
         let now = copy.cluster_time();
         let with_time_left = |pair: internal::Pair| match Deadline::from_wire(pair.deadline_ms) {

@@ -47,7 +47,7 @@ pub(in crate::backup) struct Source<'a> {
 pub(in crate::backup) enum Position {
     /// After the entry with this index.
     After(u64),
-    /// The log has a gap after the entry with this index, and the requested time may be inside the gap.
+    /// After the entry with this index, where a gap in the log begins. The requested time may be inside the gap.
     BeforeGap(u64),
     /// At the end of the backup.
     End,
@@ -60,8 +60,8 @@ type Opened = BTreeMap<LogName, Vec<Stamp>>;
 
 /// Returns the log objects in `path` that must still be downloaded to locate `time_ms`.
 fn needed(path: &[LogName], opened: &Opened, time_ms: u64) -> Vec<LogName> {
-    // Ignore objects whose entries have no timestamps, such as the first entries after a restart. Their names have the
-    // upload time, which can be later than the writes in the next object.
+    // Ignore objects whose entries have no timestamps, such as the first entries after a restart. The time in the name
+    // of such an object is its upload time, which can be later than the writes in the next object.
     let is_dated = |log: &LogName| opened.get(log).is_none_or(|stamps| !stamps.is_empty());
     let dated: Vec<LogName> = path.iter().copied().filter(is_dated).collect();
     clock::worth_opening(&dated, time_ms).into_iter().filter(|log| !opened.contains_key(log)).collect()
@@ -82,8 +82,8 @@ impl<'a> Source<'a> {
         let Some(last) = bases.iter().rposition(|base| base.time_ms <= time_ms) else {
             return Err(BackupError::TooEarly(bases.iter().map(|base| base.time_ms).min().unwrap_or(0)));
         };
-        // Widen the search, because snapshot timestamps can be wrong. Start one snapshot earlier, and end at a snapshot
-        // whose timestamp is consistent with all later ones.
+        // Widen the search, because snapshot timestamps can be wrong. Start one snapshot earlier. End at the first
+        // snapshot after `time_ms` that has a plausible timestamp: no snapshot that follows it is dated earlier.
         let first = bases[..last].iter().rposition(|base| base.time_ms <= time_ms).unwrap_or(last);
         let is_plausible = |at: &usize| bases[*at..].iter().all(|later| later.time_ms >= bases[*at].time_ms);
         let until = (last + 1..bases.len()).find(is_plausible).unwrap_or(bases.len() - 1);
@@ -138,7 +138,8 @@ impl<'a> Source<'a> {
 /// Returns the log position for `time_ms`. `path` lists the log objects after the snapshot `start`.
 fn position(start: BaseName, bases: &[BaseName], path: &[LogName], opened: &Opened, time_ms: u64) -> Position {
     let of_base = |base: &BaseName| Stamp { index: base.index, wall_ms: base.time_ms, cluster_ms: 0 };
-    // If the log has a gap before a snapshot, use the snapshot's timestamp for the missing entries.
+    // Entries in a gap of the log have no timestamps to search. Use the timestamps of the snapshots that were taken
+    // inside the gap instead.
     let in_gap = |end: u64, next: u64| {
         bases.iter().filter(move |base| base.index > end && base.index < next && base.time_ms <= time_ms).map(of_base)
     };

@@ -34,7 +34,7 @@ impl Shipper<'_> {
         own_record(self.backup.node(), &self.cluster_id)
     }
 
-    /// Checks that the backup directory is not an unmounted network share, and updates the replicated `BackupRecord`.
+    /// Updates the replicated `BackupRecord`. Fails if the backup directory is on a network share that is not mounted.
     pub(in crate::backup) async fn confirm_location(&self) -> Result<(), BackupError> {
         let (node, target, mut record) = (self.backup.node(), self.backup.target(), self.record());
         if target.is_directory() {
@@ -44,7 +44,8 @@ impl Shipper<'_> {
             return Ok(());
         }
         let edit = |rules: &mut Rules| {
-            // Do not overwrite a rollback or a purge warning that a newer leader has recorded meanwhile.
+            // Skip the update if a newer leader has added a fork or a purge warning to the record in the meantime. The
+            // update would erase them.
             let is_current = |current: &BackupRecord| {
                 current.forks == record.forks && current.purge_advice_ms == record.purge_advice_ms
             };
@@ -64,7 +65,7 @@ impl Shipper<'_> {
         recorded.map_err(|error| BackupError::Local(format!("failed to record the backup's location: {error}")))
     }
 
-    /// Checks the backup by listing its objects. Updates the `Ledger` with the last restorable revision, and with
+    /// Checks the backup by listing its objects. Records in the `Ledger` the last revision that can be restored, and
     /// whether a new snapshot is needed.
     pub(in crate::backup) async fn check(&mut self) -> Result<(), BackupError> {
         let known = self.ledger().clone();
@@ -115,8 +116,8 @@ impl Shipper<'_> {
         self.write_origins(&notes).await
     }
 
-    /// Returns whether objects newer than the snapshot `base` or the log position `safe` have disappeared. Compares
-    /// with this leader's `Ledger` and the `Note` objects of earlier leaders.
+    /// Returns whether the backup has lost objects. The backup currently has the snapshot `base`, and its log ends at
+    /// `safe`. Objects were lost if this leader's `Ledger` or a marker object in `notes` mentions anything newer.
     fn has_lost(&self, known: &Ledger, notes: &[Note], base: Option<BaseName>, safe: End) -> bool {
         let shows_loss = |note: &Note| match note {
             Note::Alive { index, base: noted, .. } => *index > safe.index || Some(*noted) > base.map(|base| base.index),
@@ -201,8 +202,8 @@ impl Shipper<'_> {
         Ok(Some(defect.into()))
     }
 
-    /// Verifies the objects that were reported as damaged, and the object at the path `also`. Uploads a `Note` for each
-    /// damaged object.
+    /// Verifies the objects that were reported as damaged. If `also` holds a path, verifies that object too. Uploads a
+    /// marker (`Note`) for each damaged object.
     ///
     /// Returns a description of the damage if it prevents a restore from the snapshot `base`.
     async fn read_suspects(
@@ -248,8 +249,8 @@ impl Shipper<'_> {
     async fn write_origins(&self, notes: &[Note]) -> Result<(), BackupError> {
         for id in self.record().ancestors {
             if !notes.iter().any(|note| matches!(note, Note::Origin { ancestor, .. } if *ancestor == id)) {
-                // Use a timestamp no earlier than the ancestor's last upload, because the ancestor's clock may have
-                // been ahead.
+                // The marker must not be dated before the ancestor's last upload, even if the ancestor's clock was
+                // ahead. A restore compares the two times to decide whether this cluster replaced the ancestor.
                 let last_ms =
                     Cluster::read(&**self.backup.target(), id.clone()).await?.map_or(0, |ancestor| ancestor.last_ms);
                 let note = Note::Origin { time_ms: self.backup.now_ms().max(last_ms), ancestor: id };

@@ -50,7 +50,8 @@ pub(super) struct Evidence<'a> {
 pub(super) struct ForkPoint {
     pub(super) revision: u64,
     pub(super) time_ms: u64,
-    /// True if this cluster lost no writes, because a running copy of the cluster caused the fork, not a disk rollback.
+    /// Whether this cluster has kept all its writes. True if a running copy of the cluster caused the fork. False if a
+    /// disk rollback caused it.
     pub(super) is_lossless: bool,
 }
 
@@ -67,7 +68,8 @@ impl Evidence<'_> {
     pub(super) fn fork_point(self, epochs: &[Epoch]) -> Option<ForkPoint> {
         let own: Vec<Note> = epochs.iter().map(note_of).collect();
         let shared = own.iter().rposition(|note| self.notes.contains(note));
-        // An epoch's ID is a hash of all earlier epochs, so only the epochs after the last shared one can differ.
+        // An epoch is a run of log entries from one leader, and its ID also covers all earlier epochs. So the log and
+        // the backup can differ only after the last epoch that they share.
         let is_foreign = |index: u64| shared.is_none_or(|shared| index > epochs[shared].index);
         let foreign = self.notes.iter().filter_map(|note| match note {
             Note::Epoch { index, after_revision, .. } if is_foreign(*index) => Some(*after_revision),
@@ -80,8 +82,8 @@ impl Evidence<'_> {
         if is_continued && !self.is_closed {
             return None;
         }
-        // Fork at the latest upload. A copy of the cluster has marked the backup folder as closed, but the folder's
-        // contents still match this log.
+        // If the folder still matches this log but was closed while this leader used it, a copy of the cluster closed
+        // it. The fork point is then this leader's latest upload.
         if is_continued && self.uploaded.is_some() {
             return self.uploaded;
         }
@@ -100,8 +102,8 @@ impl Shipper<'_> {
         is_current.then_some(()).ok_or_else(|| BackupError::Local("another node has become the leader".into()))
     }
 
-    /// Uploads a `Note::Epoch` that identifies this leader's log entries. Call this before uploading the entries up to
-    /// `index`.
+    /// Uploads a marker (`Note::Epoch`) that identifies this leader's run of log entries, so that later leaders can
+    /// detect a fork. Call this before uploading the entries up to `index`.
     pub(super) async fn announce(&mut self, index: u64) -> Result<(), BackupError> {
         let epoch = self.backup.node().store().epochs().last().map(note_of);
         self.check_term()?;
@@ -131,7 +133,8 @@ impl Shipper<'_> {
             }
             shared.revision = self.ledger().safe.revision;
         }
-        // The period of lost writes ends when this node started. If a running VM was rolled back, the period ends now.
+        // Find the time up to which the rollback may have lost writes. Normally that is when this node started. If a
+        // running VM was rolled back, use the current time.
         let running_ms = if node.withheld().is_unchecked() { millis(self.backup.inner.started.elapsed()) } else { 0 };
         let (line, revision, until_ms) =
             (fresh_cluster_id(node.tasks()), node.store().revision(), self.backup.now_ms().saturating_sub(running_ms));
@@ -157,9 +160,8 @@ impl Shipper<'_> {
             Ok(())
         };
         self.confirm_location().await?;
-        // Close the other backup folders. Skip this step if the leader's own folder was closed while in use, which
-        // means that a copy of the cluster is running. The two clusters would close each other's folders in an endless
-        // loop.
+        // Close the cluster's other backup folders, unless a running copy of the cluster has closed this leader's
+        // folder while it was in use. The two clusters would otherwise keep closing each other's folders forever.
         if self.shipped.is_none() || !closed::is_closed(&**self.backup.target(), &self.line).await? {
             self.close_other_lines(&line).await?;
         }
@@ -211,8 +213,8 @@ impl Shipper<'_> {
 
     /// Marks the backup folders created by earlier rollbacks as closed.
     ///
-    /// Otherwise a cluster started from an old disk image would keep using such a folder. It would never see what
-    /// happened in the new folder `line`, such as a purge.
+    /// Otherwise a cluster started from an old disk image would keep using one of them. That cluster would never see
+    /// the purges and other changes in the new folder `line`.
     async fn close_other_lines(&self, line: &str) -> Result<(), BackupError> {
         let target = &**self.backup.target();
         for (other, outline) in self.lines_of_cluster().await? {

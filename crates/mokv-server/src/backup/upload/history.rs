@@ -1,5 +1,5 @@
-//! Finds out which earlier periods can be restored. This lists every object and can take a minute, so the leader does it
-//! in the background and keeps the result.
+//! Finds the time ranges that the backup can restore. This requires listing every object, which can take a minute, so
+//! the leader does it in the background and caches the result.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -88,10 +88,11 @@ impl Backup {
         Ok(())
     }
 
-    /// Finds the snapshots whose encryption key is missing. Returns a flag for each tested snapshot, by log index.
+    /// Tests which snapshots cannot be decrypted because their key is missing. Maps the log index of each tested
+    /// snapshot to `true` if it is unreadable.
     ///
-    /// The flag also applies to the log objects after the snapshot, because the leader uploads a new snapshot whenever
-    /// the key changes.
+    /// A snapshot's result also holds for the log objects that follow it, because the leader uploads a new snapshot
+    /// whenever the key changes.
     async fn under_lost_keys(
         &self,
         folder: &str,

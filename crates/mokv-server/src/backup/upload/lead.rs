@@ -20,8 +20,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum backoff between failed attempts.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// Limits how often clients can trigger checks, so that checks cannot delay uploads. The pause after a check is its
-/// duration times this factor.
+/// The pause after a check, as a multiple of the check's duration. During the pause, only urgent requests trigger
+/// another check, so that checks cannot delay uploads.
 const REST_PER_CHECK: u32 = 4;
 
 /// Polling interval while waiting for the store.
@@ -227,8 +227,8 @@ impl Shipper<'_> {
         if checks {
             self.check().await?;
         }
-        // Look for lost purges only when starting a new backup folder. If the folder was emptied while this node was
-        // the leader, a new snapshot is enough.
+        // Look for lost purges only in a new backup folder, where this leader has never seen a snapshot. A folder that
+        // was emptied while this node was the leader is not new, and only needs another snapshot.
         if !self.had_base {
             self.repeat_lost_purges().await?;
         }

@@ -11,7 +11,8 @@ use crate::store::{StateHash, Stats, Store};
 pub(in crate::backup) struct Content([u64; 6]);
 
 impl Content {
-    /// A placeholder for outdated content. It never equals the content of a real store.
+    /// The value to use if the backup is behind the store and its exact content is unknown. It never equals the summary
+    /// of a real store.
     pub(in crate::backup) const OLDER: Self = Self([u64::MAX; 6]);
 
     /// Returns a summary of the store's content, and the statistics that the summary is based on.
@@ -36,7 +37,7 @@ pub(in crate::backup) struct Ledger {
     /// When the store was first seen to have changes that the backup lacks.
     pub(in crate::backup) behind_since: Option<Instant>,
     pub(in crate::backup) checked: Option<Instant>,
-    /// Time of the last successful check or snapshot upload request.
+    /// When the backup storage last responded: a check succeeded, or a part of a snapshot was uploaded.
     pub(in crate::backup) heard: Option<Instant>,
     pub(in crate::backup) error: Option<String>,
     /// Why the backup needs a new snapshot.
@@ -49,11 +50,11 @@ pub(in crate::backup) struct Ledger {
     pub(in crate::backup) history: Option<Vec<Span>>,
     /// Incremented whenever `history` is invalidated. A listing is discarded if this counter changed while it ran.
     pub(in crate::backup) breaks: u64,
-    /// Advice for the operator about purges that a rollback or restore has undone. The advice is normally replicated.
-    /// This field holds it while a member runs an older release that cannot store it.
+    /// Advice for the operator about purges that a rollback or restore has undone. The advice is normally in the
+    /// replicated state. It is kept here instead while any member runs a release that is too old to store it.
     pub(in crate::backup) purge_advice: Option<String>,
-    /// A warning that another backup folder lists purges that this cluster has not applied, or that its list is
-    /// unreadable.
+    /// A warning about another backup folder: it lists purges that this cluster has not applied, or its list of purges
+    /// is unreadable.
     pub(in crate::backup) other_purges: Option<String>,
     /// The backup folders that may contain writes lost in the last disk rollback, newest first. Empty until they have
     /// been listed.

@@ -89,16 +89,16 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
     let began_ms = related.outlines.remove(own).and_then(|outline| outline.began_ms());
     let errors = related.errors.iter().chain(&related.other_errors).map(ToString::to_string).collect();
     let mut found = Found { errors, ..Found::default() };
-    // Report a backup folder of unknown origin only if its revision is higher than ours, because a cluster restored
-    // from this one would have higher revisions.
+    // A folder without marker objects may belong to a cluster that was restored from this one. That cluster would have
+    // a higher revision than ours, so report the folder only in that case.
     let restored = related.without_notes.iter().filter(|(_, revision)| **revision > store.revision());
     found.errors.extend(restored.map(|(line, _)| format!("{line} has no list of purges")));
     let problem =
         if target.key_ids().await?.is_some() { "not encrypted with this cluster's backup.key" } else { "damaged" };
     for (line, outline) in related.outlines {
-        // Find the time up to which this folder's purges are already applied here. When this cluster started its own
-        // backup folder, it had all purges of its ancestors. After a restore or a rollback, it also had the purges of
-        // all other related folders.
+        // Up to `known_until_ms`, this cluster has all purges of this folder. That time is when the cluster started its
+        // own backup folder. It always holds for an ancestor's folder. It holds for any other folder only if the
+        // cluster started its folder because of a restore or a rollback.
         let known_until_ms = began_ms.filter(|_| lines.contains(&line) || !moved_without_loss(&record));
         match fetch_list(target, &format!("{line}/"), &outline).await {
             Ok(Some(list)) => {
@@ -116,8 +116,8 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
     Ok(found)
 }
 
-/// Returns whether `purge` is missing from `store`. If `purge` is an automatic repeat of a user's purge, looks for the
-/// user's original purge instead.
+/// Returns whether `purge` is missing from `store`. A cluster repeats a user's purge after a restore or a rollback. If
+/// `purge` is such a repeat, looks for the user's original purge instead.
 fn lacks_original(store: &Store, purge: &Purge) -> bool {
     let original = Purge { time_ms: purged_by_user_ms(purge), ..purge.clone() };
     // Skip purges that are so old that the store has evicted them from its own list.

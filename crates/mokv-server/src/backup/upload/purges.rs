@@ -49,14 +49,15 @@ impl Shipper<'_> {
 
     /// Repeats the purges that a disk rollback or a restore has undone. Reads them from the older backup folders.
     ///
-    /// Call this before uploading the first snapshot, because `mokv restore` can read the older folders once that
-    /// snapshot exists.
+    /// Call this before uploading the first snapshot. Once that snapshot exists, `mokv restore` can read the older
+    /// folders, and could return a purged value from them.
     pub(super) async fn repeat_lost_purges(&self) -> Result<(), BackupError> {
         let (node, record) = (self.backup.node(), self.record());
         let is_after_start = node.withheld().is_unchecked();
         let mut lost = self.backup.find_lost_purges(&record.ancestors, &self.line).await?;
-        // A cluster that kept running has lost no purges. Any purges found may come from a test copy of the cluster,
-        // and must not be repeated here. Keep only the warning about missing backup folders.
+        // A cluster that moved to a new folder without a rollback or a restart has lost no purges. Any purges found may
+        // come from a test copy of the cluster, and must not be repeated here. Keep only the warning about missing
+        // backup folders.
         if moved_without_loss(&record) && !is_after_start {
             lost = LostPurges { missing_lines: lost.missing_lines, ..LostPurges::default() };
         }
@@ -93,8 +94,8 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Copies the time in a [`Note::UnknownPurges`] from the backup into the replicated state. The list of purges is
-    /// incomplete up to that time. Nothing is copied until all members have been upgraded.
+    /// Records in the replicated state that the list of purges is incomplete, if a [`Note::UnknownPurges`] in `notes`
+    /// says so. Until all members have been upgraded, only shows a warning in the backup's status.
     pub(super) async fn record_unknown_purges(&self, notes: &[Note]) -> Result<(), BackupError> {
         let unknown_until_ms = self.backup.purges_unknown_until_ms(notes);
         if unknown_until_ms <= self.backup.purges_unknown_until_ms(&[]) {

@@ -16,7 +16,8 @@ use crate::backup::target::{Target, TargetError};
 use crate::backup::{Backup, Catalog};
 use crate::types::units::millis;
 
-/// Maximum and minimum interval between cleanups. Each new snapshot, test restore and failed upload also triggers one.
+/// Maximum and minimum interval between cleanups. A new snapshot, a test restore or a failed upload also triggers a
+/// cleanup.
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 
@@ -78,8 +79,8 @@ impl Retention<'_> {
         Ok(())
     }
 
-    /// Returns a lower bound for the age of the newest snapshot. The wall clock may have jumped, so the age is capped
-    /// by the monotonic clock.
+    /// Returns a lower bound for the age of the newest snapshot. The wall clock may have jumped, so the age is limited
+    /// to the time since this leader first saw the snapshot.
     async fn elapsed(&mut self, folder: &str, newest: BaseName) -> Result<Elapsed, TargetError> {
         let (_, seen) =
             *self.newest.insert(self.newest.filter(|(known, _)| *known == newest).unwrap_or((newest, Instant::now())));
@@ -137,7 +138,8 @@ impl Retention<'_> {
         let Expired { parts, proofs, .. } = outline.catalog.expired_after(self.keep_ms(), elapsed);
         let is_left = |base: &BaseName| parts.iter().all(|part| part.base != *base);
         let Some(oldest) = outline.catalog.bases().into_iter().find(is_left) else { return Ok(None) };
-        // Delete the last parts first, so that a restore never picks a snapshot that is half deleted.
+        // Begin with the final part of each snapshot, which marks it as complete. A restore then never picks a snapshot
+        // that is half deleted.
         for is_last in [true, false] {
             let paths: Vec<String> =
                 parts.iter().filter(|part| part.is_last == is_last).map(|part| part_path(folder, part)).collect();
@@ -181,7 +183,8 @@ impl Retention<'_> {
         }
     }
 
-    /// Deletes expired objects from the backups of the clusters that this cluster was restored from and has replaced.
+    /// Deletes expired objects from the backups of this cluster's ancestors, such as the cluster that it was restored
+    /// from. Skips an ancestor that this cluster has not replaced, for example because it is still running.
     async fn expire_ancestors(&self, own: &Catalog, elapsed: Elapsed) -> Result<(), TargetError> {
         // Take the ancestors from the replicated state, because anyone with write access to the backup storage could
         // forge a `Note::Origin`.
@@ -192,8 +195,8 @@ impl Retention<'_> {
             return Ok(());
         }
         let Some(this) = Cluster::read(self.target, self.line.to_owned()).await? else { return Ok(()) };
-        // An ancestor's backup is at least as old as this cluster's oldest snapshot. The age of that snapshot therefore
-        // decides whether the ancestors have expired.
+        // Use the age of this cluster's oldest snapshot to decide whether an ancestor's backup has expired. The
+        // ancestor's backup is at least that old.
         let age_ms = own.ages(elapsed).first().copied().unwrap_or(0);
         for id in ancestors {
             let folder = format!("{id}/");

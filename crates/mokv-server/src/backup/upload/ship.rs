@@ -49,7 +49,7 @@ impl Shipper<'_> {
             || (has_entries && self.logged.is_none_or(|at| at.elapsed() >= QUIET_INTERVAL))
     }
 
-    /// Returns whether the next entry to upload has been purged from the log.
+    /// Returns whether log compaction has already removed the next entry to upload.
     fn is_purged(&self) -> bool {
         self.backup.node().log().purged().is_some_and(|purged| Some(purged.index) > self.shipped)
     }
@@ -67,7 +67,8 @@ impl Shipper<'_> {
     pub(in crate::backup) async fn add_base(&mut self) -> Result<(), BackupError> {
         let (node, ledger) = (self.backup.node(), &self.backup.inner.ledger);
         // Append a log entry first, so that this snapshot has a higher index than all earlier ones. If encryption has
-        // been turned on, the entry also authenticates the older backup objects. A failed append is harmless.
+        // just been turned on, the entry is uploaded in an encrypted object, whose state hash authenticates the older,
+        // unencrypted objects. A failed append is harmless.
         if node.log().has_room() {
             drop(node.propose(Group::new([&command::expire_keys()])).await);
         }
@@ -98,8 +99,8 @@ impl Shipper<'_> {
             return Err(error);
         }
         tracing::info!(revision = base.revision, "uploaded a new snapshot to the backup");
-        // Continue the upload after the snapshot, even if earlier log entries were never uploaded. Those entries cannot
-        // be used any more, so the backup gets a gap.
+        // Resume the log uploads at the first entry after the snapshot. If earlier entries were never uploaded, they
+        // cannot be used any more, so the backup gets a gap.
         if self.shipped < Some(base.index) {
             (self.shipped, self.last) = (Some(base.index), None);
             ledger.send_modify(Ledger::forget_history);

@@ -18,7 +18,8 @@ use crate::cluster::etcd_mode::EtcdMode;
 use crate::raft::Parts;
 use crate::types::url::host_of;
 
-/// How long a node waits before it forms a single-member cluster. This gives an existing cluster time to contact it.
+/// How long a node waits before it forms a single-member cluster. An existing cluster that has the node as a member can
+/// contact the node during this time.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which a single-member cluster checks whether it conflicts with another cluster and must stop serving.

@@ -18,15 +18,16 @@ use crate::raft::types::NodeId;
 use crate::raft::{Link, Quality, Raft, Replacement, disk_delay, is_much_slower};
 use crate::types::majority;
 
-/// Timeout for a leadership transfer. After a failed transfer, the leader stays silent, so the followers hold an
-/// election.
+/// Timeout for a leadership transfer. If the transfer fails, the followers hear nothing more from the leader, and hold
+/// an election.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay before the leader retries a failed transfer.
 const TRY_AGAIN: Duration = Duration::from_secs(10);
 
-/// Number of ping timeouts without an answer to a large ping, after which a stalled leader hands over although no voter
-/// complains. One timeout is too short, because a snapshot can fill a slow link.
+/// How long a large ping may stay unanswered, as a multiple of the ping timeout. After that, a leader whose commits
+/// have stalled transfers the leadership, even if no voter reports a problem. One timeout would be too short, because a
+/// snapshot can saturate a slow link.
 const LARGE_LOSS_TIMEOUTS: u32 = 5;
 
 /// A reason to hand over.
@@ -73,10 +74,11 @@ impl Flaw {
 #[derive(Debug)]
 struct Comparison {
     patience: Duration,
-    /// Whether commits have stopped while a reachable voter reports that it has no working leader, or misses the
-    /// leader's large packets.
+    /// Whether commits have stopped and a reachable voter is affected. A voter is affected if it reports that it has no
+    /// working leader, or if it lags behind and does not answer large pings.
     is_stuck: bool,
-    /// Whether a voter lacks entries, and nothing shows that it cannot receive or store them.
+    /// Whether a lagging voter may be catching up. A voter does not count if it misses large pings, cannot store
+    /// entries, or has refused a snapshot.
     has_voter_catching_up: bool,
     disk_delay: Duration,
     down_links: u32,
@@ -159,23 +161,24 @@ fn lagging_voters<'a>(raft: &Raft, links: &'a BTreeMap<NodeId, Link>, age: Durat
     reachable.filter(|(voter, _)| raft.lag_of(*voter).is_some_and(|lag| lag.behind >= age)).collect()
 }
 
-/// Returns whether a large ping on `link` has been unanswered for this many ping timeouts.
+/// Returns whether a large ping on `link` has been unanswered for at least `timeouts` times the ping timeout.
 fn misses_large_pings(link: &Link, timeouts: u32, now: Instant) -> bool {
     link.large_silent_since.is_some_and(|since| now - since >= timeouts * link.patience())
 }
 
 /// Returns whether a voter's health report shows that it can store entries.
 ///
-/// A voter of an older release sends no report. It also answers a large ping without receiving all of it, so nothing
-/// shows that entries reach it.
+/// Returns false for a voter on an older release, which sends no report. Large pings cannot show that entries reach
+/// such a voter either, because it answers before it has received the whole ping.
 fn can_store(health: Option<Health>, patience: Duration) -> bool {
     health.is_some_and(|health| !health.declines_lead && disk_delay(&health) < patience)
 }
 
-/// Tests whether large packets reach the voters for which the commits are waiting.
+/// If commits have stalled, sends large pings to the lagging voters, to test whether large packets reach them.
 ///
-/// A voter cannot take over until it has answered, which takes long on a lossy link. The test therefore begins early
-/// only if a barred voter could take over, because that transfer depends on the result.
+/// The test is normally delayed, because a voter cannot take over as leader while its ping is unanswered. On a lossy
+/// link, that can last long. The test starts early only if a voter that is barred from leading could take over, because
+/// the result decides whether to ignore the bar.
 fn test_links_if_stalled(raft: &Raft, comparison: &Comparison) {
     let overdue = comparison.patience / 4;
     if raft.lag().stalled >= overdue + raft.majority_sync() {
@@ -215,8 +218,8 @@ async fn lasting_flaw(raft: &Raft, node_id: NodeId) -> (Flaw, BTreeSet<NodeId>) 
             continue;
         };
         known.take_if(|(earlier, _)| *earlier != flaw);
-        // Wait longer if the disks are slow. A transfer then blocks writes for seconds, and a new leader needs just as
-        // long to catch up.
+        // Wait longer if the disks are slow. With slow disks, a transfer blocks writes for seconds, and a new leader
+        // also needs seconds to catch up.
         let cost = if mutant!(HastyHandOver) { Duration::ZERO } else { raft.election_sync_time() };
         if known.get_or_insert((flaw, Instant::now())).1.elapsed() >= flaw.must_last(comparison.patience) + cost {
             return (flaw, better);

@@ -140,15 +140,16 @@ impl Failover {
         (vote.term == term && !self.parts.raft.leader_contact().was_after(at)).then_some(vote)
     }
 
-    /// Returns the current leader's vote if the leader seems absent: it has exited, is suspected of having failed, or
-    /// has not contacted this node since this node restarted.
+    /// Returns the vote that elected the current leader, if that leader seems absent. A leader seems absent if it has
+    /// exited, is suspected of having failed, or has not contacted this node since this node restarted.
     pub(crate) fn absent_leader(&self) -> Option<Vote> {
         let term = self.parts.raft.term();
         let suspect = self.suspect.borrow().as_ref().map(|suspect| suspect.vote).filter(|vote| vote.term == term);
         suspect.or_else(|| self.gone_leader(term)).or_else(|| self.parts.raft.leader_before_restart())
     }
 
-    /// Handles a pre-vote request without waiting for the leader to time out.
+    /// Answers a pre-vote request while the leader seems absent. Unlike a normal pre-vote, it can be granted shortly
+    /// after a heartbeat.
     pub fn would_vote(&self, request: &VoteRequest) -> VoteResponse {
         let until = Instant::now() + self.parts.raft.links().patience();
         let held_back = self.suspect.borrow().as_ref().map(|suspect| (suspect.vote, until));

@@ -14,8 +14,8 @@ use crate::raft::types::NodeId;
 use crate::raft::{Leadership, Link, Parts, Quality, Role};
 use crate::store::features::NO_LEASES;
 
-/// Time after which a node that cannot reach a majority refuses calls, as a multiple of `election-timeout-max`. The
-/// delay lets calls survive a short outage of the whole network.
+/// A node that cannot reach a majority refuses calls after this multiple of `election-timeout-max`. The delay lets
+/// calls survive a short outage of the whole network.
 const ISOLATED_AFTER: u32 = 2;
 
 /// A leader that this node wants to replace.
@@ -184,8 +184,8 @@ impl Monitor {
         Suspect { vote, reason: complaint.describe(&name(vote.node_id), &name(self.parts.caller.node_id)) }
     }
 
-    /// Returns whether this node has no working leader, and has not heard from a majority for at least the duration
-    /// `least`.
+    /// Returns whether this node has no working leader and does not hear from a majority. `least` is the minimum time
+    /// for which a voter must have been silent.
     ///
     /// A voter that refuses connections is known to be down, so it does not count as silent.
     fn is_isolated(&self, links: &BTreeMap<NodeId, Link>, least: Duration, now: Instant) -> bool {
@@ -198,7 +198,8 @@ impl Monitor {
         !leader_works && !links.is_empty() && !self.parts.raft.is_majority(|link| !is_silent(link))
     }
 
-    /// Publishes whether this node has a working leader. Returns when the leader was lost, or `None` if there is one.
+    /// Publishes whether this node has a working leader. Returns the time at which the node lost its leader, or `None`
+    /// if it has one.
     fn note_served(&self, is_served: bool, now: Instant) -> Option<Instant> {
         let since = self.unserved_since.borrow().or(Some(now)).filter(|_| !is_served);
         self.unserved_since.send_if_modified(|known| std::mem::replace(known, since) != since);
@@ -226,8 +227,8 @@ impl Monitor {
         };
         raft.links().announce(if trouble.is_none() { leadership.term } else { 0 }, *self.stopping.borrow());
         let unserved_since = self.note_served(trouble.is_none(), now)?;
-        // If the leader has failed, the other voters need one timeout to notice. Ignore their health reports for that
-        // long after this node lost its leader.
+        // Ignore the other voters' health reports during the first timeout after this node lost its leader. If the
+        // leader has failed, they need that long to notice.
         let noticed = unserved_since.max(self.running_since) + patience;
         // If this node leads, only a voter in a later term proves that the cluster has moved on.
         let least_term = if leadership.is_leader() { leadership.term + 1 } else { 1 };

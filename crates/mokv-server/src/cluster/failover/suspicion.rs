@@ -118,8 +118,8 @@ impl Suspicion {
             (since.max(receptive_since) + self.patience_max + transfer_time(bytes), Complaint::EntriesMissing)
         });
         let no_heartbeat = no_heartbeat.filter(|_| !mutant!(MissingHeartbeatIgnored));
-        // Report these three problems only if the leader has answered a ping since the problem's deadline. A frozen
-        // leader should be reported as `Silent` instead.
+        // Each of these three complaints counts only if the leader has answered a ping after the complaint became due.
+        // A frozen leader causes the same symptoms, but should be reported as `Silent`.
         let while_answering = [no_heartbeat, no_large, no_entries]
             .map(|complaint| complaint.filter(|(due, _)| signs.answered >= Some(*due)));
         // If several complaints are overdue, return the first in the order of `Complaint`.

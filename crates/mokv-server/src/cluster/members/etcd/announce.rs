@@ -131,7 +131,7 @@ impl Membership {
         answer
     }
 
-    /// Assigns the announcing node to `member`, and records the node's name and client URLs.
+    /// Accepts the node that sent `request` as `member`, and records the node's name and client URLs.
     async fn accept(&self, members: &Members, member: &Member, request: &AnnounceRequest) -> Result<(), RequestError> {
         let node_id = request.node_id;
         let is_free =
@@ -146,7 +146,7 @@ impl Membership {
         let mut label = EtcdLabel { clients: node.etcd.clone().and_then(|node| node.clients), ..label_of(member) };
         label.added_as_learner |= node.never_votes;
         if label.has_guessed_port {
-            // Replace the guessed peer URL with the URLs that the node advertises.
+            // The member's peer port was guessed during an upgrade. Use the URLs that the node advertises instead.
             let advertised = node.etcd.iter().flat_map(|node| node.peer_urls.clone()).filter(is_free);
             label.peer_urls = advertised.chain([url.clone()]).sorted().dedup().collect();
             label.has_guessed_port = false;

@@ -1,9 +1,9 @@
 //! Sends and handles `Claim` requests. A claim tells a node that its peer URL belongs to a member of an existing
 //! cluster.
 //!
-//! kubeadm's first member lists only itself in `--initial-cluster`. With an empty data directory, it would form a second
-//! cluster and serve an empty store. A cluster therefore keeps calling the peer URLs of its missing members, and
-//! `bootstrap/listed.rs` stops a node that gets such a call.
+//! kubeadm's first member lists only itself in `--initial-cluster`. With an empty data directory, it would form a
+//! second cluster and serve an empty store. A cluster therefore keeps sending claims to the peer URLs of its missing
+//! members. A node that gets a claim serves no cluster of its own (see `bootstrap/listed.rs`).
 
 use std::collections::BTreeSet;
 
@@ -77,8 +77,8 @@ impl Membership {
         }
     }
 
-    /// Records a Raft call on the client port, which suggests that an older cluster has this node as a member. An empty
-    /// node then waits instead of forming a new cluster.
+    /// Records a Raft call on the client port. An older release sends its Raft calls there, so a cluster on that
+    /// release probably has this node as a member. A node without data then waits instead of forming a new cluster.
     pub(crate) fn note_call_on_client_port(&self) {
         if let Some(mode) = self.etcd.as_ref().filter(|_| self.caller.cluster_id.borrow().is_none()) {
             mode.observations().is_called_on_client_port = true;

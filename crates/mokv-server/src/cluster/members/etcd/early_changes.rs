@@ -1,8 +1,9 @@
 //! Saves the membership changes that happen during an upgrade from release `17572ca`.
 //!
-//! The log of that release stores neither peer URLs nor the `--learner` flag, and its leader demotes voters to keep their
-//! number odd. So each upgraded node saves in its identity file the requests that it receives, and the voters that it
-//! sees. Upgraded nodes copy these records from each other. When the upgrade ends, `first_labels.rs` applies them.
+//! That release loses information: its log stores neither peer URLs nor the `--learner` flag, and its leader demotes
+//! voters to keep their number odd. So each upgraded node records the membership requests and the current voters in its
+//! identity file. Upgraded nodes copy these records from each other. When the upgrade ends, `first_labels.rs` applies
+//! them.
 
 use std::collections::BTreeSet;
 
@@ -76,8 +77,8 @@ impl Membership {
         members.members.iter().filter(is_requested).map(|member| member.node_id).collect()
     }
 
-    /// Saves the IDs of the current voters, so that the upgrade can promote them again if a leader on the old release
-    /// demotes them.
+    /// Saves the IDs of the current voters. If a leader on the old release demotes one, it can then be promoted again
+    /// when the upgrade ends.
     pub(super) async fn remember_voters(&self, members: &Members) {
         let promotion = |voter: &Member| EarlyChange {
             kind: Kind::Promote.into(),
@@ -88,7 +89,7 @@ impl Membership {
         self.save_confirmed(members.voters().map(promotion).collect()).await;
     }
 
-    /// Saves the `changes` that the leader has confirmed to this node's identity file.
+    /// Saves `changes` in this node's identity file. Skips the changes that the leader has not confirmed.
     pub(super) async fn save_confirmed(&self, changes: Vec<EarlyChange>) {
         let confirmed = changes.into_iter().filter(|change| change.is_confirmed);
         let saved =

@@ -38,8 +38,8 @@ pub(super) fn updated_urls(member: &Member, url: &str, changes: &[EarlyChange]) 
     }
 }
 
-/// Returns whether to promote a running learner after the upgrade: it was a voter during the upgrade, or was added as
-/// one.
+/// Returns whether to promote a running learner after the upgrade. That is the case if the member was a voter during
+/// the upgrade, or was added as a voter.
 pub(super) fn should_vote(member: &Member, urls: &[String], changes: &[EarlyChange]) -> bool {
     let has_voted = changes
         .iter()
@@ -59,8 +59,8 @@ pub(super) fn added_as(member: &Member, is_own_url: impl Fn(&String) -> bool, ch
     latest(changes.iter().filter(matches).filter_map(addition)).map(EarlyChange::kind)
 }
 
-/// Returns the URLs in `urls` that have the same scheme and host as `member`. Returns none unless the member's peer
-/// port is a guess.
+/// If the peer port of `member` was only guessed, returns the `urls` that have the member's scheme and host, with any
+/// port. Otherwise returns an empty list.
 pub(super) fn urls_on_same_host(member: &Member, urls: &[String]) -> Vec<String> {
     if !member.info.etcd.as_ref().is_some_and(|label| label.has_guessed_port) {
         return Vec::new();
@@ -70,7 +70,8 @@ pub(super) fn urls_on_same_host(member: &Member, urls: &[String]) -> Vec<String>
     urls.iter().filter(|url| without_port(url).is_some_and(|host| hosts.contains(&host))).cloned().collect()
 }
 
-/// Returns the latest `member update` for `member`. Ignores updates whose address differs from the address in the log.
+/// Returns the latest saved `member update` for `member`. An update counts only if its address matches the newest
+/// address that the Raft log has for the member.
 fn last_update<'a>(member: &Member, changes: &'a [EarlyChange]) -> Option<&'a EarlyChange> {
     let info = &member.info;
     let address = if info.next_rpc_addr.is_empty() { &info.rpc_addr } else { &info.next_rpc_addr };
