@@ -20,8 +20,8 @@ use super::network::Network;
 use super::types::TypeConfig;
 use crate::environment::mutants::mutant;
 
-/// How long a leader without a quorum pauses its heartbeats, in maximum election timeouts. A follower needs one for the
-/// leader lease to expire, and up to one more to start an election.
+/// How long a leader without a quorum pauses its heartbeats, as a multiple of the maximum election timeout. A follower
+/// waits one timeout for the leader lease to expire, and up to one more before it starts an election.
 const QUIET_TIMEOUTS: u32 = 2;
 
 /// Send time of the last request that a quorum acknowledged, or `None` if there has been none.
@@ -37,7 +37,8 @@ fn acknowledged(metrics: &RaftMetrics<TypeConfig>) -> Acknowledged {
 }
 
 impl Raft {
-    /// Pauses heartbeats and replication for a while whenever this node is the leader and loses its quorum.
+    /// Pauses heartbeats and replication whenever this node is the leader and loses its quorum. The pause lets the
+    /// other voters elect a new leader.
     pub(super) async fn give_way_without_quorum(self, network: Network) {
         let (mut leadership, mut led) = (self.leadership(), None);
         while let Ok(term) =
@@ -59,8 +60,8 @@ impl Raft {
             tracing::debug!("no quorum has answered; holding back heartbeats, so that another node can be elected");
             network.set_quiet(true);
             // Heartbeats normally resume as soon as a majority answers pings. If that did not restore the quorum last
-            // time, stay quiet for the full period. The voters may get pings but no heartbeats, and need the time to
-            // elect another leader.
+            // time, pause for the full period. The network may be delivering pings but losing heartbeats, so the voters
+            // need time to elect another leader.
             let may_end_early = ended_early != Some(last);
             ended_early = tokio::select! {
                 biased;
@@ -74,8 +75,8 @@ impl Raft {
         }
     }
 
-    /// Waits until [`Raft::answer_timeout`] passes without an acknowledgement from a quorum. Time before this call does
-    /// not count.
+    /// Waits until no quorum has acknowledged a request for [`Raft::answer_timeout`]. The timeout starts no earlier
+    /// than this call.
     async fn until_quorum_lost(&self) -> Acknowledged {
         let began = TypeConfig::now();
         loop {

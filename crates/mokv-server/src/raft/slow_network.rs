@@ -12,7 +12,8 @@ const IN_A_ROW: u32 = 5;
 /// Minimum interval between repeated warnings about a slow network.
 const TOLD_AGAIN: Duration = Duration::from_secs(600);
 
-/// Returns whether a round trip takes over half of the heartbeat interval. The other half is for the follower's disk.
+/// Returns whether a round trip takes more than half of the heartbeat interval. The other half is left for the follower
+/// to write to its disk.
 pub(super) fn is_slow(round_trip: Duration, heartbeat_interval: Duration) -> bool {
     round_trip > heartbeat_interval / 2
 }

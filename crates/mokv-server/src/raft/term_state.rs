@@ -62,7 +62,8 @@ pub struct TermState {
 #[derive(Debug, Default)]
 struct State {
     term: u64,
-    /// The highest term that the other members reported in the startup check, or `None` until that check is over.
+    /// The highest term that the other members reported when this node started. `None` until the startup check in
+    /// `rejoin_check.rs` is over.
     reported_term: Option<u64>,
     promise_until: Option<Duration>,
     hold_until: Option<Duration>,
@@ -128,13 +129,14 @@ impl TermState {
         }
     }
 
-    /// Records the highest term that the other members reported in the startup check. From now on, this node confirms
-    /// that term and later ones.
+    /// Records the highest term that the other members reported when this node started. Until this call, the node
+    /// refuses all requests to confirm a leader's term. Afterwards, it still refuses those for a lower term.
     pub fn note_reported_term(&self, term: u64) {
         self.lock().reported_term = Some(term);
     }
 
-    /// Returns the highest term that the other members reported in the startup check, once that check is over.
+    /// Returns the highest term that the other members reported when this node started, or `None` while it is still
+    /// asking them.
     pub(super) fn reported_term(&self) -> Option<u64> {
         self.lock().reported_term
     }
@@ -227,7 +229,8 @@ impl TermState {
         voters.iter().filter_map(|voter| with_room.get(voter).copied()).max()
     }
 
-    /// Records how a snapshot transfer to `member` ended, which this node began as the leader of `term`.
+    /// Records whether `member` refused a snapshot that this node sent as the leader of `term`. Does nothing if the
+    /// term has changed since.
     pub(super) fn note_snapshot(&self, term: u64, member: NodeId, is_refused: bool) {
         let mut state = self.lock();
         if term == state.term {

@@ -38,8 +38,8 @@ impl MemberInfo {
         Self { etcd: Some(Arc::new(label)), ..Self::new(name, peer_url) }
     }
 
-    /// Creates the entry for a member that was added but has not started yet. The entry has no address, and uses the
-    /// member ID as a temporary node ID.
+    /// Creates the `MemberInfo` of a member that was added but has not started yet. It has no address, and its etcd
+    /// member ID serves as a temporary node ID.
     pub(crate) fn unstarted(label: EtcdLabel) -> (NodeId, Self) {
         (label.member_id, Self { etcd: Some(Arc::new(label)), ..Self::default() })
     }

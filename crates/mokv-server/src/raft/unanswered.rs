@@ -1,7 +1,7 @@
 //! The timeout of an append stream.
 //!
-//! A request's timeout grows with its size, and starts only once the previous request has been answered. With a fixed
-//! timeout, the leader would keep resending large entries over a slow link, and they would never arrive.
+//! A larger request gets a longer timeout. The timer starts only once the previous request has been answered. With a
+//! fixed timeout, the leader would keep resending large entries over a slow link, and they would never arrive.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};

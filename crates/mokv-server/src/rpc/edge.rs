@@ -45,8 +45,8 @@ use crate::rpc::metrics::GrpcMetrics;
 use crate::rpc::metrics::grpc::{Call, CallType};
 use crate::store::access::Principal;
 
-/// Extra time before an unauthenticated call is cut off. It lets the handler time out first, because only the handler's
-/// error names the cause.
+/// An unauthenticated call is aborted this long after the request timeout. The delay lets the call's handler time out
+/// first, with an error that says what went wrong.
 const STRANGER_GRACE: Duration = Duration::from_secs(1);
 
 /// Header that lists the compression formats the client accepts. Python and C++ clients always offer gzip, even when

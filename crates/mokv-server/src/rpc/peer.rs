@@ -59,7 +59,8 @@ const KNOWN: &str = "mokv-known";
 /// Timeout for connecting to another node. A healthy node accepts connections much faster than this.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A call that fails to connect within this time may have inherited the error of an earlier call's connection attempt.
+/// A connection error that arrives sooner than this may be stale: it may come from an earlier call's attempt to
+/// connect.
 const STALE_ERROR_WITHIN: Duration = Duration::from_millis(100);
 
 /// Timeout for the response to a keep-alive ping. Together with the ping interval, it limits how long a call to a dead

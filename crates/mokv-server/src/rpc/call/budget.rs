@@ -1,4 +1,5 @@
-//! Applies a [`CallBudget`], which tracks a call's memory reservations, to HTTP requests, response bodies and errors.
+//! Connects a call's [`CallBudget`] to its HTTP request, response body and errors. The budget tracks the memory that
+//! the call has reserved.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -23,8 +24,8 @@ impl CallBudget {
         extensions.get::<Self>().expect("every call of a client has a budget").clone()
     }
 
-    /// Reports the call to `mokv doctor` if it exceeded a limit or needed a compacted revision. Calls that failed on a
-    /// full disk or store are not reported, because the caller is not at fault.
+    /// Records a failed call for `mokv doctor` if it exceeded a limit or needed a compacted revision. Calls that failed
+    /// on a full disk or store are not recorded, because the caller is not at fault.
     pub(in crate::rpc) fn report_refusal(&self, status: &Status) {
         if status::is_of_limit(status) {
             self.report(&format!("refused: {}", status.message()));
@@ -44,8 +45,7 @@ impl CallBudget {
     }
 }
 
-/// A response body that shares the threads fairly with other connections, and keeps its memory reserved until it is
-/// sent.
+/// A response body that shares CPU time fairly with other connections. Its memory stays reserved until it is sent.
 struct Metered {
     body: Body,
     budget: CallBudget,

@@ -36,10 +36,11 @@ const REQUEST_TIMES: usize = 3;
 const PIECE_OPERATIONS_MAX: usize = 1024;
 const PIECE_BYTES_MAX: usize = 64 << 10;
 
-/// The most memory that a pipeline's operation takes, apart from its parts.
+/// Maximum memory use of one pipeline operation, in bytes. Its nested messages and list items are counted separately.
 const OPERATION_BYTES_MAX: usize = 4 << 10;
 
-/// A piece that needs at most this much memory never waits for it. Only a transaction with many parts needs more.
+/// Pipeline operations that need at most this many bytes are decoded without waiting for memory. The only single
+/// operation that needs more is a large transaction.
 const SMALL_PIECE_BYTES: usize = 12 << 10;
 
 /// The decoded messages of a streaming request.
@@ -65,13 +66,14 @@ pub(in crate::rpc) struct Incoming {
     body: Body,
     /// What is left of the latest frame.
     unread: Bytes,
-    /// The memory of the further messages in `unread`. HTTP/2's flow control no longer counts them.
+    /// Memory reservation for the messages that are still in `unread`. They need one because HTTP/2's flow control no
+    /// longer counts them.
     read_ahead: Option<Reservation>,
     budget: CallBudget,
     shape: Shape,
     limits: Limits,
     uses_gzip: bool,
-    /// The size of the message that is being split into pieces.
+    /// Size in bytes of the pipeline message that is being decoded, a few operations at a time.
     length: usize,
     /// The memory of the latest message.
     reserved: Option<Reservation>,
@@ -152,7 +154,8 @@ impl Incoming {
         pieces.boxed()
     }
 
-    /// Takes the largest possible piece from the start of `rest`. Its operations may overdraw the account.
+    /// Takes as many operations from the start of `rest` as may be decoded at once. Does not check the available
+    /// memory, so these operations may exceed the memory budget.
     fn full_piece(&self, rest: &mut Bytes) -> Result<Bytes, Status> {
         let piece = match rest.len() <= 2 * PIECE_OPERATIONS_MAX {
             true => std::mem::take(rest),
@@ -171,7 +174,8 @@ impl Incoming {
         let available = reserved_bytes.max(self.budget.connection().spare_bytes(Part::Requests));
         let (length, needed) = self.leading_operations(rest, available)?;
         if needed > available.max(SMALL_PIECE_BYTES) {
-            // Give the message's memory back before waiting. Operations in flight keep running, and free theirs.
+            // Release this message's reservation before waiting. Meanwhile, the operations in flight keep running and
+            // free their own memory.
             self.reserved = None;
             let reservation = self.budget.admit_read(reserved_bytes + needed, self.length).await?;
             // The pipeline charges for the operation itself.
@@ -180,8 +184,8 @@ impl Incoming {
         Ok(rest.split_to(length))
     }
 
-    /// Returns the length and the memory use of the longest piece at the start of `rest` that fits into `available`
-    /// bytes. The piece always includes the first operation, even if that operation does not fit.
+    /// Finds how many operations at the start of `rest` fit into `available` bytes of memory. Returns their encoded
+    /// length and their memory use. The first operation is always included, even if it does not fit.
     fn leading_operations(&self, rest: &[u8], available: usize) -> Result<(usize, usize), Status> {
         let (mut length, mut needed) = (0, 0);
         for _ in 0..PIECE_OPERATIONS_MAX {

@@ -46,8 +46,8 @@ impl Etcd {
         Ok(Response::new(MemberAddResponse { header: self.member_header(), member: Some(member), members }))
     }
 
-    /// Returns the member list including `added`, which may not be in this node's log yet. etcdctl prints the new member's
-    /// `--initial-cluster` from this list.
+    /// Returns the member list, and makes sure that it contains `added`. This node's log may not have the new member
+    /// yet, but etcdctl needs it in the list to print its `--initial-cluster`.
     pub(super) fn members_with(&self, added: Member) -> Vec<Member> {
         let mut members = self.members();
         match members.iter_mut().find(|member| member.id == added.id) {

@@ -92,7 +92,8 @@ impl Etcd {
         };
         let outcome = if is_read {
             let outcome = match gate.read_txn(fresh_keys(&gate, txn::is_local(&request), Named::Txn(txn)).await?, txn) {
-                // Stream the response instead, because the results have outgrown the limit since the size check above.
+                // The data has grown since the size check above, and the results are too large to build at once. Stream
+                // them instead.
                 Err(RequestError::Rejected(Rejection::AnswerTooLarge | Rejection::TooManyKeys)) => {
                     return Box::pin(self.read_large_txn(&gate, &request, txn)).await.map(Response::new);
                 }
@@ -137,8 +138,8 @@ async fn write_txn(gate: &Gate, txn: command::Command) -> Result<TxnOutcome, Sta
 
 /// Runs a write transaction in which some branch reads an unavailable revision, such as a compacted one.
 ///
-/// Evaluates the comparisons first, and fails if they select such a branch. Otherwise, writes on the condition that the
-/// same branches are still selected, and retries if they are not.
+/// First evaluates the comparisons, and fails if they select a branch with such a read. Then commits the transaction
+/// with a guard, which checks that the comparisons still select the same branches. Starts over if the guard fails.
 async fn write_around(gate: &Gate, past: &Past, request: &TxnRequest, txn: &Txn) -> Result<TxnOutcome, Status> {
     gate.require(|| Needs::of_txn(txn))?;
     loop {

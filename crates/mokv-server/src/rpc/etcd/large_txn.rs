@@ -1,7 +1,7 @@
 //! Serves a read-only transaction whose results are too large to be built in one step.
 //!
-//! First, the transaction's comparisons are evaluated, and a view is opened at the same revision. This yields the
-//! response with all ranges left empty. Each range is then read from the view and sent in pieces, like a large `Range`.
+//! The first step evaluates the comparisons and builds a response in which all ranges are empty. It also opens a view
+//! of the store at the same revision. Each range is then read from that view and streamed, like a large `Range`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -86,8 +86,8 @@ struct Assembly {
 }
 
 impl Assembly {
-    /// Assembles the response to `request`. `ranges` supplies the results of the reads at the current revision, in
-    /// order.
+    /// Assembles the response to `request`. `ranges` holds the results of the range requests that specify no revision,
+    /// in request order.
     fn of_txn(request: &TxnRequest, mut response: TxnResponse, ranges: &mut VecDeque<Pieces>) -> Self {
         let ops = if response.succeeded { &request.success } else { &request.failure };
         let responses = std::mem::take(&mut response.responses);

@@ -127,7 +127,8 @@ impl Election for Etcd {
                     told = said;
                     return Ok::<_, Status>(Some((leader, (etcd, name, watch, told))));
                 }
-                // If the watch has fallen behind, return the shutdown error, so that the client calls `Observe` again.
+                // Report any watch error, such as falling behind, as a node shutdown. That error makes the client call
+                // `Observe` again.
                 watch
                     .changes()
                     .await

@@ -1,6 +1,7 @@
 //! Translates between etcd's peer URLs and the gRPC addresses that a gossip-based cluster stores for its members.
 //!
-//! `mokv serve` always needs this. `mokv etcd` needs it only until an upgrade from release `17572ca` is complete.
+//! A cluster run with `mokv serve` always needs this translation. One run with `mokv etcd` needs it only while it is
+//! being upgraded from the older release `17572ca`.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -107,8 +108,8 @@ impl Etcd {
         }
     }
 
-    /// Returns the peer address of the member whose gRPC address is `rpc_addr`. Uses `own_port` if gossip does not know
-    /// the member.
+    /// Returns the `host:port` for the peer URL of the member `node_id`, whose gRPC address is `rpc_addr`. If gossip
+    /// does not know the member, assumes that it uses this node's peer port, `own_port`.
     fn peer_addr_of(&self, node_id: u64, rpc_addr: &str, own_port: u16) -> String {
         let peers = self.node.membership().peers().unwrap_or_default();
         let mut known = peers.values().filter_map(|peer| Some((peer.tags.as_ref()?, peer.gossip_addr)));
@@ -136,8 +137,8 @@ impl Etcd {
         found.map_or_else(|| with_port(peer_addr, own_port), |(rpc_addr, _)| rpc_addr.clone())
     }
 
-    /// Fails if `peer_addr` is unused, but maps to the gRPC address of a member other than `id`. The log format of
-    /// release `17572ca` cannot store such an address.
+    /// Fails if `peer_addr` is a new peer address on the host of a member other than `id`. Both members would map to
+    /// the same gRPC address, and the log format of release `17572ca` cannot store that.
     fn check_host_is_free(&self, id: u64, peer_addr: &str) -> Result<(), Status> {
         let rpc_addr = self.rpc_addr_of(peer_addr);
         let mut members = self.node.membership().members_and_expected().into_iter();

@@ -19,8 +19,8 @@ const LEARN_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(5);
 
 impl Etcd {
-    /// Returns whether membership changes follow etcd's rules. In a new cluster, first waits briefly for the members to
-    /// publish their URLs.
+    /// Returns whether the cluster manages its members by peer URL, as etcd does. In a new cluster, first waits briefly
+    /// for the members to publish their URLs.
     pub(super) async fn await_labels(&self) -> bool {
         let Some(etcd) = self.node.membership().etcd_mode() else { return false };
         if etcd.is_upgrading() {

@@ -136,7 +136,8 @@ impl Etcd {
     }
 }
 
-/// Waits until this node is up to date enough for a serializable or linearizable read of the `named` keys.
+/// Waits until this node is up to date enough to read the `named` keys. The read is linearizable unless
+/// `is_serializable` is set.
 async fn fresh_keys(gate: &Gate, is_serializable: bool, named: Named<'_>) -> Result<Fresh, RequestError> {
     gate.fresh_keys(if is_serializable { Freshness::at_least(0) } else { Freshness::LINEARIZABLE }, named).await
 }

@@ -25,7 +25,7 @@ pub(super) struct Past(Vec<Result<RangeResponse, Status>>);
 /// Each has only its comparisons, and comes with their result.
 pub(super) struct Guards(Vec<(Txn, bool)>);
 
-/// A read in a transaction that failed because its revision is compacted or in the future.
+/// A transaction's read that failed because it asked for a compacted or future revision.
 pub(super) struct FailedRead {
     pub(super) error: Status,
     /// The part of the transaction that comes before the read.

@@ -125,8 +125,8 @@ impl Etcd {
     }
 }
 
-/// Waits until `key` is deleted after `revision`. Also returns if the history is unavailable, so the key may still
-/// exist.
+/// Waits until `key` is deleted after `revision`. Returns early if the history since `revision` is unavailable. The
+/// caller must therefore check whether the key still exists.
 async fn until_deleted(gate: &Gate, key: Bytes, revision: u64) -> Result<(), CallError> {
     let deleted = async {
         let mut watch = gate.watch(KeyRange::key(key), revision, false).await?;

@@ -26,8 +26,8 @@ pub(in crate::rpc) struct RequiredLeader {
 }
 
 impl RequiredLeader {
-    /// Starts watching for loss of the leader. For a watch without `hasleader`, checks only whether this node falls
-    /// behind. Returns `None` for any other call without that flag.
+    /// Starts monitoring this node for a call. A call with the `hasleader` flag fails if the node loses its leader or
+    /// falls behind. A watch without the flag fails only if the node falls behind. Returns `None` for all other calls.
     pub(in crate::rpc) fn of_call(path: &str, headers: &HeaderMap, node: &Node) -> Option<Self> {
         let least = match headers.get(HAS_LEADER).is_some_and(|value| value == "true") {
             true => Staleness::NoLeader,

@@ -17,7 +17,8 @@ pub(super) struct Walk {
     /// The part of the range that has not been read yet.
     rest: Option<KeyRange>,
     filter: Filter,
-    /// The sort order, and how many top-ranked pairs to keep from each chunk. `None` keeps all. See [`ranking_of`].
+    /// The sort order, and how many top-ranked pairs to keep from each chunk. If `None`, all pairs are kept. See
+    /// [`ranking_of`].
     ranking: Option<(Ranking, usize)>,
     is_descending: bool,
     drops_values: bool,

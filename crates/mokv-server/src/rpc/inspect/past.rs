@@ -67,8 +67,9 @@ pub(super) async fn recall(
 ) -> Result<PastStream, Status> {
     let fresh = gate.latest().await?;
     let query = Query { marks_purged: true, ..Query::new(&gate, request)? };
-    // Revisions from before this node started may hold purged values, and are unreadable until the backup has been
-    // checked. A query for a later time need not wait for that check, so use the current revision.
+    // A disk rollback can bring purged values back. Reads of revisions from before this node started therefore wait
+    // until the backup has been checked for lost purges. A query for a time after the start need not wait, so pass the
+    // current revision for it.
     let revision = match (query.moment, of.get()) {
         (Moment::Revision(revision), _) => revision,
         (Moment::Time(time_ms), Some(backup)) if backup.was_running_at(time_ms) => gate.node().revision(),
@@ -130,7 +131,8 @@ fn response(states: Vec<(Bytes, PastState)>) -> ReadPastResponse {
 }
 
 async fn from_backup(gate: Gate, backup: Backup, query: Query) -> Result<PastStream, Status> {
-    // Wait until the backup has been checked for purges lost in a rollback. An earlier read could return purged values.
+    // A disk rollback can undo purges. Wait until the backup has been checked for that, or this read could return
+    // purged values.
     gate.require_served(0).await?;
     let (responses, mut received) = mpsc::channel(1);
     gate.node().tasks().clone().spawn(async move {

@@ -21,7 +21,8 @@ use crate::types::units::millis;
 /// Upper limit for a key's TTL: 1,000 years. This keeps expiry times from overflowing.
 pub(in crate::rpc) const TTL_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
 
-/// Valid range of absolute expiry times, in Unix milliseconds. A time in seconds or microseconds falls outside it.
+/// Valid range of absolute expiry times, in Unix milliseconds. The bounds catch a time that was given in seconds or
+/// microseconds by mistake.
 const ENDS_MS: Range<u64> = 100_000_000_000..100_000_000_000_000;
 
 /// Minimum lease TTL. It leaves time for a leader election between two keep-alives.

@@ -102,7 +102,8 @@ where
     let (pace, keep_alive) = (Pace::default(), Arc::new(keep_alive));
     let answers = in_order(gate.budget().clone(), requests, move |request, kept| {
         let (gate, pace, keep_alive) = (gate.renewed(), pace.clone(), keep_alive.clone());
-        // Create the future inside the async block. Capturing it from outside would double the block's size.
+        // Call `keep_alive` inside the async block. If the block captured that future instead, it would take twice the
+        // memory.
         Box::pin(async move {
             let _kept = kept;
             let request = request.map_err(|status| status::of_library(&status).unwrap_or(status))?;
@@ -115,8 +116,8 @@ where
     answers.take_until(stopped).chain(end.filter_map(std::future::ready)).boxed()
 }
 
-/// Starts as many keep-alives at a time as there is memory for, and returns their answers in order. Refuses a keep-alive
-/// only if no other is in flight.
+/// Runs keep-alives concurrently, and returns their answers in request order. If memory is short, a keep-alive waits
+/// for the earlier ones to finish. It is refused only if none of them is left.
 fn in_order<Q, A>(
     budget: CallBudget,
     requests: Requests<Q>,

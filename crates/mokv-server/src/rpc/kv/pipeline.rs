@@ -448,7 +448,7 @@ impl Pipeline {
             bytes += more;
             results.push(api::PipelineResult { number, result: Some(told) });
         }
-        // Only operations in flight are charged, so an idle stream must not keep the space of its busiest moment.
+        // Shrink the queue after a burst. The memory budget counts only operations in flight, not spare capacity.
         self.ready.shrink_to(2 * (self.in_flight + 2));
         api::PipelineResponse { results }
     }

@@ -164,7 +164,8 @@ impl AuthorityFilter {
     }
 }
 
-/// Returns `true` if a connection's first header block has a valid `:authority` in its usual form.
+/// Returns `true` if a connection's first header block has a valid `:authority`. May return `false` for a valid block
+/// with an unusual HPACK encoding.
 ///
 /// Only that field is decoded, because decoding all fields would take a third of the time to set up a connection.
 fn has_valid_authority(mut block: &[u8]) -> bool {

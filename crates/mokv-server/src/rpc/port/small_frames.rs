@@ -74,8 +74,8 @@ impl SmallFrames {
     }
 }
 
-/// Iterates over the complete small DATA frames at the start of `data`. Stops at a frame with flags, because it has
-/// padding or ends its stream.
+/// Iterates over the complete small DATA frames at the start of `data`. Stops at the first frame with flags, because a
+/// flag means that the frame is padded or ends its stream.
 fn leading_frames(mut data: &[u8]) -> impl Iterator<Item = (FrameHead, &[u8])> {
     let is_small_data =
         |head: &FrameHead| head.kind == DATA && head.flags == 0 && (1..SMALL_BYTES).contains(&head.payload);
@@ -86,8 +86,8 @@ fn leading_frames(mut data: &[u8]) -> impl Iterator<Item = (FrameHead, &[u8])> {
     })
 }
 
-/// Joins the small DATA frames at the start of `data`. Returns their total size and the frames that replace them, or
-/// `None` if there are fewer than two.
+/// Joins the small DATA frames at the start of `data`. Returns the number of bytes to replace, and the joined frames to
+/// put there. Returns `None` if there are fewer than two frames to join.
 fn join_leading(data: &[u8]) -> Option<(usize, Vec<u8>)> {
     leading_frames(data).nth(1)?;
     let mut frames: Vec<_> = leading_frames(data).collect();

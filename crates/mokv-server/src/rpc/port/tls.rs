@@ -53,7 +53,8 @@ impl Tls {
         Self { is_for_peer_port: true, ..self }
     }
 
-    /// Sets whether a certificate needs a common name to identify a user. By default, an alternative name is enough.
+    /// Sets whether a certificate needs a common name to identify a user. By default, a subject alternative name is
+    /// enough.
     pub(crate) fn needing_common_name(self, needs_common_name: bool) -> Self {
         Self { needs_common_name, ..self }
     }
@@ -170,7 +171,8 @@ impl<I> Secure<I> {
             };
         }
         match self.tls.of_nodes().identify(&self.stream, now) {
-            // Also check the clients' revocation list, because many clusters use one CA and configure only that list.
+            // Check a node's certificate against the revocation list for clients too. Many clusters use one CA for
+            // clients and nodes, and configure only that list.
             Identity::Node { .. } if self.tls.server.has_revoked(&self.stream) => {
                 Identity::Anonymous("your certificate has been revoked".into())
             }

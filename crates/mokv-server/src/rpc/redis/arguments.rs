@@ -35,7 +35,8 @@ impl Database {
 
     /// Returns the ranges of the database's keys whose names begin with `start`, in ascending order.
     ///
-    /// Database 0 excludes the keys of another database, unless `start` begins with that database's prefix.
+    /// For database 0, the ranges leave out the other databases' keys. The exception is a `start` that explicitly
+    /// selects them, such as `db1/`.
     pub(super) fn ranges(self, start: &Bytes) -> Vec<KeyRange> {
         let mut keys = KeySet::default();
         keys.add(KeyRange::prefix(self.key(start)));

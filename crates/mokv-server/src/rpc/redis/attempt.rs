@@ -44,8 +44,8 @@ pub(super) struct Ttl {
 }
 
 impl Ttl {
-    /// Returns whether this TTL equals `reported_ms`, exactly or rounded to seconds. A TTL rounded down to 0 does not
-    /// match, because it must delete the key.
+    /// Returns whether this TTL writes back `reported_ms`, a TTL that the script has read. The script may have rounded
+    /// it to seconds. A TTL rounded down to 0 does not count, because it must delete the key.
     fn repeats(self, reported_ms: u64) -> bool {
         let given_ms = self.deadline.and_then(Deadline::unix_ms).unwrap_or(self.millis);
         let is_rounded = given_ms.is_multiple_of(1000) && self.millis.abs_diff(reported_ms) < 1000;
@@ -63,7 +63,8 @@ pub(super) struct Value {
     has_stored_bytes: bool,
     /// `true` if the TTL is unchanged. The transaction then keeps the key's current expiry time.
     has_stored_ttl: bool,
-    /// Whether the stored key may have expired. If it has, the commit deletes the key and the transaction fails.
+    /// Whether the stored key may have expired. If it turns out to be expired, the commit deletes the key and the
+    /// transaction fails.
     is_overdue: bool,
 }
 
@@ -99,7 +100,7 @@ impl Value {
 #[derive(Debug, Clone)]
 pub(super) enum Bulk {
     Ranges(Vec<KeyRange>),
-    /// The keys to delete. The client's reply is the number of keys that existed at the commit.
+    /// The keys to delete. The reply tells the client how many of them existed when the deletion was committed.
     Keys(Vec<Bytes>),
 }
 
@@ -229,7 +230,8 @@ impl Attempt {
         }
     }
 
-    /// Clears the record of TTLs read, so that the next script's writes are not mistaken for writing those TTLs back.
+    /// Forgets which TTLs the current script has read. Otherwise, if the next script sets a similar TTL, it would seem
+    /// to write back one of them.
     pub(super) fn forget_reported_ttls(&mut self) {
         self.reported_ttls.clear();
         self.reported_leases.clear();
@@ -249,9 +251,11 @@ impl Attempt {
 
     /// Returns a new TTL of `ttl_ms`, which usually counts from the commit.
     ///
-    /// If the current script has read a TTL at least this long, the new TTL counts from that read instead. Otherwise, a
-    /// script that writes a TTL back would extend it by the latency of every commit. An absolute expiry time stays
-    /// absolute when it is written back, even if the script has rounded it to seconds.
+    /// A script may read a TTL and write it back. Counting from the commit would then extend the TTL by the commit's
+    /// latency each time. So if the current script has read a TTL of at least `ttl_ms`, the new TTL counts from that
+    /// read.
+    ///
+    /// An absolute expiry time stays absolute when it is written back, even if the script has rounded it to seconds.
     pub(super) fn ttl_of(&self, ttl_ms: u64) -> Ttl {
         let rounded_up = || {
             let (reported_ms, (_, deadline)) = self.reported_ttls.range(..ttl_ms).next_back()?;
@@ -314,7 +318,8 @@ impl Attempt {
         Value { bytes: value, ttl, lease_id, has_stored_bytes: true, has_stored_ttl: true, is_overdue }
     }
 
-    /// Returns the time until `lease` expires. Falls back to the full TTL if renewals may be missing from the log.
+    /// Returns the time until `lease` expires. Returns its full TTL if the stored deadline may be out of date, because
+    /// a leader may have renewed the lease without logging it.
     fn lease_remaining(&self, lease: Lease) -> Duration {
         if lease.is_renewed_in_memory || !self.has_timely_expiry {
             return lease.ttl;

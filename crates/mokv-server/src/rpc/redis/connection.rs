@@ -54,8 +54,8 @@ pub(super) struct Connection {
     /// Memory reservations for the `MULTI` transactions in `steps`.
     transactions: Vec<Reservation>,
     memory: RequestMemory,
-    /// The earliest time at which an outage may close this connection. If it was opened during an outage, this is
-    /// `None` until the first reply, and the connection stays open.
+    /// The earliest time at which an outage may close this connection. `None` if the connection was opened during an
+    /// outage and has had no reply yet. An outage does not close it in that state.
     stays_until: Option<Instant>,
     /// Whether the latest reply was an error.
     has_error: bool,
@@ -183,8 +183,8 @@ impl Connection {
         self.steps_bytes + self.decoder.held_bytes() + self.socket.uncharged_bytes()
     }
 
-    /// Tries to reserve memory for the pending commands without waiting. Returns whether they have enough. Nothing is
-    /// reserved for a client that has not logged in.
+    /// Tries to reserve memory for the pending commands without waiting. Returns whether there is enough memory for
+    /// them. Nothing is reserved for a client that has not logged in.
     fn try_cover(&mut self) -> bool {
         let bytes = self.needed_bytes();
         if self.session.is_admitted() {
@@ -194,8 +194,9 @@ impl Connection {
         }
     }
 
-    /// Waits for enough memory to read an incomplete request, or else discards the request. Returns `false` if neither
-    /// is possible, which happens in the middle of a long protocol line.
+    /// Waits for enough memory to read an incomplete request, and discards the request if the wait fails. Returns
+    /// `false` if memory is still short. That happens within a long line, such as an inline command, which cannot be
+    /// discarded.
     async fn wait_for_memory(&mut self) -> bool {
         // Answer the complete commands first, because that frees their memory.
         let has_work = !self.steps.is_empty() || !self.socket.output.is_empty();

@@ -79,7 +79,8 @@ impl Decoder {
         self.held_bytes().saturating_sub(self.missing_bytes)
     }
 
-    /// Discards the request that is being read. Once all of it has arrived, [`Decoder::next`] returns `ending`.
+    /// Discards the request that is being read. Once its last byte has arrived, [`Decoder::next`] returns `ending` in
+    /// its place.
     pub(super) fn discard(&mut self, ending: Request) {
         if self.missing_words > 0 {
             self.discarded.get_or_insert(ending);

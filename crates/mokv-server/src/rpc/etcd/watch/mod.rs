@@ -41,11 +41,12 @@ const FEW_WATCHES: usize = 16;
 /// Maximum number of idle watches that a stream polls before it yields to other tasks.
 const IDLE_WATCHES_MAX: usize = 128;
 
-/// A busy stream checks for new requests only after this many events, because a check costs as much as an event.
+/// Number of events that a busy stream handles between two checks for new requests. Checking more often would be slow,
+/// because a check costs as much as an event.
 const EVENTS_IN_A_ROW: usize = 16;
 
-/// Maximum number of attempts to answer a progress request. The request is then dropped, as etcd does when a watch
-/// lags.
+/// Maximum number of attempts to answer a progress request. After the last attempt, the request is dropped. etcd also
+/// drops it when a watch lags.
 const PROGRESS_ROUNDS_MAX: usize = 4;
 
 /// The handlers of the `Watch` service. They are registered in `routes.rs`.
@@ -91,8 +92,8 @@ struct Watches {
     next_id: i64,
     /// Number of events since the stream last looked for requests.
     events_in_a_row: usize,
-    /// ID of the watch that is in the middle of a fragmented response. Its next fragment must be sent next, or etcd's
-    /// client loses events.
+    /// ID of the watch that has sent only some fragments of a response. No other watch may send until the last fragment
+    /// is out, or etcd's client loses events.
     unfinished: Option<i64>,
     /// Responses waiting to be sent to the client.
     ready: VecDeque<WatchResponse>,
@@ -129,8 +130,8 @@ impl Watches {
                 self.is_over = true;
                 return Some((Err(failure), self));
             }
-            // Send progress only after all queued responses, so that it cannot overtake the cancellation of a watch
-            // that has missed events.
+            // Send a progress notification only after all queued responses. One of them may cancel a watch that has
+            // missed events, and the client must see that first.
             if self.ready.is_empty() {
                 self.tell_progress();
             }

@@ -53,13 +53,14 @@ pub(super) enum Update {
 pub(super) struct One {
     create: WatchCreateRequest,
     watch: Watch,
-    /// Set while a progress request waits for this watch. The watch answers once it has reached this revision.
+    /// The revision that this watch must reach before it answers a progress request. `None` if no request is waiting.
     pub(super) asked: Option<u64>,
     /// Timer for the next periodic progress notification.
     idle: Option<Pin<Box<Sleep>>>,
     /// Events buffered until the rest of their revision has been read.
     parts: Vec<Event>,
-    /// Pending memory reservation for `parts`. It fails with the revision's number if the revision is too large to fit.
+    /// A future that reserves memory for `parts`. If the revision's events can never fit into memory, it returns that
+    /// revision as its error.
     reserving: Option<BoxFuture<'static, Result<Reservation, u64>>>,
     /// Memory for `parts`.
     gathered: Option<Reservation>,

@@ -92,7 +92,7 @@ impl Order {
         }
         self.release(&mut started);
         if self.held.is_empty() {
-            // An idle stream must not keep memory that is not charged.
+            // Free the spare capacity, because the memory budget does not count it.
             self.held.shrink_to_fit();
         }
         started

@@ -13,22 +13,23 @@ enum LastCommit {
     /// The commit succeeded, or was refused.
     #[default]
     Settled,
-    /// The commit had a conflict. The leader reserves the commit's keys for this queue until its next commit.
+    /// The commit conflicted with another write. The leader reserves the commit's keys for the retry: it delays other
+    /// writes to them until this queue commits again, or a timeout passes.
     Conflict,
     /// The commit may still take effect. Once a later commit is applied, the store rejects this one.
     Unknown,
 }
 
-/// Selects the commands to reject locally, before their group is sent. Otherwise one command over a limit would make
-/// the leader reject the whole group.
+/// Which commands this node rejects itself, before it sends a group of commands to the leader. Otherwise, one command
+/// that exceeds a limit would make the leader reject the whole group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum Screen {
     #[default]
     Off,
-    /// Reject commands that would exceed a prefix's limit. Stays in effect until a group runs without a rejection.
+    /// Commands that would exceed a prefix's limit are rejected. This lasts until a group runs without a rejection.
     Prefixes,
-    /// Reject commands that need more space, with `error`. The leader has just returned this error for the first `jobs`
-    /// jobs in the queue.
+    /// Commands that need more space are rejected with `error`. The leader has just refused a group with this error.
+    /// `jobs` is the number of jobs in that group, which are at the front of the queue.
     NoSpace { error: RequestError, jobs: usize },
 }
 
@@ -125,8 +126,8 @@ impl Core {
         self.last == LastCommit::Unknown
     }
 
-    /// Returns whether a group must be sent to the leader. After a conflict or an unknown outcome, even a read-only
-    /// group is sent.
+    /// Returns whether a group must be sent to the leader. After a conflict, even a read-only group is sent, to release
+    /// the reserved keys. The same goes after an unknown outcome, to stop the earlier commit from taking effect later.
     pub(super) fn must_commit(&self, needs_commit: bool) -> bool {
         needs_commit || self.last != LastCommit::Settled
     }

@@ -68,8 +68,8 @@ impl Group {
                     }
                     Screen::NoSpace { error, .. } => attempt.step_grows().then(|| error.clone()),
                 };
-                // Defer this command instead of rejecting it, because the client's earlier writes may free enough space
-                // once they are committed.
+                // Leave this command for the next group instead of rejecting it. The client's earlier writes in this
+                // group may free enough space once they are committed.
                 if refusal.is_some() && has_written && matches!(screen, Screen::NoSpace { .. }) {
                     attempt.roll_back();
                     break;

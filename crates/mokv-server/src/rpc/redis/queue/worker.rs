@@ -50,8 +50,8 @@ pub(super) struct Worker {
     jobs: VecDeque<Job>,
     /// Number of jobs in the previous group. Their connections will probably submit new jobs soon.
     answered: usize,
-    /// Whether the previous group called `TIME`. If so, the next group starts with a read barrier, because it will
-    /// probably call `TIME` too.
+    /// Whether the previous group called `TIME`. If so, the next group will probably call it too. It then starts with a
+    /// read barrier, because `TIME` needs up-to-date data.
     had_time: bool,
     interpreter: Option<Interpreter>,
     core: Core,
@@ -135,9 +135,9 @@ impl Worker {
         let mut is_fresh = self.core.needs_barrier() || self.slow_turns.is_some() || self.had_time;
         let mut group = self.run_group(is_fresh).await?;
         is_fresh |= mutant!(RedisReadsStale);
-        // Run the group again on up-to-date data if no commit would detect a stale read. Rejected commands and
-        // read-only groups are never committed. `TIME` needs up-to-date data too, because a script on another node may
-        // have seen a later time.
+        // Only a commit detects stale data, but rejected commands and read-only groups are not committed. In those
+        // cases, run the group again on up-to-date data. Do the same if it called `TIME`, because a script on another
+        // node may have seen a later time.
         let only_reads = !group.txn.compare.is_empty() && !self.core.must_commit(group.needs_commit);
         if !is_fresh && (group.has_refusal || only_reads || group.txn.script_time.is_some()) {
             is_fresh = true;
