@@ -57,7 +57,8 @@ use crate::rpc;
 /// advantage over a normal election.
 const HAND_OVER_PART: u32 = 3;
 
-/// Reserves the last fifth of the shutdown grace period for the final sync. Saving the history stops at that point.
+/// The last `1 / LAST_SYNC_PART` of the shutdown grace period is reserved for the final sync. The node stops saving its
+/// change history when that part begins.
 const LAST_SYNC_PART: u32 = 5;
 
 /// Exit reason of a server that shut down cleanly.
@@ -350,7 +351,8 @@ async fn check_data_fits(node: &Node) -> Result<(), RunError> {
     Err(RunError::Tls(problem))
 }
 
-/// Fails if this node is empty and a snapshot was restored into a nearby directory, probably by mistake.
+/// Fails if this node is empty, but a snapshot was restored into the parent or a subdirectory of its data directory.
+/// The operator has then probably given the wrong path.
 async fn check_empty_on_purpose(node: &Node) -> Result<(), NodeError> {
     if node.store().stats().is_taken() {
         return Ok(());

@@ -43,8 +43,8 @@ pub(super) fn prepare(wanted: usize) -> io::Result<usize> {
 
 /// Waits until the process has had no free descriptor for [`SHORTAGE_MAX`], and returns a message for the operator.
 ///
-/// Such a node cannot accept connections, so it must exit. A failed log write would also stop it, but that never
-/// happens if the node receives no entries.
+/// A node without free descriptors cannot accept connections, so it must exit. It cannot rely on a failed log write to
+/// stop it, because it may receive no entries to write.
 pub(super) async fn exhausted() -> String {
     let mut last_free = Instant::now();
     loop {

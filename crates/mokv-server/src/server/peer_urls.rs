@@ -53,7 +53,7 @@ impl PeerUrls {
         Ok(Some(Self { listeners, config: config.clone() }))
     }
 
-    /// Spawns the tasks that serve the URLs until the server drains.
+    /// Spawns the tasks that serve the peer URLs. They run until the server drains its connections at shutdown.
     pub(super) fn serve(
         self,
         node: &Node,

@@ -34,8 +34,8 @@ const APPEND_TIMEOUT_PART: u32 = 2;
 /// Maximum time to wait for the old ports to be released after an in-process restart.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum time to wait for a previous pod or run to release the data directory. Kubernetes replaces a force-deleted
-/// pod immediately, even if its container is still shutting down.
+/// Maximum time to wait for the previous pod, or the node's previous run, to unlock the data directory. Kubernetes
+/// replaces a force-deleted pod immediately, even if its container is still shutting down.
 const PREDECESSOR_MAX: Duration = Duration::from_secs(60);
 
 /// Runs a node until `shutdown` completes or the node leaves its cluster. Needs a tokio runtime with I/O and timers.

@@ -29,7 +29,8 @@ const HOSTS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a host stays trusted after it is removed from the membership.
 ///
-/// A member that was added before its node started is removed briefly, when the running node replaces its placeholder.
+/// A member can be added before its node starts. When the node joins, that entry is replaced with the node's own, and
+/// the host is briefly missing from the membership.
 const HOST_GRACE: Duration = Duration::from_secs(30);
 
 const ONE_PEER_CERTIFICATE: &str = "--peer-cert-file lacks the usage clientAuth, so the other members would refuse this one. \

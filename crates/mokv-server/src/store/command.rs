@@ -268,16 +268,18 @@ pub fn purge_versions(key: impl Into<Bytes>) -> Command {
     repeat_purge(key.into(), None, None)
 }
 
-/// Like [`purge_versions`], for use before the backup has been checked for purges lost in a rollback. If that check
-/// finds a lost purge of `key`, the leader still repeats it.
+/// Like [`purge_versions`], for a node that has not yet compared its purges with those recorded in the backup.
+///
+/// That comparison finds purges that a rollback has undone. If it finds one for `key`, the leader still repeats it,
+/// despite this newer purge.
 pub(crate) fn purge_before_check(key: Bytes) -> Command {
     of(Op::PurgeVersions(internal::PurgeVersions { key, before_check: true, ..Default::default() }))
 }
 
 /// Creates a command that repeats a purge of `key` after a rollback or restore. See [`purge_versions`].
 ///
-/// `revived` is a purged value that has become current again. If the key still has that value, it is purged as soon as
-/// it is replaced. `original_ms` is the Unix time of the original purge, in milliseconds.
+/// `revived` is a purged value that has become current again. If the key still has that value, the write that replaces
+/// the value also purges it. `original_ms` is the Unix time of the original purge, in milliseconds.
 pub(crate) fn repeat_purge(key: Bytes, revived: Option<&[u8]>, original_ms: Option<u64>) -> Command {
     of(Op::PurgeVersions(internal::PurgeVersions {
         key,

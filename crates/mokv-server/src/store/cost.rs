@@ -48,8 +48,8 @@ pub struct Cost {
     pub visits: u64,
     /// The pairs in the command's result.
     pub result: Size,
-    /// Additional key lookups, for recording old versions and for deleting a list of keys. [`VISITS_MAX`] does not limit
-    /// them, so that a delete is never refused for their cost.
+    /// Additional key lookups, for recording old versions and for deleting a list of keys. They do not count towards
+    /// [`VISITS_MAX`], so they never cause a delete to be refused.
     pub extra_visits: u64,
 }
 
@@ -100,7 +100,7 @@ fn all_operations(txn: &Txn) -> Vec<&txn_op::Op> {
 }
 
 impl Store {
-    /// Returns whether the result of an `api.KV` transaction may exceed its size limit and omit values.
+    /// Returns whether the result of an `api.KV` transaction may exceed its size limit, so that values are left out.
     pub(crate) fn may_omit_values(&self, txn: &Txn) -> bool {
         let mut size = self.shared.read().pairs.cost_of_txn(txn).unwrap_or_default().result;
         // Add the pairs that the transaction writes and then reads, because the cost covers only stored pairs.

@@ -15,8 +15,8 @@ use super::command::{Command, Op};
 /// Maximum number of epochs that a store remembers.
 const EPOCHS_MAX: usize = 512;
 
-/// Returns a number that makes a log entry unique, usually its timestamp. A `RecordStart` entry has no timestamp, so
-/// its random number is used. Returns 0 if the entry has neither.
+/// Returns a number that makes a log entry unique, usually the entry's timestamp. For a `RecordStart` entry, which has
+/// no timestamp, returns the random number in the entry. Returns 0 if the entry has neither.
 pub(super) fn nonce(wall_ms: u64, commands: &[Command]) -> u64 {
     match commands.first().and_then(|command| command.op.as_ref()) {
         Some(Op::RecordStart(start)) if wall_ms == 0 => start.numbers.last().copied().unwrap_or(0),

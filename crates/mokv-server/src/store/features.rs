@@ -72,11 +72,11 @@ pub const KEY_LISTS: u32 = 14;
 ///
 /// - Writing the same value again does not evict an older version.
 /// - A version includes the key's absolute deadline.
-/// - A transaction's writes may use the space of the versions that it evicts by deleting keys.
+/// - Deleting keys can evict versions. Writes in the same transaction may use the space that this frees.
 pub const DISTINCT_VERSIONS: u32 = 15;
 
-/// From this feature level on, the store records the epochs of its log (see `epochs.rs`). If the log has diverged from
-/// the backup, the backup can continue in a new folder.
+/// From this feature level on, the store records which leader wrote each part of its log (see `epochs.rs`). If the log
+/// has diverged from the backup, the backup can continue in a new folder.
 pub const EPOCHS: u32 = 15;
 
 /// Minimum feature level at which a transaction can require that a whole range is unchanged.
@@ -96,10 +96,13 @@ pub const REVIVED_VALUES: u32 = 17;
 /// purge records the time of the original one.
 pub const ORIGINAL_PURGE_TIMES: u32 = 18;
 
-/// From this feature level on, a purge evicts every session that has cached a purged value for a retry. Reaching
-/// the level evicts every session that has cached any old value.
+/// From this feature level on, a purge evicts every session that has cached a purged value for a retry.
+///
+/// When the cluster reaches this level, it also evicts every session that has cached a value that is no longer current.
 pub const PURGED_SESSIONS: u32 = 19;
 
-/// A transaction that changes a key twice keeps only the last change as a version. From this feature level on, that
-/// version records whether the first change had dropped an earlier write.
+/// If a transaction changes a key twice, the version of the second change overwrites that of the first.
+///
+/// The overwritten version may be the only evidence that an earlier write of the key has no kept version. From this
+/// feature level on, the new version records that fact.
 pub const MARKED_DROPS: u32 = 20;

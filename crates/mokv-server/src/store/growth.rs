@@ -146,8 +146,8 @@ impl Pairs {
 /// If a key keeps old versions, a write may also copy the current pair into a version. The closure `kept_bytes` returns
 /// the size of that copy, or `None` if the key keeps no versions.
 pub(super) fn growth_max(op: &Op, value_bytes_max: usize, kept_bytes: impl Fn(&[u8]) -> Option<u64>) -> u64 {
-    // `value_bytes` is `None` for a write that keeps the key's current value. Count the largest allowed value for such
-    // a write, because an earlier write may still change the key.
+    // `value_bytes` is `None` for a write that keeps the key's current value. Assume the largest allowed value in that
+    // case, because another write may change the key before this one is applied.
     let of_key = |key: &[u8], value_bytes: Option<usize>| {
         let pair_bytes = |value_bytes: usize| (key.len() + value_bytes) as u64 + OVERHEAD_BYTES;
         let version_bytes =
@@ -160,8 +160,8 @@ pub(super) fn growth_max(op: &Op, value_bytes_max: usize, kept_bytes: impl Fn(&[
         Op::Increment(increment) => of_key(&increment.key, Some(NUMBER_BYTES)),
         Op::Txn(txn) => larger_branch(txn, &of_set),
         Op::GrantLease(_) => OVERHEAD_BYTES,
-        // Other commands are exempt from the quota. That includes opening a session, which a client needs to delete
-        // keys.
+        // Other commands are exempt from the quota. Opening a session is exempt too, because a client needs a session
+        // to delete keys.
         _ => 0,
     }
 }

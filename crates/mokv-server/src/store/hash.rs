@@ -112,8 +112,8 @@ pub(super) fn script_time(time: Option<ScriptTime>) -> u128 {
     time.map_or(0, |time| digest([15, time.unix_us, time.log_time_ms]))
 }
 
-/// Returns the part of the state hash that marks the current value of `key` as purged earlier. A rollback or restore
-/// can bring back such a value.
+/// Returns what `key` contributes to the state hash while it holds a revived value. A revived value is a purged value
+/// that a restore or a rollback brought back.
 pub(super) fn revived(key: &[u8]) -> u128 {
     let [low, high] = halves(xxh3_128(key));
     digest([16, low, high])

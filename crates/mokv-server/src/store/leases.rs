@@ -130,8 +130,8 @@ impl Leases {
         Ok(id)
     }
 
-    /// Fails if `grant` would exceed the limit of `max` leases. If `has_shares` is set, also fails if the owner has
-    /// used up its share of that limit.
+    /// Fails if `grant` would exceed the limit of `max` leases. If `has_shares` is set, each user may own only a share
+    /// of that limit, and exceeding the share fails too.
     pub(super) fn check_room(
         &self,
         grant: &internal::GrantLease,

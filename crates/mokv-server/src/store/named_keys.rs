@@ -1,6 +1,6 @@
-//! Lists the individual keys that a command refers to. The command must not see any of these keys once it has expired.
+//! Lists the individual keys that a command refers to, so that the expired ones can be deleted before the command runs.
 //!
-//! A range counts only if its bounds match exactly one key.
+//! A range is listed only if its bounds match exactly one key.
 
 use bytes::Bytes;
 use mokv_proto::internal::{Txn, txn_op};

@@ -1,6 +1,6 @@
-//! Finds old values in a command's outcome. A value is old if its key has been changed or deleted since.
+//! Finds old values in a command's outcome. A value is old if its key has since been changed or deleted.
 //!
-//! A session caches outcomes for retries, so these values must follow the rules for purges too.
+//! Sessions cache outcomes for retries. A purge must therefore also remove a key's old values from those caches.
 
 use mokv_proto::internal::{Pair, TxnOutcome, txn_result};
 

@@ -73,11 +73,11 @@ pub(super) struct Pairs {
     revision: u64,
     /// The revision of the last compaction requested through the etcd API.
     compacted: u64,
-    /// The latest time that a Redis script has seen.
+    /// The latest time that the `TIME` command has returned to a Redis script.
     pub(super) script_time: Option<internal::ScriptTime>,
     /// Whether the write in progress has changed any key.
     is_changed: bool,
-    /// The keys that the write in progress has set or deleted while they held a revived value. That is a purged value
+    /// The keys with a revived value that the write in progress has set or deleted. A revived value is a purged value
     /// that a restore or a rollback brought back.
     touched_revived: Vec<Bytes>,
     /// The keys that the current command has purged.
@@ -331,15 +331,15 @@ impl Pairs {
             if self.timeline.purges.replaces_revived(&key, self.get(&key).map(Stored::value)) {
                 let original_ms = self.timeline.purges.of_key(&key).and_then(|purge| purge.original_ms);
                 self.purge_versions(&PurgeVersions { key, original_ms, ..PurgeVersions::default() });
-                // Hide earlier revisions from new readers instead of evicting the history, because running watches
-                // still need this revision.
+                // Earlier revisions contain the purged value, so hide them from new readers. Do not evict the history,
+                // because running watches still need the current revision.
                 Arc::make_mut(&mut self.timeline.purges).hidden_before = self.revision;
             }
         }
     }
 
-    /// Fails with `Compacted` if a read at `revision` could expose a purged value that a restore or a rollback
-    /// temporarily brought back.
+    /// Fails with `Compacted` if a read at `revision` could expose a purged value. That can happen if a restore or a
+    /// rollback made the value current again for a while.
     pub(super) fn check_not_hidden(&self, revision: u64) -> Result<(), Compacted> {
         match self.timeline.purges.hidden_before {
             before if revision < before => Err(Compacted { oldest: before.max(self.history.stats().oldest) }),

@@ -32,8 +32,8 @@ pub(crate) struct Purges {
     pub(crate) count: u64,
     /// Unix time in milliseconds of the latest purge that was evicted from the list, or 0.
     pub(crate) evicted_ms: u64,
-    /// New reads and watches treat revisions before this one as compacted. It is the last revision that replaced a
-    /// value brought back after a purge, or 0.
+    /// The last revision that replaced a revived value, or 0. New reads and watches treat earlier revisions as
+    /// compacted, so that they cannot see that value.
     pub(crate) hidden_before: u64,
 }
 
@@ -51,8 +51,8 @@ impl Purges {
         internal::Purges { purges, count, evicted_ms, hidden_before, checksum: 0 }
     }
 
-    /// Records that all values of a key except `current` were purged.
-    /// If `current` already has the `revived` flag, the flag stays set.
+    /// Records that all values of a key except `current` were purged. If `current` is a revived value, it stays marked
+    /// as revived.
     pub(super) fn add(&mut self, request: &PurgeVersions, current: Option<&[u8]>, revision: u64, time_ms: u64) {
         let (key, value_hash) = (&request.key, current.map(xxh3_64));
         let last = self.remove(key);
@@ -70,8 +70,8 @@ impl Purges {
             original_ms,
         });
         self.count += 1;
-        // Evict purges with the `revived` flag last, because all nodes must agree on those entries. Other old entries
-        // may differ between nodes.
+        // Evict the purges of revived values last. They are part of the state hash, so all nodes must agree on them.
+        // Other old entries may differ between nodes.
         while (self.by_key.len() > KEYS_MAX || self.key_bytes > KEY_BYTES_MAX)
             && let Some(oldest) = self.by_key.values().min_by_key(|purge| (purge.revived, purge.time_ms)).cloned()
         {
@@ -118,8 +118,8 @@ impl Purges {
         self.of_key(key).is_some_and(|purge| purge.revived && purge.value_hash != new.map(xxh3_64))
     }
 
-    /// Returns whether `value`, which was read from a backup, was purged later. `of_copy` holds the purges that had
-    /// already happened at the time of the backup.
+    /// Returns whether `value`, which was read from a backup, was purged after the backup was taken. `of_copy` holds
+    /// the purges that had already happened at the time of the backup.
     pub(crate) fn hides(&self, key: &[u8], value: &[u8], of_copy: &Self) -> bool {
         self.of_key(key).is_some_and(|purge| of_copy.of_key(key) != Some(purge) && !spares(purge, value))
     }
@@ -140,8 +140,8 @@ impl Purges {
     }
 }
 
-/// Returns the cutoff of `purge` as Unix time in milliseconds.
-/// Purges of the same key up to that time do not have to be repeated.
+/// Returns the Unix time in milliseconds up to which `purge` makes earlier purges of its key redundant. If a rollback
+/// has undone a purge from that time or before, it does not have to be repeated.
 pub(super) fn covers_until_ms(purge: &Purge) -> u64 {
     purge.checked_until_ms.unwrap_or(purge.time_ms)
 }

@@ -24,7 +24,7 @@ pub(crate) struct SplitChange {
 /// The effect of a change on one prefix.
 struct Usage {
     before: Prefix,
-    /// The keys and bytes that the writes add. Only this growth can be rejected by a limit.
+    /// The keys and bytes that the writes add. A prefix limit can reject only writes that add keys or bytes.
     added: Size,
     /// The change in key count and size from deletions and from writes that need no extra space. Usually negative.
     other_keys: i64,
@@ -52,7 +52,8 @@ impl SplitChange {
     /// Adds a write of `key` to the change, or a deletion if `value` is `None`. Returns `true` for a write that
     /// increases the size of a limited prefix.
     ///
-    /// Add each key only once, and add all deletions first. Adding the first deletion can be slow.
+    /// Add each key only once, and add all deletions first. The first deletion under a prefix can be slow, because it
+    /// copies the kept versions of the prefix's deleted keys.
     pub(crate) fn add(&mut self, key: &[u8], value: Option<&[u8]>) -> bool {
         let state = self.store.shared.read();
         let (old, revision) = (state.pairs.get(key).cloned(), state.pairs.revision());
@@ -94,7 +95,8 @@ impl SplitChange {
         })
     }
 
-    /// Returns whether the whole change makes `prefix` larger. `prefix` must have a limit.
+    /// Returns whether all writes and deletions of the change together increase the size of the data under `prefix`.
+    /// `prefix` must have a limit.
     pub(crate) fn grows(&self, prefix: &[u8]) -> bool {
         self.limited.get(prefix).is_some_and(|usage| usage.added.bytes().cast_signed() + usage.other_bytes > 0)
     }

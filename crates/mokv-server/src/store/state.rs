@@ -177,8 +177,8 @@ impl State {
                 if self.feature_level < LOGGED_RENEWALS {
                     pairs.leases.note_renewals_in_memory();
                 }
-                // Earlier purges have left their values in the sessions. Treat every old value as purged, because the
-                // list of earlier purges may differ between nodes.
+                // Sessions may still cache values from earlier purges. Evict every session that caches an outdated
+                // value, purged or not, because the list of earlier purges may differ between nodes.
                 if self.feature_level < PURGED_SESSIONS && raise.level >= PURGED_SESSIONS {
                     self.sessions.evict_holding(|outcome| pairs.has_old_value(outcome, |_| true));
                 }
@@ -213,8 +213,8 @@ impl State {
         }
     }
 
-    /// Evicts the sessions that have cached a value that the current command has purged. Otherwise a retry would return
-    /// the value, and every later snapshot would contain it.
+    /// Evicts every session whose cached outcomes contain a value purged by the current command. Otherwise a retry
+    /// would return the value, and every later snapshot would contain it.
     fn purge_sessions(&mut self) {
         let keys = mem::take(&mut self.pairs.purged_keys);
         if !keys.is_empty() && self.feature_level >= PURGED_SESSIONS {

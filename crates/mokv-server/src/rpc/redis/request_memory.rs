@@ -11,7 +11,7 @@ pub(super) const FREE_BYTES: usize = 2 << 10;
 #[derive(Debug, Default)]
 pub(super) struct RequestMemory {
     reservations: Vec<Reservation>,
-    /// Total bytes requested. Less is actually reserved if the amount exceeds the whole memory pool.
+    /// Total bytes that the connection has asked to reserve. It gets less if this total exceeds the whole memory pool.
     bytes: usize,
 }
 
@@ -49,11 +49,14 @@ impl RequestMemory {
         }
     }
 
-    /// Releases the current reservation, then waits to reserve at least `bytes`. Fails if the budget cannot hold the
-    /// `arrived` bytes, which are already buffered, during the wait.
+    /// Releases the current reservation, then waits to reserve at least `bytes`.
+    ///
+    /// `arrived` is the size of the input that is already buffered. Fails if there is no memory to keep that input
+    /// during the wait.
     pub(super) async fn wait(&mut self, budget: &CallBudget, bytes: usize, arrived: usize) -> Result<(), CallError> {
         *self = Self::default();
-        // Count the received bytes twice, so that a request with many arguments has to wait only a few times.
+        // Reserve extra room for as much input as has already arrived. A request with many arguments then has to wait
+        // only a few times.
         let bytes = bytes + arrived + READ_BYTES;
         let reservation = budget.admit_read(bytes, arrived.saturating_sub(FREE_BYTES)).await?;
         *self = Self { reservations: vec![reservation], bytes };

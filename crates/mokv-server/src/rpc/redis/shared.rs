@@ -17,8 +17,8 @@ use crate::rpc::metrics::redis::RedisMetrics;
 use crate::store::access::Principal;
 use crate::types::units::HostPort;
 
-/// Number of Redis connections that a node expects. The node warns if its open file limit is too low for that many. How
-/// many connections it accepts depends on its open file limit and its memory.
+/// A node warns if its open file limit is too low for this many Redis connections. This is not the connection limit,
+/// which depends on the node's open file limit and its memory.
 pub const USUAL_REDIS_CONNECTIONS: usize = 16_384;
 
 /// The settings of the Redis port.

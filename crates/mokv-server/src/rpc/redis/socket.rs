@@ -16,7 +16,8 @@ use crate::node::account::{ConnectionBudget, Part, Reservation};
 /// Maximum number of bytes that one read takes from the socket.
 pub(super) const READ_BYTES: usize = 16 << 10;
 
-/// Maximum size of one read while memory is scarce, unless the connection has reserved enough for a full read.
+/// Maximum size of one socket read while memory is scarce. It does not apply to a connection that has already reserved
+/// memory for a full read.
 const SHORT_READ_BYTES: usize = 512;
 
 /// Maximum size of the requests to buffer while the client is not reading replies. Many clients send a whole pipeline

@@ -36,8 +36,9 @@ fn fault(fault: &Fault) -> Value {
     json!({ "node": node, "to": (!to.is_empty()).then_some(to), "problem": problem })
 }
 
-/// Returns the IDs of the members that the node reaches, or `None` if the node has sent no report. A node of an old
-/// release has only a placeholder report, which is recognised by its missing time.
+/// Returns the IDs of the members that the node can reach, or `None` if the node has sent no report.
+///
+/// A node of an old release sends no report, so one is filled in for it. Such a report has no `wall_time_ms`.
 fn reaches(node: &NodeReport) -> Option<Vec<String>> {
     (node.wall_time_ms > 0).then(|| node.reaches.iter().map(u64::to_string).collect())
 }

@@ -5,8 +5,8 @@ use crate::store::{FEW_LEASES_MAX, RecentHistory};
 /// Bytes of memory that a node needs even with an empty store, for its code, connections and in-flight requests.
 const BASE: u64 = 32 << 20;
 
-/// Bytes of unused quota that the history must leave free, because a busy node needs more memory than [`BASE`]. Raising
-/// `BASE` instead would shrink the quota of existing clusters.
+/// Bytes to keep free when the change history borrows memory that the stored data does not use. A busy node needs this
+/// margin on top of [`BASE`]. Raising `BASE` instead would shrink the data quota of existing clusters.
 const BUSY_MARGIN: u64 = 24 << 20;
 
 /// By default, the change history and the log cache each get at most `1 / CACHE_PART` of the memory budget.
@@ -63,7 +63,8 @@ pub(in crate::server) fn of_machine() -> u64 {
 /// Memory limits for the components of a node, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
-    /// Size limit of the change history. Unless `history-size` is set, recent changes may also use unused memory quota.
+    /// Size limit of the change history. Unless `history-size` is set, the history may exceed this limit to keep recent
+    /// changes.
     pub history: u64,
     /// Maximum size of the cache of recent log entries.
     pub log_cache: u64,
@@ -103,8 +104,10 @@ impl MemoryPlan {
         usize::try_from(for_data / QUOTA_PER_LEASE).unwrap_or(usize::MAX).max(FEW_LEASES_MAX)
     }
 
-    /// Returns how much extra memory the history may use to keep the last five minutes. With a memory budget, the
-    /// history may use the unused part of the quota, except for a margin of up to [`BUSY_MARGIN`].
+    /// Returns how much extra memory the history may use to keep the changes of the last five minutes.
+    ///
+    /// With a memory budget, the history may borrow the unused part of the data quota, minus a margin of up to
+    /// [`BUSY_MARGIN`].
     pub(in crate::server) fn recent_history(&self, budget: Option<u64>) -> RecentHistory {
         let Some(budget) = budget else { return RecentHistory::UpTo(RECENT_HISTORY) };
         let for_data = budget.saturating_sub(BASE + self.history + self.log_cache) / STATES;

@@ -153,7 +153,8 @@ pub struct Config {
     pub log_level: String,
     /// Memory limits for the stored data, the change history and the log cache.
     pub memory: MemoryPlan,
-    /// Whether `history-size` is unset. If so, the history may exceed its default size to keep the last five minutes.
+    /// Whether `history-size` is unset. If so, the history may exceed its default size to keep the changes of the last
+    /// five minutes.
     pub has_default_history: bool,
     /// Total memory that the process may use, in bytes.
     pub memory_budget: Option<u64>,

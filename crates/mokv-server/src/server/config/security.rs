@@ -54,7 +54,8 @@ impl Security {
         let has_peer_port = settings.get("etcd-flags").is_some();
         let (plain, plain_listen) = settings.required("plain-clients", |text| plain_clients(text, has_peer_port))?;
         let tls = tls(settings)?;
-        // Allow logins without TLS if Raft has its own port, because the client port then accepts no Raft messages.
+        // With etcd's flags, a node without TLS still allows logins. Raft then has its own port, so clients cannot send
+        // Raft messages through the client port.
         let is_plain_by_scheme = has_peer_port && tls.files.is_empty() && plain == PlainClients::None;
         let clients = clients(settings, if is_plain_by_scheme { PlainClients::All } else { plain })?;
         let peer_tls = peer_tls(settings, &tls)?;
@@ -141,8 +142,8 @@ impl Security {
     }
 }
 
-/// Parses `plain-clients`, and also returns the listen addresses in it. Only loopback addresses are allowed, unless the
-/// node was started with etcd's flags.
+/// Parses the `plain-clients` setting. Also returns the listen addresses that the setting lists, if any. They must be
+/// loopback addresses, unless the node was started with etcd's flags.
 fn plain_clients(text: &str, has_etcd_flags: bool) -> Result<(PlainClients, Vec<SocketAddr>), String> {
     let invalid = || match has_etcd_flags {
         true => format!("{text:?} is not valid: beside https, a listener without TLS needs an IP address and a port"),

@@ -114,7 +114,7 @@ impl Deletions {
         }
     }
 
-    /// Records that any key in `range` may have been deleted up to `revision`.
+    /// Records that any key in `range` may have been deleted at or before `revision`.
     pub(in crate::store) fn note_range(&mut self, range: &KeyRange, revision: u64) {
         self.insert(range.start().clone(), Part { end: range.end().cloned(), revision });
         if self.parts.len() > PARTS_MAX {

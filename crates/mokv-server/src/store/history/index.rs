@@ -18,7 +18,8 @@ pub(super) const GROUP_SEGMENTS: usize = 16;
 /// Number of changes that a reader indexes before it lets other tasks run.
 pub(super) const SORTED_AT_ONCE: usize = 4096;
 
-/// Upper bound for the number of changes in one segment, including the keys of a deleted page.
+/// Upper bound for the number of changes in one segment. A segment can also hold a page of keys that a range delete
+/// removed, and each of those keys counts as a change.
 const PLACES_PER_SEGMENT: usize = (1 << u16::BITS) / GROUP_SEGMENTS;
 
 /// One segment or one group of segments, together with its index.
@@ -39,8 +40,8 @@ pub(super) fn spans(mut segments: &[Arc<Segment>]) -> impl Iterator<Item = Span<
     })
 }
 
-/// Returns a revision up to which no key in `range` has changed, or 0. The search is bounded, so the result may not be
-/// the latest such revision.
+/// Returns a revision up to which `segments` contain no change to a key in `range`, or 0 if none is found. The search
+/// may stop early to limit its work, so a later revision may qualify too.
 pub(in crate::store) fn unchanged_until(segments: &[Arc<Segment>], range: &KeyRange) -> u64 {
     let (mut revision, mut sorted) = (0, 0);
     for span in spans(segments) {
@@ -103,7 +104,7 @@ impl<'a> Span<'a> {
         self.segments[place / PLACES_PER_SEGMENT].get(place % PLACES_PER_SEGMENT)
     }
 
-    /// Returns the part of a sorted list whose keys are in `range`.
+    /// Returns the entries of `places` whose keys are in `range`. `places` must be sorted by key.
     fn within(self, places: &'a [Place], range: &KeyRange) -> &'a [Place] {
         let is_before_start = |place: &Place| self.get(*place).key() < &range.start()[..];
         let is_before_end = |place: &Place| range.end().is_none_or(|end| self.get(*place).key() < &end[..]);

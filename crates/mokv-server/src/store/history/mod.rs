@@ -52,7 +52,7 @@ const LARGE_PART: usize = 4;
 /// this multiple of the history's size limit. The newest one is kept even if it is larger.
 const LARGE_TIMES_MAX: usize = 4;
 
-/// Maximum number of history segments that a watcher skips in one batch.
+/// Maximum number of history segments that a watcher skips at once, when they hold no changes to its keys.
 const SKIPPED_SEGMENTS_MAX: usize = 32 * GROUP_SEGMENTS;
 
 /// Maximum number of expired segments to evict while holding the store's lock.
@@ -180,7 +180,8 @@ pub(super) struct History {
     since: ClusterTime,
     /// The node-local clock that timestamps changes. It is never behind cluster time.
     ///
-    /// Cluster time is not used directly, because it loses idle time on a restart or leader change.
+    /// Cluster time is not used directly, because a restart or a leader change makes cluster time lose the time for
+    /// which the cluster was idle.
     now: ClusterTime,
     /// The newest revision and the number of bytes recorded for it so far.
     newest: (u64, usize),

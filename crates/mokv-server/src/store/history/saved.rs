@@ -72,7 +72,7 @@ pub struct HistoryLoader {
     head: SavedHistory,
     /// The snapshot's revision. Later changes come from the log.
     revision: u64,
-    /// The record that each imported key had before its oldest change imported so far.
+    /// For each imported key, its record from before the oldest change that has been imported so far.
     before: BTreeMap<Key, Option<Stored>>,
     /// Newest first.
     changes: Vec<(Entry, ClusterTime)>,

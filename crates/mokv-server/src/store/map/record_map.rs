@@ -48,7 +48,7 @@ impl RecordMap {
         [first_from(1).filter(|first| matches!(first, Deadline::Relative(_))), first_from(ABSOLUTE)]
     }
 
-    /// Returns the record with the smallest key among those that expire at `deadline`, which must be one of
+    /// Returns the first record, in key order, that expires at `deadline`. `deadline` must be one of
     /// [`RecordMap::next_deadlines`].
     pub(in crate::store) fn expiring_at(&self, deadline: Deadline) -> Option<&Stored> {
         let (deadline, start) = self.first_from(deadline.to_wire())?;
@@ -306,7 +306,7 @@ pub(in crate::store) mod tests {
     }
 
     /// Creates a record whose deadline depends on the value's length, so that many records share a deadline. Only
-    /// values of one to four bytes get one.
+    /// values of one to four bytes get a deadline.
     fn record(key: &[u8], value: &[u8]) -> Stored {
         let deadline_ms = [0, 1, ABSOLUTE + 1, 3, ABSOLUTE + 2].get(value.len()).copied().unwrap_or(0);
         Stored::new(key, value, Meta { ends: Ends { lease_id: 0, deadline_ms }, ..Meta::default() })

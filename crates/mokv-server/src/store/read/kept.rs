@@ -1,7 +1,7 @@
 //! Reconstructs keys at an earlier revision from the live pairs and the kept versions.
 //!
-//! A read fails if a chunk cannot be reconstructed exactly.
-//! A long read needs no pinned view, because old revisions never change.
+//! Ranges are read in chunks, and a read fails if any chunk cannot be reconstructed exactly. Old revisions never
+//! change, so the chunks are consistent with each other without a pinned view of the store.
 
 use std::ops::RangeInclusive;
 
@@ -66,8 +66,8 @@ impl TimeSearch {
 
     /// Returns the range of revisions that may have been current at `time_ms`.
     ///
-    /// Returns `None` if no version is old enough, if a clock was set back, or if a restore or a rollback discarded
-    /// that period.
+    /// Returns `None` if no version is old enough, or if a clock was set back. Also returns `None` if `time_ms` falls
+    /// in a period that a restore or a rollback discarded.
     pub(crate) fn revisions(&self, store: &Store) -> Option<RangeInclusive<u64>> {
         let (first, _) = self.before?;
         (!store.has_gap_at(self.time_ms, first) && first <= self.last_revision).then_some(first..=self.last_revision)
@@ -85,8 +85,8 @@ impl Store {
         is_in_fork || self.timeline().gaps.iter().any(has_time)
     }
 
-    /// Starts recording when `key` changes or is deleted. [`Store::before_deletion`] and [`Store::tracked_value_since`]
-    /// use that record.
+    /// Starts tracking the revisions at which `key` changes or is deleted, for [`Store::before_deletion`] and
+    /// [`Store::tracked_value_since`].
     pub(crate) fn track(&self, key: Bytes) {
         let last_revision = self.before_deletion(&KeyRange::key(key.clone()), self.revision());
         let (mut tracked, pairs) = (Tracked::new(key, last_revision), &mut self.shared.write().pairs);
@@ -94,14 +94,14 @@ impl Store {
         pairs.tracked = Some(tracked);
     }
 
-    /// Returns the revision since which the key passed to `track` is known to have had its current value.
-    /// Returns 0 if the key does not exist.
+    /// Returns the revision since which the tracked key (see `track`) is known to have had its current value. Returns 0
+    /// if the key does not exist.
     pub(crate) fn tracked_value_since(&self) -> u64 {
         self.shared.read().pairs.tracked.as_ref().and_then(Tracked::value_since).unwrap_or(0)
     }
 
-    /// Returns the last revision before `revision` at which one of `keys` may have existed, or 0 if none is known. All
-    /// of `keys` must be missing at `revision`.
+    /// Returns the last revision at which any of `keys` may still have existed, or 0 if none is known. The search goes
+    /// back from `revision`. All of `keys` must be missing at that revision.
     pub(crate) fn before_deletion(&self, keys: &KeyRange, revision: u64) -> u64 {
         let pairs = &self.shared.read().pairs;
         if let Some(tracked) = pairs.tracked.as_ref().filter(|tracked| *keys == KeyRange::key(tracked.key.clone())) {
@@ -124,7 +124,7 @@ impl Store {
         }
     }
 
-    /// Like [`Store::kept_record`], but also returns `None` if only the value is certain.
+    /// Like [`Store::kept_record`], but also returns `None` if the record's metadata is uncertain.
     ///
     /// If a value is written several times in a row, only the first and the last write are kept. The writes in between
     /// had revisions and version numbers of their own, and may have had other leases.
@@ -138,8 +138,8 @@ impl Store {
         (record.mod_revision == revision || is_live || has_no_gap).then_some(Some(record))
     }
 
-    /// Reads the next chunk of `range` as of `revisions`. Returns `None` if any key's state is unknown, or if a key
-    /// changed within `revisions`.
+    /// Reads the next chunk of `range`, as it was throughout `revisions`. Returns `None` if any key's state is unknown,
+    /// or if a key changed within `revisions`.
     pub(crate) fn kept_chunk(
         &self,
         range: &KeyRange,
@@ -150,7 +150,8 @@ impl Store {
         let pairs = &state.pairs;
         let (traces, rest) = pairs.traces(range, limit);
         let has_revision = |gap: &Gap| gap.after_revision < revision && revision < gap.until_revision;
-        // Refuse a revision that a restore may have skipped, unless a kept version has exactly that revision.
+        // A restore leaves a gap in the revision numbers. Refuse a revision inside such a gap, unless a kept version
+        // has exactly that revision.
         let is_own = traces.iter().flat_map(|trace| &trace.versions).any(|version| version.revision == revision);
         if revision > pairs.revision() || (pairs.timeline.gaps.iter().any(has_revision) && !is_own) {
             return None;

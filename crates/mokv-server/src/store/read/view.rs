@@ -140,8 +140,8 @@ impl View {
         self.find(range, limit, Order::Descending).into()
     }
 
-    /// Counts the keys in `range`, usually in one call. If the changes since the view was opened have been evicted,
-    /// counts only the next chunk. See [`ReadView::count`].
+    /// Counts the keys in `range`, usually in one call. If the history has evicted changes that were made after the
+    /// view was opened, counts only the next chunk. See [`ReadView::count`].
     pub fn count(&self, range: &KeyRange, limit: ChunkLimit) -> (u64, Option<Bytes>) {
         let range = &range.clone().within(&self.scope);
         match (self.pin.count_all(range), &self.past) {
@@ -222,8 +222,8 @@ impl Part {
         self.next = Some(next);
     }
 
-    /// Shortens the chunk by one key. Removes the key that the scan would return last from `undone`, so that the next
-    /// chunk starts with that key.
+    /// Shortens the chunk by one key. Removes the last key of `undone`, in scan order, and leaves it for the next
+    /// chunk.
     fn leave_last(&mut self, undone: &mut Undone<'_>) {
         let last = match self.order {
             Order::Ascending => undone.pop_last(),

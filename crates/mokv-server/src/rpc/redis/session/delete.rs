@@ -15,7 +15,7 @@ use crate::store::KeyRange;
 use crate::store::access::Needs;
 use crate::store::features::KEY_LISTS;
 
-/// Maximum number of keys for an ordinary `DEL`. This module handles longer commands.
+/// This module handles a `DEL` or `UNLINK` only if it has more keys than this.
 const FEW_KEYS_MAX: usize = 1000;
 
 /// Maximum number of keys in one commit. Deleting them holds the store's lock for about 0.1 s.

@@ -33,8 +33,8 @@ impl Session {
 
     /// Checks that the client may send `HELLO`, `CLIENT` and Sentinel commands.
     ///
-    /// These need no login, because most applications configure no Sentinel password. The connection must still meet
-    /// the TLS requirements for `AUTH`.
+    /// These commands need no login, because most applications configure no Sentinel password. The connection must
+    /// still meet the same TLS requirements as for `AUTH`.
     pub(super) fn check_may_discover(&mut self) -> Answer<()> {
         let has_no_login = matches!(self.refusal.as_deref(), Some(CallError::Unauthenticated { .. }));
         let link = Link::of_connection(self.node(), Some(&self.connection));

@@ -37,8 +37,8 @@ use crate::types::error::RequestError;
 /// Maximum size of the replies to one batch of reads. They are sent before further reads run.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// How long after an `OUTCOME_UNKNOWN` error a connection stays open despite an outage, so that the client can find out
-/// whether its write was applied.
+/// How long a connection stays open after an `OUTCOME_UNKNOWN` error, even during an outage. This gives the client time
+/// to find out whether its write was applied.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 /// What the connection must do for a request.
@@ -136,8 +136,9 @@ impl Session {
 
     /// Returns whether to disconnect the client, so that it fails over to another node.
     ///
-    /// A client is never disconnected between `MULTI` and `EXEC`. After `WATCH`, it must first have received an error
-    /// (`has_error`). Otherwise it could reconnect without noticing that its keys are no longer watched.
+    /// A client is never disconnected between `MULTI` and `EXEC`. After `WATCH`, it is disconnected only once it has
+    /// received an error (`has_error`). Otherwise it could reconnect without noticing that its keys are no longer
+    /// watched.
     pub(super) fn should_leave(&self, has_error: bool) -> bool {
         let may_settle = || self.unsettled.as_ref().is_some_and(|(_, since)| since.elapsed() < SETTLE_TIME);
         let must_leave = self.server.sentinel.sends_away() || (self.node().has_outage() && !may_settle());
@@ -349,8 +350,10 @@ impl Session {
     }
 }
 
-/// Runs read-only steps from the start of `steps`, and returns their replies. Also returns the possibly expired keys
-/// that were read, with the index of their step.
+/// Runs read-only steps from the start of `steps`, and returns their replies.
+///
+/// Also returns the index of each step that read keys whose deadline may have passed, together with those keys. The
+/// reply of such a step must wait until it is known whether the keys have expired.
 fn read(gate: &Gate, fresh: Fresh, steps: &[Step]) -> (Vec<Reply>, Vec<(usize, Vec<Bytes>)>) {
     let (mut attempt, mut bytes, mut overdue) = (Attempt::new(gate, fresh), 0, Vec::new());
     let run = |(index, step): (usize, &Step)| {

@@ -19,7 +19,7 @@ const SWITCH_CHANNEL: &str = "+switch-master";
 /// StackExchange.Redis subscribes to this channel when it connects. Nothing is ever published there.
 const STACK_EXCHANGE_CHANNEL: &str = "__Booksleeve_MasterChanged";
 
-/// Maximum number of channels per connection. Patterns have the same limit. Sentinel has fewer event types than this.
+/// Maximum number of channels, and separately of patterns, per connection. It is enough for all of Sentinel's events.
 const SUBSCRIPTIONS_MAX: usize = 64;
 
 /// Maximum length of a channel or a pattern, in bytes.
@@ -119,7 +119,7 @@ fn change(all: &mut Subscriptions, command: &str, names: &[Bytes], is_pattern: b
     Ok(Reply::Several(confirmations.collect()))
 }
 
-/// Returns whether `name` is one of Sentinel's channels, such as `+sdown`, or a pattern that includes `+switch-master`.
+/// Returns whether `name` is one of Sentinel's channels, such as `+sdown`, or a pattern that matches `+switch-master`.
 fn is_offered(name: &[u8], is_pattern: bool) -> bool {
     match name {
         _ if name.len() > NAME_BYTES_MAX => false,

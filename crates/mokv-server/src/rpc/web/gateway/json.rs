@@ -21,7 +21,7 @@ pub(super) struct Object {
     kind: MessageDescriptor,
     /// The number of the latest field, and whether it is a list.
     latest: Option<(u32, bool)>,
-    /// The nested object that is being written, and the number of protobuf bytes that it still needs.
+    /// The nested object that is being written, and the number of its protobuf bytes that have not arrived yet.
     open: Option<(Box<Object>, usize)>,
 }
 
