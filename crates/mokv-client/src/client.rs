@@ -200,7 +200,8 @@ impl Client {
         &self.shared.dialer
     }
 
-    /// Returns the ID of the cluster that this client is bound to, or `None` if no call has reached a cluster yet.
+    /// Returns the ID of the first cluster that this client reached, or `None` if it has reached none yet. The client
+    /// stays bound to that cluster.
     pub fn cluster_id(&self) -> Option<&str> {
         self.shared.dialer.home.id()
     }

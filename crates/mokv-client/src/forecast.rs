@@ -7,8 +7,8 @@ use tokio::time::timeout;
 use crate::client::Client;
 use crate::error::Error;
 
-/// Maximum size of the writes in one request, which is far below any usual `max-request-bytes`. A larger write gets a
-/// request of its own.
+/// Maximum size of the writes in one request. This limit is far below any usual `max-request-bytes`. A larger write
+/// gets a request of its own.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 
 impl Client {

@@ -26,8 +26,8 @@ pub struct History {
     pub keep_versions: u32,
     /// If changes were compacted, the revision at which the shared history begins. `None` for kept versions.
     pub compacted_before: Option<u64>,
-    /// Whether older changes exist but cannot be read yet, because the cluster must first check its backup for purged
-    /// keys.
+    /// Whether older changes exist but cannot be read yet. They may include purged values, so the cluster must first
+    /// check the list of purges in its backup.
     pub is_withheld: bool,
 }
 

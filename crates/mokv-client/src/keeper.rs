@@ -28,7 +28,8 @@ const RENEWALS_PER_TTL: u32 = 3;
 const SILENCES_PER_TTL: u32 = 4;
 /// Upper bound on the timeout for a lease renewal, regardless of the TTL.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// How long to keep reading a stream after switching to another node. It matches a node's default `request-timeout`.
+/// How long to wait for late responses on the old keepalive stream after switching to another node. This equals a
+/// node's default `request-timeout`.
 const LATE_MAX: Duration = Duration::from_secs(10);
 /// Delay before reconnecting after a failure, to avoid flooding a cluster that has no leader.
 const PAUSE: Duration = Duration::from_millis(50);

@@ -105,10 +105,10 @@ pub struct List {
     cuts: u32,
     /// Whether at least one pair has been received.
     has_begun: bool,
-    /// Number of keys received since the last UTF-8 key. A list can resume only after a UTF-8 key, so the server sends
-    /// these keys again.
+    /// Number of non-UTF-8 keys received since the last UTF-8 key. A broken stream can resume only after a UTF-8 key,
+    /// so the resumed stream repeats this many keys.
     binary_keys: u64,
-    /// Number of pairs at the start of a resumed stream that were already returned.
+    /// Number of pairs to skip at the start of a resumed stream, because the caller has already received them.
     repeated: u64,
     ended: bool,
 }

@@ -15,8 +15,8 @@ pub struct OtherCluster {
     pub client: Client,
     /// The node's status.
     pub status: StatusResponse,
-    /// Whether the client's original cluster had a node at this address. If not, both clusters may be running side by
-    /// side, for example because one is a test copy.
+    /// Whether the client's original cluster had a node at this address. `false` suggests that the two clusters run
+    /// side by side, for example because one is a test copy.
     pub is_in_place: bool,
 }
 

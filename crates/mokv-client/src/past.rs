@@ -65,12 +65,13 @@ pub struct Recalled {
     pub pairs: Vec<inspect::PastPair>,
     /// The keys whose state is unknown because they were purged, in ascending order.
     pub purged: Vec<Bytes>,
-    /// Whether a rollback of the cluster's disks has discarded this state. Its revision numbers may have been reused
-    /// since.
+    /// Whether this state was lost when the cluster's disks were rolled back to an earlier copy. The cluster may since
+    /// have reused the same revision numbers for other writes.
     pub rolled_back: bool,
-    /// An older revision at which the requested key may have existed, or 0. Use it only if `pairs` is empty.
+    /// An older revision at which to look for the requested key, or 0 if none is known. The key may have existed then.
+    /// Meaningful only if `pairs` is empty.
     pub earlier_revision: u64,
-    /// A revision since which the requested key's value has not changed, or 0 if unknown. The value may be older.
+    /// The requested key has had the same value since this revision or earlier. 0 if unknown.
     pub value_since: u64,
 }
 
@@ -195,7 +196,7 @@ impl Client {
 
     async fn stream_past(&self, request: &ReadPastRequest, only_backup: bool) -> Result<Recalled, Error> {
         if only_backup {
-            // Reading from the backup has a very long timeout, so first make a quick request to check that one exists.
+            // Check with a quick request that the cluster has a backup, because the read below has a very long timeout.
             self.backup().await?;
         }
         let mut patient = self.clone().with_timeout(LOADING_MAX);

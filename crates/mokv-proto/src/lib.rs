@@ -33,7 +33,7 @@ impl api::SetRequest {
     }
 }
 
-/// Name of the metadata with which `LogIn` fails during an outage, instead of waiting for a leader.
+/// A gRPC metadata key. If a `LogIn` request has it, the call fails during an outage instead of waiting for a leader.
 pub const FAIL_FAST: &str = "mokv-fail-fast";
 
 mod mokv {

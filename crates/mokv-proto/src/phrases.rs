@@ -21,7 +21,7 @@ pub const PROCESS_ENDED: &str = "has ended";
 /// Prefix of the `NodeReport::no_space` message when the cause is a full disk rather than the memory quota.
 pub const DISK_IS_FULL: &str = "the disk of this node is full";
 
-/// Begins the reason why a node whose disk hangs is not ready.
+/// Prefix of the message that says why a node is not ready, if the cause is a hanging disk.
 pub const DISK_IS_STALLED: &str = "the disk is stalled";
 
 /// A write was refused because a disk is full.

@@ -40,13 +40,15 @@ pub(crate) const REQUEST_BYTES_MAX: u32 = (8 << 20) + (64 << 10);
 pub(crate) const ANSWER_BYTES_MAX: u32 = 2 * REQUEST_BYTES_MAX;
 /// Timeout for the probes that the client sends to discover nodes and check their health.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node counts as distant if a probe or the first call takes this long, including any time for connecting.
+/// A node counts as distant if a probe or the first call takes at least this long, including the time to connect. The
+/// client then opens its connection for streams in advance.
 const DISTANT: Duration = Duration::from_millis(200);
-/// Timeout for connecting to a distant node in advance.
+/// Timeout for opening the connection for streams to a distant node, before any stream needs it.
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Short timeouts, used for watches and for the first attempt of most calls. They detect a frozen node within 1.8 s.
 const BRISK: Patience = Patience { silence: Duration::from_millis(400), probe: PROBE_TIMEOUT };
-/// Long timeouts, used for retries and for calls that cannot be repeated. They keep a slow node from failing a call.
+/// Long timeouts, used for retries and for calls that cannot be repeated. They avoid mistaking a slow node for a frozen
+/// one.
 const PATIENT: Patience = Patience { silence: Duration::from_secs(2), probe: Duration::from_secs(2) };
 /// Number of consecutive timeouts after which a connection is dropped. A single timeout may only mean that the caller's
 /// deadline was too short.
@@ -119,8 +121,8 @@ struct Connection {
 }
 
 impl Connection {
-    /// Connects the channel for streams in the background. Connecting takes up to three round trips, so a short lease
-    /// could expire if its first renewal had to wait for it.
+    /// Opens the connection for streams in the background, before any stream needs it. Connecting takes up to three
+    /// round trips, and a short lease could expire if its first renewal had to wait that long.
     fn warm_up_streams(&self) {
         if !self.is_warmed_up.swap(true, Ordering::Relaxed) {
             let mut streams = kv(&self.streams);

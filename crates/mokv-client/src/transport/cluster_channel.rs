@@ -45,7 +45,7 @@ impl HomeCluster {
         self.0.get()?.to_str().ok()
     }
 
-    /// Adds the cluster's ID to the headers of a request, if it is known.
+    /// Adds the cluster's ID to the headers of a request. Does nothing if the ID is not known yet.
     fn name_in(&self, headers: &mut HeaderMap) {
         if let Some(id) = self.0.get() {
             headers.insert(CLUSTER, id.clone());
@@ -148,8 +148,8 @@ impl ClusterChannel {
         }
     }
 
-    /// Discards `token` if `status` rejects it. Returns a temporary error if a new login or another node may help, so
-    /// that the call is retried.
+    /// Discards `token` if `status` rejects it. If a new login or another node may help, returns an error that makes
+    /// the client retry the call.
     fn check_token(&self, login: &Login, token: &HeaderValue, status: &Status) -> Result<(), Status> {
         if status.code() != Code::Unauthenticated {
             return Ok(());

@@ -89,8 +89,8 @@ impl Login {
         let Account { user, password, .. } = &*self.account;
         let mut request = Request::new(LogInRequest { user: user.clone(), password: password.clone() });
         name_cluster(request.metadata_mut().as_mut());
-        // Make the login fail instead of waiting for a leader. Probes wait for the login, so the node would otherwise
-        // seem to hang.
+        // Ask the node to fail the login instead of waiting for a leader. Health probes need the token too, so a
+        // waiting login would make the node look frozen.
         request.metadata_mut().as_mut().insert(FAIL_FAST, HeaderValue::from_static("true"));
         let answer = AuthClient::new(node.clone()).log_in(request).await?.into_inner();
         let mut header = HeaderValue::try_from(format!("Bearer {}", answer.token))

@@ -52,8 +52,8 @@ pub(crate) enum RetryPolicy {
     UntilDeadline,
     /// Retry until the deadline, but fail immediately if no node accepts a connection.
     UntilNobodyIsThere,
-    /// Retry every error until the given instant. After that, retry only timeouts: they can mean that a node is still
-    /// loading the backup.
+    /// Every error is retried until the given instant. After that, only timeouts are retried, because a node may still
+    /// be loading the backup.
     WhileLoading(Instant),
     /// Try each node at most once.
     OnceEach,
@@ -99,9 +99,9 @@ pub(crate) struct Retry {
     rounds: u32,
     /// Number of attempts that timed out.
     late: u32,
-    /// Number of attempts that had timed out when the current round began.
+    /// The value of `late` at the start of the current round. A round tries each eligible node once.
     late_before_round: u32,
-    /// Number of attempts that a node gave up shortly before their timeout.
+    /// Number of attempts in which the node returned an error shortly before the timeout.
     nearly_late: u32,
     /// Whether an earlier attempt may have taken effect.
     is_unknown: bool,
@@ -157,8 +157,8 @@ impl Retry {
         (now + first.saturating_mul(1 << (self.late + self.nearly_late).min(10))).min(self.limit.deadline)
     }
 
-    /// Gives later attempts more time if a node reported `failure` after most of the `allowed` time. A slow node does
-    /// not let an attempt time out: it responds with an error just before the deadline.
+    /// Gives later attempts more time if `failure` arrived near the end of the `allowed` time. Such a failure is really
+    /// a timeout, because a slow node returns an error just before the deadline.
     pub(crate) fn note_duration(&mut self, failure: &Failure, spent: Duration, allowed: Duration) {
         let is_response = matches!(failure, Failure::Unknown(_) | Failure::NotReady(_) | Failure::Unavailable(_));
         self.nearly_late += u32::from(is_response && spent >= allowed - allowed / 4);

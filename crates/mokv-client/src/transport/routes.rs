@@ -318,12 +318,14 @@ impl Routes {
         }
     }
 
-    /// Returns whether `endpoint` used to belong to the client's cluster. Also returns `true` if no endpoint is known
-    /// to belong to the cluster. `advertised` is the address of the node that now answers at `endpoint`.
+    /// Returns whether the client's cluster had a node at `endpoint`. `advertised` is the address advertised by the
+    /// node that answers there now.
+    ///
+    /// If the client has never seen its cluster at any of its endpoints, it cannot tell, and this returns `true`.
     pub(crate) fn had_node_at(&self, endpoint: &str, advertised: &str) -> bool {
         let given = || self.nodes.values().filter(|node| node.is_given);
-        // Also compare advertised addresses, because `endpoint` may be an alias of a member that the client has never
-        // reached through that alias.
+        // `endpoint` may be an alias for a member. If the client has never reached that member through an endpoint,
+        // only the advertised address can identify the member.
         let lacks_endpoint = |member: &Node| member.is_listed && given().all(|node| node.node_id != member.node_id);
         given().all(|node| !node.is_home)
             || given().any(|node| node.is_home && node.address == endpoint)

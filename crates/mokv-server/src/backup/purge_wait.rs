@@ -25,11 +25,13 @@ use crate::node::Node;
 use crate::raft::Leader;
 use crate::types::NodeId;
 
-/// How long after startup a read of old values may wait for the check that a rollback has undone no purge. Later reads
-/// fail without waiting. The timer restarts once the node has caught up with the leader.
+/// How long reads of old values may be blocked after startup, while the backup is checked for purges that a rollback
+/// has undone. After this time, such reads fail at once. The timer restarts once the node has caught up with the
+/// leader.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 
-/// Delay before this node checks the backup for lost purges itself. Usually the leader's check finishes first.
+/// Delay before this node itself checks the backup for purges that a rollback has undone. Usually the leader's check
+/// finishes first.
 const FIRST_READ_AFTER: Duration = Duration::from_millis(500);
 
 /// Interval between further reads of the backup.
@@ -42,7 +44,8 @@ const ANSWER_WITHIN: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(50);
 const POLL_OVERDUE: Duration = Duration::from_secs(1);
 
-/// Blocks reads of old values, and spawns a task that unblocks them once this node is known to have every purge.
+/// Blocks reads of old values, because a disk rollback may have undone purges. Spawns a task that unblocks the reads
+/// once this node is known to have applied every purge.
 pub(super) fn begin(backup: &Backup) {
     backup.node().withheld().begin();
     backup.node().tasks().spawn(run(backup.clone()));
@@ -58,11 +61,11 @@ async fn run(backup: Backup) {
     }
 }
 
-/// Unblocks reads in two stages:
+/// Unblocks reads of old values in two stages:
 ///
-/// - New revisions become readable once this node has caught up with the leader.
-/// - Older revisions may hold purged values. They become readable once another voter has passed the check for such
-///   values.
+/// - Once this node has caught up with the leader, its current revision and all later ones become readable.
+/// - Earlier revisions may hold purged values. They become readable once another voter has passed the check for lost
+///   purges.
 async fn follow_cluster(backup: &Backup) {
     let (node, withheld) = (backup.node(), backup.node().withheld());
     tokio::select! {
@@ -119,8 +122,8 @@ async fn ask(node: &Node, node_id: NodeId, rpc_addr: String) -> Option<Result<Ba
     node.ask_about_backup(node_id, rpc_addr, BackupRequest::default(), Instant::now() + ANSWER_WITHIN).await
 }
 
-/// Returns whether another voter skips the check for lost purges. Such a voter either runs an older release, or has no
-/// `backup-to` in a cluster that never had a backup.
+/// Returns whether another voter skips the check for lost purges. A voter skips it if it runs an older release. It also
+/// skips it if it has no `backup-to` and the cluster has never had a backup.
 async fn predates_purge_lists(node: &Node) -> bool {
     let never_had_backup = node.store().access().rules().backup().is_none();
     let answers: Vec<_> = ask_voters(node).collect().await;
@@ -138,7 +141,7 @@ async fn leader_lacks_backup(node: &Node) -> bool {
     matches!(answer, Some(Err(status)) if status.code() == Code::FailedPrecondition)
 }
 
-/// Polls the backup until this node has every purge that is recorded there. Old values are then safe to serve.
+/// Polls the backup until this node has applied every purge recorded there. Old values are then safe to serve.
 async fn read_backup(backup: &Backup) {
     let (node, mut is_caught_up, mut has_failed) = (backup.node(), false, false);
     sleep(FIRST_READ_AFTER).await;
@@ -147,8 +150,8 @@ async fn read_backup(backup: &Backup) {
         if check == PurgeCheck::Passed {
             return;
         }
-        // Catch up with the leader and check again, because the missing log entries may contain purges or earlier
-        // backup locations.
+        // Catch up with the leader and check again. The log entries that this node still lacks may contain purges, or
+        // name earlier backup locations.
         if !is_caught_up {
             is_caught_up = timeout(READ_INTERVAL, catch_up(backup)).await.is_ok();
             continue;

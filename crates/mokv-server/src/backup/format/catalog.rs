@@ -60,8 +60,8 @@ pub struct Catalog {
 pub(in crate::backup) struct Elapsed {
     /// Time since the newest snapshot was taken, in milliseconds.
     pub(in crate::backup) since_newest_ms: u64,
-    /// Whether the timestamp in the newest snapshot's name is within a day of the modification time that the backup
-    /// storage reports.
+    /// Whether the backup storage confirms the timestamp in the newest snapshot's name. It does if the modification
+    /// time that it reports is within a day of that timestamp.
     pub(in crate::backup) is_newest_confirmed: bool,
 }
 
@@ -248,7 +248,8 @@ impl Catalog {
         let steps: Vec<i128> = times.windows(2).map(|pair| (pair[1] - pair[0]).clamp(-day, day)).chain([0]).collect();
         let (mut counted, mut latest) = (steps.iter().sum::<i128>(), None);
         let age = |(time, step): (&i128, &i128)| {
-            // Ignore timestamps in the future, and never treat a snapshot as older than the snapshots before it.
+            // Use the highest timestamp so far, so that a clock that was set back does not make this snapshot look
+            // older than earlier ones. Ignore timestamps later than the newest snapshot's.
             latest = latest.max(Some(*time).filter(|time| *time <= newest));
             let by_clock = latest.filter(|_| elapsed.is_newest_confirmed).map_or(0, |latest| newest - latest);
             let age = u64::try_from(counted.max(by_clock)).unwrap_or(0);

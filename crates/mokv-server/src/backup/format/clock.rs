@@ -47,8 +47,8 @@ pub(in crate::backup) fn read(start: Stamp, stamps: impl IntoIterator<Item = Sta
         } else if reading.next.is_none() {
             before = stamp;
         } else if highest - stamp.wall_ms > SKEW_MS {
-            // The clock was set back. If that only undid an earlier jump forward, ignore the timestamps between the two
-            // jumps.
+            // The clock was set back to `time_ms` or earlier, so the search starts again. The previous match stays as
+            // `rival`, unless the clock had jumped forward by mistake and has only been corrected.
             let rival = reading.next.filter(|_| !stamp.keeps_up_with(before));
             (reading, before, highest) = (Reading { next: None, rival: reading.rival.or(rival) }, stamp, 0);
         }
@@ -60,7 +60,8 @@ pub(in crate::backup) fn read(start: Stamp, stamps: impl IntoIterator<Item = Sta
 /// jump. For all other objects, the timestamp in the name is enough.
 pub(in crate::backup) fn worth_opening(path: &[LogName], time_ms: u64) -> Vec<LogName> {
     let is_later = |log: &LogName| log.time_ms > time_ms;
-    // Select adjacent objects whose timestamps cross `time_ms`, or show that the clock was set back.
+    // Select two adjacent objects if `time_ms` lies between their timestamps. Also select them if the first is later
+    // than `time_ms` and the clock was then set back.
     let turns = |pair: &&[LogName]| match is_later(&pair[0]) {
         false => is_later(&pair[1]),
         true => pair[1].time_ms.saturating_add(SKEW_MS) < pair[0].time_ms,

@@ -75,15 +75,15 @@ pub enum Note {
         /// that snapshot has gone missing.
         base: u64,
     },
-    /// The cluster was restored from another cluster, directly or through further restores.
+    /// The cluster descends from another cluster, through one or more restores.
     Origin {
         /// Unix time in milliseconds at which this cluster began its own backup.
         time_ms: u64,
         /// ID of the other cluster.
         ancestor: String,
     },
-    /// Identifies an epoch (a run of log entries from one leader) that was uploaded to this folder. The note is written
-    /// before the entries.
+    /// Identifies an epoch (a run of log entries from one leader), and is uploaded before the epoch's entries. A leader
+    /// compares these notes with its own log to detect that the backup has diverged from it.
     Epoch {
         /// Index of the epoch's first entry.
         index: u64,
@@ -101,8 +101,8 @@ pub enum Note {
     },
     /// The object contains the list of purged keys as of this log index.
     Purges(u64),
-    /// The list of purged keys is incomplete up to this Unix time in milliseconds. This note is needed only during an
-    /// upgrade, because older releases cannot store the time in the replicated state.
+    /// Purges up to this Unix time in milliseconds may be missing from the list of purged keys. This time normally goes
+    /// into the replicated state. The note holds it during an upgrade, because older releases cannot store it there.
     UnknownPurges(u64),
     /// A log object cannot be read.
     DamagedLog(LogName),

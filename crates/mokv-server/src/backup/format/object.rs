@@ -23,7 +23,8 @@ const VERSION: u32 = 1;
 /// Target size of a snapshot part after compression.
 const PART_BYTES: usize = 4 << 20;
 
-/// Maximum number of bytes to reserve for a log object before its checksum has been verified.
+/// Maximum number of bytes to preallocate for decompressing a log object. The size that the object declares cannot be
+/// trusted until its checksum has been verified.
 const RESERVED_BYTES_MAX: usize = 16 << 20;
 
 /// The decoded contents of a log object in the backup.

@@ -24,7 +24,8 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(600);
 /// Timeout in milliseconds for the leader to check and update the backup before a test restore.
 const LEADER_WITHIN_MS: u64 = 30_000;
 
-/// Periodically verifies the backup with a test restore. The leader does this only if it is the sole voter.
+/// Periodically verifies the backup with a test restore. The leader leaves this to the other nodes, unless it is the
+/// sole voter or its own last test restore failed.
 pub(in crate::backup) async fn run(backup: Backup) {
     loop {
         // Add jitter, so that the nodes do not all start a test restore at the same time.
@@ -90,8 +91,8 @@ impl Backup {
         self.try_catch_up().await;
         let uploaded = self.have_leader_check(Vec::new()).await;
         let state = uploaded.state.clone().unwrap_or_default();
-        // Fail if the leader has not checked the backup yet, because that check may detect a disk rollback and switch
-        // to a new backup folder.
+        // Fail if the leader has not checked the backup yet. Its check may still detect a disk rollback and move the
+        // backup to a new folder.
         let is_unchecked = state.checked_ago_ms.is_none() && self.node().feature_level() >= EPOCHS;
         if state.health() == BackupHealth::Failing || is_unchecked {
             return Err(BackupError::Unhealthy(state.problem));

@@ -41,8 +41,8 @@ pub(in crate::backup) struct Cluster {
     /// The backup folder that the cluster used before a disk rollback, and the last revision that both folders share.
     fork: Option<(String, u64)>,
     began_ms: u64,
-    /// Timestamp of the newest [`Note::Origin`], which names a cluster that this cluster descends from. It is later
-    /// than `began_ms` if that ancestor's clock was ahead.
+    /// Timestamp of the newest [`Note::Origin`], used as the time at which this cluster took over from its ancestors.
+    /// It can be later than `began_ms` if an ancestor's clock was ahead.
     origin_ms: u64,
     /// Time and revision of the oldest snapshot, or `None` if the folder has lost all snapshots.
     oldest: Option<(u64, u64)>,
@@ -98,10 +98,11 @@ impl Cluster {
     /// Returns whether this cluster has replaced `earlier`. That requires a common origin, and one of these:
     ///
     /// - `earlier` stopped before this cluster took over.
-    /// - This cluster forked from `earlier`.
+    /// - This cluster forked from `earlier`, for example after a disk rollback.
     pub(in crate::backup) fn succeeds(&self, earlier: &Self) -> bool {
-        // The takeover time is `origin_ms`, which allows for an ancestor whose clock was ahead. A lost `Note::Origin`
-        // is uploaded again with a much later timestamp, so allow at most `SILENCE_MAX` after `began_ms`.
+        // Use `origin_ms` rather than `began_ms`, because an ancestor's clock may have been ahead. Cap it at
+        // `SILENCE_MAX` after `began_ms`, because a `Note::Origin` that was lost and uploaded again has a much later
+        // timestamp.
         let took_over_ms = self.origin_ms.clamp(self.began_ms, self.began_ms.saturating_add(millis(SILENCE_MAX)));
         self.id != earlier.id
             && self.is_related(earlier)
@@ -237,9 +238,8 @@ impl Location {
         let found = earlier().filter(|other| other.existed_at(moment) && !is_abandoned(other)).max_by_key(rank);
         let begin = || earlier().chain([cluster]).filter_map(|other| Some(other.oldest?.0)).min().unwrap_or(0);
         let found = found.ok_or_else(|| BackupError::TooEarly(begin()))?;
-        // A backup folder that forked from `found` may use the same revision number for other data. Fail if one does,
-        // because the revision is ambiguous. If `cluster` is such a fork or descends from one, the revision is not
-        // ambiguous.
+        // Fail if the revision is ambiguous: a backup folder that forked from `found` may use the same number for other
+        // data. Skip this check if `cluster` is such a fork or descends from one, because its own history then decides.
         let forks = || self.clusters.iter().filter(|later| later.forked_from(found));
         let is_decided = forks().any(|fork| fork == cluster || cluster.descends_from(fork));
         match (moment, forks().find(|fork| !is_decided && fork.existed_at(moment))) {
@@ -332,8 +332,8 @@ pub(in crate::backup) fn own_record(node: &Node, cluster_id: &str) -> BackupReco
     let mut record = node.store().access().rules().backup().cloned().unwrap_or_default();
     if record.cluster_id != cluster_id {
         let origin = node.data_dir().identity().origin.map(|origin| origin.source_cluster_id);
-        // Look up the source cluster in the store's timeline if there is no `BackupRecord`, which is the case after
-        // restoring a snapshot in etcd's format.
+        // After a restore from a snapshot in etcd's format, there is no `BackupRecord`. Look up the source cluster in
+        // the store's list of restores instead.
         let gaps = if record.cluster_id.is_empty() { node.store().timeline().gaps } else { Vec::new() };
         let sources = gaps.into_iter().map(|gap| gap.source_cluster_id).chain(origin);
         if let Some(source) = sources.rev().find(|id| is_cluster_id(id)) {
@@ -352,8 +352,8 @@ pub(in crate::backup) fn begin_line(record: &mut BackupRecord, line: &str, share
     (record.line, record.shared_revision) = (line.to_owned(), shared_revision);
 }
 
-/// Returns whether the cluster moved to its current backup folder without losing writes. A cluster moves like this if a
-/// copy of the cluster has closed the previous folder.
+/// Returns whether the cluster moved to its current backup folder without losing writes. This happens if someone starts
+/// a copy of the running cluster. The copy marks the shared folder as closed, which forces the original to move.
 pub(in crate::backup) fn moved_without_loss(record: &BackupRecord) -> bool {
     !record.line.is_empty() && record.forks.last().is_some_and(|gap| gap.after_ms == gap.until_ms)
 }

@@ -100,8 +100,8 @@ enum Stop {
     /// Stop partway through a log entry that contains several writes. The fields are the entry's index and the revision
     /// to stop at.
     Within(u64, u64),
-    /// Stop at the first encrypted object at or after this log index. Its state hash authenticates the unencrypted
-    /// objects before it.
+    /// Stop at the first encrypted object at or after this log index. Unencrypted objects could be forged, and a
+    /// matching state hash in the encrypted object proves that the earlier ones were genuine.
     Confirmed(u64),
 }
 
@@ -138,8 +138,8 @@ struct Replay {
     restored: Restored,
     /// Index of the last applied entry.
     index: u64,
-    /// Path of the first unencrypted object that is not authenticated yet. A matching state hash in a later encrypted
-    /// object authenticates it.
+    /// Path of the first applied object that is unencrypted, and so could be forged. Cleared when the state hash in a
+    /// later encrypted object matches, which proves that the earlier objects were genuine.
     unconfirmed: Option<String>,
     /// See [`Restoring::live_hash`].
     live_hash: Option<(u64, StateHash)>,
@@ -332,7 +332,8 @@ impl<'a> Restoring<'a> {
             replay = self.replay_from(base.index, stop).await?;
         }
         let Some(object) = replay.unconfirmed.clone() else { return Ok(replay.restored) };
-        // Replay further, until the state hash in an encrypted object shows that the unencrypted ones were genuine.
+        // The replay used unencrypted objects, which could be forged. Verify them by replaying further, up to the state
+        // hash in an encrypted object.
         let (base, index) = (replay.base, replay.index);
         self.discard(replay).await;
         if !matches!(stop, Stop::Never) {

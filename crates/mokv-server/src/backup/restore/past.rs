@@ -18,8 +18,8 @@ use crate::raft::Leader;
 use crate::store::{Chunk, ChunkLimit, KeyRange, Pair, Purges, Store, Timeline};
 use crate::types::units::{millis, timestamp};
 
-/// Time allowed for the leader to upload recent changes. A read from the backup waits at most this long plus one upload
-/// interval.
+/// Time allowed for the leader to upload recent changes, in addition to one upload interval. After that, a read from
+/// the backup stops waiting and fails.
 const STORED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Time allowed for a new leader to check the backup.
@@ -70,7 +70,8 @@ impl Past<'_> {
         }
     }
 
-    /// Returns whether the writes at `moment` were lost in a rollback of the cluster's disks.
+    /// Returns whether the state at `moment` was lost in a rollback of the cluster's disks. Always `false` unless
+    /// `moment` is a time.
     pub(crate) fn is_rolled_back(&self, moment: Moment) -> bool {
         let (Moment::Time(time_ms), access) = (moment, self.backup.node().store().access()) else { return false };
         let mut forks = access.rules().backup().into_iter().flat_map(|record| &record.forks);
@@ -184,7 +185,8 @@ impl Backup {
         Ok(earlier.folder())
     }
 
-    /// Returns whether `copy` belongs to a discarded history whose revision numbers this cluster has reused.
+    /// Returns whether `copy` contains writes that this cluster has lost, for example in a disk rollback. The revision
+    /// number of `copy` then means a different state in this cluster.
     pub(super) fn is_of_lost_history(&self, copy: &Store) -> bool {
         let (live, revision) = (self.node().store(), copy.revision());
         let writer = |store: &Store| {
@@ -199,10 +201,10 @@ impl Backup {
         self.node().state_barrier(Freshness::LINEARIZABLE, Instant::now() + CAUGHT_UP_WITHIN).await.is_ok()
     }
 
-    /// Returns the purges that this node may not have applied, by reading the list of purges in the backup.
+    /// Reads the list of purges from the backup, because this node may not have applied all of them.
     ///
-    /// Returns an empty list instead if the leader has checked the backup and this node catches up with the leader in
-    /// time.
+    /// Skips the read and returns an empty list if this node is known to have every purge. That is the case if the
+    /// leader has checked the backup, and this node catches up with the leader in time.
     async fn uploaded_purges(&self) -> Result<Purges, BackupError> {
         let is_checked = self.ask_leader(BackupRequest::default()).await.index > 0;
         if is_checked && self.try_catch_up().await {
