@@ -63,7 +63,7 @@ pub struct RejoinCheck {
 struct State {
     /// Maps each member that has responded to whether it is the leader.
     answers: BTreeMap<NodeId, bool>,
-    /// The most recent vote reported by any member, in this start or an earlier one.
+    /// The newest vote that any member has reported, since this start of the node or before it.
     newest_vote: Option<Vote>,
     is_over: bool,
     may_vote: bool,
@@ -126,10 +126,11 @@ impl RejoinCheck {
         self.caller.check_takes_part()
     }
 
-    /// Returns the newest vote that another member reported at startup, if its term is higher than that of `leader`.
+    /// Checks whether `leader` is outdated. If another member reported a vote with a higher term at startup, returns
+    /// that vote.
     ///
-    /// Such a leader must be rejected. This node may have voted for a newer leader and then lost that vote in a disk
-    /// rollback. Following the old leader would make this node part of two leaders' quorums.
+    /// The caller must reject an outdated leader. This node may have voted for a newer leader and then lost that vote
+    /// in a disk rollback. Following the old leader would make this node part of two leaders' quorums.
     pub fn higher_vote(&self, leader: Option<&Vote>) -> Option<Vote> {
         self.state.borrow().newest_vote.filter(|newest| leader.is_none_or(|leader| leader.term < newest.term))
     }
@@ -207,8 +208,8 @@ impl Check {
     }
 }
 
-/// Saves each reported term above `known` for the next start, at which the member that reported it may be unreachable.
-/// This is a task of its own, so that a slow disk does not delay the check.
+/// Saves the highest term that other members report, whenever it exceeds `known`. The next start needs that term, and
+/// those members may be unreachable then. Runs as a separate task, so that a slow disk does not delay the check.
 async fn save_reported_terms(data_dir: DataDir, mut known: u64, mut state: watch::Receiver<State>) {
     while let Ok(term) = state.wait_for(|state| state.reported_term() > known).await.map(|state| state.reported_term())
     {

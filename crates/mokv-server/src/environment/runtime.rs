@@ -236,8 +236,8 @@ pub enum WallClock {
     System,
     /// A simulated clock that is frozen at the given time since the Unix epoch.
     Fixed(Duration),
-    /// A simulated running clock, given as a start instant and the Unix time in milliseconds at that instant. Changing
-    /// the Unix time makes the clock jump.
+    /// A simulated clock that keeps running. Holds a start instant, and the Unix time in milliseconds at that instant.
+    /// Changing the Unix time makes the clock jump.
     Since(tokio::time::Instant, Arc<AtomicU64>),
 }
 

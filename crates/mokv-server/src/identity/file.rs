@@ -74,10 +74,11 @@ pub struct Identity {
     /// The longest promise for a read lease that this node may have made. After a restart, it waits that long before it
     /// acknowledges entries.
     pub longest_promise: Duration,
-    /// The latest term that this node learned of in a [startup check](crate::cluster::rejoin_check). A disk rollback
-    /// may have erased its vote in that term.
+    /// The highest term that other members have reported in a [startup check](crate::cluster::rejoin_check). This node
+    /// may have voted in that term, and then lost the vote in a disk rollback.
     pub reported_term: Option<u64>,
-    /// Membership changes seen during an upgrade of a cluster that uses etcd's flags. Cleared when the upgrade ends.
+    /// Membership changes made during a rolling upgrade from release `17572ca`, whose log cannot store their details.
+    /// Used only with etcd's flags, and cleared when the upgrade ends.
     pub early_changes: Vec<EarlyChange>,
 }
 

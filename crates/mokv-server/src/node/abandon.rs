@@ -28,18 +28,19 @@ pub(super) struct Abandon {
 }
 
 impl Abandon {
-    /// Returns the ID of this node's last log entry, whose term is sent with each forwarded write.
+    /// Returns the ID of this node's last log entry. Each forwarded write carries that entry's term, and the leader may
+    /// append the write only in that term.
     ///
-    /// Returns `None` if the entry is from an earlier term, or if the leader runs an older release that ignores the
-    /// term.
+    /// Returns `None` if the entry is not from the current term, or if the leader runs an older release that ignores
+    /// the term.
     pub(super) fn last_entry(&self) -> Option<LogId> {
         let last = log_id_to_proto(&self.log.last()?);
         let knows_terms = self.raft.links().to(self.leader)?.health.is_some();
         (knows_terms && last.term == self.raft.term_state().term()).then_some(last)
     }
 
-    /// Returns whether `entry` is the last committed entry of its term. If so, any write that was forwarded after it
-    /// had no effect.
+    /// Returns whether `entry` is the last committed entry of its term. If so, a write had no effect if it was
+    /// forwarded while `entry` was this node's last log entry.
     pub(super) fn ends_its_term(&self, entry: LogId) -> bool {
         let later = self.progress.borrow().applied.filter(|applied| applied.term > entry.term);
         // Check that the log contains the applied entry. Right after a snapshot is installed, the log may still be
@@ -48,8 +49,8 @@ impl Abandon {
         is_final && (!self.log.has(entry.term, entry.index + 1) || mutant!(RepeatedWithoutProof))
     }
 
-    /// Probes the connection to the leader with a large ping whenever a request stays unanswered for a while. `oldest`
-    /// returns the sequence number of the oldest unanswered request.
+    /// Sends a large ping to the leader whenever a request stays unanswered for a while, to detect a link that drops
+    /// large packets. `oldest` returns the sequence number of the oldest unanswered request.
     pub(super) async fn watch_for_delays(&self, oldest: impl Fn() -> Option<u64>) -> Infallible {
         let mut before = None;
         loop {

@@ -48,8 +48,8 @@ async fn record(node: &Node, from: Restore, to: Restore) -> Result<(), RequestEr
     node.change_rules(&Principal::Node, edit, Instant::now() + TIMEOUT).await
 }
 
-/// Transfers the leadership to a voter that has the `restore-from` setting. Cancels the pending restore if every member
-/// reports that it lacks the setting.
+/// Transfers the leadership to a voter that has the `restore-from` setting. If all members report not having the
+/// setting, cancels the pending restore instead.
 async fn resign(node: &Node) -> Result<(), RequestError> {
     let deadline = Instant::now() + TIMEOUT;
     let mut others = node.raft().members();

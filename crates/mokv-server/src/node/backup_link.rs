@@ -67,7 +67,7 @@ impl Node {
         &self.inner.backup.withheld
     }
 
-    /// Returns whether this node has a backup, and has verified that its store includes every key purge recorded there.
+    /// Returns whether this node has a backup, and has verified that it has applied every key purge in that backup.
     pub(crate) fn has_checked_purges(&self) -> bool {
         self.inner.backup.source().is_some() && !self.withheld().is_unchecked()
     }

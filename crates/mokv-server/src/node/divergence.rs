@@ -27,17 +27,20 @@ impl Node {
         })
     }
 
-    /// Fails the node and returns true if the log of `leader` lacks the last applied entry, as told by `is_missing`.
+    /// Fails this node and returns `true` if the log of `leader` lacks the last entry that this node has applied.
+    /// `is_missing` does that check.
     ///
-    /// The data directory may hold the only copy of the lost writes. It is marked unusable, because the leader could
-    /// overwrite them after a restart.
+    /// The data directory may hold the only copy of the lost writes. The directory is therefore marked unusable, so
+    /// that the leader cannot overwrite them after a restart.
     fn fail_if_diverged(&self, leader: Option<Vote>, is_missing: impl FnOnce(Position) -> bool) -> bool {
-        // Read the applied entry before the term, so that the term is at least that of the leader that committed it.
+        // Read the applied entry first and this node's term afterwards. The term is then at least as high as the term
+        // in which the entry was committed.
         let Some(applied) = self.store().progress().borrow().applied else { return false };
         if !is_missing(applied) {
             return false;
         }
-        // An outdated leader may have entries that were never committed. Raft rejects its request.
+        // Ignore a leader from an earlier term, because it may have entries that were never committed. Raft rejects its
+        // request anyway.
         let Some(leader) = leader.filter(|vote| vote.term >= self.raft().term_state().term()) else { return false };
         self.starts().refuse(&format!(
             "the cluster has lost committed writes: this node has applied entry {} of term {}, but the leader {} has a \
@@ -52,8 +55,8 @@ impl Node {
     }
 }
 
-/// Returns whether two logs have different entries at `index`, judging by their epochs. Both logs must reach `index`.
-/// Returns false if one of the lists begins later.
+/// Returns whether two logs have different entries at `index`. Both logs must reach `index`. Compares their epochs: an
+/// epoch is a run of entries that one leader process wrote. Returns `false` if either list has no epoch for `index`.
 ///
 /// Comparing the terms would not be enough, because the first election after a rollback usually reuses a term.
 fn differ_at(index: u64, own: &[Epoch], other: &[Epoch]) -> bool {
@@ -61,7 +64,7 @@ fn differ_at(index: u64, own: &[Epoch], other: &[Epoch]) -> bool {
     id_in(own).zip(id_in(other)).is_some_and(|(own, other)| own != other)
 }
 
-/// Returns whether no log can contain both entries. Terms never decrease along a log.
+/// Returns whether the two entries cannot be in the same log, given that terms never decrease along a log.
 fn contradicts(entry: LogId, applied: Position) -> bool {
     match entry.term.cmp(&applied.term) {
         Ordering::Less => entry.index >= applied.index,

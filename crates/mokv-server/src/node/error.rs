@@ -19,7 +19,8 @@ pub enum CallError {
     /// A watch cannot go on.
     #[error(transparent)]
     Watch(#[from] WatchError),
-    /// A read or a watch needs values that may have been purged. Clients handle this like a compaction.
+    /// A read or a watch needs old values that are hidden until the node has checked the backup for key purges. Clients
+    /// handle this like a compaction.
     #[error("revisions before {oldest} count as compacted, because {WITHHELD}")]
     Withheld {
         /// The oldest revision that the client can request instead.
@@ -78,7 +79,7 @@ pub enum Missing {
     Tls,
     /// A valid certificate.
     Certificate,
-    /// A valid token. The client sent an invalid one.
+    /// A valid token: the one that the client sent is invalid.
     Token,
     /// Any credential.
     Login,

@@ -427,7 +427,8 @@ where
             let (principal, term) = (item.asker.into(), (item.term > 0).then_some(item.term));
             let placed = Placed { number: item.number, term, follower: Some(follower.clone()) };
             let handle = handle.clone();
-            // Create the future inside the async block. Capturing it from outside would double the block's size.
+            // Call `handle` inside the async block. Creating its future outside and capturing it would double the
+            // block's size.
             async move {
                 let answer = match item.call {
                     Some(call) => handle(principal, call, deadline, placed).await,

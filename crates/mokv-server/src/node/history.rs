@@ -1,4 +1,5 @@
-//! Trims the change history to its size limit by evicting changes that are over five minutes old.
+//! Trims the change history while it exceeds its configured size. This task evicts only changes that are at least five
+//! minutes old.
 
 use std::time::Duration;
 

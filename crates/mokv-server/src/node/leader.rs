@@ -260,7 +260,8 @@ impl Node {
             }
             Call::KeepAlive(KeepAlive { lease_id }) => {
                 self.authorize(principal, || Needs::lease(*lease_id)).map_err(ForwardFailure::Refused)?;
-                // Not boxed: it is only a little larger than a write, and thousands can be in flight.
+                // This future is not boxed, because it is only a little larger than a write's, and thousands of
+                // keep-alives can be in flight.
                 self.keep_alive_as_leader(*lease_id).await.map(lease_to_proto)
             }
             Call::LeaseTime(AskLeaseTime { lease_id }) => {

@@ -149,8 +149,8 @@ impl Membership {
 
     /// Returns the other voters that are reachable and have not reported that they are leaving.
     ///
-    /// Two leaving voters would pass the leadership back and forth, and neither would lead long enough to remove the
-    /// other.
+    /// Only these voters should take over the leadership. Two leaving voters would pass it back and forth, and neither
+    /// would lead long enough to remove the other.
     async fn staying_voters(&self, members: &[Member]) -> Vec<NodeId> {
         let others = members.iter().filter(|member| member.is_voter && member.node_id != self.node_id());
         let asked = others.filter(|member| self.is_reachable(member)).map(|member| async move {

@@ -28,7 +28,7 @@ pub struct Membership {
     pub(crate) data_dir: DataDir,
     pub(crate) store: Store,
     pub(crate) leave_state: LeaveState,
-    /// Whether this node, after leaving the cluster, deletes its data at its next start.
+    /// Whether this node deletes its data when it restarts after leaving the cluster.
     pub(crate) rejoins_after_leave: bool,
     /// Whether this node has the setting `restore-from`.
     pub(crate) restores: bool,
@@ -50,8 +50,8 @@ impl Membership {
         self.following.send_replace(Some(AutopilotConfig { peers, policy }));
     }
 
-    /// Returns the addresses and peer URLs of all members. Includes URLs that peers have reported but the local log
-    /// lacks.
+    /// Returns the addresses and peer URLs of all members. This includes URLs that peers have reported and that are not
+    /// in this node's log.
     pub(crate) fn peer_addresses(&self) -> Vec<String> {
         let members = self.raft.membership().members;
         let of_members =

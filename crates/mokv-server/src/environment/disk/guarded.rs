@@ -91,8 +91,8 @@ impl Disk for Guarded<dyn Disk> {
         self.change(|| self.inner.remove(path))
     }
 
-    /// Holds the directory's lock only while unlinking the file. The returned job may free the space after the lock is
-    /// released, because the next process cannot see an unlinked file.
+    /// Unlinks the file while the directory's lock is held. The returned job frees the file's space and needs no lock,
+    /// because the next process cannot see an unlinked file.
     fn unlink_large<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, FreeSpace> {
         self.change(|| self.inner.unlink_large(path))
     }

@@ -184,8 +184,8 @@ impl OsLock {
 
 impl Drop for OsLock {
     fn drop(&mut self) {
-        // Unlock explicitly instead of just closing the file, because a child process that is starting holds a copy of
-        // the descriptor. If unlocking fails, the lock is still released when the last copy is closed.
+        // Unlock explicitly. Closing the file may not be enough, because a child process holds a copy of the descriptor
+        // while it starts. If unlocking fails, the lock is still released when the last copy is closed.
         rustix::fs::flock(&self.0, FlockOperation::Unlock).ok();
     }
 }

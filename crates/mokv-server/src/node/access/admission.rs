@@ -25,7 +25,7 @@ const PASSWORD_NEEDS_TLS: &str = "logging in with a password requires a TLS conn
 /// The kind of a client's connection, classified according to this node's TLS settings.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Link<'a> {
-    /// A plaintext connection to a node that cannot distinguish clients from other nodes.
+    /// A plaintext connection to a node that does not require TLS. The node cannot tell clients from other nodes.
     Unprotected,
     /// A plaintext connection allowed by the `plain-clients` setting. The client may log in, but can never act as a
     /// node.
@@ -166,7 +166,7 @@ impl Node {
         })
     }
 
-    /// Identifies a client. On failure, returns the missing credential and an error message for the client.
+    /// Identifies a client. The error says which kind of credential is missing, and has a message for the client.
     fn identify_client(
         &self,
         link: Link<'_>,

@@ -44,15 +44,15 @@ const BCRYPT_PASSWORD_BYTES_MAX: usize = 72;
 /// memory.
 const CHECKS_MAX: usize = 1;
 
-/// Delay after a failed login. Unless the wrong password was already cached, the user's other logins from the same
-/// address also wait.
+/// Delay before a failed login is answered. The user's other logins from the same address wait during the delay too,
+/// unless the password was already in the cache of wrong passwords.
 const WRONG_PAUSE: Duration = Duration::from_millis(500);
 
 /// Maximum number of wrong passwords in the cache.
 const WRONG_PASSWORDS_MAX: usize = 1024;
 
-/// Timeout for fetching the latest access rules before a login on a connection. It is short, because the fetch and the
-/// password hashing must both fit within a Redis command's timeout.
+/// Timeout for fetching the latest access rules in `log_in_connection`. It is short, because the fetch and the password
+/// hashing must both fit within a Redis command's timeout.
 const RULES_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Limits the CPU time and memory that password checks use. Cheap to clone.
@@ -135,7 +135,7 @@ impl Node {
         Ok((sign(access.token_key(), &token), TOKEN_TTL))
     }
 
-    /// Fails if this node has had no leader for longer than an election takes.
+    /// Fails if this node has had no leader for longer than an election takes, because a login needs a leader.
     pub(crate) fn check_leader_for_login(&self) -> Result<(), RequestError> {
         if !self.has_outage() || self.status().has_leader() {
             return Ok(());
@@ -186,8 +186,8 @@ impl Node {
         let busy = || RequestError::Unavailable { reason: "too many log-ins are pending: try again later".into() };
         let pending = self.inner.logins.turns.add(from, name).ok_or_else(busy)?;
         let turns = timeout_at(deadline, pending.turns()).await.map_err(|_| busy())?;
-        // Spawn the check, so that it finishes even if the client cancels. A cached correct password is accepted
-        // immediately, so a client could otherwise guess quickly by cancelling each slow attempt.
+        // Spawn the check, so that cancelling cannot skip the delay after a wrong password. A cached correct password
+        // is accepted immediately, so an attacker could otherwise cancel every slow attempt and guess again at once.
         let (node, name) = (self.clone(), name.to_owned());
         let check = self.tasks().spawn(async move { node.check_in_turn(&name, password, turns).await });
         check.await.map_err(|_| busy())?
@@ -209,8 +209,8 @@ impl Node {
         };
         drop(turn_of_address);
         if cached.is_some() {
-            // The password was checked before, so let this user's other logins proceed. Otherwise clients that keep
-            // retrying an old password would lock out the user's other clients.
+            // A cached password is not a new guess, so do not delay this user's other logins. Otherwise a client that
+            // keeps retrying an old password would lock out the user's other clients.
             drop(turn_of_user);
         } else if let Some(digest) = digest {
             remembered.insert(name, digest, is_right);

@@ -63,7 +63,8 @@ pub(super) async fn begin(node: Node) {
             // The cluster has not formed yet. Retry without logging, because the readiness check already reports the
             // missing leader.
             Err(RequestError::NoLeader { .. } | RequestError::ReadTimeout { .. }) => {}
-            // A restored node refuses writes for its first few seconds, but its permissions are already on.
+            // Retry without a warning, because permissions are already on. This happens on a restored node, which
+            // refuses writes for its first few seconds.
             Err(_) if node.store().has_permissions() => {}
             Err(error) => {
                 let error = error.to_string();
@@ -186,8 +187,8 @@ impl Node {
     }
 
     fn restoring(&self) -> RequestError {
-        // If there is no leader, report that instead. The restore may be complete, but a restarted node may not know
-        // that until it has a leader.
+        // If there is no leader, report that instead of the pending restore. The restore may be complete, but a
+        // restarted node may not know that until it has a leader.
         let reason = match &*self.inner.readiness.borrow() {
             Readiness::NoLeader(reason) => reason.clone(),
             _ => self.inner.backup.restore_reason(),

@@ -27,11 +27,12 @@ const JSON_TIMES: usize = 4;
 /// Results up to this size need no memory reservation, because each call already reserves [`CALL_BYTES`].
 pub(crate) const SMALL_RESULT_BYTES: usize = 1 << 10;
 
-/// Maximum bytes of undecoded data that count towards the call's own memory. Larger amounts borrow unused memory, so
-/// that other calls still fit.
+/// Maximum bytes of received, undecoded data that a stream reserves from the memory for open calls. A larger amount is
+/// borrowed from unused memory, to leave room for other calls.
 const SMALL_READ_AHEAD_BYTES: usize = 16 << 10;
 
-/// When the node closes a connection to free memory, it blames only calls that reserved at least this many bytes.
+/// Minimum size of a reservation for its call to be reported as the cause, if the node closes the connection to free
+/// memory.
 const BLAMED_BYTES: usize = 16 << 10;
 
 /// Parsing JSON can take this many times as long as formatting it.
@@ -67,8 +68,8 @@ impl Windows {
 pub(crate) enum Admitted {
     /// All that the request needs.
     Now(Reservation),
-    /// Only enough memory to read the request. Used when too many unread requests are queued. The rest is reserved
-    /// after reading.
+    /// Only enough memory to read the request. The rest is reserved after reading. Used when too many requests are
+    /// already waiting to be read.
     AfterReading(Reservation),
 }
 
@@ -182,8 +183,8 @@ impl CallBudget {
 
     async fn queue(&self, bytes: usize, length: usize) -> Result<Admitted, CallError> {
         let connection = self.connection();
-        // Queued requests are not read, so they use up the connection's HTTP/2 flow-control window. Leave room for one
-        // stream, because a full window would block the next admitted request too.
+        // A queued request stays unread, so it uses up part of the connection's HTTP/2 flow-control window. Keep one
+        // stream's window free. Otherwise the request that gets its memory next could not be received.
         let (windows, held) = (Windows::of(connection.account()), connection.held(Part::Queued));
         let unread = length.min(windows.stream);
         let leaves_room = held + unread <= windows.connection - windows.stream;
@@ -214,8 +215,8 @@ impl CallBudget {
         }
     }
 
-    /// Grows a request's reservation, if any, by `parts_bytes`, the memory needed for its decoded fields. `length` is
-    /// the request's encoded size.
+    /// Adds `parts_bytes` to a request's reservation, to cover the request's decoded fields. Does nothing if there is
+    /// no reservation. `length` is the request's encoded size.
     pub(crate) async fn add_parts(
         &self,
         reserved: &mut Option<Reservation>,
@@ -252,8 +253,8 @@ impl CallBudget {
         }
     }
 
-    /// Reserves memory up front for the combined results of a request. If it is an HTTP request, its internal gRPC
-    /// calls then skip their own result reservations.
+    /// Reserves memory up front for the combined results of a request. If an HTTP request does this, the gRPC calls
+    /// that it makes reserve nothing more for their results.
     pub(crate) async fn reserve_all_results(&self, bytes: usize) -> Reservation {
         let reservation = self.wait_for_results(bytes).await;
         self.state().has_all_results = self.is_http();
@@ -272,9 +273,10 @@ impl CallBudget {
         self.state().result = Some(reservation);
     }
 
-    /// Reserves memory for the next piece of the response, before that piece is encoded.
+    /// Reserves memory for the next chunk of the response, before that chunk is encoded.
     ///
-    /// If at least a quarter of the memory is already reserved, the rest is taken without waiting.
+    /// If the call's existing response reservation covers at least a quarter of the need, it is resized without
+    /// waiting.
     pub(crate) async fn reserve_response(&self, bytes: usize) {
         let bytes = if self.is_http() { bytes * JSON_TIMES } else { bytes };
         let earlier = self.state().response.take().filter(|earlier| bytes <= 4 * earlier.bytes());
@@ -288,14 +290,14 @@ impl CallBudget {
         self.state().response = Some(reservation);
     }
 
-    /// Tries to reserve memory for a small piece of a gRPC response, without waiting. Pass the reservation to
+    /// Tries to reserve memory for a small chunk of a gRPC response, without waiting. Pass the reservation to
     /// [`charged`].
     pub(crate) fn try_reserve_response(&self, bytes: usize) -> Option<Reservation> {
         let is_plain = !self.is_http() && bytes <= SLOW_BYTES;
         is_plain.then(|| self.blamed_for(bytes).try_reserve(Part::Responses, bytes))?
     }
 
-    /// Releases the memory reserved for the next piece of the response.
+    /// Releases the memory reserved for the next chunk of the response.
     pub(crate) fn release_response(&self) {
         self.state().response = None;
     }

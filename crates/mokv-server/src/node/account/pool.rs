@@ -27,8 +27,8 @@ pub(super) const SMALL_BYTES_MAX: usize = 256 << 10;
 /// that get it.
 const RESERVE_SHARE: usize = 2;
 
-/// Limits a growing reservation to `1 / GROWING_SHARE` of the free reserve. The limit is half of a connection's share,
-/// because [`Reservation::resize`] briefly holds both the old and the new amount.
+/// A connection's reservations may grow to `1 / GROWING_SHARE` of the free memory in the pool's reserve. That is half
+/// of what `RESERVE_SHARE` allows, because [`Reservation::resize`] briefly holds both the old and the new amount.
 const GROWING_SHARE: usize = 2 * RESERVE_SHARE;
 
 /// In a part without a queue, a client may hold this many times what is still free. One client can take nearly
@@ -183,15 +183,16 @@ impl ConnectionBudget {
         })
     }
 
-    /// Borrows unused memory from [`Part::Streams`]. A quarter of that part always stays free for streams. Up to
-    /// another half stays free for connection buffers, which reserve no memory themselves.
+    /// Borrows unused memory from [`Part::Streams`]. Always leaves a quarter of that pool free for streams. Also leaves
+    /// room for the connections' buffers, which have no reservations. That room is at most half of the pool.
     pub fn try_borrow(&self, bytes: usize) -> Option<Reservation> {
         let capacity = self.pool(Part::Streams).main.capacity;
         let buffers = (self.account().connections() * CONNECTION_BYTES).min(capacity / 2);
         self.take_share(Part::Streams, bytes, capacity / 4 + buffers)
     }
 
-    /// Like [`Self::try_borrow`], but may also use the first quarter of [`Part::Calls`], which watches cannot fill.
+    /// Like [`Self::try_borrow`], but falls back to [`Part::Calls`], because watches may have filled `Part::Streams`.
+    /// The fallback must leave three quarters of `Part::Calls` free.
     pub(super) fn try_borrow_for_open_call(&self, bytes: usize) -> Option<Reservation> {
         let left_min = self.pool(Part::Calls).main.capacity / 4 * 3;
         self.try_borrow(bytes).or_else(|| self.take_share(Part::Calls, bytes, left_min))
@@ -227,15 +228,16 @@ impl ConnectionBudget {
         self.is_used_up(part) && self.held(part) > SMALL_BYTES_MAX.min(self.spare_bytes(part))
     }
 
-    /// Returns by how many bytes this connection's reservations can grow within the reserve of `part`.
+    /// Returns how many more bytes of `part` this connection can hold and still fit into the pool's reserve, the memory
+    /// that is set aside for small reservations.
     pub fn spare_bytes(&self, part: Part) -> usize {
         let reserve = &self.pool(part).reserve;
         let left = reserve.capacity - reserve.used.load(Relaxed);
         (left / GROWING_SHARE).saturating_sub(self.held(part))
     }
 
-    /// Returns whether this connection's use of `part` is small, or no larger than the free memory of `part`. Start
-    /// optional work only if this holds, so that the connection's other calls still fit.
+    /// Returns whether this connection may start optional work and still have memory for its other calls. That is the
+    /// case if it holds little of `part`, or no more than is still free.
     pub(crate) fn has_headroom(&self, part: Part) -> bool {
         let main = &self.pool(part).main;
         self.held(part) <= main.capacity.saturating_sub(main.used.load(Relaxed)).max(ALLOWANCE_BYTES / 2)

@@ -56,7 +56,8 @@ fn check(budgets: &[ConnectionBudget], queues: &[Option<Sample<u64>>], suspects:
     for (part, sample) in Part::ALL.into_iter().zip(queues) {
         let Some((_, since)) = sample else { continue };
         let holders = budgets.iter().filter(|budget| budget.held(part) > 0).filter(waits_for_client);
-        // Many pipelines can use up the memory for requests, although each holds little of it.
+        // If the memory for requests is overdrawn, also check connections that hold less than `SMALL_BYTES_MAX`. Many
+        // small pipelines together can use up that memory.
         let holds_much = |budget: &&ConnectionBudget| {
             budget.held(part) > SMALL_BYTES_MAX || (part == Part::Requests && budget.is_overdrawn(part))
         };

@@ -22,16 +22,18 @@ use crate::environment::runtime::yield_while_crowded;
 /// Time that a connection may use in one turn.
 pub(crate) const QUANTUM: Duration = Duration::from_millis(1);
 
-/// Time that a connection used more than this long ago no longer counts against it, except for its long steps.
+/// Interval after which the count of a connection's CPU time restarts at zero. Polls that take at least `LONG_STEP`
+/// stay counted until the connection's next turn.
 const MEMORY: Duration = Duration::from_millis(20);
 
-/// Steps of at least this length add up even if they are far apart, because a thousand connections may run in between.
+/// A poll that takes at least this long counts against its connection until the next turn, even after `MEMORY` has
+/// passed. Such polls can be far apart, because a thousand other connections may run in between.
 const LONG_STEP: Duration = Duration::from_micros(250);
 
-/// A shorter step is not counted, so ordinary calls rarely wait for a turn.
+/// A poll shorter than this does not count as CPU time of its connection, so ordinary calls rarely wait for a turn.
 const SHORT: Duration = Duration::from_micros(50);
 
-/// Once a call has used this much time, even its short steps are counted.
+/// Once a call has used this much CPU time, even its polls shorter than `SHORT` are counted.
 const LONG_CALL: Duration = Duration::from_micros(250);
 
 /// Number of open calls from which even the short steps of a connection are counted.
@@ -78,7 +80,7 @@ struct DebtState {
     /// Number of steps that `spent` covers.
     steps: u32,
     since: Option<Instant>,
-    /// Time of the long steps since the latest turn. See [`LONG_STEP`].
+    /// Total time of the polls that took at least [`LONG_STEP`], since the connection's latest turn.
     spent_in_long_steps: Duration,
     /// The connection's latest position in the queue. Each turn moves it back by the time used.
     position: Duration,
@@ -176,7 +178,7 @@ impl ConnectionBudget {
         Poll::Pending
     }
 
-    /// Makes the connection wait for a turn before its next step.
+    /// Ends the connection's turn on the CPU. Its calls then wait for the next turn before they continue.
     pub(crate) fn end_turn(&self) {
         self.0.cpu_use.is_due.store(true, Ordering::Relaxed);
     }

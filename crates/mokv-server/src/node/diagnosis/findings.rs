@@ -95,8 +95,8 @@ impl<'a> View<'a> {
         let is_leader = |node: &NodeReport| self.leader().is_some_and(|leader| leader.node_id == node.node_id);
         let healthy = self.voters().filter(|node| self.weakness(node).is_none());
         let (leader, followers): (Vec<_>, Vec<_>) = healthy.partition(|node| is_leader(node));
-        // Count only the followers that the best-connected follower can reach. If the leader fails, a candidate can get
-        // votes only from followers that it reaches.
+        // If the leader fails, a candidate gets votes only from the followers that it can reach. So find the follower
+        // that reaches the most followers, and count only those.
         let reached = |node: &&NodeReport| followers.iter().filter(|other| passes(node, other)).count();
         let connected = leader.len() + followers.iter().map(reached).max().unwrap_or(0);
         connected.saturating_sub(majority(self.voters().count()))
@@ -525,7 +525,7 @@ fn delays(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     found
 }
 
-/// Reports the slow links of a voter. A read replica may be far away, because writes do not wait for it.
+/// Reports the slow links between voters. Ignores read replicas, because writes do not wait for them.
 fn slow_links(view: &View<'_>, node: &NodeReport) -> Option<Finding> {
     let is_slow = |other: &&NodeReport| node.slow_links_to.contains(&other.node_id) && passes(node, other);
     let far: Vec<&NodeReport> = view.voters().filter(is_slow).collect();

@@ -26,8 +26,8 @@ use crate::store::KeyRange;
 use crate::store::access::{Needs, Principal, ROOT};
 use crate::types::units::{micros, millis};
 
-/// Timeout for fetching a member's health report. It covers the member's slowest probe of its peers, plus the longest
-/// round trip that counts as reachable.
+/// Timeout for fetching a member's health report. It is the time that the member may take to probe its peers, plus the
+/// longest acceptable round trip to the member.
 const REPORT_TIMEOUT: Duration = LARGE_PING_TIMEOUT.saturating_add(REACH_TIMEOUT);
 
 /// Timeout for a ping with a large payload. It leaves time to connect and retransmit twice, provided that the
@@ -142,8 +142,8 @@ impl Node {
         if member.node_id == self.node_id() || self.identity_of(member, began + REACH_TIMEOUT).await.is_some() {
             return Some(began.elapsed());
         }
-        // Fall back to the pings, which have their own open connection. The call above can fail on a working link for
-        // two reasons: a lost large packet blocks the connection, or the member is too far away to connect in time.
+        // The call above can fail on a working link, if a lost large packet blocks the connection or the member is too
+        // far away to connect in time. So fall back to the periodic pings, which keep their own connection open.
         let link = self.raft().links().to(member.node_id).filter(|link| link.answered > Some(began))?;
         let is_far = FIRST_CALL_ROUND_TRIPS * link.round_trip() > REACH_TIMEOUT;
         (is_far || link.large_silent_since.is_some()).then(|| link.round_trip())

@@ -71,7 +71,8 @@ impl Gate {
         }
     }
 
-    /// Runs a `step` that precedes the login of `name`. If the step fails or is cancelled, audits the login as undecided.
+    /// Runs `step`, which prepares the login of `name`. If the step fails or is cancelled, the audit log records the
+    /// login with an unknown result.
     pub(crate) async fn before_login<T>(
         &self,
         name: &[u8],
@@ -98,7 +99,8 @@ impl Gate {
             Err(CallError::Request(RequestError::Unauthenticated(why) | RequestError::Refused(why))) => {
                 entry.write("refused", why);
             }
-            // Record temporary errors too, because a node without a leader reports a wrong password as one.
+            // Record temporary errors too, because a node without a leader answers a wrong password with a temporary
+            // error.
             Err(error) => entry.write("unknown", &error.to_string()),
         }
         result

@@ -70,7 +70,8 @@ impl Gate {
         self.remember_versions(range, revisions, time_ms).await
     }
 
-    /// Returns the last revision before `past` at which `range` may have had keys. `range` must be empty in `past`.
+    /// Returns the last revision before `past` at which `range` may have had keys, so that a client can look for
+    /// deleted keys there. `range` must be empty in `past`.
     pub(crate) fn before_deletion(&self, past: &Remembered, range: &KeyRange) -> u64 {
         self.node.store().before_deletion(range, past.revision)
     }
@@ -93,8 +94,8 @@ impl Gate {
         )?
     }
 
-    /// Looks up the record of `key` at `revision` in the key's kept versions. Returns `None` if they do not cover that
-    /// revision, and `Some(None)` if the key did not exist.
+    /// Looks up the record of `key` at `revision` in the old versions kept for that key. Returns `None` if they do not
+    /// cover that revision, and `Some(None)` if the key did not exist.
     pub(crate) fn version_at(&self, _: Fresh, key: &[u8], revision: u64) -> Result<Option<Option<Record>>, CallError> {
         match self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.exact_record(key, revision))? {
             Some(Some(kept)) if self.withholds_version(key, kept.create_revision, &kept.value) => {

@@ -1,7 +1,8 @@
-//! Withholds old values from clients until the node has checked the backup for key purges that the cluster has lost.
+//! Hides old values from clients after startup, until the node has checked the backup for lost purges.
 //!
-//! Any value written before the node started may have been purged. Until the check finishes, such a value is served
-//! only while it is still the key's current value.
+//! A purge erases a key's old values. A disk rollback can undo it, and the purge is then lost. So any value written
+//! before the node started might be a purged one. Until the check finishes, such a value is served only while it is
+//! still the key's current value.
 
 use std::collections::BTreeSet;
 
@@ -17,14 +18,14 @@ use crate::store::{Change, ChunkLimit, Cursor, KeyRange};
 use crate::types::error::RequestError;
 
 impl Gate {
-    /// If `revision` predates this node's start, waits until the backup has been checked for purges that a rollback has
-    /// undone. Fails on a timeout.
+    /// Waits until clients may read `revision`, and fails on a timeout. A revision from before this node's start is
+    /// readable only after the backup has been checked for purges that a disk rollback has undone.
     pub(crate) async fn require_served(&self, revision: u64) -> Result<(), RequestError> {
         self.node.withheld().require(revision, self.deadline).await
     }
 
-    /// Returns whether a read at `revision` might include an old value that is withheld because it may have been
-    /// purged. Always `false` for the current revision.
+    /// Returns whether a read at `revision` might include an old value that must stay hidden until the backup has been
+    /// checked for purges. Always `false` for the current revision.
     pub(super) fn may_withhold(&self, revision: u64) -> bool {
         self.node.withheld().oldest_served() > 0 && (1..self.node.revision()).contains(&revision)
     }
@@ -44,8 +45,8 @@ impl Gate {
 
     /// Refuses a large transaction if the client would be unable to fetch the whole result.
     ///
-    /// A large response omits values, which the client then reads from the history. That read fails if the values are
-    /// purged, or are withheld until the backup has been checked for lost purges.
+    /// A large response omits values, and the client then reads them from the history. That read fails if the values
+    /// are purged. It also fails while old values are hidden because the backup has not been checked for purges yet.
     pub(super) fn require_whole_result(&self, command: &Command) -> Result<(), RequestError> {
         let Some(Op::Txn(txn @ Txn { planned: false, .. })) = &command.op else { return Ok(()) };
         let (store, withheld) = (self.node.store(), self.node.withheld());
@@ -64,13 +65,15 @@ impl Gate {
                  or follow the warning of `mokv backup status`".into(),
             ));
         }
-        // Return a retryable error, because checking the backup for lost purges usually takes only a moment.
+        // Return a retryable error, because old values are hidden only until the backup has been checked for purges.
+        // That usually takes only a moment.
         if withholds { Err(RequestError::Unavailable { reason: WITHHELD.into() }) } else { Ok(()) }
     }
 
-    /// Returns the revision up to which a cached outcome of `command` must not reveal old values, if there is one.
+    /// Returns the revision up to which old values are hidden, for passing to `unless_withheld`. Returns `None` if
+    /// nothing is hidden, or if `command` has no request ID and so cannot get the cached outcome of an earlier attempt.
     ///
-    /// Call this before the write. The check of the backup may finish between the write and its response.
+    /// Call this before the write, because the check of the backup may finish between the write and its response.
     pub(super) fn withheld_until(&self, command: &Command) -> Option<u64> {
         command.id.map(|_| self.node.withheld().oldest_served()).filter(|start| *start > 0)
     }
@@ -110,15 +113,17 @@ impl Gate {
         (revision < oldest && self.require_served(0).await.is_err()).then_some(oldest)
     }
 
-    /// Returns the last revision that overwrote or deleted a possibly purged value in `range`, or `start` if none did.
+    /// Returns the last revision that overwrote or deleted a suspect value in `range`, or `start` if none did. A value
+    /// is suspect if it may have been purged, because it already existed when the node started.
     ///
     /// `start` is the revision at which the node started. The search begins after `from`, and ignores values that were
     /// written at or before `written_after`.
     async fn last_replacement(&self, range: &KeyRange, start: u64, from: u64, written_after: u64) -> u64 {
         let (store, newest) = (self.node.store(), self.node.store().revision());
         let (mut cursor, mut last) = (Cursor::after(from), start);
-        // Track writes that store the same value again, such as TTL renewals, because such a value must stay hidden.
-        // Changes up to revision `skipped` were not searched, so assume that each of them stored the same value again.
+        // `rewritten` holds the keys whose suspect value was written again unchanged, for example by a TTL renewal.
+        // Such a value must stay hidden. The changes up to revision `skipped` were not searched, so assume that they
+        // all left the value unchanged.
         let (mut rewritten, mut skipped) = (BTreeSet::new(), from);
         while cursor.revision() < newest {
             let found = match store.changes(cursor, range, ChunkLimit::default()) {

@@ -19,10 +19,10 @@ use crate::store::{
 };
 use crate::types::error::RequestError;
 
-/// A read-only transaction is sent in pieces if its results need more than this many bytes.
+/// Maximum result size of a read-only transaction that runs in one step. A larger result is streamed in chunks.
 const SMALL_TXN_BYTES: usize = 2 << 20;
 
-/// A read-only transaction is sent in pieces if it visits more than this many keys.
+/// Maximum number of keys that a read-only transaction may visit in one step. Above this, its result is streamed.
 const SMALL_TXN_VISITS: u64 = 10_000;
 
 /// Proof that the caller has waited for the store to be recent enough. Every read requires one, so no read can skip the
@@ -119,8 +119,8 @@ impl Gate {
         self.view_with_replaced(fresh, range, revision).await
     }
 
-    /// Like [`Gate::view`], but skips the search for overwritten values that may have been purged. Use it to continue
-    /// an earlier read, or to read keys without their values.
+    /// Like [`Gate::view`], but does not check whether `range` has old values that must be hidden because they may have
+    /// been purged. Use it only to continue a read that passed that check, or to read keys without their values.
     pub(crate) async fn view_with_replaced(
         &self,
         _: Fresh,
@@ -246,7 +246,8 @@ impl Pinned {
         self.view.as_ref().map_or(0, ReadView::revision)
     }
 
-    /// Fails unless the client may read `key`. Call this before returning a value that an uncommitted write has set.
+    /// Fails unless the client may read `key`. Also call this before returning a value that does not come from the
+    /// store, but from the client's own uncommitted write.
     pub(crate) fn require_read(&self, key: &[u8]) -> Result<(), RequestError> {
         self.gate.node.read_sample().note(key);
         self.gate.node.authorize_read(&self.gate.principal, key)

@@ -77,8 +77,8 @@ impl Watch {
     /// See [`Watcher::poll_changes`].
     pub(crate) fn poll_changes(&mut self, cx: &mut Context<'_>) -> Poll<Result<Changes, CallError>> {
         let polled = self.watcher.poll_changes(cx);
-        // Check the permissions after polling, so that the client never sees a change made after it lost access. If it
-        // loses access later, the waiting watcher is woken.
+        // Check the permissions after polling, so that the client never sees a change made after it lost access. A
+        // later change of the permissions wakes every watcher, so this check then runs again.
         if self.access.has_changed().unwrap_or(false) {
             self.access.mark_unchanged();
             self.gate.require_watch(&self.range)?;

@@ -21,7 +21,7 @@ use crate::types::error::RequestError;
 /// A command that visits this many keys is reported as very expensive.
 const EXPENSIVE_VISITS: u64 = VISITS_MAX / 2;
 
-/// Timeout for a new cluster to enable the etcd API.
+/// How long a call waits for all members of a new cluster to support the etcd API.
 const ETCD_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Gate {
@@ -97,7 +97,8 @@ impl Gate {
         self.node.store().growth(command) > 0
     }
 
-    /// Returns the prefixes that have a limit, in ascending order. They must not be shown to the client.
+    /// Returns the prefixes that have a limit on the number or size of their keys, in ascending order. They must not be
+    /// shown to the client.
     pub(crate) fn limited_prefixes(&self) -> Vec<Bytes> {
         self.node.store().prefixes().into_iter().filter(Prefix::has_limit).map(|prefix| prefix.rule.prefix).collect()
     }

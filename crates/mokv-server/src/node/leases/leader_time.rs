@@ -8,7 +8,7 @@ use crate::node::Node;
 use crate::store::{ClusterTime, Deadline, Now};
 use crate::types::units::{micros, millis};
 
-/// Rate at which Redis' `TIME` advances while it is ahead of the wall clocks, in microseconds per millisecond.
+/// While Redis' `TIME` is ahead of the wall clocks, it runs at 90% speed: this many microseconds per millisecond.
 const SLOW_US_PER_MS: u64 = 900;
 
 /// A node's estimate of the time.

@@ -35,7 +35,8 @@ impl Rules<'_> {
         if are_all_up || !self.options.is_strict { Ok(()) } else { Err(unhealthy()) }
     }
 
-    /// Adds an unstarted member. If a restore has left a placeholder with the same URL, the new member replaces it.
+    /// Adds a member that has not started yet. A restore leaves a placeholder for each member that has yet to join. If
+    /// one has the same peer URL, the new member replaces it.
     pub(super) fn add(&self, members: &Members, change: &EtcdChange) -> Result<Step, RequestError> {
         if find(members, change.member_id).is_ok() {
             return Ok(Step::Done);
@@ -61,8 +62,8 @@ impl Rules<'_> {
     /// Returns the member with this ID, if it may be promoted.
     pub(super) fn promote<'m>(&self, members: &'m Members, member_id: u64) -> Result<&'m Member, RequestError> {
         let member = find(members, member_id)?;
-        // Also allow the promotion if the member's role is unknown, because the operator may have added it as a
-        // learner.
+        // Release `17572ca` did not store whether a member was added as a learner, so its role may be a guess. Allow
+        // the promotion in that case too.
         if !member.is_etcd_learner() && !label_of(member).has_guessed_role {
             return Err(refused("can only promote a learner member"));
         }
@@ -84,7 +85,8 @@ impl Rules<'_> {
         Ok(member)
     }
 
-    /// Checks that a majority of the voters after the change have started. `have_started` yields one value per voter.
+    /// Checks that a majority of the voters have started. `have_started` yields one value for each voter that the
+    /// cluster would have after the change.
     fn check_started(&self, have_started: impl Iterator<Item = bool>) -> Result<(), RequestError> {
         match Quorum::of(have_started).can_commit() || !self.options.is_strict {
             true => Ok(()),
@@ -102,7 +104,7 @@ pub(super) fn update(members: &Members, change: &EtcdChange) -> Result<Step, Req
     Ok(relabel(member, EtcdLabel { peer_urls: change.peer_urls.clone(), has_guessed_port: false, ..label_of(member) }))
 }
 
-/// Marks a promoted member's role as known, so that a second `member promote` fails as in etcd.
+/// Clears `has_guessed_role` after a promotion, so that a second `member promote` fails, as it does in etcd.
 pub(super) fn confirm_role(members: &Members, member_id: u64) -> Result<Step, RequestError> {
     let member = find(members, member_id)?;
     Ok(relabel(member, EtcdLabel { has_guessed_role: false, ..label_of(member) }))
@@ -174,7 +176,7 @@ pub(super) fn unhealthy() -> RequestError {
     RequestError::Unavailable { reason: "unhealthy cluster".into() }
 }
 
-/// Returns all members except the placeholders that a restore has created.
+/// Returns all members, except the placeholders that a restore has created for members that have yet to join.
 fn added(members: &Members) -> impl Iterator<Item = &Member> {
     members.members.iter().filter(|member| member.expected_name().is_none())
 }

@@ -1,5 +1,5 @@
-//! Switches a cluster's Raft traffic to the peer URLs. This is needed after an upgrade from release `17572ca`, and
-//! after a restore on a single member.
+//! Moves a cluster's Raft traffic from the client ports to the peer URLs. This is needed after an upgrade from release
+//! `17572ca`, and after a restore on a single member.
 //!
 //! Every member first checks that it can reach all peer URLs. The leader then stores each member's `EtcdLabel`, which
 //! holds its peer URLs, in one log entry. Shortly after that entry is committed, the members stop gossiping and stop
@@ -99,8 +99,8 @@ fn note_blocker(mode: &EtcdMode, why: Option<&String>) {
     (observations.reaches_peer_urls, observations.switch_blocker) = (blocker.is_none(), blocker);
 }
 
-/// Fetches a member's peer URLs and checks that one works. Also copies the membership changes that it saved during the
-/// upgrade. The error says why the cluster cannot switch to peer URLs.
+/// Fetches a member's peer URLs and checks that one of them works. The error says why the cluster cannot switch to peer
+/// URLs. Also copies the member's record of the membership changes that were made during the upgrade.
 async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Result<Reached, String> {
     let (node_id, name) = (member.node_id, &member.info.name);
     if mode.would_lose_tls() {
@@ -177,8 +177,8 @@ pub(super) fn is_unstarted_with_label(member: &Member) -> bool {
     !member.has_started() && member.info.etcd.is_some()
 }
 
-/// Removes the placeholder members that a restore has created. A node without etcd's flags does not need them, because
-/// it finds members by gossip.
+/// Removes the placeholders that a restore has created for members that have yet to join. Runs only on a node without
+/// etcd's flags, which finds members by gossip and needs no placeholders.
 pub(super) async fn drop_unstarted(membership: Membership, log: Log) {
     loop {
         let members = membership.raft.membership();

@@ -35,8 +35,8 @@ pub struct LeaseDeadlines {
     term: u64,
     /// The time at which this leader took over.
     began: ClusterTime,
-    /// Whether earlier leaders are known to have logged all renewals. Does not apply to leases marked
-    /// `is_renewed_in_memory`.
+    /// Whether the log is known to hold every renewal that earlier leaders made. Even then, a lease with
+    /// `is_renewed_in_memory` set may have renewals that are not in the log.
     trusts_log: bool,
     /// Deadline and ID of the last lease passed to `adopt`. All leases that sort before it are tracked too.
     adopted: (ClusterTime, u64),
@@ -80,8 +80,8 @@ impl LeaseDeadlines {
         self.learn(lease);
     }
 
-    /// Starts tracking a new lease if the scan for expired leases would miss it. The scan can already be past the
-    /// lease's deadline if the grant took longer than the TTL.
+    /// Starts tracking a newly granted lease if the scan for expired leases would miss it. The scan moves forward by
+    /// deadline and never goes back. If the grant took longer than the TTL, the scan may have passed the deadline.
     pub fn note_grant(&mut self, lease: &Lease) {
         if (lease.deadline, lease.id) <= self.adopted {
             self.learn(lease);
