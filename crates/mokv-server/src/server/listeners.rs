@@ -144,8 +144,8 @@ impl GossipPort {
         Self { sockets, passed_on: None }
     }
 
-    /// Binds the gossip address. If a peer URL already uses its TCP port, binds only UDP. The peer URL's listener then
-    /// forwards gossip's TCP connections through the `connections` channel.
+    /// Binds the gossip address. If a peer URL already listens on the gossip TCP port, binds only UDP. The peer URL's
+    /// listener then forwards gossip's TCP connections through the `connections` channel.
     pub(super) async fn beside_peer_urls(
         config: &Config,
         connections: mpsc::Receiver<TcpStream>,

@@ -57,8 +57,8 @@ use crate::rpc;
 /// advantage over a normal election.
 const HAND_OVER_PART: u32 = 3;
 
-/// The last `1 / LAST_SYNC_PART` of the shutdown grace period is reserved for the final sync. The node stops saving its
-/// change history when that part begins.
+/// The shutdown grace period divided by this number is the time reserved for the final disk sync. The node stops saving
+/// its change history when only that much time is left.
 const LAST_SYNC_PART: u32 = 5;
 
 /// Exit reason of a server that shut down cleanly.
@@ -351,8 +351,8 @@ async fn check_data_fits(node: &Node) -> Result<(), RunError> {
     Err(RunError::Tls(problem))
 }
 
-/// Fails if this node is empty, but a snapshot was restored into the parent or a subdirectory of its data directory.
-/// The operator has then probably given the wrong path.
+/// Guards against a wrong data directory path after a restore. Fails if this node is empty, but a snapshot was restored
+/// one directory level above or below its data directory.
 async fn check_empty_on_purpose(node: &Node) -> Result<(), NodeError> {
     if node.store().stats().is_taken() {
         return Ok(());

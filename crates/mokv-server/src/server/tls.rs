@@ -27,10 +27,10 @@ const TELL_AGAIN: Duration = Duration::from_secs(3600);
 /// Interval at which the hosts of the members are added to the peer hosts.
 const HOSTS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a host stays trusted after it is removed from the membership.
+/// How long TLS still accepts a host as a peer after the host has disappeared from the membership.
 ///
-/// A member can be added before its node starts. When the node joins, that entry is replaced with the node's own, and
-/// the host is briefly missing from the membership.
+/// This bridges a short gap when a node joins. `etcdctl member add` creates a membership entry before the node starts.
+/// The joining node replaces that entry, and its host is briefly missing in between.
 const HOST_GRACE: Duration = Duration::from_secs(30);
 
 const ONE_PEER_CERTIFICATE: &str = "--peer-cert-file lacks the usage clientAuth, so the other members would refuse this one. \
@@ -65,7 +65,7 @@ impl Source {
     }
 }
 
-/// Returns whether the main TLS settings apply only to clients, and never authenticate a node.
+/// Returns whether the settings in `config.tls` apply only to clients, and are never used to authenticate a node.
 pub(super) fn is_only_for_clients(config: &Config) -> bool {
     config.standalone || config.peer_tls.is_some() || follows_schemes(config)
 }

@@ -77,7 +77,8 @@ const WALL_TIME_TAG: u8 = 3 << 3;
 pub struct BatchTime {
     /// The time for relative deadlines and leases.
     pub cluster_time: ClusterTime,
-    /// The leader's wall clock, as Unix time in milliseconds. Kept versions and backups record it.
+    /// The leader's wall clock, as Unix time in milliseconds. It is the timestamp in backups and in the stored versions
+    /// of keys.
     pub wall_ms: u64,
     /// The Unix time in milliseconds at which the batch was proposed, according to a majority of the voters' clocks.
     /// Absolute deadlines are compared with it.
@@ -268,18 +269,20 @@ pub fn purge_versions(key: impl Into<Bytes>) -> Command {
     repeat_purge(key.into(), None, None)
 }
 
-/// Like [`purge_versions`], for a node that has not yet compared its purges with those recorded in the backup.
+/// Creates a command that makes the earlier values of `key` unreadable. Use it instead of [`purge_versions`] until this
+/// node has checked the backup for purges that a rollback has undone.
 ///
-/// That comparison finds purges that a rollback has undone. If it finds one for `key`, the leader still repeats it,
-/// despite this newer purge.
+/// The check may still find an undone purge of `key`. Unlike a normal purge, this command does not stop the leader from
+/// repeating the undone one.
 pub(crate) fn purge_before_check(key: Bytes) -> Command {
     of(Op::PurgeVersions(internal::PurgeVersions { key, before_check: true, ..Default::default() }))
 }
 
-/// Creates a command that repeats a purge of `key` after a rollback or restore. See [`purge_versions`].
+/// Creates a command that purges `key` again, after a rollback or a restore has undone the original purge.
 ///
-/// `revived` is a purged value that has become current again. If the key still has that value, the write that replaces
-/// the value also purges it. `original_ms` is the Unix time of the original purge, in milliseconds.
+/// `revived` is a purged value that has become current again. If the key still has that value, the value stays for now,
+/// and is purged when it is overwritten or deleted. `original_ms` is the Unix time of the original purge, in
+/// milliseconds.
 pub(crate) fn repeat_purge(key: Bytes, revived: Option<&[u8]>, original_ms: Option<u64>) -> Command {
     of(Op::PurgeVersions(internal::PurgeVersions {
         key,

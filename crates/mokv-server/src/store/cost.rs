@@ -29,7 +29,7 @@ const VISITS_PER_WRITE: u64 = 8;
 /// Deleting one key of a `DeleteKeys` operation costs as much as visiting this many keys.
 const VISITS_PER_LISTED_KEY: u64 = 2;
 
-/// Keeping a version costs as much as visiting this many keys.
+/// Storing one version in a key's version history costs as much as visiting this many keys.
 const VISITS_PER_VERSION: u64 = 40;
 
 /// Copying a pair into a result and sending it to another node costs as much as visiting this many keys.
@@ -103,7 +103,7 @@ impl Store {
     /// Returns whether the result of an `api.KV` transaction may exceed its size limit, so that values are left out.
     pub(crate) fn may_omit_values(&self, txn: &Txn) -> bool {
         let mut size = self.shared.read().pairs.cost_of_txn(txn).unwrap_or_default().result;
-        // Add the pairs that the transaction writes and then reads, because the cost covers only stored pairs.
+        // `size` counts only pairs that are already stored. Add the pairs that the transaction writes and then reads.
         let mut sets = Vec::new();
         for op in all_operations(txn) {
             let read = match op {

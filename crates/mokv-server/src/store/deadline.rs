@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::cluster_time::ClusterTime;
 
-/// The bit that marks a stored deadline as absolute. Relative deadlines never reach it, because a TTL is below 1000
-/// years.
+/// The bit that marks a stored deadline as absolute. A relative deadline is never large enough to set this bit, because
+/// a TTL is below 1000 years.
 pub(super) const ABSOLUTE: u64 = 1 << 62;
 
 /// The time at which a key expires.

@@ -12,11 +12,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::Position;
 use super::command::{Command, Op};
 
-/// Maximum number of epochs that a store remembers.
+/// Maximum number of epochs that a store remembers. An epoch is a run of consecutive log entries from one leader.
 const EPOCHS_MAX: usize = 512;
 
-/// Returns a number that makes a log entry unique, usually the entry's timestamp. For a `RecordStart` entry, which has
-/// no timestamp, returns the random number in the entry. Returns 0 if the entry has neither.
+/// Returns a number that tells a log entry apart from another with the same term and index. This is usually the entry's
+/// timestamp. A `RecordStart` entry has no timestamp, so its random number is used. Returns 0 if there is neither.
 pub(super) fn nonce(wall_ms: u64, commands: &[Command]) -> u64 {
     match commands.first().and_then(|command| command.op.as_ref()) {
         Some(Op::RecordStart(start)) if wall_ms == 0 => start.numbers.last().copied().unwrap_or(0),
@@ -24,8 +24,8 @@ pub(super) fn nonce(wall_ms: u64, commands: &[Command]) -> u64 {
     }
 }
 
-/// Appends a new epoch if the log entry `at` starts one. `before` holds the store's revision and Unix time before that
-/// entry.
+/// Appends a new epoch to `epochs` if the log entry `at` starts one. An epoch is a run of entries from one leader.
+/// `before` holds the store's revision and Unix time just before the entry.
 pub(super) fn advance(epochs: &mut Vec<Epoch>, at: Position, nonce: u64, before: (u64, u64)) {
     let (last, has_nonce) = (epochs.last(), nonce > 0);
     if last.is_some_and(|last| last.term == at.term && (last.has_nonce || !has_nonce)) {

@@ -68,15 +68,15 @@ pub const TIMELY_EXPIRY: u32 = 14;
 /// Minimum feature level at which one operation of a transaction can delete a list of keys.
 pub const KEY_LISTS: u32 = 14;
 
-/// This feature level changes three rules for kept versions:
+/// This feature level changes three rules for the version history that a key can keep:
 ///
 /// - Writing the same value again does not evict an older version.
 /// - A version includes the key's absolute deadline.
 /// - Deleting keys can evict versions. Writes in the same transaction may use the space that this frees.
 pub const DISTINCT_VERSIONS: u32 = 15;
 
-/// From this feature level on, the store records which leader wrote each part of its log (see `epochs.rs`). If the log
-/// has diverged from the backup, the backup can continue in a new folder.
+/// From this feature level on, the store records which leader wrote each part of its log (see `epochs.rs`). This shows
+/// whether the log has diverged from the backup. If it has, the backup can continue in a new folder.
 pub const EPOCHS: u32 = 15;
 
 /// Minimum feature level at which a transaction can require that a whole range is unchanged.
@@ -98,11 +98,11 @@ pub const ORIGINAL_PURGE_TIMES: u32 = 18;
 
 /// From this feature level on, a purge evicts every session that has cached a purged value for a retry.
 ///
-/// When the cluster reaches this level, it also evicts every session that has cached a value that is no longer current.
+/// To cover earlier purges, the upgrade to this level evicts every session that has cached an outdated value.
 pub const PURGED_SESSIONS: u32 = 19;
 
-/// If a transaction changes a key twice, the version of the second change overwrites that of the first.
+/// From this feature level on, a gap in a key's version history stays marked when a transaction changes the key twice.
 ///
-/// The overwritten version may be the only evidence that an earlier write of the key has no kept version. From this
-/// feature level on, the new version records that fact.
+/// A version shows whether a write just before it is missing from the history. The transaction's second version of the
+/// key overwrites its first, so the second has to inherit that information.
 pub const MARKED_DROPS: u32 = 20;

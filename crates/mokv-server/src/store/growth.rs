@@ -134,14 +134,16 @@ impl Pairs {
                 }
                 // The branch of this nested transaction depends on the operations before it, so assume the worst.
                 Some(txn_op::Op::Txn(nested)) => changes.set_all(nested),
-                // `DeleteKeys` is always the only write in its transaction, so no write needs the space that it frees.
+                // Ignore the space that `DeleteKeys` frees. Its transaction never has another write that could use the
+                // space.
                 Some(txn_op::Op::DeleteKeys(_) | txn_op::Op::Get(_) | txn_op::Op::Scan(_)) | None => {}
             }
         }
     }
 }
 
-/// Returns an upper bound on the bytes that `op` adds to the store, regardless of the writes applied before it.
+/// Returns an upper bound on the bytes that `op` adds to the store. The bound holds even if other writes are applied
+/// first.
 ///
 /// If a key keeps old versions, a write may also copy the current pair into a version. The closure `kept_bytes` returns
 /// the size of that copy, or `None` if the key keeps no versions.
@@ -166,7 +168,7 @@ pub(super) fn growth_max(op: &Op, value_bytes_max: usize, kept_bytes: impl Fn(&[
     }
 }
 
-/// Sums `of_set` over the `Set` operations of each branch, and returns the larger sum.
+/// Returns how many bytes the larger branch of `txn` adds. `of_set` returns the bytes that one `Set` operation adds.
 fn larger_branch(txn: &Txn, of_set: &impl Fn(&internal::Set) -> u64) -> u64 {
     let of_op = |op: &internal::TxnOp| match &op.op {
         Some(txn_op::Op::Set(set)) => of_set(set),

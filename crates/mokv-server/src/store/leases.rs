@@ -130,8 +130,8 @@ impl Leases {
         Ok(id)
     }
 
-    /// Fails if `grant` would exceed the limit of `max` leases. If `has_shares` is set, each user may own only a share
-    /// of that limit, and exceeding the share fails too.
+    /// Fails if `grant` would exceed the limit of `max` leases. If `has_shares` is set, also fails if the lease's owner
+    /// has used up their per-user share of that limit.
     pub(super) fn check_room(
         &self,
         grant: &internal::GrantLease,
@@ -335,7 +335,7 @@ impl Terms {
         hash::lease(id, self.ttl_ms, self.deadline.as_millis()).wrapping_add(owner)
     }
 
-    /// Renews the lease. Returns the value to add to the store's hash, which is a wrapping sum.
+    /// Renews the lease. Returns the resulting change in the store's hash, which the caller adds with `wrapping_add`.
     fn renew(&mut self, id: u64, now: ClusterTime) -> u128 {
         let before = self.hash(id);
         self.deadline = self.deadline.max(now.after(self.ttl_ms));

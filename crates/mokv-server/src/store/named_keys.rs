@@ -1,6 +1,6 @@
 //! Lists the individual keys that a command refers to, so that the expired ones can be deleted before the command runs.
 //!
-//! A range is listed only if its bounds match exactly one key.
+//! Key ranges are ignored, except for a range that can hold only one key.
 
 use bytes::Bytes;
 use mokv_proto::internal::{Txn, txn_op};

@@ -9,7 +9,8 @@ use super::command::{Outcome, OutcomeResult};
 use super::pairs::Pairs;
 
 impl Store {
-    /// Returns whether `outcome` is from `revision` or earlier, and contains an old value.
+    /// Returns whether `outcome` was produced at or before `revision`, and contains a value that has since been
+    /// overwritten or deleted.
     pub(crate) fn has_old_value_until(&self, outcome: &Outcome, revision: u64) -> bool {
         let created_at = match &outcome.result {
             Some(OutcomeResult::Set(set)) => set.revision,
@@ -23,7 +24,8 @@ impl Store {
 }
 
 impl Pairs {
-    /// Returns whether `outcome` contains an old value of a key that `is_wanted` selects.
+    /// Returns whether `outcome` contains a value that has since been overwritten or deleted. Checks only the keys for
+    /// which `is_wanted` returns `true`.
     pub(super) fn has_old_value(&self, outcome: &Outcome, is_wanted: impl Fn(&[u8]) -> bool) -> bool {
         let is_current = |pair: &Pair| self.get(&pair.key).is_some_and(|stored| stored.value() == pair.value);
         let is_old = |pair: &Pair| is_wanted(&pair.key) && !pair.value.is_empty() && !is_current(pair);

@@ -77,8 +77,8 @@ pub(super) struct Pairs {
     pub(super) script_time: Option<internal::ScriptTime>,
     /// Whether the write in progress has changed any key.
     is_changed: bool,
-    /// The keys with a revived value that the write in progress has set or deleted. A revived value is a purged value
-    /// that a restore or a rollback brought back.
+    /// The keys that the write in progress has set or deleted while they held a revived value. A revived value is a
+    /// purged value that a restore or a rollback brought back.
     touched_revived: Vec<Bytes>,
     /// The keys that the current command has purged.
     pub(super) purged_keys: BTreeSet<Bytes>,
@@ -112,7 +112,8 @@ impl Pairs {
         pairs
     }
 
-    /// Loads the `Timeline` and the kept versions' `Coverage` from a snapshot or a backup.
+    /// Loads two things from a snapshot or a backup: the list of past restores and purges (`Timeline`), and the record
+    /// of where the keys' version histories are incomplete (`Coverage`).
     pub(super) fn load_timeline(&mut self, stored: Option<internal::Timeline>) {
         self.versions.coverage = Coverage::load(stored.as_ref(), self.deletions());
         self.timeline = Timeline::load(stored, self.deletions().untracked_until());

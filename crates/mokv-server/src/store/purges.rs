@@ -1,7 +1,7 @@
 //! The list of purged keys. A backup still has their earlier values, so every read of a backup consults this list.
 //!
-//! A restore or a rollback can make a purged value current again. Such a value is called revived. It stays, because
-//! clients may depend on the key, but the write that replaces or deletes it also purges it.
+//! A restore or a rollback can make a purged value current again. Such a value is called revived. A revived value is
+//! not removed at once, because clients may depend on the key. It is purged when it is overwritten or deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::scan::KeyRange;
 use super::{Change, hash};
 
-/// Maximum number of keys in the purge list.
-/// Once a purge is evicted, clients cannot read backups from before that purge.
+/// Maximum number of keys in the list of purges. If a purge is evicted from the list, clients can no longer read
+/// backups from before that purge, because the purged values could not be hidden.
 const KEYS_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
 
 /// Maximum total size of the listed keys.
@@ -26,14 +26,14 @@ pub(crate) struct Purges {
     key_bytes: usize,
     /// The keys whose current value is revived.
     revived: BTreeSet<Bytes>,
-    /// The contribution of the keys in `revived` to the state hash.
+    /// The part of the state hash that covers the set of keys in the field `revived`.
     pub(super) hash: u128,
     /// Number of purges so far.
     pub(crate) count: u64,
     /// Unix time in milliseconds of the latest purge that was evicted from the list, or 0.
     pub(crate) evicted_ms: u64,
-    /// The last revision that replaced a revived value, or 0. New reads and watches treat earlier revisions as
-    /// compacted, so that they cannot see that value.
+    /// New reads and watches treat revisions before this one as compacted. This hides a purged value that a restore or
+    /// a rollback brought back, and that this revision then replaced. 0 if there was no such value.
     pub(crate) hidden_before: u64,
 }
 
@@ -51,8 +51,8 @@ impl Purges {
         internal::Purges { purges, count, evicted_ms, hidden_before, checksum: 0 }
     }
 
-    /// Records that all values of a key except `current` were purged. If `current` is a revived value, it stays marked
-    /// as revived.
+    /// Records that all values of a key except `current` were purged. If `current` was itself purged earlier and came
+    /// back through a restore or a rollback, the entry is marked as `revived`.
     pub(super) fn add(&mut self, request: &PurgeVersions, current: Option<&[u8]>, revision: u64, time_ms: u64) {
         let (key, value_hash) = (&request.key, current.map(xxh3_64));
         let last = self.remove(key);
@@ -70,8 +70,8 @@ impl Purges {
             original_ms,
         });
         self.count += 1;
-        // Evict the purges of revived values last. They are part of the state hash, so all nodes must agree on them.
-        // Other old entries may differ between nodes.
+        // Evict the entries marked `revived` last, because they are part of the state hash and must be the same on all
+        // nodes. Nodes may differ in which of the other old entries they have.
         while (self.by_key.len() > KEYS_MAX || self.key_bytes > KEY_BYTES_MAX)
             && let Some(oldest) = self.by_key.values().min_by_key(|purge| (purge.revived, purge.time_ms)).cloned()
         {
@@ -98,7 +98,7 @@ impl Purges {
         Some(purge)
     }
 
-    /// Returns the purges whose purged value is current again after a restore or a rollback.
+    /// Returns the latest purge of each key that holds a purged value again after a restore or a rollback.
     pub(crate) fn revived(&self) -> impl Iterator<Item = &Purge> {
         self.revived.iter().filter_map(|key| self.of_key(key))
     }
@@ -140,8 +140,8 @@ impl Purges {
     }
 }
 
-/// Returns the Unix time in milliseconds up to which `purge` makes earlier purges of its key redundant. If a rollback
-/// has undone a purge from that time or before, it does not have to be repeated.
+/// Returns the cutoff for repeating purges of `purge.key` that a rollback has undone, as Unix time in milliseconds. A
+/// purge at or before the cutoff need not be repeated, because `purge` already covers it.
 pub(super) fn covers_until_ms(purge: &Purge) -> u64 {
     purge.checked_until_ms.unwrap_or(purge.time_ms)
 }

@@ -13,7 +13,7 @@ use super::map::size::Size;
 use super::prefixes::Prefix;
 use super::versions::Rehearsal;
 
-/// The deletions and writes of one change, and their effect on each prefix.
+/// Adds up the deletions and writes of a bulk change, to predict whether it would exceed a prefix's limits.
 pub(crate) struct SplitChange {
     store: Store,
     versions: Rehearsal,
@@ -26,7 +26,7 @@ struct Usage {
     before: Prefix,
     /// The keys and bytes that the writes add. A prefix limit can reject only writes that add keys or bytes.
     added: Size,
-    /// The change in key count and size from deletions and from writes that need no extra space. Usually negative.
+    /// The net number of keys and bytes added by deletions, and by writes that need no extra space. Usually negative.
     other_keys: i64,
     other_bytes: i64,
 }

@@ -93,7 +93,8 @@ impl State {
         outcome
     }
 
-    /// Performs the command, unless it is refused or its session already has the outcome.
+    /// Executes the command at most once. A retry gets the outcome that its session has cached. The command is refused
+    /// if it fails the access check or the session check.
     fn execute_once(&mut self, command: &Command, op: &Op, term: u64, time: BatchTime) -> Outcome {
         let now = Now { cluster_time: self.cluster_time, unix_ms: time.majority_ms };
         if self.feature_level >= TIMELY_EXPIRY && self.pairs.has_expired(now) && !mutant!(WriteSeesExpiredKey) {
@@ -177,8 +178,8 @@ impl State {
                 if self.feature_level < LOGGED_RENEWALS {
                     pairs.leases.note_renewals_in_memory();
                 }
-                // Sessions may still cache values from earlier purges. Evict every session that caches an outdated
-                // value, purged or not, because the list of earlier purges may differ between nodes.
+                // Sessions may still cache values from earlier purges. Nodes may disagree on which values those are, so
+                // evict every session that caches any outdated value.
                 if self.feature_level < PURGED_SESSIONS && raise.level >= PURGED_SESSIONS {
                     self.sessions.evict_holding(|outcome| pairs.has_old_value(outcome, |_| true));
                 }
@@ -202,7 +203,7 @@ impl State {
         Outcome { result: Some(result.unwrap_or_else(|reason| OutcomeResult::Rejected(reason.into()))) }
     }
 
-    /// Returns whether each user is limited to a share of the leases and sessions.
+    /// Returns whether per-user limits apply to the number of leases and sessions.
     pub(super) fn has_shares(&self) -> bool {
         self.feature_level >= TENANT_LIMITS && self.access.is_enforced()
     }

@@ -11,7 +11,8 @@ pub(super) const FREE_BYTES: usize = 2 << 10;
 #[derive(Debug, Default)]
 pub(super) struct RequestMemory {
     reservations: Vec<Reservation>,
-    /// Total bytes that the connection has asked to reserve. It gets less if this total exceeds the whole memory pool.
+    /// Total bytes that the connection has asked to reserve. `reservations` may hold less, because a reservation is
+    /// capped at the size of the memory pool.
     bytes: usize,
 }
 
@@ -51,12 +52,12 @@ impl RequestMemory {
 
     /// Releases the current reservation, then waits to reserve at least `bytes`.
     ///
-    /// `arrived` is the size of the input that is already buffered. Fails if there is no memory to keep that input
-    /// during the wait.
+    /// `arrived` is the number of input bytes that are already buffered. They stay in memory during the wait, so the
+    /// call fails if no memory can be borrowed for them.
     pub(super) async fn wait(&mut self, budget: &CallBudget, bytes: usize, arrived: usize) -> Result<(), CallError> {
         *self = Self::default();
-        // Reserve extra room for as much input as has already arrived. A request with many arguments then has to wait
-        // only a few times.
+        // Add `arrived`, so that the reservation grows in ever larger steps. A request with many arguments then has to
+        // wait for memory only a few times.
         let bytes = bytes + arrived + READ_BYTES;
         let reservation = budget.admit_read(bytes, arrived.saturating_sub(FREE_BYTES)).await?;
         *self = Self { reservations: vec![reservation], bytes };

@@ -17,8 +17,8 @@ use crate::rpc::metrics::redis::RedisMetrics;
 use crate::store::access::Principal;
 use crate::types::units::HostPort;
 
-/// A node warns if its open file limit is too low for this many Redis connections. This is not the connection limit,
-/// which depends on the node's open file limit and its memory.
+/// Number of Redis connections that the open file limit should allow. A node warns if it allows fewer. The actual
+/// connection limit depends on the open file limit and on the node's memory.
 pub const USUAL_REDIS_CONNECTIONS: usize = 16_384;
 
 /// The settings of the Redis port.
@@ -71,7 +71,8 @@ pub(super) struct User {
 }
 
 impl Shared {
-    /// Creates the shared state, and registers it with the node, which uses it to answer requests from peers.
+    /// Creates the shared state of the Redis port. Registers that state with the node, so that the node can answer its
+    /// peers' Redis requests.
     pub(super) fn start(node: Node, options: RedisOptions, metrics: Arc<RedisMetrics>) -> Arc<Self> {
         let (users, turns, last_client_id) = Default::default();
         let remembered = AllRemembered::new(node.clone());

@@ -117,8 +117,8 @@ impl Socket {
         poll_fn(|cx| Pin::new(&mut self.io).poll_shutdown(cx)).await
     }
 
-    /// Closes the connection, then briefly reads and discards further input. With unread data, the OS would reset the
-    /// connection, and the client could lose its last replies.
+    /// Closes the connection, then briefly reads and discards further input. If input were left unread, the OS would
+    /// reset the connection, and the client could lose its last replies.
     pub(super) async fn close_and_linger(&mut self) -> io::Result<()> {
         self.close().await?;
         let mut nowhere = tokio::io::sink();

@@ -36,9 +36,10 @@ fn fault(fault: &Fault) -> Value {
     json!({ "node": node, "to": (!to.is_empty()).then_some(to), "problem": problem })
 }
 
-/// Returns the IDs of the members that the node can reach, or `None` if the node has sent no report.
+/// Returns the IDs of the members that the node can reach, or `None` if that is unknown.
 ///
-/// A node of an old release sends no report, so one is filled in for it. Such a report has no `wall_time_ms`.
+/// It is unknown if the node did not answer, or runs a release too old to send reports. In both cases, `wall_time_ms`
+/// is 0.
 fn reaches(node: &NodeReport) -> Option<Vec<String>> {
     (node.wall_time_ms > 0).then(|| node.reaches.iter().map(u64::to_string).collect())
 }

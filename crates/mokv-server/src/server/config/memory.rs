@@ -5,8 +5,10 @@ use crate::store::{FEW_LEASES_MAX, RecentHistory};
 /// Bytes of memory that a node needs even with an empty store, for its code, connections and in-flight requests.
 const BASE: u64 = 32 << 20;
 
-/// Bytes to keep free when the change history borrows memory that the stored data does not use. A busy node needs this
-/// margin on top of [`BASE`]. Raising `BASE` instead would shrink the data quota of existing clusters.
+/// Bytes of memory that a busy node needs in addition to [`BASE`]. The change history leaves this much free when it
+/// grows into the memory set aside for data.
+///
+/// This margin is not part of `BASE`, because a larger `BASE` would shrink the data quota of existing clusters.
 const BUSY_MARGIN: u64 = 24 << 20;
 
 /// By default, the change history and the log cache each get at most `1 / CACHE_PART` of the memory budget.
@@ -39,7 +41,7 @@ const BUDGET_PER_CONNECTION: u64 = 128 << 10;
 /// Number of client connections that even the smallest budget allows.
 const CONNECTIONS_MIN: u64 = 1024;
 
-/// Bytes of memory quota required for each allowed lease. A lease without keys uses about half of this.
+/// A node allows one lease for this many bytes of its memory quota. A lease without keys uses about half as much.
 const QUOTA_PER_LEASE: u64 = 256;
 
 /// Returns how many client connections a node with this much `memory` can hold.
@@ -63,8 +65,8 @@ pub(in crate::server) fn of_machine() -> u64 {
 /// Memory limits for the components of a node, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
-    /// Size limit of the change history. Unless `history-size` is set, the history may exceed this limit to keep recent
-    /// changes.
+    /// Normal size of the change history. If `history-size` is set, this is also its limit. If not, the history may
+    /// grow larger to keep recent changes.
     pub history: u64,
     /// Maximum size of the cache of recent log entries.
     pub log_cache: u64,

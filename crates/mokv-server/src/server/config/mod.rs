@@ -130,8 +130,8 @@ pub struct Config {
     pub peer_tls: Option<PeerTlsConfig>,
     /// What the node asks of its clients' connections.
     pub clients: ClientPolicy,
-    /// The listen addresses that accept plaintext clients. If the list is empty, `clients` applies to every listen
-    /// address.
+    /// The listen addresses that may accept plaintext clients. An empty list means all listen addresses. The policy in
+    /// `clients` decides which plaintext clients are accepted.
     pub plain_listen: Vec<SocketAddr>,
     /// Whether the node refuses to have peers.
     pub standalone: bool,
@@ -165,8 +165,8 @@ pub struct Config {
     /// Upper bound of the random election delay. Also the time for which a follower considers the leader alive after a
     /// heartbeat.
     pub election_timeout_max: Duration,
-    /// Whether the operator has set the heartbeat interval or an election timeout. If so, an unresponsive leader is
-    /// never replaced before the election timeout.
+    /// Whether the operator has set the heartbeat interval or an election timeout. If so, followers wait for the full
+    /// election timeout. If not, they may replace an unresponsive leader sooner.
     pub has_own_timing: bool,
     /// Whether the deprecated `lease-reads` setting is enabled. Its only effect is a warning at startup.
     pub lease_reads: bool,

@@ -54,8 +54,8 @@ impl Security {
         let has_peer_port = settings.get("etcd-flags").is_some();
         let (plain, plain_listen) = settings.required("plain-clients", |text| plain_clients(text, has_peer_port))?;
         let tls = tls(settings)?;
-        // With etcd's flags, a node without TLS still allows logins. Raft then has its own port, so clients cannot send
-        // Raft messages through the client port.
+        // A node with etcd's flags and no TLS accepts plaintext clients, and lets them log in. They cannot bypass
+        // permissions by sending Raft messages to the client port, because Raft has its own port on such a node.
         let is_plain_by_scheme = has_peer_port && tls.files.is_empty() && plain == PlainClients::None;
         let clients = clients(settings, if is_plain_by_scheme { PlainClients::All } else { plain })?;
         let peer_tls = peer_tls(settings, &tls)?;

@@ -18,8 +18,8 @@ pub(super) const GROUP_SEGMENTS: usize = 16;
 /// Number of changes that a reader indexes before it lets other tasks run.
 pub(super) const SORTED_AT_ONCE: usize = 4096;
 
-/// Upper bound for the number of changes in one segment. A segment can also hold a page of keys that a range delete
-/// removed, and each of those keys counts as a change.
+/// Number of `Place` values reserved for each segment of a group. It must be at least the number of changes in a
+/// segment, counting one change for each key that a range delete removed.
 const PLACES_PER_SEGMENT: usize = (1 << u16::BITS) / GROUP_SEGMENTS;
 
 /// One segment or one group of segments, together with its index.
@@ -29,7 +29,8 @@ pub(in crate::store) struct Span<'a> {
     index: &'a OnceLock<KeyIndex>,
 }
 
-/// Splits consecutive segments into [`Span`]s, in order. Complete groups become one span, and other segments one each.
+/// Splits consecutive segments into [`Span`]s, in order. Each complete group of segments becomes one span. Every other
+/// segment becomes a span of its own.
 pub(super) fn spans(mut segments: &[Arc<Segment>]) -> impl Iterator<Item = Span<'_>> {
     std::iter::from_fn(move || {
         let first = segments.first()?;
@@ -40,8 +41,8 @@ pub(super) fn spans(mut segments: &[Arc<Segment>]) -> impl Iterator<Item = Span<
     })
 }
 
-/// Returns a revision up to which `segments` contain no change to a key in `range`, or 0 if none is found. The search
-/// may stop early to limit its work, so a later revision may qualify too.
+/// Returns the revision up to which a watcher of `range` can skip `segments`, because none of its keys changed. Returns
+/// 0 if nothing can be skipped. The search limits its work, so it may stop well before the first change in `range`.
 pub(in crate::store) fn unchanged_until(segments: &[Arc<Segment>], range: &KeyRange) -> u64 {
     let (mut revision, mut sorted) = (0, 0);
     for span in spans(segments) {
@@ -52,7 +53,7 @@ pub(in crate::store) fn unchanged_until(segments: &[Arc<Segment>], range: &KeyRa
         if span.first_changes(range).next().is_some() {
             break;
         }
-        // Subtract one, because the last revision may have more changes in the next span.
+        // Subtract one, because the changes of this span's last revision may continue in the next span.
         revision = span.segments.last().and_then(|last| last.last_revision()).map_or(revision, |last| last - 1);
     }
     revision

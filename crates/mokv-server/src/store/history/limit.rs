@@ -13,8 +13,8 @@ pub enum RecentHistory {
     Off,
     /// The history may grow to at most this many bytes in total.
     UpTo(u64),
-    /// An extra budget of this many bytes, shared with the stored data.
-    /// The history may use the part that the data leaves free.
+    /// The history and the stored data share this many bytes. The history may exceed its configured size by whatever
+    /// the data leaves free.
     SharedWithData(u64),
 }
 

@@ -180,8 +180,8 @@ pub(super) struct History {
     since: ClusterTime,
     /// The node-local clock that timestamps changes. It is never behind cluster time.
     ///
-    /// Cluster time is not used directly, because a restart or a leader change makes cluster time lose the time for
-    /// which the cluster was idle.
+    /// Cluster time would make changes look too young. After a restart or a leader change, it resumes from the last log
+    /// entry, and so omits any idle time since that entry.
     now: ClusterTime,
     /// The newest revision and the number of bytes recorded for it so far.
     newest: (u64, usize),
@@ -478,8 +478,8 @@ impl History {
         Ok(Past { segments, after: revision })
     }
 
-    /// Returns a batch of the full segments that hold changes after `revision`. The batch is empty if `revision` was
-    /// evicted.
+    /// Returns up to `SKIPPED_SEGMENTS_MAX` segments that hold changes after `revision`, oldest first. Leaves out the
+    /// segment that is still being filled. Returns no segments if `revision` was evicted.
     pub(super) fn segments_after(&self, revision: u64) -> Vec<Arc<Segment>> {
         let count = if revision >= self.oldest { SKIPPED_SEGMENTS_MAX } else { 0 };
         self.full_after(revision).take(count).cloned().collect()

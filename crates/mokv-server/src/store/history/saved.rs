@@ -1,7 +1,7 @@
 //! Exports the change history at shutdown, and imports it again at the next start.
 //!
 //! Changes are exported newest first, so that a truncated export is still useful. Only the old record of each change is
-//! stored. The import works backwards from the snapshot, and gets each new record from the key's following change.
+//! stored. Its new record is the old record of the key's next change, or is in the snapshot if there is no next change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ pub struct HistoryLoader {
     head: SavedHistory,
     /// The snapshot's revision. Later changes come from the log.
     revision: u64,
-    /// For each imported key, its record from before the oldest change that has been imported so far.
+    /// The oldest record of each key that the import has seen so far. `None` if the key did not exist at that point.
     before: BTreeMap<Key, Option<Stored>>,
     /// Newest first.
     changes: Vec<(Entry, ClusterTime)>,
@@ -145,8 +145,8 @@ impl Store {
         let history = &mut state.pairs.history;
         drop(history.fit(data_bytes));
         history.advance_to(ClusterTime::from_millis(head.time_ms));
-        // Until the import finishes, the history starts at the snapshot. We do not know when the snapshot was taken.
-        // Assume the latest possible time, so that the history never claims to reach back further than it does.
+        // Until the import finishes, the history starts at the snapshot, whose time is unknown. Assume the latest
+        // possible time, so that the history's age is never overstated.
         history.since =
             ClusterTime::from_millis(if revision <= head.oldest { head.oldest_time_ms } else { head.time_ms });
         (head.oldest < revision && revision <= head.revision).then(|| HistoryLoader {

@@ -9,8 +9,8 @@ use crate::store::map::page::SharedPage;
 use crate::store::record::Stored;
 use crate::store::record::memory::vec_entry_bytes;
 
-/// Maximum index memory per change, in bytes. A change appears in up to two lists of its segment's `KeyIndex`, and in
-/// up to two of its group's.
+/// Maximum index memory per change, in bytes. A change is in two indexes: one for its segment, and one for its group of
+/// segments. Each index lists the change at most twice.
 const INDEX_BYTES: usize = 4 * size_of::<Place>();
 
 /// The position of a change in a segment or a group of segments. The high bits select the segment, and the low bits the change.

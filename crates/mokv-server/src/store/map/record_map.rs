@@ -27,8 +27,8 @@ const PREFETCH_RECORDS_MIN: usize = if cfg!(test) { 1 } else { 100_000 };
 #[derive(Default)]
 pub(in crate::store) struct RecordMap {
     pages: PageIndex,
-    /// The earliest relative and absolute deadline of each page, with the start key of the page. Absolute deadlines
-    /// sort last.
+    /// Up to two entries per page: the page's earliest relative deadline, and its earliest absolute deadline. Each
+    /// entry also holds the page's start key. Absolute deadlines sort last.
     deadlines: BTreeSet<(NonZeroU64, Key)>,
     totals: Totals,
 }

@@ -75,8 +75,8 @@ impl TimeSearch {
 }
 
 impl Store {
-    /// Returns whether `time_ms` falls in a period that a restore or a rollback discarded.
-    /// Ignores periods that end before `revision`.
+    /// Returns whether `time_ms` falls in a period whose writes a restore or a rollback discarded. Considers only the
+    /// periods that end at or after `revision`.
     pub(crate) fn has_gap_at(&self, time_ms: u64, revision: u64) -> bool {
         let has_time = |gap: &Gap| {
             revision <= gap.until_revision && time_ms > gap.after_ms && (gap.until_ms == 0 || time_ms < gap.until_ms)
@@ -85,8 +85,8 @@ impl Store {
         is_in_fork || self.timeline().gaps.iter().any(has_time)
     }
 
-    /// Starts tracking the revisions at which `key` changes or is deleted, for [`Store::before_deletion`] and
-    /// [`Store::tracked_value_since`].
+    /// Starts recording when `key` last existed and when its value last changed. [`Store::before_deletion`] and
+    /// [`Store::tracked_value_since`] return these two revisions.
     pub(crate) fn track(&self, key: Bytes) {
         let last_revision = self.before_deletion(&KeyRange::key(key.clone()), self.revision());
         let (mut tracked, pairs) = (Tracked::new(key, last_revision), &mut self.shared.write().pairs);
@@ -94,14 +94,16 @@ impl Store {
         pairs.tracked = Some(tracked);
     }
 
-    /// Returns the revision since which the tracked key (see `track`) is known to have had its current value. Returns 0
-    /// if the key does not exist.
+    /// Returns the earliest revision from which the value of the key passed to `track` is known to be unchanged.
+    /// Returns 0 if the key does not exist.
     pub(crate) fn tracked_value_since(&self) -> u64 {
         self.shared.read().pairs.tracked.as_ref().and_then(Tracked::value_since).unwrap_or(0)
     }
 
-    /// Returns the last revision at which any of `keys` may still have existed, or 0 if none is known. The search goes
-    /// back from `revision`. All of `keys` must be missing at that revision.
+    /// Returns the revision just before the last deletion in the range `keys`, or 0 if no deletion is known. Deletions
+    /// are tracked only approximately, so the result may be too high.
+    ///
+    /// The search goes back from `revision`, at which the range must be empty.
     pub(crate) fn before_deletion(&self, keys: &KeyRange, revision: u64) -> u64 {
         let pairs = &self.shared.read().pairs;
         if let Some(tracked) = pairs.tracked.as_ref().filter(|tracked| *keys == KeyRange::key(tracked.key.clone())) {
@@ -124,10 +126,11 @@ impl Store {
         }
     }
 
-    /// Like [`Store::kept_record`], but also returns `None` if the record's metadata is uncertain.
+    /// Looks up the record that `key` had at `revision`, like [`Store::kept_record`]. Also returns `None` if the value
+    /// is known, but its revision, version number or lease is uncertain.
     ///
-    /// If a value is written several times in a row, only the first and the last write are kept. The writes in between
-    /// had revisions and version numbers of their own, and may have had other leases.
+    /// That happens if the same value is written several times in a row, because only the first and the last write are
+    /// kept.
     pub(crate) fn exact_record(&self, key: &[u8], revision: u64) -> Option<Option<Record>> {
         let Some(record) = self.kept_record(key, revision)? else { return Some(None) };
         let pairs = &self.shared.read().pairs;
@@ -223,7 +226,8 @@ impl Pairs {
         (traces, None)
     }
 
-    /// Returns the revision of the last deletion in `range` that may be missing from the kept versions.
+    /// Returns the last revision that may have deleted a key in `range` without leaving a trace in the key's version
+    /// history.
     fn last_lost_deletion(&self, range: &KeyRange) -> u64 {
         let not_kept =
             self.prefixes.not_kept().into_iter().map(|keys| keys.within(range)).filter(|keys| !keys.is_empty());

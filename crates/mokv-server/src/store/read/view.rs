@@ -140,8 +140,10 @@ impl View {
         self.find(range, limit, Order::Descending).into()
     }
 
-    /// Counts the keys in `range`, usually in one call. If the history has evicted changes that were made after the
-    /// view was opened, counts only the next chunk. See [`ReadView::count`].
+    /// Counts the keys in `range`. Returns the count, and the key to continue from if the count is incomplete.
+    ///
+    /// One call usually counts the whole range. It counts only one chunk if the history has evicted changes that are
+    /// newer than the view. See [`ReadView::count`].
     pub fn count(&self, range: &KeyRange, limit: ChunkLimit) -> (u64, Option<Bytes>) {
         let range = &range.clone().within(&self.scope);
         match (self.pin.count_all(range), &self.past) {
@@ -222,8 +224,8 @@ impl Part {
         self.next = Some(next);
     }
 
-    /// Shortens the chunk by one key. Removes the last key of `undone`, in scan order, and leaves it for the next
-    /// chunk.
+    /// Removes the last key in scan order from `undone`, and ends the chunk before that key. The next chunk will read
+    /// it.
     fn leave_last(&mut self, undone: &mut Undone<'_>) {
         let last = match self.order {
             Order::Ascending => undone.pop_last(),

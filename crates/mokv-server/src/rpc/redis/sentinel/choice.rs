@@ -49,10 +49,10 @@ pub(super) fn choose(service: Service, own: &Candidate, is_voter: bool, voters: 
     chosen?.address.clone()
 }
 
-/// Guesses a master while this node is cut off. This helps clients that never ask a second Sentinel.
+/// Guesses a master while this node is cut off, for clients that never ask a second Sentinel.
 ///
-/// Returns an unreachable voter, but only if the number of unreachable voters equals the quorum size. If those voters
-/// still run the cluster, every one of them must be up, so any of them is a good guess.
+/// Guesses only if the unreachable voters are exactly a quorum. They can then run the cluster only if all of them are
+/// up, so any of them is a good guess.
 fn needed_voter(is_voter: bool, voters: &[Candidate]) -> Option<&Candidate> {
     let mut silent = voters.iter().filter(|voter| voter.condition == Condition::Silent);
     let is_majority = silent.clone().count() == majority(voters.len() + usize::from(is_voter));

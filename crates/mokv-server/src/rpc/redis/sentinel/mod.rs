@@ -128,8 +128,8 @@ impl Sentinel {
     }
 
     fn is_ready(&self) -> bool {
-        // Also require that the node has caught up. `check_ready` tolerates short outages, so it passes right after
-        // startup.
+        // `check_ready` alone is not enough, because it tolerates short outages, and a fresh start looks like one. So
+        // also require that the node has caught up.
         let has_caught_up = self.node.raft().is_leader() || *self.node.readiness().borrow() == Readiness::Ready;
         self.node.check_ready().is_ok() && has_caught_up
     }

@@ -15,7 +15,8 @@ use crate::store::KeyRange;
 use crate::store::access::Needs;
 use crate::store::features::KEY_LISTS;
 
-/// This module handles a `DEL` or `UNLINK` only if it has more keys than this.
+/// Maximum number of keys for which `DEL` and `UNLINK` run as ordinary commands. With more keys, they use
+/// `delete_many`.
 const FEW_KEYS_MAX: usize = 1000;
 
 /// Maximum number of keys in one commit. Deleting them holds the store's lock for about 0.1 s.

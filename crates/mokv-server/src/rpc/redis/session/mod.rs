@@ -136,9 +136,9 @@ impl Session {
 
     /// Returns whether to disconnect the client, so that it fails over to another node.
     ///
-    /// A client is never disconnected between `MULTI` and `EXEC`. After `WATCH`, it is disconnected only once it has
-    /// received an error (`has_error`). Otherwise it could reconnect without noticing that its keys are no longer
-    /// watched.
+    /// A client is never disconnected between `MULTI` and `EXEC`. A client that watches keys is disconnected only if
+    /// its last reply was an error (`has_error`). Without an error, it might reconnect and not notice that its `WATCH`
+    /// is lost.
     pub(super) fn should_leave(&self, has_error: bool) -> bool {
         let may_settle = || self.unsettled.as_ref().is_some_and(|(_, since)| since.elapsed() < SETTLE_TIME);
         let must_leave = self.server.sentinel.sends_away() || (self.node().has_outage() && !may_settle());
@@ -350,10 +350,11 @@ impl Session {
     }
 }
 
-/// Runs read-only steps from the start of `steps`, and returns their replies.
+/// Runs the read-only commands in `steps` in order, and returns their replies. Stops early once the replies reach
+/// `READ_BYTES_MAX`.
 ///
-/// Also returns the index of each step that read keys whose deadline may have passed, together with those keys. The
-/// reply of such a step must wait until it is known whether the keys have expired.
+/// The second result lists the possibly expired keys that each step has read, with the step's index. The caller must
+/// find out whether those keys have expired before it sends that step's reply.
 fn read(gate: &Gate, fresh: Fresh, steps: &[Step]) -> (Vec<Reply>, Vec<(usize, Vec<Bytes>)>) {
     let (mut attempt, mut bytes, mut overdue) = (Attempt::new(gate, fresh), 0, Vec::new());
     let run = |(index, step): (usize, &Step)| {

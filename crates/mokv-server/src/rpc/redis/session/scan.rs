@@ -104,7 +104,8 @@ impl Session {
         let search = Search { ranges, prefix_bytes, pattern, count, deadline };
         let gate = self.gate();
         let fresh = self.fresh_keys(&gate).await?;
-        // Open the view inside the job, so that it does not pin old values while the job waits for a thread.
+        // Open the read view inside the job. An open view keeps old values in memory, and the job may have to wait for
+        // a thread.
         let job = move || gate.latest_view(fresh, &range).map(|view| search.run(&view));
         Ok(self.budget.connection().compute(job).await.ok_or(CallError::Stopping)??)
     }

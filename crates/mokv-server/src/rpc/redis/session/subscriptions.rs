@@ -19,7 +19,8 @@ const SWITCH_CHANNEL: &str = "+switch-master";
 /// StackExchange.Redis subscribes to this channel when it connects. Nothing is ever published there.
 const STACK_EXCHANGE_CHANNEL: &str = "__Booksleeve_MasterChanged";
 
-/// Maximum number of channels, and separately of patterns, per connection. It is enough for all of Sentinel's events.
+/// Maximum number of channels that a connection may subscribe to. It is enough for all of Sentinel's events. Patterns
+/// have a separate limit of the same size.
 const SUBSCRIPTIONS_MAX: usize = 64;
 
 /// Maximum length of a channel or a pattern, in bytes.

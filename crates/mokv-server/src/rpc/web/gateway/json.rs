@@ -33,8 +33,8 @@ impl Object {
 
     /// Converts encoded protobuf `fields` to JSON and appends them to `text`.
     ///
-    /// Only a nested message may be split across calls. The items of a repeated field must be adjacent, which is how
-    /// prost encodes them.
+    /// `fields` may end in the middle of a nested message, which the next call continues. All other fields must be
+    /// complete. The items of a repeated field must be adjacent, which is how prost encodes them.
     pub(super) fn add(&mut self, mut fields: Bytes, text: &mut Vec<u8>) -> Result<(), Status> {
         while !fields.is_empty() {
             if let Some((object, missing)) = self.open.take() {

@@ -36,8 +36,8 @@ impl EtcdMember {
     /// etcd's default for `--bcrypt-cost`.
     pub(in crate::server) const BCRYPT_COST: u32 = 10;
 
-    /// Returns whether mökv's own settings, such as `tls-dir`, have turned on TLS for clients and nodes. If so, every
-    /// URL uses TLS, even an `http` one.
+    /// Returns whether TLS for clients and nodes is turned on by a mökv setting such as `tls-dir`, rather than by
+    /// etcd's flags. If so, every URL uses TLS, even an `http` one.
     pub(in crate::server) fn is_tls_overridden(&self, config: &Config) -> bool {
         let has_ca = config.tls.as_ref().is_some_and(|tls| tls.files.dir.is_some() || tls.files.ca.is_some());
         has_ca

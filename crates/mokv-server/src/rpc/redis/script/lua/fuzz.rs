@@ -5,7 +5,7 @@ use mlua::{MultiValue, Result, Value};
 
 use super::{Budget, Meter, Sandbox, Script, compile, values};
 
-/// Fuzzes the rewriting of a script's source, and runs the result.
+/// Fuzzes the translation of a script from Lua 5.1 to Lua 5.4, and runs the translated script.
 pub fn fuzz_lua_source(source: &[u8]) {
     drop(run(source, &[]));
 }

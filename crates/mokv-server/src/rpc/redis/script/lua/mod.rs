@@ -38,7 +38,7 @@ const MESSAGE_CHARS_MAX: usize = 1000;
 const MISSING_FEATURES: [&str; 4] =
     ["nonexistent global variable", "attempt to call a nil value", "use redis.REPL_ALL", "in RESP2 only"];
 
-/// Runs the scripts of one queue, one at a time.
+/// A Lua interpreter that runs scripts one at a time. Each commit queue has its own interpreter.
 pub(in crate::rpc::redis) struct Interpreter {
     budget: Budget,
     rng: SmallRng,
