@@ -105,9 +105,11 @@ struct Host {
     node_id: Option<NodeId>,
     /// The node's etcd-style flags, if it was started with them.
     etcd_flags: Option<EtcdFlags>,
-    /// What the host's wall clock showed at the start of the simulation, as Unix time in milliseconds.
+    /// The offset of the host's wall clock, in milliseconds. The host's Unix time is this offset plus the time since
+    /// the simulation started.
     clock_ms: Arc<AtomicU64>,
-    /// Whether a scenario has set the clock. Otherwise each start of a node chooses a random offset.
+    /// Whether a scenario has set the host's wall clock. If not, the clock gets a random offset whenever the node
+    /// starts.
     has_set_clock: bool,
 }
 

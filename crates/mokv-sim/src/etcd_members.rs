@@ -130,8 +130,8 @@ impl Cluster {
         self.call_member(async |service| ClusterClient::new(service).member_remove(request).await).await.map(drop)
     }
 
-    /// Performs the next step to make `host` a voter, and returns `Ok` once it is one. Odd-numbered hosts are added as
-    /// learners first.
+    /// Makes `host` a voter through etcd's membership API. Odd-numbered hosts are added as learners, and then promoted.
+    /// After an error, another call continues with the step that is still missing.
     pub(crate) async fn add_by_etcd(&self, host: usize) -> Result<(), Status> {
         let members = self.member_list().await?;
         match members.iter().find(|member| member.peer_ur_ls == [peer_url(host)]) {

@@ -1,8 +1,8 @@
-//! The rules that hold *while* a fault lasts:
+//! Checks that these rules hold *while* a fault lasts:
 //!
 //! - Every healthy node serves writes and reads.
-//! - A node that says that it is ready serves a read.
-//! - An open watch is current.
+//! - A node that reports itself as ready serves reads.
+//! - An open watch keeps up with the writes.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -32,8 +32,8 @@ const FIRST_CLIENT: u64 = 100_000;
 pub struct Bounds {
     /// Maximum time without a successful write, or without a successful read, on a healthy node.
     pub outage: Duration,
-    /// Maximum time that a node may hide a fault, by staying ready while its reads fail or by keeping a stale watch
-    /// open.
+    /// Maximum time that a node may report itself as ready while its reads fail. Also the maximum time that a watch may
+    /// stay open without delivering an acknowledged write.
     pub untold: Duration,
 }
 

@@ -215,8 +215,8 @@ impl Observer {
         }
     }
 
-    /// Records a follower's acknowledgement to the leader of `leader_term`. For a random sample, verifies that the
-    /// acknowledged entry is durable.
+    /// Records a follower's acknowledgement to the leader of `leader_term`. For a random sample of acknowledgements,
+    /// also verifies that the entry would survive a power failure.
     pub(crate) fn append_answer(&self, node_id: NodeId, host: usize, leader_term: u64, answer: &AppendResponse) {
         let Some(append_response::Result::Matched(matched)) = &answer.result else { return };
         let Some(claimed) = matched.log_id.as_ref().map(log_id_from_proto) else { return };
@@ -232,9 +232,9 @@ impl Observer {
         harness(async move {
             match image.recover().await {
                 Ok(survivor) if survivor.has(&claimed) => {}
-                // A follower delays acknowledgements while an old leader's read lease may be valid. Meanwhile, a newer
-                // leader can overwrite the entry. That is as safe as a delay in the network, because an overwritten
-                // entry cannot have been committed.
+                // A newer leader has overwritten the acknowledged entry. This is safe, because an overwritten entry
+                // cannot have been committed. It can happen because a follower delays its acknowledgements while an old
+                // leader's read lease may be valid.
                 Ok(survivor) if survivor.has_replaced(&claimed, leader_term) => {}
                 Ok(survivor) => observer.trace.violate(format_args!(
                     "node {node_id} acknowledged entry {claimed}, but its durable log ends at {:?}",
@@ -571,8 +571,8 @@ impl Reference {
         Ok(())
     }
 
-    /// Returns whether `revision` deleted expired keys that `command` names. The store deletes such keys just before it
-    /// applies the command.
+    /// Returns whether `revision` is an extra revision that the store created just before it applied `command`. The
+    /// store does that to delete any expired keys that the command refers to.
     fn is_expiry_before(&self, command: &Command, revision: u64, now: Now) -> bool {
         let named = command.op.as_ref().map(named_keys).unwrap_or_default();
         let found = self.store.changes(Cursor::after(revision - 1), &KeyRange::all(), ChunkLimit::default());

@@ -324,9 +324,8 @@ impl Plan {
         if rng.random_bool(0.1) && nodes > 2 && plan.memory_quota.is_none() {
             plan.lasting_fault = Some(one_of(rng, &Gray::ALL));
         }
-        // Slow disks need larger log segments and a longer request timeout. With tiny segments, the log writes only
-        // about one entry per sync, which is too slow for the liveness probes. With a shorter timeout, writes would
-        // time out.
+        // Slow disks need large log segments, because with tiny ones the log writes only about one entry per sync. That
+        // is too slow for the liveness probes. Slow disks also need a longer request timeout, or writes would time out.
         if plan.lasting_fault == Some(Gray::KilledAmidSlowDisks) {
             (plan.segment_bytes, plan.request_timeout) = (1 << 20, OUTAGE_MAX);
         }

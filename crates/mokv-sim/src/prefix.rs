@@ -39,10 +39,10 @@ pub(crate) async fn set_rule(cluster: &Cluster, stopped: &watch::Receiver<bool>)
     }
 }
 
-/// Counts the keys under [`PREFIX`] on each node until the run stops, and compares the result with the node's counter.
+/// Checks that each node's key counter for [`PREFIX`] matches the real number of keys. Repeats until the run stops.
 ///
-/// Also checks the key limit. The prefix may already exceed the limit when it is set. Once the number of keys is within
-/// the limit, it must stay there.
+/// Also checks the key limit. The prefix may already have too many keys when the limit is set. But once the number of
+/// keys is within the limit, it must stay there.
 pub(crate) async fn check(cluster: &Cluster, stopped: &watch::Receiver<bool>) {
     let trace = cluster.trace();
     let mut within_limit_since = u64::MAX;

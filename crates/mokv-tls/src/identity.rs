@@ -101,8 +101,8 @@ impl Trust {
         if !is_node && matches!(self.nodes.audience, Audience::Nodes { .. }) {
             return anonymous(format!("your certificate {certificate} {}", self.nodes.lack()));
         }
-        // If nodes are identified by host name, also require the `serverAuth` usage, because client certificates on the
-        // same host often contain that name too.
+        // If nodes are identified by host name, also require the `serverAuth` usage. The name alone is not enough,
+        // because the certificate of a client on a node's host often contains the same host name.
         if is_node && matches!(&self.nodes.audience, Audience::Nodes { hosts } if !hosts.is_empty()) && !may_serve(end)
         {
             return anonymous(format!(

@@ -78,8 +78,8 @@ impl Failure {
         Self { code: 4, message, hint: Some(hint) }
     }
 
-    /// Creates the failure (exit code 4) for old values that are temporarily unreadable. A node serves them again once
-    /// the backup has been checked for purged keys.
+    /// Creates the failure (exit code 4) for old values that are temporarily unreadable. The cluster serves them again
+    /// once it has checked in its backup which values were purged (erased for good).
     pub(crate) fn withheld(message: impl Display) -> Self {
         Self { code: 4, message: message.to_string(), hint: None }
     }

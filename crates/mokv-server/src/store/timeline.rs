@@ -1,5 +1,7 @@
-//! Tracks restores and purges, so that the store can refuse to read a revision that a restore skipped, or a value that
-//! was purged.
+//! Tracks restores and purges, so that the store can refuse reads that it must not answer.
+//!
+//! A restore from a backup makes the revision jump ahead, and the skipped revisions cannot be read. A purge erases a
+//! key's old values, so those cannot be read either.
 
 use std::sync::Arc;
 
@@ -21,8 +23,10 @@ pub(crate) struct Timeline {
 }
 
 impl Timeline {
-    /// Loads the timeline from a snapshot. A snapshot from an earlier release has no timeline, so any revision before
-    /// `unknown_until` is then treated as one that a restore may have skipped.
+    /// Loads the timeline from a snapshot.
+    ///
+    /// A snapshot from an earlier release has no timeline, so its restores are unknown. To be safe, all revisions
+    /// before `unknown_until` then count as skipped by a restore.
     pub(super) fn load(stored: Option<internal::Timeline>, unknown_until: u64) -> Self {
         let Some(internal::Timeline { last_ms, gaps, purges, .. }) = stored else {
             let gap = (unknown_until > 0).then(|| Gap { until_revision: unknown_until, ..Gap::default() });
@@ -40,7 +44,7 @@ impl Timeline {
         }
     }
 
-    /// Returns the revision before `revision`. If a restore skipped that revision, returns the last one before the gap.
+    /// Returns `revision - 1`. If a restore skipped `revision - 1`, returns the last revision before the skipped range.
     pub(super) fn before(&self, revision: u64) -> u64 {
         // Ignore the oldest gap if the list is full, because `add_gap` may have merged it with others. A merged gap
         // also spans revisions that did exist.

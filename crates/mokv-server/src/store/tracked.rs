@@ -1,5 +1,5 @@
-//! Tracks the changes of one key while a backup is replayed. An undo then needs only one replay to find the key's last
-//! change.
+//! Tracks the changes of one key while a backup is replayed. This lets `mokv undo` find the key's last change with a
+//! single replay.
 
 use bytes::Bytes;
 

@@ -297,7 +297,8 @@ impl Pairs {
     }
 }
 
-/// Returns a copy of `txn` in which every range read is replaced by a read of an empty range.
+/// Returns a copy of `txn` in which every range read has an empty range. Running the copy shows which branches `txn`
+/// takes, without the cost of reading the ranges.
 pub(super) fn without_ranges(txn: &Txn) -> Txn {
     let nothing = Bytes::from_static(&[0]);
     let empty = internal::Scan { start: nothing.clone(), end: nothing, ..internal::Scan::default() };

@@ -46,7 +46,8 @@ impl InitialCluster {
         Self { members: BTreeMap::from([(name.to_owned(), Url::sorted(peer_urls))]), token: token.to_owned() }
     }
 
-    /// Builds the member list from `labels`, and uses the default token. Returns `None` if `labels` is empty.
+    /// Builds an `InitialCluster` with the default token from the members' etcd metadata. Returns `None` if `labels` is
+    /// empty.
     pub(crate) fn of_labels(labels: &[EtcdLabel]) -> Option<Self> {
         let members = labels.iter().map(|label| (label.expected_name.clone(), label.peer_urls.clone())).collect();
         (!labels.is_empty()).then(|| Self { members, token: Self::DEFAULT_TOKEN.into() })

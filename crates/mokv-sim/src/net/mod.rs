@@ -107,7 +107,8 @@ struct State {
     narrow: BTreeSet<(usize, usize)>,
     /// Probability of message loss on each lossy `(from, to)` link. It overrides the network-wide loss rate.
     lossy: BTreeMap<(usize, usize), f64>,
-    /// Whether a leader can open the streams on which followers confirm its leadership for reads.
+    /// Whether the network carries the `confirm` RPC, with which a leader confirms its leadership before a read. If
+    /// false, the RPC fails, and reads go through openraft instead.
     carries_rounds: bool,
     /// Whether hostnames can be resolved.
     has_names: bool,
@@ -133,7 +134,8 @@ struct Host {
 
 #[derive(Clone, Default)]
 struct Connection {
-    /// The host that opened the connection, and the host that accepted it. `None` for gossip, which has another port.
+    /// The host that opened the connection, and the host that accepted it. `None` for gossip, which uses a separate
+    /// port and is therefore not affected by `block_dialling`.
     ends: Option<(usize, usize)>,
     broken: Arc<AtomicBool>,
     /// Whether the connection is stalled because a large packet was dropped.
@@ -199,7 +201,7 @@ impl Net {
         self.time_out(self.connections_of(host), |_| true);
     }
 
-    /// Breaks `connections` once their keepalive has timed out, if they are still blocked then.
+    /// Simulates a keepalive timeout: waits for the timeout, and then breaks `connections` if they are still blocked.
     fn time_out(&self, connections: Vec<Connection>, is_blocked: impl Fn(&State) -> bool + Send + 'static) {
         let (net, after) = (self.clone(), random_duration(&mut self.state().rng, KEEP_ALIVE));
         harness(async move {

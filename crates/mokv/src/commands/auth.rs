@@ -57,9 +57,11 @@ impl AuthArgs {
             AuthCommand::Enable { report_only, cluster } => {
                 let client = cluster.client()?;
                 let mode = if report_only { AccessMode::ReportOnly } else { AccessMode::On };
-                // Read the users first, because the caller may no longer be allowed to once access control is on.
+                // Read the users first, because the caller may lose the permission to read them once access control is
+                // on.
                 let lacks_root = match client.access_rules().await {
-                    // Even without permission, send the change, so that the audit log shows the attempt.
+                    // If the caller may not read the users, send the change anyway, so that the audit log shows the
+                    // attempt.
                     Err(Error::PermissionDenied(_)) => false,
                     rules => !rules?.users.iter().any(|user| user.roles.iter().any(|role| role == "root")),
                 };

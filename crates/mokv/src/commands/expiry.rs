@@ -21,18 +21,20 @@ impl Expiry {
         pair.lease_id.map(Self::WithLease).or(pair.ttl.map(Self::After)).unwrap_or(Self::Never)
     }
 
-    /// Returns the expiry that `pair` would have now. `versions` is the key's history, starting at the write of `pair`.
+    /// Returns when the old value `pair` expires, with its TTL reduced by the time that has passed. `versions` is the
+    /// key's history, starting at the version that wrote `pair`.
     pub(super) async fn of_listed(client: &Client, mut pair: Pair, versions: &[Version]) -> Result<Self, Error> {
-        // Subtract the time since the TTL was recorded. A value that was written before versions were kept has no
-        // timestamp. Its TTL was recorded at the key's next change, so use the time of that change.
+        // Subtract the time that has passed since the TTL was recorded, which is usually the time of the write. A value
+        // from before `--keep-versions` was enabled has no write time. Its TTL was recorded at the key's next change,
+        // so use the time of that change.
         let written =
             versions.iter().find_map(|later| later.time_ms).map(|time_ms| UNIX_EPOCH + Duration::from_millis(time_ms));
         let age = written.and_then(|written| written.elapsed().ok()).unwrap_or_default();
         pair.ttl = pair.ttl.map(|ttl| ttl.saturating_sub(age));
         let mut expiry = Self::of(&pair);
         if let Self::After(_) = expiry {
-            // Read the old value to find out whether it had an absolute expiry time. Try the last revision at which the
-            // value was current first, because that revision is the least likely to be compacted.
+            // Read the old value to find out whether it had an absolute expiry time. First try the last revision before
+            // the value was replaced, because that revision is the least likely to be compacted.
             let read = |revision| client.get(&pair.key).at_revision(revision).found_with_end();
             let latest = read(versions.get(1).map_or(0, |next| next.revision - 1)).await;
             let is_same =
@@ -60,7 +62,8 @@ impl Expiry {
         if past.rolled_back {
             return Ok(None);
         }
-        // Use `past.revision` only if the lookup was by revision. A lookup by time may return too low a revision.
+        // `past.revision` is exact only if the old value was looked up by revision. After a lookup by time, it may be
+        // too low.
         let exact_revision = (past.time_ms == 0).then_some(past.revision);
         // Try the store's change history first, because it has every TTL renewal. Use `list`, because `get` would fall
         // back to the key's kept versions, which may have an outdated TTL.
@@ -74,8 +77,8 @@ impl Expiry {
         let versions: Vec<Version> =
             versions.into_iter().skip_while(|version| version.revision != mod_revision).collect();
         let Some(pair) = versions.first().and_then(|version| version.pair.clone()) else { return Ok(None) };
-        // Of several TTL renewals in a row, only the last is kept. If any are missing, the expiry is known only at the
-        // revision that wrote the value.
+        // Of several TTL renewals in a row, only the last is kept as a version. If renewals were dropped, one of them
+        // may have changed the expiry before the requested moment. So give up, unless that moment is the write itself.
         let next = versions.get(1).and_then(|next| next.pair.as_ref());
         let lacks_renewals = next.is_some_and(|next| next.value == pair.value && next.version > pair.version + 1);
         if lacks_renewals && exact_revision != Some(mod_revision) {

@@ -1,5 +1,4 @@
-//! The loop that `mokv pull` and `mokv run` share.
-//! It compares the latest keys under a prefix with the files or variables in use.
+//! The loop that `mokv pull` and `mokv run` use to keep files or environment variables in step with a prefix.
 //!
 //! The watch only signals that something has changed. The loop then lists the keys, skipping intermediate revisions.
 
@@ -25,12 +24,12 @@ use crate::output::pair::line_key_of;
 /// comparisons of the keys with the files or variables.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause after comparing the files is this many times as long as the comparison, within fixed bounds. This limits
-/// the CPU use for a large directory.
+/// Factor for the pause between two comparisons of the files with the keys. The pause is the duration of the last
+/// comparison times this factor, within fixed bounds. This limits the CPU use for a large directory.
 const REST_PER_COMPARISON: u32 = 50;
 
-/// The pause after listing the keys is this many times as long as the listing, up to `INTERVAL`. This limits the load
-/// on the cluster for a busy prefix.
+/// Factor for the pause between two listings of the keys. The pause is the duration of the last listing times this
+/// factor, but at most `INTERVAL`. This limits the load on the cluster for a busy prefix.
 const REST_PER_LISTING: u32 = 10;
 
 /// Interval at which the warning about a persistent problem is repeated.
@@ -128,8 +127,8 @@ struct Source {
 }
 
 impl Source {
-    /// Watches the keys and retries on errors. Returns an error only before the first successful listing, and never
-    /// because the cluster is unreachable or was replaced.
+    /// Watches the keys. After the first successful listing, retries on every error. Before it, retries only if the
+    /// cluster is unreachable or was replaced, and returns any other error.
     async fn run(mut self) -> Error {
         loop {
             let Err(error) = self.follow().await;
@@ -192,8 +191,8 @@ impl Source {
         others.sort_by_key(|other| Reverse((other.is_in_place, self.is_restored(other))));
         let Some(other) = others.into_iter().next() else { return Err(error) };
         let id = &other.status.cluster_id;
-        // An unrelated cluster may have taken over all addresses. Switching to it is harmless if the prefix was empty,
-        // because no file or variable can then be lost.
+        // An unrelated cluster may now answer at all of the old cluster's addresses. Switching to it is harmless if the
+        // prefix had no keys in the old cluster, because then there are no files or variables to lose.
         let is_harmless = matches!(error, Error::OtherCluster(_)) && self.newest.borrow().values.is_empty();
         if other.is_in_place && self.is_restored(&other) {
             note(format_args!("the cluster was restored, and now has the ID {id}"));
@@ -218,8 +217,8 @@ impl Source {
         Ok(())
     }
 
-    /// Returns whether the other cluster is new, and was restored from the watched cluster or from one of its
-    /// ancestors.
+    /// Returns whether the other cluster is a successor of the watched cluster. A successor is not in `lineage` itself,
+    /// but was restored from a cluster that is.
     fn is_restored(&self, OtherCluster { status, .. }: &OtherCluster) -> bool {
         !self.lineage.contains(&status.cluster_id)
             && status.restored_from.iter().any(|ancestor| self.lineage.contains(ancestor))

@@ -101,8 +101,8 @@ impl GetArgs {
                 Err(Error::Compacted { .. }) if self.read.revision == 0 && restarts < RESTARTS_MAX => restarts += 1,
                 rest => return Ok([first].into_iter().chain(rest?).collect()),
             }
-            // After a full restart, a node may refuse to serve old values until the backup has been checked for purged
-            // keys. Current values stay readable, so read them now as a fallback for `read_at`.
+            // Read the current values as a fallback for `read_at`. The error can mean that the node temporarily serves
+            // no old values, which happens after all nodes have restarted. Current values stay readable.
             earlier = concurrently(gets.iter().cloned().map(Get::found_with_end)).await?;
         }
     }
@@ -144,8 +144,8 @@ async fn concurrently(reads: impl Iterator<Item: Future<Output = Result<Read, Er
 
 /// Reads a key at `revision`.
 ///
-/// After a full restart, a node may refuse to serve old values until the backup has been checked for purged keys. The
-/// result of an `earlier` read is then used instead, if the key had the same version at `revision`.
+/// After all nodes have restarted, a node may temporarily refuse to serve old values, although it still lists their
+/// keys. In that case, returns the result of the `earlier` read if the key had the same `mod_revision` at `revision`.
 async fn read_at(client: &Client, get: Get, revision: u64, earlier: Option<&Read>) -> Result<Read, Error> {
     let read = get.at_revision(revision).found_with_end().await;
     let earlier = earlier.filter(|_| read.as_ref().is_err_and(Error::is_withheld));

@@ -113,8 +113,8 @@ impl HistoryArgs {
         Ok(())
     }
 
-    /// Returns the version that was current at the moment `at`.
-    /// Its timestamp and user are set only if the version is in `listed`.
+    /// Returns the version that was current at the moment `at`. Its timestamp and user are taken from `listed`, the
+    /// key's known history. They are unset if the version is not in that list.
     async fn version_at(&self, client: &Client, at: Moment, listed: Vec<Version>) -> Result<Version, Failure> {
         let past = recall(client, &self.key, true, at).await?.pairs.pop();
         let past = past.ok_or_else(|| Failure::not_found(format!("{} did not exist then", line_key(&self.key))))?;

@@ -46,8 +46,8 @@ impl LeaveArgs {
         };
         let members = client.members().await?;
         let member = confirm_removal(&members, &named, self.yes)?;
-        // If this is the last member, the user was already warned that the cluster ends. If not, the server must check
-        // that it is still not the last one, because other members may have left since the prompt.
+        // If the last member leaves, the cluster ends. The user was warned about that only if this member was the last
+        // one at the prompt. Otherwise, let the server refuse if all other members have left since then.
         match is_last(member, &members) {
             true => client.leave(&member.node_id.to_string()).await?,
             false => client.leave_unless_last(&member.node_id.to_string()).await?,

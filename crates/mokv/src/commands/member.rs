@@ -172,7 +172,8 @@ pub(super) fn is_last(member: &Member, members: &[Member]) -> bool {
     members.iter().all(|other| other.node_id == member.node_id || other.name.is_empty())
 }
 
-/// A learner is not expected to replace a voter if it has not answered the leader for this many milliseconds.
+/// Time in milliseconds after which a learner that does not answer the leader counts as unresponsive. The warning about
+/// removing a voter does not count such a learner as a replacement.
 const SILENT_MS_MAX: u64 = 1000;
 
 /// Describes how removing `member` would affect the cluster's fault tolerance.
@@ -191,8 +192,8 @@ fn consequence(member: &Member, members: &[Member]) -> String {
     if remaining == 0 {
         return format!("{} is the only voter, so it can be removed only if a learner can replace it.", member.name);
     }
-    // Predict what autopilot will do. It keeps the number of voters odd, unless only two remain. It promotes or demotes
-    // only members that it knows from gossip.
+    // Predict how autopilot will react to the removal. Autopilot promotes a learner or demotes a voter to make the
+    // number of voters odd, but it does not go from two voters to one. It only picks members that it knows from gossip.
     let can_promote = others
         .iter()
         .filter(|other| other.last_heard_ms.is_none_or(|silent_ms| silent_ms < SILENT_MS_MAX))

@@ -106,8 +106,8 @@ impl PrefixArgs {
 async fn confirm_loss(client: &Client, prefix: &str, count: u32, yes: bool) -> Result<(), Failure> {
     let rules = client.prefixes().await?;
     let Some(loss) = loss(&rules, prefix, count) else { return Ok(()) };
-    // Without a terminal, adding or removing a rule under another rule's prefix needs no --yes. This keeps existing
-    // scripts working.
+    // A rule is nested if a shorter prefix also keeps versions, such as `a/` for `a/b/`. Without a terminal, adding or
+    // removing a nested rule needs no --yes, so that existing scripts keep working.
     let mut around = rules.iter().filter(|rule| rule.keep_versions > 0 && prefix.as_bytes().starts_with(&rule.prefix));
     let is_nested =
         if count == 0 { around.any(|rule| rule.prefix != prefix) } else { around.all(|rule| rule.prefix != prefix) };
@@ -128,8 +128,8 @@ fn loss(rules: &[LimitedPrefix], prefix: &str, count: u32) -> Option<String> {
     let mut inner: Vec<_> =
         keeping.filter(|rule| rule.prefix.starts_with(prefix.as_bytes()) && rule.prefix != prefix).collect();
     inner.dedup_by(|longer, shorter| longer.prefix.starts_with(&shorter.prefix));
-    // The cluster reports the number of kept versions only per rule. If `prefix` has no rule of its own, use the number
-    // of the enclosing rule.
+    // The cluster counts the stored versions only for prefixes that have a rule. If `prefix` has no rule, use the count
+    // of the enclosing prefix.
     let own = rules.iter().find(|rule| rule.prefix == prefix).unwrap_or(deciding);
     let versions = own.versions.saturating_sub(inner.iter().map(|rule| rule.versions).sum());
     let inner: Vec<String> = inner.iter().map(|rule| readable(&rule.prefix)).collect();

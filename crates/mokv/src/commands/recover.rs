@@ -21,8 +21,8 @@ use crate::output::{self, TableOutput};
 const UNDER_ETCD_FLAGS: &str =
     "\nUnder `mokv etcd`, list all members in --initial-cluster instead, and set --initial-cluster-state existing.";
 
-/// Advice to print after recovering a data directory that was marked unusable. The old cluster of such a directory is
-/// usually still running.
+/// Advice to print after recovering a data directory that its node had marked unusable, for example because it is a
+/// copy. The cluster that such a directory came from is usually still running.
 const BESIDE_OLD_CLUSTER: &str = "If the old cluster still runs, start only this node, at another address and without \
 `retry-join` or `backup-to`. Otherwise a later restore could take this node's backup for the old cluster's.";
 

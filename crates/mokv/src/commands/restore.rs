@@ -167,8 +167,8 @@ impl RestoreArgs {
         let (known, purged_but_present): (Vec<_>, Vec<_>) = plan.left_out.drain(..).partition(is_known);
         plan.left_out = known;
         self.preview(&past, &plan)?;
-        // Warn about purged keys, because they cannot be restored. Without --exact, leave out the purged keys that
-        // currently exist.
+        // Warn about the keys whose old values were purged, because they cannot be restored. A key that currently
+        // exists is named in the warning only with --exact.
         let mut purged = past.purged.clone();
         purged.retain(|key| self.exact || purged_but_present.iter().all(|change| change.key != key));
         name_skipped(&purged, "whose earlier values were purged", usize::MAX);
@@ -194,13 +194,14 @@ impl RestoreArgs {
 
     /// Returns whether the key is skipped because it has or had a TTL or a lease.
     ///
-    /// With `--expiring`, such a key is skipped only if it was created after the restore point. It may be another
-    /// client's lock, so it must not be deleted.
+    /// With `--expiring`, an expiring key is skipped only if it was created after the restore point. Such a new key may
+    /// be another client's lock, so it must not be deleted.
     fn skips_expiring(&self, change: &Change, past: &Recalled) -> bool {
         if self.expiring { change.create_revision > past.revision && !change.is_permanent() } else { change.expires() }
     }
 
-    /// Fails if a permanent key was skipped. With `--expiring`, also fails if a key's earlier TTL or lease is unknown.
+    /// Fails if the restore skipped a key whose current or earlier value has no TTL or lease. With `--expiring`, also
+    /// fails if a key was skipped because its earlier TTL or lease is unknown.
     fn check_skipped(&self, past: &Recalled, plan: &Plan, expiries: &Expiries) -> Result<(), Failure> {
         let has_expired = |change: &Change| change.old.is_none() && expiries.ended.contains(&change.key);
         let is_harmless =

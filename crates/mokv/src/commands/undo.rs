@@ -185,10 +185,10 @@ impl UndoArgs {
     }
 
     /// Returns the key's state before its last write, to undo a change of its TTL or lease. Returns `None` if that
-    /// state is unknown, or if the key had no TTL or lease either before or after the write.
+    /// state is unknown. Also returns `None` if neither that state nor the current one has a TTL or a lease.
     ///
-    /// `repeats` lists the known writes of the current value. If there are fewer than two, `recalled` is used as the
-    /// earlier state.
+    /// `repeats` lists the known writes of the current value. `recalled` is the state to use if `repeats` has no write
+    /// before the last one.
     async fn before_ttl_change(
         &self,
         client: &Client,
@@ -197,8 +197,8 @@ impl UndoArgs {
     ) -> Result<Option<Earlier>, Failure> {
         let previous = match repeats {
             [] | [_] => recalled,
-            // Look up the previous write, which is missing from `repeats`. When the same value is written several
-            // times, only the first and the last write are kept.
+            // The version numbers show that the write before `last` is missing from `repeats`, so look it up. Of
+            // several writes of the same value, the cluster keeps only the first and the last as versions.
             [.., kept, last] if number(kept) + 1 < number(last) => {
                 let recalled = match client.recall_key(&self.key, Moment::Revision(last.revision - 1)).await {
                     Err(Error::Refused(_) | Error::Invalid(_)) => None,
@@ -310,7 +310,8 @@ impl Earlier {
         Ok(Some(Self { value: pair.value, revision: pair.mod_revision, expiry }))
     }
 
-    /// Converts `versions[0]`, reducing its TTL by the time that has passed. Returns `None` for a deletion.
+    /// Returns the value and expiry of `versions[0]`, with the TTL reduced by the time that has passed. Returns `None`
+    /// if that version is a deletion.
     async fn listed(client: &Client, versions: &[Version]) -> Result<Option<Self>, Failure> {
         let Some(pair) = versions[0].pair.clone() else { return Ok(None) };
         let expiry = Expiry::of_listed(client, pair.clone(), versions).await?;

@@ -63,8 +63,8 @@ impl ChildSignals {
         })
     }
 
-    /// Like [`ChildSignals::new`], for a command that runs as a service. SIGHUP is treated as a reload request, unless
-    /// the process has a terminal.
+    /// Like [`ChildSignals::new`], for a command that runs as a service. Without a terminal, SIGHUP is a reload request
+    /// and is only forwarded to the child. With a terminal, SIGHUP means that the terminal was closed.
     pub(crate) fn of_service() -> Result<Self, Failure> {
         let harmless: &[Signal] = if io::stderr().is_terminal() {
             &[Signal::USR1, Signal::USR2]
@@ -212,8 +212,8 @@ impl Run<'_> {
                 ControlFlow::Break(ended) => return ended.map(Some),
                 ControlFlow::Continue(order) => order,
             };
-            // A child that received a termination signal may already be shutting down. Give the child its grace period
-            // before carrying out the next `Order`.
+            // A child that received a termination signal may already be shutting down. Let its grace period end before
+            // carrying out `order`, which signals or stops the child.
             while let Some((_, received)) = running.signals.ending.filter(|(_, received)| received.elapsed() < GRACE) {
                 if let ControlFlow::Break(ended) = running.ended_before(sleep_until(received + GRACE)).await {
                     return ended.map(Some);

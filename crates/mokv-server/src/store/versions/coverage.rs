@@ -1,5 +1,5 @@
-//! Tracks the deletions that are missing from the kept versions. If a deletion is missing, the kept versions cannot
-//! show which keys existed before it.
+//! Tracks which deletions are missing from the kept versions (see `--keep-versions`). Before a missing deletion, a key
+//! may have existed that the kept versions do not show.
 
 use mokv_proto::internal;
 
@@ -11,16 +11,16 @@ use crate::store::scan::KeyRange;
 pub(in crate::store) struct Coverage {
     /// Deletions whose versions were dropped.
     pub(super) lost_keys: Deletions,
-    /// Key ranges with deletions that were never recorded as versions. These ranges are not stored in `lost_keys`,
-    /// because `Deletions` would merge them with the single keys that they contain.
+    /// Key ranges with deletions that were never recorded as versions. They are stored apart from `lost_keys`, because
+    /// in a shared index, the deletion of one key would raise the revision of the whole range around it.
     pub(super) lost_ranges: Deletions,
     /// The revision and the Unix time at which `--keep-versions` was last enabled for a prefix.
     pub(in crate::store) rule_added: (u64, u64),
 }
 
 impl Coverage {
-    /// Loads the coverage from a snapshot or a backup. Earlier releases did not store it. For their data, assumes that
-    /// `all` of the store's deletions are missing from the kept versions.
+    /// Loads the coverage from a snapshot or a backup. `all` holds all deletions of the store. If the data is from an
+    /// earlier release, it has no coverage, so all of these deletions count as missing from the kept versions.
     pub(in crate::store) fn load(stored: Option<&internal::Timeline>, all: &Deletions) -> Self {
         let Some(stored) = stored else { return Self { lost_ranges: all.clone(), ..Self::default() } };
         let [lost_keys, lost_ranges] =
@@ -40,8 +40,8 @@ impl Coverage {
         self.lost_keys.last_in(range).max(self.lost_ranges.last_in(range))
     }
 
-    /// Records that `range` starts to keep versions. Its deletions up to the revision `last_deletion` have no version.
-    /// `now` is the current revision and Unix time.
+    /// Records that versions are kept for the keys in `range` from now on. Deletions in `range` up to the revision
+    /// `last_deletion` have no kept version. `now` is the current revision and Unix time.
     pub(in crate::store) fn begin(&mut self, range: &KeyRange, last_deletion: u64, now: (u64, u64)) {
         self.lost_ranges.note_range(range, last_deletion);
         self.rule_added = now;

@@ -45,7 +45,7 @@ impl DeletedKeys {
         self.by_age.keys().next()
     }
 
-    /// Iterates over the keys and the sizes of their versions, oldest deletion first.
+    /// Iterates over the deleted keys, oldest deletion first. Each key comes with the total size of its versions.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Bytes, u64)> {
         self.by_age.iter().map(|((_, key), bytes)| (key, *bytes))
     }

@@ -25,14 +25,15 @@ const HEAD_BYTES: usize = 1 + 3 * 8 + 2;
 const EXPIRY: u8 = 1;
 /// Flag: the write repeated the value of the previous record, so the value is left out. Requires feature level 15.
 const REPEAT: u8 = 2;
-/// Flag: see [`Version::hides_expiry_change`]. Requires feature level 15.
+/// Flag: a dropped write just before this version added or removed the key's TTL or lease. See
+/// [`Version::hides_expiry_change`]. Requires feature level 15.
 const HIDES_EXPIRY_CHANGE: u8 = 4;
 /// Flag: the TTL field holds an absolute deadline. Requires feature level 15.
 const ABSOLUTE: u8 = 8;
-/// Flag: the value is left out, because the version two changes later stores the same value (A, B, A). Requires feature
-/// level 16.
+/// Flag: the value is left out, because the key was later set back to it. If the key's values were A, B, A, only the
+/// second A is stored. Requires feature level 16.
 const SHARED: u8 = 16;
-/// Flag: see [`Version::hides_write`]. Requires feature level 20.
+/// Flag: a write just before this version was dropped. See [`Version::hides_write`]. Requires feature level 20.
 const HIDES_WRITE: u8 = 32;
 
 /// One write or deletion of a key.
@@ -60,11 +61,10 @@ pub struct Version {
     pub expires_at_ms: u64,
     /// Whether the write left the value unchanged. Of several such writes in a row, only the last is kept.
     pub is_repeat: bool,
-    /// Whether the key gained or lost its TTL or lease in a write that is no longer kept. That write came between the
-    /// previous version and this one.
+    /// Whether a dropped write added or removed the key's TTL or lease between the previous kept version and this one.
     pub hides_expiry_change: bool,
-    /// Whether a write between the previous version and this one is no longer kept. Usually a jump in `version` shows
-    /// that, so this flag is set only if a transaction changed the key twice.
+    /// Whether a write between the previous kept version and this one was dropped. This flag is set only if one
+    /// transaction changed the key twice. In other cases, a jump in `version` reveals the dropped write.
     pub hides_write: bool,
 }
 
@@ -159,8 +159,8 @@ impl Version {
     }
 }
 
-/// Returns a copy of `record` that omits the value and has the flag `SHARED`. `value_bytes` is the value's length, and
-/// `added` is the current revision.
+/// Returns a copy of `record` without its value, and marks the copy as sharing the value of a later version.
+/// `value_bytes` is the value's length, and `added` is the current revision.
 pub(super) fn without_value(record: &Stored, value_bytes: usize, added: u64) -> Stored {
     let mut head = record.value()[..record.value().len() - value_bytes].to_vec();
     head[0] |= SHARED;

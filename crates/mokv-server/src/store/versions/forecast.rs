@@ -27,8 +27,8 @@ impl Versions {
         let copied =
             old.filter(|_| newest.is_none() && keep > 1).map_or(0, |old| record_bytes(key, "", old.value().len()));
         let added = |value_bytes| record_bytes(key, &self.command.author.user, value_bytes) + copied;
-        // Compare the pointers first. For a write with `keep_value`, `value` is the stored value itself. Such a request
-        // is tiny, but comparing a large value byte by byte could stall the node.
+        // Compare the pointers first, because in a write with `keep_value`, `value` points to the stored value.
+        // Otherwise a tiny request could stall the node with a byte-by-byte comparison of a large value.
         let is_same = |current: &[u8]| std::ptr::eq(current, value) || current == value;
         let repeats = is_only_change && old.map(Stored::value).is_some_and(is_same);
         if self.are_distinct && repeats && (newest.is_some() || copied > 0) {
@@ -38,16 +38,16 @@ impl Versions {
             );
         }
         let pushed_out = self.surplus(key, keep - 1).map(|records| self.table.map.measure(&records, u64::MAX).bytes());
-        // If the write reverts the key (A, B, A), the two versions of A share one value. That requires keeping at least
-        // three versions. With fewer, the write evicts the first A.
+        // If the write sets the key back to its previous value (A, B, A), the value A is stored only once. This needs
+        // at least three kept versions, because with fewer the write evicts the first A.
         let is_shared = is_only_change && keep > 2 && self.would_revert(key, value);
         (added(if is_shared { 0 } else { value.len() }), pushed_out.unwrap_or(0))
     }
 
-    /// Returns by how many bytes the kept versions shrink if the pairs in `deleted` are deleted. A deletion is stored
-    /// as a version too, so the versions can also grow. The result is then 0.
+    /// Returns how many bytes of kept versions are freed by deleting the pairs in `deleted`. Returns 0 if the versions
+    /// would grow instead, which can happen because each deletion is stored as a version too.
     ///
-    /// `is_written` returns whether the same command also writes a key.
+    /// `is_written(key)` returns whether the same command also writes `key`.
     pub(in crate::store) fn freed<'a>(
         &self,
         prefixes: &Prefixes,

@@ -62,7 +62,10 @@ pub struct KeptVersions {
 }
 
 impl Version {
-    /// Returns the key's record after this change, or `None` for a deletion. A relative TTL is reported as ending at `now`.
+    /// Returns the key's record after this change, or `None` for a deletion.
+    ///
+    /// A version does not store the deadline of a relative TTL, so the record gets `now` as a stand-in for that
+    /// deadline.
     pub(super) fn record(&self, now: ClusterTime) -> Option<Record> {
         let Self { create_revision, revision: mod_revision, version, lease_id, .. } = *self;
         let deadline = match self.expires_at_ms {
@@ -98,13 +101,17 @@ pub(super) struct Versions {
     deleted: BTreeMap<Bytes, DeletedKeys>,
     command: Applying,
     pub(super) coverage: Coverage,
-    /// Whether the cluster has the feature level [`DISTINCT_VERSIONS`](super::features::DISTINCT_VERSIONS).
+    /// Whether writing the same value again leaves the older versions in place, instead of evicting one. True from the
+    /// feature level [`DISTINCT_VERSIONS`](super::features::DISTINCT_VERSIONS) on.
     pub(super) are_distinct: bool,
-    /// Whether the cluster has the feature level [`SHARED_VALUES`](super::features::SHARED_VALUES).
+    /// Whether a value is stored only once if a key is set back to it. True from the feature level
+    /// [`SHARED_VALUES`](super::features::SHARED_VALUES) on.
     pub(super) share_values: bool,
-    /// Whether the cluster has the feature level [`MARKED_DROPS`](super::features::MARKED_DROPS).
+    /// Whether the evidence of dropped writes survives if a transaction changes a key twice (see `inherit_drops`).
+    /// True from the feature level [`MARKED_DROPS`](super::features::MARKED_DROPS) on.
     pub(super) mark_drops: bool,
-    /// The keys that the current revision may have reverted to their previous values.
+    /// The keys that the current revision may have set back to their previous values. At the end of the transaction,
+    /// `share_reverted` removes the duplicate values from their versions.
     reverted: Vec<Bytes>,
 }
 
@@ -174,8 +181,8 @@ impl Versions {
         }
     }
 
-    /// Copies to `change` what the newest version of `key` knows about earlier writes that are no longer kept. Call
-    /// this before `change` overwrites that version, or the only evidence of those writes is lost.
+    /// Prepares `change` to overwrite the newest version of `key`. That version may be the only evidence that earlier
+    /// writes were dropped, so this copies the evidence into the flags of `change`.
     fn inherit_drops(&self, key: &[u8], change: &mut Version) {
         let versions = self.table.map.range(&records_of_key(key)).rev().filter_map(Version::decode).next_tuple();
         if let Some((overwritten, previous)) = versions {
@@ -189,7 +196,8 @@ impl Versions {
     fn make_repeat(&mut self, prefixes: &mut Prefixes, key: &[u8], change: &mut Version) {
         let last_two: Vec<Stored> = self.table.map.range(&records_of_key(key)).rev().take(2).cloned().collect();
         let mut versions = last_two.iter().filter_map(Version::decode);
-        // Keep the full value in `change` if it overwrites a version from the same transaction.
+        // Do not mark `change` as a repeat if the same transaction has already stored the value in the newest version.
+        // `change` will overwrite that version, so the value would be lost.
         let Some(newest) = versions.next().filter(|newest| newest.is_repeat || newest.revision < change.revision)
         else {
             return;

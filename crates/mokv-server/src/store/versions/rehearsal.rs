@@ -26,10 +26,10 @@ pub(in crate::store) struct Rehearsal {
     prefixes: Prefixes,
     author: Author,
     revision: u64,
-    /// The prefixes for which the versions of all deleted keys have been copied.
+    /// The prefixes whose deleted keys have already been copied from the store, with all their versions.
     copied_rules: BTreeSet<Bytes>,
-    /// Total size of the versions that simulated deletions have created. The other versions in the copy share their
-    /// memory with the store.
+    /// Total size in bytes of the versions that simulated deletions have created. These need extra memory, whereas the
+    /// versions that were copied from the store share its memory.
     created_bytes: usize,
 }
 

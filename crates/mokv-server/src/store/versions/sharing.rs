@@ -1,7 +1,8 @@
-//! Stores a value only once if a write reverts a key to it (A, B, A), so that an undo fits into a nearly full prefix.
+//! Saves space if a key is set back to its previous value. If the key's values were A, B, A, then A is stored only
+//! once. This lets an undo succeed in a prefix that is close to its size limit.
 //!
-//! Only the newer of the two versions stores the value. This is safe, because a key's versions are always dropped
-//! oldest first.
+//! Only the newer version of A stores the value. This is safe, because a key's versions are always dropped oldest
+//! first.
 
 use std::mem;
 
@@ -18,7 +19,8 @@ impl Versions {
         self.change_with(key, 1, value).is_some()
     }
 
-    /// For each key that `revision` reverted (A, B, A), removes the value from the older version of A.
+    /// Removes the duplicate value of each key that `revision` set back to its previous value. If the key's values were
+    /// A, B, A, only the newer version of A keeps the value.
     ///
     /// Call this only at the end of a transaction, because until then another operation can change the key again.
     pub(in crate::store) fn share_reverted(&mut self, prefixes: &mut Prefixes, revision: u64) {
@@ -40,8 +42,8 @@ impl Versions {
         self.table.map.range(&records_of_key(key)).rev().filter(|record| !is_repeat(record)).nth(age)
     }
 
-    /// Like [`Versions::change`], but returns the record only if it stores `value`. Returns `None` if `value` is empty
-    /// or value sharing is disabled.
+    /// Returns the version record of `key` from `age` changes ago, if that record stores `value`. Returns `None` if
+    /// `value` is empty or value sharing is disabled. See [`Versions::change`] for how changes are counted.
     pub(super) fn change_with(&self, key: &[u8], age: usize, value: &[u8]) -> Option<&Stored> {
         if !self.share_values || value.is_empty() {
             return None;

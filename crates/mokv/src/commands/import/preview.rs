@@ -71,8 +71,8 @@ pub(super) async fn print(
 async fn stored(client: &Client, key: &[u8]) -> Result<Option<Pair>, Error> {
     match str::from_utf8(key) {
         Ok(key) => client.get(key).await,
-        // Only writes accept binary keys, so read the key with a write whose condition always fails. That returns the
-        // current pair and changes nothing.
+        // The client's `get` does not accept a binary key, but `set_binary` does. So send a write whose condition
+        // always fails. It returns the current pair and changes nothing.
         Err(_) => Ok(client.set_binary(key, "").if_revision(NO_REVISION).previous().await?.previous),
     }
 }

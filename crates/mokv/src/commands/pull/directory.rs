@@ -63,7 +63,8 @@ impl Directory {
         Self { path, mode, seen: RefCell::default() }
     }
 
-    /// Calls [`regular_file`] on the last path component of `name`, and saves the metadata in `seen`.
+    /// Returns the metadata of the file `name`, and saves it in `seen`. `parent` is the folder that holds the file.
+    /// Returns `None` if the file is missing, and fails if it is not a [`regular_file`].
     fn look(&self, parent: &OwnedFd, name: &str) -> Result<Option<Stat>, FileError> {
         Ok(regular_file(parent, components(name)?.1)?.inspect(|found| self.remember(name, *found)))
     }

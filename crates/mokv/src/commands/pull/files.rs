@@ -20,8 +20,8 @@ pub(super) struct Files<'a> {
     pub(super) prefix: &'a str,
     /// The managed files. Each is removed when its key no longer exists.
     pub(super) owned: BTreeSet<String>,
-    /// The keys and values that were read at startup, until the first update of the directory. Their files are not in
-    /// `owned` yet, because an existing file with the same name may belong to the user.
+    /// The keys and values that were read at startup. Their files are not in `owned` yet, because an existing file with
+    /// the same name may belong to the user. The first update of the directory empties this map.
     pub(super) unproven: BTreeMap<String, Bytes>,
     /// Key names that are not usable as file names. Each is reported only once.
     pub(super) refused: BTreeSet<String>,
@@ -41,8 +41,8 @@ impl Files<'_> {
         wanted(keys).find(|(name, value)| differs(name, value)).map(|(name, _)| name)
     }
 
-    /// Handles the keys that were deleted between startup and the first update. The file of such a key is marked for
-    /// removal only if it contains the key's value from startup. Any other file may belong to the user.
+    /// Decides which files to remove for keys that were deleted between startup and the first update. A file is marked
+    /// for removal only if it contains the value that its key had at startup. Any other file may belong to the user.
     fn claim_deleted(&mut self, keys: &Keys) {
         for (name, value) in
             mem::take(&mut self.unproven).into_iter().filter(|(name, _)| !keys.values.contains_key(name))

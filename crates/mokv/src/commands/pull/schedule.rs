@@ -11,14 +11,15 @@ use crate::commands::follow::Keys;
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum number of `--check` runs in a row while keys that have passed wait to be written. Without this limit, no
-/// files would be written if the keys changed during every check.
+/// Maximum number of `--check` runs in a row. At this limit, the last values that passed are written to the files, even
+/// if newer values exist. Otherwise no files would be written if the keys changed during every check.
 const CHECKS_MAX: u32 = 3;
 
 pub(super) enum Step {
-    /// The keys are new. They must pass `--check` before their files are written.
+    /// The listed keys have changed. They must pass `--check` before their files are written.
     Check(Arc<Keys>),
-    /// The keys were accepted. Their files must be written, and the user's command must run.
+    /// The listed keys have passed `--check`, if there is one. Their files must be written, and the user's command must
+    /// run.
     Install(Arc<Keys>),
 }
 

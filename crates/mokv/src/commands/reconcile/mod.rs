@@ -17,7 +17,8 @@ use crate::exit::Failure;
 use crate::output::pair::{line_key, line_key_of_bytes};
 use crate::output::{counted, note};
 
-/// Maximum number of attempts for one transaction. It is retried if only unrelated keys under the prefix have changed.
+/// Maximum number of attempts for one transaction. A transaction fails if another client changes any key under the
+/// prefix. It is retried if that change does not affect the planned writes.
 const ATTEMPTS_MAX: usize = 10;
 
 /// Number of keys in each transaction of a large restore. It is the nodes' default limit.
@@ -63,7 +64,7 @@ pub(super) struct Plan {
 enum Guard {
     /// The prefix is unchanged: it has `keys` keys, and none was written after `revision`.
     Prefix { revision: u64, keys: u64 },
-    /// The keys to be written have not changed since they were listed.
+    /// Each key that the transaction writes is unchanged since it was listed. Other keys are not checked.
     Keys,
     /// A condition that never holds, to find out whether the cluster accepts a transaction of this size.
     Probe,
@@ -97,8 +98,8 @@ impl Goal<'_> {
 
     /// Writes the changes of `plan`. Returns `false` if it stopped because another client changed the keys.
     pub(super) async fn apply(&self, plan: &Plan, progress: &mut Progress) -> Result<bool, Failure> {
-        // This size check is stricter than the cluster's own. `mokv restore` skips it, so that an undo never fails here
-        // if the cluster would accept the writes.
+        // `mokv sync` checks the prefixes' size limits more strictly than the cluster does. `mokv restore` skips that
+        // check, because a restore must not fail if the cluster would accept its writes.
         if self.split != Split::BesideWriters {
             self.check_size_after_deletions(&plan.changes).await?;
         }
@@ -148,15 +149,15 @@ impl Goal<'_> {
 
     /// Fails if `changes` would make a prefix exceed its size limit.
     ///
-    /// The cluster's own check is too lenient for a transaction that also deletes keys. The cluster counts their space
-    /// as free, although their kept versions still occupy it.
+    /// The cluster's own check is too lenient for a transaction that both writes and deletes keys. It counts the space
+    /// of the deleted keys as free, although their old values are still kept as versions.
     async fn check_size_after_deletions(&self, changes: &[Change]) -> Result<(), Failure> {
         let (deletions, writes): (Vec<_>, Vec<_>) = changes.iter().partition(|change| change.new.is_none());
         if deletions.is_empty() || writes.is_empty() {
             return Ok(());
         }
         let forecast = self.forecast(deletions.iter().chain(&writes).map(|change| (&change.key, &change.new))).await;
-        // If the forecast request failed, rely on the cluster's check of the transaction.
+        // If the cluster could not predict the new size, rely on its own check of the transaction.
         match forecast.ok().and_then(|forecast| forecast.exceeded) {
             Some(limit) if limit.prefix_grows && !limit.is_key_count => Err(too_large(&limit)),
             _ => Ok(()),
@@ -224,8 +225,8 @@ impl Goal<'_> {
             if part.iter().any(|change| self.expiries.contains_key(&change.key)) {
                 return Err(Error::Invalid("a key that expires cannot be written together with a binary key".into()));
             }
-            // Binary keys need etcd's API, which cannot check a whole prefix. Check the prefix in a separate call
-            // first.
+            // Binary keys are written through etcd's API, which has no condition for "this prefix is unchanged". So
+            // test that condition in a separate transaction first.
             if guards_prefix && !self.client.txn(txn).await?.succeeded {
                 return Ok(None);
             }
@@ -268,8 +269,9 @@ impl Writer<'_> {
         for _ in 0..ATTEMPTS_MAX {
             match self.attempt(part).await {
                 Ok(false) if self.guard != Guard::Keys && self.renew_guard().await? => {}
-                // If the cluster rejects the condition on the whole prefix, check only the written keys. The prefix may
-                // be too large to compare, or a member may run an older release.
+                // The cluster may not accept the condition that the whole prefix is unchanged. The prefix may be too
+                // large to compare, or a member may run an older release. Then require only that the written keys are
+                // unchanged.
                 Err(Error::Invalid(why) | Error::Refused(why))
                     if self.guard != Guard::Keys && self.goal.send(part, Guard::Probe).await.is_ok() =>
                 {
@@ -282,8 +284,8 @@ impl Writer<'_> {
                 done => return done,
             }
         }
-        // All attempts conflicted, but only on keys that the plan does not write. `mokv restore` therefore tries once
-        // more, checking only the keys that it writes.
+        // Every attempt required the whole prefix to be unchanged, but other clients kept changing unrelated keys under
+        // it. `mokv restore` tries once more, and requires only that the keys that it writes are unchanged.
         self.guard = Guard::Keys;
         Ok(self.goal.split == Split::BesideWriters && self.attempt(part).await?)
     }
@@ -304,8 +306,8 @@ impl Writer<'_> {
         Ok(true)
     }
 
-    /// Lists the keys again and updates the transaction's condition.
-    /// Returns whether the rest of the plan is still valid.
+    /// Prepares a retry after a conflict: lists the keys again, and bases the transaction's condition on the new
+    /// listing. Returns whether the new listing leads to the same remaining writes.
     async fn renew_guard(&mut self) -> Result<bool, Error> {
         let now = self.goal.plan().await?;
         let planned: BTreeSet<_> = self.plan.changes.iter().map(|change| (&change.key, change.mod_revision)).collect();

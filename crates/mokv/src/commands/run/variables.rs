@@ -51,7 +51,8 @@ pub(super) struct Variables {
     pub(super) values: BTreeMap<String, Bytes>,
     /// One warning for each key that was left out, or whose value ends in a line break.
     pub(super) warnings: BTreeSet<String>,
-    /// The last revision that was ignored because its keys are not valid as environment variables.
+    /// The last revision at which the keys could not be turned into environment variables. It is stored so that the
+    /// warning is printed only once per revision.
     pub(super) ignored: Option<u64>,
 }
 

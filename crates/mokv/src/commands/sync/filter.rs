@@ -14,7 +14,8 @@ use crate::output::note;
 const LEFTOVERS: [&str; 11] =
     ["*~", "*.swp", "*.swo", ".*.sw?", ".#*", "\\#*#", "*.bak", "*.orig", "*.rej", ".DS_Store", "Thumbs.db"];
 
-/// The rules for skipping files under one directory. They can also be applied to a key that has no local file.
+/// The rules for skipping files under one directory. The rules also apply to keys that have no local file, so that
+/// `--delete` does not delete the keys of skipped names.
 pub(super) struct Filter {
     root: PathBuf,
     excluded: Gitignore,
@@ -66,8 +67,8 @@ impl Filter {
             return Some("it matches git's ignore rules");
         }
         let (path, _) = self.paths(name, is_folder).last().filter(|_| !is_folder)?;
-        // For a symlink, also check its target. Skip the targets in a Kubernetes volume, because their folder names
-        // start with `..`, and a pattern such as `.*` would match them all.
+        // For a symlink, also check its target, unless the target is in a Kubernetes volume. The folder names in such a
+        // volume start with `..`, so an ignore pattern such as `.*` would match every target.
         let target = path.canonicalize().ok().filter(|target| *target != path);
         let target = target.as_ref().and_then(|target| target.strip_prefix(&self.root).ok()?.to_str());
         if target.is_some_and(|target| {
