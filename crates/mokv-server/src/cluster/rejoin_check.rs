@@ -63,7 +63,8 @@ pub struct RejoinCheck {
 struct State {
     /// Maps each member that has responded to whether it is the leader.
     answers: BTreeMap<NodeId, bool>,
-    /// The newest vote that any member has reported, since this start of the node or before it.
+    /// The newest Raft vote (a term and a candidate) that another member has reported. Its initial term is the one that
+    /// an earlier start of this node saved.
     newest_vote: Option<Vote>,
     is_over: bool,
     may_vote: bool,
@@ -126,8 +127,8 @@ impl RejoinCheck {
         self.caller.check_takes_part()
     }
 
-    /// Checks whether `leader` is outdated. If another member reported a vote with a higher term at startup, returns
-    /// that vote.
+    /// Checks whether `leader` is outdated, which it is if another member reported a higher term when this node
+    /// started. If so, returns that member's vote.
     ///
     /// The caller must reject an outdated leader. This node may have voted for a newer leader and then lost that vote
     /// in a disk rollback. Following the old leader would make this node part of two leaders' quorums.
@@ -208,8 +209,10 @@ impl Check {
     }
 }
 
-/// Saves the highest term that other members report, whenever it exceeds `known`. The next start needs that term, and
-/// those members may be unreachable then. Runs as a separate task, so that a slow disk does not delay the check.
+/// Saves the highest term that other members report, whenever it exceeds `known`. After a restart, this node then knows
+/// that term even if those members are unreachable.
+///
+/// Runs as a separate task, so that a slow disk does not delay the startup check.
 async fn save_reported_terms(data_dir: DataDir, mut known: u64, mut state: watch::Receiver<State>) {
     while let Ok(term) = state.wait_for(|state| state.reported_term() > known).await.map(|state| state.reported_term())
     {

@@ -77,8 +77,9 @@ pub struct Identity {
     /// The highest term that other members have reported in a [startup check](crate::cluster::rejoin_check). This node
     /// may have voted in that term, and then lost the vote in a disk rollback.
     pub reported_term: Option<u64>,
-    /// Membership changes made during a rolling upgrade from release `17572ca`, whose log cannot store their details.
-    /// Used only with etcd's flags, and cleared when the upgrade ends.
+    /// Details of the membership changes made during a rolling upgrade from release `17572ca`. They are kept here
+    /// because that release cannot store them in its log. Used only with etcd's flags, and cleared when the upgrade
+    /// ends.
     pub early_changes: Vec<EarlyChange>,
 }
 

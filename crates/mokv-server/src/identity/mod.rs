@@ -394,8 +394,8 @@ impl DataDir {
     /// Returns [`IdentityError::NoLog`] or [`IdentityError::Io`].
     pub(crate) async fn check_log_is_kept(&self, is_log_file: fn(&str) -> bool) -> Result<(), IdentityError> {
         let identity = self.identity();
-        // Skip the check on a new node. Every other node must have a log: a node records its start only after opening
-        // the log, and a restore or recovery writes the log before the identity file.
+        // Skip the check on a new node, because it has no log yet. A node that has recorded a start must have a log,
+        // because it opens the log first. A restore or recovery also writes the log before the identity file.
         if identity.incarnations == IncarnationHistory::default() && identity.origin.is_none() {
             return Ok(());
         }

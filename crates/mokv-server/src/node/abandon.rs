@@ -28,8 +28,8 @@ pub(super) struct Abandon {
 }
 
 impl Abandon {
-    /// Returns the ID of this node's last log entry. Each forwarded write carries that entry's term, and the leader may
-    /// append the write only in that term.
+    /// Returns the ID of this node's last log entry, to prove later that a forwarded write had no effect. The write
+    /// carries that entry's term, and the leader may append the write only in that term.
     ///
     /// Returns `None` if the entry is not from the current term, or if the leader runs an older release that ignores
     /// the term.
@@ -39,8 +39,8 @@ impl Abandon {
         (knows_terms && last.term == self.raft.term_state().term()).then_some(last)
     }
 
-    /// Returns whether `entry` is the last committed entry of its term. If so, a write had no effect if it was
-    /// forwarded while `entry` was this node's last log entry.
+    /// Returns whether the term of `entry` has ended without committing any later entry. If so, the writes that were
+    /// forwarded after `entry` in that term had no effect.
     pub(super) fn ends_its_term(&self, entry: LogId) -> bool {
         let later = self.progress.borrow().applied.filter(|applied| applied.term > entry.term);
         // Check that the log contains the applied entry. Right after a snapshot is installed, the log may still be
@@ -78,7 +78,8 @@ impl Abandon {
         let patience = link.as_ref().map_or(raft.answer_timeout(), |link| 2 * link.patience());
         let limit = patience + raft.election_sync_time();
         if link.is_some_and(|link| link.is_silent(Instant::now())) {
-            // Wait for the new leader's first commit, because it shows which writes are safe to retry.
+            // Wait for the new leader's first commit. Only then can the log show which forwarded writes had no effect
+            // and are safe to retry.
             let mut progress = self.progress.clone();
             drop(timeout(limit, progress.wait_for(|now| now.applied.is_some_and(|applied| applied.term > term))).await);
         } else {

@@ -67,7 +67,8 @@ impl Node {
         &self.inner.backup.withheld
     }
 
-    /// Returns whether this node has a backup, and has verified that it has applied every key purge in that backup.
+    /// Returns whether this node has a backup, and has verified that it has applied every purge recorded in that
+    /// backup. A purge erases a key's old values.
     pub(crate) fn has_checked_purges(&self) -> bool {
         self.inner.backup.source().is_some() && !self.withheld().is_unchecked()
     }
@@ -75,8 +76,8 @@ impl Node {
     /// Returns the IDs of the clusters that this cluster was restored from.
     pub(crate) fn restored_from(&self) -> Vec<String> {
         let sources = self.store().timeline().gaps.into_iter().map(|gap| gap.source_cluster_id);
-        // Also include the ancestor clusters in the backup record, because earlier releases recorded restores only
-        // there.
+        // Also include the ancestor clusters listed in the store's record of its backup, because earlier releases
+        // recorded restores only there.
         let ancestors = self.store().access().rules().backup().map(|record| record.ancestors.clone());
         let is_id = |id: &String| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
         sources.chain(ancestors.unwrap_or_default()).filter(is_id).sorted().dedup().collect()
@@ -104,8 +105,8 @@ impl Node {
         Some(self.inner.backup.source()?.known_state())
     }
 
-    /// Uploads a key purge to the backup, if the cluster has one. The error says why the backup may still reveal the
-    /// purged values.
+    /// Uploads the latest writes to the backup, if the cluster has one, so that the backup learns that a key's old
+    /// values were purged. The error says why the backup may still reveal those values.
     pub(crate) async fn upload_purge(&self, timeout: Duration) -> Result<(), String> {
         let (access, cluster_id) = (self.store().access(), self.data_dir().identity().cluster_id);
         let has_backup = access.rules().backup().is_some_and(|record| Some(&record.cluster_id) == cluster_id.as_ref());

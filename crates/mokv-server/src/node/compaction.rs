@@ -23,9 +23,10 @@ const TICK: Duration = Duration::from_millis(500);
 /// writes, but a restart would have more of the log to replay.
 const GROWTH_PART: u64 = 4;
 
-/// With large key-value pairs, a snapshot is due once the log has grown by half the store's size.
+/// With large key-value pairs, a snapshot is due once the log has grown by half (`1 / LARGE_GROWTH_PART`) of the
+/// store's size.
 ///
-/// The longer log barely slows a restart, because large pairs replay about as fast as they load from a snapshot.
+/// A long log of large pairs barely slows a restart, because they replay about as fast as they load from a snapshot.
 const LARGE_GROWTH_PART: u64 = 2;
 
 /// Key-value pairs count as large if their average size exceeds this many bytes.

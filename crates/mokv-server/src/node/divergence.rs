@@ -30,11 +30,11 @@ impl Node {
     /// Fails this node and returns `true` if the log of `leader` lacks the last entry that this node has applied.
     /// `is_missing` does that check.
     ///
-    /// The data directory may hold the only copy of the lost writes. The directory is therefore marked unusable, so
-    /// that the leader cannot overwrite them after a restart.
+    /// This node may then hold the only copy of the writes that the leader lacks. Its data directory is therefore
+    /// marked unusable, so that the leader cannot overwrite those writes after a restart.
     fn fail_if_diverged(&self, leader: Option<Vote>, is_missing: impl FnOnce(Position) -> bool) -> bool {
-        // Read the applied entry first and this node's term afterwards. The term is then at least as high as the term
-        // in which the entry was committed.
+        // Read the applied entry before this node's term. This order ensures that the term used below is not older than
+        // the term in which the entry was committed.
         let Some(applied) = self.store().progress().borrow().applied else { return false };
         if !is_missing(applied) {
             return false;
@@ -55,10 +55,11 @@ impl Node {
     }
 }
 
-/// Returns whether two logs have different entries at `index`. Both logs must reach `index`. Compares their epochs: an
-/// epoch is a run of entries that one leader process wrote. Returns `false` if either list has no epoch for `index`.
+/// Returns whether two logs have different entries at `index`. Both logs must reach `index`.
 ///
-/// Comparing the terms would not be enough, because the first election after a rollback usually reuses a term.
+/// Each log is given as a list of epochs, which are runs of entries written by one leader process. Terms would not be
+/// enough, because the first election after a disk rollback usually reuses a term. Returns `false` if either list has
+/// no epoch for `index`.
 fn differ_at(index: u64, own: &[Epoch], other: &[Epoch]) -> bool {
     let id_in = |epochs: &[Epoch]| epochs.iter().rfind(|epoch| epoch.index <= index).map(|epoch| epoch.id);
     id_in(own).zip(id_in(other)).is_some_and(|(own, other)| own != other)

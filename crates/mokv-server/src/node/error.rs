@@ -19,8 +19,8 @@ pub enum CallError {
     /// A watch cannot go on.
     #[error(transparent)]
     Watch(#[from] WatchError),
-    /// A read or a watch needs old values that are hidden until the node has checked the backup for key purges. Clients
-    /// handle this like a compaction.
+    /// A read or a watch needs old values that are hidden for now. After a start, the node first checks in the backup
+    /// that they have not been purged (erased on request). Clients handle this error like a compaction.
     #[error("revisions before {oldest} count as compacted, because {WITHHELD}")]
     Withheld {
         /// The oldest revision that the client can request instead.
@@ -79,7 +79,7 @@ pub enum Missing {
     Tls,
     /// A valid certificate.
     Certificate,
-    /// A valid token: the one that the client sent is invalid.
+    /// The client sent a token, but the token is invalid.
     Token,
     /// Any credential.
     Login,

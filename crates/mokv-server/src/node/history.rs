@@ -11,7 +11,8 @@ use super::Node;
 /// Interval between checks for old changes.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Advances the history's clock and frees expired changes, once per tick. Runs until the node stops.
+/// Frees the expired changes in the store's change history, once per tick. Also advances the clock by which those
+/// changes age. Runs until the node stops.
 pub(super) async fn expire(node: Node) {
     loop {
         let (before, began) = (node.store().history().now, Instant::now());

@@ -52,7 +52,8 @@ impl Membership {
         self.ask_to_leave(member, LastMember::Leaves, deadline).await
     }
 
-    /// Like [`Membership::leave_member`], but `last` decides whether the cluster's last member may leave.
+    /// Makes `member` leave the cluster permanently. `last` decides whether it may leave if it is the only member. See
+    /// [`Membership::leave_member`].
     pub(crate) async fn ask_to_leave(
         &self,
         member: &str,

@@ -320,8 +320,8 @@ impl Membership {
             )));
         }
         if self.store.awaits_restore(self.restores) {
-            // A new node must not serve the empty store while the cluster waits to be restored. Admit it only if it
-            // will know to wait: either it has the `restore-from` setting, or the Raft log records the pending restore.
+            // The cluster is waiting to be restored, so a new node must not serve its empty store. Admit the node only
+            // if it can learn of the pending restore, either from its own `restore-from` setting or from the Raft log.
             let reason = match newcomer.restores {
                 None => Some("it runs an older release, so it can join only after the cluster's restore"),
                 Some(false) if self.store.restore() == Restore::None => Some("the cluster is preparing its restore"),

@@ -11,7 +11,8 @@ use tokio::sync::RwLock;
 
 use super::{Disk, DiskFuture, File, FreeSpace, Lock, OpenMode};
 
-/// Holds a directory's lock, or `None` once the lock is released. Each disk change in progress holds a read guard.
+/// Holds a directory's lock, or `None` once the lock is released. Each disk change holds a read guard on this `RwLock`,
+/// so the directory stays locked until the change has finished.
 type Slot = RwLock<Option<Box<dyn Lock>>>;
 
 /// The reason why a [`LockedDir::disk`] refused a change.

@@ -111,8 +111,8 @@ pub trait File: Send + Sync + 'static {
     /// [`io::ErrorKind::StorageFull`] if the disk is full.
     fn set_size(&self, size: u64) -> DiskFuture<'_, ()>;
 
-    /// Extends the file like [`File::set_size`], but may reserve the space without writing it. The first sync of each
-    /// part of the file is then slower.
+    /// Extends the file like [`File::set_size`], but may allocate the space without filling it with zeros. The drawback
+    /// is that the first sync of newly written space is slower.
     fn reserve(&self, size: u64) -> DiskFuture<'_, ()> {
         self.set_size(size)
     }

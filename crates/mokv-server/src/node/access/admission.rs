@@ -34,8 +34,8 @@ pub(crate) enum Link<'a> {
     PlainRefused,
     /// With TLS.
     Secure { identity: &'a Identity, has_certificate: bool },
-    /// A TLS connection to the server name that is reserved for nodes. Client calls are refused regardless of the
-    /// certificate.
+    /// A TLS connection that asked for the server name (SNI) reserved for traffic between nodes. Client calls on it are
+    /// refused, whatever the certificate.
     Peer(&'a Identity),
 }
 
@@ -55,11 +55,11 @@ pub(crate) enum Proof<'a> {
 pub(crate) enum Audience {
     /// Any client that can connect to the port.
     Everybody,
-    /// Any client whose connection allows a password login, even if the client has not logged in.
+    /// The call needs no login, but the client's connection must be one on which a password login is allowed.
     Unauthenticated,
     /// Any authenticated user or node.
     Known,
-    /// Users with this role. Enforced only while permissions are on.
+    /// Only users with this role may make the call. The role is checked only while permissions are on.
     Role(&'static str),
     /// Only the nodes of the cluster.
     Nodes,

@@ -44,8 +44,8 @@ const BCRYPT_PASSWORD_BYTES_MAX: usize = 72;
 /// memory.
 const CHECKS_MAX: usize = 1;
 
-/// Delay before a failed login is answered. The user's other logins from the same address wait during the delay too,
-/// unless the password was already in the cache of wrong passwords.
+/// Delay before a failed login is answered, to slow down password guessing. If the wrong password was not tried
+/// recently, the delay also blocks the user's other logins from the same address.
 const WRONG_PAUSE: Duration = Duration::from_millis(500);
 
 /// Maximum number of wrong passwords in the cache.
@@ -186,8 +186,9 @@ impl Node {
         let busy = || RequestError::Unavailable { reason: "too many log-ins are pending: try again later".into() };
         let pending = self.inner.logins.turns.add(from, name).ok_or_else(busy)?;
         let turns = timeout_at(deadline, pending.turns()).await.map_err(|_| busy())?;
-        // Spawn the check, so that cancelling cannot skip the delay after a wrong password. A cached correct password
-        // is accepted immediately, so an attacker could otherwise cancel every slow attempt and guess again at once.
+        // Run the check in its own task, so that a client cannot skip the delay after a wrong password by cancelling.
+        // Otherwise an attacker could guess quickly: a correct password in the cache is accepted at once, so any slow
+        // attempt could be cancelled as wrong.
         let (node, name) = (self.clone(), name.to_owned());
         let check = self.tasks().spawn(async move { node.check_in_turn(&name, password, turns).await });
         check.await.map_err(|_| busy())?
@@ -209,15 +210,15 @@ impl Node {
         };
         drop(turn_of_address);
         if cached.is_some() {
-            // A cached password is not a new guess, so do not delay this user's other logins. Otherwise a client that
-            // keeps retrying an old password would lock out the user's other clients.
+            // This password was tried recently, so it is not a new guess and need not delay the user's other logins.
+            // Otherwise a client that keeps retrying an old password would lock out the user's other clients.
             drop(turn_of_user);
         } else if let Some(digest) = digest {
             remembered.insert(name, digest, is_right);
         }
         let Some(hash) = hash.filter(|_| is_right) else {
             sleep(WRONG_PAUSE).await;
-            // If the cluster is waiting to be restored, report that instead, because the user may exist in the backup.
+            // Report a pending restore instead of a wrong password, because the user may exist in the backup.
             self.check_has_data()?;
             return Err(RequestError::Unauthenticated(format!("wrong password or unknown user {name:?}")));
         };
@@ -274,7 +275,7 @@ impl Node {
 const DUMMY_HASH: &str =
     "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGhhcyB0aGlz$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
-/// Like [`DUMMY_HASH`], for a node that uses bcrypt.
+/// Returns a bcrypt hash that matches no password, used when an unknown user tries to log in.
 fn dummy_bcrypt_hash(cost: u32) -> String {
     format!("$2a${cost:02}$.....................................................")
 }

@@ -63,8 +63,8 @@ pub(super) async fn begin(node: Node) {
             // The cluster has not formed yet. Retry without logging, because the readiness check already reports the
             // missing leader.
             Err(RequestError::NoLeader { .. } | RequestError::ReadTimeout { .. }) => {}
-            // Retry without a warning, because permissions are already on. This happens on a restored node, which
-            // refuses writes for its first few seconds.
+            // Do not warn that enabling permissions failed, because they are already on. This error occurs on a
+            // restored node, which refuses writes for its first few seconds.
             Err(_) if node.store().has_permissions() => {}
             Err(error) => {
                 let error = error.to_string();
@@ -144,7 +144,8 @@ impl Node {
         self.authorize_read(principal, key)
     }
 
-    /// Like [`Node::authorize`], but also works while the cluster awaits its restore.
+    /// Checks that `principal` has the permissions in `needs`, and returns the version of the access rules. Unlike
+    /// [`Node::authorize`], this also works while the cluster is waiting to be restored.
     fn check_permissions(&self, principal: &Principal, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {
         if !self.store().has_permissions() {
             return match *principal != Principal::Node && self.awaits_permissions() {
@@ -176,7 +177,7 @@ impl Node {
         if self.awaits_restore() { Err(self.restoring()) } else { Ok(()) }
     }
 
-    /// Returns whether permissions are on, or in report-only mode.
+    /// Returns whether permissions are checked. That includes report-only mode, in which violations are only logged.
     pub(crate) fn has_permissions(&self) -> bool {
         self.store().has_permissions()
     }

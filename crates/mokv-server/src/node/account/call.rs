@@ -27,12 +27,12 @@ const JSON_TIMES: usize = 4;
 /// Results up to this size need no memory reservation, because each call already reserves [`CALL_BYTES`].
 pub(crate) const SMALL_RESULT_BYTES: usize = 1 << 10;
 
-/// Maximum bytes of received, undecoded data that a stream reserves from the memory for open calls. A larger amount is
-/// borrowed from unused memory, to leave room for other calls.
+/// Size limit for a stream's received but undecoded data to count against the memory pool for open calls. Larger
+/// amounts borrow unused memory instead, so that they do not crowd out other calls.
 const SMALL_READ_AHEAD_BYTES: usize = 16 << 10;
 
-/// Minimum size of a reservation for its call to be reported as the cause, if the node closes the connection to free
-/// memory.
+/// A call that reserves at least this many bytes is recorded. If the node later closes the connection to free memory,
+/// it reports that call as the cause.
 const BLAMED_BYTES: usize = 16 << 10;
 
 /// Parsing JSON can take this many times as long as formatting it.
@@ -68,8 +68,8 @@ impl Windows {
 pub(crate) enum Admitted {
     /// All that the request needs.
     Now(Reservation),
-    /// Only enough memory to read the request. The rest is reserved after reading. Used when too many requests are
-    /// already waiting to be read.
+    /// Only enough memory to read the request. The memory to decode and run it is reserved afterwards. Used when too
+    /// many unread requests are already waiting for memory.
     AfterReading(Reservation),
 }
 
@@ -183,8 +183,9 @@ impl CallBudget {
 
     async fn queue(&self, bytes: usize, length: usize) -> Result<Admitted, CallError> {
         let connection = self.connection();
-        // A queued request stays unread, so it uses up part of the connection's HTTP/2 flow-control window. Keep one
-        // stream's window free. Otherwise the request that gets its memory next could not be received.
+        // A request stays unread while it waits for memory, so it occupies part of the connection's HTTP/2 flow-control
+        // window. Leave enough of that window free for one stream. Otherwise the waiting requests could block the
+        // request that gets memory next.
         let (windows, held) = (Windows::of(connection.account()), connection.held(Part::Queued));
         let unread = length.min(windows.stream);
         let leaves_room = held + unread <= windows.connection - windows.stream;
@@ -206,8 +207,8 @@ impl CallBudget {
         Ok(connection.reserve(Part::Requests, bytes).await)
     }
 
-    /// Returns the memory reservation for a request that has been read. If `admitted` covered only the reading, first
-    /// waits until `bytes` can be reserved.
+    /// Returns the full memory reservation for a request that has been read. If `admitted` was only enough to read the
+    /// request, waits until `bytes` can be reserved.
     pub(crate) async fn after_reading(&self, admitted: Admitted, bytes: usize) -> Reservation {
         match admitted {
             Admitted::Now(reservation) => reservation,
@@ -225,8 +226,8 @@ impl CallBudget {
     ) -> Result<(), CallError> {
         let Some(mut reservation) = reserved.take() else { return Ok(()) };
         let bytes = reservation.bytes() + parts_bytes;
-        // Grow the reservation in place if it at most doubles. Otherwise release it and reserve again, because a call
-        // must never wait while it holds memory of the same pool.
+        // A small increase is granted without waiting. For a larger one, release the reservation first and then wait
+        // for the total, because a call must never wait for a pool whose memory it holds.
         if parts_bytes <= reservation.bytes() {
             reservation.resize(bytes);
         } else {
@@ -253,8 +254,8 @@ impl CallBudget {
         }
     }
 
-    /// Reserves memory up front for the combined results of a request. If an HTTP request does this, the gRPC calls
-    /// that it makes reserve nothing more for their results.
+    /// Reserves memory up front for all results of a request. An HTTP request can make several internal gRPC calls,
+    /// which then need not reserve memory for their own results.
     pub(crate) async fn reserve_all_results(&self, bytes: usize) -> Reservation {
         let reservation = self.wait_for_results(bytes).await;
         self.state().has_all_results = self.is_http();
@@ -275,7 +276,7 @@ impl CallBudget {
 
     /// Reserves memory for the next chunk of the response, before that chunk is encoded.
     ///
-    /// If the call's existing response reservation covers at least a quarter of the need, it is resized without
+    /// If the call already has a response reservation, that reservation may grow to four times its size without
     /// waiting.
     pub(crate) async fn reserve_response(&self, bytes: usize) {
         let bytes = if self.is_http() { bytes * JSON_TIMES } else { bytes };
@@ -308,8 +309,8 @@ impl CallBudget {
         (state.request, state.result) = (None, None);
     }
 
-    /// Wraps one of a stream's futures so that each poll waits for the connection's turn on the CPU. Otherwise a single
-    /// poll of the stream could run all of its futures without yielding.
+    /// Wraps one of a stream's futures so that it pauses whenever the connection has used up its CPU time slice.
+    /// Otherwise a single poll of the stream could run all of its futures without yielding.
     pub(crate) fn in_turns<T: 'static>(self, mut work: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
         let mut spent = Duration::ZERO;
         Box::pin(poll_fn(move |cx| self.connection().poll_in_turn(cx, &mut spent, |cx| work.as_mut().poll(cx))))

@@ -27,8 +27,10 @@ pub(super) const SMALL_BYTES_MAX: usize = 256 << 10;
 /// that get it.
 const RESERVE_SHARE: usize = 2;
 
-/// A connection's reservations may grow to `1 / GROWING_SHARE` of the free memory in the pool's reserve. That is half
-/// of what `RESERVE_SHARE` allows, because [`Reservation::resize`] briefly holds both the old and the new amount.
+/// Limits the growth of a connection's reservations to a quarter (`1 / GROWING_SHARE`) of the free reserve. The reserve
+/// is the memory set aside for small reservations.
+///
+/// `RESERVE_SHARE` would allow a half, but [`Reservation::resize`] briefly holds both the old and the new amount.
 const GROWING_SHARE: usize = 2 * RESERVE_SHARE;
 
 /// In a part without a queue, a client may hold this many times what is still free. One client can take nearly
@@ -183,16 +185,18 @@ impl ConnectionBudget {
         })
     }
 
-    /// Borrows unused memory from [`Part::Streams`]. Always leaves a quarter of that pool free for streams. Also leaves
-    /// room for the connections' buffers, which have no reservations. That room is at most half of the pool.
+    /// Borrows unused memory from the [`Part::Streams`] pool, without waiting.
+    ///
+    /// A quarter of the pool must stay free for streams. Up to another half must stay free for the connections'
+    /// buffers, which have no reservations.
     pub fn try_borrow(&self, bytes: usize) -> Option<Reservation> {
         let capacity = self.pool(Part::Streams).main.capacity;
         let buffers = (self.account().connections() * CONNECTION_BYTES).min(capacity / 2);
         self.take_share(Part::Streams, bytes, capacity / 4 + buffers)
     }
 
-    /// Like [`Self::try_borrow`], but falls back to [`Part::Calls`], because watches may have filled `Part::Streams`.
-    /// The fallback must leave three quarters of `Part::Calls` free.
+    /// Borrows unused memory from `Part::Streams`, like [`Self::try_borrow`]. Watches may have filled that pool, so
+    /// this falls back to [`Part::Calls`], as long as three quarters of `Part::Calls` stay free.
     pub(super) fn try_borrow_for_open_call(&self, bytes: usize) -> Option<Reservation> {
         let left_min = self.pool(Part::Calls).main.capacity / 4 * 3;
         self.try_borrow(bytes).or_else(|| self.take_share(Part::Calls, bytes, left_min))
@@ -228,16 +232,16 @@ impl ConnectionBudget {
         self.is_used_up(part) && self.held(part) > SMALL_BYTES_MAX.min(self.spare_bytes(part))
     }
 
-    /// Returns how many more bytes of `part` this connection can hold and still fit into the pool's reserve, the memory
-    /// that is set aside for small reservations.
+    /// Returns how many more bytes this connection can take from the reserve of the pool for `part`. The reserve is the
+    /// memory set aside for small reservations.
     pub fn spare_bytes(&self, part: Part) -> usize {
         let reserve = &self.pool(part).reserve;
         let left = reserve.capacity - reserve.used.load(Relaxed);
         (left / GROWING_SHARE).saturating_sub(self.held(part))
     }
 
-    /// Returns whether this connection may start optional work and still have memory for its other calls. That is the
-    /// case if it holds little of `part`, or no more than is still free.
+    /// Returns whether this connection can start optional work without starving its other calls of memory. It can if it
+    /// holds no more of the pool for `part` than the pool has free. A very small amount always passes.
     pub(crate) fn has_headroom(&self, part: Part) -> bool {
         let main = &self.pool(part).main;
         self.held(part) <= main.capacity.saturating_sub(main.used.load(Relaxed)).max(ALLOWANCE_BYTES / 2)

@@ -56,8 +56,8 @@ fn check(budgets: &[ConnectionBudget], queues: &[Option<Sample<u64>>], suspects:
     for (part, sample) in Part::ALL.into_iter().zip(queues) {
         let Some((_, since)) = sample else { continue };
         let holders = budgets.iter().filter(|budget| budget.held(part) > 0).filter(waits_for_client);
-        // If the memory for requests is overdrawn, also check connections that hold less than `SMALL_BYTES_MAX`. Many
-        // small pipelines together can use up that memory.
+        // Normally, only connections that hold more than `SMALL_BYTES_MAX` are checked for stalls. If the memory for
+        // requests is used up, check smaller ones too, because many small pipelines together can be the cause.
         let holds_much = |budget: &&ConnectionBudget| {
             budget.held(part) > SMALL_BYTES_MAX || (part == Part::Requests && budget.is_overdrawn(part))
         };

@@ -22,18 +22,21 @@ use crate::environment::runtime::yield_while_crowded;
 /// Time that a connection may use in one turn.
 pub(crate) const QUANTUM: Duration = Duration::from_millis(1);
 
-/// Interval after which the count of a connection's CPU time restarts at zero. Polls that take at least `LONG_STEP`
-/// stay counted until the connection's next turn.
+/// A connection must yield to others once it has used `QUANTUM` of CPU time within this interval. Polls of at least
+/// `LONG_STEP` also add up across intervals.
 const MEMORY: Duration = Duration::from_millis(20);
 
-/// A poll that takes at least this long counts against its connection until the next turn, even after `MEMORY` has
-/// passed. Such polls can be far apart, because a thousand other connections may run in between.
+/// Polls that take at least this long add up until their connection has to yield the CPU, however far apart they are.
+/// Shorter polls are forgotten after `MEMORY`. Long polls can be far apart, because a thousand other connections may
+/// run in between.
 const LONG_STEP: Duration = Duration::from_micros(250);
 
-/// A poll shorter than this does not count as CPU time of its connection, so ordinary calls rarely wait for a turn.
+/// A connection is paused when it has used up its CPU time slice. Polls shorter than this do not count against the
+/// slice, so ordinary calls are rarely paused.
 const SHORT: Duration = Duration::from_micros(50);
 
-/// Once a call has used this much CPU time, even its polls shorter than `SHORT` are counted.
+/// Once a call has used this much CPU time, all its polls count against its connection's time slice, however short they
+/// are.
 const LONG_CALL: Duration = Duration::from_micros(250);
 
 /// Number of open calls from which even the short steps of a connection are counted.
@@ -80,7 +83,7 @@ struct DebtState {
     /// Number of steps that `spent` covers.
     steps: u32,
     since: Option<Instant>,
-    /// Total time of the polls that took at least [`LONG_STEP`], since the connection's latest turn.
+    /// Total time of the long polls (at least [`LONG_STEP`]) in the connection's current CPU time slice.
     spent_in_long_steps: Duration,
     /// The connection's latest position in the queue. Each turn moves it back by the time used.
     position: Duration,
@@ -178,7 +181,7 @@ impl ConnectionBudget {
         Poll::Pending
     }
 
-    /// Ends the connection's turn on the CPU. Its calls then wait for the next turn before they continue.
+    /// Ends the connection's CPU time slice early, so that other tasks run before its calls continue.
     pub(crate) fn end_turn(&self) {
         self.0.cpu_use.is_due.store(true, Ordering::Relaxed);
     }

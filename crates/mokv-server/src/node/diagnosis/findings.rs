@@ -28,7 +28,7 @@ const SLOW_SYNC_US: u64 = 100_000;
 /// Maximum number of clients and calls that the finding about expensive requests lists.
 const OFFENDERS_MAX: usize = 10;
 
-/// The kind of event that records why a running leader was replaced. The event carries the old leader's term.
+/// The kind of event that records why a leader was replaced as unhealthy. The event carries the old leader's term.
 pub(super) const UNFIT: &str = "unfit_leader";
 
 const HOUR_MS: u64 = 3_600_000;
@@ -95,8 +95,8 @@ impl<'a> View<'a> {
         let is_leader = |node: &NodeReport| self.leader().is_some_and(|leader| leader.node_id == node.node_id);
         let healthy = self.voters().filter(|node| self.weakness(node).is_none());
         let (leader, followers): (Vec<_>, Vec<_>) = healthy.partition(|node| is_leader(node));
-        // If the leader fails, a candidate gets votes only from the followers that it can reach. So find the follower
-        // that reaches the most followers, and count only those.
+        // Count only the followers that the best-connected follower can reach. If the leader fails, a candidate can get
+        // votes only from followers that it reaches.
         let reached = |node: &&NodeReport| followers.iter().filter(|other| passes(node, other)).count();
         let connected = leader.len() + followers.iter().map(reached).max().unwrap_or(0);
         connected.saturating_sub(majority(self.voters().count()))
@@ -297,8 +297,8 @@ fn compacted_clients(view: &View<'_>) -> Option<Finding> {
     )
 }
 
-/// Builds a finding from the reported client calls that match the predicate `is_meant`. `summary` is appended to a
-/// count such as "3 requests were".
+/// Builds a finding from the reported client calls that match the predicate `is_meant`. `summary` completes a sentence
+/// that begins like "3 requests were".
 fn of_calls(view: &View<'_>, kind: &str, summary: &str, is_meant: impl Fn(&Offender) -> bool) -> Option<Finding> {
     let all = view.nodes.iter().flat_map(|node| node.offenders.iter().map(move |one| (node, one)));
     let mut all: Vec<_> = all.filter(|(_, offender)| is_meant(offender)).collect();
@@ -657,7 +657,8 @@ fn precedes(event: &Event, election: &Event) -> bool {
     event.time_ms.saturating_sub(event.duration_ms) < election.time_ms + CLOCK_SLACK_MS
 }
 
-/// Returns the longest of the stalls that led up to `election`, if together they were long enough to cause it.
+/// Returns the longest disk or CPU stall shortly before `election`. Returns `None` if all those stalls together were
+/// too short to cause an election.
 fn stall_before<'a>(view: &View<'_>, events: &[&'a Event], election: &Event) -> Option<&'a Event> {
     let timeouts = view.answering().filter(|node| node.votes).map(|node| match node.patience_ms {
         0 => node.election_timeout_ms,

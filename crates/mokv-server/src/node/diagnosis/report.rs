@@ -30,8 +30,8 @@ use crate::types::units::{micros, millis};
 /// longest acceptable round trip to the member.
 const REPORT_TIMEOUT: Duration = LARGE_PING_TIMEOUT.saturating_add(REACH_TIMEOUT);
 
-/// Timeout for a ping with a large payload. It leaves time to connect and retransmit twice, provided that the
-/// round-trip time is below `NEAR`.
+/// Timeout for a ping with a large payload. If the round-trip time is below `NEAR` (50 ms), this is enough to connect
+/// and to retransmit twice.
 const LARGE_PING_TIMEOUT: Duration = Duration::from_millis(800);
 const NEAR: Duration = Duration::from_millis(50);
 
@@ -142,8 +142,9 @@ impl Node {
         if member.node_id == self.node_id() || self.identity_of(member, began + REACH_TIMEOUT).await.is_some() {
             return Some(began.elapsed());
         }
-        // The call above can fail on a working link, if a lost large packet blocks the connection or the member is too
-        // far away to connect in time. So fall back to the periodic pings, which keep their own connection open.
+        // The request failed, but the link may still work: a lost large packet may block the connection, or the member
+        // may be too far away to connect in time. So fall back to the periodic pings, which keep their own connection
+        // open.
         let link = self.raft().links().to(member.node_id).filter(|link| link.answered > Some(began))?;
         let is_far = FIRST_CALL_ROUND_TRIPS * link.round_trip() > REACH_TIMEOUT;
         (is_far || link.large_silent_since.is_some()).then(|| link.round_trip())
@@ -238,8 +239,8 @@ impl Node {
         }
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
         let sees_clients = self.may(principal, &Needs::role(ROOT));
-        // Count only pings received more than `REACH_TIMEOUT` after the diagnosis began. An earlier ping may have been
-        // sent just before the member died.
+        // A ping from a member proves that the member can reach this node. Ignore pings received until `REACH_TIMEOUT`
+        // after the diagnosis began, because the member may have died just after sending them.
         let has_pinged =
             |member| self.raft().links().to(member).is_some_and(|link| link.called > began + REACH_TIMEOUT);
         for node in &mut nodes {

@@ -73,8 +73,8 @@ impl Drop for HeldView {
 async fn guard(state: Arc<Mutex<State>>, node: Node, deadline: Option<Instant>) {
     let (store, bytes_max) = (node.store(), node.account().single_bytes_max());
     let (revision, retained_before) = (store.revision(), store.retained_bytes());
-    // The store may also be keeping old values for an older view or for a snapshot. So exceeding `bytes_max` is not
-    // enough to close this view: the size of the old values must also have grown since this task started.
+    // Close the view if the store keeps more than `bytes_max` of old values, but only if that amount has grown since
+    // this task started. Old values that were already there may belong to an older view or to a snapshot.
     let retains_too_much = || store.retained_bytes() > bytes_max.max(retained_before + bytes_max / 4);
     let reason = loop {
         sleep(TICK).await;

@@ -71,8 +71,8 @@ impl Gate {
         }
     }
 
-    /// Runs `step`, which prepares the login of `name`. If the step fails or is cancelled, the audit log records the
-    /// login with an unknown result.
+    /// Runs `step`, a check that comes before the login of `name`. If the check fails or is cancelled, the audit log
+    /// records a login attempt with the result "unknown".
     pub(crate) async fn before_login<T>(
         &self,
         name: &[u8],
@@ -99,8 +99,8 @@ impl Gate {
             Err(CallError::Request(RequestError::Unauthenticated(why) | RequestError::Refused(why))) => {
                 entry.write("refused", why);
             }
-            // Record temporary errors too, because a node without a leader answers a wrong password with a temporary
-            // error.
+            // Record temporary errors too, because they can hide a wrong password. A node without a leader reports a
+            // wrong password as a temporary error.
             Err(error) => entry.write("unknown", &error.to_string()),
         }
         result
@@ -109,8 +109,8 @@ impl Gate {
 
 /// The audit log's entry for one login.
 ///
-/// It is also written if the login is cancelled. Refusals are delayed, so a client could otherwise guess passwords
-/// without a trace, by hanging up early.
+/// The entry is written even if the client cancels the login. Otherwise a client could guess passwords without a trace,
+/// by hanging up during the delay that follows a wrong password.
 struct LoginEntry<'a> {
     gate: &'a Gate,
     name: &'a [u8],
@@ -120,8 +120,8 @@ struct LoginEntry<'a> {
 impl LoginEntry<'_> {
     fn write(&self, result: &str, detail: &str) {
         let name = String::from_utf8_lossy(&self.name[..self.name.len().min(NAME_BYTES_MAX)]);
-        // Quote names that contain whitespace, so that a client cannot pose as `(a node)`, the audit log's name for
-        // cluster nodes.
+        // The audit log shows cluster nodes as `(a node)`. Quote user names that contain whitespace, so that a client
+        // cannot pose as a node by using that name.
         let name = if name.contains(char::is_whitespace) { format!("{name:?}").into() } else { name.into() };
         let address = self.gate.budget.connection().address();
         audit(&Principal::User { name, password: 0 }, address, "log in", result, detail);

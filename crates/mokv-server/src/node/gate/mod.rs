@@ -101,7 +101,7 @@ impl Gate {
         reserved.await.map_err(|_| CallError::TooManyRequests)
     }
 
-    /// Like [`Gate::reserve_result`], for a result that is gathered from several calls.
+    /// Reserves memory up front for a result that is gathered from several calls. Fails if the deadline passes first.
     pub(crate) async fn reserve_all_results(&self, bytes: usize) -> Result<Reservation, CallError> {
         timeout_at(self.deadline, self.budget.reserve_all_results(bytes)).await.map_err(|_| CallError::TooManyRequests)
     }

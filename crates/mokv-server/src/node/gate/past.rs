@@ -70,8 +70,8 @@ impl Gate {
         self.remember_versions(range, revisions, time_ms).await
     }
 
-    /// Returns the last revision before `past` at which `range` may have had keys, so that a client can look for
-    /// deleted keys there. `range` must be empty in `past`.
+    /// Helps a client to find deleted keys: returns the last earlier revision at which `range` may still have had keys.
+    /// The search goes back from the state `past`, in which `range` must be empty.
     pub(crate) fn before_deletion(&self, past: &Remembered, range: &KeyRange) -> u64 {
         self.node.store().before_deletion(range, past.revision)
     }
@@ -105,7 +105,8 @@ impl Gate {
         }
     }
 
-    /// Finds an uncompacted revision at which `range` had the same contents as at `revision`.
+    /// Finds an uncompacted revision at which `range` had the same contents as at `revision`, so that `range` can be
+    /// read even if `revision` is compacted.
     async fn unchanged_until(&self, range: &KeyRange, revision: u64) -> Option<u64> {
         let mut search = self.node.store().search_forgotten(revision, range).ok()?;
         loop {

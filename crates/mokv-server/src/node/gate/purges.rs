@@ -1,8 +1,8 @@
-//! Hides old values from clients after startup, until the node has checked the backup for lost purges.
+//! Hides old values from clients after startup, in case they should have been erased.
 //!
-//! A purge erases a key's old values. A disk rollback can undo it, and the purge is then lost. So any value written
-//! before the node started might be a purged one. Until the check finishes, such a value is served only while it is
-//! still the key's current value.
+//! A purge erases a key's old values, but a disk rollback can bring them back. After startup, the node therefore checks
+//! the backup for purges that it has lost. Until that check finishes, a value written before the start is served only
+//! while it is still the key's current value.
 
 use std::collections::BTreeSet;
 
@@ -18,19 +18,22 @@ use crate::store::{Change, ChunkLimit, Cursor, KeyRange};
 use crate::types::error::RequestError;
 
 impl Gate {
-    /// Waits until clients may read `revision`, and fails on a timeout. A revision from before this node's start is
-    /// readable only after the backup has been checked for purges that a disk rollback has undone.
+    /// Waits until clients may read `revision`, and fails on a timeout.
+    ///
+    /// Revisions from before this node's start are hidden at first, because a disk rollback may have brought back
+    /// purged values. They become readable once the node has ruled that out by checking the backup.
     pub(crate) async fn require_served(&self, revision: u64) -> Result<(), RequestError> {
         self.node.withheld().require(revision, self.deadline).await
     }
 
-    /// Returns whether a read at `revision` might include an old value that must stay hidden until the backup has been
-    /// checked for purges. Always `false` for the current revision.
+    /// Returns whether a read at `revision` might include a hidden old value. After startup, old values are hidden
+    /// until the backup shows that they were not purged. Always `false` for the current revision.
     pub(super) fn may_withhold(&self, revision: u64) -> bool {
         self.node.withheld().oldest_served() > 0 && (1..self.node.revision()).contains(&revision)
     }
 
-    /// Fails if a read of `range` at `revision` would return an old value that may have been purged.
+    /// Fails if reading `range` at `revision` would return a hidden old value. After startup, old values are hidden
+    /// until the backup shows that they were not purged.
     pub(crate) async fn require_range_served(&self, range: &KeyRange, revision: u64) -> Result<(), CallError> {
         if !self.may_withhold(revision) {
             return Ok(());
@@ -45,8 +48,8 @@ impl Gate {
 
     /// Refuses a large transaction if the client would be unable to fetch the whole result.
     ///
-    /// A large response omits values, and the client then reads them from the history. That read fails if the values
-    /// are purged. It also fails while old values are hidden because the backup has not been checked for purges yet.
+    /// A large response omits the values that the transaction replaced, so the client reads them from the history
+    /// afterwards. That read fails if the values are purged, or hidden while the node checks the backup for purges.
     pub(super) fn require_whole_result(&self, command: &Command) -> Result<(), RequestError> {
         let Some(Op::Txn(txn @ Txn { planned: false, .. })) = &command.op else { return Ok(()) };
         let (store, withheld) = (self.node.store(), self.node.withheld());
@@ -70,15 +73,17 @@ impl Gate {
         if withholds { Err(RequestError::Unavailable { reason: WITHHELD.into() }) } else { Ok(()) }
     }
 
-    /// Returns the revision up to which old values are hidden, for passing to `unless_withheld`. Returns `None` if
-    /// nothing is hidden, or if `command` has no request ID and so cannot get the cached outcome of an earlier attempt.
+    /// Returns the revision up to which old values are hidden, for passing to `unless_withheld`. Call this before the
+    /// write, because the values may stop being hidden before the response is sent.
     ///
-    /// Call this before the write, because the check of the backup may finish between the write and its response.
+    /// Returns `None` if nothing is hidden. Also returns `None` if `command` has no request ID, because only a retry
+    /// with an ID can get the cached outcome of an old write.
     pub(super) fn withheld_until(&self, command: &Command) -> Option<u64> {
         command.id.map(|_| self.node.withheld().oldest_served()).filter(|start| *start > 0)
     }
 
-    /// Fails if `outcome` was cached before this node started, and contains an old value that may have been purged.
+    /// Fails if `outcome` was cached before this node started and contains an old value. Such values are hidden until
+    /// the backup shows that they were not purged.
     ///
     /// The error reports an unknown outcome, so that the client retries with the same request ID.
     pub(super) fn unless_withheld(&self, outcome: Outcome, until: Option<u64>) -> Result<Outcome, RequestError> {
@@ -88,7 +93,7 @@ impl Gate {
         }
     }
 
-    /// Returns whether a stored version of `key` must be hidden from clients because it may have been purged.
+    /// Returns whether a stored version of `key` must be hidden until the backup shows that it was not purged.
     ///
     /// If the key existed when the node started, all its values except the current one are hidden. This includes values
     /// written since the start, because a write may have stored a purged value again.
@@ -97,15 +102,15 @@ impl Gate {
             && self.node.store().get(key).record.is_none_or(|current| current.value != value)
     }
 
-    /// Checks whether reading `range` from `revision` onwards could reveal a value that may have been purged. If so,
-    /// returns the oldest revision that is safe to read.
+    /// Returns the oldest revision that is safe to read, if reading `range` from `revision` onwards could reveal a
+    /// hidden value. After startup, old values are hidden until the backup shows that they were not purged.
     ///
     /// Set `with_previous` if the read also returns the values that were current at `revision`.
     pub(super) async fn withheld_before(&self, range: &KeyRange, revision: u64, with_previous: bool) -> Option<u64> {
         let start = Some(self.node.withheld().oldest_served()).filter(|start| *start > 0)?;
         let written_after = if with_previous { 0 } else { revision };
-        // First search only the changes after `revision`, which is fast. A match may be a false positive, so confirm it
-        // by searching all changes since the node started.
+        // Look for hidden values only in the changes after `revision` first, because that is fast. This search can give
+        // a false positive, so confirm a hit by searching all changes since the node started.
         let mut oldest = self.last_replacement(range, start, revision.max(start), written_after).await;
         if revision > start && revision < oldest {
             oldest = self.last_replacement(range, start, start, written_after).await;
@@ -113,17 +118,17 @@ impl Gate {
         (revision < oldest && self.require_served(0).await.is_err()).then_some(oldest)
     }
 
-    /// Returns the last revision that overwrote or deleted a suspect value in `range`, or `start` if none did. A value
-    /// is suspect if it may have been purged, because it already existed when the node started.
+    /// Finds the last revision that overwrote or deleted a value in `range` that dates from before this node's start.
+    /// Returns `start`, the revision at which the node started, if there is none.
     ///
-    /// `start` is the revision at which the node started. The search begins after `from`, and ignores values that were
-    /// written at or before `written_after`.
+    /// Such values must be hidden, because they may have been purged. The search begins after revision `from`, and
+    /// ignores values written at or before `written_after`.
     async fn last_replacement(&self, range: &KeyRange, start: u64, from: u64, written_after: u64) -> u64 {
         let (store, newest) = (self.node.store(), self.node.store().revision());
         let (mut cursor, mut last) = (Cursor::after(from), start);
-        // `rewritten` holds the keys whose suspect value was written again unchanged, for example by a TTL renewal.
-        // Such a value must stay hidden. The changes up to revision `skipped` were not searched, so assume that they
-        // all left the value unchanged.
+        // A value from before the node's start must stay hidden even if it was written again unchanged, for example by
+        // a TTL renewal. `rewritten` holds the keys with such a value. Changes up to revision `skipped` are not
+        // searched, so assume that each of them was such a rewrite.
         let (mut rewritten, mut skipped) = (BTreeSet::new(), from);
         while cursor.revision() < newest {
             let found = match store.changes(cursor, range, ChunkLimit::default()) {

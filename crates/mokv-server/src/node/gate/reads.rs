@@ -31,7 +31,8 @@ const SMALL_TXN_VISITS: u64 = 10_000;
 pub(crate) struct Fresh(Consistency);
 
 impl Fresh {
-    /// Allows a read of stale data. Use it to continue an earlier read, or if a commit will verify the result.
+    /// Allows a read of stale data. Use it to continue an earlier read, or if a later commit checks that the data read
+    /// is still current.
     pub(crate) const LOCAL: Self = Self(Consistency::Local);
 
     /// Returns the consistency level of the read.
@@ -47,8 +48,8 @@ impl Gate {
         self.node.read_barrier(freshness, self.deadline).await.map(Fresh)
     }
 
-    /// Like [`Gate::fresh`], but may use the leader's read lease. If a key in `named` has expired, also waits until that
-    /// key is deleted.
+    /// Waits until the store satisfies `freshness`, and until the expired keys in `named` are deleted. Unlike
+    /// [`Gate::fresh`], this may rely on the leader's read lease.
     pub(crate) async fn fresh_keys(&self, freshness: Freshness, named: Named<'_>) -> Result<Fresh, RequestError> {
         self.node.check_has_data()?;
         self.without_expired(Fresh(self.node.key_barrier(freshness, self.deadline).await?), named).await
@@ -119,8 +120,10 @@ impl Gate {
         self.view_with_replaced(fresh, range, revision).await
     }
 
-    /// Like [`Gate::view`], but does not check whether `range` has old values that must be hidden because they may have
-    /// been purged. Use it only to continue a read that passed that check, or to read keys without their values.
+    /// Returns a view of `range` at `revision`. Unlike [`Gate::view`], this does not check for old values that must be
+    /// hidden in case they were purged.
+    ///
+    /// Use it only to continue a read that passed that check, or to read keys without their values.
     pub(crate) async fn view_with_replaced(
         &self,
         _: Fresh,

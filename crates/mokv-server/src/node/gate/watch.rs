@@ -44,8 +44,8 @@ impl Gate {
         Ok(Watch { gate: self.clone(), range, access, watcher })
     }
 
-    /// Moves the start of a watch forward to `oldest`, the oldest revision that clients may read. If that would skip a
-    /// change in `range`, returns `Compacted`, so that the client lists its keys again.
+    /// Moves the start of a watch past the hidden part of the history, which ends at revision `oldest`. If that would
+    /// skip a change in `range`, returns `Compacted`, so that the client lists its keys again.
     async fn skip_withheld(&self, range: &KeyRange, after: u64, oldest: u64) -> Result<u64, Compacted> {
         let mut cursor = Cursor::after(after);
         while cursor.revision() < oldest {

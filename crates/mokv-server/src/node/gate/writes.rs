@@ -103,8 +103,8 @@ impl Gate {
         self.node.store().prefixes().into_iter().filter(Prefix::has_limit).map(|prefix| prefix.rule.prefix).collect()
     }
 
-    /// Creates a `SplitChange`, which predicts whether a series of transactions would fit the prefix limits. The caller
-    /// must check the client's permission for each key that it adds.
+    /// Creates a `SplitChange`, which predicts whether a bulk change of several transactions would stay within the
+    /// limits configured for key prefixes. The caller must check the client's permission for each key in that change.
     pub(crate) fn split_change(&self, _: Fresh) -> Result<SplitChange, RequestError> {
         self.checked(Needs::nothing, |store| SplitChange::new(store, self.principal.to_string()))
     }

@@ -106,8 +106,8 @@ impl Expiry {
             self.progress.borrow_and_update();
             leadership.borrow_and_update();
             self.node.cluster_clock().note_applied();
-            // Update the count of expired keys on every iteration. An update adds the newly expired keys only if this
-            // node is the leader at that moment, so rare updates would miscount around a leader change.
+            // Update the count of expired keys often, so that it stays accurate around a leader change. An update
+            // credits this node with all keys expired since the last update, provided that it leads at that moment.
             self.node.expired_keys();
             let next = match self.node.lessor().due(LEASES_TOGETHER_MAX) {
                 Some(due) => self.expire_in_term(due).await,

@@ -8,7 +8,8 @@ use crate::node::Node;
 use crate::store::{ClusterTime, Deadline, Now};
 use crate::types::units::{micros, millis};
 
-/// While Redis' `TIME` is ahead of the wall clocks, it runs at 90% speed: this many microseconds per millisecond.
+/// Microseconds that Redis' `TIME` advances per real millisecond while it is ahead of the wall clocks. Running at 90%
+/// speed lets the wall clocks catch up.
 const SLOW_US_PER_MS: u64 = 900;
 
 /// A node's estimate of the time.
@@ -19,8 +20,8 @@ pub(crate) struct TimeEstimate {
     pub(crate) unix_time: Duration,
     /// Whether the estimate is based on the leader's clocks.
     ///
-    /// If so, it is never behind the leader, and at most one round trip ahead. Otherwise it is based on this node's
-    /// clocks, and may be far off.
+    /// If so, the estimate is never behind the leader's time, and at most one round trip ahead. Otherwise the estimate
+    /// comes from this node's clocks, and may be far off.
     pub(crate) is_from_leader: bool,
 }
 

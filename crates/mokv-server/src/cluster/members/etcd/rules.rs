@@ -35,8 +35,10 @@ impl Rules<'_> {
         if are_all_up || !self.options.is_strict { Ok(()) } else { Err(unhealthy()) }
     }
 
-    /// Adds a member that has not started yet. A restore leaves a placeholder for each member that has yet to join. If
-    /// one has the same peer URL, the new member replaces it.
+    /// Adds a member that has not started yet.
+    ///
+    /// After a restore, the member list has a placeholder for each member that has yet to join. The new member replaces
+    /// a placeholder with the same peer URL.
     pub(super) fn add(&self, members: &Members, change: &EtcdChange) -> Result<Step, RequestError> {
         if find(members, change.member_id).is_ok() {
             return Ok(Step::Done);
@@ -62,8 +64,8 @@ impl Rules<'_> {
     /// Returns the member with this ID, if it may be promoted.
     pub(super) fn promote<'m>(&self, members: &'m Members, member_id: u64) -> Result<&'m Member, RequestError> {
         let member = find(members, member_id)?;
-        // Release `17572ca` did not store whether a member was added as a learner, so its role may be a guess. Allow
-        // the promotion in that case too.
+        // Also allow the promotion if the member's role is only a guess, because it may really be a learner. Release
+        // `17572ca` did not store whether a member was added as a learner.
         if !member.is_etcd_learner() && !label_of(member).has_guessed_role {
             return Err(refused("can only promote a learner member"));
         }
@@ -104,7 +106,8 @@ pub(super) fn update(members: &Members, change: &EtcdChange) -> Result<Step, Req
     Ok(relabel(member, EtcdLabel { peer_urls: change.peer_urls.clone(), has_guessed_port: false, ..label_of(member) }))
 }
 
-/// Clears `has_guessed_role` after a promotion, so that a second `member promote` fails, as it does in etcd.
+/// Records that a promoted member's role is known and no longer a guess. A second `member promote` then fails, as it
+/// does in etcd.
 pub(super) fn confirm_role(members: &Members, member_id: u64) -> Result<Step, RequestError> {
     let member = find(members, member_id)?;
     Ok(relabel(member, EtcdLabel { has_guessed_role: false, ..label_of(member) }))
@@ -138,8 +141,8 @@ pub(super) fn judge<'a>(members: &'a Members, cluster_id: &str, node: &AnnounceR
     if let Some(member) = members.get(node.node_id) {
         return Verdict::Accepted(member);
     }
-    // Also accept a node that already has this member ID. A node may have to join twice, because a leader change can
-    // discard the log entry of its first join.
+    // A node may join as a member that has not started yet. The node must have either no member ID (0) or that member's
+    // ID. It already has the ID if it joined before and a leader change discarded the log entry of that join.
     let is_free = |place: &Member| !place.has_started() && [0, place.member_id()].contains(&node.member_id);
     let has_token = |place: &Member| node.token.as_ref().is_none_or(|token| *token == label_of(place).token);
     let on_same_host = || members.members.iter().find(|member| !urls_on_same_host(member, &node.peer_urls).is_empty());

@@ -24,7 +24,8 @@ use crate::raft::{Member, Members, MembersChange, MembersState};
 use crate::store::features::PEER_URLS;
 use crate::types::NodeId;
 
-/// How long the client port keeps serving Raft after the switch. This lets slow members learn of the switch.
+/// How long the client port keeps serving Raft after the cluster has switched to peer URLs. This gives slow members
+/// time to learn of the switch.
 const GRACE: Duration = Duration::from_secs(3);
 
 /// A member that has answered at its peer URL.
@@ -39,7 +40,8 @@ pub(super) struct Reached {
 /// Tries repeatedly to move Raft traffic to the peer URLs. Once that succeeds, stops gossip and returns.
 pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
     let raft = &membership.raft;
-    // If the identity file still holds membership changes, the node stopped in the middle of an upgrade.
+    // The identity file stores membership changes only during an upgrade. If it still has any, the node stopped before
+    // the upgrade ended.
     let was_interrupted = !membership.data_dir.identity().early_changes.is_empty();
     let needs_switch =
         mode.is_upgrading() || was_interrupted || raft.members().iter().any(|member| member.info.etcd.is_none());
@@ -100,7 +102,9 @@ fn note_blocker(mode: &EtcdMode, why: Option<&String>) {
 }
 
 /// Fetches a member's peer URLs and checks that one of them works. The error says why the cluster cannot switch to peer
-/// URLs. Also copies the member's record of the membership changes that were made during the upgrade.
+/// URLs.
+///
+/// The member also reports the membership changes that were made during the upgrade, and this node saves them.
 async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Result<Reached, String> {
     let (node_id, name) = (member.node_id, &member.info.name);
     if mode.would_lose_tls() {
@@ -178,7 +182,7 @@ pub(super) fn is_unstarted_with_label(member: &Member) -> bool {
 }
 
 /// Removes the placeholders that a restore has created for members that have yet to join. Runs only on a node without
-/// etcd's flags, which finds members by gossip and needs no placeholders.
+/// etcd's flags, because such a node finds members by gossip and needs no placeholders.
 pub(super) async fn drop_unstarted(membership: Membership, log: Log) {
     loop {
         let members = membership.raft.membership();

@@ -35,10 +35,11 @@ pub struct LeaseDeadlines {
     term: u64,
     /// The time at which this leader took over.
     began: ClusterTime,
-    /// Whether the log is known to hold every renewal that earlier leaders made. Even then, a lease with
-    /// `is_renewed_in_memory` set may have renewals that are not in the log.
+    /// Whether all members support recording lease renewals in the log. If so, only the leases marked
+    /// `is_renewed_in_memory` can have renewals that the log lacks. Otherwise any lease can.
     trusts_log: bool,
-    /// Deadline and ID of the last lease passed to `adopt`. All leases that sort before it are tracked too.
+    /// How far the scan for expired leases has got: the deadline and ID of the last lease that it visited. All leases
+    /// that sort before it are tracked too.
     adopted: (ClusterTime, u64),
     leases: BTreeMap<u64, Kept>,
     /// Deadlines and IDs of the leases that are not being revoked, earliest first.
@@ -80,8 +81,8 @@ impl LeaseDeadlines {
         self.learn(lease);
     }
 
-    /// Starts tracking a newly granted lease if the scan for expired leases would miss it. The scan moves forward by
-    /// deadline and never goes back. If the grant took longer than the TTL, the scan may have passed the deadline.
+    /// Starts tracking a newly granted lease if the scan for expired leases has already passed its deadline. The scan
+    /// never goes back, so it would miss the lease. This can happen if the grant took longer than the TTL.
     pub fn note_grant(&mut self, lease: &Lease) {
         if (lease.deadline, lease.id) <= self.adopted {
             self.learn(lease);
