@@ -34,8 +34,8 @@ pub(crate) enum Link<'a> {
     PlainRefused,
     /// With TLS.
     Secure { identity: &'a Identity, has_certificate: bool },
-    /// A TLS connection that asked for the server name (SNI) reserved for traffic between nodes. Client calls on it are
-    /// refused, whatever the certificate.
+    /// A TLS connection meant for traffic between nodes: it uses the peer port, or the server name (SNI) reserved for
+    /// nodes. Client calls on it are refused, whatever the certificate.
     Peer(&'a Identity),
 }
 
