@@ -100,8 +100,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns whether the request failed because old values are temporarily unreadable. They may include purged
-    /// values, so the cluster serves them only after it has checked the list of purges in its backup.
+    /// Returns whether the request failed because old values cannot be read yet. The cluster first checks its backup
+    /// for purges, so that it does not serve a value that was purged.
     pub fn is_withheld(&self) -> bool {
         matches!(self, Self::Compacted { message, .. } | Self::Unavailable(message) if message.contains(WITHHELD))
     }

@@ -7,8 +7,8 @@ use tokio::time::timeout;
 use crate::client::Client;
 use crate::error::Error;
 
-/// Maximum size of the writes in one request. This limit is far below any usual `max-request-bytes`. A larger write
-/// gets a request of its own.
+/// Maximum total size in bytes of the writes in one `ForecastRequest`. A single larger write is sent alone. The limit
+/// is low, so that requests fit any usual `max-request-bytes`.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 
 impl Client {

@@ -363,7 +363,7 @@ impl Schedule {
         }
     }
 
-    /// Updates a lease with the `ttl` that a node returned for a renewal.
+    /// Handles the response to a renewal: extends the lease's local deadline to `ttl` after the renewal was sent.
     fn apply(&mut self, Renewal { id, generation, asked }: Renewal, ttl: Duration, now: Instant) {
         let Some(kept) = self.kept.get_mut(&id).filter(|kept| kept.generation == generation) else { return };
         // Stop renewing the lease if it no longer exists, which the server reports as a zero TTL. Also stop if the

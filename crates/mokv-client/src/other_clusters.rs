@@ -7,7 +7,8 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::transport::address::Target;
 
-/// A node of another cluster at one of a client's endpoints. See [`Client::other_clusters`].
+/// A node that answers at one of a client's endpoints, but belongs to a different cluster. See
+/// [`Client::other_clusters`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct OtherCluster {

@@ -68,10 +68,10 @@ pub struct Recalled {
     /// Whether this state was lost when the cluster's disks were rolled back to an earlier copy. The cluster may since
     /// have reused the same revision numbers for other writes.
     pub rolled_back: bool,
-    /// An older revision at which to look for the requested key, or 0 if none is known. The key may have existed then.
-    /// Meaningful only if `pairs` is empty.
+    /// The last earlier revision at which the requested key may have existed, or 0 if none is known. Use it to look for
+    /// a deleted key. Meaningful only if `pairs` is empty.
     pub earlier_revision: u64,
-    /// The requested key has had the same value since this revision or earlier. 0 if unknown.
+    /// A revision since which the requested key's value has not changed, or 0 if unknown. The value may be older.
     pub value_since: u64,
 }
 

@@ -116,11 +116,11 @@ impl Set {
         self
     }
 
-    /// Makes the key expire once the clocks of a majority of the voters reach `end`. Unlike a TTL, the time keeps
-    /// running while the cluster is stopped.
+    /// Makes the key expire at the wall-clock time `end`, as seen by a majority of the voters. Unlike a TTL, this
+    /// deadline is not postponed while the cluster is stopped.
     ///
-    /// If the request reaches a node of an older release, that node stores the remaining time as a TTL. If it reaches
-    /// an upgraded node before the rolling upgrade is complete, the write is refused.
+    /// A node of an older release stores the remaining time as a TTL instead. An upgraded node refuses the write until
+    /// the rolling upgrade is complete.
     pub fn expires_at(mut self, end: SystemTime) -> Self {
         let millis_since = |start| ttl_millis(end.duration_since(start).unwrap_or_default());
         self.request.ttl_ms = millis_since(SystemTime::now());

@@ -24,10 +24,8 @@ pub mod api {
     tonic::include_proto!("api");
 }
 
-/// The `mokv.*` protobuf packages. The module tree mirrors the package names, because the generated code uses relative
-/// paths.
 impl api::SetRequest {
-    /// Returns the key, from whichever field holds it.
+    /// Returns `key`, or `key_bytes` if `key` is empty.
     pub fn any_key(&self) -> &[u8] {
         if self.key.is_empty() { &self.key_bytes } else { self.key.as_bytes() }
     }
@@ -36,6 +34,8 @@ impl api::SetRequest {
 /// A gRPC metadata key. If a `LogIn` request has it, the call fails during an outage instead of waiting for a leader.
 pub const FAIL_FAST: &str = "mokv-fail-fast";
 
+/// The `mokv.*` protobuf packages. The module tree mirrors the package names, because the generated code uses relative
+/// paths.
 mod mokv {
     pub mod auth {
         pub mod v1 {

@@ -40,10 +40,10 @@ pub(crate) const REQUEST_BYTES_MAX: u32 = (8 << 20) + (64 << 10);
 pub(crate) const ANSWER_BYTES_MAX: u32 = 2 * REQUEST_BYTES_MAX;
 /// Timeout for the probes that the client sends to discover nodes and check their health.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node counts as distant if a probe or the first call takes at least this long, including the time to connect. The
-/// client then opens its connection for streams in advance.
+/// A node counts as distant if a probe or the first call takes at least this long, including the time to connect.
+/// Streams use a second connection, which the client opens in advance if the node is distant.
 const DISTANT: Duration = Duration::from_millis(200);
-/// Timeout for opening the connection for streams to a distant node, before any stream needs it.
+/// Timeout for opening a second connection to a distant node in advance. That connection carries the streams.
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Short timeouts, used for watches and for the first attempt of most calls. They detect a frozen node within 1.8 s.
 const BRISK: Patience = Patience { silence: Duration::from_millis(400), probe: PROBE_TIMEOUT };
@@ -121,8 +121,8 @@ struct Connection {
 }
 
 impl Connection {
-    /// Opens the connection for streams in the background, before any stream needs it. Connecting takes up to three
-    /// round trips, and a short lease could expire if its first renewal had to wait that long.
+    /// Opens the node's second connection, which carries the streams, in the background. Otherwise a short lease could
+    /// expire while its first renewal waits for the connection, which takes up to three round trips.
     fn warm_up_streams(&self) {
         if !self.is_warmed_up.swap(true, Ordering::Relaxed) {
             let mut streams = kv(&self.streams);
@@ -648,7 +648,7 @@ impl Source {
         Arc::ptr_eq(&self.nodes, nodes)
     }
 
-    /// Completes if the node stops responding, even to probes, and there is another node to use.
+    /// Waits until the node stops responding, even to probes. Keeps waiting while there is no other node to switch to.
     pub(crate) async fn frozen(&self) {
         loop {
             fallen_silent(&self.connection, BRISK).await;

@@ -148,8 +148,8 @@ impl ClusterChannel {
         }
     }
 
-    /// Discards `token` if `status` rejects it. If a new login or another node may help, returns an error that makes
-    /// the client retry the call.
+    /// Discards `token` if the node has rejected it with `status`. Returns a retryable error if the call might succeed
+    /// after a new login or on another node.
     fn check_token(&self, login: &Login, token: &HeaderValue, status: &Status) -> Result<(), Status> {
         if status.code() != Code::Unauthenticated {
             return Ok(());

@@ -42,7 +42,7 @@ impl Account {
         Self { user, password, token: Mutex::default() }
     }
 
-    /// Returns the same credentials without the token, which is valid in only one cluster.
+    /// Returns a copy of the credentials without the auth token, because a token is valid in only one cluster.
     pub(crate) fn logged_out(&self) -> Self {
         Self::new(self.user.clone(), self.password.clone())
     }
@@ -89,8 +89,8 @@ impl Login {
         let Account { user, password, .. } = &*self.account;
         let mut request = Request::new(LogInRequest { user: user.clone(), password: password.clone() });
         name_cluster(request.metadata_mut().as_mut());
-        // Ask the node to fail the login instead of waiting for a leader. Health probes need the token too, so a
-        // waiting login would make the node look frozen.
+        // Make the login fail at once if there is no leader. A login that waits would block the health probes, which
+        // also need the token, and the node would look frozen.
         request.metadata_mut().as_mut().insert(FAIL_FAST, HeaderValue::from_static("true"));
         let answer = AuthClient::new(node.clone()).log_in(request).await?.into_inner();
         let mut header = HeaderValue::try_from(format!("Bearer {}", answer.token))

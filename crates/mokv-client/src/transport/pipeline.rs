@@ -25,8 +25,8 @@ const OPERATIONS_MAX: usize = 512;
 /// Maximum size of a batch in bytes. Larger operations are sent as unary RPCs, because an oversized message would make
 /// the server close the stream for all callers.
 const MESSAGE_BYTES: usize = 256 << 10;
-/// Maximum size in bytes of a transaction in a batch. A larger transaction may have more parts than the server accepts,
-/// and the server would then close the stream.
+/// Maximum size in bytes of a transaction in a batch. A larger transaction could have too many operations or other
+/// elements for the server, which would then close the stream.
 const TXN_BYTES: usize = 8 << 10;
 /// Maximum number of times to yield before sending a batch, so that other tasks can add operations to it.
 const YIELDS_MAX: usize = 8;

@@ -99,9 +99,10 @@ pub(crate) struct Retry {
     rounds: u32,
     /// Number of attempts that timed out.
     late: u32,
-    /// The value of `late` at the start of the current round. A round tries each eligible node once.
+    /// Number of attempts that timed out before the current round. In each round, the call tries every eligible node
+    /// once.
     late_before_round: u32,
-    /// Number of attempts in which the node returned an error shortly before the timeout.
+    /// Number of attempts that returned an error shortly before their timeout. Each one doubles the next timeout.
     nearly_late: u32,
     /// Whether an earlier attempt may have taken effect.
     is_unknown: bool,
@@ -136,8 +137,8 @@ impl Retry {
         &self.tried
     }
 
-    /// Returns whether this attempt uses the short timeouts that detect a frozen node. Only the first attempt of a
-    /// retryable call does. All other attempts use the long timeouts, in case the nodes are just slow.
+    /// Returns whether to use short timeouts, which detect a frozen node quickly. They apply only to the first attempt
+    /// of a retryable call. Other attempts use long timeouts, in case the nodes are just slow.
     pub(crate) fn is_brisk(&self) -> bool {
         self.effect != Effect::Write && self.patience != RetryPolicy::OnceEach && self.reasons.is_empty()
     }

@@ -104,8 +104,8 @@ struct Node {
     is_given: bool,
     /// Whether this address appears in the latest server list.
     is_listed: bool,
-    /// Whether this address belongs to the client's cluster, according to a response or the member list. False once the
-    /// member is removed.
+    /// Whether a response or the member list has shown that this address belongs to the client's cluster. Reset when
+    /// the member is removed.
     is_home: bool,
     /// ID of the node at this address, or 0 if it isn't known yet.
     node_id: u64,
@@ -318,14 +318,14 @@ impl Routes {
         }
     }
 
-    /// Returns whether the client's cluster had a node at `endpoint`. `advertised` is the address advertised by the
-    /// node that answers there now.
+    /// Returns whether `endpoint` previously led to a node of the client's own cluster. Another cluster's node answers
+    /// there now, and `advertised` is that node's advertised address.
     ///
-    /// If the client has never seen its cluster at any of its endpoints, it cannot tell, and this returns `true`.
+    /// Also returns `true` if the client cannot tell, because it has never reached its own cluster at any endpoint.
     pub(crate) fn had_node_at(&self, endpoint: &str, advertised: &str) -> bool {
         let given = || self.nodes.values().filter(|node| node.is_given);
-        // `endpoint` may be an alias for a member. If the client has never reached that member through an endpoint,
-        // only the advertised address can identify the member.
+        // `endpoint` may be an alias, such as a DNS name, that the client has not matched to a member yet. So also
+        // compare `advertised` with the address of each member that has no known endpoint.
         let lacks_endpoint = |member: &Node| member.is_listed && given().all(|node| node.node_id != member.node_id);
         given().all(|node| !node.is_home)
             || given().any(|node| node.is_home && node.address == endpoint)

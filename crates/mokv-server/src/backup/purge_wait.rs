@@ -25,9 +25,9 @@ use crate::node::Node;
 use crate::raft::Leader;
 use crate::types::NodeId;
 
-/// How long reads of old values may be blocked after startup, while the backup is checked for purges that a rollback
-/// has undone. After this time, such reads fail at once. The timer restarts once the node has caught up with the
-/// leader.
+/// After startup, reads of old values wait until the backup has been checked for purges that a rollback has undone. If
+/// the check takes longer than this, the reads fail instead of waiting. The timer restarts once the node has caught up
+/// with the leader.
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 
 /// Delay before this node itself checks the backup for purges that a rollback has undone. Usually the leader's check
@@ -64,8 +64,8 @@ async fn run(backup: Backup) {
 /// Unblocks reads of old values in two stages:
 ///
 /// - Once this node has caught up with the leader, its current revision and all later ones become readable.
-/// - Earlier revisions may hold purged values. They become readable once another voter has passed the check for lost
-///   purges.
+/// - Earlier revisions may hold purged values. They become readable once another voter reports that the backup
+///   has been checked for purges that a rollback has undone.
 async fn follow_cluster(backup: &Backup) {
     let (node, withheld) = (backup.node(), backup.node().withheld());
     tokio::select! {
@@ -97,8 +97,8 @@ async fn follow_voters(backup: &Backup) {
     while withheld.is_unchecked() {
         let mut answers = ask_voters(node);
         while let Some(answer) = answers.next().await {
-            // The other voter may have applied purges that this node has not. Catch up with the leader before serving
-            // the same old revisions, so that no purged value becomes readable.
+            // Serve the old revisions that the other voter knows to be safe. Catch up with the leader first, because
+            // that voter may have applied purges that this node still lacks.
             if let Some(oldest) = answer.ok().and_then(|answer| answer.withheld_before)
                 && oldest < withheld.unchecked_before()
                 && backup.try_catch_up().await
@@ -122,8 +122,8 @@ async fn ask(node: &Node, node_id: NodeId, rpc_addr: String) -> Option<Result<Ba
     node.ask_about_backup(node_id, rpc_addr, BackupRequest::default(), Instant::now() + ANSWER_WITHIN).await
 }
 
-/// Returns whether another voter skips the check for lost purges. A voter skips it if it runs an older release. It also
-/// skips it if it has no `backup-to` and the cluster has never had a backup.
+/// Returns whether another voter serves old values without first checking the backup for purges. Voters on an older
+/// release do so. So do voters without `backup-to`, if the cluster has never had a backup.
 async fn predates_purge_lists(node: &Node) -> bool {
     let never_had_backup = node.store().access().rules().backup().is_none();
     let answers: Vec<_> = ask_voters(node).collect().await;
@@ -150,8 +150,8 @@ async fn read_backup(backup: &Backup) {
         if check == PurgeCheck::Passed {
             return;
         }
-        // Catch up with the leader and check again. The log entries that this node still lacks may contain purges, or
-        // name earlier backup locations.
+        // Catch up with the leader and check again. This node may lack log entries that purge keys, or that record
+        // where the backup was stored before.
         if !is_caught_up {
             is_caught_up = timeout(READ_INTERVAL, catch_up(backup)).await.is_ok();
             continue;

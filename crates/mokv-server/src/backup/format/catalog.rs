@@ -54,14 +54,14 @@ pub struct Catalog {
     proofs: BTreeSet<ProofName>,
 }
 
-/// What is known about the age of the newest snapshot. Used to decide which objects have expired. The default is an age
-/// of zero.
+/// The age of the newest snapshot, and whether its timestamp can be trusted. Used to decide which objects have expired.
+/// The default is an age of zero.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::backup) struct Elapsed {
     /// Time since the newest snapshot was taken, in milliseconds.
     pub(in crate::backup) since_newest_ms: u64,
-    /// Whether the backup storage confirms the timestamp in the newest snapshot's name. It does if the modification
-    /// time that it reports is within a day of that timestamp.
+    /// Whether the timestamp in the newest snapshot's name can be trusted. True if it is within a day of the
+    /// modification time that the backup storage reports.
     pub(in crate::backup) is_newest_confirmed: bool,
 }
 
@@ -175,7 +175,7 @@ impl Catalog {
         }
     }
 
-    /// Like [`Catalog::after`], but continues after each gap.
+    /// Returns the log objects after entry `index`, in order. Unlike [`Catalog::after`], does not stop at a gap.
     pub(in crate::backup) fn across_gaps(&self, index: u64) -> Vec<LogName> {
         let mut path = self.after(index);
         loop {
@@ -238,9 +238,9 @@ impl Catalog {
 
     /// Returns the age of each snapshot in milliseconds, oldest first.
     ///
-    /// The interval between two snapshots is capped at one day, to limit the effect of a clock jump. A running cluster
-    /// takes a snapshot every day, so a longer interval means downtime or a wrong clock. The cap does not apply if the
-    /// backup storage confirms the newest snapshot's timestamp.
+    /// A running cluster takes a snapshot every day, so a longer interval means downtime or a wrong clock. Such an
+    /// interval counts as only one day, to limit the effect of a clock jump. It counts in full if the backup storage
+    /// confirms the newest snapshot's timestamp.
     pub(in crate::backup) fn ages(&self, elapsed: Elapsed) -> Vec<u64> {
         let times: Vec<i128> = self.bases.keys().map(|base| base.time_ms.into()).collect();
         let Some(&newest) = times.last() else { return Vec::new() };
@@ -248,8 +248,8 @@ impl Catalog {
         let steps: Vec<i128> = times.windows(2).map(|pair| (pair[1] - pair[0]).clamp(-day, day)).chain([0]).collect();
         let (mut counted, mut latest) = (steps.iter().sum::<i128>(), None);
         let age = |(time, step): (&i128, &i128)| {
-            // Use the highest timestamp so far, so that a clock that was set back does not make this snapshot look
-            // older than earlier ones. Ignore timestamps later than the newest snapshot's.
+            // A snapshot must not look older than the ones before it, even if the clock was set back. So use the
+            // highest timestamp so far, ignoring any that is later than the newest snapshot's.
             latest = latest.max(Some(*time).filter(|time| *time <= newest));
             let by_clock = latest.filter(|_| elapsed.is_newest_confirmed).map_or(0, |latest| newest - latest);
             let age = u64::try_from(counted.max(by_clock)).unwrap_or(0);
@@ -259,7 +259,8 @@ impl Catalog {
         times.iter().zip(&steps).map(age).collect()
     }
 
-    /// Like [`Catalog::expired`], but adds the time since the newest snapshot to each snapshot's age.
+    /// Returns the backup objects that are not needed to restore the last `keep_ms` milliseconds. Unlike
+    /// [`Catalog::expired`], also counts the time that has passed since the newest snapshot.
     pub(in crate::backup) fn expired_after(&self, keep_ms: u64, elapsed: Elapsed) -> Expired {
         let (bases, ages) = (self.bases(), self.ages(elapsed));
         let Some(newest) = bases.last() else { return Expired::default() };

@@ -1,7 +1,7 @@
 //! Finds the log entry that was current at a given time, even if a leader's clock has jumped. This module does no I/O.
 //!
-//! Each log entry has two timestamps: the leader's wall clock and the cluster time. Cluster time never runs faster than
-//! real time. A wall clock that advanced less than the cluster time must therefore have been set back.
+//! Each log entry has two timestamps: the leader's wall clock, and the cluster time by which keys expire. Cluster time
+//! never runs faster than real time. So if the wall clock advanced less than the cluster time, it was set back.
 
 use crate::backup::format::names::LogName;
 
@@ -47,8 +47,9 @@ pub(in crate::backup) fn read(start: Stamp, stamps: impl IntoIterator<Item = Sta
         } else if reading.next.is_none() {
             before = stamp;
         } else if highest - stamp.wall_ms > SKEW_MS {
-            // The clock was set back to `time_ms` or earlier, so the search starts again. The previous match stays as
-            // `rival`, unless the clock had jumped forward by mistake and has only been corrected.
+            // The clock was set back to `time_ms` or earlier, so search again from here. Keep the first match in
+            // `rival`, because the time occurred twice. Drop the match if this step only corrected a wrong jump
+            // forward.
             let rival = reading.next.filter(|_| !stamp.keeps_up_with(before));
             (reading, before, highest) = (Reading { next: None, rival: reading.rival.or(rival) }, stamp, 0);
         }
@@ -60,8 +61,8 @@ pub(in crate::backup) fn read(start: Stamp, stamps: impl IntoIterator<Item = Sta
 /// jump. For all other objects, the timestamp in the name is enough.
 pub(in crate::backup) fn worth_opening(path: &[LogName], time_ms: u64) -> Vec<LogName> {
     let is_later = |log: &LogName| log.time_ms > time_ms;
-    // Select two adjacent objects if `time_ms` lies between their timestamps. Also select them if the first is later
-    // than `time_ms` and the clock was then set back.
+    // Select two adjacent objects if the clock may have crossed `time_ms` between them. Either it moved forward past
+    // `time_ms`, or it was already past `time_ms` and was set back.
     let turns = |pair: &&[LogName]| match is_later(&pair[0]) {
         false => is_later(&pair[1]),
         true => pair[1].time_ms.saturating_add(SKEW_MS) < pair[0].time_ms,

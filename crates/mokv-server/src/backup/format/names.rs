@@ -82,8 +82,8 @@ pub enum Note {
         /// ID of the other cluster.
         ancestor: String,
     },
-    /// Identifies an epoch (a run of log entries from one leader), and is uploaded before the epoch's entries. A leader
-    /// compares these notes with its own log to detect that the backup has diverged from it.
+    /// Marks the start of an epoch, which is a run of log entries from one leader. It is uploaded before those entries.
+    /// A leader compares the epochs in the backup with its own, to detect whether the two logs have diverged.
     Epoch {
         /// Index of the epoch's first entry.
         index: u64,
@@ -101,8 +101,8 @@ pub enum Note {
     },
     /// The object contains the list of purged keys as of this log index.
     Purges(u64),
-    /// Purges up to this Unix time in milliseconds may be missing from the list of purged keys. This time normally goes
-    /// into the replicated state. The note holds it during an upgrade, because older releases cannot store it there.
+    /// The list of purged keys may be incomplete up to this Unix time in milliseconds. This marker is used only during
+    /// an upgrade, while older releases cannot store the time in the replicated state.
     UnknownPurges(u64),
     /// A log object cannot be read.
     DamagedLog(LogName),

@@ -202,7 +202,8 @@ pub(in crate::backup) fn unpack(part: &[u8], piece_bytes: u64) -> impl Iterator<
     })
 }
 
-/// Decodes `data` as a log object, with and without compressing it first. Applies its commands to an empty store.
+/// Fuzz target. Decodes `data` as a log object, both as it is and after compressing it with gzip. Then applies the
+/// decoded commands to an empty store.
 #[cfg(fuzzing)]
 pub fn fuzz_object(data: &[u8]) {
     use crate::store::{Position, Store};

@@ -14,7 +14,8 @@ use crate::node::Node;
 /// Interval at which a running node checks which backup a restore would choose.
 const REHEARSAL_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Delay before the node first tests which backup `restore-from` would choose. Also the retry interval if that test fails.
+/// Delay before the node first checks that a restore would choose this cluster's backup. Also the retry interval while
+/// that check fails.
 const REHEARSAL_RETRY: Duration = Duration::from_secs(30);
 
 /// The backup that a restore starts from.
@@ -67,7 +68,8 @@ pub(in crate::backup) async fn choose(
     backup_to: Option<&dyn Target>,
 ) -> Result<Option<Choice>, ChoiceError> {
     let backup_to = backup_to.filter(|other| other.name() != target.name());
-    // List `backup_to` first. Otherwise an upload between the two listings could make the source look outdated.
+    // List `backup_to` before `target`. In the other order, an upload between the two listings could make the backup in
+    // `target` look outdated.
     let own = match backup_to {
         Some(backup_to) => Location::read(backup_to).await?,
         None => Location::default(),

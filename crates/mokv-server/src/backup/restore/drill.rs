@@ -111,7 +111,8 @@ impl Backup {
         let (folder, mut uploaded) = self.upload_and_find().await?;
         let mut restoring = Restoring::open(&**self.target(), &folder, self.room()).await?;
         if restoring.begins_after(uploaded.hashed_index) {
-            // Ask the leader again, because its state hash is missing or older than the newest snapshot.
+            // Ask the leader for a new state hash to compare the restored data with. The previous hash is missing, or
+            // older than the newest snapshot.
             uploaded = self.have_leader_check(Vec::new()).await;
         }
         let BackupResponse { state, index: expected, state_hash, hashed_index, .. } = uploaded;

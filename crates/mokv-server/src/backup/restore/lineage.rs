@@ -22,8 +22,8 @@ pub(in crate::backup) const ALIVE_INTERVAL: Duration = Duration::from_secs(50);
 /// A cluster counts as stopped if it has written nothing to the backup for this long.
 pub(in crate::backup) const SILENCE_MAX: Duration = Duration::from_secs(180);
 
-/// Minimum revision of a restored cluster. Older releases did not record restores, so a high first revision is the only
-/// sign of one.
+/// Minimum revision of a restored cluster. Older releases did not record restores, so only a first revision this high
+/// shows that their cluster was restored.
 pub(in crate::backup) const RESTORED_REVISION_MIN: u64 = 1_000_000_000;
 
 /// Maximum number of ancestors (backup folders used before a restore or disk rollback) that a cluster records.
@@ -41,8 +41,8 @@ pub(in crate::backup) struct Cluster {
     /// The backup folder that the cluster used before a disk rollback, and the last revision that both folders share.
     fork: Option<(String, u64)>,
     began_ms: u64,
-    /// Timestamp of the newest [`Note::Origin`], used as the time at which this cluster took over from its ancestors.
-    /// It can be later than `began_ms` if an ancestor's clock was ahead.
+    /// When this cluster replaced the clusters that it descends from, according to the newest [`Note::Origin`]. This
+    /// time is never before their last upload, so it can be later than `began_ms` if their clocks were ahead.
     origin_ms: u64,
     /// Time and revision of the oldest snapshot, or `None` if the folder has lost all snapshots.
     oldest: Option<(u64, u64)>,
@@ -100,9 +100,8 @@ impl Cluster {
     /// - `earlier` stopped before this cluster took over.
     /// - This cluster forked from `earlier`, for example after a disk rollback.
     pub(in crate::backup) fn succeeds(&self, earlier: &Self) -> bool {
-        // Use `origin_ms` rather than `began_ms`, because an ancestor's clock may have been ahead. Cap it at
-        // `SILENCE_MAX` after `began_ms`, because a `Note::Origin` that was lost and uploaded again has a much later
-        // timestamp.
+        // `origin_ms` is the time of the takeover, corrected for an ancestor whose clock was ahead. Limit that
+        // correction to `SILENCE_MAX`, because `origin_ms` is far too late if a lost `Note::Origin` was uploaded again.
         let took_over_ms = self.origin_ms.clamp(self.began_ms, self.began_ms.saturating_add(millis(SILENCE_MAX)));
         self.id != earlier.id
             && self.is_related(earlier)
@@ -238,8 +237,8 @@ impl Location {
         let found = earlier().filter(|other| other.existed_at(moment) && !is_abandoned(other)).max_by_key(rank);
         let begin = || earlier().chain([cluster]).filter_map(|other| Some(other.oldest?.0)).min().unwrap_or(0);
         let found = found.ok_or_else(|| BackupError::TooEarly(begin()))?;
-        // Fail if the revision is ambiguous: a backup folder that forked from `found` may use the same number for other
-        // data. Skip this check if `cluster` is such a fork or descends from one, because its own history then decides.
+        // Fail if the revision is ambiguous. After a disk rollback, `found` and its fork can use the same revision
+        // number for different data. There is no ambiguity if `cluster` is such a fork or descends from one.
         let forks = || self.clusters.iter().filter(|later| later.forked_from(found));
         let is_decided = forks().any(|fork| fork == cluster || cluster.descends_from(fork));
         match (moment, forks().find(|fork| !is_decided && fork.existed_at(moment))) {
@@ -319,7 +318,7 @@ pub async fn known_until(target: &dyn Target, time_ms: u64) -> Result<u64, Backu
     Ok(location.at(location.latest()?, Moment::Time(time_ms))?.last_ms)
 }
 
-/// Transfers `record` to the restored cluster `heir`, and adds the previous cluster to its ancestors.
+/// Makes the restored cluster with the ID `heir` the owner of `record`. The previous backup folder becomes an ancestor.
 pub(in crate::backup) fn hand_on(record: &mut BackupRecord, heir: &str) {
     if record.cluster_id != heir && !record.ancestors.iter().any(|id| id == heir) {
         begin_line(record, "", 0);
@@ -352,8 +351,8 @@ pub(in crate::backup) fn begin_line(record: &mut BackupRecord, line: &str, share
     (record.line, record.shared_revision) = (line.to_owned(), shared_revision);
 }
 
-/// Returns whether the cluster moved to its current backup folder without losing writes. This happens if someone starts
-/// a copy of the running cluster. The copy marks the shared folder as closed, which forces the original to move.
+/// Returns whether the cluster moved to its current backup folder without losing writes. That happens if a copy of a
+/// running cluster is started: the copy closes the backup folder that both use, so the original needs a new one.
 pub(in crate::backup) fn moved_without_loss(record: &BackupRecord) -> bool {
     !record.line.is_empty() && record.forks.last().is_some_and(|gap| gap.after_ms == gap.until_ms)
 }

@@ -28,8 +28,8 @@ use crate::store::command::{Batch, Command, expire_named};
 use crate::store::features::TIMELY_EXPIRY;
 use crate::store::{ClusterTime, Loader, Position, StateHash, Store, named_keys};
 
-/// Maximum number and total size of the log objects in one download group. An object of unknown size gets its own
-/// group.
+/// Maximum number and total size of the log objects that are downloaded together as a group. An object of unknown size
+/// forms its own group.
 const GROUP_OBJECTS_MAX: usize = 64;
 const GROUP_BYTES_MAX: u64 = 2 << 20;
 
@@ -100,8 +100,8 @@ enum Stop {
     /// Stop partway through a log entry that contains several writes. The fields are the entry's index and the revision
     /// to stop at.
     Within(u64, u64),
-    /// Stop at the first encrypted object at or after this log index. Unencrypted objects could be forged, and a
-    /// matching state hash in the encrypted object proves that the earlier ones were genuine.
+    /// Continue past this log index until the replayed data is proven genuine. Unencrypted objects could be forged, so
+    /// the proof is a matching state hash in a later encrypted object.
     Confirmed(u64),
 }
 
@@ -138,8 +138,8 @@ struct Replay {
     restored: Restored,
     /// Index of the last applied entry.
     index: u64,
-    /// Path of the first applied object that is unencrypted, and so could be forged. Cleared when the state hash in a
-    /// later encrypted object matches, which proves that the earlier objects were genuine.
+    /// Path of the first unencrypted object that was applied. Such an object could be forged. Cleared once a later
+    /// encrypted object has a matching state hash, which proves that the earlier data is genuine.
     unconfirmed: Option<String>,
     /// See [`Restoring::live_hash`].
     live_hash: Option<(u64, StateHash)>,
@@ -295,8 +295,8 @@ impl<'a> Restoring<'a> {
         if !matches!(moment, Moment::Time(time_ms) if restored.time_ms > time_ms) {
             return Ok(restored);
         }
-        // The leader uploaded newer writes in the meantime, and the replay went past the requested time. Search again,
-        // so that the replay stops before those writes.
+        // The replay went past the requested time, because the leader uploaded more writes during the restore. Restore
+        // again, and stop before those writes.
         self.room.free(restored.store).await;
         self.locate_and_replay(moment).await
     }
@@ -401,8 +401,8 @@ impl<'a> Restoring<'a> {
                     let Err(error) = self.replay(&mut replay, stop).await else { return Ok(replay) };
                     self.discard(replay).await;
                     return Err(match (error, damaged) {
-                        // Report the damaged snapshot instead of the gap. With that snapshot intact, the restore would
-                        // have started after the gap.
+                        // Report the damaged snapshot as the cause. The replay only hit the gap in the log because it
+                        // had to fall back to an older snapshot.
                         (BackupError::Gap(revision), Some(BackupError::Damaged { object, problem, .. })) => {
                             let problem = format!("{problem}; the log from an older snapshot has a gap");
                             BackupError::Damaged { object, problem, revision }
@@ -553,8 +553,8 @@ fn groups(chain: &[LogName], sizes: &Logs) -> Vec<Vec<LogName>> {
 /// index.
 fn apply_until(store: &Store, entry: &Entry, batch: &Batch, revision: u64) -> io::Result<()> {
     let (time, commands) = batch.decode().map_err(io::Error::other)?;
-    // Apply key expiry as a separate step. A command first deletes the expired keys that it refers to, and that
-    // deletion has its own revision.
+    // A command first deletes the expired keys that it refers to, in a separate revision. Make that deletion its own
+    // step, so that the replay can stop at its revision.
     let steps = commands.into_iter().flat_map(|command| {
         let named = command.op.as_ref().map(named_keys).filter(|_| store.feature_level() >= TIMELY_EXPIRY);
         named.filter(|keys| !keys.is_empty()).map(expire_named).into_iter().chain([command])

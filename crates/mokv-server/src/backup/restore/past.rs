@@ -18,8 +18,8 @@ use crate::raft::Leader;
 use crate::store::{Chunk, ChunkLimit, KeyRange, Pair, Purges, Store, Timeline};
 use crate::types::units::{millis, timestamp};
 
-/// Time allowed for the leader to upload recent changes, in addition to one upload interval. After that, a read from
-/// the backup stops waiting and fails.
+/// A read from the backup waits for the leader to upload recent changes. It fails after this time plus one upload
+/// interval.
 const STORED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Time allowed for a new leader to check the backup.
@@ -90,8 +90,8 @@ impl Backup {
         time_ms.saturating_add(millis(self.inner.started.elapsed())) >= self.now_ms()
     }
 
-    /// Waits for the leader's first check of the backup, which detects a rollback of the disks. Returns at once if this
-    /// node was already running at `time_ms`.
+    /// Waits until the leader has checked the backup once, because that check reveals whether the disks were rolled
+    /// back. Does not wait if this node was already running at `time_ms`.
     pub(crate) async fn await_fork_check(&self, time_ms: u64) -> Result<(), BackupError> {
         if self.was_running_at(time_ms) || self.known_state().checked_ago_ms.is_some() {
             return Ok(());
@@ -152,8 +152,8 @@ impl Backup {
         if last.time_ms <= time_ms || last.time_ms > now_ms + SKEW_MS {
             return Ok(false);
         }
-        // `last.time_ms` may be an upload time rather than a write time. Only a log entry written after `time_ms` proves
-        // that all earlier writes have been uploaded.
+        // Look for a log entry that was written after `time_ms`. Only such an entry proves that all earlier writes have
+        // been uploaded, because `last.time_ms` may be just the time of an upload.
         let folder = self.folder().unwrap_or_default();
         match Source::open(&**self.target(), &folder).await?.locate(time_ms).await {
             // An older folder may hold that time.
@@ -180,7 +180,8 @@ impl Backup {
                 "the backup has that time only from a copy of this cluster: name another time or a revision".into(),
             ));
         }
-        // Refuse any time after the last upload, because later writes may be lost or belong to the next cluster.
+        // Refuse any time after the last upload to that folder. Writes after that upload may be lost, or may be in the
+        // backup of the cluster that came next.
         earlier.check_reaches(moment, Duration::ZERO)?;
         Ok(earlier.folder())
     }
@@ -203,8 +204,8 @@ impl Backup {
 
     /// Reads the list of purges from the backup, because this node may not have applied all of them.
     ///
-    /// Skips the read and returns an empty list if this node is known to have every purge. That is the case if the
-    /// leader has checked the backup, and this node catches up with the leader in time.
+    /// Returns an empty list instead if the leader has checked the backup and this node catches up with the leader in
+    /// time. This node then already has every purge.
     async fn uploaded_purges(&self) -> Result<Purges, BackupError> {
         let is_checked = self.ask_leader(BackupRequest::default()).await.index > 0;
         if is_checked && self.try_catch_up().await {
@@ -226,8 +227,8 @@ impl Backup {
         self.open_past_of(moment, &KeyRange::all()).await
     }
 
-    /// Like [`Backup::open_past`]. If `keys` is a single key, also tracks it for [`Past::before_deletion`] and
-    /// [`Past::value_since`].
+    /// Restores the store as of `moment` into memory, like [`Backup::open_past`]. If `keys` is a single key, also
+    /// records when that key last changed, for [`Past::before_deletion`] and [`Past::value_since`].
     pub(crate) async fn open_past_of(&self, moment: Moment, keys: &KeyRange) -> Result<Past<'_>, BackupError> {
         self.await_stored(moment).await?;
         let own = self.folder().ok_or_else(|| BackupError::Empty(self.target().name()))?;
