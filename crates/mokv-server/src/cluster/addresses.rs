@@ -32,7 +32,7 @@ pub struct Addresses {
 struct Known {
     /// The addresses that each node advertises in gossip.
     addresses: BTreeMap<NodeId, Vec<String>>,
-    /// The peer URLs of each member. The last URL that worked comes first.
+    /// The peer URLs of each member, starting with the URL that worked most recently.
     peer_urls: BTreeMap<NodeId, Vec<String>>,
     /// Index of the address currently used for each node. Nodes without an entry use their first address.
     detours: BTreeMap<NodeId, usize>,

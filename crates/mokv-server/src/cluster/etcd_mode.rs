@@ -39,14 +39,16 @@ pub(crate) struct Observations {
     pub(crate) contacts: BTreeSet<String>,
     /// The leader's reason for rejecting this node, if any.
     pub(crate) refusal: Option<String>,
-    /// Set if another cluster has reported that this node's peer URL belongs to one of its members.
+    /// A message from another cluster, which says that it has a member at this node's peer URL.
     pub(crate) claim: Option<ClaimRequest>,
-    /// The time of the last [`ClaimRequest`] that this node ignored, and the peer URLs of the cluster that sent it.
-    /// Used to warn that a second cluster exists.
+    /// When another cluster last claimed this node as a member and was ignored, and that cluster's peer URLs. Used to
+    /// warn that a second cluster exists.
     pub(crate) rival: Option<(Instant, String)>,
-    /// Whether this node received a Raft call on its client port before it had joined a cluster.
+    /// Whether this node received a Raft call on its client port before it had joined a cluster. Such a call suggests
+    /// that the node is a member of a cluster that runs an older release.
     pub(crate) is_called_on_client_port: bool,
-    /// During an upgrade, whether this node has reached every member at its peer URL.
+    /// Whether this node can reach every started member at its peer URL. An upgrade waits for this before it moves Raft
+    /// traffic from the client ports to the peer URLs.
     pub(crate) reaches_peer_urls: bool,
     /// The reason why an upgrade has not yet switched Raft traffic to the peer URLs.
     pub(crate) switch_blocker: Option<String>,
@@ -106,8 +108,8 @@ impl EtcdMode {
         others.flat_map(|(_, urls)| urls)
     }
 
-    /// Returns the peer URLs learned from other nodes. If this node has no data, also includes the URLs from a
-    /// [`ClaimRequest`].
+    /// Returns the peer URLs learned from other nodes. If this node has no data and another cluster has claimed it as a
+    /// member, also returns that cluster's peer URLs.
     pub(crate) fn contacts(&self, is_empty: bool) -> BTreeSet<String> {
         let observations = self.observations();
         let claimed = observations.claim.iter().filter(|_| is_empty).flat_map(|claim| &claim.peer_urls);

@@ -10,14 +10,15 @@ use crate::backup::{Backup, Moment};
 use crate::store::{Record, Store};
 
 impl Backup {
-    /// Returns the key-value pairs whose purged value may have come back through a restore or a disk rollback.
+    /// Finds the keys whose purged value may be current again after a restore or a disk rollback. Returns each key with
+    /// its current value. Keys that cannot be checked are returned too.
     ///
-    /// `parent` is the backup folder that was in use before the restore or rollback. When in doubt, a key is included.
+    /// `parent` is the backup folder that was in use before the restore or rollback.
     pub(in crate::backup) async fn find_revived(&self, lost: &LostPurges, parent: &str) -> BTreeMap<Bytes, Bytes> {
         let store = self.node().store();
-        // To rule out a key, the loop needs the revision that the store was rolled back to. That revision is known only
-        // if the node started after the rollback, which is the normal case. It is unknown if a running VM was rolled
-        // back.
+        // The loop compares each current value with the value at the revision that the store was rolled back to. That
+        // revision is known only if the node started after the rollback. If a running VM was rolled back, the loop
+        // skips the comparison and returns the key.
         let is_after_start = self.node().withheld().is_unchecked();
         let holds = |then: Option<Record>, value: &Bytes| then.is_some_and(|then| then.value == value);
         let (mut revived, mut undecided) = (BTreeMap::new(), BTreeMap::<u64, Vec<(Bytes, Bytes)>>::new());
@@ -50,8 +51,8 @@ impl Backup {
     /// Restores `revision` from the backup folder named `line` into a temporary store. On failure, logs a warning and
     /// returns `None`.
     async fn load_state(&self, line: &str, revision: u64) -> Option<Store> {
-        // A restored cluster skips a range of revisions, and the old backup does not have them. If `revision` is the
-        // end of such a range, load the last revision before the range.
+        // A restore makes the revision number jump ahead, and the old backup does not have the skipped revisions. If
+        // `revision` is the end of such a jump, load the last revision before the jump.
         let gap = self.node().store().timeline().gaps.into_iter().find(|gap| gap.until_revision == revision);
         let (folder, moment) = (format!("{line}/"), Moment::Revision(gap.map_or(revision, |gap| gap.after_revision)));
         let loaded = async { Restoring::open(&**self.target(), &folder, self.room()).await?.load(moment).await }.await;

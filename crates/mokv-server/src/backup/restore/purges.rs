@@ -36,24 +36,26 @@ pub(in crate::backup) struct LostPurges {
     pub(in crate::backup) is_rebuilt: bool,
     /// Whether the search found at least one backup folder to read purges from.
     pub(in crate::backup) has_folders: bool,
-    /// Names of backup folders whose purges are unknown, because the folder or its marker objects (`Note`) are missing.
+    /// Names of backup folders whose purges are unknown, because the folder is gone or has lost its metadata (`Note`).
     pub(in crate::backup) missing_lines: Vec<String>,
 }
 
 /// The result of [`Backup::related_lines`].
 #[derive(Default)]
 pub(in crate::backup) struct RelatedLines {
-    /// Listings of the requested backup folders and their descendants, by folder name.
+    /// The listing of each requested backup folder, and of each folder that a restore or rollback has derived from
+    /// one. Keyed by folder name.
     pub(in crate::backup) outlines: BTreeMap<String, Outline>,
-    /// Names of backup folders that replaced a requested folder, directly or indirectly, and whose purges are lost.
-    /// Each folder is gone or has no marker objects (`Note`).
+    /// Names of newer backup folders that are gone or have lost their metadata (`Note`), so their purges are unknown.
+    /// Includes only folders that replaced a requested folder, directly or indirectly.
     missing: Vec<String>,
-    /// Errors from listing the requested backup folders and their known descendants.
+    /// Errors from listing the requested backup folders and the folders that have replaced them.
     pub(in crate::backup) errors: Vec<TargetError>,
-    /// Errors from listing any other backup folders. These folders may be descendants too.
+    /// Errors from listing the backup folders that are not known to be related to the requested ones. An unreadable
+    /// folder may still be related, for example through a restore.
     pub(in crate::backup) other_errors: Vec<TargetError>,
-    /// Backup folders of restored clusters that have no marker objects (`Note`), so it is unknown which backup they
-    /// were restored from. Maps each folder name to the revision of its newest snapshot.
+    /// Backup folders that belong to a restored cluster but have lost their metadata (`Note`). It is unknown which
+    /// backup such a cluster was restored from. Maps each folder name to the revision of its newest snapshot.
     pub(in crate::backup) without_notes: BTreeMap<String, u64>,
 }
 
@@ -132,16 +134,17 @@ impl Backup {
         }
     }
 
-    /// Lists the backup folders named in `lines`, and those that descend from them through restores or rollbacks. Fails
-    /// if one of them cannot be listed.
+    /// Lists the backup folders named in `lines`, and the folders that restores or rollbacks have derived from them.
     ///
-    /// Any other unreadable folder is skipped, because it may belong to another user's cluster.
+    /// Fails if a named folder, or a folder that replaced it, cannot be listed. Any other unreadable folder is skipped,
+    /// because it may belong to another user's cluster.
     pub(in crate::backup) async fn related_lines(&self, lines: &[String]) -> Result<RelatedLines, TargetError> {
         let mut related = self.readable_lines(lines).await?;
         related.errors.pop().map_or(Ok(related), Err)
     }
 
-    /// Like [`Backup::related_lines`], but collects per-folder errors in the result instead of failing.
+    /// Lists the backup folders named in `lines`, and the folders that restores or rollbacks have derived from them.
+    /// Unlike [`Backup::related_lines`], does not fail on an unreadable folder, but adds the error to the result.
     pub(in crate::backup) async fn readable_lines(&self, lines: &[String]) -> Result<RelatedLines, TargetError> {
         let (target, mut related) = (&**self.target(), RelatedLines::default());
         if lines.is_empty() {
@@ -168,8 +171,8 @@ impl Backup {
         }
         for (line, is_closed) in known {
             let is_missing = related.outlines.get(&line).is_none_or(|outline| outline.notes.is_empty());
-            // Do not report a missing folder if a newer folder has replaced (closed) it, because its purges were copied
-            // to the newer folder.
+            // A folder is closed once a newer folder has replaced it. Do not report a closed folder as missing, because
+            // the newer folder has a copy of its purges.
             if is_missing && !is_closed && !lines.contains(&line) {
                 related.missing.push(line);
             }
@@ -187,8 +190,8 @@ impl Backup {
         for (line, outline) in &related {
             let has_all = match fetch_list(&**self.target(), &format!("{line}/"), outline).await? {
                 Some(list) => !list.iter().any(|purge| node.store().lacks(purge)),
-                // A descendant folder should have marker objects (`Note`), including the list of purges. If it has
-                // none, the list was lost, so the check fails.
+                // A folder that replaced one of ours should contain metadata (`Note`), including the list of purges.
+                // Without any metadata, the list must have been lost, so fail the check.
                 None if outline.notes.is_empty() && !lines.contains(line) => false,
                 None => !had_list(outline, if *line == own { node.store().feature_level() } else { 0 }),
             };
@@ -233,7 +236,7 @@ impl Backup {
                     if list.evicted_ms > known.evicted_ms { list.evicted_ms } else { 0 }
                 }
                 Err(error) => {
-                    // Skip the folder if its cluster never completed a backup, because it cannot contain a purge.
+                    // A folder without a completed backup cannot contain a purge, so skip it.
                     let Some(cluster) = Cluster::read(target, line.clone()).await? else { continue };
                     tracing::warn!(folder, %error, "cannot read the purges in a backup folder");
                     cluster.last_ms
@@ -244,8 +247,8 @@ impl Backup {
         Ok(lost)
     }
 
-    /// Returns a Unix time in milliseconds. Purges before that time may be missing from the list of purged keys.
-    /// Returns 0 if the list is complete. `notes` must come from this cluster's backup folder.
+    /// Returns the Unix time in milliseconds before which the list of purged keys may be incomplete, or 0 if the list
+    /// is complete. `notes` must come from this cluster's backup folder.
     pub(in crate::backup) fn purges_unknown_until_ms(&self, notes: &[Note]) -> u64 {
         let recorded = self.node().store().access().rules().backup().map_or(0, |record| record.purges_unknown_until_ms);
         let noted = notes.iter().map(|note| if let Note::UnknownPurges(until_ms) = note { *until_ms } else { 0 });

@@ -74,8 +74,8 @@ enum ReviveError {
 
 /// Restores the backup in `target` if this node becomes the leader of a new cluster.
 ///
-/// If `backup_to` is set, the task then keeps running to check that a future restore would find the cluster's own
-/// backup.
+/// `backup_to` is where the cluster uploads its own backup. If it is set, this task keeps running, and regularly checks
+/// that a restore from `target` would choose that backup.
 pub async fn run(node: Node, target: Arc<dyn Target>, backup_to: Option<Arc<dyn Target>>) {
     restore_if_new(&node, &*target, backup_to.as_deref()).await;
     if let Some(backup_to) = backup_to {
@@ -181,8 +181,8 @@ async fn revive(
     installed.map(|()| Some(revision))
 }
 
-/// Records in the replicated state that the restore has begun or is not needed. Does nothing if that is already
-/// recorded.
+/// Records in the replicated state that the restore has begun, or that no restore is needed. Does nothing if either is
+/// already recorded.
 async fn advance(node: &Node, to: Restore) -> Result<(), RequestError> {
     let edit = |rules: &mut Rules| {
         if matches!(rules.restore(), Restore::None | Restore::Awaited) && node.awaits_restore() {
@@ -279,8 +279,8 @@ impl Installing<'_> {
     /// Moves the key-value pairs from `copy` into the cluster. Each batch is deleted from `copy` afterwards, to save
     /// memory.
     async fn install_pairs(&self, copy: &Store) -> Result<(), ReviveError> {
-        // Remove the rules from `copy`, because a prefix rule can make it keep old versions of keys. This frees the
-        // existing versions, and keeps the deletes below from creating new ones.
+        // Clear the rules in `copy` to save memory, because a rule can make the store keep old versions of keys.
+        // Without rules, the store frees those versions, and the deletes below create no new ones.
         apply_to_copy(copy, command::set_access(copy.access().version(), internal::Access::default()));
         let now = copy.cluster_time();
         let with_time_left = |pair: internal::Pair| match Deadline::from_wire(pair.deadline_ms) {

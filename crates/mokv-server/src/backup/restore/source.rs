@@ -47,7 +47,7 @@ pub(in crate::backup) struct Source<'a> {
 pub(in crate::backup) enum Position {
     /// After the entry with this index.
     After(u64),
-    /// After the entry with this index, where a gap in the log begins. The requested time may be inside the gap.
+    /// The requested time may fall into a gap in the log, so the restore fails. Holds the last index before the gap.
     BeforeGap(u64),
     /// At the end of the backup.
     End,
@@ -60,8 +60,9 @@ type Opened = BTreeMap<LogName, Vec<Stamp>>;
 
 /// Returns the log objects in `path` that must still be downloaded to locate `time_ms`.
 fn needed(path: &[LogName], opened: &Opened, time_ms: u64) -> Vec<LogName> {
-    // Ignore objects whose entries have no timestamps, such as the first entries after a restart. The time in the name
-    // of such an object is its upload time, which can be later than the writes in the next object.
+    // Ignore log objects whose entries have no timestamps, such as the first entries after a restart. Such an object is
+    // named after its upload time. That time can be later than the writes in the next object, and would mislead the
+    // search.
     let is_dated = |log: &LogName| opened.get(log).is_none_or(|stamps| !stamps.is_empty());
     let dated: Vec<LogName> = path.iter().copied().filter(is_dated).collect();
     clock::worth_opening(&dated, time_ms).into_iter().filter(|log| !opened.contains_key(log)).collect()
@@ -82,8 +83,9 @@ impl<'a> Source<'a> {
         let Some(last) = bases.iter().rposition(|base| base.time_ms <= time_ms) else {
             return Err(BackupError::TooEarly(bases.iter().map(|base| base.time_ms).min().unwrap_or(0)));
         };
-        // Widen the search, because snapshot timestamps can be wrong. Start one snapshot earlier. End at the first
-        // snapshot after `time_ms` that has a plausible timestamp: no snapshot that follows it is dated earlier.
+        // Snapshot timestamps can be wrong, so search a wider range of the log. Start one snapshot earlier than needed.
+        // End at the first snapshot after `time_ms` whose timestamp is plausible. A timestamp is implausible if a newer
+        // snapshot has an earlier one.
         let first = bases[..last].iter().rposition(|base| base.time_ms <= time_ms).unwrap_or(last);
         let is_plausible = |at: &usize| bases[*at..].iter().all(|later| later.time_ms >= bases[*at].time_ms);
         let until = (last + 1..bases.len()).find(is_plausible).unwrap_or(bases.len() - 1);
@@ -102,12 +104,12 @@ impl<'a> Source<'a> {
                 None => return Ok(position(start, &bases[..=last], &path, &opened, time_ms)),
             }
         }
-        // Treat the unreadable object as a gap. The replay then fails at that object and reports it.
+        // Too many log objects are unreadable, so treat them as a gap. The replay then fails and reports the gap.
         Ok(Position::BeforeGap(bases[last].index))
     }
 
-    /// Downloads the log objects in `path` that are needed to locate `time_ms`. Stops at the first unreadable object
-    /// and returns it.
+    /// Downloads the log objects in `path` that are needed to locate `time_ms`. If an object is unreadable, stops and
+    /// returns its name.
     async fn open_near(
         &self,
         path: &[LogName],

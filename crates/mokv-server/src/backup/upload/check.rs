@@ -25,8 +25,8 @@ use crate::types::error::RequestError;
 /// Timeout for writing the `BackupRecord` through Raft.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Minimum interval between repair snapshots when a follower reports damage that the leader cannot confirm. The
-/// follower may simply have the wrong encryption key.
+/// Minimum interval between the snapshots that the leader uploads to repair unconfirmed damage. Damage is unconfirmed
+/// if a follower reports it but the leader can read the object. The follower may simply have the wrong encryption key.
 const OBLIGING_INTERVAL: Duration = Duration::from_secs(3600);
 
 impl Shipper<'_> {
@@ -34,7 +34,8 @@ impl Shipper<'_> {
         own_record(self.backup.node(), &self.cluster_id)
     }
 
-    /// Updates the replicated `BackupRecord`. Fails if the backup directory is on a network share that is not mounted.
+    /// Checks the backup's location, and records it in the replicated `BackupRecord`. Fails if the backup directory is
+    /// on a network share that is not mounted.
     pub(in crate::backup) async fn confirm_location(&self) -> Result<(), BackupError> {
         let (node, target, mut record) = (self.backup.node(), self.backup.target(), self.record());
         if target.is_directory() {
@@ -44,8 +45,8 @@ impl Shipper<'_> {
             return Ok(());
         }
         let edit = |rules: &mut Rules| {
-            // Skip the update if a newer leader has added a fork or a purge warning to the record in the meantime. The
-            // update would erase them.
+            // In the meantime, a newer leader may have recorded a move to a new backup folder, or a warning about
+            // purges. Skip the update in that case, because it would erase them.
             let is_current = |current: &BackupRecord| {
                 current.forks == record.forks && current.purge_advice_ms == record.purge_advice_ms
             };
@@ -104,7 +105,7 @@ impl Shipper<'_> {
             tracing::warn!(%defect, "the backup needs repair; uploading a new snapshot");
         }
         if self.shipped.is_none() || (defect.is_some() && Some(safe.index) < self.shipped) {
-            // Continue the uploads from where the backup really ends.
+            // Resume the uploads after the last log entry that the backup can restore.
             (self.shipped, self.last) = (Some(safe.index), None);
             self.backup.node().hold_log(base.map(|_| safe.index));
         }
@@ -116,8 +117,8 @@ impl Shipper<'_> {
         self.write_origins(&notes).await
     }
 
-    /// Returns whether the backup has lost objects. The backup currently has the snapshot `base`, and its log ends at
-    /// `safe`. Objects were lost if this leader's `Ledger` or a marker object in `notes` mentions anything newer.
+    /// Returns whether objects have disappeared from the backup. `base` is the newest snapshot that was found, and
+    /// `safe` is the end of its log. Something is missing if `known` or `notes` mentions a newer snapshot or entry.
     fn has_lost(&self, known: &Ledger, notes: &[Note], base: Option<BaseName>, safe: End) -> bool {
         let shows_loss = |note: &Note| match note {
             Note::Alive { index, base: noted, .. } => *index > safe.index || Some(*noted) > base.map(|base| base.index),
@@ -134,7 +135,8 @@ impl Shipper<'_> {
         let (keyed, mut newest) = (Some((base, keys.map(|keys| keys.current))), None);
         if self.keyed != keyed {
             self.keyed = None;
-            // Stop if the encryption key does not match. Otherwise intact objects would be marked as damaged for good.
+            // Stop if the encryption key does not match. With the wrong key, intact objects would look damaged, and
+            // would be marked as damaged permanently.
             if let Some(defect) = self.check_key(&found.outline.catalog, base).await? {
                 return Ok(Some(defect));
             }
@@ -184,10 +186,11 @@ impl Shipper<'_> {
         Ok(Found { outline: Outline { catalog, notes }, base, logs, fork })
     }
 
-    /// Checks that the snapshot `base` is encrypted with the current key, by downloading its last part. If it is not,
-    /// returns a description of the problem.
+    /// Checks that the snapshot `base` is encrypted with the current key, by downloading its last part. Returns a
+    /// description of the problem, if there is one.
     ///
-    /// Fails if the part is encrypted and this node has no key, so that an encrypted backup stays encrypted.
+    /// Fails if the snapshot is encrypted and this node has no key. This keeps the node from continuing an encrypted
+    /// backup without encryption.
     async fn check_key(&self, catalog: &Catalog, base: BaseName) -> Result<Option<String>, BackupError> {
         let Some(part) = catalog.parts(base).pop().filter(|_| !mutant!(BackupKeyUnchecked)) else { return Ok(None) };
         let defect = match self.backup.target().read(&part_path(&self.folder, &part)).await {
@@ -244,13 +247,14 @@ impl Shipper<'_> {
         Ok(defect)
     }
 
-    /// Records which backups this cluster descends from, by uploading a `Note::Origin` for each. Skips the ones that
-    /// are already in `notes`.
+    /// Uploads a marker (`Note::Origin`) for each backup folder that this cluster used before a restore or a disk
+    /// rollback. Skips the markers that are already in `notes`.
     async fn write_origins(&self, notes: &[Note]) -> Result<(), BackupError> {
         for id in self.record().ancestors {
             if !notes.iter().any(|note| matches!(note, Note::Origin { ancestor, .. } if *ancestor == id)) {
-                // The marker must not be dated before the ancestor's last upload, even if the ancestor's clock was
-                // ahead. A restore compares the two times to decide whether this cluster replaced the ancestor.
+                // A restore compares this marker's time with the last upload to the older folder, to decide whether
+                // this cluster has replaced that folder. So never date the marker before that upload, even if the older
+                // cluster's clock was ahead.
                 let last_ms =
                     Cluster::read(&**self.backup.target(), id.clone()).await?.map_or(0, |ancestor| ancestor.last_ms);
                 let note = Note::Origin { time_ms: self.backup.now_ms().max(last_ms), ancestor: id };

@@ -37,7 +37,7 @@ pub(super) struct Evidence<'a> {
     pub(super) is_closed: bool,
     /// The highest log index in the folder.
     pub(super) reached: u64,
-    /// The highest log index that this leader or its predecessors can have uploaded.
+    /// Upper bound for the log indexes that this leader and earlier leaders have uploaded.
     pub(super) index_max: u64,
     /// Whether the folder has a snapshot that this leader has not checked yet.
     pub(super) is_unproven: bool,
@@ -50,8 +50,8 @@ pub(super) struct Evidence<'a> {
 pub(super) struct ForkPoint {
     pub(super) revision: u64,
     pub(super) time_ms: u64,
-    /// Whether this cluster has kept all its writes. True if a running copy of the cluster caused the fork. False if a
-    /// disk rollback caused it.
+    /// Whether this cluster has kept all its writes. True if the backup diverged because someone started a copy of the
+    /// running cluster. False if it diverged because the disks were rolled back.
     pub(super) is_lossless: bool,
 }
 
@@ -64,12 +64,13 @@ fn is_fork(folder: &Outline) -> bool {
 }
 
 impl Evidence<'_> {
-    /// Compares the Raft log's `epochs` with the backup. Returns the point where they diverge, or `None` if they agree.
+    /// Returns the point where the Raft log and the backup diverge, or `None` if they agree. `epochs` describes the
+    /// Raft log: each epoch is a run of entries from one leader.
     pub(super) fn fork_point(self, epochs: &[Epoch]) -> Option<ForkPoint> {
         let own: Vec<Note> = epochs.iter().map(note_of).collect();
         let shared = own.iter().rposition(|note| self.notes.contains(note));
-        // An epoch is a run of log entries from one leader, and its ID also covers all earlier epochs. So the log and
-        // the backup can differ only after the last epoch that they share.
+        // An epoch is a run of log entries from one leader. Its ID is a hash of that epoch and all earlier ones. So the
+        // log and the backup can differ only after the last epoch that they share.
         let is_foreign = |index: u64| shared.is_none_or(|shared| index > epochs[shared].index);
         let foreign = self.notes.iter().filter_map(|note| match note {
             Note::Epoch { index, after_revision, .. } if is_foreign(*index) => Some(*after_revision),
@@ -82,8 +83,8 @@ impl Evidence<'_> {
         if is_continued && !self.is_closed {
             return None;
         }
-        // If the folder still matches this log but was closed while this leader used it, a copy of the cluster closed
-        // it. The fork point is then this leader's latest upload.
+        // The folder matches this log, but was marked as replaced while this leader was uploading to it. Only a copy of
+        // the cluster can have done that. The two histories then diverge at this leader's latest upload.
         if is_continued && self.uploaded.is_some() {
             return self.uploaded;
         }
@@ -102,8 +103,8 @@ impl Shipper<'_> {
         is_current.then_some(()).ok_or_else(|| BackupError::Local("another node has become the leader".into()))
     }
 
-    /// Uploads a marker (`Note::Epoch`) that identifies this leader's run of log entries, so that later leaders can
-    /// detect a fork. Call this before uploading the entries up to `index`.
+    /// Uploads a marker (`Note::Epoch`) that identifies the log entries written by this leader. Later leaders use it to
+    /// detect that their log has diverged from the backup. Call this before uploading the entries up to `index`.
     pub(super) async fn announce(&mut self, index: u64) -> Result<(), BackupError> {
         let epoch = self.backup.node().store().epochs().last().map(note_of);
         self.check_term()?;
@@ -133,8 +134,8 @@ impl Shipper<'_> {
             }
             shared.revision = self.ledger().safe.revision;
         }
-        // Find the time up to which the rollback may have lost writes. Normally that is when this node started. If a
-        // running VM was rolled back, use the current time.
+        // Find the end of the period whose writes the rollback may have lost. Normally the period ends when this node
+        // started. If a running VM was rolled back, it ends now.
         let running_ms = if node.withheld().is_unchecked() { millis(self.backup.inner.started.elapsed()) } else { 0 };
         let (line, revision, until_ms) =
             (fresh_cluster_id(node.tasks()), node.store().revision(), self.backup.now_ms().saturating_sub(running_ms));
@@ -160,8 +161,9 @@ impl Shipper<'_> {
             Ok(())
         };
         self.confirm_location().await?;
-        // Close the cluster's other backup folders, unless a running copy of the cluster has closed this leader's
-        // folder while it was in use. The two clusters would otherwise keep closing each other's folders forever.
+        // Mark the cluster's other backup folders as closed, so that no leader continues them. Skip this if a running
+        // copy of the cluster has just closed this leader's folder. Otherwise the two clusters would keep closing each
+        // other's folders forever.
         if self.shipped.is_none() || !closed::is_closed(&**self.backup.target(), &self.line).await? {
             self.close_other_lines(&line).await?;
         }
@@ -179,7 +181,7 @@ impl Shipper<'_> {
         self.note_alive(time_ms).await
     }
 
-    /// Marks the previous backup folder as closed, and records it as the parent of the current folder. Idempotent.
+    /// Records in the backup that the current folder has replaced the previous one. Idempotent.
     pub(super) async fn link_line(&self, notes: &[Note]) -> Result<(), BackupError> {
         let (record, target) = (self.record(), &**self.backup.target());
         let Some(parent) = record.ancestors.first().filter(|_| record.line == self.line) else { return Ok(()) };
@@ -211,10 +213,10 @@ impl Shipper<'_> {
         Ok(related)
     }
 
-    /// Marks the backup folders created by earlier rollbacks as closed.
+    /// Marks the backup folders from earlier rollbacks as replaced by the new folder `line`.
     ///
-    /// Otherwise a cluster started from an old disk image would keep using one of them. That cluster would never see
-    /// the purges and other changes in the new folder `line`.
+    /// Without the mark, a cluster started from an old disk image would keep using one of those folders. It would then
+    /// never see the purges and other changes in `line`.
     async fn close_other_lines(&self, line: &str) -> Result<(), BackupError> {
         let target = &**self.backup.target();
         for (other, outline) in self.lines_of_cluster().await? {

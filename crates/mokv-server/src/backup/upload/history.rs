@@ -88,11 +88,11 @@ impl Backup {
         Ok(())
     }
 
-    /// Tests which snapshots cannot be decrypted because their key is missing. Maps the log index of each tested
-    /// snapshot to `true` if it is unreadable.
+    /// Finds the snapshots that cannot be restored because their encryption key is missing. Maps the log index of each
+    /// tested snapshot to `true` if it is unreadable.
     ///
-    /// A snapshot's result also holds for the log objects that follow it, because the leader uploads a new snapshot
-    /// whenever the key changes.
+    /// The log objects after a snapshot need no test of their own, because the leader uploads a new snapshot whenever
+    /// the key changes.
     async fn under_lost_keys(
         &self,
         folder: &str,

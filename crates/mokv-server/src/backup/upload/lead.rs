@@ -20,8 +20,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum backoff between failed attempts.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// The pause after a check, as a multiple of the check's duration. During the pause, only urgent requests trigger
-/// another check, so that checks cannot delay uploads.
+/// After a check of the backup, the leader pauses for this many times as long as the check took. During the pause, only
+/// urgent requests trigger another check, so that checks cannot delay uploads.
 const REST_PER_CHECK: u32 = 4;
 
 /// Polling interval while waiting for the store.
@@ -53,9 +53,9 @@ pub(in crate::backup) struct Shipper<'a> {
     pub(in crate::backup) had_record: bool,
     /// Whether this leader has ever seen a snapshot in its backup folder.
     pub(super) had_base: bool,
-    /// The highest log index that this leader or its predecessors can have uploaded.
+    /// Upper bound for the log indexes that this leader and earlier leaders have uploaded.
     pub(in crate::backup) index_max: u64,
-    /// The latest [`Note::Epoch`] that this leader has written.
+    /// The last [`Note::Epoch`] marker that this leader uploaded. It identifies the log entries that this leader wrote.
     pub(in crate::backup) epoch: Option<Note>,
     /// The number of purges in the list that this leader last uploaded.
     pub(in crate::backup) purges: Option<u64>,
@@ -65,7 +65,7 @@ pub(in crate::backup) struct Shipper<'a> {
     pub(in crate::backup) last: Option<LogId>,
     /// When this leader last uploaded log entries.
     pub(in crate::backup) logged: Option<Instant>,
-    /// The latest [`Note::Alive`], and the time at which this leader wrote it.
+    /// The last heartbeat ([`Note::Alive`]) that this leader wrote to the backup, and when it was written.
     pub(in crate::backup) alive: Option<(Note, Instant)>,
     pub(in crate::backup) logs_since_base: usize,
     /// The last snapshot whose encryption was checked, and the fingerprint of its key.
@@ -74,7 +74,7 @@ pub(in crate::backup) struct Shipper<'a> {
     pub(in crate::backup) keys: Option<KeyIds>,
     /// Paths of possibly damaged objects to verify at the next check, relative to the cluster's backup folder.
     pub(in crate::backup) suspects: BTreeSet<String>,
-    /// When this leader last scheduled a snapshot because a follower reported damage that the leader could not confirm.
+    /// When this leader last scheduled a snapshot to repair damage that only a follower has seen.
     pub(in crate::backup) obliged: Option<Instant>,
 }
 
@@ -175,7 +175,8 @@ impl Shipper<'_> {
             let wants_upload = asked.iter().any(|request| request.upload);
             let is_urgent = wants_upload || (backoff.is_none() && !self.suspects.is_empty());
             let checks = began >= check_at || is_urgent || (!asked.is_empty() && began >= rested_at);
-            // After a failure, also retry the upload at each health check. Only a successful upload clears the failure.
+            // After a failure, retry the upload whenever the backup is checked, because only a successful upload clears
+            // the error.
             let uploads = began >= upload_at || is_urgent || (checks && backoff.is_some());
             if !checks && !uploads {
                 continue;
@@ -195,7 +196,7 @@ impl Shipper<'_> {
             }
             backoff = error.is_some().then(|| RETRY_MAX.min(2 * backoff.unwrap_or(interval)));
             if let Some(pause) = backoff {
-                // Check before the next upload, because the failed attempt may have partly succeeded.
+                // Check the backup before the next upload, because the failed upload may have partly succeeded.
                 (check_at, upload_at) = (now + pause, now + pause);
                 // Delete expired objects now, in case the upload failed because the backup storage is full.
                 self.backup.inner.expiry_due.notify_one();
@@ -227,8 +228,9 @@ impl Shipper<'_> {
         if checks {
             self.check().await?;
         }
-        // Look for lost purges only in a new backup folder, where this leader has never seen a snapshot. A folder that
-        // was emptied while this node was the leader is not new, and only needs another snapshot.
+        // A new backup folder may follow a restore or a rollback, which can undo purges, so repeat those purges. The
+        // folder counts as new until this leader has seen a snapshot in it. If the folder is emptied later, it only
+        // needs another snapshot.
         if !self.had_base {
             self.repeat_lost_purges().await?;
         }

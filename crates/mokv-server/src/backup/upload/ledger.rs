@@ -6,13 +6,14 @@ use crate::backup::format::names::BaseName;
 use crate::backup::{End, Span};
 use crate::store::{StateHash, Stats, Store};
 
-/// A summary of the store that changes whenever clients change something, but not when leases are renewed.
+/// A summary of the store, used to detect changes that need an upload. Every change by a client alters the summary,
+/// except for lease renewals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::backup) struct Content([u64; 6]);
 
 impl Content {
-    /// The value to use if the backup is behind the store and its exact content is unknown. It never equals the summary
-    /// of a real store.
+    /// Represents a backup that is behind the store and whose exact content is unknown. This value never equals the
+    /// summary of a real store.
     pub(in crate::backup) const OLDER: Self = Self([u64::MAX; 6]);
 
     /// Returns a summary of the store's content, and the statistics that the summary is based on.
@@ -50,8 +51,8 @@ pub(in crate::backup) struct Ledger {
     pub(in crate::backup) history: Option<Vec<Span>>,
     /// Incremented whenever `history` is invalidated. A listing is discarded if this counter changed while it ran.
     pub(in crate::backup) breaks: u64,
-    /// Advice for the operator about purges that a rollback or restore has undone. The advice is normally in the
-    /// replicated state. It is kept here instead while any member runs a release that is too old to store it.
+    /// Advice for the operator about purges that a rollback or restore has undone. Used only during an upgrade, while
+    /// some member is too old to store the advice in the replicated state.
     pub(in crate::backup) purge_advice: Option<String>,
     /// A warning about another backup folder: it lists purges that this cluster has not applied, or its list of purges
     /// is unreadable.

@@ -57,7 +57,8 @@ impl Found {
 /// Periodically searches the other backup folders for purges, and updates the warning in `Ledger::other_purges`. `own`
 /// is the name of this cluster's backup folder.
 pub(super) async fn run(backup: &Backup, own: &str) {
-    // Wait for the first snapshot. By then, the leader has repeated the purges that this cluster had lost.
+    // Wait for the first snapshot. Before uploading it, the leader repeats any purges that a restore or a rollback has
+    // undone, so those purges cause no warning here.
     drop(backup.inner.ledger.subscribe().wait_for(|ledger| ledger.base.is_some()).await);
     let mut logged = BTreeSet::new();
     loop {
@@ -89,16 +90,16 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
     let began_ms = related.outlines.remove(own).and_then(|outline| outline.began_ms());
     let errors = related.errors.iter().chain(&related.other_errors).map(ToString::to_string).collect();
     let mut found = Found { errors, ..Found::default() };
-    // A folder without marker objects may belong to a cluster that was restored from this one. That cluster would have
-    // a higher revision than ours, so report the folder only in that case.
+    // A folder that has lost its metadata may belong to a cluster that was restored from this one. A restore raises the
+    // revision, so report the folder only if its revision is higher than ours.
     let restored = related.without_notes.iter().filter(|(_, revision)| **revision > store.revision());
     found.errors.extend(restored.map(|(line, _)| format!("{line} has no list of purges")));
     let problem =
         if target.key_ids().await?.is_some() { "not encrypted with this cluster's backup.key" } else { "damaged" };
     for (line, outline) in related.outlines {
-        // Up to `known_until_ms`, this cluster has all purges of this folder. That time is when the cluster started its
-        // own backup folder. It always holds for an ancestor's folder. It holds for any other folder only if the
-        // cluster started its folder because of a restore or a rollback.
+        // Find the time up to which this cluster is known to have all purges of the folder `line`. When the cluster
+        // started its own folder, it already had the purges of its earlier folders. It also took over the purges of
+        // other folders at that time, but only after a restore or a rollback.
         let known_until_ms = began_ms.filter(|_| lines.contains(&line) || !moved_without_loss(&record));
         match fetch_list(target, &format!("{line}/"), &outline).await {
             Ok(Some(list)) => {
@@ -116,8 +117,8 @@ async fn find(backup: &Backup, own: &str) -> Result<Found, TargetError> {
     Ok(found)
 }
 
-/// Returns whether `purge` is missing from `store`. A cluster repeats a user's purge after a restore or a rollback. If
-/// `purge` is such a repeat, looks for the user's original purge instead.
+/// Returns whether `store` lacks the purge that a user originally requested. `purge` may be an automatic repeat of that
+/// purge, made after a restore or a rollback, so the lookup uses the original's time.
 fn lacks_original(store: &Store, purge: &Purge) -> bool {
     let original = Purge { time_ms: purged_by_user_ms(purge), ..purge.clone() };
     // Skip purges that are so old that the store has evicted them from its own list.

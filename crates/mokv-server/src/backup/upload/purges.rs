@@ -55,17 +55,17 @@ impl Shipper<'_> {
         let (node, record) = (self.backup.node(), self.record());
         let is_after_start = node.withheld().is_unchecked();
         let mut lost = self.backup.find_lost_purges(&record.ancestors, &self.line).await?;
-        // A cluster that moved to a new folder without a rollback or a restart has lost no purges. Any purges found may
-        // come from a test copy of the cluster, and must not be repeated here. Keep only the warning about missing
-        // backup folders.
+        // If the backup moved to a new folder without a rollback or a restart, this cluster has lost no purges. Discard
+        // the purges that were found, because they may come from a test copy of the cluster. Keep only the names of the
+        // missing backup folders, for a warning.
         if moved_without_loss(&record) && !is_after_start {
             lost = LostPurges { missing_lines: lost.missing_lines, ..LostPurges::default() };
         }
         if lost.unknown_until_ms <= record.purges_unknown_until_ms {
             lost.unknown_until_ms = 0;
         }
-        // Warn only once about a missing backup folder. The warning reappears if the cluster is restored to a time
-        // before the warning was recorded.
+        // Do not warn again about missing backup folders that the recorded warning already names. A restore to an
+        // earlier time can erase that record, and the warning is then repeated.
         if lost.missing_lines.iter().all(|line| record.purge_advice.contains(line)) {
             lost.missing_lines.clear();
         }
@@ -94,8 +94,8 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Records in the replicated state that the list of purges is incomplete, if a [`Note::UnknownPurges`] in `notes`
-    /// says so. Until all members have been upgraded, only shows a warning in the backup's status.
+    /// Copies a [`Note::UnknownPurges`] marker from `notes` into the replicated state. The marker says that the list of
+    /// purges is incomplete. If a member is too old to store that, only shows a warning in the backup's status.
     pub(super) async fn record_unknown_purges(&self, notes: &[Note]) -> Result<(), BackupError> {
         let unknown_until_ms = self.backup.purges_unknown_until_ms(notes);
         if unknown_until_ms <= self.backup.purges_unknown_until_ms(&[]) {

@@ -37,7 +37,7 @@ pub(in crate::backup) async fn run(backup: &Backup, line: &str) {
             if let Some(error) = error.as_ref().filter(|_| ledger.expiry_error.is_none() && ledger.error.is_none()) {
                 tracing::warn!("{error}");
             }
-            // Hide this error while uploads are failing, because both have the same cause.
+            // Hide the deletion error while uploads are failing, because it has the same cause as the upload error.
             ledger.expiry_error = error.filter(|_| ledger.error.is_none());
         });
         sleep(INTERVAL_MIN).await;
@@ -79,8 +79,8 @@ impl Retention<'_> {
         Ok(())
     }
 
-    /// Returns a lower bound for the age of the newest snapshot. The wall clock may have jumped, so the age is limited
-    /// to the time since this leader first saw the snapshot.
+    /// Returns a lower bound for the age of the newest snapshot. The result never exceeds the time since this leader
+    /// first saw the snapshot, in case the wall clock has jumped ahead.
     async fn elapsed(&mut self, folder: &str, newest: BaseName) -> Result<Elapsed, TargetError> {
         let (_, seen) =
             *self.newest.insert(self.newest.filter(|(known, _)| *known == newest).unwrap_or((newest, Instant::now())));
@@ -92,7 +92,8 @@ impl Retention<'_> {
         })
     }
 
-    /// Deletes outdated `Note` objects, and the parts of snapshots that will never be completed.
+    /// Deletes outdated heartbeat markers, outdated lists of purges, and the parts of snapshots that will never be
+    /// completed.
     async fn delete_abandoned(&self, folder: &str, outline: &Outline) -> Result<(), TargetError> {
         let Outline { catalog, notes } = outline;
         let names = self.target.list(&format!("{folder}base"), "").await?;
@@ -138,8 +139,8 @@ impl Retention<'_> {
         let Expired { parts, proofs, .. } = outline.catalog.expired_after(self.keep_ms(), elapsed);
         let is_left = |base: &BaseName| parts.iter().all(|part| part.base != *base);
         let Some(oldest) = outline.catalog.bases().into_iter().find(is_left) else { return Ok(None) };
-        // Begin with the final part of each snapshot, which marks it as complete. A restore then never picks a snapshot
-        // that is half deleted.
+        // Delete the last part of each snapshot first, because a snapshot without its last part counts as incomplete. A
+        // restore then never picks a half-deleted snapshot.
         for is_last in [true, false] {
             let paths: Vec<String> =
                 parts.iter().filter(|part| part.is_last == is_last).map(|part| part_path(folder, part)).collect();
@@ -183,8 +184,8 @@ impl Retention<'_> {
         }
     }
 
-    /// Deletes expired objects from the backups of this cluster's ancestors, such as the cluster that it was restored
-    /// from. Skips an ancestor that this cluster has not replaced, for example because it is still running.
+    /// Deletes expired objects from older backup folders, such as the folder that this cluster was restored from. Skips
+    /// a folder that this cluster has not replaced, for example because the original cluster is still running.
     async fn expire_ancestors(&self, own: &Catalog, elapsed: Elapsed) -> Result<(), TargetError> {
         // Take the ancestors from the replicated state, because anyone with write access to the backup storage could
         // forge a `Note::Origin`.
@@ -195,8 +196,8 @@ impl Retention<'_> {
             return Ok(());
         }
         let Some(this) = Cluster::read(self.target, self.line.to_owned()).await? else { return Ok(()) };
-        // Use the age of this cluster's oldest snapshot to decide whether an ancestor's backup has expired. The
-        // ancestor's backup is at least that old.
+        // The older backup folders are at least as old as this cluster's oldest snapshot. Use that snapshot's age to
+        // decide whether they have expired.
         let age_ms = own.ages(elapsed).first().copied().unwrap_or(0);
         for id in ancestors {
             let folder = format!("{id}/");

@@ -29,8 +29,8 @@ const OBJECT_BYTES: usize = 4 << 20;
 /// Upload interval when the only new log entries are housekeeping, such as lease renewals.
 const QUIET_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A snapshot is uploaded ahead of schedule once the log has grown by this many bytes, or by the size of the latest
-/// snapshot if that is larger.
+/// Growth of the log, in bytes, that triggers an early snapshot upload. If the latest snapshot is larger than this, its
+/// size is the threshold instead.
 const BASE_LOG_BYTES_MIN: u64 = 64 << 20;
 
 /// A new snapshot is uploaded if the newest one is dated more than this many milliseconds in the future.
@@ -66,9 +66,11 @@ impl Shipper<'_> {
     /// Takes a snapshot of the current state and uploads it to the backup.
     pub(in crate::backup) async fn add_base(&mut self) -> Result<(), BackupError> {
         let (node, ledger) = (self.backup.node(), &self.backup.inner.ledger);
-        // Append a log entry first, so that this snapshot has a higher index than all earlier ones. If encryption has
-        // just been turned on, the entry is uploaded in an encrypted object, whose state hash authenticates the older,
-        // unencrypted objects. A failed append is harmless.
+        // Append a log entry first, so that this snapshot has a higher index than all earlier ones. A failed append is
+        // harmless.
+        //
+        // The entry also helps if encryption has just been turned on. It is uploaded encrypted, with a hash of the
+        // store's state. A restore uses that hash to verify the older, unencrypted objects.
         if node.log().has_room() {
             drop(node.propose(Group::new([&command::expire_keys()])).await);
         }
@@ -99,8 +101,8 @@ impl Shipper<'_> {
             return Err(error);
         }
         tracing::info!(revision = base.revision, "uploaded a new snapshot to the backup");
-        // Resume the log uploads at the first entry after the snapshot. If earlier entries were never uploaded, they
-        // cannot be used any more, so the backup gets a gap.
+        // If the log uploads are behind the snapshot, resume them at the first entry after it. The skipped entries are
+        // never uploaded, which leaves a gap in the backup's log.
         if self.shipped < Some(base.index) {
             (self.shipped, self.last) = (Some(base.index), None);
             ledger.send_modify(Ledger::forget_history);
@@ -147,7 +149,8 @@ impl Shipper<'_> {
         self.ledger().base.is_some() && !self.is_purged()
     }
 
-    /// Uploads new log entries if the interval has passed, so that a large snapshot does not hold them up.
+    /// Uploads new log entries if an upload is due. Called while a snapshot is taken or uploaded, so that a large
+    /// snapshot does not delay the backup of new writes.
     async fn keep_logging(&mut self) -> Result<(), BackupError> {
         let is_due = self.logged.is_none_or(|at| at.elapsed() >= self.backup.inner.options.interval);
         if is_due && self.can_log() && self.has_news() { self.add_log().await } else { Ok(()) }

@@ -55,7 +55,8 @@ pub struct View<'a> {
     pub last_seen: &'a LastSeen,
     /// Nodes to skip for now, because a recent attempt to add or update them failed.
     pub deferred: &'a BTreeSet<NodeId>,
-    /// Voters that would be worse leaders than this node, or recently lost the leadership because they led poorly.
+    /// Voters that should not get the leadership. Each is less healthy than this node, or was recently replaced as an
+    /// unhealthy leader.
     pub unfit: &'a BTreeSet<NodeId>,
     /// Whether to allow an even number of voters, as etcd does, instead of demoting one.
     pub keeps_even_voters: bool,
@@ -549,7 +550,8 @@ impl<'a> Cluster<'a> {
         let possible = self.policy.max_voters.min(stay.len() + ready.len());
         let odd = if possible.is_multiple_of(2) { possible.saturating_sub(1) } else { possible };
         let mut ranked: Vec<&Standing<'_>> = stay.into_iter().chain(ready).collect();
-        // Never reduce two voters to one. A single voter grows directly to three, once two learners are ready.
+        // The number of voters is normally odd, but two existing voters are never reduced to one. A cluster with one
+        // voter waits until two learners are ready, and then promotes both.
         let present = self.voters().count().min(possible);
         let kept = if self.view.keeps_even_voters { present } else { present.min(2) };
         let seats = odd.max(kept).max(fixed).max(1).min(ranked.len());

@@ -47,7 +47,8 @@ impl Founders {
         format!("{:016x}{}", self.fingerprint, &random[16..])
     }
 
-    /// Returns whether `cluster_id` starts with this node's fingerprint.
+    /// Returns whether `cluster_id` was created from the same cluster token, members and restored data as this node
+    /// has.
     pub(super) fn accepts(&self, cluster_id: &str) -> bool {
         cluster_id.starts_with(&format!("{:016x}", self.fingerprint))
     }

@@ -18,8 +18,8 @@ use crate::cluster::etcd_mode::EtcdMode;
 use crate::raft::Parts;
 use crate::types::url::host_of;
 
-/// How long a node waits before it forms a single-member cluster. An existing cluster that has the node as a member can
-/// contact the node during this time.
+/// How long a node waits before it forms a single-member cluster. If the node already belongs to another cluster, the
+/// delay gives that cluster time to say so.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval at which a single-member cluster checks whether it conflicts with another cluster and must stop serving.
@@ -29,7 +29,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const LOG_AFTER: Duration = Duration::from_secs(2);
 
 impl Bootstrap {
-    /// Like [`Bootstrap::start`], for a node started with etcd's flags.
+    /// Starts forming or joining a cluster from a static member list. Nodes with etcd's flags use this instead of
+    /// [`Bootstrap::start`].
     pub(crate) async fn start_listed(me: LocalNode, parts: Parts, mode: EtcdMode) -> Result<Self, String> {
         let founders = Arc::new(Founders::of(&parts.raft.membership(), &mode.options.initial_cluster));
         let identity = parts.data_dir.identity();

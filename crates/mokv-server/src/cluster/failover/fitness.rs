@@ -18,16 +18,16 @@ use crate::raft::types::NodeId;
 use crate::raft::{Link, Quality, Raft, Replacement, disk_delay, is_much_slower};
 use crate::types::majority;
 
-/// Timeout for a leadership transfer. If the transfer fails, the followers hear nothing more from the leader, and hold
-/// an election.
+/// Timeout for a leadership transfer. If the transfer fails, the followers get no more heartbeats, so they hold an
+/// election.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay before the leader retries a failed transfer.
 const TRY_AGAIN: Duration = Duration::from_secs(10);
 
-/// How long a large ping may stay unanswered, as a multiple of the ping timeout. After that, a leader whose commits
-/// have stalled transfers the leadership, even if no voter reports a problem. One timeout would be too short, because a
-/// snapshot can saturate a slow link.
+/// Number of ping timeouts after which a link is assumed to drop large packets, if a large test ping is still
+/// unanswered. A leader whose commits have stalled then transfers the leadership, even if no voter reports a problem.
+/// One timeout would be too short, because a snapshot can saturate a slow link.
 const LARGE_LOSS_TIMEOUTS: u32 = 5;
 
 /// A reason to hand over.
@@ -37,9 +37,9 @@ enum Flaw {
     CutLinks,
     PoorLinks,
     SlowDisk,
-    /// Like `CutLinks`, but all voters with better links are temporarily barred from leading.
+    /// The leader cannot reach some voters, and every voter with better links is temporarily barred from leading.
     LastingCut,
-    /// Like `NoProgress`, but all voters that could take over are temporarily barred from leading.
+    /// Commits have stalled, and every voter that could take over is temporarily barred from leading.
     LastingStall,
 }
 
@@ -74,11 +74,11 @@ impl Flaw {
 #[derive(Debug)]
 struct Comparison {
     patience: Duration,
-    /// Whether commits have stopped and a reachable voter is affected. A voter is affected if it reports that it has no
-    /// working leader, or if it lags behind and does not answer large pings.
+    /// Whether commits have stalled and a reachable voter shows a problem with this leader. Either the voter reports
+    /// that it has no working leader, or it lags behind and large packets do not get through to it.
     is_stuck: bool,
-    /// Whether a lagging voter may be catching up. A voter does not count if it misses large pings, cannot store
-    /// entries, or has refused a snapshot.
+    /// Whether any lagging voter may still catch up. That requires a voter that receives large packets, can store
+    /// entries, and has not refused a snapshot.
     has_voter_catching_up: bool,
     disk_delay: Duration,
     down_links: u32,
@@ -88,7 +88,8 @@ struct Comparison {
     other_disks: Vec<Option<Duration>>,
     /// The voters that could take over as leader, each with its number of links on which pings are late or fail.
     successors: Vec<(NodeId, u32)>,
-    /// Like `successors`, for the voters that are temporarily barred from leading.
+    /// The voters that could take over as leader, but are temporarily barred because they recently led poorly. Each is
+    /// paired with its number of links on which pings are late or fail.
     barred: Vec<(NodeId, u32)>,
 }
 
@@ -154,31 +155,34 @@ impl Comparison {
     }
 }
 
-/// Returns the reachable voters that have lacked an entry for at least `age`.
+/// Returns the reachable voters whose log is behind the leader's by at least the duration `age`.
 fn lagging_voters<'a>(raft: &Raft, links: &'a BTreeMap<NodeId, Link>, age: Duration) -> BTreeMap<NodeId, &'a Link> {
     let reachable =
         links.iter().filter(|(_, link)| !link.is_silent(Instant::now())).map(|(voter, link)| (*voter, link));
     reachable.filter(|(voter, _)| raft.lag_of(*voter).is_some_and(|lag| lag.behind >= age)).collect()
 }
 
-/// Returns whether a large ping on `link` has been unanswered for at least `timeouts` times the ping timeout.
+/// Returns whether `link` seems to drop large packets: a large test ping has been unanswered for at least `timeouts`
+/// ping timeouts.
 fn misses_large_pings(link: &Link, timeouts: u32, now: Instant) -> bool {
     link.large_silent_since.is_some_and(|since| now - since >= timeouts * link.patience())
 }
 
 /// Returns whether a voter's health report shows that it can store entries.
 ///
-/// Returns false for a voter on an older release, which sends no report. Large pings cannot show that entries reach
-/// such a voter either, because it answers before it has received the whole ping.
+/// Returns false for a voter on an older release, which sends no report. A large test ping is no substitute for the
+/// report, because such a voter answers before the whole ping has arrived.
 fn can_store(health: Option<Health>, patience: Duration) -> bool {
     health.is_some_and(|health| !health.declines_lead && disk_delay(&health) < patience)
 }
 
 /// If commits have stalled, sends large pings to the lagging voters, to test whether large packets reach them.
 ///
-/// The test is normally delayed, because a voter cannot take over as leader while its ping is unanswered. On a lossy
-/// link, that can last long. The test starts early only if a voter that is barred from leading could take over, because
-/// the result decides whether to ignore the bar.
+/// A voter cannot take over as leader while its ping is unanswered, which can take long on a lossy link. So a voter is
+/// normally tested only after it has lagged for several timeouts.
+///
+/// The test starts sooner if a possible successor is temporarily barred from leading. The leader needs the result to
+/// decide whether to hand over to that successor anyway.
 fn test_links_if_stalled(raft: &Raft, comparison: &Comparison) {
     let overdue = comparison.patience / 4;
     if raft.lag().stalled >= overdue + raft.majority_sync() {

@@ -78,14 +78,14 @@ pub struct Failover {
     /// Notified when this node refuses a pre-vote because the candidate's log is shorter. This node then starts its own
     /// pre-vote.
     is_ahead: Arc<Notify>,
-    /// The suspected leader whose append requests this node is delaying, and the time at which the delay ends.
+    /// The leader whose append requests this node is delaying during a pre-vote, and when the delay ends.
     held_back: Arc<Mutex<Option<(Vote, Instant)>>>,
 }
 
 /// Records that a leader was found to be dead.
 #[derive(Debug, Clone, Copy)]
 struct Gone {
-    /// The vote that elected the leader.
+    /// The leader's term and node ID.
     vote: Vote,
     /// The time at which the leader's exit was detected.
     at: Instant,
@@ -133,14 +133,14 @@ impl Failover {
         self.unserved_since.clone()
     }
 
-    /// Returns the vote that elected the leader of `term`, if that leader's process is known to have exited. Returns
+    /// Returns the term and node ID of the leader of `term`, if that leader's process is known to have exited. Returns
     /// `None` if this node has heard from any leader since the exit.
     pub(crate) fn gone_leader(&self, term: u64) -> Option<Vote> {
         let Gone { vote, at } = (*self.gone.locked())?;
         (vote.term == term && !self.parts.raft.leader_contact().was_after(at)).then_some(vote)
     }
 
-    /// Returns the vote that elected the current leader, if that leader seems absent. A leader seems absent if it has
+    /// Returns the term and node ID of the current leader, if that leader seems absent. A leader seems absent if it has
     /// exited, is suspected of having failed, or has not contacted this node since this node restarted.
     pub(crate) fn absent_leader(&self) -> Option<Vote> {
         let term = self.parts.raft.term();
@@ -148,8 +148,8 @@ impl Failover {
         suspect.or_else(|| self.gone_leader(term)).or_else(|| self.parts.raft.leader_before_restart())
     }
 
-    /// Answers a pre-vote request while the leader seems absent. Unlike a normal pre-vote, it can be granted shortly
-    /// after a heartbeat.
+    /// Answers a pre-vote request while the leader seems absent. Unlike in a normal pre-vote, a recent heartbeat from
+    /// the leader is no reason to refuse.
     pub fn would_vote(&self, request: &VoteRequest) -> VoteResponse {
         let until = Instant::now() + self.parts.raft.links().patience();
         let held_back = self.suspect.borrow().as_ref().map(|suspect| (suspect.vote, until));
@@ -165,8 +165,9 @@ impl Failover {
         VoteResponse { vote, granted, last_log_id: last.as_ref().map(log_id_to_proto) }
     }
 
-    /// Returns the time until which this node delays append requests from `leader`, or `None` if it does not. Voters
-    /// stop appending during a pre-vote, because otherwise their logs could outgrow the candidate's.
+    /// Returns when this node will stop delaying append requests from `leader`, or `None` if it is not delaying them.
+    /// During a pre-vote, new entries could make this node's log longer than the candidate's, and cost the candidate
+    /// this node's vote.
     pub fn holds_back(&self, leader: Option<Vote>) -> Option<Instant> {
         let (suspect, until) = (*self.held_back.locked())?;
         (Some(suspect) == leader && Instant::now() < until && !mutant!(SuspectKeepsAppending)).then_some(until)

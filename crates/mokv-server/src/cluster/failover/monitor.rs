@@ -14,14 +14,14 @@ use crate::raft::types::NodeId;
 use crate::raft::{Leadership, Link, Parts, Quality, Role};
 use crate::store::features::NO_LEASES;
 
-/// A node that cannot reach a majority refuses calls after this multiple of `election-timeout-max`. The delay lets
+/// A node refuses calls once it has not reached a majority for this many times `election-timeout-max`. The delay lets
 /// calls survive a short outage of the whole network.
 const ISOLATED_AFTER: u32 = 2;
 
 /// A leader that this node wants to replace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Suspect {
-    /// The vote that elected the leader.
+    /// The leader's term and node ID.
     pub(super) vote: Vote,
     /// Why the leader is suspected. This text is logged.
     pub(super) reason: String,
@@ -51,7 +51,7 @@ pub(super) struct Monitor {
     suspect: watch::Sender<Option<Suspect>>,
     cut_off: watch::Sender<Option<CutOff>>,
     suspicion: Suspicion,
-    /// The vote of the leader that this node follows.
+    /// The term and node ID of the leader that this node follows.
     followed: Option<Vote>,
     /// The most recently suspected leader, and when the suspicion began. Used to detect a false alarm.
     alarm: Option<(NodeId, Instant)>,
@@ -136,8 +136,8 @@ impl Monitor {
     /// leading for a while.
     fn follow(&mut self, leadership: &Leadership, now: Instant) {
         let leader = leadership.leader.as_ref().filter(|_| matches!(leadership.role, Role::Follower | Role::Learner));
-        // Never suspect the leader if the cluster's feature level is below `NO_LEASES`. Such a leader serves reads from
-        // a lease, so it must not be replaced before the election timeout.
+        // Below the feature level `NO_LEASES`, the leader serves reads from a leader lease. Replacing it before the
+        // election timeout would be unsafe, so never suspect it of having failed.
         let leader = leader.filter(|_| self.parts.store.feature_level() >= NO_LEASES);
         let followed = leader.map(|(node_id, _)| Vote { term: leadership.term, node_id: *node_id, committed: true });
         if followed != self.followed {
@@ -184,10 +184,10 @@ impl Monitor {
         Suspect { vote, reason: complaint.describe(&name(vote.node_id), &name(self.parts.caller.node_id)) }
     }
 
-    /// Returns whether this node has no working leader and does not hear from a majority. `least` is the minimum time
-    /// for which a voter must have been silent.
+    /// Returns whether this node has no working leader and cannot reach a majority. A voter counts as unreachable only
+    /// if it has been silent for at least the duration `least`.
     ///
-    /// A voter that refuses connections is known to be down, so it does not count as silent.
+    /// A voter that refuses connections does not count as unreachable, because it is known to be down.
     fn is_isolated(&self, links: &BTreeMap<NodeId, Link>, least: Duration, now: Instant) -> bool {
         let is_silent = |link: &Link| {
             let since = link.silent_since.filter(|_| !link.is_refused);
@@ -227,8 +227,8 @@ impl Monitor {
         };
         raft.links().announce(if trouble.is_none() { leadership.term } else { 0 }, *self.stopping.borrow());
         let unserved_since = self.note_served(trouble.is_none(), now)?;
-        // Ignore the other voters' health reports during the first timeout after this node lost its leader. If the
-        // leader has failed, they need that long to notice.
+        // After this node loses its leader, ignore the other voters' health reports for one ping timeout. If the leader
+        // has failed, the other voters need that long to notice.
         let noticed = unserved_since.max(self.running_since) + patience;
         // If this node leads, only a voter in a later term proves that the cluster has moved on.
         let least_term = if leadership.is_leader() { leadership.term + 1 } else { 1 };

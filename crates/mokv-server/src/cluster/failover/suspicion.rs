@@ -7,7 +7,8 @@ use tokio::time::Instant;
 use crate::environment::mutants::mutant;
 use crate::raft::transfer_time;
 
-/// The timeout returns to its normal length after this long without a false alarm.
+/// Wrongly suspecting the leader lengthens the failure detection timeout. The timeout returns to normal after this long
+/// without another false alarm.
 const CALM_AFTER: Duration = Duration::from_secs(60);
 
 /// A follower's reason for wanting another leader.
@@ -15,7 +16,7 @@ const CALM_AFTER: Duration = Duration::from_secs(60);
 pub(super) enum Complaint {
     /// The leader is paused, gone or cut off, or does not accept this node's connections.
     Silent,
-    /// The leader answers, but its own connections to this node fail.
+    /// The leader answers pings, but its heartbeats do not reach this node.
     HeartbeatsMissing,
     /// Small pings come back, but large ones do not.
     LargePacketsLost,
@@ -46,7 +47,7 @@ impl Complaint {
 pub(super) struct Signs {
     /// Timeout for the leader's answers on this link.
     pub(super) patience: Duration,
-    /// Whether at least half of the links to other voters are poor too. A new leader would then not help.
+    /// Whether at least half of this node's links to other voters are poor. A new leader would then not help.
     pub(super) is_network_poor: bool,
     /// When the oldest unanswered ping was sent.
     pub(super) silent_since: Option<Instant>,
@@ -54,8 +55,8 @@ pub(super) struct Signs {
     pub(super) large_silent_since: Option<Instant>,
     /// When the leader last answered a ping.
     pub(super) answered: Option<Instant>,
-    /// The time by which all connections to the leader should have recovered from their last stall. Until then, the
-    /// leader is suspected only if pings go unanswered.
+    /// When all connections to the leader should have recovered from the last network stall. Until then, only
+    /// unanswered pings count as a sign that the leader has failed.
     pub(super) resumed: Instant,
     /// When the next heartbeat was due.
     pub(super) heartbeat_due: Instant,
@@ -63,11 +64,11 @@ pub(super) struct Signs {
     pub(super) unacknowledged: Option<(Instant, u64)>,
 }
 
-/// Computes when a follower suspects its leader. Delays caused by the follower itself do not count, and a false alarm
-/// lengthens the timeout.
+/// Tracks the timeouts after which a follower suspects that its leader has failed. Delays caused by the follower itself
+/// do not count. A false alarm lengthens the timeouts.
 #[derive(Debug)]
 pub(super) struct Suspicion {
-    /// Upper limit for the timeout. openraft starts an election after about the same time.
+    /// Upper limit for the failure detection timeout. openraft starts an election after about the same time.
     patience_max: Duration,
     /// When all timeouts were last restarted. They restart when the leader changes, this process stalls, or this node
     /// cannot reach a majority.
@@ -102,7 +103,7 @@ impl Suspicion {
         self.raised.filter(|(_, at)| now - *at < CALM_AFTER).map_or(1, |(factor, _)| factor)
     }
 
-    /// Returns the earliest deadline for a message from the leader, and the complaint to make if that deadline passes.
+    /// Returns the earliest time at which this node will suspect the leader if nothing more arrives, and the reason.
     pub(super) fn first_due(&self, signs: &Signs, now: Instant) -> Option<(Instant, Complaint)> {
         let factor = if signs.is_network_poor { u32::MAX } else { self.factor(now) };
         let patience = signs.patience.saturating_mul(factor).min(self.patience_max);
@@ -118,8 +119,8 @@ impl Suspicion {
             (since.max(receptive_since) + self.patience_max + transfer_time(bytes), Complaint::EntriesMissing)
         });
         let no_heartbeat = no_heartbeat.filter(|_| !mutant!(MissingHeartbeatIgnored));
-        // Each of these three complaints counts only if the leader has answered a ping after the complaint became due.
-        // A frozen leader causes the same symptoms, but should be reported as `Silent`.
+        // These three timeouts count only if the leader has answered a ping since they expired. A frozen leader would
+        // trigger them too, but should be reported as `Silent`.
         let while_answering = [no_heartbeat, no_large, no_entries]
             .map(|complaint| complaint.filter(|(due, _)| signs.answered >= Some(*due)));
         // If several complaints are overdue, return the first in the order of `Complaint`.

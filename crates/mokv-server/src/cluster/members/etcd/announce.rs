@@ -1,4 +1,4 @@
-//! Sends and handles `Announce` requests.
+//! Sends and handles `Announce` requests, with which a node finds the leader and asks to be accepted as a member.
 //!
 //! A node sends `Announce` if it has not joined yet, if its client URLs have changed, or if it has no leader. The
 //! leader verifies the request by calling the node back at its peer URL.
@@ -146,7 +146,8 @@ impl Membership {
         let mut label = EtcdLabel { clients: node.etcd.clone().and_then(|node| node.clients), ..label_of(member) };
         label.added_as_learner |= node.never_votes;
         if label.has_guessed_port {
-            // The member's peer port was guessed during an upgrade. Use the URLs that the node advertises instead.
+            // The member was added during an upgrade, so its peer port had to be guessed. Replace the guess with the
+            // URLs that the node advertises.
             let advertised = node.etcd.iter().flat_map(|node| node.peer_urls.clone()).filter(is_free);
             label.peer_urls = advertised.chain([url.clone()]).sorted().dedup().collect();
             label.has_guessed_port = false;

@@ -1,9 +1,9 @@
 //! Sends and handles `Claim` requests. A claim tells a node that its peer URL belongs to a member of an existing
 //! cluster.
 //!
-//! kubeadm's first member lists only itself in `--initial-cluster`. With an empty data directory, it would form a
-//! second cluster and serve an empty store. A cluster therefore keeps sending claims to the peer URLs of its missing
-//! members. A node that gets a claim serves no cluster of its own (see `bootstrap/listed.rs`).
+//! Claims prevent a second cluster. For example, kubeadm's first member lists only itself in `--initial-cluster`. If it
+//! lost its data directory, it would form a new cluster and serve an empty store. So a cluster keeps sending claims to
+//! its missing members. A node that gets a claim serves no cluster of its own (see `bootstrap/listed.rs`).
 
 use std::collections::BTreeSet;
 
@@ -55,8 +55,8 @@ fn urls_to_claim(mode: &EtcdMode, member: &Member) -> Vec<String> {
         // During an upgrade, the membership has no peer URLs yet, so use those in `--initial-cluster`.
         return mode.options.initial_cluster.members().get(&member.info.name).cloned().unwrap_or_default();
     };
-    // Members named in a snapshot may still be running in the old cluster. Contact them only if the operator has listed
-    // them in `--initial-cluster`.
+    // A restored cluster takes its member list from the snapshot, and those nodes may still be running in the old
+    // cluster. Until such a member has joined, contact it only if `--initial-cluster` lists its URL.
     let is_listed = |url: &String| member.expected_name().is_some() && mode.listed_urls().any(|listed| listed == url);
     label.peer_urls.iter().filter(|url| member.has_started() || member.is_voter || is_listed(url)).cloned().collect()
 }
@@ -77,8 +77,9 @@ impl Membership {
         }
     }
 
-    /// Records a Raft call on the client port. An older release sends its Raft calls there, so a cluster on that
-    /// release probably has this node as a member. A node without data then waits instead of forming a new cluster.
+    /// Records that a Raft call arrived on the client port. Only an older release sends Raft calls there, so this node
+    /// is probably a member of a cluster on that release. If this node has no data, it then does not form a cluster of
+    /// its own.
     pub(crate) fn note_call_on_client_port(&self) {
         if let Some(mode) = self.etcd.as_ref().filter(|_| self.caller.cluster_id.borrow().is_none()) {
             mode.observations().is_called_on_client_port = true;

@@ -77,8 +77,8 @@ impl Membership {
         members.members.iter().filter(is_requested).map(|member| member.node_id).collect()
     }
 
-    /// Saves the IDs of the current voters. If a leader on the old release demotes one, it can then be promoted again
-    /// when the upgrade ends.
+    /// Saves the IDs of the current voters. A leader on the old release may demote a voter, and the saved IDs allow
+    /// promoting that voter again when the upgrade ends.
     pub(super) async fn remember_voters(&self, members: &Members) {
         let promotion = |voter: &Member| EarlyChange {
             kind: Kind::Promote.into(),
@@ -117,7 +117,7 @@ pub(super) fn settle(
 ) {
     let is_unknown = matches!(answer, Err(RequestError::OutcomeUnknown { .. } | RequestError::Unavailable { .. }));
     if is_unknown && change.node_id == 0 {
-        // Keep the record, because the leader may have added the member.
+        // Keep the saved change, because the leader may have added the member despite the error.
         return;
     }
     saved.retain(|old| *old != change);

@@ -1,7 +1,7 @@
 //! Decides each member's peer URLs and role at the end of an upgrade from release `17572ca`.
 //!
-//! If `member add` went to a node that was not upgraded yet, the member's role and peer port are unknown. Such a member
-//! becomes a voter, and may use any peer port on its host.
+//! A node on that release does not record the role and peer port from a `member add` request. A member that was added
+//! through such a node becomes a voter, and may use any peer port on its host.
 
 use mokv_proto::internal::etcd_change::Kind;
 use mokv_proto::internal::{EarlyChange, EtcdLabel};
@@ -59,8 +59,8 @@ pub(super) fn added_as(member: &Member, is_own_url: impl Fn(&String) -> bool, ch
     latest(changes.iter().filter(matches).filter_map(addition)).map(EarlyChange::kind)
 }
 
-/// If the peer port of `member` was only guessed, returns the `urls` that have the member's scheme and host, with any
-/// port. Otherwise returns an empty list.
+/// Returns the `urls` that match a peer URL of `member` in scheme and host, ignoring the port. Returns none unless the
+/// member's peer port had to be guessed during an upgrade.
 pub(super) fn urls_on_same_host(member: &Member, urls: &[String]) -> Vec<String> {
     if !member.info.etcd.as_ref().is_some_and(|label| label.has_guessed_port) {
         return Vec::new();
@@ -70,8 +70,8 @@ pub(super) fn urls_on_same_host(member: &Member, urls: &[String]) -> Vec<String>
     urls.iter().filter(|url| without_port(url).is_some_and(|host| hosts.contains(&host))).cloned().collect()
 }
 
-/// Returns the latest saved `member update` for `member`. An update counts only if its address matches the newest
-/// address that the Raft log has for the member.
+/// Returns the latest saved `member update` for `member`. Ignores updates whose address differs from the member's
+/// newest address in the Raft log.
 fn last_update<'a>(member: &Member, changes: &'a [EarlyChange]) -> Option<&'a EarlyChange> {
     let info = &member.info;
     let address = if info.next_rpc_addr.is_empty() { &info.rpc_addr } else { &info.next_rpc_addr };
