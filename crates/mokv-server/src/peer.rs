@@ -62,8 +62,8 @@ macro_rules! questions {
                 form: Form(FormRequest) -> FormResponse,
                 /// Asks the leader to let the caller join, or to record the caller's client URLs.
                 announce: Announce(AnnounceRequest) -> AnnounceResponse,
-                /// Tells a node that the caller's cluster lists it as a member, so that the node does not serve a
-                /// second cluster of its own.
+                /// Tells a node that it is a member of the caller's cluster. This keeps the node from serving clients
+                /// as a separate single-node cluster.
                 claim: Claim(ClaimRequest) -> ClaimResponse,
             }
         }
@@ -167,8 +167,8 @@ pub enum ConnectionClass {
     Log,
     /// Heartbeats, confirmation rounds, votes and leadership transfers.
     Heartbeat,
-    /// The connection for snapshot transfers. It also carries large pings that test only the outgoing direction of a
-    /// link.
+    /// The connection for snapshot transfers. It also carries the large pings that test whether large packets reach the
+    /// peer. Their responses are small.
     Snapshot,
     /// The connection for forwarding client requests to the leader. It also carries join and admin requests.
     Forward,

@@ -47,7 +47,7 @@ impl TooLong {
 }
 
 impl Limits {
-    /// Checks the sizes of a key and a value that are to be stored. A long key leaves less room for the value.
+    /// Checks the size limits for storing a key and its value: one limit for each, and one for their combined size.
     pub(crate) fn check_pair(&self, key_bytes: usize, value_bytes: usize) -> Result<(), TooLong> {
         TooLong::check("key", key_bytes, self.key_bytes_max)?;
         TooLong::check("value", value_bytes, self.value_bytes_max.min(self.pair_bytes_max().saturating_sub(key_bytes)))

@@ -36,7 +36,7 @@ pub enum PlainClients {
     None,
     /// Those that connect from a loopback address.
     Loopback,
-    /// Any client that connects to an address in [`NodeOptions::plain_listen`].
+    /// Clients that connect to one of the addresses in [`NodeOptions::plain_listen`].
     Listed,
     /// All of them.
     All,
@@ -98,8 +98,8 @@ pub struct NodeOptions {
     pub account_bytes: usize,
     /// Minimum number of bytes by which the log must grow before the next snapshot is taken.
     ///
-    /// A large store raises this threshold to a quarter of the store's size, or to half if its key-value pairs are
-    /// large. The same amount of log is kept after a snapshot, so that lagging members can catch up.
+    /// For a large store, the log must also grow by a quarter of the store's size (by half if the key-value pairs are
+    /// large on average). After a snapshot, that many bytes of log are kept, so that lagging members can catch up.
     pub snapshot_log_bytes: u64,
     /// Size of the change history in bytes. The history serves reads at older revisions, and watches that lag
     /// or start in the past.
@@ -108,11 +108,11 @@ pub struct NodeOptions {
     pub recent_history: RecentHistory,
     /// UID of the Kubernetes pod that this node runs in, if any.
     pub pod_uid: Option<String>,
-    /// Whether this node deletes its data at the next start after leaving the cluster. If set, the node refuses to
-    /// leave while it is the last member.
+    /// Whether this node deletes its data when it restarts after leaving the cluster. Such a node refuses to leave if
+    /// it is the last member, because it would delete the only copy of the data.
     pub rejoins_after_leave: bool,
-    /// Whether it is impossible for a client to pose as a node. True if calls between nodes require a node certificate,
-    /// use a separate port, or are disabled.
+    /// Whether clients are prevented from posing as nodes. That is the case if calls between nodes require a node
+    /// certificate, use a separate port, or are disabled.
     pub requires_tls: bool,
     /// Whether this node refuses to have peers.
     pub is_standalone: bool,
@@ -120,8 +120,8 @@ pub struct NodeOptions {
     pub needs_root_user: bool,
     /// What this node asks of its clients' connections.
     pub clients: ClientPolicy,
-    /// The listen addresses on which [`PlainClients::Loopback`] and `PlainClients::Listed` accept plaintext clients. An
-    /// empty list means all listen addresses.
+    /// The listen addresses that accept clients without TLS. An empty list means all listen addresses. Applies only in
+    /// the modes [`PlainClients::Loopback`] and `PlainClients::Listed`.
     pub plain_listen: Vec<SocketAddr>,
     /// Whether to export metrics under etcd's names, too.
     pub has_etcd_metrics: bool,

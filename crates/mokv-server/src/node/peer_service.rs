@@ -64,11 +64,14 @@ impl PeerService {
     }
 }
 
-/// Decides when the leader's append requests may reach Raft. A request waits while this node is short of disk space, is
-/// about to replace the leader, or is still checking at startup that its disk was not rolled back.
+/// Passes the leader's append requests on to Raft, once this node may accept them. A request waits while this node:
 ///
-/// The stream ends as soon as a request is rejected or only some of its entries are accepted. If a request comes from
-/// an outdated leader, the higher vote is sent on `outdated` before the stream ends.
+/// - is short of disk space,
+/// - is about to replace the leader, or
+/// - is still checking at startup that its disk was not rolled back.
+///
+/// The stream ends at the first request that is not accepted in full. If the leader's term is outdated, a vote from the
+/// newer term is sent on `outdated` first.
 fn authorize(
     node: Node,
     admission: Admission,
@@ -101,8 +104,8 @@ impl Peer for PeerService {
         let admission = Admission::new(self.node.log().clone(), self.node.raft().term_state().clone());
         let (outdated, mut higher_vote) = oneshot::channel();
         let answers = self.node.raft().append(authorize(self.node.clone(), admission.clone(), requests, outdated));
-        // Send the higher vote to an outdated leader, so that it steps down. This node may be the only member that can
-        // still tell it.
+        // If the leader's term is outdated, reply with the newer term, so that the leader steps down. This node may be
+        // the only member that can still tell the leader about that term.
         let rejection = stream::once(async move { higher_vote.try_recv() })
             .flat_map(stream::iter)
             .map(|vote| Ok(AppendResponse { result: Some(AppendResult::HigherVote(vote)) }));
@@ -207,16 +210,16 @@ impl PeerService {
         if request.pre_vote && self.node.raft().is_round_open() {
             return Ok(VoteResponse { vote: self.node.raft().greeting(0).vote, granted: false, last_log_id: None });
         }
-        // Do not delay the vote if the leader seems absent (see `absent_leader`). Raft refuses to vote shortly after a
-        // heartbeat, except in a leadership transfer, so mark the request as a transfer.
+        // If the leader seems absent (see `absent_leader`), vote without delay. Raft normally refuses to vote shortly
+        // after a heartbeat. Marking the request as a leadership transfer bypasses that rule.
         if let Some(leader) = self.node.failover().absent_leader() {
             if request.pre_vote {
                 return Ok(self.node.failover().would_vote(&request));
             }
             request.leadership_transfer_from = Some(leader);
         }
-        // Test the link to the leader with a large ping, because the candidate may have started this election after
-        // large packets were lost.
+        // The candidate may have started this election because large packets from the leader get lost. Test whether
+        // this node's link to the leader loses them too.
         if let Some(leader) = self.node.raft().acknowledged_leader() {
             self.node.raft().links().test_large_packets(leader);
         }

@@ -8,15 +8,16 @@ use tokio::sync::mpsc;
 pub struct Placed {
     /// The follower's number for the write.
     pub number: u64,
-    /// The term that the follower requires, if any. The write must not be proposed in another term.
+    /// The only term in which the leader may propose the write. `None` if the forwarding follower allows any term.
     pub term: Option<u64>,
-    /// Channel that tells the follower the write's log position, so that the follower can commit the write without
-    /// waiting for the leader. `None` if the follower must wait.
+    /// Channel that sends the write's log position to the follower that forwarded the write. The follower can then
+    /// answer its client without waiting for the leader's commit. `None` if the follower must wait for that commit.
     pub follower: Option<mpsc::UnboundedSender<Placement>>,
 }
 
 impl Placed {
-    /// Drops the channel to the follower, which must then wait for the leader to commit the write. Keeps `term`.
+    /// Drops the channel that sends the write's log position to the forwarding follower. The follower must then wait
+    /// for the leader to commit the write.
     pub(super) fn untold(self) -> Self {
         Self { follower: None, ..self }
     }

@@ -204,8 +204,8 @@ impl Proposer {
         self.propose_growing(group, placed, None).await
     }
 
-    /// Like [`Proposer::propose`], for commands that have reserved memory quota. Holds the reservation, `growth`, until
-    /// the commands are applied.
+    /// Proposes `group` and returns its outcomes, like [`Proposer::propose`]. `growth` is the memory quota that was
+    /// reserved for the commands. It is held until they are applied.
     pub(super) async fn propose_growing(
         &self,
         group: Group,
@@ -356,10 +356,10 @@ impl Proposing {
         self.raft.counters().nearest().is_none_or(|nearest| nearest <= NEAR)
     }
 
-    /// Proposes `groups` as one batch in `term`.
+    /// Proposes the commands of all `groups` as one log entry in `term`.
     ///
-    /// `forwarded` lists the writes that a follower has forwarded and may commit without waiting for the leader. Each
-    /// write is paired with its index among the batch's commands.
+    /// `forwarded` lists the writes that came from followers, each with its index among the entry's commands. These
+    /// followers are told where their writes are in the log, so that they need not wait for the leader's commit.
     async fn propose(
         &self,
         groups: Vec<Group>,

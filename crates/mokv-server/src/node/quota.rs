@@ -59,7 +59,7 @@ struct Usage {
     used: u64,
     in_flight: u64,
     quota: u64,
-    /// Amount by which the write that fills the store may overshoot the quota.
+    /// How far a single write may take the store beyond the quota.
     slack: u64,
 }
 
@@ -72,8 +72,8 @@ enum Decision {
 }
 
 impl Usage {
-    /// Decides whether a write fits the quota. `at_most` is the most bytes that the write could add to the store. The
-    /// closure `now` computes how many bytes it would add to the store's current contents.
+    /// Decides whether a write fits the quota. `at_most` is the number of bytes that the write adds to the store in the
+    /// worst case. `now` computes the exact number, assuming that no other write is applied first.
     fn decide(self, at_most: u64, now: impl FnOnce() -> u64) -> Decision {
         let Self { used, in_flight, quota, slack } = self;
         let limit = quota.saturating_add(slack);
@@ -91,8 +91,8 @@ impl Usage {
 }
 
 impl Node {
-    /// Reserves memory quota for `command`. Close to the quota, it may first have to wait for earlier writes to finish,
-    /// to learn whether `command` fits.
+    /// Reserves memory quota for `command`. If the store is nearly full, whether `command` fits can depend on earlier
+    /// writes, so this call may wait for them to finish.
     pub(super) async fn admit_growth(&self, command: &Command) -> Result<Option<Growth>, RequestError> {
         match self.try_admit_growth(std::slice::from_ref(command), false) {
             Some(decided) => decided,
@@ -131,12 +131,12 @@ impl Node {
         if at_most == 0 {
             return Some(Ok(None));
         }
-        // Use the worst-case size for a group of several commands, because they may depend on each other.
+        // For several commands, use the worst-case size, because one command can change how much the next one adds.
         let now = || if let [command] = commands { store.growth(command) } else { at_most };
         let Shared { bytes: counted, waiting, .. } = &*self.inner.in_flight.0;
         loop {
-            // Read the counter before the store's size. A write that is applied in between is then counted twice, which
-            // is safe.
+            // Read the bytes in flight before the store's size. If a write is applied between the two reads, it is then
+            // counted twice instead of being missed.
             let in_flight = counted.load(SeqCst);
             let used = of_voter.map_or_else(|| store.quota_bytes(), |(used, _)| used);
             let usage = Usage { used, in_flight, quota, slack: limits.request_bytes_max as u64 };

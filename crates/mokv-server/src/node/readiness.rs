@@ -69,13 +69,13 @@ impl ReadinessCheck {
         }
     }
 
-    /// Returns the first reason why the node is not ready.
+    /// Runs the readiness checks in order, and returns the first failure.
     async fn check(&self, was_ready: bool) -> Result<(), Readiness> {
         self.check_member().map_err(Readiness::NotReady)?;
         self.check_leader()?;
         self.check_restored()?;
         self.check_progress(was_ready).await?;
-        // Check again, because a new member learns of a pending restore while it catches up.
+        // Check for a pending restore again, because a new member learns of it only while catching up.
         self.check_restored()?;
         self.check_listed().map_err(Readiness::NotReady)?;
         self.stalled_disk().map_or(Ok(()), |stall| Err(Readiness::NotReady(stall)))
@@ -141,8 +141,8 @@ impl ReadinessCheck {
         raft.note_read_index(read_index);
         let mut progress = store.progress();
         let has_caught_up = was_ready || timeout(TICK, progress.wait_for(|now| now.covers(read_index))).await.is_ok();
-        // If a majority of the voters have full disks, writes are stuck on every node. Stay ready then, so that clients
-        // can still read.
+        // If too many voters have full disks to form a quorum, writes are stuck on every node. Stay ready in that case,
+        // so that clients can still read.
         let serves_reads = self.shortage.borrow().of_disk && progress.borrow().covers(read_index);
         let why = match raft.is_leader() {
             _ if serves_reads || (has_caught_up && !raft.lag().is_excessive) => return Ok(()),
@@ -150,8 +150,8 @@ impl ReadinessCheck {
             false if self.parts.log.has_room() => "the node is missing recent writes",
             false => "the disk is full, so the node is missing recent writes",
         };
-        // `Behind` ends the clients' watches, so report it only if a committed entry is still waiting to be applied.
-        // Otherwise, the watches are up to date.
+        // Report `Behind` only if this node has not applied all committed entries. That status ends the clients'
+        // watches, which is needless while they are up to date.
         let misses_commits = raft.progress().committed > progress.borrow().applied.map_or(0, |at| at.index);
         let why = self.with_disk(why.into());
         Err(if misses_commits { Readiness::Behind(why) } else { Readiness::NotReady(why) })

@@ -53,10 +53,11 @@ impl HistoryFile {
         self.data_dir.snapshot_dir().join(FILE_NAME)
     }
 
-    /// Returns the ID of the node's latest start. The history file is loaded only if it was saved with this ID.
+    /// Returns the number of the node's latest start. The history file stores this number, and is ignored if it
+    /// differs.
     ///
-    /// The node deletes the file at every start, so a different ID means that an older release has run in between. That
-    /// release may have purged values that the file still contains.
+    /// A mismatch means that an older release, which does not delete the file at startup, has run since the file was
+    /// saved. That release may have purged values that the file still contains.
     fn start(&self) -> u64 {
         self.data_dir.identity().incarnations.start().number
     }
@@ -100,7 +101,7 @@ impl HistoryFile {
     }
 }
 
-/// Writes the file. Returns `false` if the deadline passed before all changes were written.
+/// Writes the history file. Returns `false` if the deadline passed before all changes were written.
 async fn write(
     disk: &dyn Disk,
     path: &Path,

@@ -18,7 +18,7 @@ use crate::types::error::RequestError;
 /// Maximum random delay before a stale watch is ended. It keeps the clients from all reconnecting at once.
 const SPREAD: Duration = Duration::from_millis(250);
 
-/// Reason why this node cannot serve. Later variants are more serious for watches, and compare as greater.
+/// Reason why this node cannot serve, ordered from the least to the most serious effect on watches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Staleness {
     /// This node cannot serve some calls, but its watches are up to date.
@@ -63,7 +63,7 @@ impl Node {
         self.inner.staleness.borrow().filter(|staleness| *staleness >= least)
     }
 
-    /// Waits until this node is stale, plus a short random delay.
+    /// Waits until this node's staleness is at least as serious as `least`, and then for a short random delay.
     pub(crate) fn until_stale(&self, least: Staleness) -> impl Future<Output = Staleness> + Send + use<> {
         let (mut staleness, tasks) = (self.inner.staleness.clone(), self.tasks().clone());
         async move {

@@ -46,8 +46,8 @@ impl Node {
         }
     }
 
-    /// Waits until this node must no longer take part in its cluster, and returns the reason. The reason is persisted,
-    /// so that later starts fail without contacting the peers.
+    /// Waits until this node is barred from its cluster, for example because it runs on an old copy of its data.
+    /// Returns the reason, and saves it to disk so that later starts fail without contacting the peers.
     async fn refused(&self) -> String {
         let mut refused = self.starts().refused();
         // `wait_for` cannot fail, because `self` owns the sender.

@@ -1,8 +1,9 @@
 //! Tracks the old revisions that clients may not read after startup, because they may contain purged values.
 //!
-//! A purge erases the old values of a key, but rolling back the disks brings them back. The node therefore
-//! blocks reads of old revisions until the backup has been checked for purges that were undone in this way.
-//! `backup/purge_wait.rs` decides which revisions to block, and `Gate` blocks the reads.
+//! A purge permanently erases the old values of a key. If all disks are rolled back to an earlier state, those values
+//! come back, but the backup still records the purge. The node therefore blocks reads of old revisions until the backup
+//! has been checked for such lost purges. `backup/purge_wait.rs` decides which revisions to block, and `Gate` blocks
+//! the reads.
 
 use mokv_proto::phrases::WITHHELD;
 use tokio::sync::watch;
@@ -10,22 +11,23 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::types::error::RequestError;
 
-/// Value of `State::before` that blocks reads of all old revisions. Used until the node has replayed its log, which may
-/// contain purged values.
+/// Value of `State::before` that blocks reads of all old revisions. It is used until the node has replayed its log,
+/// because the log may contain values that a purge has since erased.
 const ALL: u64 = u64::MAX;
 
-/// The old revisions that clients may not read yet, because they may contain purged values. Empty by default. Cheap to
-/// clone.
+/// The old revisions that clients may not read yet after startup. A disk rollback may have brought back values in them
+/// that a purge had erased. Empty by default. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct Withheld(watch::Sender<State>);
 
 #[derive(Clone, Copy, Default)]
 struct State {
     before: u64,
-    /// Whether the check of the backup for purges is overdue. If so, reads of unchecked revisions fail instead of
-    /// waiting.
+    /// Whether reads of old revisions have been blocked for longer than a normal startup takes. If so, they fail at
+    /// once instead of waiting.
     is_overdue: bool,
-    /// Whether this node serves old revisions without waiting until the backup has been checked for purges.
+    /// Whether this node serves all old revisions at once, skipping the wait for the startup check. That check makes
+    /// sure that no disk rollback has brought back purged values.
     is_waived: bool,
 }
 
@@ -46,13 +48,14 @@ impl Withheld {
         self.0.send_modify(|state| state.before = state.before.min(revision));
     }
 
-    /// Sets whether the check of the backup for purges is overdue. If so, blocked reads fail instead of waiting.
+    /// Sets whether reads of old revisions have been blocked for longer than a normal startup takes. If so, they fail
+    /// at once instead of waiting.
     pub(crate) fn set_overdue(&self, is_overdue: bool) {
         self.0.send_modify(|state| state.is_overdue = is_overdue);
     }
 
-    /// Sets whether this node serves old revisions before the backup has been checked for purges. Does not affect other
-    /// nodes.
+    /// Sets whether this node serves all old revisions, even though a disk rollback may have brought back purged values
+    /// in them. Does not affect other nodes.
     pub(crate) fn set_waived(&self, is_waived: bool) {
         self.0.send_modify(|state| state.is_waived = is_waived);
     }
@@ -61,25 +64,27 @@ impl Withheld {
         self.0.borrow().oldest_served()
     }
 
-    /// Returns whether the backup still has to be checked for purges that a disk rollback has undone.
+    /// Returns whether the startup check is still pending for any revision. The check uses the backup to make sure that
+    /// no disk rollback has brought back purged values.
     pub(crate) fn is_unchecked(&self) -> bool {
         self.unchecked_before() > 0
     }
 
-    /// Returns the oldest revision that is known to be free of purged values. 0 means that all revisions are.
+    /// Returns the revision below which a disk rollback may have brought back purged values. Returns 0 once this has
+    /// been ruled out for all revisions.
     pub(crate) fn unchecked_before(&self) -> u64 {
         self.0.borrow().before
     }
 
-    /// Returns the oldest revision that clients may read while the check of the backup for purges is overdue. Returns
-    /// `None` if the check is not overdue, or if all or none of the old revisions are blocked.
+    /// Returns the oldest readable revision, if reads of older ones have been blocked for too long after startup.
+    /// Returns `None` otherwise, and also while every revision is still blocked.
     pub(crate) fn overdue_before(&self) -> Option<u64> {
         let state = *self.0.borrow();
         Some(state.oldest_served()).filter(|oldest| state.is_overdue && (1..ALL).contains(oldest))
     }
 
-    /// Returns whether all old revisions are still blocked, because this node has not caught up with a leader in time
-    /// after startup.
+    /// Returns whether reads of all old revisions have been blocked for too long after startup. This happens if the
+    /// node cannot catch up with a leader.
     pub(crate) fn is_all_overdue(&self) -> bool {
         let state = *self.0.borrow();
         state.is_overdue && state.oldest_served() == ALL
@@ -90,8 +95,8 @@ impl Withheld {
         drop(self.0.subscribe().wait_for(|state| state.before == 0).await);
     }
 
-    /// Waits until clients may read `revision`. Fails at `deadline`, or as soon as the check of the backup for purges
-    /// is overdue.
+    /// Waits until clients may read `revision`. Fails at `deadline`. Fails sooner if old revisions have been blocked
+    /// for longer than a normal startup takes.
     pub(crate) async fn require(&self, revision: u64, deadline: Instant) -> Result<(), RequestError> {
         if revision >= self.oldest_served() {
             return Ok(());

@@ -28,7 +28,8 @@ pub(super) enum FirstMembers<'a> {
 }
 
 impl FirstMembers<'_> {
-    /// Returns the initial membership. For `Listed`, also returns a cluster ID derived from `data`.
+    /// Returns the initial membership. For `Listed`, also returns a cluster ID. The ID is derived from `data`, a
+    /// summary of the restored state, so that all members compute the same ID.
     fn membership(self, node_id: NodeId, data: &str) -> (Membership, Option<u64>) {
         let (voters, nodes, cluster_id): (_, BTreeMap<_, _>, _) = match self {
             Self::Alone { info, expected } => {
@@ -46,8 +47,8 @@ impl FirstMembers<'_> {
     }
 }
 
-/// Returns the etcd metadata of the members in the store's membership, skipping members without a name. Empty unless
-/// the cluster was started with etcd's flags.
+/// Returns the etcd metadata of each named member that is recorded in `store`. The result is empty unless the cluster
+/// was started with etcd's flags.
 pub(super) fn labels_in(store: &Store) -> Vec<EtcdLabel> {
     let Some(Ok(stored)) = store.checkpoint().map(|state| decode_membership(state.membership())) else {
         return Vec::new();

@@ -101,8 +101,8 @@ pub async fn restore_from(
         labels,
         notes,
     } = read(tasks, disk, source).await?;
-    // This node's address stays empty, because it is unknown until the node starts. If the old cluster had several
-    // members, expect them to rejoin. If it had only one, this node replaces that member.
+    // Leave this node's address empty, because it is unknown until the node starts. If the old cluster had several
+    // members, expect them to rejoin. If the old cluster had a single member, this node replaces it.
     let info = MemberInfo::new(initial_member.name.clone(), String::new());
     let expected = if labels.len() > 1 { &labels[..] } else { &[] };
     let skipped = initial_member.revisions_skipped;
@@ -133,9 +133,10 @@ pub async fn restore_from(
 /// The contents of a snapshot file or a continuous backup, loaded into memory.
 struct Contents {
     restored: Restored,
-    /// The highest revision reached by any cluster that used the backup location. `None` for a snapshot file.
+    /// The highest revision that any cluster using this backup location has reached. The restored cluster can skip past
+    /// it to avoid reusing revisions. `None` for a snapshot file.
     highest_revision: Option<u64>,
-    /// The old cluster's members, if they had peer URLs.
+    /// The etcd metadata of the old cluster's members. Empty if that cluster did not use etcd-style peer URLs.
     labels: Vec<EtcdLabel>,
     notes: Vec<String>,
 }

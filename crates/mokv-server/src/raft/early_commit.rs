@@ -28,8 +28,9 @@ impl Raft {
         let (synced, term_state, log) = (self.log.when_synced(batch), self.term_state.clone(), self.log.clone());
         async move {
             let entry = log_id_to_proto(&synced.await.ok()?);
-            // If the follower's disk fills up, the entries that it still lacks must fit into its emergency disk space.
-            // They may use only half of that space, because a new leader's entries need the rest.
+            // Allow an early commit only if a follower could still store the entry after its disk fills up. The entries
+            // that the follower lacks must therefore fit into half of its emergency disk space. The other half is
+            // reserved for a new leader's entries.
             let fits = |index| log.bytes_since(index) <= log.allowance_bytes() / 2;
             let can_commit = term_state.acknowledged_with_room().is_some_and(fits) || mutant!(AnnounceAlways);
             (can_commit && term_state.announce(entry)).then_some(entry)

@@ -1,8 +1,8 @@
 //! Keeps a new election from interrupting one that is still running.
 //!
 //! A vote takes two disk syncs on the candidate and two on the voter. On slow disks, that exceeds the election timeout,
-//! so no election would ever finish. After voting, a node therefore treats the election as running ("open") for a
-//! while. It neither requests nor grants pre-votes during that time.
+//! so each election would be interrupted by the next. After voting, a node therefore treats the election as running
+//! ("open") for a while. It neither requests nor grants pre-votes during that time.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -21,8 +21,8 @@ pub(super) const ROUND_MAX: Duration = Duration::from_secs(10);
 /// Tracks whether the last election in which this node voted is still running. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct ElectionRound {
-    /// The initial backoff for the extra time that an election gets to finish. Each failed election increases that
-    /// time.
+    /// The initial value of `State::backoff`, which gives elections more time after each failure. The backoff is reset
+    /// to this value after a successful election.
     first_backoff: Backoff,
     state: Arc<Mutex<State>>,
     /// The term of the latest vote. Updated before the vote is written to disk.

@@ -50,8 +50,8 @@ impl Raft {
             .vote
             .as_ref()
             .ok_or_else(|| tonic::Status::invalid_argument("the request is missing the `vote` field"))?;
-        // Older releases do not say which leader started a leadership transfer. Assume that it was the leader that this
-        // node currently follows.
+        // A vote request from an older release does not say which leader started the leadership transfer. In that case,
+        // assume this node's current leader.
         let own_vote = || request.leadership_transfer.then(|| self.raft.metrics().borrow_watched().vote);
         let question = VoteRequest {
             vote: vote_from_proto(vote),

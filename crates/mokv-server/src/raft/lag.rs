@@ -2,7 +2,8 @@
 //!
 //! Each node compares its applied index with its latest read index and with the other voters' applied indexes. The
 //! leader compares its applied index with the end of its log, and also tracks each member's acknowledgements.
-//! Readiness, watches, `mokv doctor`, the alerts and the choice of the next leader all use this measure.
+//!
+//! The lag is used by the readiness check, watches, `mokv doctor`, the alerts and the choice of the next leader.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -18,19 +19,18 @@ use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::store::Position;
 
-/// Multiplier of the lag limit for a node that is behind but still making progress. A stalled node gets the plain
-/// limit.
+/// A node that is still making progress may lag this many times as long as a node that has stalled.
 const BEHIND_TIMES: u32 = 4;
 
-/// The lag limit includes the time for this many disk syncs. An entry may wait for the sync in progress, and then for
-/// its own sync.
+/// Number of disk syncs whose duration is added to the tolerated replication lag. An entry may have to wait for two:
+/// the sync in progress, and then its own.
 const SYNCS: u32 = 2;
 
-/// Maximum number of log positions to track for one node. Newer ones are dropped, because the oldest determines the
-/// lag.
+/// Maximum number of log positions that are tracked while a node has yet to reach them. At the limit, new positions are
+/// ignored, because only the oldest one determines the node's lag.
 const GOALS_MAX: usize = 256;
 
-/// Lowest link speed that is tolerated, in bytes per second.
+/// Slowest link speed that the replication timeouts allow for, in bytes per second.
 const BYTES_PER_SECOND_MIN: f64 = 400_000.0;
 
 /// Returns the time needed to send an append request of `bytes` bytes over the slowest tolerated link.
@@ -100,7 +100,7 @@ fn position(LogId { term, index }: LogId) -> Position {
 }
 
 impl Raft {
-    /// Records a read index that this node should apply.
+    /// Records a read index for measuring lag. This node counts as behind until it has applied `entry`.
     pub fn note_read_index(&self, entry: LogId) {
         self.lags.lock().entry(self.node_id).or_default().add(position(entry), Instant::now());
     }

@@ -66,7 +66,8 @@ pub struct Replacement {
     pub term: u64,
     /// What this node has observed.
     pub reason: String,
-    /// Whether this node has found the leader unhealthy. False if the leader has exited or handed over, for example.
+    /// Whether the leader is being replaced because it is unhealthy. False for other reasons, such as an exit or a
+    /// handover.
     pub is_unfit: bool,
 }
 
@@ -140,11 +141,11 @@ impl Raft {
         vote.committed.then_some(vote.leader_id.voted_for)
     }
 
-    /// Returns the vote of the leader that this node followed before restarting. Returns `None` once any leader has
-    /// contacted this node.
+    /// Returns the ID and term (openraft's `Vote`) of the leader that this node followed before restarting. Returns
+    /// `None` once any leader has contacted this node.
     ///
-    /// After a restart, openraft neither votes nor campaigns for a while, to protect that leader's lease reads. mökv does
-    /// not use openraft's lease reads, so fast failover skips the wait.
+    /// Fast failover uses this to replace that leader sooner. After a restart, openraft would otherwise wait before it
+    /// votes or campaigns. That wait only protects openraft's own lease reads, which mökv does not use.
     pub(crate) fn leader_before_restart(&self) -> Option<internal::Vote> {
         let vote = self.raft.metrics().borrow_watched().vote;
         let is_following = vote.committed && vote.leader_id.voted_for != self.node_id;
@@ -270,8 +271,8 @@ pub(super) async fn publish_leadership(
             last_settled = settled;
             leadership(&metrics, is_stop_requested.load(Ordering::SeqCst))
         };
-        // Do not read the term from openraft. It reports a new term only after saving its vote, which never happens on
-        // a hung disk.
+        // Read the latest term from `entered`, because openraft reports a new term only after saving its vote. With a
+        // hung disk, openraft would never report it.
         let term = *entered.borrow_and_update();
         if now.is_leader() && term > now.term {
             (now.role, now.leader, now.term) = (Role::Follower, None, term);

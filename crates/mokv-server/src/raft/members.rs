@@ -217,10 +217,11 @@ impl Raft {
         self.raft.initialize(members).await.map_err(|error| ChangeError::Refused(error.to_string()))
     }
 
-    /// Like [`Raft::initialize`], for nodes that were all restored to the same state with the membership `restored`.
+    /// Initializes a cluster whose nodes were all restored to the same state. `restored` is the membership in that
+    /// state.
     ///
-    /// openraft can initialize only an empty log, and a restored log is not empty. Each node therefore appends the same
-    /// membership entry, as if it came from a leader with ID 0. No real node has that ID.
+    /// [`Raft::initialize`] cannot be used, because openraft can initialize only an empty log. Instead, each node
+    /// appends the same membership entry, as if it came from a leader with ID 0. No real node has that ID.
     pub(crate) async fn initialize_restored(
         &self,
         restored: &Members,
@@ -237,14 +238,15 @@ impl Raft {
         let request =
             AppendEntriesRequest { vote, prev_log_id: restored.log_id, entries: vec![entry], leader_commit: None };
         match self.raft.append_entries(request).await.map_err(|error| refused(&error))? {
-            // A higher vote means that the cluster is already initialized and has held an election.
+            // `HigherVote` counts as success. It means that the cluster is already initialized and has held an
+            // election.
             Ok(_) | Err(AppendError::HigherVote(_)) => Ok(()),
             Err(conflict) => Err(refused(&conflict)),
         }
     }
 
-    /// Returns whether the cluster has yet to switch its Raft traffic to etcd-style peer URLs. That is the case if two
-    /// or more members lack a peer URL, in either the latest or the committed membership.
+    /// Returns whether the cluster still has to switch its Raft traffic to etcd-style peer URLs, because at least two
+    /// members have no peer URL yet. Checks both the latest and the committed membership.
     pub(crate) fn has_members_without_peer_urls(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

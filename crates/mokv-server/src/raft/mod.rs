@@ -272,8 +272,8 @@ impl Raft {
         if !is_follower || vote.leader_id.term != committed.term {
             return;
         }
-        // Skip a commit index that is already known. The code below simulates a heartbeat, which resets the election
-        // timer. If every read did that, a steady stream of reads could prevent an election for ever.
+        // Return early if the commit index is already known, because the code below resets the election timer. Reads
+        // call this function, so a steady stream of reads could otherwise prevent an election for ever.
         if self.learnt.fetch_max(committed.index, Ordering::Relaxed) >= committed.index && !mutant!(OldNewsRenewsTimer)
         {
             return;

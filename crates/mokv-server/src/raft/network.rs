@@ -50,8 +50,8 @@ use crate::raft::metrics::ConsensusMetrics;
 use crate::raft::snapshot::{SnapshotInfo, SnapshotReader, Snapshots};
 use crate::store::Store;
 
-/// Timeout for a heartbeat, in heartbeat intervals. openraft sends no heartbeat while one is pending, so a lost heartbeat
-/// must fail before the follower's election timeout.
+/// Timeout for a heartbeat, in heartbeat intervals. It must be shorter than the election timeout, because openraft
+/// sends the next heartbeat only after the previous one has been answered or has timed out.
 const HEARTBEAT_TIMEOUT_INTERVALS: u32 = 3;
 
 /// Timeouts for Raft RPCs.
@@ -314,7 +314,7 @@ impl MemberClient {
 
     /// Logs when the replication connection to the member fails or recovers. Repeated failures are only logged once.
     fn note_reachable(&mut self, error: Option<&Status>) {
-        // Skip members without an address, because they have not started yet.
+        // Log nothing for a member without an address, because it has not started yet.
         if self.class != ConnectionClass::Log || self.address.is_empty() || self.reachable == Some(error.is_none()) {
             return;
         }
@@ -340,9 +340,10 @@ impl MemberClient {
         pre_vote: bool,
         option: &RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        // Campaign only above the highest term that the other members reported when this node started. This node may
-        // already have voted in the terms up to that one, and a disk rollback may have erased the vote. Winning such a
-        // term could give the term two leaders. So fake a refusal, which makes openraft move on to a higher term.
+        // Do not campaign in a term that another member had already reached when this node started. This node may have
+        // voted in that term and lost the vote in a disk rollback. Winning could then give the term two leaders.
+        //
+        // Instead, return a fake refusal, which makes openraft move on to a higher term.
         if let Some(reported) = self.term_state.reported_term()
             && request.vote.leader_id.term <= reported
         {

@@ -49,8 +49,8 @@ impl Default for RaftOptions {
 impl RaftOptions {
     /// Returns how long the leader may be unresponsive before the followers try to replace it.
     ///
-    /// With read leases, this is a full election timeout instead of `suspect_after`. A paused leader may still trust
-    /// its lease when it resumes, so replacing it sooner would make stale reads more likely.
+    /// This is normally `suspect_after`. With read leases enabled, it is a full election timeout. Replacing the leader
+    /// sooner would make stale reads more likely, because a paused leader may still trust its lease when it resumes.
     pub fn patience(&self) -> Duration {
         let quick = self.suspect_after.filter(|_| self.lease.length.is_zero() || mutant!(LeaseHolderSuspectedEarly));
         quick.unwrap_or(self.election_timeout_max + self.election_timeout_min)
@@ -74,7 +74,7 @@ impl RaftOptions {
             // Keep elections disabled until this node has checked with its peers that it has not lost data (see
             // `rejoin_check`). Before that, it must not vote, even for itself.
             enable_elect: false,
-            // Keep this off, because it makes a restarted leader start an election even while elections are disabled.
+            // Disable leader restore. With it, a restarted leader starts an election even while elections are disabled.
             enable_leader_restore: Some(mutant!(LeaderRestored)),
             ..Config::default()
         }

@@ -1,8 +1,9 @@
 //! Delays lease renewals slightly, so that renewals from many idle keep-alive streams share one log entry.
 //!
-//! Every renewal must be synced to the log, and one sync costs the same for one renewal as for hundreds. Renewals on an
-//! idle stream therefore wait for the next tick: a multiple of `TICK` on the wall clock. All nodes reach a tick at
-//! about the same time. Renewals on a busy stream never wait, because that would limit the stream's rate.
+//! Every renewal must be synced to the log, and one sync costs the same for one renewal as for hundreds. A renewal on
+//! an idle stream therefore waits until the wall clock reaches the next multiple of `TICK`. This makes all nodes send
+//! their renewals at about the same time. Renewals on a busy stream never wait, because that would limit the stream's
+//! rate.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Maximum number of commit indexes from the leader that are remembered until this node applies them. At the limit, a
-/// new index overwrites the most recent one.
+/// Maximum number of read indexes that this node tracks while it has not applied them yet. At the limit, a new index
+/// replaces the most recent one.
 const PENDING_MAX: usize = 16;
 
 /// Consistency level of a read, ordered from weakest to strongest.
@@ -79,8 +79,8 @@ impl<P: Copy + Ord> FreshSince<P> {
         self.pending.push_back((began, index));
     }
 
-    /// Returns when a node that has applied the log up to `applied` was last known to be up to date. Returns `None` if
-    /// this node has not been confirmed as up to date since startup.
+    /// Returns the last time at which this node is known to have been up to date, or `None` if there is no such time
+    /// since startup. `applied` is the node's last applied log position.
     pub fn since(&mut self, applied: P) -> Option<Instant> {
         let covered = self.pending.iter().take_while(|(_, index)| *index <= applied).count();
         let last = self.pending.drain(..covered).next_back().map(|(began, _)| began);

@@ -23,20 +23,20 @@ use crate::raft::ReadIndexError;
 /// deadline.
 const QUEUE_MAX: usize = 64 * 1024;
 
-/// Round-trip time above which rounds overlap.
+/// If the round-trip time exceeds this, a read index request may start before the previous one has finished.
 const DISTANT: Duration = Duration::from_micros(750);
 
 /// Maximum number of read index requests that may start within one network round-trip time.
 const ROUNDS_PER_TRIP: u32 = 16;
 
-/// Minimum time between the starts of overlapping rounds.
+/// Minimum time between the starts of two overlapping read index requests.
 const GAP_MIN: Duration = Duration::from_micros(250);
 
 /// Maximum number of read index requests in flight. It is reached only if responses stop arriving.
 const ROUNDS_MAX: usize = 32;
 
-/// Length of one window for measuring the round-trip time. That time is estimated as the duration of the fastest
-/// request in the current or previous window.
+/// Length of one measurement window for the round-trip time. The fastest read index request in the last two windows
+/// serves as the estimate.
 const PERIOD: Duration = Duration::from_secs(2);
 
 /// Whether a read index request (a round) may start before the previous one has finished.
@@ -44,8 +44,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 pub enum Overlap {
     /// One round at a time.
     Never,
-    /// If the nodes are far apart, a read index request is slow. The next request may then start before the previous
-    /// one has finished.
+    /// Read index requests may overlap, but only if the round-trip time between the nodes is long.
     IfDistant,
 }
 

@@ -142,8 +142,8 @@ impl Node {
         }
     }
 
-    /// Completes shortly after this node runs out of disk space, so that waiting reads can fail and be retried on
-    /// another node.
+    /// Waits until this node has run out of disk space, plus a short grace period. Reads that still lack log entries
+    /// then fail, so that clients can retry on another node.
     async fn stays_behind(&self) {
         let mut log = self.inner.log.status();
         if log.wait_for(|now| !now.has_room).await.is_err() {
@@ -152,8 +152,8 @@ impl Node {
         tokio::time::sleep(CATCH_UP_MAX).await;
     }
 
-    /// Completes shortly after this node starts shutting down, so that reads stop waiting for missing log entries.
-    /// Those entries may never arrive, because a new leader cannot connect to a stopping node.
+    /// Waits until this node starts shutting down, plus a short grace period. Reads that still lack log entries then
+    /// fail. Those entries may never arrive, because a new leader cannot connect to a stopping node.
     async fn stops_behind(&self) {
         let mut draining = self.inner.draining.subscribe();
         // `wait_for` cannot fail, because `self` owns the sender.

@@ -2,9 +2,9 @@
 //! must apply before it serves a linearizable read.
 //!
 //! Concurrent requests are combined by two batchers:
-//! - `any` works on every node. It asks the leader for the index, and in parallel asks the voters to confirm the
-//!   leader's term. If this confirmation fails, it falls back to the `leader` batcher on the leader.
-//! - `leader` works only on the leader, and confirms its leadership with openraft's heartbeats.
+//! - The batcher `any` works on every node. It asks the leader for the index, and in parallel asks the voters to
+//!   confirm the leader's term. If this confirmation fails, it asks the leader to use the second batcher.
+//! - The batcher `leader` works only on the leader, and confirms its leadership with openraft's heartbeats.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -45,7 +45,8 @@ impl ReadSample {
         self.reads.load(Ordering::Relaxed)
     }
 
-    /// Returns the sampled keys, and the number of reads per second that each sample represents.
+    /// Returns the keys of the recently sampled reads, and a scale factor. A key's number of occurrences, multiplied by
+    /// the factor, estimates its reads per second.
     pub fn rates(&self) -> (Vec<Bytes>, f64) {
         let now = Instant::now();
         let noted = self.noted.locked();

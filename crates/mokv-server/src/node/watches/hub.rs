@@ -30,8 +30,8 @@ pub(super) struct Hub {
     states: Slab<State>,
     /// The last revision that the hub has processed completely.
     position: u64,
-    /// The newest revision that the hub has started to process. A watcher must catch up to this revision before it
-    /// sleeps.
+    /// The newest revision that the hub has started to process. A watcher must read up to this revision before it
+    /// sleeps, because the hub may not wake it for these changes.
     begun: u64,
     waiting: usize,
     is_closed: bool,
@@ -193,8 +193,8 @@ impl Hub {
         self.waiting -= 1;
     }
 
-    /// Skips to revision `newest` if no watcher is waiting, and returns the new position. Nothing is missed, because each
-    /// watcher catches up from the history before it waits again.
+    /// If no watcher is waiting, marks all revisions up to `newest` as processed, and returns the last processed
+    /// revision. No change is missed, because each watcher catches up from the history before it waits again.
     pub(super) fn pass_if_idle(&mut self, newest: u64) -> Option<u64> {
         self.is_idle().then(|| {
             self.pass(newest);
@@ -246,7 +246,8 @@ impl Hub {
         self.wake_all(now, wakers);
     }
 
-    /// Wakes all waiting watchers. Each then checks the history for changes after the hub's position.
+    /// Wakes all waiting watchers. Each then reads the history, starting after the last revision that the hub
+    /// processed.
     pub(super) fn wake_all(&mut self, now: Instant, wakers: &mut Vec<Waker>) {
         let (position, states) = (self.position, &mut self.states);
         let mut wake = |group: &mut Group| group.wake(states, now, wakers, |seen| Some(seen.max(position) + 1));

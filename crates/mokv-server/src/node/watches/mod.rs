@@ -195,8 +195,8 @@ impl Shared {
     }
 }
 
-/// Runs one step of `search`, which checks whether a compaction has removed changes that a watcher has not read yet.
-/// Fails if so. Once the search has ended without finding any, returns the revision after which the watcher resumes.
+/// Runs one step of `search`, which checks whether a watcher has lost changes to a compaction. Fails with `Compacted`
+/// if the watcher may have lost any. If it has lost none, returns the revision after which it resumes.
 fn poll_search(search: &mut Search, cx: &mut Context<'_>) -> Poll<Result<u64, Compacted>> {
     match search.step()? {
         Some(seen) => Poll::Ready(Ok(seen)),
@@ -214,9 +214,9 @@ pub struct Watcher {
     cursor: Cursor,
     /// Whether the last batch of changes ended in the middle of a revision.
     is_within: bool,
-    /// Whether the watcher has read all changes so far. If so, its next poll waits in the hub.
+    /// Whether the watcher has read all changes so far. If so, its next poll waits for a new change.
     is_at_end: bool,
-    /// The running check of whether a compaction has removed changes that this watcher has not read yet.
+    /// Checks step by step whether this watcher has lost changes to a compaction. `None` if no check is running.
     search: Option<Search>,
 }
 

@@ -1,8 +1,8 @@
 //! Writes a bbolt database file sequentially. Keeps only one B-tree node per level in memory.
 //!
-//! [`head`] returns the file header, and [`Nodes`] yields the remaining pages. The header holds the position of the
-//! root node, which is written last. So a caller that streams the file encodes the nodes twice: once to find that
-//! position, and once to send them.
+//! [`head`] returns the file header, and [`Nodes`] yields the remaining pages. The header comes first, but it holds the
+//! position of the root node, which comes last. To stream the file, a caller therefore encodes the nodes twice: once to
+//! find that position, and once to send them.
 
 use std::collections::{BTreeMap, VecDeque};
 

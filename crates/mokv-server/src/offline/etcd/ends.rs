@@ -1,8 +1,10 @@
 //! Stores the absolute expiry times of keys in an etcd snapshot, in a bucket that etcd ignores.
 //!
 //! etcd has no expiry times, so the snapshot also attaches each such key to a lease. A restore into mökv replaces that
-//! lease with the original time. Each time is stored under the revision that wrote its key. If etcd overwrites the key,
-//! the revision changes, and the time no longer applies.
+//! lease with the original expiry time.
+//!
+//! The bucket is indexed by the revision at which each key was written. If etcd later overwrites a key, the key gets a
+//! new revision, so its old expiry time no longer applies.
 
 use std::collections::BTreeMap;
 

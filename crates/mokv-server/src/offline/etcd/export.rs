@@ -21,14 +21,15 @@ use crate::store::{Checkpoint, Deadline, Now, Pair, PairsByRevision};
 /// etcd's default for `--quota-backend-bytes`.
 const ETCD_QUOTA_BYTES: u64 = 2 << 30;
 
-/// The bucket that holds the ID and the revision of the mökv cluster that wrote the snapshot. etcd ignores the bucket,
-/// but copies it into its own snapshots.
+/// The bucket that records where a snapshot came from: the mökv cluster's ID, and the store's revision at the time.
+/// etcd ignores the bucket, but copies it into its own snapshots.
 pub(super) const SOURCE_BUCKET: &str = "mokv_source";
 
 /// The bucket that holds the list of purged keys, as one `Purges` message. etcd ignores it.
 pub(super) const PURGES_BUCKET: &str = "mokv_purges";
 
-/// A snapshot in etcd's format that is ready to be sent. It holds no copy of the keys and values.
+/// A snapshot in etcd's format that is ready to be sent. It reads the keys and values from a checkpoint of the store,
+/// instead of copying them.
 pub(crate) struct EtcdExport {
     checkpoint: Checkpoint,
     pairs: PairsByRevision,
@@ -123,7 +124,7 @@ impl EtcdExport {
         Nodes::new(buckets)
     }
 
-    /// Returns all key-value pairs in revision order, each with its database key.
+    /// Returns all key-value pairs in revision order. Each comes with its encoded revision, under which etcd stores it.
     fn keyed_pairs(&self) -> impl Iterator<Item = (Vec<u8>, Pair)> + Send {
         let (mut revision, mut number) = (0, 0);
         self.pairs.iter().map(move |pair| {

@@ -41,7 +41,7 @@ pub(super) fn read(bolt: &Bolt<'_>) -> Option<Vec<internal::Lease>> {
 /// The leases that replace the TTLs of keys. Keys that expire in the same second share a lease.
 pub(super) struct TtlLeases {
     now: Now,
-    /// A lease's ID is this number plus its TTL in seconds.
+    /// Base for the IDs of the generated leases. The lease with a TTL of `n` seconds has the ID `base_id + n`.
     base_id: u64,
     seconds: BTreeSet<u64>,
 }

@@ -24,8 +24,8 @@ const DIGITS: usize = 20;
 pub(super) enum Allocation {
     /// The file is filled with zeros, which makes later syncs faster.
     ///
-    /// The file grows in small steps, to avoid delaying concurrent syncs of the log. The log writer uses the channel to
-    /// say how far the file may grow, in bytes.
+    /// The file grows in small steps, to avoid delaying concurrent syncs of the log. This variant's channel holds the
+    /// size in bytes up to which the log writer currently lets the file grow.
     Zeros(watch::Receiver<u64>),
     /// The space is reserved but not filled, so that each byte is written only once.
     Reserved,

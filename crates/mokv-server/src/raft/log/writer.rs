@@ -87,7 +87,8 @@ pub(super) enum Request {
         vote: Vote,
         done: FlushDone,
     },
-    /// Records that the candidate in the saved vote has won the election. The caller does not wait for this write.
+    /// Records that the election was won by the candidate that this node's saved vote names. The caller does not wait
+    /// for this write.
     Winner {
         vote: Vote,
     },
@@ -286,7 +287,7 @@ impl Writer {
             requests,
             segments: recovered.segments,
             offset: recovered.offset,
-            // The number of times that this segment was synced before the restart is unknown. Assume once per 4 KiB.
+            // The segment's sync count is not saved across restarts, so estimate one sync per 4 KiB written.
             syncs: recovered.offset / 4096,
             last_record: recovered.last_record,
             synced_record: recovered.last_record,

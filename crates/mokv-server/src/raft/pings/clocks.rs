@@ -1,7 +1,7 @@
-//! Estimates the current time on each voter's clocks from the readings in its ping responses.
+//! Estimates what each voter's clocks show now, from the clock readings in the voter's ping responses.
 //!
-//! An estimate is the reading plus the reading's age. The exact age is unknown. It is at most the time since the ping
-//! was sent, and at least the time since the response arrived.
+//! An estimate is a reading plus the time that has passed since it was taken. That time is not known exactly, because
+//! the voter took the reading somewhere between the sending of the ping and the arrival of the response.
 
 use std::time::Duration;
 
@@ -44,10 +44,11 @@ pub(super) fn majority_time(
     times.get(if mutant!(OneClockDecides) { 0 } else { majority(voters) - 1 }).copied()
 }
 
-/// Returns an upper bound for the time on the leader's clocks at `now`. The leader expires keys by these clocks.
-/// Returns `None` if no leader has answered recently.
+/// Returns an upper bound for the time that the leader uses to expire keys, as of `now`. Returns `None` if no leader
+/// has answered a ping recently.
 ///
-/// The bound also holds for a later leader, because the replicated clock (cluster time) pauses during an election.
+/// The bound still holds if the leader has changed since, because the cluster's replicated clock pauses during an
+/// election.
 pub(super) fn leader_time(samples: impl Iterator<Item = Sample>, now: Instant) -> Option<LeaderTime> {
     let recent = samples.filter(|sample| sample.is_recent(now));
     let of_leaders = recent.filter_map(|sample| Some((sample.clocks.leader?, micros(now - sample.sent))));

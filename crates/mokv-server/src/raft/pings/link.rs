@@ -16,7 +16,7 @@ const SILENT_ROUND_TRIPS: u32 = 10;
 /// immediately.
 const ROUND_TRIP_RISE: u32 = 8;
 
-/// Length of the window for measuring how often pings are late, as a multiple of the ping timeout.
+/// Length of the moving average that measures how often pings are late. The unit is one ping timeout.
 const MEMORY: f64 = 25.0;
 
 /// Thresholds for the fraction of time during which pings are late. Above the first, a link is doubtful. Above the
@@ -24,16 +24,16 @@ const MEMORY: f64 = 25.0;
 const DOUBTFUL_SHARE: f64 = 0.03;
 const POOR_SHARE: f64 = 0.1;
 
-/// Maximum weight of one ping in the moving average `late_share`. It is low enough that two isolated stalls do not make
-/// a link `Poor`.
+/// Maximum weight of one ping in the moving average of how often pings are late. With this cap, two isolated stalls are
+/// not enough to rate a link as `Poor`.
 const WEIGHT_MAX: f64 = 0.045;
 
-/// Maximum extra time that the other connections get to recover after pings have stalled, as a multiple of the ping
-/// timeout. Keepalive closes any connection that stalls for longer.
+/// After a network stall, the pings may recover before the other connections to the same voter. This is the maximum
+/// extra time allowed for those connections, in ping timeouts. Keepalive closes a connection that stalls for longer.
 const RESUME_MAX: u32 = 5;
 
-/// The quality of a link, from best to worst. `Doubtful` separates good links from poor ones, so that small random
-/// differences do not cause a leadership transfer.
+/// The quality of a link, from best to worst. `Doubtful` is a margin between `Good` and `Poor`, so that small random
+/// differences between links do not cause a leadership transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Quality {
     /// Pings pass promptly in both directions.
@@ -70,10 +70,10 @@ pub struct Link {
     pub is_refused: bool,
     /// When the last answer arrived.
     pub answered: Option<Instant>,
-    /// The time by which all connections to the voter should have recovered from the last stall.
+    /// The time by which all connections to the voter should have recovered from the last network stall.
     ///
-    /// The other connections may stall for twice as long as the pings did, because TCP doubles its timeout after each
-    /// retransmission.
+    /// This is later than the recovery of the pings. Another connection may stall for twice as long, because TCP
+    /// doubles its timeout after each retransmission.
     pub resumed: Instant,
     /// When the last ping from the voter arrived.
     pub called: Instant,

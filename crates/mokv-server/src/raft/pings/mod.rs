@@ -35,7 +35,7 @@ use crate::store::Position;
 use crate::types::majority;
 use crate::types::units::micros;
 
-/// Minimum number of pings that a follower sends to its leader per ping timeout.
+/// A follower pings its leader at least this many times within one ping timeout.
 const PINGS_PER_PATIENCE: u32 = 4;
 
 /// Interval between pings to a voter other than the leader, in heartbeat intervals.
@@ -44,8 +44,8 @@ const PEER_PING_HEARTBEATS: u32 = 2;
 /// Size of a large ping in bytes. It fills at least one full packet, even with jumbo frames.
 const LARGE_PING_BYTES: usize = 10_000;
 
-/// Initial and maximum length of the ban that keeps a replaced, unhealthy leader from leading again. The length doubles
-/// if the node is replaced again after its ban has expired.
+/// Minimum and maximum time for which a node is barred from leading after it was replaced as an unhealthy leader. The
+/// time doubles if the node becomes leader again afterwards and has to be replaced again.
 const BAR_MIN: Duration = Duration::from_secs(60);
 const BAR_MAX: Duration = Duration::from_secs(3600);
 
@@ -74,7 +74,7 @@ pub struct Links {
 #[derive(Default)]
 struct State {
     links: BTreeMap<NodeId, Link>,
-    /// The bans on nodes that were unhealthy leaders. This node may have one too.
+    /// The nodes that were barred from leading because they were unhealthy leaders. May include this node.
     bars: BTreeMap<NodeId, Bar>,
     served_in_term: u64,
     is_stopping: bool,
@@ -124,7 +124,8 @@ impl Links {
         self.lock().links.get(&voter).cloned()
     }
 
-    /// Returns an upper bound for the leader's clock readings, or `None` if no leader has answered recently.
+    /// Returns an upper bound for the current time on the clocks that the leader uses to expire keys. Returns `None` if
+    /// no leader has answered a ping recently.
     pub(crate) fn leader_time(&self) -> Option<LeaderTime> {
         clocks::leader_time(self.lock().links.values().filter_map(|link| link.clocks), Instant::now())
     }
@@ -158,8 +159,8 @@ impl Links {
         let earlier = state.bars.remove(&node).filter(|bar| now < bar.end + BAR_MAX);
         let length = match earlier {
             None => BAR_MIN,
-            // If the ban is still in force, restart it without doubling its length. While no leader can commit, the
-            // leadership keeps moving between the voters, and doubling at each move would make their bans very long.
+            // If the node is still barred, restart the period without doubling it. Otherwise the periods would grow
+            // very long while no leader can commit, because the leadership then keeps moving between the voters.
             Some(bar) if now < bar.end && bar.start == start => bar.length,
             Some(bar) => BAR_MAX.min(2 * bar.length),
         };
@@ -218,8 +219,8 @@ impl Raft {
         self.raft.metrics().borrow_watched().membership_config.membership().voter_ids().any(|voter| voter == node)
     }
 
-    /// Returns whether `counted` is true for the links to a majority of the voters. If this node is a voter, it always
-    /// counts towards the majority.
+    /// Returns whether a majority of the voters have a link that satisfies the predicate `counted`. If this node is a
+    /// voter, it always counts towards the majority.
     pub(crate) fn is_majority(&self, counted: impl Fn(&Link) -> bool) -> bool {
         let (own, links) = (usize::from(self.votes(self.node_id)), self.links.all());
         own + links.values().filter(|link| counted(link)).count() >= majority(own + links.len())
@@ -310,8 +311,8 @@ impl Raft {
         PingResponse { health: Some(self.health()), unacknowledged: self.unacknowledged(request), ..Default::default() }
     }
 
-    /// Returns a summary of the entries that the sender of `request` has not acknowledged to this leader yet. Returns
-    /// `None` if the sender needs a snapshot, because that transfer can take arbitrarily long.
+    /// Returns a summary of the entries that a follower has not acknowledged yet. `request` is the follower's ping.
+    /// Returns `None` if the follower needs a snapshot, because that transfer can take arbitrarily long.
     fn unacknowledged(&self, request: &PingRequest) -> Option<Unacknowledged> {
         let after = self.matched(request.node_id)?.map_or(request.last_index, |entry| entry.index);
         let bytes = self.log.next_append_bytes(after);
