@@ -59,9 +59,9 @@ impl Raft {
             let last = self.until_quorum_lost().await;
             tracing::debug!("no quorum has answered; holding back heartbeats, so that another node can be elected");
             network.set_quiet(true);
-            // Heartbeats normally resume as soon as a majority answers pings. If that did not restore the quorum last
-            // time, pause for the full period. The network may be delivering pings but losing heartbeats, so the voters
-            // need time to elect another leader.
+            // The pause normally ends as soon as a majority answers pings. But the network may deliver pings and lose
+            // heartbeats. So if the previous pause ended early and the quorum did not return, pause for the full
+            // period. That gives the voters time to elect another leader.
             let may_end_early = ended_early != Some(last);
             ended_early = tokio::select! {
                 biased;
@@ -75,8 +75,8 @@ impl Raft {
         }
     }
 
-    /// Waits until no quorum has acknowledged a request for [`Raft::answer_timeout`]. The timeout starts no earlier
-    /// than this call.
+    /// Waits until this leader has lost its quorum, which means that no quorum has acknowledged a request for
+    /// [`Raft::answer_timeout`]. Always waits at least that long.
     async fn until_quorum_lost(&self) -> Acknowledged {
         let began = TypeConfig::now();
         loop {
@@ -110,7 +110,7 @@ impl Raft {
         }
     }
 
-    /// Returns whether a quorum has acknowledged a request that this leader sent within `limit`.
+    /// Returns whether a quorum has acknowledged a request that this leader sent less than `limit` ago.
     pub(super) fn has_quorum_within(&self, limit: Duration) -> bool {
         acknowledged(&self.raft.metrics().borrow_watched()).is_some_and(|sent| TypeConfig::now() < sent + limit)
     }

@@ -133,8 +133,8 @@ impl Raft {
         let votes = voters.contains(&self.node_id);
         let leader_suffices = votes && leader != self.node_id && voters.len() <= 3;
         let (mut reached, mut has_leader) = (usize::from(votes), leader == self.node_id);
-        // Skip voters that do not answer pings. Otherwise, while the stream to a healthy voter is still opening, the
-        // round would count on a silent voter and wait for it in vain.
+        // Skip voters that do not answer pings. Counting them could make a majority seem reachable while the stream to
+        // a healthy voter is still opening. The read would then wait for answers that never come.
         let is_heard = |voter: &&NodeId| !self.links.is_silent(**voter);
         let needed = voters.iter().filter(|voter| **voter != self.node_id && (**voter == leader || !leader_suffices));
         for voter in needed.filter(is_heard) {

@@ -129,8 +129,8 @@ impl TermState {
         }
     }
 
-    /// Records the highest term that the other members reported when this node started. Until this call, the node
-    /// refuses all requests to confirm a leader's term. Afterwards, it still refuses those for a lower term.
+    /// Records the highest term that the other members reported when this node started. Before this call, the node
+    /// confirms no leader's term. Afterwards, it confirms only terms that are at least `term`.
     pub fn note_reported_term(&self, term: u64) {
         self.lock().reported_term = Some(term);
     }

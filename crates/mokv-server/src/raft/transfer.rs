@@ -43,8 +43,8 @@ impl Raft {
         let retry = *self.election_timeouts().start() / 2;
         for (.., to) in ranked.iter().cycle() {
             self.transfer_leader(*to).await;
-            // Also stop waiting if this node becomes a learner. That happens to a leader that was removed from the
-            // cluster, and the new leader will never contact it.
+            // Wait until another node leads, or until this node becomes a learner. A leader that was removed from the
+            // cluster becomes a learner, and never hears from the new leader.
             let taken = leadership.wait_for(|now| {
                 now.role == Role::Learner || now.leader.as_ref().is_some_and(|(id, _)| *id != self.node_id)
             });

@@ -38,8 +38,8 @@ impl MemberInfo {
         Self { etcd: Some(Arc::new(label)), ..Self::new(name, peer_url) }
     }
 
-    /// Creates the `MemberInfo` of a member that was added but has not started yet. It has no address, and its etcd
-    /// member ID serves as a temporary node ID.
+    /// Creates the `MemberInfo` of a member that was added but has not started yet, and so has no address. Also returns
+    /// a temporary node ID for the member, which is its etcd member ID.
     pub(crate) fn unstarted(label: EtcdLabel) -> (NodeId, Self) {
         (label.member_id, Self { etcd: Some(Arc::new(label)), ..Self::default() })
     }

@@ -1,7 +1,7 @@
-//! The timeout of an append stream.
+//! Timeouts for the requests on an append stream.
 //!
-//! A larger request gets a longer timeout. The timer starts only once the previous request has been answered. With a
-//! fixed timeout, the leader would keep resending large entries over a slow link, and they would never arrive.
+//! A larger request gets a longer timeout. Otherwise, large entries would never arrive over a slow link, and the leader
+//! would keep resending them. A request's timer starts only once the previous request has been answered.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};

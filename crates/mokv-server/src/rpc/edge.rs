@@ -45,8 +45,8 @@ use crate::rpc::metrics::GrpcMetrics;
 use crate::rpc::metrics::grpc::{Call, CallType};
 use crate::store::access::Principal;
 
-/// An unauthenticated call is aborted this long after the request timeout. The delay lets the call's handler time out
-/// first, with an error that says what went wrong.
+/// Extra time, on top of the request timeout, before an unauthenticated call is aborted. It lets the call's handler
+/// time out first, with an error that says what went wrong.
 const STRANGER_GRACE: Duration = Duration::from_secs(1);
 
 /// Header that lists the compression formats the client accepts. Python and C++ clients always offer gzip, even when

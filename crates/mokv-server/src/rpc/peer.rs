@@ -59,7 +59,7 @@ const KNOWN: &str = "mokv-known";
 /// Timeout for connecting to another node. A healthy node accepts connections much faster than this.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A connection error that arrives sooner than this may be stale: it may come from an earlier call's attempt to
+/// If a call gets a connection error within this time, the error may be left over from an earlier call's attempt to
 /// connect.
 const STALE_ERROR_WITHIN: Duration = Duration::from_millis(100);
 
@@ -83,7 +83,8 @@ const WINDOW_BYTES: u32 = 8 << 20;
 /// are opened on first use and reopened after a failure. The host name is resolved again on every connection attempt.
 pub struct GrpcNetwork {
     connect: Box<Connect>,
-    /// Whether this node can dial `https` peer URLs. `None` if the scheme of a URL is ignored.
+    /// Whether this node has the TLS configuration that `https` peer URLs need. `None` if a URL's scheme has no effect
+    /// on whether TLS is used.
     has_tls: Option<bool>,
     channels: Mutex<BTreeMap<(String, ConnectionClass), Channel>>,
 }
@@ -252,10 +253,9 @@ impl Peer for GrpcPeer {
     }
 
     async fn ask(&self, question: Question) -> Result<Answer, Status> {
-        // Retry once after an immediate connection error, because the error may be stale. If a call is cancelled while
-        // connecting, tonic hands that attempt to the next call, even much later. That call then fails although the
-        // node is reachable. These requests are safe to retry, and their failure would show the node as unreachable to
-        // users.
+        // Retry once after an immediate connection error, which may be left over from an earlier call. If a call is
+        // cancelled while connecting, tonic gives the result of that attempt to the next call, even much later. Without
+        // the retry, users would see a healthy node as unreachable. The requests listed here are safe to repeat.
         if matches!(question, Question::Identify(_) | Question::Report(_) | Question::Backup(_) | Question::Redis(_)) {
             let began = Instant::now();
             match self.call(question.clone()).await {
@@ -357,8 +357,8 @@ pub struct Answering(PeerService);
 pub(super) struct OnPeerPort;
 
 impl Answering {
-    /// Wraps a long-lived stream on the client port so that it ends when the cluster switches to peer URLs. The sender
-    /// then reconnects to the peer URL.
+    /// Ends a peer's stream to the client port once the cluster moves its Raft traffic to etcd's peer URLs. The peer
+    /// then reconnects to this node's peer URL.
     fn until_upgraded<T: Send + 'static>(&self, request: Request<Streaming<T>>) -> MessageStream<T> {
         match self.0.node().membership().etcd_mode().filter(|_| request.extensions().get::<OnPeerPort>().is_none()) {
             Some(etcd) => messages(request.into_inner()).take_until(etcd.clone().upgraded()).boxed(),

@@ -29,8 +29,8 @@ const CONNECTIONS_MAX: usize = 256;
 
 const ONLY_FOR_MEMBERS: &str = "this is a peer URL, which serves only the members: connect to a client URL";
 
-/// Calls that require a valid node certificate, but accept a host that is not a known peer. Removed members and wiped
-/// nodes need to make these calls.
+/// Calls that a host may make even if it is not a known peer, provided that it has a valid node certificate. Removed
+/// members and wiped nodes need these calls.
 const OPEN_TO_UNLISTED: [&str; 2] = ["/mokv.internal.v1.Join/Announce", "/mokv.internal.v1.Join/Claim"];
 
 /// The server of a node's peer URLs. Cheap to clone.

@@ -97,8 +97,8 @@ pub struct ItemTooLarge {
     pub len: usize,
 }
 
-/// Incremental snapshot encoder. Writes the head block, any leases that do not fit into it, sessions, key-value pairs
-/// and kept versions, in that order.
+/// Incremental snapshot encoder. Writes the head block first. Then writes the leases that did not fit into that block,
+/// the sessions, the key-value pairs, and the old versions of keys.
 #[derive(Debug)]
 pub struct Encoder {
     /// Output buffer, holding completed blocks followed by the block being filled.

@@ -1,5 +1,5 @@
-//! Connects a call's [`CallBudget`] to its HTTP request, response body and errors. The budget tracks the memory that
-//! the call has reserved.
+//! The HTTP side of [`CallBudget`], which tracks the memory that a call has reserved. Finds the budget of a request,
+//! counts the response body against it, and records refused calls.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -24,8 +24,8 @@ impl CallBudget {
         extensions.get::<Self>().expect("every call of a client has a budget").clone()
     }
 
-    /// Records a failed call for `mokv doctor` if it exceeded a limit or needed a compacted revision. Calls that failed
-    /// on a full disk or store are not recorded, because the caller is not at fault.
+    /// Records a failed call, so that `mokv doctor` can report it. Only calls that exceeded a limit or needed a
+    /// compacted revision are recorded. A full disk or store does not count, because the caller is not at fault.
     pub(in crate::rpc) fn report_refusal(&self, status: &Status) {
         if status::is_of_limit(status) {
             self.report(&format!("refused: {}", status.message()));

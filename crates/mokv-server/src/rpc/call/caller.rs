@@ -52,8 +52,8 @@ impl<'a> Link<'a> {
 }
 
 impl<'a> Proof<'a> {
-    /// Extracts the auth token from the headers, and strips any `Bearer` prefix. Without a token, the connection
-    /// identifies the client.
+    /// Extracts the auth token from the headers, and strips any `Bearer` prefix. Without a token, the client is
+    /// identified by its connection, for example by its TLS certificate.
     pub(in crate::rpc) fn of(headers: &'a HeaderMap) -> Self {
         let Some(token) = headers.get(AUTHORIZATION).or_else(|| headers.get(ETCD_TOKEN)) else {
             return Self::Connection;

@@ -36,11 +36,12 @@ const REQUEST_TIMES: usize = 3;
 const PIECE_OPERATIONS_MAX: usize = 1024;
 const PIECE_BYTES_MAX: usize = 64 << 10;
 
-/// Maximum memory use of one pipeline operation, in bytes. Its nested messages and list items are counted separately.
+/// Upper estimate of the memory that one pipeline operation takes, in bytes. Does not include the operation's nested
+/// messages and list items.
 const OPERATION_BYTES_MAX: usize = 4 << 10;
 
-/// Pipeline operations that need at most this many bytes are decoded without waiting for memory. The only single
-/// operation that needs more is a large transaction.
+/// Decoding pipeline operations never waits for memory if they need at most this many bytes. A single operation exceeds
+/// this limit only if it is a large transaction.
 const SMALL_PIECE_BYTES: usize = 12 << 10;
 
 /// The decoded messages of a streaming request.
@@ -66,14 +67,14 @@ pub(in crate::rpc) struct Incoming {
     body: Body,
     /// What is left of the latest frame.
     unread: Bytes,
-    /// Memory reservation for the messages that are still in `unread`. They need one because HTTP/2's flow control no
-    /// longer counts them.
+    /// Memory reservation for the messages in `unread`, which have been received but not decoded yet. HTTP/2 flow
+    /// control does not limit their memory, because it treats them as consumed.
     read_ahead: Option<Reservation>,
     budget: CallBudget,
     shape: Shape,
     limits: Limits,
     uses_gzip: bool,
-    /// Size in bytes of the pipeline message that is being decoded, a few operations at a time.
+    /// Total size in bytes of the pipeline message that is being decoded.
     length: usize,
     /// The memory of the latest message.
     reserved: Option<Reservation>,
@@ -154,8 +155,8 @@ impl Incoming {
         pieces.boxed()
     }
 
-    /// Takes as many operations from the start of `rest` as may be decoded at once. Does not check the available
-    /// memory, so these operations may exceed the memory budget.
+    /// Splits the next batch of operations to decode off the start of `rest`. Limits the size of the batch, but does
+    /// not check the available memory. The batch may therefore exceed the memory budget.
     fn full_piece(&self, rest: &mut Bytes) -> Result<Bytes, Status> {
         let piece = match rest.len() <= 2 * PIECE_OPERATIONS_MAX {
             true => std::mem::take(rest),
@@ -174,8 +175,8 @@ impl Incoming {
         let available = reserved_bytes.max(self.budget.connection().spare_bytes(Part::Requests));
         let (length, needed) = self.leading_operations(rest, available)?;
         if needed > available.max(SMALL_PIECE_BYTES) {
-            // Release this message's reservation before waiting. Meanwhile, the operations in flight keep running and
-            // free their own memory.
+            // Release this message's reservation before waiting for more memory. During the wait, the operations in
+            // flight keep running and free their memory.
             self.reserved = None;
             let reservation = self.budget.admit_read(reserved_bytes + needed, self.length).await?;
             // The pipeline charges for the operation itself.

@@ -217,7 +217,8 @@ pub(in crate::rpc) fn invalid(field: impl Into<String>, description: impl Into<S
     invalid_size(field, description, None)
 }
 
-/// Like [`invalid`], but also reports the size limit `bytes_max` if the field is too long.
+/// Returns an `INVALID_ARGUMENT` error that names the invalid request field. If the field is too long, pass its size
+/// limit as `bytes_max` to include the limit in the error.
 pub(in crate::rpc) fn invalid_size(
     field: impl Into<String>,
     description: impl Into<String>,

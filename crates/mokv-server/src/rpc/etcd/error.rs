@@ -113,8 +113,8 @@ pub(in crate::rpc) fn translated(refusal: Status) -> Status {
     }
 }
 
-/// Converts `cause` to the equivalent etcd error. If etcd has no equivalent, the error keeps the native API's status
-/// code, `code`.
+/// Converts `cause` to the equivalent etcd error. If etcd has no equivalent, uses `code`, which is the error's status
+/// code in the native API.
 fn of_cause(cause: &CallError, code: Code) -> Status {
     match cause {
         CallError::Request(failure) => status(failure),

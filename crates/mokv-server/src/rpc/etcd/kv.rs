@@ -136,10 +136,11 @@ async fn write_txn(gate: &Gate, txn: command::Command) -> Result<TxnOutcome, Sta
     }
 }
 
-/// Runs a write transaction in which some branch reads an unavailable revision, such as a compacted one.
+/// Runs a write transaction in which some branch reads an unavailable revision, such as a compacted one. The
+/// transaction must fail only if that branch is taken.
 ///
-/// First evaluates the comparisons, and fails if they select a branch with such a read. Then commits the transaction
-/// with a guard, which checks that the comparisons still select the same branches. Starts over if the guard fails.
+/// First evaluates the comparisons without writing, to see which branches are taken. Then commits the transaction on
+/// the condition that the same branches are still taken. Starts over if they are not.
 async fn write_around(gate: &Gate, past: &Past, request: &TxnRequest, txn: &Txn) -> Result<TxnOutcome, Status> {
     gate.require(|| Needs::of_txn(txn))?;
     loop {
@@ -148,8 +149,8 @@ async fn write_around(gate: &Gate, past: &Past, request: &TxnRequest, txn: &Txn)
         let guards = match past.check(request, txn, &taken) {
             Ok(guards) => guards,
             Err(read) => {
-                // etcd returns the error of the first failing operation. So check whether a put before this read fails
-                // too.
+                // A read has failed, but etcd returns the error of the first failing operation. So check whether an
+                // earlier put would fail too.
                 gate.read_txn(fresh, &read.earlier_puts())?;
                 return Err(read.error);
             }

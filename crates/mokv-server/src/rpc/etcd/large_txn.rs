@@ -1,7 +1,7 @@
-//! Serves a read-only transaction whose results are too large to be built in one step.
+//! Serves a read-only transaction whose response is too large to be built all at once.
 //!
-//! The first step evaluates the comparisons and builds a response in which all ranges are empty. It also opens a view
-//! of the store at the same revision. Each range is then read from that view and streamed, like a large `Range`.
+//! First evaluates the comparisons, opens a view of the store at the same revision, and builds a response in which all
+//! ranges are empty. Then streams each range from that view, as for a large `Range` request.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ const RESPONSE_TXN: u32 = 4;
 pub(in crate::rpc) enum TxnPiece {
     Txn(TxnResponse),
     Range(RangeResponse),
-    /// The tag and length of a protobuf field. The field's content follows in the next pieces.
+    /// The tag and length of a protobuf field. The field's content follows in the next `TxnPiece` values.
     Field {
         number: u32,
         length: usize,
@@ -62,7 +62,7 @@ impl Message for TxnPiece {
         }
     }
 
-    // Pieces are never decoded. The next two methods exist only because the trait requires them.
+    // A `TxnPiece` is only encoded, never decoded. The next two methods exist because the trait requires them.
     fn merge_field(
         &mut self,
         tag: u32,
@@ -78,7 +78,7 @@ impl Message for TxnPiece {
     }
 }
 
-/// A protobuf message as a list of pieces, with its total encoded length.
+/// A large protobuf message, split into parts that are encoded one after another. `length` is its total encoded size.
 #[derive(Default)]
 struct Assembly {
     length: usize,

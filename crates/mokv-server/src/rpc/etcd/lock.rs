@@ -127,8 +127,8 @@ impl Election for Etcd {
                     told = said;
                     return Ok::<_, Status>(Some((leader, (etcd, name, watch, told))));
                 }
-                // Report any watch error, such as falling behind, as a node shutdown. That error makes the client call
-                // `Observe` again.
+                // If the watch fails, for example by falling behind, tell the client that the node is stopping. The
+                // client then calls `Observe` again.
                 watch
                     .changes()
                     .await

@@ -1,7 +1,8 @@
-//! Translates between etcd's peer URLs and the gRPC addresses that a gossip-based cluster stores for its members.
+//! Translates between etcd's peer URLs and members' gRPC addresses. A cluster that finds its members through gossip
+//! stores only their gRPC addresses.
 //!
-//! A cluster run with `mokv serve` always needs this translation. One run with `mokv etcd` needs it only while it is
-//! being upgraded from the older release `17572ca`.
+//! A cluster started with `mokv serve` always needs this translation. A cluster started with `mokv etcd` needs it only
+//! during an upgrade from release `17572ca`.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -108,13 +109,14 @@ impl Etcd {
         }
     }
 
-    /// Returns the `host:port` for the peer URL of the member `node_id`, whose gRPC address is `rpc_addr`. If gossip
-    /// does not know the member, assumes that it uses this node's peer port, `own_port`.
+    /// Returns the `host:port` to show in the peer URL of the member `node_id`. If gossip does not know the member,
+    /// combines the host of its gRPC address, `rpc_addr`, with this node's peer port, `own_port`.
     fn peer_addr_of(&self, node_id: u64, rpc_addr: &str, own_port: u16) -> String {
         let peers = self.node.membership().peers().unwrap_or_default();
         let mut known = peers.values().filter_map(|peer| Some((peer.tags.as_ref()?, peer.gossip_addr)));
         match known.find(|(tags, _)| tags.node_id == node_id) {
-            // Prefer the gossip IP address to the client IP address, because peers may use a separate network.
+            // Use the member's gossip IP address rather than its gRPC IP address, because nodes and clients may be on
+            // separate networks.
             Some((tags, gossip_addr)) if tags.rpc_addr == rpc_addr && rpc_addr.parse::<SocketAddr>().is_ok() => {
                 gossip_addr.to_string()
             }
@@ -123,8 +125,8 @@ impl Etcd {
         }
     }
 
-    /// Returns the gRPC address of the member at `peer_addr`. For a gossip address that no node has announced yet,
-    /// assumes that the member uses the same gRPC port as this node.
+    /// Returns the gRPC address of the member whose peer address is `peer_addr`. If gossip knows no such member,
+    /// assumes that it uses the same gRPC port as this node.
     fn rpc_addr_of(&self, peer_addr: &str) -> String {
         let options = self.node.options();
         let (Some(_), Some((_, own_port))) = (options.etcd_peer_port, options.rpc_addr.rsplit_once(':')) else {
@@ -137,8 +139,8 @@ impl Etcd {
         found.map_or_else(|| with_port(peer_addr, own_port), |(rpc_addr, _)| rpc_addr.clone())
     }
 
-    /// Fails if `peer_addr` is a new peer address on the host of a member other than `id`. Both members would map to
-    /// the same gRPC address, and the log format of release `17572ca` cannot store that.
+    /// Fails if `peer_addr` would put the member `id` on the same host as another member, with a different peer port.
+    /// Both members would get the same gRPC address, which the log format of release `17572ca` cannot store.
     fn check_host_is_free(&self, id: u64, peer_addr: &str) -> Result<(), Status> {
         let rpc_addr = self.rpc_addr_of(peer_addr);
         let mut members = self.node.membership().members_and_expected().into_iter();
@@ -154,8 +156,8 @@ impl Etcd {
         ))
     }
 
-    /// Builds the record of a membership change requested during an upgrade. It holds the details that the old
-    /// release's log format cannot store.
+    /// Builds the record of a membership change that is requested during an upgrade. The record holds the details that
+    /// the old release's log format cannot store, such as the peer URLs.
     pub(super) fn early_change(
         &self,
         kind: Kind,

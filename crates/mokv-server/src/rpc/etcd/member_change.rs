@@ -31,8 +31,8 @@ impl Etcd {
         true
     }
 
-    /// Returns whether a membership change failed because the cluster switched from gossip to peer URLs during the
-    /// call. Such a change can be retried under etcd's membership rules.
+    /// Returns whether a membership change failed because the cluster switched from gossip to etcd's peer URLs during
+    /// the call. The caller can then retry the change with peer URLs.
     pub(super) fn failed_by_switch(&self, failure: &RequestError) -> bool {
         self.node.membership().etcd_mode().is_some() && *failure == needs_peer_url()
     }

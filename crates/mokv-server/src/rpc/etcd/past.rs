@@ -33,7 +33,8 @@ pub(super) struct FailedRead {
 }
 
 impl FailedRead {
-    /// Returns a transaction with only the puts that come before the read, and the comparisons that lead to them.
+    /// Returns the transaction reduced to its comparisons and puts, up to the failed read. It is used to check whether
+    /// one of those puts would have failed first.
     pub(super) fn earlier_puts(&self) -> Txn {
         filtered(&self.before, |op| matches!(op, txn_op::Op::Set(_)))
     }

@@ -60,7 +60,8 @@ pub(super) fn while_held(key: Bytes, create_revision: u64, op: txn_op::Op) -> Co
     }))
 }
 
-/// Adds the caller to the queue `name`. If the lease is already in the queue, returns its existing entry.
+/// Adds the caller to the wait queue of the lock or election `name`. If `lease` already has an entry in the queue,
+/// returns that entry.
 pub(super) async fn join(gate: &Gate, name: &Bytes, lease: i64, value: Bytes) -> Result<QueuedKey, Status> {
     let key_of = |lease: i64| Bytes::from([&name[..], format!("/{lease:x}").as_bytes()].concat());
     // Check the key's size before granting a lease. If the lease ID is not known yet, assume the longest one.

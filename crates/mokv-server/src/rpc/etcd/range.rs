@@ -25,8 +25,8 @@ use crate::store::{Compacted, KeyRange, Lookup, View, ViewError};
 /// Memory that a collected pair takes apart from its key and value, including its share of the room for sorting.
 pub(super) const PAIR_BYTES: usize = 256;
 
-/// Sorting or converting one key-value pair takes about as much CPU time as formatting this many bytes.
-/// [`CallBudget::compute`] uses the estimate to decide whether a job needs another thread.
+/// Estimated CPU cost of sorting or converting one key-value pair. The unit is the cost of formatting one byte.
+/// [`CallBudget::compute`] moves a job to another thread if its total cost is high.
 pub(super) const PAIR_WORK: usize = 32;
 
 /// A `RangeResponse` as a stream of pieces, with its total encoded length.
@@ -93,8 +93,8 @@ impl Survey {
         Ok(())
     }
 
-    /// Reads the rest of the range to compute the response's length. Then returns a response that reads the range again
-    /// and streams it. `start` is at the beginning of the range, and `walk` is where the first pass has stopped.
+    /// Builds a streamed response for a range, in two passes. The first pass continues from `walk`, and only computes
+    /// the response's length. The second pass reads the range again from `start`, and streams the pairs.
     pub(super) async fn respond(
         mut self,
         gate: &Gate,
@@ -157,8 +157,8 @@ impl Etcd {
         let header = Some(self.header(if request.revision > 0 { newest } else { view.revision() }));
         let view = HeldView::new(self.node.clone(), view, None);
         if needs_sorting(&request) {
-            // Reserve memory for the pairs to sort, unless the request asks for only one pair, as locks do. That saves
-            // a pass over the range.
+            // Reserve memory for the pairs to sort. Measuring them takes an extra pass over the range, so skip this if
+            // the request asks for only one pair, as lock clients do.
             if request.limit != 1 {
                 let bytes = Survey::bytes_to_collect(gate, &view, keys.clone(), &request).await?;
                 view.guard();

@@ -26,8 +26,9 @@ pub(in crate::rpc) struct RequiredLeader {
 }
 
 impl RequiredLeader {
-    /// Starts monitoring this node for a call. A call with the `hasleader` flag fails if the node loses its leader or
-    /// falls behind. A watch without the flag fails only if the node falls behind. Returns `None` for all other calls.
+    /// Creates the check that fails a call when this node is out of date. A call with the `hasleader` flag fails if the
+    /// node loses its leader or falls behind. A watch without the flag fails only if the node falls behind. Returns
+    /// `None` for all other calls, which need no check.
     pub(in crate::rpc) fn of_call(path: &str, headers: &HeaderMap, node: &Node) -> Option<Self> {
         let least = match headers.get(HAS_LEADER).is_some_and(|value| value == "true") {
             true => Staleness::NoLeader,
@@ -47,8 +48,8 @@ impl RequiredLeader {
     }
 }
 
-/// Returns the error that ends a stream. etcd's Go client reports "no leader" to the application, but resumes a watch
-/// automatically after any other `Unavailable` error.
+/// Returns the error for a call on a node that has no leader or is behind. The message matters to etcd's Go client: it
+/// passes "no leader" to the application, but resumes a watch after any other `Unavailable` error.
 fn refusal(staleness: Staleness) -> Status {
     match staleness {
         Staleness::NotReady | Staleness::NoLeader => error::error(Code::Unavailable, "no leader"),

@@ -17,8 +17,8 @@ pub(super) struct Walk {
     /// The part of the range that has not been read yet.
     rest: Option<KeyRange>,
     filter: Filter,
-    /// The sort order, and how many top-ranked pairs to keep from each chunk. If `None`, all pairs are kept. See
-    /// [`ranking_of`].
+    /// For a sorted read with a small limit: the sort order, and how many of the first pairs in that order to keep from
+    /// each chunk of the range. `None` keeps all pairs. See [`ranking_of`].
     ranking: Option<(Ranking, usize)>,
     is_descending: bool,
     drops_values: bool,

@@ -41,8 +41,8 @@ impl Call {
 
         let mut change = self.change;
         let has_limits = change.has_limits(request.prefix.as_bytes());
-        // Always run on another thread. Even a small request can be slow, because forecasting one deletion may read
-        // thousands of old versions.
+        // Always run on another thread. Even a small request can be slow, because predicting the effect of one deletion
+        // may read thousands of old versions.
         let added = self.gate.budget().compute(usize::MAX, move || {
             let grows = request.writes.iter().map(|write| change.add(&write.key, write.value.as_deref())).collect();
             (grows, change)

@@ -33,8 +33,8 @@ pub(super) type PastStream = BoxStream<'static, Result<ReadPastResponse, Status>
 struct Query {
     range: KeyRange,
     moment: Moment,
-    /// Whether the client understands [`PastPair::purged`]. Other clients would mistake a purged value for an empty
-    /// one.
+    /// Whether the client understands [`PastPair::purged`], which marks an old value that has been erased. A client
+    /// that does not would mistake the erased value for an empty one.
     marks_purged: bool,
 }
 
@@ -67,9 +67,9 @@ pub(super) async fn recall(
 ) -> Result<PastStream, Status> {
     let fresh = gate.latest().await?;
     let query = Query { marks_purged: true, ..Query::new(&gate, request)? };
-    // A disk rollback can bring purged values back. Reads of revisions from before this node started therefore wait
-    // until the backup has been checked for lost purges. A query for a time after the start need not wait, so pass the
-    // current revision for it.
+    // A purge erases a key's old values, but a disk rollback can bring them back. So a read of data from before this
+    // node started must wait until the backup has been checked for undone purges. A read at a later time need not wait,
+    // so pass the current revision for it.
     let revision = match (query.moment, of.get()) {
         (Moment::Revision(revision), _) => revision,
         (Moment::Time(time_ms), Some(backup)) if backup.was_running_at(time_ms) => gate.node().revision(),
@@ -131,8 +131,8 @@ fn response(states: Vec<(Bytes, PastState)>) -> ReadPastResponse {
 }
 
 async fn from_backup(gate: Gate, backup: Backup, query: Query) -> Result<PastStream, Status> {
-    // A disk rollback can undo purges. Wait until the backup has been checked for that, or this read could return
-    // purged values.
+    // A purge erases a key's old values, but a disk rollback can bring them back. Wait until the backup has been
+    // checked for undone purges, so that this read cannot return erased values.
     gate.require_served(0).await?;
     let (responses, mut received) = mpsc::channel(1);
     gate.node().tasks().clone().spawn(async move {
@@ -153,8 +153,8 @@ async fn from_backup(gate: Gate, backup: Backup, query: Query) -> Result<PastStr
         drop(responses.send(sent.map(|()| ReadPastResponse::default())).await);
     });
     let first = received.recv().await.unwrap_or_else(|| Err(stopping()))?;
-    // The task sends an empty response when it is done. If that response is missing, the node is stopping. Return an
-    // error then, so that the client does not use an incomplete range.
+    // The task that reads the backup ends with an empty response. If the channel closes without one, the node is
+    // stopping. Return an error then, so that the client does not use an incomplete range.
     let rest = stream::unfold(Some(received), async |received| {
         let mut received = received?;
         match received.recv().await.unwrap_or_else(|| Err(stopping())) {

@@ -102,8 +102,8 @@ where
     let (pace, keep_alive) = (Pace::default(), Arc::new(keep_alive));
     let answers = in_order(gate.budget().clone(), requests, move |request, kept| {
         let (gate, pace, keep_alive) = (gate.renewed(), pace.clone(), keep_alive.clone());
-        // Call `keep_alive` inside the async block. If the block captured that future instead, it would take twice the
-        // memory.
+        // Create the `keep_alive` future inside the async block. A future that is created outside and moved in would
+        // take twice the memory.
         Box::pin(async move {
             let _kept = kept;
             let request = request.map_err(|status| status::of_library(&status).unwrap_or(status))?;
@@ -117,7 +117,7 @@ where
 }
 
 /// Runs keep-alives concurrently, and returns their answers in request order. If memory is short, a keep-alive waits
-/// for the earlier ones to finish. It is refused only if none of them is left.
+/// for the earlier ones to finish. It is refused only if memory is still short after all of them have finished.
 fn in_order<Q, A>(
     budget: CallBudget,
     requests: Requests<Q>,

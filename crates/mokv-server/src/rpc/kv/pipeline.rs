@@ -72,7 +72,7 @@ struct Ticket {
     bytes: usize,
     /// The operation's entry in the ordering queue. `None` for unordered operations.
     place: Option<PendingOperation>,
-    /// The memory budget for the operation's result, if the operation runs outside a batch.
+    /// The memory budget for the operation's result. `None` if the operation runs in a batch with others.
     result: Option<CallBudget>,
 }
 
@@ -387,8 +387,8 @@ impl Pipeline {
                     if self.operations.gate.overdue(fresh, Named::Key(read.key.as_bytes())).is_empty() {
                         self.ready.push_back(Ready::Read(read, fresh));
                     } else {
-                        // The key may have expired. Read it separately, so that the other reads do not wait for its
-                        // deletion.
+                        // The key may have expired, so its read may have to wait for the leader to delete it. Run this
+                        // read separately, so that it does not delay the others.
                         let get = api::GetRequest { key: read.key, ..api::GetRequest::default() };
                         self.start(read.ticket, Request::Get(get), timeout_ms, None);
                     }

@@ -153,7 +153,7 @@ enum Next {
 /// The state of an active watch.
 struct Answers {
     watch: Watch,
-    /// Completes when the node is too stale for this watch.
+    /// Completes when the watch must end because this node may be out of date.
     until_stale: BoxFuture<'static, Staleness>,
     shape: Shape,
     next: Next,

@@ -164,10 +164,10 @@ impl AuthorityFilter {
     }
 }
 
-/// Returns `true` if a connection's first header block has a valid `:authority`. May return `false` for a valid block
-/// with an unusual HPACK encoding.
+/// Checks quickly whether a connection's first header block has a valid `:authority`. May wrongly return `false` if the
+/// block has an unusual HPACK encoding.
 ///
-/// Only that field is decoded, because decoding all fields would take a third of the time to set up a connection.
+/// Decodes only that field. Decoding all fields would account for a third of the time to set up a connection.
 fn has_valid_authority(mut block: &[u8]) -> bool {
     const AUTHORITY: u8 = 1;
     const LENGTH_BITS: u8 = 0x7f;

@@ -56,8 +56,8 @@ pub(super) async fn serve<I>(
     // Whether the current poll of the connection has produced a response.
     let has_answered = &AtomicBool::new(false);
     let answer = service_fn(move |request: Request<Incoming>| {
-        // The client has pipelined this request, so let other tasks run first. Otherwise, a thousand connections that
-        // each run many requests in a row would delay Raft.
+        // This request was pipelined behind another one, so let other tasks run first. Otherwise, a thousand pipelining
+        // connections could delay Raft.
         if has_answered.load(Relaxed) {
             info.open_account(&account).end_turn();
         }

@@ -72,7 +72,8 @@ impl Drop for OpenConnection {
 pub(in crate::rpc) enum Speaker {
     /// A TLS client, identified by its certificate.
     Secure { identity: Identity, has_certificate: bool },
-    /// A caller that connected to the peer port, or requested the peer certificate through SNI.
+    /// A caller that claims to be another node. It connected to the peer port, or used SNI to ask for the certificate
+    /// that is used between nodes.
     Peer {
         identity: Identity,
         /// Whether the certificate was rejected only because its host is not a known peer.

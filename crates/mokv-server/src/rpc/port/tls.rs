@@ -171,7 +171,7 @@ impl<I> Secure<I> {
             };
         }
         match self.tls.of_nodes().identify(&self.stream, now) {
-            // Check a node's certificate against the revocation list for clients too. Many clusters use one CA for
+            // Also reject a node whose certificate is on the clients' revocation list. Many clusters use one CA for
             // clients and nodes, and configure only that list.
             Identity::Node { .. } if self.tls.server.has_revoked(&self.stream) => {
                 Identity::Anonymous("your certificate has been revoked".into())

@@ -35,8 +35,8 @@ impl Database {
 
     /// Returns the ranges of the database's keys whose names begin with `start`, in ascending order.
     ///
-    /// For database 0, the ranges leave out the other databases' keys. The exception is a `start` that explicitly
-    /// selects them, such as `db1/`.
+    /// Database 0 has no prefix, so its ranges must leave out the keys of the other databases. Those keys are included
+    /// only if `start` begins with their prefix, such as `db1/`.
     pub(super) fn ranges(self, start: &Bytes) -> Vec<KeyRange> {
         let mut keys = KeySet::default();
         keys.add(KeyRange::prefix(self.key(start)));

@@ -36,16 +36,16 @@ const FULL_BYTES: usize = 1 << 20;
 /// The remaining lifetime of a key.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ttl {
-    /// The remaining time in milliseconds. For a stored key it is at least 1, because the key exists until the leader
-    /// deletes it.
+    /// The remaining time in milliseconds. A stored key always has at least 1 ms left, because even an expired key
+    /// exists until the leader deletes it.
     pub(super) millis: u64,
     /// The time at which the key expires. If it is `None`, the key expires `millis` after the commit.
     pub(super) deadline: Option<Deadline>,
 }
 
 impl Ttl {
-    /// Returns whether this TTL writes back `reported_ms`, a TTL that the script has read. The script may have rounded
-    /// it to seconds. A TTL rounded down to 0 does not count, because it must delete the key.
+    /// Returns whether this new TTL equals `reported_ms`, a TTL that the script read earlier. It also counts as equal
+    /// if the script has rounded it to seconds, unless the result is 0. A TTL of 0 must delete the key.
     fn repeats(self, reported_ms: u64) -> bool {
         let given_ms = self.deadline.and_then(Deadline::unix_ms).unwrap_or(self.millis);
         let is_rounded = given_ms.is_multiple_of(1000) && self.millis.abs_diff(reported_ms) < 1000;
@@ -63,8 +63,8 @@ pub(super) struct Value {
     has_stored_bytes: bool,
     /// `true` if the TTL is unchanged. The transaction then keeps the key's current expiry time.
     has_stored_ttl: bool,
-    /// Whether the stored key may have expired. If it turns out to be expired, the commit deletes the key and the
-    /// transaction fails.
+    /// Whether the stored key's expiry time may have passed. If it has, the commit deletes the key instead of applying
+    /// the transaction.
     is_overdue: bool,
 }
 
@@ -100,7 +100,7 @@ impl Value {
 #[derive(Debug, Clone)]
 pub(super) enum Bulk {
     Ranges(Vec<KeyRange>),
-    /// The keys to delete. The reply tells the client how many of them existed when the deletion was committed.
+    /// A list of keys to delete. The client is told how many of them actually existed.
     Keys(Vec<Bytes>),
 }
 
@@ -147,14 +147,15 @@ pub(super) struct Attempt {
     view: Pinned,
     /// The current time, read once on first use, so that all commands in the transaction see the same time.
     time: OnceCell<TimeEstimate>,
-    /// Whether the cluster has the feature level [`TIMELY_EXPIRY`].
+    /// Whether the cluster supports [`TIMELY_EXPIRY`]: commands first delete their expired keys, and writes can set
+    /// exact deadlines.
     has_timely_expiry: bool,
     /// The reply to `TIME`, set when the transaction first calls it.
     script_time: Option<ScriptTime>,
     /// Whether the current `Step` has called `TIME`.
     step_has_time: bool,
-    /// Whether this transaction gave a key an absolute expiry time and then read the key. Only the leader knows whether
-    /// that time has already passed.
+    /// Whether this transaction gave a key an absolute expiry time and then read the key. That read needs the leader's
+    /// clock, to tell whether the key has already expired.
     has_read_new_end: bool,
     slots: BTreeMap<Bytes, Slot>,
     bulk: Option<Bulk>,
@@ -163,10 +164,10 @@ pub(super) struct Attempt {
     before: Totals,
     /// Undo log of the current command. Each entry holds a key, its previous slot, and whether the access was a write.
     undo: Vec<(Bytes, Option<Slot>, bool)>,
-    /// The possibly expired keys that the current `Step` has read.
+    /// The keys that the current `Step` has read and whose expiry time may have passed.
     overdue: Vec<Bytes>,
-    /// The TTLs that the current script has read, in milliseconds. Each maps to the key's deadline in two forms:
-    /// converted to cluster time, and as stored.
+    /// Maps each TTL that the current script has read, in milliseconds, to the key's expiry time. The pair holds that
+    /// time on the cluster's clock, and the deadline as it is stored with the key.
     reported_ttls: BTreeMap<u64, (ClusterTime, Option<Deadline>)>,
     /// The leased keys whose TTL the current script has read, with their values at that point.
     reported_leases: BTreeMap<Bytes, Value>,
@@ -230,14 +231,15 @@ impl Attempt {
         }
     }
 
-    /// Forgets which TTLs the current script has read. Otherwise, if the next script sets a similar TTL, it would seem
-    /// to write back one of them.
+    /// Forgets the TTLs that the current script has read. Otherwise, a similar TTL that the next script sets would be
+    /// mistaken for a copy of one of them.
     pub(super) fn forget_reported_ttls(&mut self) {
         self.reported_ttls.clear();
         self.reported_leases.clear();
     }
 
-    /// Keeps `key` attached to its lease if the current script writes back the TTL that it has just read.
+    /// Keeps `key` attached to its lease if the current script has read the key's TTL and sets the same TTL again.
+    /// Setting any other TTL detaches the key.
     pub(super) fn keeping_lease(&self, key: &Bytes, value: Value) -> Value {
         let is_written_back =
             |leased: &Value| value.ttl.zip(leased.ttl).is_some_and(|(new, old)| new.repeats(old.millis));
@@ -249,13 +251,13 @@ impl Attempt {
         }
     }
 
-    /// Returns a new TTL of `ttl_ms`, which usually counts from the commit.
+    /// Creates the `Ttl` for a command that sets a TTL of `ttl_ms`. The TTL usually starts at the commit.
     ///
-    /// A script may read a TTL and write it back. Counting from the commit would then extend the TTL by the commit's
-    /// latency each time. So if the current script has read a TTL of at least `ttl_ms`, the new TTL counts from that
-    /// read.
+    /// If the current script has read a TTL of at least `ttl_ms`, the new TTL starts at that read instead. Otherwise, a
+    /// script that reads a TTL and sets it again would extend the key's life by the commit's latency each time.
     ///
-    /// An absolute expiry time stays absolute when it is written back, even if the script has rounded it to seconds.
+    /// If the script read the TTL from an absolute expiry time, the expiry time stays absolute. This holds even if the
+    /// script has rounded the TTL to seconds.
     pub(super) fn ttl_of(&self, ttl_ms: u64) -> Ttl {
         let rounded_up = || {
             let (reported_ms, (_, deadline)) = self.reported_ttls.range(..ttl_ms).next_back()?;
@@ -283,7 +285,8 @@ impl Attempt {
         if !self.has_timely_expiry {
             return Ttl { millis: remaining_ms, deadline: None };
         }
-        // Without the leader's time, return at least 1 ms, so that a wrong local clock cannot delete the key.
+        // If the leader's time is not known, return at least 1 ms. A TTL of 0 deletes the key, and this node's own
+        // clock may be wrong.
         let least_ms = u64::from(!time.is_from_leader && unix_ms > 0);
         Ttl { millis: remaining_ms.max(least_ms), deadline: Some(deadline) }
     }
@@ -318,8 +321,8 @@ impl Attempt {
         Value { bytes: value, ttl, lease_id, has_stored_bytes: true, has_stored_ttl: true, is_overdue }
     }
 
-    /// Returns the time until `lease` expires. Returns its full TTL if the stored deadline may be out of date, because
-    /// a leader may have renewed the lease without logging it.
+    /// Returns the time until `lease` expires. A leader may renew a lease without logging the new deadline. If that may
+    /// have happened, returns the lease's full TTL.
     fn lease_remaining(&self, lease: Lease) -> Duration {
         if lease.is_renewed_in_memory || !self.has_timely_expiry {
             return lease.ttl;
@@ -437,8 +440,8 @@ impl Attempt {
         self.undo.iter().filter(|(_, _, is_write)| *is_write).map(|(key, ..)| key)
     }
 
-    /// Returns the possibly expired keys that the current `Step` has read. The reply must wait until [`Gate::expire`]
-    /// or a commit confirms that these keys have not expired.
+    /// Returns the keys that the current `Step` has read and whose expiry time may have passed. The reply must wait
+    /// until the leader confirms, through [`Gate::expire`] or a commit, that they have not expired.
     pub(super) fn step_overdue(&self) -> &[Bytes] {
         &self.overdue
     }
@@ -454,9 +457,11 @@ impl Attempt {
         self.gate().grows(&writes_of(keys.into_iter().filter_map(|key| self.slots.get_key_value(key))))
     }
 
-    /// Checks the limits of each prefix that the current `Step` writes to. All writes of the transaction so far count.
+    /// Fails if the current `Step` writes under a prefix whose key or size limit would be exceeded. The check includes
+    /// the transaction's earlier writes.
     pub(super) fn check_prefixes(&self, limited: &[Bytes]) -> Result<(), RequestError> {
-        // Use the first matching prefix. It is the shortest, so its range covers all other matches.
+        // `limited` is sorted, so the first prefix that matches a key is the shortest. Its range contains all the
+        // longer matches.
         let outermost = |key: &Bytes| limited.iter().find(|prefix| key.starts_with(prefix));
         let prefixes: BTreeSet<&Bytes> = self.step_keys().filter_map(outermost).collect();
         prefixes.into_iter().try_for_each(|prefix| {

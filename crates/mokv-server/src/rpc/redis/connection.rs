@@ -27,8 +27,8 @@ use crate::rpc::metrics::redis::RedisMetrics;
 const STEPS_MAX: usize = 1000;
 const STEPS_BYTES_MAX: usize = 1 << 20;
 
-/// A connection opened during an outage stays open this long after its first reply, so that clients do not reconnect in
-/// a tight loop.
+/// How long a connection stays open after its first reply, if it was opened while the node could not serve. Closing it
+/// at once would make clients reconnect in a tight loop.
 const OUTAGE_STAY: Duration = Duration::from_secs(1);
 
 /// What an idle connection waits for.
@@ -54,8 +54,8 @@ pub(super) struct Connection {
     /// Memory reservations for the `MULTI` transactions in `steps`.
     transactions: Vec<Reservation>,
     memory: RequestMemory,
-    /// The earliest time at which an outage may close this connection. `None` if the connection was opened during an
-    /// outage and has had no reply yet. An outage does not close it in that state.
+    /// The earliest time at which the node may close this connection because it cannot serve. `None` means not yet: the
+    /// connection was opened during an outage, and is still waiting for its first reply.
     stays_until: Option<Instant>,
     /// Whether the latest reply was an error.
     has_error: bool,
@@ -194,8 +194,8 @@ impl Connection {
         }
     }
 
-    /// Waits for enough memory to read an incomplete request, and discards the request if the wait fails. Returns
-    /// `false` if memory is still short. That happens within a long line, such as an inline command, which cannot be
+    /// Waits for the memory to read the rest of the current request. Discards the request if the wait fails. Returns
+    /// `false` if memory is still short afterwards, because a partly read line, such as an inline command, cannot be
     /// discarded.
     async fn wait_for_memory(&mut self) -> bool {
         // Answer the complete commands first, because that frees their memory.
@@ -253,8 +253,8 @@ impl Connection {
         Ok(true)
     }
 
-    /// Counts the commands that are about to run against the node's memory budget, even if that exceeds the budget.
-    /// Other connections then wait for memory.
+    /// Reserves memory for the commands that are about to run, even if that exceeds the node's memory budget. Other
+    /// connections must then wait for memory.
     fn charge_requests(&mut self) {
         if !self.try_cover() && self.session.is_admitted() && self.steps_bytes > 0 {
             self.memory

@@ -74,7 +74,7 @@ impl Decoder {
         if self.discarded.is_some() { 0 } else { self.bytes + self.words.len() * ARGUMENT_SLACK_BYTES }
     }
 
-    /// Like [`Decoder::held_bytes`], but excludes the bytes that have not been received yet.
+    /// Returns the memory taken by the part of the current request that has arrived so far, in bytes.
     pub(super) fn arrived_bytes(&self) -> usize {
         self.held_bytes().saturating_sub(self.missing_bytes)
     }

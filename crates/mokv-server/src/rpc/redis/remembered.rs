@@ -31,7 +31,7 @@ pub(super) const SCRIPT_TIMEOUT: Duration = Duration::from_millis(400);
 /// Timeout for a request about a cursor.
 const CURSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long script requests skip a member after a request to it has timed out.
+/// After a request to a member times out, the member is sent no script requests for this long.
 const SKIP_TIME: Duration = Duration::from_secs(5);
 
 /// The scripts and cursors of all users on this node.

@@ -35,7 +35,7 @@ const CALL: &str = "etcdserverpb.Watch/Watch";
 /// The watch ID used in responses that do not belong to a specific watch.
 const NO_WATCH: i64 = -1;
 
-/// If a stream has more watches than this, each poll of a watch is timed, so that connections share the CPU fairly.
+/// A stream with more watches than this has its CPU time measured, so that it cannot starve other connections.
 const FEW_WATCHES: usize = 16;
 
 /// Maximum number of idle watches that a stream polls before it yields to other tasks.
@@ -45,8 +45,8 @@ const IDLE_WATCHES_MAX: usize = 128;
 /// because a check costs as much as an event.
 const EVENTS_IN_A_ROW: usize = 16;
 
-/// Maximum number of attempts to answer a progress request. After the last attempt, the request is dropped. etcd also
-/// drops it when a watch lags.
+/// Maximum number of attempts to answer a progress request. An attempt fails if one watch lags behind a response that
+/// was already sent. After the last attempt the request is dropped, as etcd does when a watch lags.
 const PROGRESS_ROUNDS_MAX: usize = 4;
 
 /// The handlers of the `Watch` service. They are registered in `routes.rs`.
@@ -83,7 +83,7 @@ impl Etcd {
 struct Watches {
     etcd: Etcd,
     gate: Gate,
-    /// Memory reservation for the events of a large revision, held while they are sent.
+    /// Memory reservation for the events that are being sent. Only a revision too large to read at once needs one.
     sending: Option<Reservation>,
     /// Incoming requests. `None` once the client has closed its side of the stream, which leaves existing watches
     /// running.
@@ -233,7 +233,8 @@ impl Watches {
             Err(CallError::Watch(WatchError::Compacted(compacted))) => Err(compacted),
             Err(CallError::Withheld { oldest }) => Err(Compacted { oldest: oldest - 1 }),
             Err(CallError::View(_)) => Err(Compacted { oldest: 0 }),
-            // End the stream, because etcd's clients then reconnect. They never retry a cancelled watch.
+            // The error is temporary, so end the whole stream instead of cancelling the watch. etcd's clients reconnect
+            // after a stream ends, but never retry a cancelled watch.
             Err(CallError::Request(error)) if error.is_temporary() => {
                 self.failure = Some(CallError::Request(error).into());
                 return;

@@ -34,7 +34,7 @@ pub(super) enum Update {
         is_part: bool,
         /// Whether to send a response. This is `false` if the watch's filters have removed all events.
         is_wanted: bool,
-        /// Memory reservation for `events`, if they belong to a large revision.
+        /// Memory reservation for `events`. Only a revision that is too large to read at once needs one.
         gathered: Option<Reservation>,
     },
     /// The watch has no further events up to this revision.
@@ -140,7 +140,8 @@ impl One {
         None
     }
 
-    /// Reserves memory for the rest of a revision that must be sent in one response.
+    /// Reserves memory for all of this watch's events in `revision`, so that they can be sent in one response. Fails if
+    /// they can never fit.
     fn reserve_revision(&self, revision: u64) -> BoxFuture<'static, Result<Reservation, u64>> {
         let (rest, budget) = (self.watch.rest_of_revision(), self.watch.gate().budget().clone());
         let (has_old_values, parts) = (self.create.prev_kv, self.parts.len());

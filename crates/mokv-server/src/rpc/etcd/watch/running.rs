@@ -12,7 +12,7 @@ use futures_util::task::AtomicWaker;
 
 use crate::environment::lock::Locked;
 
-/// A map from IDs to pollable values. It polls only the values that have been woken.
+/// The watches of one stream, by ID. Tracks which of them have been woken, and polls only those.
 pub(super) struct Running<T> {
     entries: BTreeMap<i64, Box<Entry<T>>>,
     queue: Arc<Queue>,

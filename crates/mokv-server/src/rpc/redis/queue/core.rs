@@ -13,27 +13,28 @@ enum LastCommit {
     /// The commit succeeded, or was refused.
     #[default]
     Settled,
-    /// The commit conflicted with another write. The leader reserves the commit's keys for the retry: it delays other
-    /// writes to them until this queue commits again, or a timeout passes.
+    /// The commit conflicted with another write. So that the retry can succeed, the leader delays other writes to the
+    /// commit's keys. It does so until this queue commits again, or a timeout passes.
     Conflict,
     /// The commit may still take effect. Once a later commit is applied, the store rejects this one.
     Unknown,
 }
 
-/// Which commands this node rejects itself, before it sends a group of commands to the leader. Otherwise, one command
-/// that exceeds a limit would make the leader reject the whole group.
+/// The limit that this node checks for each command, before it sends a group of commands to the leader. Without the
+/// check, one command that exceeds the limit would make the leader reject the whole group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum Screen {
     #[default]
     Off,
-    /// Commands that would exceed a prefix's limit are rejected. This lasts until a group runs without a rejection.
+    /// Commands that would exceed the limit of a key prefix are rejected. The check stays on until a whole group of
+    /// commands runs without a rejection.
     Prefixes,
-    /// Commands that need more space are rejected with `error`. The leader has just refused a group with this error.
-    /// `jobs` is the number of jobs in that group, which are at the front of the queue.
+    /// The leader has just refused a group of commands with `error`, because no space is left. Commands that need more
+    /// space are rejected with the same error. The refused group consists of the first `jobs` jobs in the queue.
     NoSpace { error: RequestError, jobs: usize },
 }
 
-/// The size of a group that was sent to the leader.
+/// The size of a group of commands that was sent to the leader as one transaction.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sent {
     pub(super) jobs: usize,
@@ -55,7 +56,7 @@ pub(super) enum Commit {
     Failed(RequestError),
 }
 
-/// What the worker must do with a group's jobs.
+/// What the worker must do next with the jobs that it has just run.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
     /// Send their replies.
@@ -73,11 +74,12 @@ pub(super) struct Core {
     /// The ID of the client session, which lets the store deduplicate retried commits.
     session: Option<u64>,
     sequence: u64,
-    /// The revision of the latest commit. The next group must read from this revision or a later one.
+    /// The revision of the latest commit. The next commands must read from this revision or a later one.
     revision: u64,
-    /// Current limit on the size of a group. It is halved when a group is rejected, to find the command at fault.
+    /// Current limit on the number of commands that are committed together. When the leader rejects a group of
+    /// commands, the limit drops to half of that group's size, to find the command at fault.
     steps_max: usize,
-    /// Whether the next group must wait until this node has caught up with the leader.
+    /// Whether this node must catch up with the leader before it runs the next commands.
     needs_barrier: bool,
     last: LastCommit,
     screen: Screen,
@@ -126,8 +128,9 @@ impl Core {
         self.last == LastCommit::Unknown
     }
 
-    /// Returns whether a group must be sent to the leader. After a conflict, even a read-only group is sent, to release
-    /// the reserved keys. The same goes after an unknown outcome, to stop the earlier commit from taking effect later.
+    /// Returns whether a group of commands must be sent to the leader. A read-only group must be sent in two cases.
+    /// After a conflict, its commit releases the keys that the leader has reserved for the retry. After a commit with
+    /// an unknown outcome, it stops that earlier commit from taking effect later.
     pub(super) fn must_commit(&self, needs_commit: bool) -> bool {
         needs_commit || self.last != LastCommit::Settled
     }
@@ -143,7 +146,7 @@ impl Core {
         self.session = Some(client_id);
     }
 
-    /// Records that a group has run. `is_fresh` is true if the group's snapshot included every acknowledged write.
+    /// Records that a group of commands has run. `is_fresh` is true if the commands saw every acknowledged write.
     pub(super) fn on_run(&mut self, is_fresh: bool, has_refusal: bool) {
         self.needs_barrier &= !is_fresh;
         self.was_screened = self.screen != Screen::Off;
@@ -177,7 +180,8 @@ impl Core {
         match error {
             RequestError::Rejected(Rejection::SessionExpired) => {
                 self.session = None;
-                // An earlier commit is no longer in doubt, because the store rejects all commits of an expired session.
+                // An earlier commit with an unknown outcome can no longer take effect, because the store rejects all
+                // commits of an expired session.
                 self.settle(LastCommit::Unknown);
                 Next::RunAgain
             }

@@ -29,8 +29,8 @@ pub(super) struct Group {
     pub(super) txn: Txn,
     /// Whether a command was refused. The cause may be stale data or stale access rules on this node.
     pub(super) has_refusal: bool,
-    /// Whether the group must be committed before its replies are sent. This is the case if a command writes, reads a
-    /// possibly expired key, or calls `TIME`.
+    /// Whether the commands must be committed before their replies are sent. This is the case if one of them writes,
+    /// calls `TIME`, or reads a key whose expiry time may have passed.
     pub(super) needs_commit: bool,
     /// Whether a reply depends on this node's own clock, which may be wrong, rather than on the leader's time.
     pub(super) has_doubtful_time: bool,

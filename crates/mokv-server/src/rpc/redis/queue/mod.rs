@@ -54,7 +54,8 @@ pub(super) struct Queues([Queue; 3]);
 impl Queues {
     /// Starts the queues' tasks, which end when this value is dropped.
     pub(super) fn start(node: &Node, principal: &Principal, metrics: &Arc<RedisMetrics>, turns: &Turns) -> Self {
-        // Give the queues their own memory budget, because all of the user's connections share them.
+        // The commit queues serve all connections of one user. So give them their own memory budget instead of one
+        // connection's.
         let gate = Gate::new(
             node.clone(),
             principal.clone(),

@@ -50,8 +50,8 @@ pub(super) struct Worker {
     jobs: VecDeque<Job>,
     /// Number of jobs in the previous group. Their connections will probably submit new jobs soon.
     answered: usize,
-    /// Whether the previous group called `TIME`. If so, the next group will probably call it too. It then starts with a
-    /// read barrier, because `TIME` needs up-to-date data.
+    /// Whether the previous group of commands called `TIME`, which needs up-to-date data. The next group will probably
+    /// call `TIME` too, so the worker catches up with the leader before running it.
     had_time: bool,
     interpreter: Option<Interpreter>,
     core: Core,
@@ -135,9 +135,9 @@ impl Worker {
         let mut is_fresh = self.core.needs_barrier() || self.slow_turns.is_some() || self.had_time;
         let mut group = self.run_group(is_fresh).await?;
         is_fresh |= mutant!(RedisReadsStale);
-        // Only a commit detects stale data, but rejected commands and read-only groups are not committed. In those
-        // cases, run the group again on up-to-date data. Do the same if it called `TIME`, because a script on another
-        // node may have seen a later time.
+        // The commands may have run on stale data, which only a commit would detect. Rejected commands and read-only
+        // groups are never committed, so run the group again on up-to-date data. A call of `TIME` needs a rerun too,
+        // because a script on another node may have seen a later time.
         let only_reads = !group.txn.compare.is_empty() && !self.core.must_commit(group.needs_commit);
         if !is_fresh && (group.has_refusal || only_reads || group.txn.script_time.is_some()) {
             is_fresh = true;
@@ -195,7 +195,8 @@ impl Worker {
         Ok(group)
     }
 
-    /// Sends a group to the leader. Retries while the outcome is unknown and a client is still waiting.
+    /// Sends the transaction for a group of commands to the leader. Retries while the outcome is unknown and a client
+    /// is still waiting.
     async fn commit(&mut self, txn: Txn, done: &mut [Done], running_time: Duration) -> Result<Commit, RequestError> {
         let id = loop {
             match self.core.next_id() {
