@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::bootstrap::GossipView;
 use crate::cluster::discovery::{Namesake, NodeRole, Peer, PeerState, PeerTags, Peers};
 use crate::cluster::join_addrs::{self, Lookup, Tries};
+use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
 use crate::identity::DataDir;
 use crate::raft::types::NodeId;
@@ -34,6 +35,9 @@ const LOOK_AGAIN: Duration = Duration::from_secs(20);
 
 /// Interval between join attempts while this node is alone in the gossip pool.
 const LOOK_AGAIN_ALONE: Duration = Duration::from_secs(2);
+
+/// Interval at which a node that is waiting to be added to a cluster sends its gossip state to the cluster's members.
+const REMIND_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for one attempt to join the gossip pool. Host names are resolved again before the next attempt.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -87,7 +91,7 @@ impl GossipPublisher {
 pub struct Gossip {
     agent: Agent,
     /// The background tasks that join the gossip pool and publish the pool's state.
-    tasks: [AbortHandle; 3],
+    tasks: [AbortHandle; 4],
 }
 
 impl Gossip {
@@ -124,7 +128,8 @@ impl Gossip {
         let tasks = [
             tasks.spawn(publish(seen.clone())),
             tasks.spawn(introduce(agent.clone(), data_dir.clone(), options.clone())),
-            tasks.spawn(join(agent.clone(), lookup, options, has_joined, seen)),
+            tasks.spawn(join(agent.clone(), lookup, options, has_joined, seen.clone())),
+            tasks.spawn(remind_until_added(data_dir.clone(), seen)),
         ];
         Ok(Self { agent, tasks: tasks.map(|task| task.abort_handle()) })
     }
@@ -269,6 +274,25 @@ async fn introduce(agent: Agent, data_dir: DataDir, options: GossipOptions) {
         if let Err(error) = agent.set_tags(tags).await {
             tracing::warn!(%error, "failed to advertise this node's cluster ID in gossip");
         }
+    }
+}
+
+/// Keeps sending this node's gossip state to the members of a cluster, until this node belongs to one.
+///
+/// The leader adds only the nodes that it sees in gossip. If the leader has missed this node's broadcast, it would
+/// otherwise have to wait for Serf's sync with a random peer, which can take minutes.
+async fn remind_until_added(data_dir: DataDir, seen: Arc<Seen>) {
+    loop {
+        sleep(REMIND_INTERVAL).await;
+        if data_dir.identity().cluster_id.is_some() || mutant!(WaitingNodeSilent) {
+            return;
+        }
+        let peers = seen.peers.borrow().clone();
+        let alive = peers.values().filter(|peer| peer.state == PeerState::Alive);
+        let members = alive.filter(|peer| peer.tags.as_ref().is_some_and(|tags| tags.cluster_id.is_some()));
+        let addresses: Vec<SocketAddr> = members.map(|member| member.gossip_addr).collect();
+        // Ignore a failure, because the next round tries again.
+        drop(timeout(JOIN_TIMEOUT, seen.agent.join(&addresses)).await);
     }
 }
 

@@ -48,6 +48,7 @@ mod active {
                             | Self::LeaderRestored
                             | Self::ReportedTermForgotten
                             | Self::SnapshotNotCompared
+                            | Self::WaitingNodeSilent
                             | Self::LeaderNeverQuiet
                             | Self::OldNewsRenewsTimer
                             | Self::LateVoteDropped
@@ -135,6 +136,8 @@ mod active {
         ReportedTermForgotten,
         /// A node accepts a snapshot without checking that it contains the node's applied entries.
         SnapshotNotCompared,
+        /// A node that is waiting to be added to a cluster announces itself in gossip only once.
+        WaitingNodeSilent,
         /// The leader treats a rejected append request as successful.
         ConflictTakenForMatch,
         /// A failed append stream is reopened without backoff.

@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mokv_sim::net::Weather;
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::scenario::{
-    Expected, SEEDS, each_seed, ensure, from_nothing, generator, is_ready, leader, node_id, progress, refused, serves,
-    until,
+    Expected, SEEDS, each_seed, ensure, from_nothing, generator, is_ready, leader, node_id, planted, progress, refused,
+    serves, until,
 };
 
 /// Time after which a failed member is removed from the cluster.
@@ -77,6 +78,28 @@ fn s27_staggered_and_partitioned_nodes_form_one_cluster() {
         .await?;
         ensure(clusters(&world) == first, "there is another cluster")
     });
+}
+
+/// The new node has the name of the old one, so its first sync is outdated and a broadcast has to correct it.
+#[test]
+fn a_rebuilt_node_is_added_soon_even_if_its_broadcasts_are_lost() {
+    each_seed(SEEDS, gossiping(3), |world| async move {
+        let cluster = &world.cluster;
+        until_voters(&world, 3).await?;
+        let lost = (leader(&world).await? + 1) % 3;
+        // Lose all datagrams, but nothing that is sent over a connection.
+        cluster.net().set_weather(Weather { loss: 1.0, ..cluster.plan().weather });
+        (0..3).for_each(|from| (0..3).for_each(|to| cluster.net().lose(from, to, 0.0)));
+        cluster.kill(lost);
+        cluster.replace_disk(lost);
+        cluster.start(lost);
+        let is_added = cluster.wait(Instant::now() + Duration::from_secs(10), || is_ready(&world, lost)).await;
+        ensure(is_added, "the rebuilt node was not added within 10 s")
+    });
+}
+
+planted! {
+    planted_waiting_node_silent: WaitingNodeSilent by a_rebuilt_node_is_added_soon_even_if_its_broadcasts_are_lost, "was not added";
 }
 
 #[test]
