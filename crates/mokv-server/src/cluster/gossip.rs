@@ -287,13 +287,20 @@ async fn remind_until_added(data_dir: DataDir, seen: Arc<Seen>) {
         if data_dir.identity().cluster_id.is_some() || mutant!(WaitingNodeSilent) {
             return;
         }
-        let peers = seen.peers.borrow().clone();
-        let alive = peers.values().filter(|peer| peer.state == PeerState::Alive);
-        let members = alive.filter(|peer| peer.tags.as_ref().is_some_and(|tags| tags.cluster_id.is_some()));
-        let addresses: Vec<SocketAddr> = members.map(|member| member.gossip_addr).collect();
+        let addresses = to_remind(&seen.peers.borrow(), seen.namesake.borrow().is_some());
         // Ignore a failure, because the next round tries again.
         drop(timeout(JOIN_TIMEOUT, seen.agent.join(&addresses)).await);
     }
+}
+
+/// Returns the gossip addresses of the live peers that belong to a cluster.
+///
+/// Returns none if another node has used this node's name. The name may be a mistake, and a reminder would then make
+/// this node replace the other one as soon as that one reboots.
+fn to_remind(peers: &Peers, had_name_conflict: bool) -> Vec<SocketAddr> {
+    let alive = peers.values().filter(|peer| peer.state == PeerState::Alive && !had_name_conflict);
+    let members = alive.filter(|peer| peer.tags.as_ref().is_some_and(|tags| tags.cluster_id.is_some()));
+    members.map(|member| member.gossip_addr).collect()
 }
 
 /// Joins the gossip pool, then periodically retries any join addresses that are missing from it.
@@ -354,4 +361,23 @@ async fn join(
 
 fn alive(members: &Members) -> BTreeSet<SocketAddr> {
     members.values().filter(|member| member.status == Status::Alive).map(|member| member.addr).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_waiting_node_reminds_live_members_unless_its_name_was_taken() {
+        let peer = |port: u16, state, cluster: &str| {
+            let tags = [("id", "1"), ("rpc_addr", "host:8400"), ("cluster", cluster)];
+            let tags = read_tags(&Tags::from(tags.map(|(name, value)| (Text::from(name), Text::from(value)))));
+            let (name, gossip_addr) = (port.to_string(), SocketAddr::from(([127, 0, 0, 1], port)));
+            (name.clone(), Peer { name, gossip_addr, state, since: Instant::now(), tags })
+        };
+        let peers = [peer(1, PeerState::Alive, "a"), peer(2, PeerState::Failed, "a"), peer(3, PeerState::Alive, "")];
+        let peers = Peers::from(peers);
+        assert_eq!(to_remind(&peers, false), [peers["1"].gossip_addr]);
+        assert_eq!(to_remind(&peers, true), []);
+    }
 }
