@@ -170,8 +170,8 @@ fn misses_large_pings(link: &Link, timeouts: u32, now: Instant) -> bool {
 
 /// Returns whether a voter's health report shows that it can store entries.
 ///
-/// Returns false for a voter on an older release, which sends no report. A large test ping is no substitute for the
-/// report, because such a voter answers before the whole ping has arrived.
+/// Returns false for a voter on an older release, which sends no report. A large test ping cannot check such a voter
+/// either, because the voter answers before the whole ping has arrived.
 fn can_store(health: Option<Health>, patience: Duration) -> bool {
     health.is_some_and(|health| !health.declines_lead && disk_delay(&health) < patience)
 }

@@ -148,8 +148,8 @@ impl Failover {
         suspect.or_else(|| self.gone_leader(term)).or_else(|| self.parts.raft.leader_before_restart())
     }
 
-    /// Answers a pre-vote request while the leader seems absent. Unlike in a normal pre-vote, a recent heartbeat from
-    /// the leader is no reason to refuse.
+    /// Answers a pre-vote request while the leader seems absent. Unlike in a normal pre-vote, this node may grant the
+    /// request even if it has had a recent heartbeat from the leader.
     pub fn would_vote(&self, request: &VoteRequest) -> VoteResponse {
         let until = Instant::now() + self.parts.raft.links().patience();
         let held_back = self.suspect.borrow().as_ref().map(|suspect| (suspect.vote, until));

@@ -119,7 +119,7 @@ impl Gate {
     }
 
     /// Finds the last revision that overwrote or deleted a value in `range` that dates from before this node's start.
-    /// Returns `start`, the revision at which the node started, if there is none.
+    /// If no revision did, returns `start`, the revision at which the node started.
     ///
     /// Such values must be hidden, because they may have been purged. The search begins after revision `from`, and
     /// ignores values written at or before `written_after`.
