@@ -48,6 +48,7 @@ mod active {
                             | Self::LeaderRestored
                             | Self::ReportedTermForgotten
                             | Self::SnapshotNotCompared
+                            | Self::AppendEpochsIgnored
                             | Self::WaitingNodeSilent
                             | Self::LeaderNeverQuiet
                             | Self::OldNewsRenewsTimer
@@ -136,6 +137,8 @@ mod active {
         ReportedTermForgotten,
         /// A node accepts a snapshot without checking that it contains the node's applied entries.
         SnapshotNotCompared,
+        /// A node compares only the terms of the leader's entries with its own, so it misses a reused term.
+        AppendEpochsIgnored,
         /// A node that is waiting to be added to a cluster announces itself in gossip only once.
         WaitingNodeSilent,
         /// The leader treats a rejected append request as successful.

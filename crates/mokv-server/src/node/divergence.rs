@@ -15,16 +15,24 @@ impl Node {
     /// Returns whether `request` contradicts the applied entries. If it does, the node fails.
     pub(super) fn fail_if_append_diverges(&self, request: &AppendRequest) -> bool {
         let mut sent = request.prev_log_id.into_iter().chain(request.entries.iter().filter_map(|entry| entry.log_id));
-        self.fail_if_diverged(request.vote, |applied| sent.any(|entry| contradicts(entry, applied)))
+        self.fail_if_diverged(request.vote, |applied| {
+            let has_other_epoch = || self.has_other_epoch(applied.index.min(request.epochs_until), &request.epochs);
+            sent.any(|entry| contradicts(entry, applied)) || (has_other_epoch() && !mutant!(AppendEpochsIgnored))
+        })
     }
 
     /// Returns whether the snapshot of `header` contradicts the applied entries. If it does, the node fails.
     pub(super) fn fail_if_snapshot_diverges(&self, header: &SnapshotHeader) -> bool {
         let Some(last) = header.last_log_id.filter(|_| !mutant!(SnapshotNotCompared)) else { return false };
         self.fail_if_diverged(header.vote, |applied| {
-            let shared_index = applied.index.min(last.index);
-            contradicts(last, applied) || differ_at(shared_index, &self.store().epochs(), &header.epochs)
+            contradicts(last, applied) || self.has_other_epoch(applied.index.min(last.index), &header.epochs)
         })
+    }
+
+    /// Returns whether this node has applied a different entry at `index` than the leader with the given epochs.
+    fn has_other_epoch(&self, index: u64, leaders_epochs: &[Epoch]) -> bool {
+        let (own, _) = self.store().epochs_between(index, index);
+        differ_at(index, &own, leaders_epochs)
     }
 
     /// Fails this node and returns `true` if the log of `leader` lacks the last entry that this node has applied.

@@ -483,7 +483,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             let limit = HEARTBEAT_TIMEOUT_INTERVALS * option.hard_ttl();
             let results = stream::unfold(Some((self, input)), move |state| async move {
                 let (this, mut input) = state?;
-                let request = append_to_proto(&input.next().await?);
+                let request = append_to_proto(&input.next().await?, &this.store);
                 let result = this.heartbeat(request, limit).await;
                 let goes_on = matches!(result, Ok(Ok(_)));
                 Some((result, goes_on.then_some((this, input))))
@@ -492,12 +492,12 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         }
         let limit = self.options.append_timeout;
         let unanswered = Unanswered::new(limit);
-        let (sent, quiet) = (unanswered.clone(), self.quiet.clone());
+        let (sent, quiet, store) = (unanswered.clone(), self.quiet.clone(), self.store.clone());
         let requests = commit_news::with_entries(input).then(move |request| {
-            let (sent, quiet) = (sent.clone(), quiet.clone());
+            let (sent, quiet, store) = (sent.clone(), quiet.clone(), store.clone());
             async move {
                 quiet.over().await;
-                let request = append_to_proto(&request);
+                let request = append_to_proto(&request, &store);
                 sent.sent(request.encoded_len() as u64);
                 request
             }
@@ -605,12 +605,16 @@ async fn stalled(mut progress: watch::Receiver<u64>, idle: Duration) {
     }
 }
 
-fn append_to_proto(request: &AppendEntriesRequest<TypeConfig>) -> internal::AppendRequest {
+fn append_to_proto(request: &AppendEntriesRequest<TypeConfig>, store: &Store) -> internal::AppendRequest {
+    let previous = request.prev_log_id.as_ref().map_or(0, |previous| previous.index);
+    let (epochs, epochs_until) = store.epochs_between(previous, previous + request.entries.len() as u64);
     internal::AppendRequest {
         vote: Some(vote_to_proto(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id_to_proto),
         entries: request.entries.iter().map(entry_to_proto).collect(),
         leader_commit: request.leader_commit.as_ref().map(log_id_to_proto),
+        epochs,
+        epochs_until,
     }
 }
 
@@ -659,4 +663,35 @@ fn unreachable(status: Status) -> RPCError<TypeConfig> {
 
 fn malformed(what: &'static str) -> RPCError<TypeConfig> {
     unreachable(Status::internal(what))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::types::{entry_from_proto, log_id};
+    use crate::store::command::{self, Op};
+    use crate::store::features::EPOCHS;
+    use crate::store::{ClusterTime, Position};
+
+    #[test]
+    fn an_append_request_carries_the_epochs_of_its_applied_entries() {
+        // The entries 1 to 5 are applied, and each begins a new term.
+        let (store, raise) = (Store::new(), [command::of(Op::RaiseLevel(internal::RaiseLevel { level: EPOCHS }))]);
+        for index in 1..=5 {
+            store.apply(Position { term: index, index }, ClusterTime::default(), &raise).expect("a known command");
+        }
+        let blank = |index| internal::Entry { log_id: Some(internal::LogId { term: index, index }), payload: None };
+        let sent = |previous, last| {
+            let entries =
+                (previous + 1..=last).map(|index| entry_from_proto(blank(index)).expect("an entry")).collect();
+            let (vote, prev_log_id) = (Vote::new(9, 1), Some(log_id(previous, previous)));
+            let request =
+                append_to_proto(&AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: None }, &store);
+            (request.epochs.iter().map(|epoch| epoch.index).collect::<Vec<_>>(), request.epochs_until)
+        };
+        assert_eq!(sent(3, 3), (vec![3], 3));
+        assert_eq!(sent(2, 4), (vec![2, 3, 4], 4));
+        assert_eq!(sent(4, 7), (vec![4, 5], 5));
+        assert_eq!(sent(7, 8), (vec![5], 5));
+    }
 }

@@ -9,11 +9,26 @@
 use mokv_proto::internal::Epoch;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Position;
 use super::command::{Command, Op};
+use super::{Position, Store};
 
 /// Maximum number of epochs that a store remembers. An epoch is a run of consecutive log entries from one leader.
 const EPOCHS_MAX: usize = 512;
+
+impl Store {
+    /// Returns the epochs of the log entries `first` to `last`, and the last index that they describe. Indexes after
+    /// the last applied entry count as that entry.
+    pub(crate) fn epochs_between(&self, first: u64, last: u64) -> (Vec<Epoch>, u64) {
+        let applied = self.shared.progress.borrow().applied.map_or(0, |applied| applied.index);
+        let last = last.min(applied);
+        (between(&self.shared.epochs.borrow(), first.min(last), last).to_vec(), last)
+    }
+}
+
+fn between(epochs: &[Epoch], first: u64, last: u64) -> &[Epoch] {
+    let started_by = |index| epochs.partition_point(|epoch| epoch.index <= index);
+    &epochs[started_by(first).saturating_sub(1)..started_by(last)]
+}
 
 /// Returns a number that tells a log entry apart from another with the same term and index. This is usually the entry's
 /// timestamp. A `RecordStart` entry has no timestamp, so its random number is used. Returns 0 if there is neither.
@@ -35,4 +50,20 @@ pub(super) fn advance(epochs: &mut Vec<Epoch>, at: Position, nonce: u64, before:
     let (id, (after_revision, after_ms)) = (xxh3_64(words.map(u64::to_le_bytes).as_flattened()), before);
     epochs.push(Epoch { term: at.term, index: at.index, id, has_nonce, after_revision, after_ms });
     epochs.drain(..epochs.len().saturating_sub(EPOCHS_MAX));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_of_entries_includes_the_epoch_that_began_before_it() {
+        let epochs = [3, 6, 9].map(|index| Epoch { index, ..Epoch::default() });
+        let starts = |first, last| between(&epochs, first, last).iter().map(|epoch| epoch.index).collect::<Vec<_>>();
+        assert_eq!(starts(4, 5), [3]);
+        assert_eq!(starts(5, 6), [3, 6]);
+        assert_eq!(starts(6, 20), [6, 9]);
+        assert_eq!(starts(0, 3), [3]);
+        assert!(starts(0, 2).is_empty());
+    }
 }

@@ -238,6 +238,9 @@ struct Shared {
     keeps_versions: AtomicBool,
     /// Progress of the restore, copied from the access rules because every request checks it.
     restore: AtomicI32,
+    /// A copy of the state's epochs, so that heartbeats don't wait for the state lock. It is published before
+    /// `progress`.
+    epochs: watch::Sender<Vec<Epoch>>,
     progress: watch::Sender<Progress>,
     /// Runs the threads that free large amounts of memory.
     tasks: OnceLock<Tasks>,
@@ -254,6 +257,7 @@ impl Store {
                 has_permissions: AtomicBool::new(false),
                 keeps_versions: AtomicBool::new(false),
                 restore: AtomicI32::default(),
+                epochs: watch::Sender::default(),
                 progress: watch::Sender::default(),
                 tasks: OnceLock::new(),
             }),
@@ -873,6 +877,9 @@ impl Shared {
         let state = self.read();
         let progress = state.settled.progress;
         self.publish_access(&state);
+        if state.epochs.last() != self.epochs.borrow().last() {
+            self.epochs.send_replace(state.epochs.clone());
+        }
         drop(state);
         self.progress.send_replace(progress);
     }

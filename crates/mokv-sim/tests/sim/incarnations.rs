@@ -190,12 +190,34 @@ fn a_node_exits_if_the_leader_lacks_an_entry_that_it_has_applied() {
     each_seed(SEEDS, three, |world| async move {
         exits_after(&world, async |follower, vote, other| {
             let request = AppendRequest { vote: Some(vote), prev_log_id: Some(other), ..AppendRequest::default() };
-            let answers = follower.append(stream::iter([request]).boxed()).await;
-            let answers: Vec<_> = answers.map_err(|status| status.to_string())?.collect().await;
-            ensure(answers.is_empty(), format_args!("the follower answered {answers:?}"))
+            gives_no_answer(follower, request).await
         })
         .await
     });
+}
+
+/// The first election after a rollback usually reuses a term. The two entries then differ only in their epochs.
+#[test]
+fn a_node_exits_if_the_leader_has_another_entry_of_the_same_term() {
+    each_seed(SEEDS, three, |world| async move {
+        exits_after(&world, async |follower, vote, other| {
+            let request = AppendRequest {
+                vote: Some(vote),
+                prev_log_id: Some(LogId { term: follower.node().raft().term(), ..other }),
+                epochs: vec![Epoch { index: other.index, id: 1, ..Epoch::default() }],
+                epochs_until: other.index,
+                ..AppendRequest::default()
+            };
+            gives_no_answer(follower, request).await
+        })
+        .await
+    });
+}
+
+async fn gives_no_answer(follower: PeerService, request: AppendRequest) -> Expected {
+    let answers = follower.append(stream::iter([request]).boxed()).await;
+    let answers: Vec<_> = answers.map_err(|status| status.to_string())?.collect().await;
+    ensure(answers.is_empty(), format_args!("the follower answered {answers:?}"))
 }
 
 #[test]
@@ -218,6 +240,7 @@ fn a_node_exits_if_a_snapshot_lacks_an_entry_that_it_has_applied() {
 }
 
 planted! {
+    planted_append_epochs_ignored: AppendEpochsIgnored by a_node_exits_if_the_leader_has_another_entry_of_the_same_term, "the follower answered";
     planted_snapshot_not_compared: SnapshotNotCompared by a_node_exits_if_a_snapshot_lacks_an_entry_that_it_has_applied, "began to receive";
 }
 
