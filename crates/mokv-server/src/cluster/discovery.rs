@@ -69,6 +69,8 @@ pub enum PeerState {
 pub struct Namesake {
     /// Gossip address of the conflicting node.
     pub gossip_addr: SocketAddr,
+    /// The conflicting node's gRPC address, or `None` if it is not a mökv node.
+    pub rpc_addr: Option<String>,
     /// The time at which the conflicting node was last seen.
     pub heard: Instant,
 }

@@ -235,7 +235,10 @@ impl Seen {
             is_news
         });
         let namesake = self.agent.namesake().borrow().clone();
-        let namesake = namesake.map(|(heard, namesake)| Namesake { gossip_addr: namesake.addr, heard });
+        let namesake = namesake.map(|(heard, namesake)| {
+            let rpc_addr = read_tags(&namesake.tags).map(|tags| tags.rpc_addr);
+            Namesake { gossip_addr: namesake.addr, rpc_addr, heard }
+        });
         self.namesake.send_if_modified(|before| {
             let is_news = *before != namesake;
             *before = namesake;
@@ -287,18 +290,15 @@ async fn remind_until_added(data_dir: DataDir, seen: Arc<Seen>) {
         if data_dir.identity().cluster_id.is_some() || mutant!(WaitingNodeSilent) {
             return;
         }
-        let addresses = to_remind(&seen.peers.borrow(), seen.namesake.borrow().is_some());
+        let addresses = to_remind(&seen.peers.borrow());
         // Ignore a failure, because the next round tries again.
         drop(timeout(JOIN_TIMEOUT, seen.agent.join(&addresses)).await);
     }
 }
 
 /// Returns the gossip addresses of the live peers that belong to a cluster.
-///
-/// Returns none if another node has used this node's name. The name may be a mistake, and a reminder would then make
-/// this node replace the other one as soon as that one reboots.
-fn to_remind(peers: &Peers, had_name_conflict: bool) -> Vec<SocketAddr> {
-    let alive = peers.values().filter(|peer| peer.state == PeerState::Alive && !had_name_conflict);
+fn to_remind(peers: &Peers) -> Vec<SocketAddr> {
+    let alive = peers.values().filter(|peer| peer.state == PeerState::Alive);
     let members = alive.filter(|peer| peer.tags.as_ref().is_some_and(|tags| tags.cluster_id.is_some()));
     members.map(|member| member.gossip_addr).collect()
 }
@@ -368,7 +368,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_waiting_node_reminds_live_members_unless_its_name_was_taken() {
+    fn a_waiting_node_reminds_only_live_members() {
         let peer = |port: u16, state, cluster: &str| {
             let tags = [("id", "1"), ("rpc_addr", "host:8400"), ("cluster", cluster)];
             let tags = read_tags(&Tags::from(tags.map(|(name, value)| (Text::from(name), Text::from(value)))));
@@ -377,7 +377,6 @@ mod tests {
         };
         let peers = [peer(1, PeerState::Alive, "a"), peer(2, PeerState::Failed, "a"), peer(3, PeerState::Alive, "")];
         let peers = Peers::from(peers);
-        assert_eq!(to_remind(&peers, false), [peers["1"].gossip_addr]);
-        assert_eq!(to_remind(&peers, true), []);
+        assert_eq!(to_remind(&peers), [peers["1"].gossip_addr]);
     }
 }

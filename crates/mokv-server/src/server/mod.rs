@@ -77,6 +77,8 @@ pub enum ExitReason {
     /// The node has not joined a cluster yet, and its default name is already taken. The server must restart with the
     /// given name.
     Renamed(String),
+    /// The node stopped gossip because a member had its name. That conflict may be over, so the server must restart.
+    NameReleased,
 }
 
 impl ExitReason {
@@ -87,6 +89,7 @@ impl ExitReason {
             Self::Dissolved => "restarting to join another cluster",
             Self::Added => "restarting as a cluster member",
             Self::Renamed(_) => "restarting under a new name",
+            Self::NameReleased => "restarting after a name conflict",
         }
     }
 }
@@ -216,6 +219,7 @@ impl Server {
             () = shutdown => Ok(ExitReason::Stopped),
             () = node.must_dissolve() => Ok(ExitReason::Dissolved),
             name = new_name(&node, self.host_name.as_deref()) => Ok(ExitReason::Renamed(name)),
+            () = wait_out_name_conflict(&node, gossip.as_ref()) => Ok(ExitReason::NameReleased),
             () = node.membership().left() => Ok(ExitReason::Left),
             () = added(&node), if self.waits_to_be_added => Ok(ExitReason::Added),
             reason = node.failed() => Err(RunError::Failed(reason)),
@@ -380,6 +384,20 @@ async fn new_name(node: &Node, host_name: Option<&str>) -> String {
             default_name::with_id(host_name, node.node_id())
         }
         None => std::future::pending().await,
+    }
+}
+
+/// Stops gossip if a running member has this new node's name, so that this node cannot replace that member during a
+/// reboot. Completes when gossip should start again, and never if there is no conflict.
+async fn wait_out_name_conflict(node: &Node, gossip: Option<&Gossip>) {
+    let Some(gossip) = gossip else { return std::future::pending().await };
+    let owner = node.bootstrap().name_owner().await;
+    tracing::warn!(member = owner.node.rpc_addr, "a running member has this node's name; stopping gossip");
+    gossip.shutdown();
+    tokio::select! {
+        biased;
+        () = added(node) => {}
+        () = node.bootstrap().name_released(&owner) => {}
     }
 }
 

@@ -1,6 +1,7 @@
 //! Checks that a node's identity comes from its data directory, not from its name or address.
 
 use std::fs;
+use std::net::{Ipv4Addr, TcpStream};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -61,6 +62,29 @@ fn new_node_with_duplicate_name_waits_and_reports_conflict() {
     assert_eq!(serving.ask(&["get", "k"]).out, "v");
     newcomer.stop();
     serving.stop();
+}
+
+#[test]
+fn misnamed_node_replaces_a_stopped_member_only_after_its_removal() {
+    let dir = tempfile::tempdir().expect("directory");
+    let port = free_ports(12);
+    let more = ["--bootstrap-expect", "3", "--retry-join", &format!("127.0.0.1:{port}")];
+    let start = |name: &str, place: u16| {
+        Server::start_named(Some(name), port + 3 * place, &dir.path().join(place.to_string()), &more, &[])
+    };
+    let (first, second, third) = (start("a", 0), start("b", 1), start("c", 2));
+    wait_until("three nodes are ready", || [&first, &second, &third].into_iter().all(Server::is_ready));
+    let misnamed = start("c", 3);
+    wait_until("the new node stops gossip", || TcpStream::connect((Ipv4Addr::LOCALHOST, port + 9)).is_err());
+    third.stop();
+    wait_until("gossip reports the member as failed", || first.ask(&["member", "list"]).out.contains("failed"));
+    assert!(!first.say(&["member", "list"]).contains(misnamed.endpoint()));
+    assert!(misnamed.probe("/readyz").contains("the name c is already used"));
+    first.say(&["member", "remove", "c"]);
+    wait_until("the new node is a member", || {
+        first.ask(&["member", "list", "-o", "json"]).out.contains(misnamed.endpoint())
+    });
+    [first, second, misnamed].into_iter().for_each(Server::stop);
 }
 
 /// Simulates a rescheduled pod, or a machine that restarts with a new IP address.
