@@ -68,6 +68,7 @@ pub struct GossipPublisher {
     peers: watch::Sender<Arc<Peers>>,
     has_joined: watch::Sender<bool>,
     namesake: watch::Sender<Option<Namesake>>,
+    join_addrs: watch::Sender<BTreeSet<SocketAddr>>,
 }
 
 /// Creates a connected `GossipPublisher` and `GossipView`.
@@ -75,8 +76,9 @@ pub fn feed() -> (GossipPublisher, GossipView) {
     let (peers, peers_seen) = watch::channel(Arc::default());
     let (has_joined, joined) = watch::channel(false);
     let (namesake, namesake_seen) = watch::channel(None);
-    let view = GossipView { peers: peers_seen, has_joined: joined, namesake: namesake_seen };
-    (GossipPublisher { peers, has_joined, namesake }, view)
+    let (join_addrs, resolved) = watch::channel(BTreeSet::new());
+    let view = GossipView { peers: peers_seen, has_joined: joined, namesake: namesake_seen, join_addrs: resolved };
+    (GossipPublisher { peers, has_joined, namesake, join_addrs }, view)
 }
 
 impl GossipPublisher {
@@ -123,8 +125,8 @@ impl Gossip {
         let seed = tasks.rng().random::<[u8; 32]>();
         let spawner = tasks.clone();
         let agent = Agent::spawn(config, transport, seed, move |task| drop(spawner.spawn(task)))?;
-        let GossipPublisher { peers, has_joined, namesake } = feed;
-        let seen = Arc::new(Seen { agent: agent.clone(), peers, namesake });
+        let GossipPublisher { peers, has_joined, namesake, join_addrs } = feed;
+        let seen = Arc::new(Seen { agent: agent.clone(), peers, namesake, join_addrs });
         let tasks = [
             tasks.spawn(publish(seen.clone())),
             tasks.spawn(introduce(agent.clone(), data_dir.clone(), options.clone())),
@@ -222,6 +224,7 @@ struct Seen {
     agent: Agent,
     peers: watch::Sender<Arc<Peers>>,
     namesake: watch::Sender<Option<Namesake>>,
+    join_addrs: watch::Sender<BTreeSet<SocketAddr>>,
 }
 
 impl Seen {
@@ -315,6 +318,7 @@ async fn join(
     let is_own = |address: &SocketAddr| join_addrs::is_own(address, &agent.local_addr(), &options.advertise);
     loop {
         let found = join_addrs::resolve(&options.join_addrs, is_own, &*lookup).await;
+        seen.join_addrs.send_replace(found.addresses.iter().copied().collect());
         let alive = alive(&agent.members().borrow());
         let missing: Vec<SocketAddr> =
             found.addresses.iter().copied().filter(|address| !alive.contains(address)).collect();
@@ -366,15 +370,27 @@ fn alive(members: &Members) -> BTreeSet<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::discovery::clusters_at;
+
+    fn peer(port: u16, state: PeerState, cluster: &str) -> (String, Peer) {
+        let tags = [("id", "1"), ("rpc_addr", "host:8400"), ("cluster", cluster)];
+        let tags = read_tags(&Tags::from(tags.map(|(name, value)| (Text::from(name), Text::from(value)))));
+        let (name, gossip_addr) = (port.to_string(), SocketAddr::from(([127, 0, 0, 1], port)));
+        (name.clone(), Peer { name, gossip_addr, state, since: Instant::now(), tags })
+    }
+
+    #[test]
+    fn an_address_leads_to_the_cluster_of_a_running_or_failed_member() {
+        let members =
+            [(PeerState::Alive, "a"), (PeerState::Failed, "b"), (PeerState::Left, "c"), (PeerState::Alive, "")];
+        let peers: Peers = (1..).zip(members).map(|(port, (state, cluster))| peer(port, state, cluster)).collect();
+        let at = |names: &[&str]| clusters_at(&peers, &names.iter().map(|name| peers[*name].gossip_addr).collect());
+        assert_eq!(at(&["1"]), ["a"].into());
+        assert_eq!(at(&["1", "2", "3", "4"]), ["a", "b"].into());
+    }
 
     #[test]
     fn a_waiting_node_reminds_only_live_members() {
-        let peer = |port: u16, state, cluster: &str| {
-            let tags = [("id", "1"), ("rpc_addr", "host:8400"), ("cluster", cluster)];
-            let tags = read_tags(&Tags::from(tags.map(|(name, value)| (Text::from(name), Text::from(value)))));
-            let (name, gossip_addr) = (port.to_string(), SocketAddr::from(([127, 0, 0, 1], port)));
-            (name.clone(), Peer { name, gossip_addr, state, since: Instant::now(), tags })
-        };
         let peers = [peer(1, PeerState::Alive, "a"), peer(2, PeerState::Failed, "a"), peer(3, PeerState::Alive, "")];
         let peers = Peers::from(peers);
         assert_eq!(to_remind(&peers), [peers["1"].gossip_addr]);

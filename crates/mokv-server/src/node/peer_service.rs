@@ -270,6 +270,7 @@ impl PeerService {
             never_votes: self.node.options().never_votes,
             restores: Some(self.node.options().begins_with_backup),
             etcd,
+            join_addrs: self.node.bootstrap().join_addrs().iter().map(ToString::to_string).collect(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Tests for a new cluster that appears at the address of an old one after a disk loss.
+//! Tests for a second cluster that appears at the address of the first one, or in its gossip pool.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -126,4 +126,29 @@ fn bootstrap_node_joins_existing_cluster() {
     assert_eq!(second.ask(&["get", "k"]).out, "v");
     second.stop();
     first.stop();
+}
+
+#[test]
+fn new_node_waits_for_the_cluster_that_its_join_address_names() {
+    let dir = tempfile::tempdir().expect("directory");
+    let port = free_ports(12);
+    let join = ["--retry-join", &format!("127.0.0.1:{port}")];
+    let start = |name: &str, place: u16, more: &[&str]| {
+        Server::start_named(Some(name), port + 3 * place, &dir.path().join(name), more, &[])
+    };
+    let (named, second, other) =
+        (start("a", 0, &["--bootstrap"]), start("b", 1, &join), start("x", 2, &["--bootstrap"]));
+    wait_until("the named cluster serves", || named.ask(&["set", "cluster", "named"]).code == 0);
+    wait_until("the other cluster serves", || other.ask(&["set", "cluster", "other"]).code == 0);
+    wait_until("the named cluster has two voters", || named.ask(&["member", "promote", "b"]).code == 0);
+    // Without its second voter, the named cluster cannot add a node.
+    second.stop();
+    other.stop();
+    let other = start("x", 2, &join);
+    let new = start("new", 3, &join);
+    wait_until("the other cluster sees the new node", || other.ask(&["member", "list"]).out.contains(new.endpoint()));
+    let second = start("b", 1, &join);
+    wait_until("the new node is ready", || new.is_ready());
+    assert_eq!(new.say(&["get", "cluster"]), "named");
+    [named, second, other, new].into_iter().for_each(Server::stop);
 }

@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 pub use self::plan::{BlockedChange, Change, LastSeen, Plan, View, foreign_clusters, plan};
+use crate::cluster::discovery::clusters_at;
 use crate::cluster::members::membership::Membership;
 use crate::cluster::members::quorum::NoQuorum;
 use crate::cluster::policy::AutopilotConfig;
@@ -227,6 +228,7 @@ impl Reconciler {
                 let newcomer = self.identify(node_id, &info).await?;
                 let failed = |error: RequestError| Failure::Node(node_id, error.to_string());
                 self.membership.check_welcome(&newcomer).map_err(failed)?;
+                self.check_wants_this_cluster(&newcomer)?;
                 self.membership.adopt(&newcomer, &info.rpc_addr).await.map_err(failed)?;
                 MembersChange::AddLearner(node_id, info)
             }
@@ -247,6 +249,20 @@ impl Reconciler {
                 Err(Failure::Overtaken(why))
             }
         }
+    }
+
+    /// Refuses a new node whose join addresses lead to another cluster in the same gossip pool, and not to this one.
+    fn check_wants_this_cluster(&self, newcomer: &IdentifyResponse) -> Result<(), Failure> {
+        let ours = self.membership.data_dir.identity().cluster_id.unwrap_or_default();
+        let Some(peers) = self.membership.peers().filter(|_| newcomer.cluster_id != ours) else { return Ok(()) };
+        let join_addrs = newcomer.join_addrs.iter().filter_map(|address| address.parse().ok()).collect();
+        let wanted = clusters_at(&peers, &join_addrs);
+        let Some(other) = wanted.first().filter(|_| !wanted.contains(ours.as_str())) else { return Ok(()) };
+        let why = format!(
+            "the --retry-join of {} leads to another cluster ({other}). To add it to this one, run `mokv member add {}`",
+            newcomer.name, newcomer.rpc_addr
+        );
+        Err(Failure::Node(newcomer.node_id, why))
     }
 
     /// Transfers the leadership to a voter. A transfer that fails stops all writes until the next election, so this

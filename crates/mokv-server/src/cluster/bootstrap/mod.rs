@@ -16,6 +16,7 @@ mod name_owner;
 mod simulation;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,7 @@ use tonic::Status;
 use self::core::{BootstrapRequest, BootstrapState, DiscoveredNode, LocalNode, Mode, Step, View, take};
 use self::encounter::Fate;
 use self::founders::Founders;
-use crate::cluster::discovery::{Namesake, PeerState, Peers};
+use crate::cluster::discovery::{Namesake, PeerState, Peers, clusters_at};
 use crate::identity::promise::{InitialMember, Proposal};
 use crate::identity::{Identity, IdentityError, Origin, fresh_cluster_id};
 use crate::peer::{ConnectionClass, Target};
@@ -72,6 +73,8 @@ pub struct GossipView {
     pub has_joined: watch::Receiver<bool>,
     /// The most recently seen node whose name conflicts with this node's name, if any.
     pub namesake: watch::Receiver<Option<Namesake>>,
+    /// The gossip addresses to which the configured join addresses last resolved.
+    pub join_addrs: watch::Receiver<BTreeSet<SocketAddr>>,
 }
 
 /// A node's bootstrap progress, and any conflicts with other nodes or clusters.
@@ -145,6 +148,11 @@ impl Bootstrap {
     /// Returns the reason why this node must not serve clients, or `None` if it may serve them.
     pub fn halted(&self) -> Option<String> {
         self.inner.outlook.borrow().halted.clone()
+    }
+
+    /// Returns the gossip addresses to which this node's join addresses resolve.
+    pub(crate) fn join_addrs(&self) -> BTreeSet<SocketAddr> {
+        self.inner.gossip.as_ref().map(|gossip| gossip.join_addrs.borrow().clone()).unwrap_or_default()
     }
 
     /// Handles a bootstrap request from a peer and returns this node's resulting state.
@@ -251,7 +259,8 @@ impl Bootstrap {
         self.inner.founders.as_ref().map(|founders| founders.cluster_id(&random)).unwrap_or(random)
     }
 
-    /// Returns the other mökv nodes in gossip, except those that have left.
+    /// Returns the other mökv nodes in gossip, except those that have left. Members of a cluster that the join addresses
+    /// lead to come first, because the status names the first cluster as the one that this node waits for.
     fn discovered(&self) -> Vec<DiscoveredNode> {
         let Inner { parts: Parts { caller, .. }, gossip, .. } = &*self.inner;
         let Some(gossip) = gossip else { return Vec::new() };
@@ -265,7 +274,9 @@ impl Bootstrap {
                 is_alive: peer.state == PeerState::Alive,
             })
         });
-        ours.collect()
+        let (mut discovered, wanted) = (ours.collect::<Vec<_>>(), clusters_at(&peers, &self.join_addrs()));
+        discovered.sort_by_key(|peer| !peer.cluster_id.as_deref().is_some_and(|theirs| wanted.contains(theirs)));
+        discovered
     }
 
     /// Returns the node whose name conflicts with this node's name, if one was seen recently.
@@ -327,7 +338,13 @@ impl Bootstrap {
         let answers = join_all(view.questions().into_iter().map(|(address, question)| self.ask(address, question)));
         let answers: Vec<BootstrapState> = answers.await.into_iter().flatten().collect();
         let step = view.decide(&answers, self.fresh_cluster_id());
-        if let Step::Wait(reason) = step {
+        if let Step::Wait(mut reason) = step {
+            if view.cluster_seen().is_some() && !has_looked && !self.join_addrs().is_empty() {
+                reason = format!(
+                    "{reason}. No address in --retry-join has answered yet. If it names a member of another cluster, this \
+                     node waits for that cluster instead"
+                );
+            }
             self.tell(|outlook| outlook.waits_for = Some(reason));
             return false;
         }
