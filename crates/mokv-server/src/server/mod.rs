@@ -392,7 +392,7 @@ async fn new_name(node: &Node, host_name: Option<&str>) -> String {
 async fn wait_out_name_conflict(node: &Node, gossip: Option<&Gossip>) {
     let Some(gossip) = gossip else { return std::future::pending().await };
     let owner = node.bootstrap().name_owner().await;
-    tracing::warn!(member = owner.node.rpc_addr, "a running member has this node's name; stopping gossip");
+    tracing::warn!(member = owner.rpc_addr, "a running member has this node's name; stopping gossip");
     gossip.shutdown();
     tokio::select! {
         biased;

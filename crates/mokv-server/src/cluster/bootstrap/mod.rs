@@ -324,11 +324,7 @@ impl Bootstrap {
         let Inner { me, parts, .. } = &*self.inner;
         // Wait while another node is using this node's name, because the conflict hides this node from its peers.
         if let Some(namesake) = self.namesake() {
-            let reason = format!(
-                "{}. Give this node another name with --node-name. To replace the other node instead, stop it and restart \
-                 this one",
-                named_like(&me.name, &namesake)
-            );
+            let reason = format!("{}. Give this node another name with --node-name", named_like(&me.name, &namesake));
             self.tell(|outlook| (outlook.waits_for, outlook.needs_name) = (Some(reason), true));
             return false;
         }

@@ -2,35 +2,37 @@
 //!
 //! A new node replaces a dead member of the same name, because that is how a node is rebuilt. A node that got its name
 //! by mistake would do the same as soon as the member reboots. The two cases differ in one respect: only the misnamed
-//! node has ever reached the member.
+//! node has ever seen the member running.
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use mokv_proto::internal::{IdentifyRequest, IdentifyResponse};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::Bootstrap;
-use super::core::{BootstrapRequest, BootstrapState};
-use crate::types::NodeAddress;
+use super::core::BootstrapRequest;
+use super::{ASK_TIMEOUT, Bootstrap};
+use crate::peer::{ConnectionClass, Target};
 
-/// A member keeps its name for this long after its last answer, which allows for a slow reboot.
-const RESERVED_FOR: Duration = Duration::from_secs(10 * 60);
+/// A member keeps its name for this many minutes after its last answer, which allows for a slow reboot.
+const RESERVED_MINUTES: u64 = 10;
 
 /// Interval at which the node with the same name is queried.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Bootstrap {
-    /// Waits until a member of a cluster answers under this node's name, and returns that member's state. Never
-    /// completes if this node belongs to a cluster.
+    /// Waits until a running member answers under this node's name, and returns that member. Never completes if this
+    /// node belongs to a cluster.
     ///
     /// Gossip alone is no proof, because it lists a dead member as alive for several seconds.
-    pub(crate) async fn name_owner(&self) -> BootstrapState {
+    pub(crate) async fn name_owner(&self) -> IdentifyResponse {
         let mut outlook = self.outlook();
         loop {
             // Waiting cannot fail, because `self` keeps the channel's sender alive.
             drop(outlook.wait_for(|outlook| outlook.needs_name).await);
             if let Some(address) = self.namesake().and_then(|namesake| namesake.rpc_addr)
-                && let Some(other) = self.ask(address, BootstrapRequest::Ask).await
-                && owns_name_of(&other, &self.standing())
+                && let Some(other) = self.identify(&address).await
+                && owns(&other, &self.inner.me.name)
+                && self.inner.parts.data_dir.identity().cluster_id.is_none()
             {
                 return other;
             }
@@ -38,66 +40,68 @@ impl Bootstrap {
         }
     }
 
-    /// Waits until `owner` has been renamed, replaced or removed, or has been silent for [`RESERVED_FOR`].
-    pub(crate) async fn name_released(&self, owner: &BootstrapState) {
+    /// Waits until `owner` has been renamed or removed, or has been silent for [`RESERVED_MINUTES`].
+    ///
+    /// Gossip must be stopped first. That ends the bootstrap rounds, so this method reports why the node waits.
+    pub(crate) async fn name_released(&self, owner: &IdentifyResponse) {
+        let IdentifyResponse { name, rpc_addr, .. } = owner;
+        let conflict = self.inner.outlook.borrow().waits_for.clone().unwrap_or_default();
+        let reason = format!(
+            "{conflict}. To replace the other node, stop it and restart this one. Otherwise this node waits until the other \
+             has been removed, or has been down for {RESERVED_MINUTES} minutes"
+        );
         let mut heard = Instant::now();
-        while heard.elapsed() < RESERVED_FOR {
+        while heard.elapsed() < Duration::from_secs(RESERVED_MINUTES * 60) {
+            self.tell(|outlook| outlook.waits_for = Some(reason.clone()));
             sleep(ASK_INTERVAL).await;
-            match self.ask(owner.node.rpc_addr.clone(), BootstrapRequest::Ask).await {
-                Some(answer) if owns_name_of(&answer, &self.standing()) => heard = Instant::now(),
-                Some(_) => return,
-                None if self.was_removed(owner).await => return,
-                None => {}
+            match self.identify(rpc_addr).await {
+                Some(answer) if answer.node_id == owner.node_id && answer.name != *name => return,
+                Some(answer) if answer.node_id == owner.node_id => heard = Instant::now(),
+                // The member's host name now leads to this node, as it does after a pod has been replaced.
+                Some(answer) if answer.node_id == self.inner.parts.caller.node_id => return,
+                _ if self.was_removed(owner).await => return,
+                _ => {}
             }
         }
     }
 
     /// Asks the other members of `owner`'s cluster whether they have removed it. The first answer counts.
-    async fn was_removed(&self, owner: &BootstrapState) -> bool {
-        for member in owner.addresses.iter().filter(|member| member.id != owner.node.id) {
-            let answer = self.ask(member.rpc_addr.clone(), BootstrapRequest::Ask).await;
-            if let Some(answer) = answer.filter(|answer| answer.cluster_id == owner.cluster_id) {
-                return lacks(&answer, &owner.node);
+    async fn was_removed(&self, owner: &IdentifyResponse) -> bool {
+        for peer in self.discovered() {
+            if let Some(answer) = self.ask(peer.node.rpc_addr, BootstrapRequest::Ask).await
+                && answer.cluster_id.as_ref() == Some(&owner.cluster_id)
+                && !answer.addresses.is_empty()
+            {
+                return answer.addresses.iter().all(|member| member.id != owner.node_id);
             }
         }
         false
     }
+
+    async fn identify(&self, address: &str) -> Option<IdentifyResponse> {
+        let (parts, target) = (&self.inner.parts, Target { node_id: None, rpc_addr: address.to_owned() });
+        let peer = parts.peers.peer(&parts.caller, &target, ConnectionClass::Forward);
+        timeout(ASK_TIMEOUT, peer.identify(IdentifyRequest {})).await.ok()?.ok()
+    }
 }
 
-/// Returns whether `other` is a member of a cluster, and has the name of the new node `me`.
-fn owns_name_of(other: &BootstrapState, me: &BootstrapState) -> bool {
-    other.node.name == me.node.name && other.cluster_id.is_some() && me.cluster_id.is_none()
-}
-
-/// Returns whether the node that sent `answer` knows its cluster's members, and `member` is not among them.
-fn lacks(answer: &BootstrapState, member: &NodeAddress) -> bool {
-    !answer.addresses.is_empty() && answer.addresses.iter().all(|listed| listed.id != member.id)
+/// Returns whether `node` is a running member with the given name. A member that is already shutting down does not
+/// count, because its replacement may be started before it has exited.
+fn owns(node: &IdentifyResponse, name: &str) -> bool {
+    node.name == name && !node.cluster_id.is_empty() && !node.stopping && !node.leaving
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn node(id: u64, name: &str, cluster_id: Option<&str>) -> BootstrapState {
-        let node = NodeAddress { id, name: name.into(), rpc_addr: String::new() };
-        BootstrapState { node, cluster_id: cluster_id.map(str::to_owned), ..BootstrapState::default() }
-    }
-
     #[test]
-    fn only_a_member_owns_a_name() {
-        let (me, member) = (node(1, "a", None), node(2, "a", Some("c")));
-        assert!(owns_name_of(&member, &me));
-        assert!(!owns_name_of(&me, &me), "the member's address may now lead to this node");
-        assert!(!owns_name_of(&node(2, "b", Some("c")), &me));
-        assert!(!owns_name_of(&member, &node(1, "a", Some("c"))), "a member must stay in gossip");
-    }
-
-    #[test]
-    fn an_empty_member_list_does_not_show_a_removal() {
-        let (owner, other) = (node(2, "a", Some("c")).node, node(3, "b", Some("c")));
-        let listing = |addresses: &[NodeAddress]| BootstrapState { addresses: addresses.to_vec(), ..other.clone() };
-        assert!(lacks(&listing(std::slice::from_ref(&other.node)), &owner));
-        assert!(!lacks(&listing(&[other.node.clone(), owner.clone()]), &owner));
-        assert!(!lacks(&listing(&[]), &owner));
+    fn only_a_running_member_owns_a_name() {
+        let member = IdentifyResponse { name: "a".into(), cluster_id: "c".into(), ..IdentifyResponse::default() };
+        assert!(owns(&member, "a"));
+        assert!(!owns(&member, "b"));
+        assert!(!owns(&IdentifyResponse { cluster_id: String::new(), ..member.clone() }, "a"));
+        assert!(!owns(&IdentifyResponse { stopping: true, ..member.clone() }, "a"));
+        assert!(!owns(&IdentifyResponse { leaving: true, ..member }, "a"));
     }
 }
