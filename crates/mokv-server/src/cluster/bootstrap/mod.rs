@@ -528,7 +528,8 @@ fn why_halted(lost: &str, theirs: &str) -> String {
         "{lost} lost its disk or was recovered, and formed a new cluster. Its original cluster {theirs} is reachable, so this \
          cluster keeps its data but has stopped serving. To rejoin {theirs}, stop {lost}, move its data directory away and \
          restart it. If you need the data written here, first save it with `mokv snapshot save`. To keep this cluster instead, \
-         remove {lost} from the other one (`mokv member remove {lost}`)"
+         remove {lost} from the other one (`mokv member remove {lost}`). If the other one has lost its majority, restart \
+         its nodes with empty data directories"
     )
 }
 
