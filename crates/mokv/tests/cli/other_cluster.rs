@@ -146,7 +146,7 @@ fn new_node_waits_for_the_cluster_that_its_join_address_names() {
     other.stop();
     let other = start("x", 2, &join);
     let new = start("new", 3, &join);
-    wait_until("the other cluster sees the new node", || other.ask(&["member", "list"]).out.contains(new.endpoint()));
+    wait_until("the other cluster refuses the new node", || other.ask(&["doctor"]).out.contains("not adding new"));
     let second = start("b", 1, &join);
     wait_until("the new node is ready", || new.is_ready());
     assert_eq!(new.say(&["get", "cluster"]), "named");

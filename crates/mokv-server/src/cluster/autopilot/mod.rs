@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 pub use self::plan::{BlockedChange, Change, LastSeen, Plan, View, foreign_clusters, plan};
-use crate::cluster::discovery::clusters_at;
+use crate::cluster::discovery::{PeerState, Peers, clusters_at};
 use crate::cluster::members::membership::Membership;
 use crate::cluster::members::quorum::NoQuorum;
 use crate::cluster::policy::AutopilotConfig;
@@ -72,6 +72,8 @@ struct Reconciler {
 struct Deferred {
     until: Instant,
     backoff: Backoff,
+    /// The reason to show to the operator, if the node was refused on purpose.
+    blocked: Option<BlockedChange>,
 }
 
 /// Reason why a membership change failed.
@@ -80,6 +82,8 @@ enum Failure {
     Overtaken(String),
     /// The affected node was unreachable or failed validation.
     Node(NodeId, String),
+    /// The affected node was refused on purpose.
+    Blocked(NodeId, BlockedChange),
 }
 
 impl Reconciler {
@@ -152,11 +156,20 @@ impl Reconciler {
             waiting.insert(BlockedChange::NoAnswer(silent));
             change = None;
         }
+        waiting.extend(peers.iter().flat_map(|peers| self.refusals(peers)));
         self.say(waiting);
         match change {
             Some(change) => self.make(&members, change).await,
             None => false,
         }
+    }
+
+    /// Returns why nodes were refused on purpose, if they are still waiting for a cluster.
+    fn refusals(&self, peers: &Peers) -> impl Iterator<Item = BlockedChange> {
+        let alive = peers.values().filter(|peer| peer.state == PeerState::Alive).filter_map(|peer| peer.tags.as_ref());
+        alive
+            .filter(|tags| tags.cluster_id.is_none())
+            .filter_map(|tags| self.deferred.get(&tags.node_id)?.blocked.clone())
     }
 
     /// Publishes the blocked changes for `mokv doctor`, and logs a warning for each new one.
@@ -185,6 +198,10 @@ impl Reconciler {
                 self.defer(node_id, &why);
                 false
             }
+            Ok(Err(Failure::Blocked(node_id, why))) => {
+                self.back_off(node_id, Some(why));
+                false
+            }
             Err(_) => {
                 tracing::warn!("the membership change timed out after {CHANGE_TIMEOUT:?}");
                 if let Some(node_id) = subject(&change) {
@@ -196,12 +213,16 @@ impl Reconciler {
     }
 
     fn defer(&mut self, node_id: NodeId, why: &str) {
-        let known = self.deferred.get(&node_id).map(|deferred| deferred.backoff);
-        let mut backoff = known.unwrap_or(Backoff::new(RETRY_MIN, RETRY_MAX));
-        if known.is_none() {
+        if !self.deferred.contains_key(&node_id) {
             tracing::warn!(node_id, why, "cannot reach or add a node found by gossip; retrying with backoff");
         }
-        self.deferred.insert(node_id, Deferred { until: Instant::now() + backoff.pause(), backoff });
+        self.back_off(node_id, None);
+    }
+
+    fn back_off(&mut self, node_id: NodeId, blocked: Option<BlockedChange>) {
+        let known = self.deferred.get(&node_id).map(|deferred| deferred.backoff);
+        let mut backoff = known.unwrap_or(Backoff::new(RETRY_MIN, RETRY_MAX));
+        self.deferred.insert(node_id, Deferred { until: Instant::now() + backoff.pause(), backoff, blocked });
     }
 
     async fn carry_out(&self, members: &Members, change: &Change) -> Result<(), Failure> {
@@ -253,16 +274,19 @@ impl Reconciler {
 
     /// Refuses a new node whose join addresses lead to another cluster in the same gossip pool, and not to this one.
     fn check_wants_this_cluster(&self, newcomer: &IdentifyResponse) -> Result<(), Failure> {
-        let ours = self.membership.data_dir.identity().cluster_id.unwrap_or_default();
+        let identity = self.membership.data_dir.identity();
+        let ours = identity.cluster_id.unwrap_or_default();
         let Some(peers) = self.membership.peers().filter(|_| newcomer.cluster_id != ours) else { return Ok(()) };
         let join_addrs = newcomer.join_addrs.iter().filter_map(|address| address.parse().ok()).collect();
-        let wanted = clusters_at(&peers, &join_addrs);
-        let Some(other) = wanted.first().filter(|_| !wanted.contains(ours.as_str())) else { return Ok(()) };
-        let why = format!(
-            "the --retry-join of {} leads to another cluster ({other}). To add it to this one, run `mokv member add {}`",
-            newcomer.name, newcomer.rpc_addr
-        );
-        Err(Failure::Node(newcomer.node_id, why))
+        let mut wanted = clusters_at(&peers, &join_addrs);
+        // A restored cluster takes the place of its source, unless the source is still running.
+        let source = identity.origin.map(|origin| origin.source_cluster_id);
+        if let Some(source) = source.filter(|source| !foreign_clusters(&peers, &ours).contains_key(source)) {
+            wanted.remove(source.as_str());
+        }
+        let Some(theirs) = wanted.first().filter(|_| !wanted.contains(ours.as_str())) else { return Ok(()) };
+        let (name, rpc_addr, theirs) = (newcomer.name.clone(), newcomer.rpc_addr.clone(), (*theirs).to_owned());
+        Err(Failure::Blocked(newcomer.node_id, BlockedChange::WantsOtherCluster { name, rpc_addr, theirs }))
     }
 
     /// Transfers the leadership to a voter. A transfer that fails stops all writes until the next election, so this

@@ -120,6 +120,15 @@ pub enum BlockedChange {
         /// ID of the local cluster.
         ours: String,
     },
+    /// A new node is not added, because its join addresses lead to a different cluster.
+    WantsOtherCluster {
+        /// Name of the new node.
+        name: String,
+        /// The gRPC address of the new node.
+        rpc_addr: String,
+        /// ID of the cluster that the join addresses lead to.
+        theirs: String,
+    },
     /// Several live nodes claim the same node ID.
     SameIdentity(Vec<String>),
 }
@@ -164,6 +173,11 @@ impl fmt::Display for BlockedChange {
                 f,
                 "{name} belongs to cluster {theirs}, this is cluster {ours}: clusters never merge. Give them separate \
                  join addresses, or move the data directory of {name} away and restart it"
+            ),
+            Self::WantsOtherCluster { name, rpc_addr, theirs } => write!(
+                f,
+                "not adding {name}: its --retry-join leads to another cluster ({theirs}). To add it to this one, run \
+                 `mokv member add {rpc_addr}`"
             ),
             Self::SameIdentity(names) => write!(
                 f,

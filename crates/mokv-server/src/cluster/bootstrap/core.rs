@@ -296,7 +296,7 @@ impl View<'_> {
     fn wait_for(&self, name: &str, cluster_id: &str) -> Step {
         Step::Wait(format!(
             "waiting for cluster {cluster_id} of {name} to add this node, which requires a majority of its voters to be up and \
-             ready. If they are permanently lost, see `mokv recover --help`"
+             ready. `mokv doctor` shows what blocks it. If the voters are permanently lost, see `mokv recover --help`"
         ))
     }
 
