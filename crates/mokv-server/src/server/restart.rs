@@ -132,7 +132,7 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
             ExitReason::Added => {
                 tracing::info!("this node was added to a cluster; restarting with gossip enabled")
             }
-            ExitReason::NameReleased => tracing::info!("restarting gossip after a name conflict"),
+            ExitReason::NameReleased => tracing::info!("restarting after a name conflict"),
             ExitReason::Renamed(name) => {
                 tracing::info!(
                     name,

@@ -525,11 +525,11 @@ impl Bootstrap {
 
 fn why_halted(lost: &str, theirs: &str) -> String {
     format!(
-        "{lost} lost its disk or was recovered, and formed a new cluster. Its original cluster {theirs} is reachable, so this \
-         cluster keeps its data but has stopped serving. To rejoin {theirs}, stop {lost}, move its data directory away and \
-         restart it. If you need the data written here, first save it with `mokv snapshot save`. To keep this cluster instead, \
-         remove {lost} from the other one (`mokv member remove {lost}`). If the other one has lost its majority, restart \
-         its nodes with empty data directories"
+        "{lost} lost its disk or was recovered, and is now in a new cluster. A node of its original cluster {theirs} has \
+         answered, so this cluster keeps its data but has stopped serving. If {theirs} has lost its majority for good, stop \
+         its nodes and then restart this cluster's nodes. To rejoin {theirs}, stop {lost}, move its data directory away and \
+         restart it. If you need the data written here, first save it with `mokv snapshot save`. To keep both clusters, \
+         remove {lost} from the other one (`mokv member remove {lost}`)"
     )
 }
 

@@ -40,7 +40,8 @@ impl Bootstrap {
         }
     }
 
-    /// Waits until `owner` has been renamed or removed, or has been silent for [`RESERVED_MINUTES`].
+    /// Waits until `owner` has been renamed or removed, has been silent for [`RESERVED_MINUTES`], or has lost its
+    /// address to this node.
     ///
     /// Gossip must be stopped first. That ends the bootstrap rounds, so this method reports why the node waits.
     pub(crate) async fn name_released(&self, owner: &IdentifyResponse) {
