@@ -141,10 +141,9 @@ fn new_node_waits_for_the_cluster_that_its_join_address_names() {
     wait_until("the named cluster serves", || named.ask(&["set", "cluster", "named"]).code == 0);
     wait_until("the other cluster serves", || other.ask(&["set", "cluster", "other"]).code == 0);
     wait_until("the named cluster has two voters", || named.ask(&["member", "promote", "b"]).code == 0);
-    // Without its second voter, the named cluster cannot add a node.
-    second.stop();
-    other.stop();
-    let other = start("x", 2, &join);
+    // Restarted without its second voter, the named cluster has no leader that could add a node.
+    [second, named, other].into_iter().for_each(Server::stop);
+    let (named, other) = (start("a", 0, &[]), start("x", 2, &join));
     let new = start("new", 3, &join);
     wait_until("the other cluster refuses the new node", || other.ask(&["doctor"]).out.contains("not adding new"));
     let second = start("b", 1, &join);
