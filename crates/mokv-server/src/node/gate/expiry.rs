@@ -3,8 +3,11 @@
 //! The deletion goes through the log. Hiding the key would not be enough: a later leader might not consider it expired,
 //! and the key would come back. Writes need no such step, because the store deletes their expired keys itself.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use mokv_proto::internal::Txn;
+use tokio::time::{sleep, timeout_at};
 
 use super::{Fresh, Gate};
 use crate::environment::mutants::mutant;
@@ -14,6 +17,9 @@ use crate::store::command::{self, OutcomeResult};
 use crate::store::features::TIMELY_EXPIRY;
 use crate::store::{EXPIRED_MAX, KeyRange, named_in_txn};
 use crate::types::error::RequestError;
+
+/// Delay before a failed deletion is retried. A node that is shutting down fails each attempt immediately.
+const RETRY: Duration = Duration::from_millis(5);
 
 /// The keys that a read explicitly asks for. They are checked for expiry before the read.
 #[derive(Debug, Clone, Copy)]
@@ -84,10 +90,12 @@ impl Gate {
                 Ok(Some(OutcomeResult::Expire(expired))) => return Ok(expired.revision),
                 // Retry, because the deletion is safe to repeat. On a timeout, report `Unavailable` instead of an
                 // unknown outcome, because the client's own call has written nothing.
-                Ok(_) | Err(RequestError::OutcomeUnknown { .. }) => self.pause().await.map_err(|_| {
-                    let reason = "a key has expired, and the cluster did not confirm its deletion in time".into();
-                    RequestError::Unavailable { reason }
-                })?,
+                Ok(_) | Err(RequestError::OutcomeUnknown { .. }) => {
+                    timeout_at(self.deadline, sleep(RETRY)).await.map_err(|_| {
+                        let reason = "a key has expired, and the cluster did not confirm its deletion in time".into();
+                        RequestError::Unavailable { reason }
+                    })?;
+                }
                 Err(error) => return Err(error),
             }
         }
