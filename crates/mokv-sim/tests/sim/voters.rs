@@ -71,3 +71,18 @@ fn s44_recently_crashed_learners_are_not_promoted() {
         Ok(())
     });
 }
+
+/// The other nodes may have added that member in the meantime.
+#[test]
+fn an_isolated_leader_does_not_report_a_member_as_missing() {
+    let plan = |seed| Plan { discovery: Discovery::Operator, ..Plan::quiet(seed, 3) };
+    each_seed(SEEDS, plan, |world| async move {
+        let host = leader(&world).await?;
+        let mut operator = world.cluster.running(host).ok_or("the leader is down")?.operator();
+        world.cluster.isolate(host);
+        let answer = operator.remove_member(RemoveMemberRequest { member: "newest".into(), force: false }).await;
+        world.cluster.net().heal();
+        let is_open = answer.as_ref().is_err_and(|status| status.code() != Code::NotFound);
+        ensure(is_open, format_args!("the isolated leader answered {answer:?}"))
+    });
+}

@@ -162,7 +162,18 @@ impl Membership {
                 )),
             }
         };
-        match timeout_at(deadline, doing).await {
+        let confirmed = async {
+            match doing.await {
+                // A deposed leader may lack the newest members, and a caller takes `NotFound` for a completed removal.
+                Err(RequestError::NotFound(_)) if self.raft.read_index().await.is_err() => {
+                    Err(RequestError::Unavailable {
+                        reason: "no majority has confirmed the list of members: retry the request".into(),
+                    })
+                }
+                result => result,
+            }
+        };
+        match timeout_at(deadline, confirmed).await {
             Ok(result) => result,
             Err(_) => Err(RequestError::OutcomeUnknown {
                 reason: "the membership change timed out: retry to resume it".into(),
