@@ -388,7 +388,7 @@ async fn new_name(node: &Node, host_name: Option<&str>) -> String {
 }
 
 /// Stops gossip if a running member has this new node's name, so that this node cannot replace that member during a
-/// reboot. Completes when gossip should start again, and never if there is no conflict.
+/// reboot. Completes when gossip should start again. If there is no conflict, it never completes.
 async fn wait_out_name_conflict(node: &Node, gossip: Option<&Gossip>) {
     let Some(gossip) = gossip else { return std::future::pending().await };
     let owner = node.bootstrap().name_owner().await;

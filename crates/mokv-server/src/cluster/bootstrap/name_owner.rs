@@ -23,7 +23,7 @@ impl Bootstrap {
     /// Waits until a running member answers under this node's name, and returns that member. Never completes if this
     /// node belongs to a cluster.
     ///
-    /// Gossip alone is no proof, because it lists a dead member as alive for several seconds.
+    /// Asks the member directly, because gossip lists a dead member as alive for several seconds.
     pub(crate) async fn name_owner(&self) -> IdentifyResponse {
         let mut outlook = self.outlook();
         loop {
