@@ -13,9 +13,10 @@ use std::{io, iter};
 use futures_util::Stream;
 use mokv_proto::internal::{
     self, AppendRequest, AppendResponse, ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse,
-    SnapshotChunk, SnapshotResponse,
+    IdentifyRequest, IdentifyResponse, SnapshotChunk, SnapshotResponse,
 };
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tonic::Status;
 
 use crate::environment::mutants::mutant;
@@ -133,6 +134,14 @@ macro_rules! answered {
 }
 
 questions!(define_questions);
+
+impl dyn Peer {
+    /// Fetches the peer's identity, and gives up after `limit`.
+    pub(crate) async fn identify_within(&self, limit: Duration) -> Result<IdentifyResponse, Status> {
+        let answer = timeout(limit, self.identify(IdentifyRequest {})).await;
+        answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no answer in {limit:?}"))))
+    }
+}
 
 /// Returns `true` if the RPC failed with "connection refused", meaning that the host is up but no node is listening.
 pub fn is_refused(status: &Status) -> bool {

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mokv_proto::internal::IdentifyRequest;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::peer::{ConnectionClass, Target};
 use crate::raft::{Member, Parts};
@@ -81,7 +80,7 @@ async fn level_of(parts: &Parts, member: &Member) -> Option<u32> {
     }
     let target = Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
     let peer = parts.peers.peer(&parts.caller, &target, ConnectionClass::Forward);
-    let answer = timeout(ASK_TIMEOUT, peer.identify(IdentifyRequest {})).await.ok()?.ok()?;
+    let answer = peer.identify_within(ASK_TIMEOUT).await.ok()?;
     // Check the node ID, because a different node may have taken over the member's address.
     (answer.node_id == member.node_id).then_some(answer.feature_level)
 }

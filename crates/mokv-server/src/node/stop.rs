@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mokv_proto::internal::IdentifyRequest;
 use tokio::time::{Instant, timeout};
 
 use super::Node;
@@ -85,8 +84,7 @@ impl Node {
             let others = others.filter(|member| member.is_voter && member.node_id != self.node_id());
             let asked = others.map(|member| async move {
                 let peer = self.peer(&Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr });
-                let answer = timeout(SUCCESSOR_TIMEOUT, peer.identify(IdentifyRequest {})).await;
-                answer.is_ok_and(|answer| answer.is_ok_and(|node| !node.stopping))
+                peer.identify_within(SUCCESSOR_TIMEOUT).await.is_ok_and(|node| !node.stopping)
             });
             if !join_all(asked).await.contains(&true) {
                 return;

@@ -11,9 +11,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mokv_proto::internal::{IdentifyRequest, IdentifyResponse};
+use mokv_proto::internal::IdentifyResponse;
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::peer::{ConnectionClass, Target};
 use crate::raft::log::Log;
@@ -151,7 +151,7 @@ async fn ask_one(parts: &Parts, voter: Member) -> (NodeId, Option<IdentifyRespon
     }
     let target = Target { node_id: Some(node_id), rpc_addr: voter.info.rpc_addr };
     let peer = parts.peers.peer(&parts.caller, &target, ConnectionClass::Forward);
-    let answer = timeout(ASK_TIMEOUT, peer.identify(IdentifyRequest {})).await.ok().and_then(Result::ok);
+    let answer = peer.identify_within(ASK_TIMEOUT).await.ok();
     // Check the node ID in the response, because a different node may have taken over the address.
     (node_id, answer.filter(|answer| answer.node_id == node_id), began.elapsed())
 }

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use mokv_proto::internal::{IdentifyRequest, IdentifyResponse};
-use tokio::time::{Instant, sleep, timeout};
+use mokv_proto::internal::IdentifyResponse;
+use tokio::time::{Instant, sleep};
 
 use super::core::BootstrapRequest;
 use super::{ASK_TIMEOUT, Bootstrap};
@@ -82,7 +82,7 @@ impl Bootstrap {
     async fn identify(&self, address: &str) -> Option<IdentifyResponse> {
         let (parts, target) = (&self.inner.parts, Target { node_id: None, rpc_addr: address.to_owned() });
         let peer = parts.peers.peer(&parts.caller, &target, ConnectionClass::Forward);
-        timeout(ASK_TIMEOUT, peer.identify(IdentifyRequest {})).await.ok()?.ok()
+        peer.identify_within(ASK_TIMEOUT).await.ok()
     }
 }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 use mokv_proto::cluster;
 use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::admin_request::Change;
-use mokv_proto::internal::{AdminRequest, AdoptRequest, IdentifyRequest, IdentifyResponse, RemovedNotice};
+use mokv_proto::internal::{AdminRequest, AdoptRequest, IdentifyResponse, RemovedNotice};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::membership::Membership;
@@ -276,11 +276,9 @@ impl Membership {
     /// Fetches the identity of the node at `rpc_addr`.
     pub(crate) async fn identify(&self, rpc_addr: &str) -> Result<IdentifyResponse, RequestError> {
         let peer = self.peer(&Target { node_id: None, rpc_addr: rpc_addr.to_owned() });
-        let answer = timeout(IDENTIFY_TIMEOUT, peer.identify(IdentifyRequest {})).await;
-        let failed =
-            |why: &str| RequestError::Unavailable { reason: format!("no mökv node answers at {rpc_addr}: {why}") };
-        let answer = answer.map_err(|_| failed(&format!("no answer in {IDENTIFY_TIMEOUT:?}")))?;
-        answer.map_err(|status| failed(status.message()))
+        peer.identify_within(IDENTIFY_TIMEOUT).await.map_err(|status| RequestError::Unavailable {
+            reason: format!("no mökv node answers at {rpc_addr}: {}", status.message()),
+        })
     }
 
     fn check_newcomer(&self, newcomer: &IdentifyResponse, rpc_addr: &str, known: &Members) -> Result<(), RequestError> {
@@ -476,7 +474,7 @@ impl Membership {
         let peer = self.peer(&Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() });
         let notice =
             AdminRequest { change: Some(Change::Removed(RemovedNotice { index })), timeout_ms: millis(TELL_TIMEOUT) };
-        let told = tokio::time::timeout(TELL_TIMEOUT, peer.admin(notice)).await;
+        let told = timeout(TELL_TIMEOUT, peer.admin(notice)).await;
         if !told.is_ok_and(|told| told.is_ok()) {
             tracing::info!(
                 member = member.info.name,
