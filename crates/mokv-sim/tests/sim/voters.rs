@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mokv_proto::cluster::RemoveMemberRequest;
+use mokv_proto::cluster::{PromoteMemberRequest, RemoveMemberRequest};
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
 use tokio::time::sleep;
@@ -84,5 +84,22 @@ fn an_isolated_leader_does_not_report_a_member_as_missing() {
         world.cluster.net().heal();
         let is_open = answer.as_ref().is_err_and(|status| status.code() != Code::NotFound);
         ensure(is_open, format_args!("the isolated leader answered {answer:?}"))
+    });
+}
+
+/// The other nodes may have removed that voter in the meantime.
+#[test]
+fn an_isolated_leader_does_not_report_a_promotion_as_already_done() {
+    let plan = |seed| Plan { discovery: Discovery::Operator, ..Plan::quiet(seed, 3) };
+    each_seed(SEEDS, plan, |world| async move {
+        let host = leader(&world).await?;
+        let request = PromoteMemberRequest { member: node_id(&world, (host + 1) % 3)?.to_string() };
+        let mut operator = world.cluster.running(host).ok_or("the leader is down")?.operator();
+        let connected = operator.promote_member(request.clone()).await;
+        ensure(connected.is_ok(), format_args!("the connected leader answered {connected:?}"))?;
+        world.cluster.isolate(host);
+        let answer = operator.promote_member(request).await;
+        world.cluster.net().heal();
+        ensure(answer.is_err(), format_args!("the isolated leader answered {answer:?}"))
     });
 }

@@ -141,43 +141,49 @@ impl Membership {
         change: Change,
         deadline: Instant,
     ) -> Result<cluster::Member, RequestError> {
-        let doing = async {
-            match change {
-                Change::Add(request) if self.has_etcd_rules(&self.raft.membership()) => self.add_by_url(request).await,
-                Change::Add(request) => self.add(request).await,
-                Change::Promote(request) => {
-                    let member = find(&self.settled().await?.members, &request.member)?;
-                    if self.etcd.is_some() && !member.is_voter && !self.is_reachable(&member) {
-                        return Err(etcd::not_in_sync());
-                    }
-                    self.check_may_vote(&member).await?;
-                    self.promote(member.node_id).await
-                }
-                Change::Remove(request) => self.remove(request).await,
-                Change::Transfer(request) => self.transfer(&request.member, deadline).await,
-                Change::Expect(request) => self.expect(request).await,
-                Change::Etcd(change) => self.change_by_etcd_rules(change).await.map(|()| cluster::Member::default()),
-                Change::Leave(_) | Change::Removed(_) => Err(RequestError::Invalid(
-                    "this request must be sent to the affected member, not the leader".into(),
-                )),
-            }
-        };
         let confirmed = async {
-            match doing.await {
-                // A deposed leader may lack the newest members, and a caller takes `NotFound` for a completed removal.
-                Err(RequestError::NotFound(_)) if self.raft.read_index().await.is_err() => {
-                    Err(RequestError::Unavailable {
-                        reason: "no majority has confirmed the list of members: retry the request".into(),
-                    })
-                }
-                result => result,
+            let before = self.raft.membership();
+            let is_transfer = matches!(change, Change::Transfer(_));
+            let result = self.perform(change, deadline).await;
+            // A deposed leader may have an outdated membership. An answer that rests on the membership alone, such as
+            // "already a voter" or "no such member", therefore needs a majority's confirmation.
+            let needs_confirmation = match &result {
+                Ok(_) => !is_transfer && self.raft.membership().has_same_entry(&before),
+                Err(error) => matches!(error, RequestError::NotFound(_)),
+            };
+            if needs_confirmation && self.raft.read_index().await.is_err() {
+                let reason = "no majority has confirmed the list of members: retry the request".into();
+                return Err(RequestError::Unavailable { reason });
             }
+            result
         };
         match timeout_at(deadline, confirmed).await {
             Ok(result) => result,
             Err(_) => Err(RequestError::OutcomeUnknown {
                 reason: "the membership change timed out: retry to resume it".into(),
             }),
+        }
+    }
+
+    async fn perform(&self, change: Change, deadline: Instant) -> Result<cluster::Member, RequestError> {
+        match change {
+            Change::Add(request) if self.has_etcd_rules(&self.raft.membership()) => self.add_by_url(request).await,
+            Change::Add(request) => self.add(request).await,
+            Change::Promote(request) => {
+                let member = find(&self.settled().await?.members, &request.member)?;
+                if self.etcd.is_some() && !member.is_voter && !self.is_reachable(&member) {
+                    return Err(etcd::not_in_sync());
+                }
+                self.check_may_vote(&member).await?;
+                self.promote(member.node_id).await
+            }
+            Change::Remove(request) => self.remove(request).await,
+            Change::Transfer(request) => self.transfer(&request.member, deadline).await,
+            Change::Expect(request) => self.expect(request).await,
+            Change::Etcd(change) => self.change_by_etcd_rules(change).await.map(|()| cluster::Member::default()),
+            Change::Leave(_) | Change::Removed(_) => {
+                Err(RequestError::Invalid("this request must be sent to the affected member, not the leader".into()))
+            }
         }
     }
 
