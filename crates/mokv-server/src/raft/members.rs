@@ -100,11 +100,6 @@ pub enum MembersState {
 }
 
 impl Members {
-    /// Returns whether both memberships come from the same log entry.
-    pub(crate) fn has_same_entry(&self, other: &Self) -> bool {
-        self.log_id == other.log_id
-    }
-
     /// Creates a membership without a log ID, for tests.
     #[cfg(test)]
     pub(crate) fn of(members: Vec<Member>, state: MembersState) -> Self {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mokv_proto::cluster::{PromoteMemberRequest, RemoveMemberRequest};
+use mokv_proto::cluster::{LeaveRequest, PromoteMemberRequest, RemoveMemberRequest, TransferLeaderRequest};
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
 use tokio::time::sleep;
@@ -72,34 +72,31 @@ fn s44_recently_crashed_learners_are_not_promoted() {
     });
 }
 
-/// The other nodes may have added that member in the meantime.
+/// The other nodes may have elected another leader and changed the membership in the meantime.
 #[test]
-fn an_isolated_leader_does_not_report_a_member_as_missing() {
+fn a_leader_answers_from_its_own_membership_only_while_it_has_a_majority() {
     let plan = |seed| Plan { discovery: Discovery::Operator, ..Plan::quiet(seed, 3) };
     each_seed(SEEDS, plan, |world| async move {
         let host = leader(&world).await?;
-        let mut operator = world.cluster.running(host).ok_or("the leader is down")?.operator();
+        let connected = ask_without_effect(&world, host).await?;
+        let expected = [Code::NotFound, Code::NotFound, Code::Ok, Code::Ok];
+        ensure(connected == expected, format_args!("the connected leader answered {connected:?}"))?;
         world.cluster.isolate(host);
-        let answer = operator.remove_member(RemoveMemberRequest { member: "newest".into(), force: false }).await;
+        let isolated = ask_without_effect(&world, host).await?;
         world.cluster.net().heal();
-        let is_open = answer.as_ref().is_err_and(|status| status.code() != Code::NotFound);
-        ensure(is_open, format_args!("the isolated leader answered {answer:?}"))
+        ensure(isolated == [Code::Unavailable; 4], format_args!("the isolated leader answered {isolated:?}"))
     });
 }
 
-/// The other nodes may have removed that voter in the meantime.
-#[test]
-fn an_isolated_leader_does_not_report_a_promotion_as_already_done() {
-    let plan = |seed| Plan { discovery: Discovery::Operator, ..Plan::quiet(seed, 3) };
-    each_seed(SEEDS, plan, |world| async move {
-        let host = leader(&world).await?;
-        let request = PromoteMemberRequest { member: node_id(&world, (host + 1) % 3)?.to_string() };
-        let mut operator = world.cluster.running(host).ok_or("the leader is down")?.operator();
-        let connected = operator.promote_member(request.clone()).await;
-        ensure(connected.is_ok(), format_args!("the connected leader answered {connected:?}"))?;
-        world.cluster.isolate(host);
-        let answer = operator.promote_member(request).await;
-        world.cluster.net().heal();
-        ensure(answer.is_err(), format_args!("the isolated leader answered {answer:?}"))
-    });
+/// Sends the leader on `host` four membership requests that change nothing, and returns their status codes.
+async fn ask_without_effect(world: &World, host: usize) -> Expected<[Code; 4]> {
+    let mut operator = world.cluster.running(host).ok_or("the leader is down")?.operator();
+    let (itself, voter) = (node_id(world, host)?.to_string(), node_id(world, (host + 1) % 3)?.to_string());
+    let answers = [
+        operator.remove_member(RemoveMemberRequest { member: "newest".into(), force: false }).await.err(),
+        operator.leave(LeaveRequest { member: "newest".into(), keep_cluster: true }).await.err(),
+        operator.promote_member(PromoteMemberRequest { member: voter }).await.err(),
+        operator.transfer_leader(TransferLeaderRequest { member: itself }).await.err(),
+    ];
+    Ok(answers.map(|error| error.map_or(Code::Ok, |status| status.code())))
 }

@@ -63,7 +63,10 @@ impl Membership {
         if member.is_empty() {
             return self.depart(last, deadline).await;
         }
-        let leaving = find(&self.raft.members(), member)?;
+        let Ok(leaving) = find(&self.raft.members(), member) else {
+            // This node's list may be outdated, so let the leader decide whether the member exists.
+            return self.remove_member(member, false, deadline).await;
+        };
         if leaving.node_id == self.node_id() {
             return self.depart(last, deadline).await;
         }

@@ -24,7 +24,7 @@ use self::quorum::NoQuorum;
 use crate::cluster::discovery::{NodeRole, PeerState};
 use crate::peer::{Target, admin_error, millis};
 use crate::raft::types::{MemberInfo, NodeId};
-use crate::raft::{ChangeError, Leader, Member, Members, MembersChange, MembersState};
+use crate::raft::{ChangeError, Leader, Member, Members, MembersChange, MembersState, ReadIndexError};
 use crate::types::error::RequestError;
 use crate::types::units;
 
@@ -143,17 +143,9 @@ impl Membership {
     ) -> Result<cluster::Member, RequestError> {
         let confirmed = async {
             let before = self.raft.membership();
-            let is_transfer = matches!(change, Change::Transfer(_));
-            let result = self.perform(change, deadline).await;
-            // A deposed leader may have an outdated membership. An answer that rests on the membership alone, such as
-            // "already a voter" or "no such member", therefore needs a majority's confirmation.
-            let needs_confirmation = match &result {
-                Ok(_) => !is_transfer && self.raft.membership().has_same_entry(&before),
-                Err(error) => matches!(error, RequestError::NotFound(_)),
-            };
-            if needs_confirmation && self.raft.read_index().await.is_err() {
-                let reason = "no majority has confirmed the list of members: retry the request".into();
-                return Err(RequestError::Unavailable { reason });
+            let result = self.perform(change.clone(), deadline).await;
+            if self.needs_confirmation(&change, &before, &result) {
+                self.confirm_leadership().await?;
             }
             result
         };
@@ -161,6 +153,34 @@ impl Membership {
             Ok(result) => result,
             Err(_) => Err(RequestError::OutcomeUnknown {
                 reason: "the membership change timed out: retry to resume it".into(),
+            }),
+        }
+    }
+
+    /// Returns whether `result` rests only on this node's own view of the cluster, as "already a voter" and "no such
+    /// member" do. That view is outdated if another leader has been elected.
+    fn needs_confirmation(
+        &self,
+        change: &Change,
+        before: &Members,
+        result: &Result<cluster::Member, RequestError>,
+    ) -> bool {
+        match (change, result) {
+            (Change::Transfer(_), Ok(leader)) => leader.node_id == self.node_id(),
+            (_, Ok(_)) => self.raft.membership().index() == before.index(),
+            (_, Err(RequestError::NotFound(_))) => true,
+            // A refused removal already says that the majority is missing, and etcd's changes are confirmed first.
+            (Change::Remove(_) | Change::Etcd(_), Err(_)) => false,
+            (_, Err(error)) => matches!(error, RequestError::Refused(_)) && self.raft.is_leader(),
+        }
+    }
+
+    async fn confirm_leadership(&self) -> Result<(), RequestError> {
+        match self.raft.read_index().await {
+            Ok(_) => Ok(()),
+            Err(ReadIndexError::NotLeader) => Err(leadership_changed()),
+            Err(ReadIndexError::NoQuorum(_)) => Err(RequestError::Unavailable {
+                reason: "no majority has confirmed the list of members: retry, or ask another node".into(),
             }),
         }
     }
