@@ -1,5 +1,6 @@
 //! Client methods for cluster administration: status, membership, leadership transfer and prefix limits.
 
+use mokv_proto::LINEARIZABLE;
 use mokv_proto::cluster::{
     AddMemberRequest, LeaveRequest, ListMembersRequest, ListMembersResponse, Member, PromoteMemberRequest,
     RemoveMemberRequest, RemovePrefixRequest, SetPrefixRequest, StatusRequest, StatusResponse, TransferLeaderRequest,
@@ -8,6 +9,7 @@ use mokv_proto::inspect::{
     DiagnoseRequest, DiagnoseResponse, GetUsageRequest, LimitedPrefix, ListPrefixesRequest, ListVersionsRequest,
     PrefixUsage,
 };
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 use crate::client::Client;
@@ -131,6 +133,20 @@ impl Client {
     /// Returns an [`Error`] if the request fails.
     pub async fn members(&self) -> Result<Vec<Member>, Error> {
         Ok(self.members_and_peers().await?.members)
+    }
+
+    /// Like [`Client::members`], but includes every acknowledged membership change, which an isolated node may lack.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Unavailable`] if no majority is reachable. See [`Error`] for other errors.
+    pub async fn latest_members(&self) -> Result<Vec<Member>, Error> {
+        let answer = self.ask(Effect::Harmless, |attempt| async move {
+            let mut request = attempt.request(ListMembersRequest {});
+            request.metadata_mut().insert(LINEARIZABLE, MetadataValue::from_static("true"));
+            attempt.cluster().list_members(request).await
+        });
+        Ok(answer.await?.members)
     }
 
     /// Returns the cluster members and all peers that the responding node has discovered through gossip. Peers may

@@ -34,6 +34,10 @@ impl api::SetRequest {
 /// A gRPC metadata key. If a `LogIn` request has it, the call fails during an outage instead of waiting for a leader.
 pub const FAIL_FAST: &str = "mokv-fail-fast";
 
+/// A gRPC metadata key. If a `ListMembers` request has it, the list includes every acknowledged membership change, and
+/// the call fails without a majority.
+pub const LINEARIZABLE: &str = "mokv-linearizable";
+
 /// The `mokv.*` protobuf packages. The module tree mirrors the package names, because the generated code uses relative
 /// paths.
 mod mokv {

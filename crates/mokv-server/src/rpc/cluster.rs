@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
+use mokv_proto::LINEARIZABLE;
 use mokv_proto::cluster::cluster_server::Cluster;
 use mokv_proto::cluster::{
     self as proto, AddMemberRequest, AddMemberResponse, LeaveRequest, LeaveResponse, ListMembersRequest,
@@ -99,7 +100,13 @@ impl Cluster for ClusterService {
         Ok(Response::new(status_to_proto(status, self.node.restored_from())))
     }
 
-    async fn list_members(&self, _: Request<ListMembersRequest>) -> Result<Response<ListMembersResponse>, Status> {
+    async fn list_members(
+        &self,
+        request: Request<ListMembersRequest>,
+    ) -> Result<Response<ListMembersResponse>, Status> {
+        if request.metadata().contains_key(LINEARIZABLE) {
+            gate_of(&self.node, &request).latest_members().await?;
+        }
         let mut members = self.node.membership().members_and_expected();
         let has_majority = !matches!(self.node.status().readiness, Readiness::NoLeader(_));
         members.iter_mut().for_each(|member| say_what_is_known(member, has_majority));

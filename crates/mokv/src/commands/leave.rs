@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::args::cluster::ClusterArgs;
-use crate::commands::member::{confirm_removal, is_last};
+use crate::commands::member::{confirm_removal, is_last, members_for};
 use crate::exit::Failure;
 use crate::output;
 
@@ -44,7 +44,7 @@ impl LeaveArgs {
             }
             None => client.status().await?.node_id.to_string(),
         };
-        let members = client.members().await?;
+        let members = members_for(&client, &named).await?;
         let member = confirm_removal(&members, &named, self.yes)?;
         // If the last member leaves, the cluster ends. The user was warned about that only if this member was the last
         // one at the prompt. Otherwise, let the server refuse if all other members have left since then.

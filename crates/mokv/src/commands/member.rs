@@ -147,17 +147,31 @@ async fn list(client: &Client, format: TableFormat) -> Result<(), Failure> {
 }
 
 async fn remove(client: &Client, name: &str, force: bool, yes: bool) -> Result<(), Failure> {
-    let members = client.members().await?;
+    let members = members_for(client, name).await?;
     let member = confirm_removal(&members, name, yes)?;
     client.remove_member(&member.node_id.to_string(), force).await?;
     Ok(output::line_for(format!("{} was removed", member.name), format!("{} is removed", member.name))?)
+}
+
+/// Returns the members among which to look for `name`. If a node's list lacks it, asks for a confirmed list, because
+/// scripts take "not found" for a completed removal.
+pub(super) async fn members_for(client: &Client, name: &str) -> Result<Vec<Member>, Failure> {
+    let members = client.members().await?;
+    match find(&members, name) {
+        Some(_) => Ok(members),
+        None => Ok(client.latest_members().await?),
+    }
+}
+
+fn find<'a>(members: &'a [Member], name_or_id: &str) -> Option<&'a Member> {
+    members.iter().find(|member| member.name == name_or_id || member.node_id.to_string() == name_or_id)
 }
 
 /// Finds a member by name or ID, and says what removing it means. On a terminal, asks for confirmation unless `yes`.
 ///
 /// Remove the returned member by its ID, because a new node may join under the same name in the meantime.
 pub(super) fn confirm_removal<'a>(members: &'a [Member], name: &str, yes: bool) -> Result<&'a Member, Failure> {
-    let Some(member) = members.iter().find(|member| member.name == name || member.node_id.to_string() == name) else {
+    let Some(member) = find(members, name) else {
         return Err(Failure::not_found(format!("member {name} not found: run `mokv member list` to see all members")));
     };
     output::note(consequence(member, members));

@@ -1,4 +1,4 @@
-//! Tests for a node that is restarted by its supervisor after `mokv leave`.
+//! Tests for `mokv leave`, and for a node that its supervisor restarts afterwards.
 
 use crate::cli::names::members;
 use crate::cli::{free_ports, run, wait_until};
@@ -73,4 +73,21 @@ fn the_last_member_stays_if_its_next_start_would_delete_the_data() {
     assert!(leave.code == 5 && leave.err.contains("would delete the only copy"), "{}: {}", leave.code, leave.err);
     assert_eq!(server.say(&["get", "key"]), "value");
     server.stop();
+}
+
+/// The majority may have added that member, and scripts take exit code 3 for a completed removal.
+#[test]
+fn a_node_without_a_majority_does_not_report_a_member_as_missing() {
+    let start = pod_starter();
+    let (first, second, third) = (start(0, "a"), start(1, "b"), start(2, "c"));
+    let commands =
+        [["leave", "--node", "n9", "--yes", "--timeout=2s"], ["member", "remove", "n9", "--yes", "--timeout=2s"]];
+    for command in &commands {
+        wait_until("the majority does not know the member", || first.ask(command).code == 3);
+    }
+    [second, third].into_iter().for_each(Server::stop);
+    for command in &commands {
+        wait_until("the node is unavailable", || first.ask(command).code == 4);
+    }
+    first.stop();
 }
