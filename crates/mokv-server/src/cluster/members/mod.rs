@@ -24,7 +24,7 @@ use self::quorum::NoQuorum;
 use crate::cluster::discovery::{NodeRole, PeerState};
 use crate::peer::{Target, admin_error, millis};
 use crate::raft::types::{MemberInfo, NodeId};
-use crate::raft::{ChangeError, Leader, Member, Members, MembersChange, MembersState, ReadIndexError};
+use crate::raft::{ChangeError, Leader, Member, Members, MembersChange, MembersState};
 use crate::types::error::RequestError;
 use crate::types::units;
 
@@ -141,20 +141,14 @@ impl Membership {
         change: Change,
         deadline: Instant,
     ) -> Result<cluster::Member, RequestError> {
-        let confirmed = async {
-            let before = self.raft.membership();
-            let result = self.perform(change.clone(), deadline).await;
-            if self.needs_confirmation(&change, &before, &result) {
-                self.confirm_leadership().await?;
-            }
-            result
-        };
-        match timeout_at(deadline, confirmed).await {
-            Ok(result) => result,
-            Err(_) => Err(RequestError::OutcomeUnknown {
-                reason: "the membership change timed out: retry to resume it".into(),
-            }),
+        let before = self.raft.membership();
+        let result = timeout_at(deadline, self.perform(change.clone(), deadline)).await.unwrap_or_else(|_| {
+            Err(RequestError::OutcomeUnknown { reason: "the membership change timed out: retry to resume it".into() })
+        });
+        if self.needs_confirmation(&change, &before, &result) {
+            self.confirm_leadership(deadline).await?;
         }
+        result
     }
 
     /// Returns whether `result` rests only on this node's own view of the cluster, as "already a voter" and "no such
@@ -166,6 +160,7 @@ impl Membership {
         result: &Result<cluster::Member, RequestError>,
     ) -> bool {
         match (change, result) {
+            (Change::Transfer(to), _) if to.member.is_empty() => false,
             (Change::Transfer(_), Ok(leader)) => leader.node_id == self.node_id(),
             (_, Ok(_)) => self.raft.membership().index() == before.index(),
             (_, Err(RequestError::NotFound(_))) => true,
@@ -175,13 +170,13 @@ impl Membership {
         }
     }
 
-    async fn confirm_leadership(&self) -> Result<(), RequestError> {
-        match self.raft.read_index().await {
-            Ok(_) => Ok(()),
-            Err(ReadIndexError::NotLeader) => Err(leadership_changed()),
-            Err(ReadIndexError::NoQuorum(_)) => Err(RequestError::Unavailable {
+    async fn confirm_leadership(&self, deadline: Instant) -> Result<(), RequestError> {
+        match timeout_at(deadline, self.raft.read_index()).await {
+            Ok(Ok(_)) => Ok(()),
+            _ if self.raft.is_leader() => Err(RequestError::Unavailable {
                 reason: "no majority has confirmed the list of members: retry, or ask another node".into(),
             }),
+            _ => Err(leadership_changed()),
         }
     }
 

@@ -140,12 +140,14 @@ impl Cluster for Etcd {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        let deadline = self.gate(&request).deadline();
+        let gate = self.gate(&request);
+        let deadline = gate.deadline();
         let MemberPromoteRequest { id } = request.into_inner();
         if self.await_labels().await {
             self.change_member(Kind::Promote, id, Vec::new(), deadline).await?;
             return Ok(Response::new(MemberPromoteResponse { header: self.member_header(), members: self.members() }));
         }
+        gate.latest_members().await?;
         match self.members().into_iter().find(|member| member.id == id) {
             Some(member) if !member.is_learner => return Err(error::refused("can only promote a learner member")),
             Some(member) if member.name.is_empty() => {
