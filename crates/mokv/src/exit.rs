@@ -63,6 +63,11 @@ impl Failure {
         Self { code: Self::NOT_FOUND, message: message.to_string(), hint: None }
     }
 
+    /// Returns whether this is a "not found" failure.
+    pub(crate) fn is_not_found(&self) -> bool {
+        self.code == Self::NOT_FOUND
+    }
+
     /// Creates a "cluster unavailable" failure (exit code 4), with a hint based on the error message.
     pub(crate) fn unavailable(message: impl Display) -> Self {
         let message = message.to_string();

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::args::cluster::ClusterArgs;
-use crate::commands::member::{confirm_removal, is_last, members_for};
+use crate::commands::member::{confirm_removal, is_last, shown_name, with_members};
 use crate::exit::Failure;
 use crate::output;
 
@@ -42,16 +42,23 @@ impl LeaveArgs {
                     "multiple endpoints were given: use --node to specify which node should leave",
                 ));
             }
-            None => client.status().await?.node_id.to_string(),
+            None => match client.status().await? {
+                status if status.cluster_id.is_empty() => {
+                    return Err(Failure::not_found("this node is not a member of any cluster"));
+                }
+                status => status.node_id.to_string(),
+            },
         };
-        let members = members_for(&client, &named).await?;
-        let member = confirm_removal(&members, &named, self.yes)?;
-        // If the last member leaves, the cluster ends. The user was warned about that only if this member was the last
-        // one at the prompt. Otherwise, let the server refuse if all other members have left since then.
-        match is_last(member, &members) {
-            true => client.leave(&member.node_id.to_string()).await?,
-            false => client.leave_unless_last(&member.node_id.to_string()).await?,
-        }
-        Ok(output::line(format_args!("{} has left", member.name))?)
+        with_members(&client, async |members| {
+            let member = confirm_removal(members, &named, self.yes)?;
+            // If the last member leaves, the cluster ends. The user was warned about that only if this member was the last
+            // one at the prompt. Otherwise, let the server refuse if all other members have left since then.
+            match is_last(member, members) {
+                true => client.leave(&member.node_id.to_string()).await?,
+                false => client.leave_unless_last(&member.node_id.to_string()).await?,
+            }
+            Ok(output::line(format_args!("{} has left", shown_name(member)))?)
+        })
+        .await
     }
 }

@@ -147,31 +147,40 @@ async fn list(client: &Client, format: TableFormat) -> Result<(), Failure> {
 }
 
 async fn remove(client: &Client, name: &str, force: bool, yes: bool) -> Result<(), Failure> {
-    let members = members_for(client, name).await?;
-    let member = confirm_removal(&members, name, yes)?;
-    client.remove_member(&member.node_id.to_string(), force).await?;
-    Ok(output::line_for(format!("{} was removed", member.name), format!("{} is removed", member.name))?)
+    with_members(client, async |members| {
+        let member = confirm_removal(members, name, yes)?;
+        client.remove_member(&member.node_id.to_string(), force).await?;
+        let name = shown_name(member);
+        Ok(output::line_for(format!("{name} was removed"), format!("{name} is removed"))?)
+    })
+    .await
 }
 
-/// Returns the members among which to look for `name`. If a node's list lacks it, asks for a confirmed list, because
-/// scripts take "not found" for a completed removal.
-pub(super) async fn members_for(client: &Client, name: &str) -> Result<Vec<Member>, Failure> {
-    let members = client.members().await?;
-    match find(&members, name) {
-        Some(_) => Ok(members),
-        None => Ok(client.latest_members().await?),
+/// Runs `removal` on the list of members. If it does not find its member, runs it again on a confirmed list.
+///
+/// An isolated node's list may lack the member, or have an earlier node of the same name. Scripts would take that "not
+/// found" for a completed removal. The first list is unconfirmed, so that a leader without a majority can say why it
+/// refuses.
+pub(super) async fn with_members(
+    client: &Client,
+    removal: impl AsyncFn(&[Member]) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    match removal(&client.members().await?).await {
+        Err(failure) if failure.is_not_found() => removal(&client.latest_members().await?).await,
+        result => result,
     }
 }
 
-fn find<'a>(members: &'a [Member], name_or_id: &str) -> Option<&'a Member> {
-    members.iter().find(|member| member.name == name_or_id || member.node_id.to_string() == name_or_id)
+/// Returns a member's name, or its address if it has not started yet.
+pub(super) fn shown_name(member: &Member) -> &str {
+    if member.name.is_empty() { &member.rpc_addr } else { &member.name }
 }
 
 /// Finds a member by name or ID, and says what removing it means. On a terminal, asks for confirmation unless `yes`.
 ///
 /// Remove the returned member by its ID, because a new node may join under the same name in the meantime.
 pub(super) fn confirm_removal<'a>(members: &'a [Member], name: &str, yes: bool) -> Result<&'a Member, Failure> {
-    let Some(member) = find(members, name) else {
+    let Some(member) = members.iter().find(|member| member.name == name || member.node_id.to_string() == name) else {
         return Err(Failure::not_found(format!("member {name} not found: run `mokv member list` to see all members")));
     };
     output::note(consequence(member, members));
@@ -193,7 +202,7 @@ const SILENT_MS_MAX: u64 = 1000;
 /// Describes how removing `member` would affect the cluster's fault tolerance.
 fn consequence(member: &Member, members: &[Member]) -> String {
     if member.role() != Role::Voter {
-        return format!("{} is not a voter, so removing it does not affect the quorum.", member.name);
+        return format!("{} is not a voter, so removing it does not affect the quorum.", shown_name(member));
     }
     let others: Vec<&Member> = members.iter().filter(|other| other.node_id != member.node_id).collect();
     if is_last(member, members) {
