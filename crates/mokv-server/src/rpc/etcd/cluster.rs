@@ -46,6 +46,15 @@ impl Etcd {
         Ok(Response::new(MemberAddResponse { header: self.member_header(), member: Some(member), members }))
     }
 
+    /// Refuses to promote a voter, or a member that has not started.
+    fn check_promotable(&self, id: u64) -> Result<(), Status> {
+        match self.members().into_iter().find(|member| member.id == id) {
+            Some(member) if !member.is_learner => Err(error::refused("can only promote a learner member")),
+            Some(member) if member.name.is_empty() => Err(failed(not_in_sync())),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the member list, and makes sure that it contains `added`. This node's log may not have the new member
     /// yet, but etcdctl needs it in the list to print its `--initial-cluster`.
     pub(super) fn members_with(&self, added: Member) -> Vec<Member> {
@@ -147,13 +156,10 @@ impl Cluster for Etcd {
             self.change_member(Kind::Promote, id, Vec::new(), deadline).await?;
             return Ok(Response::new(MemberPromoteResponse { header: self.member_header(), members: self.members() }));
         }
-        gate.latest_members().await?;
-        match self.members().into_iter().find(|member| member.id == id) {
-            Some(member) if !member.is_learner => return Err(error::refused("can only promote a learner member")),
-            Some(member) if member.name.is_empty() => {
-                return Err(failed(not_in_sync()));
-            }
-            _ => {}
+        if self.check_promotable(id).is_err() {
+            // This node's list may be outdated.
+            gate.latest_members().await?;
+            self.check_promotable(id)?;
         }
         let member = id.to_string();
         let (membership, change) = (self.node.membership(), self.early_change(Kind::Promote, id, "", &[])?);
