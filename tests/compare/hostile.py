@@ -55,6 +55,7 @@ class Result:
     kills: int = 0
     peak_mib: float = 0
     is_down: bool = False
+    is_idle: bool = False
 
     def cells(self) -> list[str]:
         """Formats the result for the table."""
@@ -167,14 +168,14 @@ def attack(load: Load | None, addresses: list[Address], go: multiprocessing.sync
         threading.Thread(target=run, args=[addresses[number % len(addresses)]]).start()
 
 
-def term(store: Store) -> int:
-    """Waits for a leader and returns its term."""
-    return wait_for("a term", lambda: int(store.leader(RECOVERY_SECONDS).call("maintenance/status", {})["raftTerm"]))
+def leader_status(store: Store, field: str) -> int:
+    """Waits for a leader and returns a number from its status."""
+    return wait_for("a status", lambda: int(store.leader(RECOVERY_SECONDS).call("maintenance/status", {})[field]))
 
 
 def measure(store: Store, load: Load | None, seconds: float, cap_mib: int) -> Result:
     """Runs one load, or none, beside the well-behaved client. That client uses a follower, which is the longer path."""
-    result, first_term = Result(), term(store)
+    result, first_term = Result(), leader_status(store, "raftTerm")
     for server in store.servers:
         Path(f"/proc/{server.process.pid}/clear_refs").write_text("5")
     addresses = [(server.host.address, server.port) for server in (store.leader(), *store.followers())]
@@ -201,7 +202,8 @@ def measure(store: Store, load: Load | None, seconds: float, cap_mib: int) -> Re
         attacker.join()
         neighbour.stop()
     try:
-        result.elections = term(store) - first_term
+        result.elections = leader_status(store, "raftTerm") - first_term
+        result.is_idle = is_idle(store)
     except Timeout:
         result.is_down = True
     return result
@@ -229,7 +231,7 @@ def run_all(
                 print(store.name, name, *results[name].cells(), sep="\t", file=sys.stderr)
                 # If a node is still busy, use a new cluster, so that the next load is not blamed. A restart would not
                 # do, because it replays the load from the log.
-                if (load and load.leaves_data) or results[name].is_down or not is_idle(store):
+                if (load and load.leaves_data) or not results[name].is_idle:
                     break
         if not waiting:
             return store.name, results
@@ -238,16 +240,11 @@ def run_all(
 def is_idle(store: Store) -> bool:
     """Waits a few seconds for the nodes to finish their work."""
     for _ in range(30):
-        before = store.cpu_seconds(), applied(store)
+        before = store.cpu_seconds(), leader_status(store, "raftIndex")
         time.sleep(0.3)
-        if store.cpu_seconds() - before[0] < 0.1 and applied(store) == before[1]:
+        if store.cpu_seconds() - before[0] < 0.1 and leader_status(store, "raftIndex") == before[1]:
             return True
     return False
-
-
-def applied(store: Store) -> int:
-    """Returns the leader's position in the log."""
-    return wait_for("a status", lambda: int(store.leader().call("maintenance/status", {})["raftIndex"]))
 
 
 def main() -> None:
