@@ -9,4 +9,5 @@ pub(crate) mod lock;
 pub mod mutants;
 pub mod process;
 pub mod runtime;
+pub(crate) mod stopwatch;
 pub mod traces;

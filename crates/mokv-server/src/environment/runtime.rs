@@ -24,6 +24,7 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle, yield_now};
 
 use crate::environment::lock::Locked;
+use crate::environment::stopwatch::Stopwatch;
 
 /// A boxed future that can be spawned as a task.
 pub type BoxTask = Pin<Box<dyn Future<Output = ()> + Send + 'static>>;
@@ -187,6 +188,14 @@ impl Tasks {
     pub fn rng(&self) -> SmallRng {
         let mut rng = self.inner.rng.locked();
         SmallRng::seed_from_u64(rng.next_u64())
+    }
+
+    /// Starts measuring the processor time of the current thread.
+    pub(crate) fn stopwatch(&self) -> Stopwatch {
+        match self.inner.disk_tasks {
+            DiskTasks::Threads => Stopwatch::start(),
+            DiskTasks::Inline => Stopwatch::start_simulated(),
+        }
     }
 
     fn register(&self, handle: AbortHandle) {

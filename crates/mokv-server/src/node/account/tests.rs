@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -247,6 +247,18 @@ async fn only_long_steps_add_up_when_they_are_far_apart() {
     assert_eq!(steps_before_waiting(&[long]).await, Some(2));
     assert_eq!(steps_before_waiting(&[long, short]).await, Some(3));
     assert_eq!(steps_before_waiting(&[short]).await, None);
+}
+
+#[tokio::test]
+async fn connection_is_not_charged_while_its_thread_is_suspended() {
+    let budget = Account::start(&Tasks::new(1, DiskTasks::Threads), 100 * MIB).open(None);
+    let (suspension, mut spent) = (100 * QUANTUM, Duration::ZERO);
+    let suspend = |_: &mut Context<'_>| {
+        std::thread::park_timeout(suspension);
+        Poll::Ready(())
+    };
+    poll_fn(|cx| budget.poll_in_turn(cx, &mut spent, suspend)).await;
+    assert!(spent < suspension / 2, "{spent:?}");
 }
 
 #[tokio::test(start_paused = true)]

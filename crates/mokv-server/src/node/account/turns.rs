@@ -158,12 +158,12 @@ impl ConnectionBudget {
         step: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
         ready!(self.poll_turn(cx));
-        let began = Instant::now();
+        let stopwatch = self.account().0.tasks.stopwatch();
         let polled = step(cx);
-        let took = began.elapsed();
+        let took = stopwatch.used();
         *spent += took;
         if took >= SHORT || *spent >= LONG_CALL || self.has_many_calls() {
-            self.spend(began, took);
+            self.spend(stopwatch.began, took);
         }
         polled
     }
