@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout};
 
 use super::stalls::{PATIENCE, STALL};
@@ -247,6 +248,18 @@ async fn only_long_steps_add_up_when_they_are_far_apart() {
     assert_eq!(steps_before_waiting(&[long]).await, Some(2));
     assert_eq!(steps_before_waiting(&[long, short]).await, Some(3));
     assert_eq!(steps_before_waiting(&[short]).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn turn_ends_when_the_runtime_interrupts_a_step() {
+    let budget = account().open(None);
+    let step = |_: &mut Context<'_>| {
+        tokio::time::advance(QUANTUM / 10).now_or_never();
+        while consume_budget().now_or_never().is_some() {}
+        Poll::Ready(())
+    };
+    poll_fn(|cx| budget.poll_in_turn(cx, &mut Duration::default(), step)).await;
+    assert!(poll_fn(|cx| budget.poll_turn(cx)).now_or_never().is_none());
 }
 
 #[tokio::test]

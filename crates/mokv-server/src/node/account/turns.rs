@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::task::coop::has_budget_remaining;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
@@ -206,7 +207,11 @@ impl ConnectionBudget {
             state.spent_in_long_steps += took;
         }
         (state.spent, state.steps) = (state.spent + took, state.steps + 1);
-        self.0.cpu_use.is_due.fetch_or(state.spent.max(state.spent_in_long_steps) >= QUANTUM, Ordering::Relaxed);
+        // tokio interrupts a task after a number of reads and writes, and queues it again. A thousand such tasks would
+        // fill the runtime's queue for a second before any has used its quantum, so the interruption ends the turn.
+        if state.spent.max(state.spent_in_long_steps) >= QUANTUM || !has_budget_remaining() {
+            self.end_turn();
+        }
     }
 }
 
