@@ -207,6 +207,10 @@ impl Connection {
         let needed = self.needed_bytes();
         if self.memory.wait(&self.budget, needed, arrived).await.is_err() {
             self.decoder.discard(Request::NoMemory);
+            // The rest of the request must still be read. A thousand connections may be refused at once, so let other
+            // tasks run first.
+            self.budget.connection().end_turn();
+            tokio::task::yield_now().await;
         }
         self.try_cover()
     }
