@@ -1,7 +1,7 @@
 //! Resource usage of the current process, as reported by the operating system.
 
-// Direct file access is fine here. The values are only used for metrics, reports and the memory budget, which simulated
-// nodes do not have.
+// Direct file access is fine here. The values are only used for metrics, reports, the memory budget and TCP sockets,
+// which simulated nodes do not have.
 #![allow(clippy::disallowed_methods)]
 
 use std::fs;
@@ -56,11 +56,24 @@ pub(crate) fn anonymous_bytes() -> Option<u64> {
     memory_bytes("RssAnon:")
 }
 
+/// Returns the fraction of the machine's memory that its TCP sockets use, including those of other containers.
+pub(crate) fn tcp_memory_fraction() -> Option<f64> {
+    let tcp_bytes = tcp_pages(&fs::read_to_string("/proc/net/sockstat").ok()?)? * rustix::param::page_size() as u64;
+    let machine_bytes = field(&fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")? * 1024;
+    Some(tcp_bytes as f64 / machine_bytes as f64)
+}
+
+/// Parses the memory of all TCP sockets, in pages, from the contents of `/proc/net/sockstat`.
+fn tcp_pages(sockstat: &str) -> Option<u64> {
+    let (_, rest) = sockstat.lines().find(|line| line.starts_with("TCP:"))?.split_once(" mem ")?;
+    rest.split_whitespace().next()?.parse().ok()
+}
+
 fn memory_bytes(name: &str) -> Option<u64> {
     field(&fs::read_to_string("/proc/self/status").ok()?, name).map(|kibibytes| kibibytes * 1024)
 }
 
-/// Parses the numeric field `name` from the contents of `/proc/self/status`.
+/// Parses the numeric field `name` from the contents of `/proc/self/status` or `/proc/meminfo`.
 fn field(status: &str, name: &str) -> Option<u64> {
     status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
 }
@@ -86,11 +99,19 @@ mod tests {
         assert_eq!(field("Name:\tmokv\nVmRSS:\t    2048 kB\nThreads:\t8\n", "VmRSS:"), Some(2048));
     }
 
+    #[test]
+    fn parses_the_memory_of_tcp_sockets() {
+        let sockstat = "sockets: used 8\nTCP: inuse 1 orphan 0 tw 0 alloc 1 mem 119\nUDP: inuse 0 mem 3\n";
+        assert_eq!(tcp_pages(sockstat), Some(119));
+        assert_eq!(tcp_pages("UDP: inuse 0 mem 3\n"), None);
+    }
+
     #[cfg(target_os = "linux")]
     #[test]
     fn this_process_has_memory_and_files() {
         let stats = ProcessStats::read();
         assert!(stats.resident_bytes > Some(1 << 16), "{stats:?}");
         assert!(stats.open_fds > Some(2) && stats.threads >= Some(1) && stats.cpu_seconds.is_some(), "{stats:?}");
+        assert!(tcp_memory_fraction().is_some_and(|fraction| (0.0..1.0).contains(&fraction)));
     }
 }

@@ -21,7 +21,7 @@ use super::{GossipSetup, RunError, Stop, reached, start_gossip};
 use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::gossip;
 use crate::node::Node;
-use crate::rpc::{self, HANDSHAKE, Listener};
+use crate::rpc::{self, HANDSHAKE, LimitedTcp, Listener, accept_on_any};
 
 /// The first byte of a plaintext HTTP/2 connection. Gossip connections never start with this byte.
 const HTTP2: u8 = b'P';
@@ -114,28 +114,28 @@ fn first_byte(connection: TcpStream) -> FirstByte {
 }
 
 impl Listener for SharedListener {
-    type Io = TcpStream;
+    type Io = LimitedTcp;
 
-    async fn accept(&self) -> io::Result<TcpStream> {
+    async fn accept(&self) -> io::Result<LimitedTcp> {
         let mut silent = self.silent.lock().await;
         loop {
             tokio::select! {
                 biased;
                 Some(first) = silent.next() => match first {
-                    Some((connection, HANDSHAKE | HTTP2)) => return Ok(connection),
+                    Some((connection, HANDSHAKE | HTTP2)) => return Ok(LimitedTcp::new(connection)),
                     // Gossip retries if its connection is closed.
                     Some((connection, _)) => drop(self.to_gossip.try_send(connection)),
                     None => {}
                 },
-                accepted = self.listeners.accept(), if silent.len() < WAITING_MAX => match self.to_gossip.is_closed() {
-                    true => return accepted,
+                accepted = accept_on_any(&self.listeners), if silent.len() < WAITING_MAX => match self.to_gossip.is_closed() {
+                    true => return accepted.map(LimitedTcp::new),
                     false => silent.push(first_byte(accepted?)),
                 },
             }
         }
     }
 
-    fn address(tcp: &TcpStream) -> Option<SocketAddr> {
-        TcpListener::address(tcp)
+    fn address(io: &LimitedTcp) -> Option<SocketAddr> {
+        TcpListener::address(io)
     }
 }

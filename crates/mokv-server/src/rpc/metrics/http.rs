@@ -28,7 +28,6 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use mokv_tls::ServerTls;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, join, split};
-use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
@@ -93,7 +92,7 @@ struct Started {
 /// Serves the metrics port until `shutdown` completes, using TLS if `tls` is set. Open connections close within a few
 /// seconds after shutdown.
 pub async fn serve(
-    listener: &impl Listener<Io = TcpStream>,
+    listener: &impl Listener,
     tasks: &Tasks,
     pages: Pages,
     tls: Option<Arc<ServerTls>>,

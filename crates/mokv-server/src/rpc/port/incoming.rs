@@ -25,6 +25,7 @@ use tokio_util::io::poll_read_buf;
 use super::authority::{AuthorityFilter, PREFACE};
 use super::joined_writes::JoinedWrites;
 use super::open_connections::{Addresses, ConnectionInfo, OpenConnection, OpenConnections};
+use super::send_buffer::LimitedTcp;
 use super::small_frames::SmallFrames;
 use super::strangers::UnauthenticatedConnections;
 use super::tls::{Tls, Transport};
@@ -88,46 +89,49 @@ pub trait Listener: Send + Sync + 'static {
 }
 
 impl Listener for TcpListener {
-    type Io = TcpStream;
+    type Io = LimitedTcp;
 
-    async fn accept(&self) -> io::Result<TcpStream> {
-        let (tcp, _) = Self::accept(self).await?;
-        // Disable Nagle's algorithm so that small responses are sent immediately. This fails if the connection is
-        // already closed, which the next read will report.
-        drop(tcp.set_nodelay(true));
-        Ok(tcp)
+    async fn accept(&self) -> io::Result<LimitedTcp> {
+        accept_on_any(std::slice::from_ref(self)).await.map(LimitedTcp::new)
     }
 
-    fn address(tcp: &TcpStream) -> Option<SocketAddr> {
-        tcp.peer_addr().ok()
+    fn address(io: &LimitedTcp) -> Option<SocketAddr> {
+        io.tcp().peer_addr().ok()
     }
 
-    fn local_address(tcp: &TcpStream) -> Option<SocketAddr> {
-        tcp.local_addr().ok()
+    fn local_address(io: &LimitedTcp) -> Option<SocketAddr> {
+        io.tcp().local_addr().ok()
     }
 }
 
 /// Listens on several addresses at once, for example all addresses that a host name resolves to.
 impl Listener for Vec<TcpListener> {
-    type Io = TcpStream;
+    type Io = LimitedTcp;
 
-    async fn accept(&self) -> io::Result<TcpStream> {
-        let accepted = poll_fn(|cx| {
-            let mut accepted = self.iter().map(|listener| listener.poll_accept(cx));
-            accepted.find(Poll::is_ready).unwrap_or(Poll::Pending)
-        });
-        let (tcp, _) = accepted.await?;
-        drop(tcp.set_nodelay(true));
-        Ok(tcp)
+    async fn accept(&self) -> io::Result<LimitedTcp> {
+        accept_on_any(self).await.map(LimitedTcp::new)
     }
 
-    fn address(tcp: &TcpStream) -> Option<SocketAddr> {
-        TcpListener::address(tcp)
+    fn address(io: &LimitedTcp) -> Option<SocketAddr> {
+        TcpListener::address(io)
     }
 
-    fn local_address(tcp: &TcpStream) -> Option<SocketAddr> {
-        TcpListener::local_address(tcp)
+    fn local_address(io: &LimitedTcp) -> Option<SocketAddr> {
+        TcpListener::local_address(io)
     }
+}
+
+/// Accepts the next connection that arrives at one of the `listeners`.
+pub(crate) async fn accept_on_any(listeners: &[TcpListener]) -> io::Result<TcpStream> {
+    let accepted = poll_fn(|cx| {
+        let mut accepted = listeners.iter().map(|listener| listener.poll_accept(cx));
+        accepted.find(Poll::is_ready).unwrap_or(Poll::Pending)
+    });
+    let (tcp, _) = accepted.await?;
+    // Disable Nagle's algorithm so that small responses are sent immediately. This fails if the connection is already
+    // closed, which the next read will report.
+    drop(tcp.set_nodelay(true));
+    Ok(tcp)
 }
 
 /// Limits the number of concurrent client connections.
@@ -434,7 +438,7 @@ mod tests {
 
     use super::*;
 
-    async fn connected() -> (TcpStream, Connection<TcpStream>) {
+    async fn connected() -> (TcpStream, Connection<LimitedTcp>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let client = TcpStream::connect(listener.local_addr().expect("address")).await.expect("connect");
         let mut incoming = Box::pin(connections(listener, OpenConnections::default(), Places::new(1), None));

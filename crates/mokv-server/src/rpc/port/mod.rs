@@ -8,6 +8,7 @@ pub(super) mod incoming;
 pub(super) mod joined_writes;
 pub(super) mod open_connections;
 pub(super) mod protocol;
+pub(super) mod send_buffer;
 mod small_frames;
 pub(super) mod strangers;
 pub(super) mod tls;
