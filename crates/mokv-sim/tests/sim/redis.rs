@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use mokv_server::node::account::Part;
 use mokv_sim::plan::{Load, Plan};
@@ -143,7 +144,26 @@ fn a_long_line_for_which_there_is_no_memory_ends_its_connection() {
         let mut connection = connect(&world, host)?;
         let reply = call(&mut connection, &format!("ECHO {}", "a".repeat(8 << 10))).await?;
         ensure(reply.starts_with("-LOADING"), format_args!("the long line got {reply}"))?;
+        let reported = account.offenders().list();
+        ensure(reported.iter().any(|offender| offender.what.starts_with("refused")), format_args!("{reported:?}"))?;
         drop((all_memory, reserve));
         ensure(connection.call("PING").await.is_err(), "the rest of the line was read as a command")
+    });
+}
+
+#[test]
+fn a_client_without_a_login_that_reads_nothing_is_reported_as_a_redis_client() {
+    on_three_nodes(|world| async move {
+        let host = leader(&world).await?;
+        let account = world.cluster.running(host).ok_or("the leader is down")?.node.account().clone();
+        insist(&world, host, "SETRANGE big 3000000 x").await?;
+        let mut stalled = connect(&world, host)?;
+        ensure(stalled.call("GET big").now_or_never().is_none(), "the reply came at once")?;
+        until(&world, "the reply", || account.stats()[Part::Responses as usize].used > 0).await?;
+        let other_client = account.open(None);
+        let _all_memory = other_client.charge(Part::Responses, account.bytes());
+        let mut waiting = other_client.reserve(Part::Responses, account.bytes()).boxed();
+        ensure((&mut waiting).now_or_never().is_none(), "memory was left")?;
+        until(&world, "the report", || account.offenders().list().iter().any(|offender| offender.call == "redis")).await
     });
 }

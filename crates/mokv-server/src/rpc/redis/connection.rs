@@ -205,7 +205,8 @@ impl Connection {
         }
         let arrived = self.decoder.arrived_bytes() + self.socket.uncharged_bytes();
         let needed = self.needed_bytes();
-        if self.memory.wait(&self.budget, needed, arrived).await.is_err() {
+        if let Err(refusal) = self.memory.wait(&self.budget, needed, arrived).await {
+            self.budget.report(&format!("refused: {refusal}"));
             self.decoder.discard(Request::NoMemory);
             // The rest of the request must still be read. A thousand connections may be refused at once, so let other
             // tasks run first.
