@@ -25,9 +25,11 @@ const SCARCE_FRACTION: f64 = 1.0 / 32.0;
 /// Minimum time between two measurements of the memory for TCP.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Size of a small buffer. Data in flight does not count, so distant clients keep their throughput. A connection also
-/// checks for scarcity whenever it has written this much.
-const SMALL_BYTES: u32 = 16 << 10;
+/// A small buffer takes this much unsent data. Data in flight does not count, so distant clients keep their throughput.
+const UNSENT_BYTES_MAX: u32 = 16 << 10;
+
+/// A connection checks for scarcity whenever it has offered this much to the kernel.
+const UNCHECKED_BYTES_MAX: usize = 16 << 10;
 
 /// How often a connection whose small buffer is full checks whether it may have a large one again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,7 +68,7 @@ impl LimitedTcp {
         write: impl FnOnce(Pin<&mut TcpStream>, &mut Context<'_>) -> Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         self.unchecked_bytes += bytes;
-        if self.has_small_buffer || self.unchecked_bytes >= SMALL_BYTES as usize {
+        if self.has_small_buffer || self.unchecked_bytes >= UNCHECKED_BYTES_MAX {
             self.unchecked_bytes = 0;
             self.adjust_buffer();
         }
@@ -82,7 +84,7 @@ impl LimitedTcp {
         let is_scarce = (self.is_scarce)();
         if is_scarce != self.has_small_buffer {
             self.has_small_buffer = is_scarce;
-            set_unsent_max(&self.tcp, is_scarce.then_some(SMALL_BYTES));
+            set_unsent_max(&self.tcp, is_scarce.then_some(UNSENT_BYTES_MAX));
         }
     }
 }
