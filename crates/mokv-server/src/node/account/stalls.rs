@@ -56,12 +56,8 @@ fn check(budgets: &[ConnectionBudget], queues: &[Option<Sample<u64>>], suspects:
     for (part, sample) in Part::ALL.into_iter().zip(queues) {
         let Some((_, since)) = sample else { continue };
         let holders = budgets.iter().filter(|budget| budget.held(part) > 0).filter(waits_for_client);
-        // Normally, only connections that hold more than `SMALL_BYTES_MAX` are checked for stalls. If the memory for
-        // requests is used up, check smaller ones too, because many small pipelines together can be the cause.
-        let holds_much = |budget: &&ConnectionBudget| {
-            budget.held(part) > SMALL_BYTES_MAX || (part == Part::Requests && budget.is_overdrawn(part))
-        };
-        for budget in holders.clone().filter(holds_much) {
+        let holder_count = holders.clone().count();
+        for budget in holders.clone().filter(|budget| holds_much(budget, part, holder_count)) {
             let moved = budget.0.moved.load(Relaxed);
             let sample = earlier.get(&budget.0.id).filter(|sample| moved.wrapping_sub(sample.0) < MOVED_BYTES_MIN);
             let sample = sample.copied().unwrap_or((moved, now));
@@ -74,6 +70,19 @@ fn check(budgets: &[ConnectionBudget], queues: &[Option<Sample<u64>>], suspects:
         {
             close(largest, "it was reading or sending slowly");
         }
+    }
+}
+
+/// Returns whether a connection holds enough of `part` to be checked for stalls.
+///
+/// Many small holders together can cause a shortage too, so the threshold shrinks as their number grows.
+fn holds_much(budget: &ConnectionBudget, part: Part, holder_count: usize) -> bool {
+    let equal_share = || budget.account().pool(part).stats(part).capacity / holder_count;
+    match part {
+        _ if budget.held(part) > SMALL_BYTES_MAX => true,
+        Part::Requests => budget.is_overdrawn(part),
+        Part::Responses => budget.held(part) > equal_share() / 4,
+        _ => false,
     }
 }
 

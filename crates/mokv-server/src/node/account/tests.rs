@@ -186,6 +186,24 @@ async fn many_small_stalled_clients_are_evicted_together() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn many_small_unread_responses_are_evicted_together_but_not_a_tiny_one() {
+    const BYTES: usize = 200_000;
+    let account = account();
+    let (tiny, waiting) = (account.open(None), account.open(None));
+    let _tiny_response = tiny.reserve(Part::Responses, 4 << 10).await;
+    let stall = || {
+        let budget = account.open(None);
+        budget.try_reserve(Part::Responses, BYTES).map(|response| (budget, response))
+    };
+    let stalled: Vec<_> = std::iter::from_fn(stall).collect();
+    let mut waiter = pin!(waiting.reserve(Part::Responses, 5 * MIB));
+    assert!(waiter.as_mut().now_or_never().is_none());
+    sleep(2 * STALL).await;
+    assert!(stalled.len() > 50 && stalled.iter().all(|(one, _)| one.evicted().now_or_never().is_some()));
+    assert!(tiny.evicted().now_or_never().is_none());
+}
+
+#[tokio::test(start_paused = true)]
 async fn client_that_waits_for_the_cluster_is_not_evicted() {
     let account = account();
     let (writer, waiting) = (account.open(None), account.open(None));
