@@ -205,8 +205,7 @@ impl Connection {
         }
         let arrived = self.decoder.arrived_bytes() + self.socket.uncharged_bytes();
         let needed = self.needed_bytes();
-        if let Err(refusal) = self.memory.wait(&self.budget, needed, arrived).await {
-            self.budget.report(&format!("refused: {refusal}"));
+        if self.memory.wait(&self.budget, needed, arrived).await.is_err() {
             self.decoder.discard(Request::NoMemory);
             // The rest of the request must still be read. A thousand connections may be refused at once, so let other
             // tasks run first.
@@ -301,6 +300,9 @@ impl Connection {
             reply.encode(self.session.protocol(), &mut self.socket.output);
             if let Reply::Error(text) | Reply::Denied(text) = &reply {
                 self.metrics.count_error(text);
+            }
+            if reply.is_refusal_for_memory() {
+                self.budget.report("refused: the node had no memory left for more large requests");
             }
             if let Reply::Denied(text) = &reply {
                 self.session.note("redis", "refused", text);

@@ -42,6 +42,11 @@ pub(super) enum Reply {
 pub(super) const OK: Reply = Reply::status("OK");
 
 impl Reply {
+    /// Returns whether this error says that the node lacked memory. It checks the text, because a script can pass it on.
+    pub(super) fn is_refusal_for_memory(&self) -> bool {
+        matches!(self, Self::Error(text) if text.contains(&CallError::TooManyRequests.to_string()))
+    }
+
     pub(super) const fn status(text: &'static str) -> Self {
         Self::Status(Bytes::from_static(text.as_bytes()))
     }

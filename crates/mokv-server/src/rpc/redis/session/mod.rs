@@ -85,7 +85,7 @@ pub(super) struct Session {
 impl Session {
     /// Creates a session that refuses commands until [`Session::admit`] has run.
     pub(super) fn new(server: Arc<Shared>, connection: ConnectionInfo, budget: CallBudget) -> Self {
-        // Name the call now, because `become_user` does not for a client that never logs in.
+        // Name the call now, because `become_user` skips a client that never logs in.
         budget.name(&Principal::Plain, "redis");
         Self {
             id: server.next_client_id(),
