@@ -56,11 +56,23 @@ pub(crate) fn anonymous_bytes() -> Option<u64> {
     memory_bytes("RssAnon:")
 }
 
+/// Returns the machine's total memory in bytes.
+pub(crate) fn machine_bytes() -> u64 {
+    #[cfg(target_os = "linux")]
+    let bytes = {
+        let machine = rustix::system::sysinfo();
+        (machine.totalram as u64).saturating_mul(machine.mem_unit.into())
+    };
+    // Other systems are mostly used for development, so assume a small laptop.
+    #[cfg(not(target_os = "linux"))]
+    let bytes = 8 << 30;
+    bytes
+}
+
 /// Returns the fraction of the machine's memory that its TCP sockets use, including those of other containers.
 pub(crate) fn tcp_memory_fraction() -> Option<f64> {
     let tcp_bytes = tcp_pages(&fs::read_to_string("/proc/net/sockstat").ok()?)? * rustix::param::page_size() as u64;
-    let machine_bytes = field(&fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")? * 1024;
-    Some(tcp_bytes as f64 / machine_bytes as f64)
+    Some(tcp_bytes as f64 / machine_bytes() as f64)
 }
 
 /// Parses the memory of all TCP sockets, in pages, from the contents of `/proc/net/sockstat`.
@@ -73,7 +85,7 @@ fn memory_bytes(name: &str) -> Option<u64> {
     field(&fs::read_to_string("/proc/self/status").ok()?, name).map(|kibibytes| kibibytes * 1024)
 }
 
-/// Parses the numeric field `name` from the contents of `/proc/self/status` or `/proc/meminfo`.
+/// Parses the numeric field `name` from the contents of `/proc/self/status`.
 fn field(status: &str, name: &str) -> Option<u64> {
     status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
 }

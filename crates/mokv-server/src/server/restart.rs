@@ -18,6 +18,7 @@ use crate::backup::place::{self, Place, PlaceOptions};
 use crate::backup::target::Target;
 use crate::cluster::gossip::{self, GossipOptions};
 use crate::environment::disk::OsDisk;
+use crate::environment::process::machine_bytes;
 use crate::environment::runtime::Tasks;
 use crate::identity::{DataDir, etcd_data};
 use crate::node::{Environment, Limits, NodeError, NodeOptions, account};
@@ -150,7 +151,7 @@ fn port_limits(config: &Config) -> Result<(rpc::ConnectionLimit, rpc::RedisOptio
     const REDIS_PER_GRPC: usize = 4;
     let (memory, cause) = match config.memory_budget {
         Some(budget) => (budget, "memory-budget"),
-        None => (memory::of_machine(), "the machine's memory"),
+        None => (machine_bytes(), "the machine's memory"),
     };
     let affordable = memory::connections_max(memory);
     let of_redis = if config.redis_port.is_some() { rpc::USUAL_REDIS_CONNECTIONS } else { 0 };
@@ -259,7 +260,7 @@ fn node_options(config: &Config) -> NodeOptions {
             request_timeout: config.request_timeout,
         },
         memory_quota: config.memory.quota,
-        leases_max: config.memory.leases_max(config.memory_budget.unwrap_or_else(memory::of_machine)),
+        leases_max: config.memory.leases_max(config.memory_budget.unwrap_or_else(machine_bytes)),
         memory_budget: config.memory_budget,
         account_bytes: config.memory_budget.map_or(account::DEFAULT_BYTES, |budget| config.memory.account(budget)),
         states_bytes_max: config.memory_budget.map_or(u64::MAX, |budget| config.memory.states(budget)),

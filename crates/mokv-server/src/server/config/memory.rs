@@ -49,19 +49,6 @@ pub(in crate::server) fn connections_max(memory: u64) -> usize {
     usize::try_from((memory / BUDGET_PER_CONNECTION).max(CONNECTIONS_MIN)).unwrap_or(usize::MAX)
 }
 
-/// Returns the machine's total memory in bytes. It is used to derive limits if `memory-budget` is not set.
-pub(in crate::server) fn of_machine() -> u64 {
-    #[cfg(target_os = "linux")]
-    let bytes = {
-        let machine = rustix::system::sysinfo();
-        (machine.totalram as u64).saturating_mul(machine.mem_unit.into())
-    };
-    // Other systems are mostly used for development, so assume a small laptop.
-    #[cfg(not(target_os = "linux"))]
-    let bytes = 8 << 30;
-    bytes
-}
-
 /// Memory limits for the components of a node, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
