@@ -20,7 +20,7 @@ use super::{CALL_BYTES, ConnectionBudget, Part, PartStats};
 use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 
-/// A connection that holds at most this many bytes of a part is not the cause of a shortage.
+/// A connection that holds at most this many bytes of a part cannot cause a shortage on its own.
 pub(super) const SMALL_BYTES_MAX: usize = 256 << 10;
 
 /// A connection may hold `1 / RESERVE_SHARE` of what is left of the reserve. The less is left, the smaller the calls

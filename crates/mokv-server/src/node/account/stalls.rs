@@ -29,9 +29,12 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(7);
 /// A counter's value, and the time since which it has not grown much.
 type Sample<T> = (T, Instant);
 
+/// The bytes that suspected connections have transferred, by connection ID and by the growth that clears the suspicion.
+type Suspects = BTreeMap<(u64, usize), Sample<usize>>;
+
 pub(super) async fn evict(account: Account) {
-    // For each queue, the number of waiters served. For each suspected connection, the number of bytes transferred.
-    let (mut queues, mut suspects) = ([None::<Sample<u64>>; Part::ALL.len()], BTreeMap::<u64, Sample<usize>>::new());
+    // For each queue, the number of waiters served.
+    let (mut queues, mut suspects) = ([None::<Sample<u64>>; Part::ALL.len()], Suspects::new());
     loop {
         let now = Instant::now();
         for (part, sample) in Part::ALL.into_iter().zip(&mut queues) {
@@ -49,19 +52,29 @@ pub(super) async fn evict(account: Account) {
 }
 
 /// Closes the connections that have stalled for too long, and updates `suspects`.
-fn check(budgets: &[ConnectionBudget], queues: &[Option<Sample<u64>>], suspects: &mut BTreeMap<u64, Sample<usize>>) {
+fn check(budgets: &[ConnectionBudget], queues: &[Option<Sample<u64>>], suspects: &mut Suspects) {
     let (now, earlier) = (Instant::now(), std::mem::take(suspects));
     let waits_for_client =
         |budget: &&ConnectionBudget| budget.held(Part::Responses) > 0 || budget.0.receiving.load(Relaxed) > 0;
+    // Returns for how long a connection has transferred less than `bytes_min`, or zero if it was already checked.
+    let mut stalled_for = |budget: &ConnectionBudget, bytes_min: usize| {
+        let (key, moved) = ((budget.0.id, bytes_min), budget.0.moved.load(Relaxed));
+        let sample = earlier.get(&key).filter(|sample| moved.wrapping_sub(sample.0) < bytes_min);
+        let sample = sample.copied().unwrap_or((moved, now));
+        if suspects.insert(key, sample).is_none() { now - sample.1 } else { Duration::ZERO }
+    };
     for (part, sample) in Part::ALL.into_iter().zip(queues) {
         let Some((_, since)) = sample else { continue };
         let holders = budgets.iter().filter(|budget| budget.held(part) > 0).filter(waits_for_client);
         let holder_count = holders.clone().count();
-        for budget in holders.clone().filter(|budget| holds_much(budget, part, holder_count)) {
-            let moved = budget.0.moved.load(Relaxed);
-            let sample = earlier.get(&budget.0.id).filter(|sample| moved.wrapping_sub(sample.0) < MOVED_BYTES_MIN);
-            let sample = sample.copied().unwrap_or((moved, now));
-            if suspects.insert(budget.0.id, sample).is_none() && now - sample.1 >= STALL {
+        for budget in holders.clone() {
+            let has_stalled = if holds_much(budget, part) {
+                stalled_for(budget, MOVED_BYTES_MIN) >= STALL
+            } else {
+                // Be patient, because a socket on a slow link takes more data only every few seconds.
+                adds_up(budget, part, holder_count) && stalled_for(budget, 1).min(now - *since) >= PATIENCE
+            };
+            if has_stalled {
                 close(budget, "it stopped reading or sending");
             }
         }
@@ -73,17 +86,17 @@ fn check(budgets: &[ConnectionBudget], queues: &[Option<Sample<u64>>], suspects:
     }
 }
 
-/// Returns whether a connection holds enough of `part` to be checked for stalls.
+/// Returns whether a connection holds so much of `part` that it must keep transferring at speed.
 ///
-/// Many small holders together can cause a shortage too, so the threshold shrinks as their number grows.
-fn holds_much(budget: &ConnectionBudget, part: Part, holder_count: usize) -> bool {
+/// If the memory for requests is used up, that includes small pipelines, because many together can be the cause.
+fn holds_much(budget: &ConnectionBudget, part: Part) -> bool {
+    budget.held(part) > SMALL_BYTES_MAX || (part == Part::Requests && budget.is_overdrawn(part))
+}
+
+/// Returns whether a connection's small responses matter, because `holder_count` such holders can cause a shortage.
+fn adds_up(budget: &ConnectionBudget, part: Part, holder_count: usize) -> bool {
     let equal_share = || budget.account().pool(part).stats(part).capacity / holder_count;
-    match part {
-        _ if budget.held(part) > SMALL_BYTES_MAX => true,
-        Part::Requests => budget.is_overdrawn(part),
-        Part::Responses => budget.held(part) > equal_share() / 4,
-        _ => false,
-    }
+    part == Part::Responses && budget.held(part) > equal_share() / 4
 }
 
 fn close(budget: &ConnectionBudget, reason: &str) {

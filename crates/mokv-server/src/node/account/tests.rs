@@ -187,20 +187,39 @@ async fn many_small_stalled_clients_are_evicted_together() {
 
 #[tokio::test(start_paused = true)]
 async fn many_small_unread_responses_are_evicted_together_but_not_a_tiny_one() {
-    const BYTES: usize = 200_000;
     let account = account();
     let (tiny, waiting) = (account.open(None), account.open(None));
     let _tiny_response = tiny.reserve(Part::Responses, 4 << 10).await;
-    let stall = || {
-        let budget = account.open(None);
-        budget.try_reserve(Part::Responses, BYTES).map(|response| (budget, response))
-    };
-    let stalled: Vec<_> = std::iter::from_fn(stall).collect();
+    let stalled = fill_with_small_responses(&account);
     let mut waiter = pin!(waiting.reserve(Part::Responses, 5 * MIB));
     assert!(waiter.as_mut().now_or_never().is_none());
-    sleep(2 * STALL).await;
-    assert!(stalled.len() > 50 && stalled.iter().all(|(one, _)| one.evicted().now_or_never().is_some()));
+    sleep(PATIENCE + STALL / 2).await;
+    assert!(stalled.iter().all(|(one, _)| one.evicted().now_or_never().is_some()));
     assert!(tiny.evicted().now_or_never().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_readers_of_small_responses_are_not_evicted_together() {
+    let account = account();
+    let (readers, waiting) = (fill_with_small_responses(&account), account.open(None));
+    let mut waiter = pin!(waiting.reserve(Part::Responses, 5 * MIB));
+    assert!(waiter.as_mut().now_or_never().is_none());
+    sleep(PATIENCE - STALL).await;
+    readers.iter().for_each(|(one, _)| one.note_moved(1000));
+    sleep(2 * STALL).await;
+    let evicted = readers.iter().filter(|(one, _)| one.evicted().now_or_never().is_some());
+    assert_eq!(evicted.count(), 1, "only the largest holder should make room");
+}
+
+/// Opens connections that each hold a small response, until the memory for responses is full.
+fn fill_with_small_responses(account: &Account) -> Vec<(ConnectionBudget, Reservation)> {
+    let hold = || {
+        let budget = account.open(None);
+        budget.try_reserve(Part::Responses, 200_000).map(|response| (budget, response))
+    };
+    let holders: Vec<_> = std::iter::from_fn(hold).collect();
+    assert!(holders.len() > 50);
+    holders
 }
 
 #[tokio::test(start_paused = true)]
