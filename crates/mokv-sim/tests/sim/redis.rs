@@ -152,6 +152,21 @@ fn a_long_line_for_which_there_is_no_memory_ends_its_connection() {
 }
 
 #[test]
+fn a_transaction_for_which_there_is_no_memory_is_reported() {
+    on_three_nodes(|world| async move {
+        let host = leader(&world).await?;
+        let account = world.cluster.running(host).ok_or("the leader is down")?.node.account().clone();
+        let mut connection = connect(&world, host)?;
+        call(&mut connection, "MULTI").await?;
+        let _all_memory = account.open(None).charge(Part::Streams, account.bytes());
+        let reply = call(&mut connection, &format!("SET a {}", "a".repeat(60_000))).await?;
+        ensure(reply.starts_with("-OOM"), format_args!("the queued command got {reply}"))?;
+        let reported = account.offenders().list();
+        ensure(reported.iter().any(|offender| offender.what.starts_with("refused")), format_args!("{reported:?}"))
+    });
+}
+
+#[test]
 fn a_client_without_a_login_that_reads_nothing_is_reported_as_a_redis_client() {
     on_three_nodes(|world| async move {
         let host = leader(&world).await?;

@@ -302,7 +302,7 @@ impl Connection {
                 self.metrics.count_error(text);
             }
             if reply.is_refusal_for_memory() {
-                self.budget.report("refused: the node had no memory left for more large requests");
+                self.budget.report("refused: the node had no memory left for it");
             }
             if let Reply::Denied(text) = &reply {
                 self.session.note("redis", "refused", text);

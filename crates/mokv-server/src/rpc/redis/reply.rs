@@ -44,7 +44,7 @@ pub(super) const OK: Reply = Reply::status("OK");
 impl Reply {
     /// Returns whether this error says that the node lacked memory. It checks the text, because a script can pass it on.
     pub(super) fn is_refusal_for_memory(&self) -> bool {
-        matches!(self, Self::Error(text) if text.contains(&CallError::TooManyRequests.to_string()))
+        matches!(self, Self::Error(text) if text.contains("has no memory left for"))
     }
 
     pub(super) const fn status(text: &'static str) -> Self {
