@@ -5,10 +5,10 @@ use std::time::Duration;
 use mokv_proto::cluster::{LeaveRequest, PromoteMemberRequest, RemoveMemberRequest, TransferLeaderRequest};
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use crate::scenario::{Expected, SEEDS, each_seed, ensure, leader, node_id, progress, until};
+use crate::scenario::{Expected, PATIENCE, SEEDS, each_seed, ensure, leader, node_id, progress, until};
 
 /// Time after which the leader is sure to have noticed that a node is dead.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
@@ -99,4 +99,58 @@ async fn ask_without_effect(world: &World, host: usize) -> Expected<[Code; 4]> {
         operator.transfer_leader(TransferLeaderRequest { member: itself }).await.err(),
     ];
     Ok(answers.map(|error| error.map_or(Code::Ok, |status| status.code())))
+}
+
+/// Adds a learner through the leader on `leading`, and returns its host once every node lists it.
+async fn add_learner(world: &World, leading: usize) -> Expected<usize> {
+    let (cluster, host) = (&world.cluster, world.cluster.add_host());
+    cluster.start(host);
+    until(world, "the learner runs", || cluster.running(host).is_some()).await?;
+    let address = cluster.running(host).ok_or("the learner is down")?.node.options().rpc_addr.clone();
+    let node = cluster.running(leading).ok_or("the leader is down")?.node;
+    node.membership().add_member(address, true, Instant::now() + PATIENCE).await.map_err(|error| error.to_string())?;
+    let is_listed = || cluster.all_running().iter().all(|(_, running)| running.node.raft().members().len() == 4);
+    until(world, "every node lists the learner", is_listed).await?;
+    Ok(host)
+}
+
+/// The client can then ask another node, and is not told that the healthy voters are behind.
+#[test]
+fn an_isolated_leader_names_the_missing_majority_for_a_learner_and_for_a_successor() {
+    let plan = |seed| Plan { discovery: Discovery::Operator, ..Plan::quiet(seed, 3) };
+    each_seed(SEEDS, plan, |world| async move {
+        let host = leader(&world).await?;
+        let learner = add_learner(&world, host).await?;
+        world.cluster.isolate(host);
+        sleep(FORGOTTEN_AFTER).await;
+        let removal = remove(&world, host, learner).await?;
+        let mut operator = world.cluster.running(host).ok_or("the leader is down")?.operator();
+        let transfer = operator.transfer_leader(TransferLeaderRequest::default()).await.map(drop);
+        let departure = operator.leave(LeaveRequest::default()).await.map(drop);
+        world.cluster.net().heal();
+        let answers = [removal, transfer, departure];
+        let names_majority =
+            |answer: &Result<(), Status>| answer.as_ref().is_err_and(|why| why.message().contains("majority"));
+        ensure(answers.iter().all(names_majority), format_args!("the isolated leader answered {answers:?}"))
+    });
+}
+
+/// A new node may have the name of the member that the follower still lists.
+#[test]
+fn a_follower_with_an_outdated_list_does_not_say_that_a_member_has_left() {
+    let plan = |seed| Plan { discovery: Discovery::Operator, ..Plan::quiet(seed, 3) };
+    each_seed(SEEDS, plan, |world| async move {
+        let (cluster, leading) = (&world.cluster, leader(&world).await?);
+        let learner = add_learner(&world, leading).await?;
+        let name = cluster.plan().node_options(learner, String::new()).name;
+        let follower = (leading + 1) % 3;
+        (0..cluster.len()).for_each(|host| cluster.net().block_dialling(host, follower));
+        cluster.abandon(learner);
+        remove(&world, leading, learner).await?.map_err(|status| status.to_string())?;
+        let mut operator = cluster.running(follower).ok_or("the follower is down")?.operator();
+        let answer = operator.leave(LeaveRequest { member: name, keep_cluster: true }).await;
+        cluster.net().heal();
+        let is_outdated = answer.as_ref().is_err_and(|status| status.message().contains("outdated"));
+        ensure(is_outdated, format_args!("the follower answered {answer:?}"))
+    });
 }

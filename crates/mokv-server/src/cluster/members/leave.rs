@@ -18,8 +18,8 @@ use mokv_proto::internal::admin_request::Change;
 use mokv_proto::internal::{AdminRequest, LeaveNotice};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::cluster::members::find;
 use crate::cluster::members::membership::Membership;
+use crate::cluster::members::{find, no_member_any_more};
 use crate::peer::{Target, admin_error, millis};
 use crate::raft::Member;
 use crate::raft::types::NodeId;
@@ -81,10 +81,25 @@ impl Membership {
             }
             // The member is down or cannot reach the leader, so remove it directly.
             Ok(Err(_)) | Err(_) => match self.remove_member(&leaving.node_id.to_string(), false, deadline).await {
-                Err(RequestError::NotFound(_)) => Ok(()),
+                Err(RequestError::NotFound(_)) => self.check_gone(&leaving, deadline).await,
                 removed => removed,
             },
         }
+    }
+
+    /// Checks that `member`, which the leader does not know, has really left. If this node's list is outdated, `member`
+    /// may have left long ago, and the caller may mean a new node of the same name.
+    async fn check_gone(&self, member: &Member, deadline: Instant) -> Result<(), RequestError> {
+        let end = deadline.min(Instant::now() + self.reachable_within());
+        while self.raft.membership().get(member.node_id).is_some() {
+            if Instant::now() >= end {
+                let reason = "this node's list of members is outdated: ask another node".into();
+                return Err(RequestError::Unavailable { reason });
+            }
+            sleep(POLL).await;
+        }
+        let has_namesake = self.raft.members().iter().any(|other| other.info.name == member.info.name);
+        if has_namesake { Err(no_member_any_more(member.node_id)) } else { Ok(()) }
     }
 
     /// Permanently removes this node from its cluster, even if it is the last member. On success,
@@ -201,8 +216,8 @@ impl Membership {
                     Err(error) => return Err(error),
                 }
             } else {
-                return Err(RequestError::Refused(
-                    "no other member may vote and has caught up enough to lead, so leaving would make the data unavailable".into(),
+                return Err(self.no_successor(
+                    "no other member may vote and has caught up enough to lead, so leaving would make the data unavailable",
                 ));
             }
         }

@@ -20,7 +20,7 @@ use mokv_proto::internal::{AdminRequest, AdoptRequest, IdentifyResponse, Removed
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::membership::Membership;
-use self::quorum::NoQuorum;
+use self::quorum::{NoQuorum, Quorum};
 use crate::cluster::discovery::{NodeRole, PeerState};
 use crate::peer::{Target, admin_error, millis};
 use crate::raft::types::{MemberInfo, NodeId};
@@ -192,7 +192,13 @@ impl Membership {
                 self.check_may_vote(&member).await?;
                 self.promote(member.node_id).await
             }
-            Change::Remove(request) => self.remove(request).await,
+            Change::Remove(request) => {
+                // A learner's removal has no quorum check. Fail early if isolated, so that the client asks another node.
+                if find(&self.raft.members(), &request.member).is_ok_and(|member| !member.is_voter) {
+                    self.confirm_leadership(deadline).await?;
+                }
+                self.remove(request).await
+            }
             Change::Transfer(request) => self.transfer(&request.member, deadline).await,
             Change::Expect(request) => self.expect(request).await,
             Change::Etcd(change) => self.change_by_etcd_rules(change).await.map(|()| cluster::Member::default()),
@@ -545,11 +551,25 @@ impl Membership {
         let leader = self.raft.leadership().borrow().leader.as_ref().map(|(id, _)| *id);
         match leader {
             Some(id) if to.is_empty() && id == self.node_id() => {
-                Err(RequestError::Refused("no other voter has caught up enough to lead".into()))
+                Err(self.no_successor("no other voter has caught up enough to lead"))
             }
             Some(id) => self.view(id),
             None => Err(RequestError::NoLeader { waited: grace }),
         }
+    }
+
+    /// Builds the refusal of a leader that has found no successor. It gives `reason` only if this node reaches a
+    /// majority, because the others may otherwise be healthy and have a new leader.
+    fn no_successor(&self, reason: &str) -> RequestError {
+        let answers = |voter: &Member| voter.node_id == self.node_id() || self.is_reachable(voter);
+        let quorum = Quorum::of(self.raft.membership().voters().map(answers));
+        if quorum.can_commit() {
+            return RequestError::Refused(reason.into());
+        }
+        RequestError::Refused(format!(
+            "this node reaches only {} of {} voters, fewer than a majority: start the others, or repair the network",
+            quorum.healthy, quorum.voters
+        ))
     }
 
     fn view_of(&self, member: &Member) -> cluster::Member {
