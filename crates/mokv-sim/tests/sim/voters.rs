@@ -109,7 +109,8 @@ async fn add_learner(world: &World, leading: usize) -> Expected<usize> {
     let address = cluster.running(host).ok_or("the learner is down")?.node.options().rpc_addr.clone();
     let node = cluster.running(leading).ok_or("the leader is down")?.node;
     node.membership().add_member(address, true, Instant::now() + PATIENCE).await.map_err(|error| error.to_string())?;
-    let is_listed = || cluster.all_running().iter().all(|(_, running)| running.node.raft().members().len() == 4);
+    let is_listed =
+        || cluster.all_running().iter().all(|(_, running)| running.node.raft().members().len() == cluster.len());
     until(world, "every node lists the learner", is_listed).await?;
     Ok(host)
 }
@@ -132,6 +133,28 @@ fn an_isolated_leader_names_the_missing_majority_for_a_learner_and_for_a_success
         let names_majority =
             |answer: &Result<(), Status>| answer.as_ref().is_err_and(|why| why.message().contains("majority"));
         ensure(answers.iter().all(names_majority), format_args!("the isolated leader answered {answers:?}"))
+    });
+}
+
+#[test]
+fn a_learners_removal_outlasts_a_short_pause_of_the_other_voter() {
+    let request_timeout = Duration::from_secs(10);
+    let plan = |seed| Plan { discovery: Discovery::Operator, request_timeout, ..Plan::quiet(seed, 2) };
+    each_seed(SEEDS, plan, |world| async move {
+        let leading = leader(&world).await?;
+        let learner = add_learner(&world, leading).await?;
+        world.cluster.abandon(learner);
+        world.cluster.pause(1 - leading);
+        let resumption = async {
+            sleep(Duration::from_secs(3)).await;
+            world.cluster.resume(1 - leading);
+        };
+        let (removal, ()) = tokio::join!(biased; remove(&world, leading, learner), resumption);
+        match removal? {
+            Ok(()) => Ok(()),
+            // The other voter may win an election when it resumes.
+            Err(status) => ensure(status.message().contains("leadership changed"), &status),
+        }
     });
 }
 

@@ -218,6 +218,7 @@ impl Membership {
             } else {
                 return Err(self.no_successor(
                     "no other member may vote and has caught up enough to lead, so leaving would make the data unavailable",
+                    "mokv member remove",
                 ));
             }
         }

@@ -170,14 +170,21 @@ impl Membership {
         }
     }
 
+    /// Waits until a majority confirms that this node leads. It keeps trying during a handover or a voter's pause, but
+    /// only for half of the remaining time, so that the client can still ask another node.
     async fn confirm_leadership(&self, deadline: Instant) -> Result<(), RequestError> {
-        match timeout_at(deadline, self.raft.read_index()).await {
-            Ok(Ok(_)) => Ok(()),
-            _ if self.raft.is_leader() => Err(RequestError::Unavailable {
-                reason: "no majority has confirmed the list of members: retry, or ask another node".into(),
-            }),
-            _ => Err(leadership_changed()),
+        let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        while !matches!(timeout_at(deadline, self.raft.read_index()).await, Ok(Ok(_))) {
+            if !self.raft.is_leader() {
+                return Err(leadership_changed());
+            }
+            if Instant::now() >= halfway {
+                let reason = "no majority has confirmed the list of members: retry, or ask another node".into();
+                return Err(RequestError::Unavailable { reason });
+            }
+            sleep(POLL).await;
         }
+        Ok(())
     }
 
     async fn perform(&self, change: Change, deadline: Instant) -> Result<cluster::Member, RequestError> {
@@ -551,7 +558,7 @@ impl Membership {
         let leader = self.raft.leadership().borrow().leader.as_ref().map(|(id, _)| *id);
         match leader {
             Some(id) if to.is_empty() && id == self.node_id() => {
-                Err(self.no_successor("no other voter has caught up enough to lead"))
+                Err(self.no_successor("no other voter has caught up enough to lead", "mokv member transfer-leader"))
             }
             Some(id) => self.view(id),
             None => Err(RequestError::NoLeader { waited: grace }),
@@ -559,15 +566,15 @@ impl Membership {
     }
 
     /// Builds the refusal of a leader that has found no successor. It gives `reason` only if this node reaches a
-    /// majority, because the others may otherwise be healthy and have a new leader.
-    fn no_successor(&self, reason: &str) -> RequestError {
+    /// majority, because the others may otherwise be healthy and have a new leader. It then recommends `command`.
+    fn no_successor(&self, reason: &str, command: &str) -> RequestError {
         let answers = |voter: &Member| voter.node_id == self.node_id() || self.is_reachable(voter);
         let quorum = Quorum::of(self.raft.membership().voters().map(answers));
         if quorum.can_commit() {
             return RequestError::Refused(reason.into());
         }
         RequestError::Refused(format!(
-            "this node reaches only {} of {} voters, fewer than a majority: start the others, or repair the network",
+            "this node reaches only {} of {} voters, fewer than a majority: start the others, or run `{command}` on one of them",
             quorum.healthy, quorum.voters
         ))
     }
