@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::scenario::{PATIENCE, SEEDS, each_seed, ensure, generator, node_id, serves, until};
 
-/// Adds a learner to a cluster of one voter. Returns the voter and the learner's host.
-async fn add_learner(world: &World) -> Result<(Node, usize), String> {
-    let voter = world.cluster.running(0).ok_or("the voter is down")?.node;
+/// Adds a learner through the voter on `through`. Returns the voter and the learner's host.
+pub(crate) async fn add_learner(world: &World, through: usize) -> Result<(Node, usize), String> {
+    let voter = world.cluster.running(through).ok_or("the voter is down")?.node;
     let host = world.cluster.add_host();
     world.cluster.start(host);
     until(world, "the learner runs", || world.cluster.running(host).is_some()).await?;
@@ -27,7 +27,7 @@ async fn add_learner(world: &World) -> Result<(Node, usize), String> {
 
 /// Like [`add_learner`], but also waits until the voter knows that the learner has caught up.
 async fn add_heir(world: &World) -> Result<(Node, usize), String> {
-    let (voter, host) = add_learner(world).await?;
+    let (voter, host) = add_learner(world, 0).await?;
     let has_caught_up = || voter.raft().members().iter().all(|member| member.has_caught_up());
     until(world, "the learner catches up", has_caught_up).await?;
     Ok((voter, host))
@@ -58,7 +58,7 @@ fn a_read_replica_never_succeeds_the_only_voter() {
     let replica = NodeRole { never_votes: true, ..NodeRole::default() };
     let plan = |seed| Plan { roles: vec![NodeRole::default(), replica.clone()], ..Plan::quiet(seed, 1) };
     each_seed(SEEDS, plan, |world| async move {
-        let (voter, _) = add_learner(&world).await?;
+        let (voter, _) = add_learner(&world, 0).await?;
         let deadline = Instant::now() + PATIENCE;
         let name = voter.node_id().to_string();
         for answer in
@@ -134,7 +134,7 @@ fn one_member_stays_if_the_last_two_leave_at_the_same_time() {
 fn a_learner_that_was_just_added_succeeds_the_only_voter() {
     let plan = |seed| Plan::quiet(seed, 1);
     each_seed(SEEDS, plan, |world| async move {
-        let (voter, host) = add_learner(&world).await?;
+        let (voter, host) = add_learner(&world, 0).await?;
         let name = voter.node_id().to_string();
         let removed = voter.membership().remove_member(&name, false, Instant::now() + PATIENCE).await;
         removed.map_err(|error| format!("the removal ended with {error}"))?;

@@ -5,10 +5,11 @@ use std::time::Duration;
 use mokv_proto::cluster::{LeaveRequest, PromoteMemberRequest, RemoveMemberRequest, TransferLeaderRequest};
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tonic::{Code, Status};
 
-use crate::scenario::{Expected, PATIENCE, SEEDS, each_seed, ensure, leader, node_id, progress, until};
+use crate::only_voter::add_learner;
+use crate::scenario::{Expected, SEEDS, each_seed, ensure, leader, node_id, progress, until};
 
 /// Time after which the leader is sure to have noticed that a node is dead.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
@@ -102,13 +103,9 @@ async fn ask_without_effect(world: &World, host: usize) -> Expected<[Code; 4]> {
 }
 
 /// Adds a learner through the leader on `leading`, and returns its host once every node lists it.
-async fn add_learner(world: &World, leading: usize) -> Expected<usize> {
-    let (cluster, host) = (&world.cluster, world.cluster.add_host());
-    cluster.start(host);
-    until(world, "the learner runs", || cluster.running(host).is_some()).await?;
-    let address = cluster.running(host).ok_or("the learner is down")?.node.options().rpc_addr.clone();
-    let node = cluster.running(leading).ok_or("the leader is down")?.node;
-    node.membership().add_member(address, true, Instant::now() + PATIENCE).await.map_err(|error| error.to_string())?;
+async fn add_listed_learner(world: &World, leading: usize) -> Expected<usize> {
+    let (_, host) = add_learner(world, leading).await?;
+    let cluster = &world.cluster;
     let is_listed =
         || cluster.all_running().iter().all(|(_, running)| running.node.raft().members().len() == cluster.len());
     until(world, "every node lists the learner", is_listed).await?;
@@ -121,7 +118,7 @@ fn an_isolated_leader_names_the_missing_majority_for_a_learner_and_for_a_success
     let plan = |seed| Plan { discovery: Discovery::Operator, ..Plan::quiet(seed, 3) };
     each_seed(SEEDS, plan, |world| async move {
         let host = leader(&world).await?;
-        let learner = add_learner(&world, host).await?;
+        let learner = add_listed_learner(&world, host).await?;
         world.cluster.isolate(host);
         sleep(FORGOTTEN_AFTER).await;
         let removal = remove(&world, host, learner).await?;
@@ -142,7 +139,7 @@ fn a_learners_removal_outlasts_a_short_pause_of_the_other_voter() {
     let plan = |seed| Plan { discovery: Discovery::Operator, request_timeout, ..Plan::quiet(seed, 2) };
     each_seed(SEEDS, plan, |world| async move {
         let leading = leader(&world).await?;
-        let learner = add_learner(&world, leading).await?;
+        let learner = add_listed_learner(&world, leading).await?;
         world.cluster.abandon(learner);
         world.cluster.pause(1 - leading);
         let resumption = async {
@@ -164,7 +161,7 @@ fn a_follower_with_an_outdated_list_does_not_say_that_a_member_has_left() {
     let plan = |seed| Plan { discovery: Discovery::Operator, ..Plan::quiet(seed, 3) };
     each_seed(SEEDS, plan, |world| async move {
         let (cluster, leading) = (&world.cluster, leader(&world).await?);
-        let learner = add_learner(&world, leading).await?;
+        let learner = add_listed_learner(&world, leading).await?;
         let name = cluster.plan().node_options(learner, String::new()).name;
         let follower = (leading + 1) % 3;
         (0..cluster.len()).for_each(|host| cluster.net().block_dialling(host, follower));
