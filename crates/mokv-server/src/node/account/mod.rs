@@ -9,11 +9,13 @@
 //! | `pool.rs` | grants memory, and queues the connections that wait for it |
 //! | `stalls.rs` | closes connections that hold memory which others wait for |
 //! | `turns.rs` | shares the threads between busy connections and everything else |
+//! | `round.rs` | postpones calls while many connections become busy at once |
 //! | `offenders.rs` | remembers who was refused, for `mokv doctor` |
 
 mod call;
 mod offenders;
 mod pool;
+mod round;
 mod stalls;
 #[cfg(test)]
 mod tests;

@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout};
 
+use super::round::ROUND;
 use super::stalls::{PATIENCE, STALL};
 use super::turns::QUANTUM;
 use super::*;
@@ -234,44 +235,124 @@ async fn client_that_waits_for_the_cluster_is_not_evicted() {
     timeout(2 * STALL, writer.evicted()).await.expect("a client that stops sending should be evicted");
 }
 
-#[tokio::test(start_paused = true)]
-async fn other_tasks_run_between_the_slices_of_a_busy_connection() {
-    let tasks = Tasks::new(1, DiskTasks::Inline);
-    let (budget, order) = (Account::start(&tasks, 100 * MIB).open(None), Arc::new(Mutex::new(String::new())));
-    let slices = [(); 20].map(|()| {
-        let (budget, order) = (budget.clone(), order.clone());
-        tasks.spawn(poll_fn(move |cx| {
-            budget.poll_in_turn(cx, &mut Duration::default(), |_| {
-                // The clock moves as soon as this future is polled.
-                tokio::time::advance(QUANTUM).now_or_never();
-                order.locked().push('s');
-                Poll::Ready(())
-            })
-        }))
+/// Takes a step of `length` as soon as the connection may.
+async fn step(budget: &ConnectionBudget, length: Duration) {
+    let work = |_: &mut Context<'_>| {
+        // The clock moves as soon as this future is polled.
+        tokio::time::advance(length).now_or_never();
+        Poll::Ready(())
+    };
+    poll_fn(|cx| budget.poll_in_turn(cx, &mut Duration::default(), work)).await;
+}
+
+/// Takes a step of `length`, unless it has to wait. Returns whether it ran.
+fn try_step(budget: &ConnectionBudget, length: Duration) -> bool {
+    step(budget, length).now_or_never().is_some()
+}
+
+/// Spawns one call on each of `budgets`, which takes a step of `length`. A heartbeat runs beside them whenever it can.
+///
+/// Returns the order in which they ran: the index of a call, or `None` for a heartbeat.
+async fn order_of_steps(tasks: &Tasks, budgets: Vec<ConnectionBudget>, length: Duration) -> Vec<Option<usize>> {
+    let order = Arc::new(Mutex::new(Vec::new()));
+    let calls = budgets.into_iter().enumerate().map(|(index, budget)| {
+        let order = order.clone();
+        tasks.spawn(async move {
+            step(&budget, length).await;
+            order.locked().push(Some(index));
+        })
     });
     let heartbeats = order.clone();
+    let calls = futures_util::future::try_join_all(calls);
     tasks.spawn(async move {
-        loop {
-            heartbeats.locked().push('h');
+        for _ in 0..10_000 {
+            heartbeats.locked().push(None);
             tokio::task::yield_now().await;
         }
     });
-    futures_util::future::try_join_all(slices).await.expect("slices");
-    let order = order.locked().clone();
-    assert!(order.matches('s').count() == 20 && !order.contains("sss"), "{order}");
+    timeout(Duration::from_secs(60), calls).await.expect("every call should get to run").expect("calls");
+    order.locked().clone()
+}
+
+/// Returns the most steps that ran between two heartbeats.
+fn longest_run(order: &[Option<usize>]) -> usize {
+    order.split(Option::is_none).map(<[_]>::len).max().unwrap_or_default()
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_tasks_run_between_the_slices_of_a_busy_connection() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let budget = Account::start(&tasks, 100 * MIB).open(None);
+    let order = order_of_steps(&tasks, vec![budget; 20], QUANTUM).await;
+    assert!(longest_run(&order) <= 2, "{order:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_tasks_run_while_a_thousand_quiet_connections_become_busy() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    for length in [QUANTUM, QUANTUM / 10] {
+        let order = order_of_steps(&tasks, (0..1000).map(|_| account.open(None)).collect(), length).await;
+        let delay = length * longest_run(&order) as u32;
+        assert!(delay <= 2 * ROUND, "{delay:?} with steps of {length:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_connection_overtakes_a_wave_of_new_ones() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    let newest_first = (0..1000).map(|_| account.open(None)).collect::<Vec<_>>().into_iter().rev().collect();
+    let order = order_of_steps(&tasks, newest_first, QUANTUM).await;
+    let before_oldest = order.iter().flatten().take_while(|index| **index != 999).count();
+    assert!(QUANTUM * before_oldest as u32 <= 4 * ROUND, "{before_oldest}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_connection_is_served_while_old_ones_fill_every_round() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    for budget in (0..1000).map(|_| account.open(None)) {
+        tasks.spawn(async move {
+            loop {
+                step(&budget, QUANTUM / 5).await;
+                tokio::task::yield_now().await;
+            }
+        });
+    }
+    let newest = account.open(None);
+    let served = tasks.spawn(async move {
+        for _ in 0..10 {
+            step(&newest, Duration::ZERO).await;
+            tokio::task::yield_now().await;
+        }
+    });
+    timeout(Duration::from_secs(10), served).await.expect("the newest connection should be served").expect("steps");
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_round_stops_calls_but_not_the_reads_of_raft() {
+    let account = account();
+    let steps_that_run = |length| (0..1000).filter(|_| try_step(&account.open(None), length)).count();
+    assert_eq!(steps_that_run(QUANTUM / 25), 1000);
+    assert_eq!(steps_that_run(ROUND / 10), 10);
+    assert!(poll_fn(|cx| account.open(None).poll_turn(cx)).now_or_never().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_steps_that_are_far_apart_fill_no_round() {
+    let account = account();
+    for _ in 0..100 {
+        assert!(try_step(&account.open(None), QUANTUM));
+        sleep(Duration::from_secs(1)).await;
+    }
 }
 
 /// Repeats steps of these `lengths`, a second apart. Returns how many ran before one had to wait, or `None` after 100.
 async fn steps_before_waiting(lengths: &[Duration]) -> Option<usize> {
     let budget = account().open(None);
     for (steps, &length) in lengths.iter().cycle().take(100).enumerate() {
-        let step = poll_fn(|cx| {
-            budget.poll_in_turn(cx, &mut Duration::default(), |_| {
-                tokio::time::advance(length).now_or_never();
-                Poll::Ready(())
-            })
-        });
-        if step.now_or_never().is_none() {
+        if !try_step(&budget, length) {
             return Some(steps);
         }
         sleep(Duration::from_secs(1)).await;

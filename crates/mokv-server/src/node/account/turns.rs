@@ -16,6 +16,7 @@ use tokio::task::coop::has_budget_remaining;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
+use super::round::Round;
 use super::{Account, CALL_BYTES, ConnectionBudget, Part};
 use crate::environment::lock::Locked;
 use crate::environment::runtime::yield_while_crowded;
@@ -33,7 +34,7 @@ const MEMORY: Duration = Duration::from_millis(20);
 const LONG_STEP: Duration = Duration::from_micros(250);
 
 /// A connection is paused when it has used up its CPU time slice. Polls shorter than this do not count against the
-/// slice, so ordinary calls are rarely paused.
+/// slice or the round, so ordinary calls are rarely paused.
 const SHORT: Duration = Duration::from_micros(50);
 
 /// Once a call has used this much CPU time, all its polls count against its connection's time slice, however short they
@@ -55,7 +56,9 @@ const WOKEN_MAX: usize = 96;
 
 pub(super) struct Turns {
     queue: Mutex<Queue>,
-    queued: Notify,
+    round: Round,
+    /// Notified when a connection waits for a turn, or the round must end.
+    is_needed: Notify,
     /// One permit for each job that may run on its own thread.
     threads: Semaphore,
 }
@@ -99,14 +102,14 @@ fn workers() -> usize {
 impl Turns {
     pub(super) fn new() -> Self {
         let threads = Semaphore::new(workers().div_ceil(2));
-        Self { queue: Mutex::default(), queued: Notify::new(), threads }
+        Self { queue: Mutex::default(), round: Round::new(workers()), is_needed: Notify::new(), threads }
     }
 
     fn push(&self, budget: &ConnectionBudget, state: &mut DebtState) {
         let mut queue = self.queue.locked();
         state.position = state.position.max(queue.reached.saturating_sub(HEAD_START)) + state.spent.max(QUANTUM);
         queue.waiting.insert((state.position, budget.0.id), budget.clone());
-        self.queued.notify_one();
+        self.is_needed.notify_one();
     }
 
     fn pop(&self) -> Option<ConnectionBudget> {
@@ -129,8 +132,11 @@ async fn give_turns(account: Account) {
         // The runtime resumes this task only after it has run the other tasks and checked the sockets and timers.
         yield_now().await;
         yield_while_crowded().await;
+        let has_woken_calls = turns.round.begin(WOKEN_MAX);
         let Some(budget) = turns.pop() else {
-            turns.queued.notified().await;
+            if !has_woken_calls {
+                turns.is_needed.notified().await;
+            }
             continue;
         };
         let woken: Vec<_> = {
@@ -151,7 +157,7 @@ async fn give_turns(account: Account) {
 }
 
 impl ConnectionBudget {
-    /// Runs one step of a call, unless the connection must first wait for its turn. Adds the step's time to `spent`.
+    /// Runs one step of a call, unless it must first wait for a turn or a round. Adds the step's time to `spent`.
     pub fn poll_in_turn<T>(
         &self,
         cx: &mut Context<'_>,
@@ -159,10 +165,15 @@ impl ConnectionBudget {
         step: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
         ready!(self.poll_turn(cx));
+        ready!(self.poll_round(cx));
         let stopwatch = self.account().0.tasks.stopwatch();
         let polled = step(cx);
         let took = stopwatch.used();
         *spent += took;
+        let turns = &self.account().0.turns;
+        if took >= SHORT && turns.round.spend(took) {
+            turns.is_needed.notify_one();
+        }
         if took >= SHORT || *spent >= LONG_CALL || self.has_many_calls() {
             self.spend(stopwatch.began, took);
         }
@@ -179,6 +190,17 @@ impl ConnectionBudget {
         if state.wakers.len() == 1 {
             self.account().0.turns.push(self, &mut state);
         }
+        Poll::Pending
+    }
+
+    /// Returns `Pending` if the round is full. This is not part of [`Self::poll_turn`], which Raft's connections call, too.
+    fn poll_round(&self, cx: &Context<'_>) -> Poll<()> {
+        let turns = &self.account().0.turns;
+        if !turns.round.is_full() {
+            return Poll::Ready(());
+        }
+        turns.round.postpone(self.0.id, cx.waker().clone());
+        turns.is_needed.notify_one();
         Poll::Pending
     }
 
