@@ -79,3 +79,24 @@ impl Postponed {
         keys.iter().filter_map(|key| self.calls.remove(key)).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounds_alternate_between_the_oldest_connection_and_the_rotation() {
+        let round = Round::new(1);
+        let postpone = |id| round.postpone(id, Waker::noop().clone());
+        let waiting = || round.postponed.locked().calls.keys().map(|(id, _)| *id).collect::<Vec<_>>();
+        (1..=3).for_each(postpone);
+        // Each connection that is served is postponed again at once.
+        let served = [(); 8].map(|()| {
+            assert!(round.begin(1));
+            let id = (1..=3).find(|id| !waiting().contains(id)).expect("a served connection");
+            postpone(id);
+            id
+        });
+        assert_eq!(served, [1, 1, 1, 2, 1, 3, 1, 1]);
+    }
+}
