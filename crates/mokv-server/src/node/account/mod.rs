@@ -157,7 +157,7 @@ impl Account {
             positions: Default::default(),
             receiving: AtomicUsize::default(),
             moved: AtomicUsize::default(),
-            cpu_use: CpuUse::default(),
+            cpu_use: self.0.turns.open(),
             culprit: Mutex::default(),
             evicted: Notify::new(),
         });

@@ -308,26 +308,79 @@ async fn old_connection_overtakes_a_wave_of_new_ones() {
     assert!(QUANTUM * before_oldest as u32 <= 4 * ROUND, "{before_oldest}");
 }
 
-#[tokio::test(start_paused = true)]
-async fn new_connection_is_served_while_old_ones_fill_every_round() {
-    let tasks = Tasks::new(1, DiskTasks::Inline);
-    let account = Account::start(&tasks, 100 * MIB);
-    for budget in (0..1000).map(|_| account.open(None)) {
+/// Opens a thousand connections that repeat a step of `length`. Returns how many steps each has taken.
+fn keep_busy(tasks: &Tasks, account: &Account, length: Duration) -> Arc<Mutex<Vec<usize>>> {
+    let counts = Arc::new(Mutex::new(vec![0; 1000]));
+    for index in 0..1000 {
+        let (budget, counts) = (account.open(None), counts.clone());
         tasks.spawn(async move {
             loop {
-                step(&budget, QUANTUM / 5).await;
+                step(&budget, length).await;
+                counts.locked()[index] += 1;
                 tokio::task::yield_now().await;
             }
         });
     }
+    counts
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_connections_share_the_rounds_equally() {
+    for length in [QUANTUM / 15, QUANTUM / 5, QUANTUM] {
+        let tasks = Tasks::new(1, DiskTasks::Inline);
+        let counts = keep_busy(&tasks, &Account::start(&tasks, 100 * MIB), length);
+        sleep(20_000 * length).await;
+        tasks.abort();
+        let counts = counts.locked();
+        let (least, most) = (counts.iter().min(), counts.iter().max());
+        assert!(least >= Some(&17) && most <= Some(&23), "{least:?} to {most:?} steps of {length:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn light_client_overtakes_older_connections_that_fill_every_round() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    keep_busy(&tasks, &account, QUANTUM / 5);
     let newest = account.open(None);
+    sleep(Duration::from_secs(1)).await;
     let served = tasks.spawn(async move {
         for _ in 0..10 {
-            step(&newest, Duration::ZERO).await;
+            step(&newest, QUANTUM / 15).await;
             tokio::task::yield_now().await;
         }
     });
-    timeout(Duration::from_secs(10), served).await.expect("the newest connection should be served").expect("steps");
+    timeout(20 * ROUND, served).await.expect("each step should wait for about one round").expect("steps");
+}
+
+#[tokio::test(start_paused = true)]
+async fn light_client_waits_only_for_the_first_steps_of_an_older_wave() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    let (parsing, reading) = (QUANTUM / 3, 5 * QUANTUM);
+    for budget in (0..1000).map(|_| account.open(None)) {
+        tasks.spawn(async move {
+            step(&budget, parsing).await;
+            step(&budget, reading).await;
+        });
+    }
+    let newest = account.open(None);
+    let served = tasks.spawn(async move { step(&newest, Duration::ZERO).await });
+    timeout(1500 * parsing, served).await.expect("the second steps should queue behind the client").expect("step");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_slow_step_delays_its_connection_by_one_rotation_only() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    let (length, unlucky) = (QUANTUM / 5, account.open(None));
+    keep_busy(&tasks, &account, length);
+    sleep(Duration::from_secs(1)).await;
+    let served = tasks.spawn(async move {
+        step(&unlucky, 5 * QUANTUM).await;
+        step(&unlucky, length).await;
+    });
+    timeout(1500 * length, served).await.expect("the second step should follow after 1,000 others").expect("steps");
 }
 
 #[tokio::test(start_paused = true)]

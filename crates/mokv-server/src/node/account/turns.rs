@@ -5,8 +5,8 @@
 //! tasks, then gives the next. Work that cannot be sliced runs on a few threads of its own.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use tokio::task::coop::has_budget_remaining;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use super::round::Round;
+use super::round::{Place, Round};
 use super::{Account, CALL_BYTES, ConnectionBudget, Part};
 use crate::environment::lock::Locked;
 use crate::environment::runtime::yield_while_crowded;
@@ -31,7 +31,7 @@ const MEMORY: Duration = Duration::from_millis(20);
 /// Polls that take at least this long add up until their connection has to yield the CPU, however far apart they are.
 /// Shorter polls are forgotten after `MEMORY`. Long polls can be far apart, because a thousand other connections may
 /// run in between.
-const LONG_STEP: Duration = Duration::from_micros(250);
+pub(super) const LONG_STEP: Duration = Duration::from_micros(250);
 
 /// A connection is paused when it has used up its CPU time slice. Polls shorter than this do not count against the
 /// slice or the round, so ordinary calls are rarely paused.
@@ -72,11 +72,11 @@ struct Queue {
 }
 
 /// The time that one connection has used.
-#[derive(Default)]
 pub(super) struct CpuUse {
     /// Whether the connection must wait for a turn.
     is_due: AtomicBool,
     state: Mutex<DebtState>,
+    place: Arc<Place>,
     /// Held while a job of the connection waits for a thread or runs on one.
     computing: tokio::sync::Mutex<()>,
 }
@@ -103,6 +103,16 @@ impl Turns {
     pub(super) fn new() -> Self {
         let threads = Semaphore::new(workers().div_ceil(2));
         Self { queue: Mutex::default(), round: Round::new(workers()), is_needed: Notify::new(), threads }
+    }
+
+    /// Returns the record of a new connection.
+    pub(super) fn open(&self) -> CpuUse {
+        CpuUse {
+            is_due: AtomicBool::new(false),
+            state: Mutex::default(),
+            place: self.round.open(),
+            computing: tokio::sync::Mutex::default(),
+        }
     }
 
     fn push(&self, budget: &ConnectionBudget, state: &mut DebtState) {
@@ -132,9 +142,9 @@ async fn give_turns(account: Account) {
         // The runtime resumes this task only after it has run the other tasks and checked the sockets and timers.
         yield_now().await;
         yield_while_crowded().await;
-        let has_woken_calls = turns.round.begin(WOKEN_MAX);
+        let has_postponed_calls = turns.round.begin(WOKEN_MAX);
         let Some(budget) = turns.pop() else {
-            if !has_woken_calls {
+            if !has_postponed_calls {
                 turns.is_needed.notified().await;
             }
             continue;
@@ -171,7 +181,7 @@ impl ConnectionBudget {
         let took = stopwatch.used();
         *spent += took;
         let turns = &self.account().0.turns;
-        if took >= SHORT && turns.round.spend(took) {
+        if took >= SHORT && turns.round.spend(&self.0.cpu_use.place, took) {
             turns.is_needed.notify_one();
         }
         if took >= SHORT || *spent >= LONG_CALL || self.has_many_calls() {
@@ -193,15 +203,15 @@ impl ConnectionBudget {
         Poll::Pending
     }
 
-    /// Returns `Pending` if the round is full. This is not part of [`Self::poll_turn`], which Raft's connections call, too.
+    /// Returns `Pending` if the call must wait for a later round. Raft's connections call only [`Self::poll_turn`], so
+    /// they are never postponed.
     fn poll_round(&self, cx: &Context<'_>) -> Poll<()> {
         let turns = &self.account().0.turns;
-        if !turns.round.is_full() {
-            return Poll::Ready(());
+        let polled = turns.round.poll_step(&self.0.cpu_use.place, cx);
+        if polled.is_pending() {
+            turns.is_needed.notify_one();
         }
-        turns.round.postpone(self.0.id, cx.waker().clone());
-        turns.is_needed.notify_one();
-        Poll::Pending
+        polled
     }
 
     /// Ends the connection's CPU time slice early, so that other tasks run before its calls continue.
