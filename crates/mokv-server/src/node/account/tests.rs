@@ -345,12 +345,13 @@ async fn light_client_overtakes_older_connections_that_fill_every_round() {
     let newest = account.open(None);
     sleep(Duration::from_secs(1)).await;
     let served = tasks.spawn(async move {
-        for _ in 0..10 {
+        // Fewer steps than a burst, as in one renewal of a lease.
+        for _ in 0..5 {
             step(&newest, QUANTUM / 15).await;
             tokio::task::yield_now().await;
         }
     });
-    timeout(20 * ROUND, served).await.expect("each step should wait for about one round").expect("steps");
+    timeout(10 * ROUND, served).await.expect("each step should wait for about one round").expect("steps");
 }
 
 #[tokio::test(start_paused = true)]

@@ -35,7 +35,7 @@ pub(super) const LONG_STEP: Duration = Duration::from_micros(250);
 
 /// A connection is paused when it has used up its CPU time slice. Polls shorter than this do not count against the
 /// slice or the round, so ordinary calls are rarely paused.
-const SHORT: Duration = Duration::from_micros(50);
+pub(super) const SHORT: Duration = Duration::from_micros(50);
 
 /// Once a call has used this much CPU time, all its polls count against its connection's time slice, however short they
 /// are.
@@ -76,7 +76,7 @@ pub(super) struct CpuUse {
     /// Whether the connection must wait for a turn.
     is_due: AtomicBool,
     state: Mutex<DebtState>,
-    place: Arc<Place>,
+    place: Arc<Mutex<Place>>,
     /// Held while a job of the connection waits for a thread or runs on one.
     computing: tokio::sync::Mutex<()>,
 }
@@ -157,6 +157,7 @@ async fn give_turns(account: Account) {
             let count = state.wakers.len().min(fitting).min(WOKEN_MAX);
             (state.spent, state.spent_in_long_steps, state.steps) = (Duration::ZERO, Duration::ZERO, 0);
             budget.0.cpu_use.is_due.store(false, Ordering::Relaxed);
+            turns.round.give_turn(&budget.0.cpu_use.place);
             if state.wakers.len() > count {
                 turns.push(&budget, &mut state);
             }
@@ -181,7 +182,7 @@ impl ConnectionBudget {
         let took = stopwatch.used();
         *spent += took;
         let turns = &self.account().0.turns;
-        if took >= SHORT && turns.round.spend(&self.0.cpu_use.place, took) {
+        if turns.round.spend(&self.0.cpu_use.place, stopwatch.began, took) {
             turns.is_needed.notify_one();
         }
         if took >= SHORT || *spent >= LONG_CALL || self.has_many_calls() {
