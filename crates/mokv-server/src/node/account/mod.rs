@@ -10,6 +10,7 @@
 //! | `stalls.rs` | closes connections that hold memory which others wait for |
 //! | `turns.rs` | shares the threads between busy connections and everything else |
 //! | `round.rs` | postpones calls while many connections become busy at once |
+//! | `steps.rs` | defines how long a turn, a short step and a long step are |
 //! | `offenders.rs` | remembers who was refused, for `mokv doctor` |
 
 mod call;
@@ -17,6 +18,7 @@ mod offenders;
 mod pool;
 mod round;
 mod stalls;
+mod steps;
 #[cfg(test)]
 mod tests;
 mod turns;
@@ -33,7 +35,7 @@ pub(crate) use self::call::{Admitted, CallBudget, PARSE_SLOWDOWN, SMALL_RESULT_B
 pub use self::offenders::{Culprit, Offenders};
 use self::pool::Pool;
 pub use self::pool::Reservation;
-pub(crate) use self::turns::QUANTUM;
+pub(crate) use self::steps::QUANTUM;
 use self::turns::{CpuUse, Turns};
 use crate::environment::lock::Locked;
 use crate::environment::runtime::Tasks;

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::turns::{LONG_STEP, QUANTUM, SHORT};
+use super::steps::{LONG_STEP, QUANTUM, SHORT};
 use crate::environment::lock::Locked;
 
 /// Time that fills a round, for each thread of the runtime.
@@ -51,11 +51,16 @@ pub(super) struct Round {
 #[derive(Default)]
 struct Queue {
     /// The calls by ticket and order of arrival.
-    calls: BTreeMap<(u64, u64), (Arc<Mutex<Place>>, Waker)>,
+    calls: BTreeMap<(u64, u64), Call>,
     /// The latest number that was given to a ticket or an arrival.
     last_number: u64,
     /// When the latest full round ended.
     was_full_at: Option<Instant>,
+}
+
+struct Call {
+    place: Arc<Mutex<Place>>,
+    waker: Waker,
 }
 
 /// A connection's place in the queue. If both are locked, the queue is locked first.
@@ -99,7 +104,7 @@ impl Round {
             return Poll::Ready(());
         }
         let arrival = queue.draw();
-        queue.calls.insert((ticket, arrival), (place.clone(), cx.waker().clone()));
+        queue.calls.insert((ticket, arrival), Call { place: place.clone(), waker: cx.waker().clone() });
         self.has_queue.store(true, Relaxed);
         Poll::Pending
     }
@@ -164,13 +169,13 @@ impl Queue {
     fn take(&mut self, count: usize) -> Vec<Waker> {
         let taken: Vec<_> = iter::from_fn(|| self.calls.pop_first()).take(count).map(|(_, call)| call).collect();
         // Unused passes must not add up. They are left by calls that were cancelled, or queued twice.
-        for (place, _) in &taken {
-            place.locked().passes = 0;
+        for call in &taken {
+            call.place.locked().passes = 0;
         }
-        for (place, _) in &taken {
-            place.locked().passes += 1;
+        for call in &taken {
+            call.place.locked().passes += 1;
         }
-        taken.into_iter().map(|(_, waker)| waker).collect()
+        taken.into_iter().map(|call| call.waker).collect()
     }
 }
 

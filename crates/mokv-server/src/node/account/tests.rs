@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::round::ROUND;
 use super::stalls::{PATIENCE, STALL};
-use super::turns::QUANTUM;
+use super::steps::QUANTUM;
 use super::*;
 use crate::environment::runtime::DiskTasks;
 

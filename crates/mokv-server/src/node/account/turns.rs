@@ -17,25 +17,14 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use super::round::{Place, Round};
+use super::steps::{LONG_STEP, QUANTUM, SHORT};
 use super::{Account, CALL_BYTES, ConnectionBudget, Part};
 use crate::environment::lock::Locked;
 use crate::environment::runtime::yield_while_crowded;
 
-/// Time that a connection may use in one turn.
-pub(crate) const QUANTUM: Duration = Duration::from_millis(1);
-
 /// A connection must yield to others once it has used `QUANTUM` of CPU time within this interval. Polls of at least
 /// `LONG_STEP` also add up across intervals.
 const MEMORY: Duration = Duration::from_millis(20);
-
-/// Polls that take at least this long add up until their connection has to yield the CPU, however far apart they are.
-/// Shorter polls are forgotten after `MEMORY`. Long polls can be far apart, because a thousand other connections may
-/// run in between.
-pub(super) const LONG_STEP: Duration = Duration::from_micros(250);
-
-/// A connection is paused when it has used up its CPU time slice. Polls shorter than this do not count against the
-/// slice or the round, so ordinary calls are rarely paused.
-pub(super) const SHORT: Duration = Duration::from_micros(50);
 
 /// Once a call has used this much CPU time, all its polls count against its connection's time slice, however short they
 /// are.
