@@ -29,9 +29,10 @@ pub(super) const ROUND: Duration = Duration::from_millis(10);
 /// About this many recent steps decide how long a usual step is.
 const RECENT_STEPS: u64 = 8;
 
-/// Number of steps that make a burst, unless a [`PAUSE`] comes between them.
+/// Number of steps that make a burst.
 const BURST_STEPS: u32 = 8;
 
+/// A gap of this length between two steps ends a burst.
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Bursts count only this long after a round was full. Otherwise, many cheap calls would keep the queue from emptying.
@@ -42,7 +43,7 @@ pub(super) struct Round {
     micros_max: u64,
     /// The moving average of the steps that were not [`SHORT`].
     usual_micros: AtomicU64,
-    /// Whether the queue has calls. While it has none, nobody needs its lock.
+    /// Whether the queue has calls. Steps read this to avoid locking an empty queue.
     has_queue: AtomicBool,
     queue: Mutex<Queue>,
 }

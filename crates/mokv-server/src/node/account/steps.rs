@@ -6,7 +6,7 @@ use std::time::Duration;
 pub(crate) const QUANTUM: Duration = Duration::from_millis(1);
 
 /// Polls that take at least this long add up until their connection has to yield the CPU, however far apart they are.
-/// Shorter polls are forgotten after `MEMORY`. Long polls can be far apart, because a thousand other connections may
+/// Shorter polls are soon forgotten. Long polls can be far apart, because a thousand other connections may
 /// run in between.
 pub(super) const LONG_STEP: Duration = Duration::from_micros(250);
 
