@@ -4,6 +4,7 @@ import contextlib
 import functools
 import json
 import os
+import select
 import signal
 import socket
 import threading
@@ -125,6 +126,19 @@ class Server(ClusterTest):
         call, other = self.connect(), self.connect(self.nodes[1]["redis_addr"])
         self.assertEqual([call("WATCH", "ghost"), other("SET", "ghost", 1), other("DEL", "ghost")], ["OK", "OK", 1])
         self.assertEqual(call.pipeline([["MULTI"], ["SET", "ghost", 2], ["EXEC"], ["GET", "ghost"]])[2:], [None, None])
+
+    def test_small_reads_overtake_large_ones(self):
+        small, large = self.connect(), [self.connect() for _ in range(200)]
+        self.assertEqual(small("SET", "overtaken/9998", 1), "OK")
+        request = resp.encode("MGET", *(f"overtaken/{n}" for n in range(9999)))
+        for call in large:
+            call.socket.sendall(request)
+        for _ in range(20):
+            self.assertEqual(small("GET", "overtaken/9998"), b"1")
+        answered, _, _ = select.select([call.socket for call in large], [], [], 0)
+        self.assertLess(len(answered), len(large) * 3 // 4)
+        for call in large:
+            self.assertEqual(call.reply(), [None] * 9998 + [b"1"])
 
     def test_a_pipeline_that_is_sent_whole_before_any_reply_is_read(self):
         call, value = self.connect(), b"v" * 1000
