@@ -127,6 +127,12 @@ class Server(ClusterTest):
         self.assertEqual([call("WATCH", "ghost"), other("SET", "ghost", 1), other("DEL", "ghost")], ["OK", "OK", 1])
         self.assertEqual(call.pipeline([["MULTI"], ["SET", "ghost", 2], ["EXEC"], ["GET", "ghost"]])[2:], [None, None])
 
+    def test_watch_of_many_keys_notices_a_change_of_any(self):
+        call, other, keys = self.connect(), self.connect(), [f"watched/{n}" for n in range(1000)]
+        for key, reply in [(keys[0], None), (keys[256], None), (keys[-1], None), ("watched/not", ["OK"])]:
+            self.assertEqual([call("WATCH", *keys), other("SET", key, 1)], ["OK", "OK"])
+            self.assertEqual(call.pipeline([["MULTI"], ["SET", "watcher", 1], ["EXEC"]])[2], reply)
+
     def test_small_reads_overtake_large_ones(self):
         small, large = self.connect(), [self.connect() for _ in range(200)]
         self.assertEqual(small("SET", "overtaken/9998", 1), "OK")

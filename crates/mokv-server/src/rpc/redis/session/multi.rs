@@ -5,14 +5,17 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::Session;
-use crate::node::Named;
 use crate::node::account::Reservation;
+use crate::node::{Fresh, Gate, Named};
 use crate::rpc::redis::attempt::{Attempt, STEP_KEYS_MAX, Seen};
 use crate::rpc::redis::reply::{Answer, Failure, OK, Reply};
 use crate::rpc::redis::step::Step;
 
 /// Fixed memory overhead of each queued command or watched key, in bytes.
 const ENTRY_BYTES: usize = 128;
+
+/// Number of keys that `WATCH` reads before it lets other tasks run.
+const SLICE_KEYS: usize = 256;
 
 /// The queued commands and watched keys of a connection, until its next `EXEC`.
 #[derive(Debug, Default)]
@@ -96,10 +99,20 @@ impl Session {
     async fn add_watches(&mut self, names: &[Bytes]) -> Answer<()> {
         let gate = self.gate();
         let fresh = self.fresh_keys(&gate).await?;
+        for (index, slice) in names.chunks(SLICE_KEYS).enumerate() {
+            if index > 0 {
+                tokio::task::yield_now().await;
+            }
+            self.watch_slice(&gate, fresh, slice).await?;
+        }
+        Ok(())
+    }
+
+    async fn watch_slice(&mut self, gate: &Gate, fresh: Fresh, names: &[Bytes]) -> Answer<()> {
         let keys: Vec<Bytes> = names.iter().map(|name| self.database.key(name)).collect();
-        let overdue = keys.iter().take(STEP_KEYS_MAX).flat_map(|key| gate.overdue(fresh, Named::Key(key)));
+        let overdue = keys.iter().flat_map(|key| gate.overdue(fresh, Named::Key(key)));
         gate.expire(&overdue.collect::<Vec<_>>()).await?;
-        let mut attempt = Attempt::new(&gate, fresh);
+        let mut attempt = Attempt::new(gate, fresh);
         for key in keys {
             if self.multi.watched.contains_key(&key) {
                 continue;
