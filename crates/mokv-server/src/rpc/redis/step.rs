@@ -42,15 +42,6 @@ impl Step {
         }
     }
 
-    /// Returns an upper bound on the number of keys that a read-only step reads.
-    pub(super) fn reads_max(&self) -> usize {
-        match self {
-            Self::Call(call) => call.words.len() - 1,
-            Self::Exec { watched, steps } => watched.len() + steps.iter().map(Self::reads_max).sum::<usize>(),
-            Self::Known(_) | Self::Eval(_) | Self::Bulk(_) => 0,
-        }
-    }
-
     /// Runs the step. `interpreter` may be `None` if it has no script. After an error, the caller must roll back.
     pub(super) fn run(&self, attempt: &mut Attempt, mut interpreter: Option<&mut Interpreter>) -> Answer {
         let answer = match self {

@@ -5,7 +5,6 @@ mod delete;
 mod info;
 mod login;
 mod multi;
-mod read;
 mod scan;
 mod scripts;
 mod sentinel;
@@ -20,7 +19,7 @@ use tokio::time::Instant;
 use self::multi::Multi;
 use self::subscriptions::Subscriptions;
 use super::arguments::{Database, integer, keyword};
-use super::attempt::Bulk;
+use super::attempt::{Attempt, Bulk};
 use super::commands::{self, COMMANDS, Call, Control, Effect, Kind, Pipelined};
 use super::decode::{self, ARGUMENT_BYTES, DELETE_TIMES_LARGER, Request};
 use super::queue::{Queue, REPLY_TIMEOUT};
@@ -34,6 +33,9 @@ use crate::rpc::port::open_connections::ConnectionInfo;
 use crate::store::KeyRange;
 use crate::store::access::{Needs, Principal};
 use crate::types::error::RequestError;
+
+/// Maximum size of the replies to one batch of reads. They are sent before further reads run.
+const READ_BYTES_MAX: usize = 1 << 20;
 
 /// How long a connection stays open after an `OUTCOME_UNKNOWN` error, even during an outage. This gives the client time
 /// to find out whether its write was applied.
@@ -317,11 +319,20 @@ impl Session {
             Some(Effect::Reads) => self.fresh_keys(&gate).await,
             Some(Effect::None) | None => Ok(Fresh::LOCAL),
         };
-        let replies = match ready {
-            Ok(fresh) => read::run(&gate, fresh, steps, first).await.map_err(Reply::from),
-            Err(error) => Err(error.into()),
+        let fresh = match ready.map_err(Reply::from) {
+            Ok(fresh) => fresh,
+            Err(error) => return rest.iter().map(|step| step.failed(&error)).collect(),
         };
-        replies.unwrap_or_else(|error| rest.iter().map(|step| step.failed(&error)).collect())
+        let (mut replies, overdue) = read(&gate, fresh, rest);
+        if overdue.is_empty() {
+            return replies;
+        }
+        let keys: Vec<Bytes> = overdue.iter().flat_map(|(_, keys)| keys).cloned().collect();
+        match Box::pin(gate.expire(&keys)).await.map_err(Reply::from) {
+            Ok(()) => replies = read(&gate, fresh, &rest[..replies.len()]).0,
+            Err(error) => overdue.iter().for_each(|(step, _)| replies[*step] = error.clone()),
+        }
+        replies
     }
 
     /// Waits until a write that got `OUTCOME_UNKNOWN` can no longer take effect, so that a read shows its outcome.
@@ -339,6 +350,25 @@ impl Session {
         self.settle(gate).await?;
         gate.fresh_keys(Freshness::LINEARIZABLE, Named::Nothing).await
     }
+}
+
+/// Runs the read-only commands in `steps` in order, and returns their replies. Stops early once the replies reach
+/// `READ_BYTES_MAX`.
+///
+/// The second result lists the possibly expired keys that each step has read, with the step's index. The caller must
+/// find out whether those keys have expired before it sends that step's reply.
+fn read(gate: &Gate, fresh: Fresh, steps: &[Step]) -> (Vec<Reply>, Vec<(usize, Vec<Bytes>)>) {
+    let (mut attempt, mut bytes, mut overdue) = (Attempt::new(gate, fresh), 0, Vec::new());
+    let run = |(index, step): (usize, &Step)| {
+        let reply = (bytes < READ_BYTES_MAX).then(|| step.run(&mut attempt, None).unwrap_or_else(Reply::from))?;
+        if !attempt.step_overdue().is_empty() {
+            overdue.push((index, attempt.step_overdue().to_vec()));
+        }
+        attempt.roll_back();
+        bytes += reply.bytes();
+        Some(reply)
+    };
+    (steps.iter().enumerate().map_while(run).collect(), overdue)
 }
 
 /// Returns `true` if `options` is empty, `SYNC` or `ASYNC`. mökv treats all three alike.
