@@ -26,6 +26,10 @@ use crate::environment::lock::Locked;
 /// Time that fills a round, for each thread of the runtime.
 pub(super) const ROUND: Duration = Duration::from_millis(10);
 
+/// A step counts for at most this much. Otherwise, the connections that have a turn could fill every round, and the queue
+/// would never be served.
+const STEP_MAX: Duration = Duration::from_millis(5);
+
 /// About this many recent steps decide how long a usual step is.
 const RECENT_STEPS: u64 = 8;
 
@@ -122,8 +126,9 @@ impl Round {
         }
         let (micros, usual) = (took.as_micros() as u64, self.usual_micros.load(Relaxed));
         self.usual_micros.store((usual * (RECENT_STEPS - 1) + micros) / RECENT_STEPS, Relaxed);
+        let counted = micros.min(STEP_MAX.as_micros() as u64);
         // Do not wait until the round is full, or steps that are far apart would fill it.
-        self.used_micros.fetch_add(micros, Relaxed) + micros >= self.micros_max / 4
+        self.used_micros.fetch_add(counted, Relaxed) + counted >= self.micros_max / 4
     }
 
     /// Begins the next round, and wakes up to `woken_max` calls. Returns whether other calls still wait.
@@ -192,12 +197,18 @@ impl Place {
 mod tests {
     use super::*;
 
+    fn fill(round: &Round, place: &Mutex<Place>) {
+        for _ in 0..2 {
+            round.spend(place, Instant::now(), ROUND / 2);
+        }
+    }
+
     #[test]
     fn every_woken_call_runs_even_if_its_connection_has_drawn_a_new_ticket() {
         let round = Round::new(1);
         let (busy, other) = (round.open(), round.open());
         let may_run = |place| round.poll_step(place, &Context::from_waker(Waker::noop())).is_ready();
-        round.spend(&busy, Instant::now(), ROUND);
+        fill(&round, &busy);
         assert_eq!([&busy, &busy, &other].map(may_run), [false; 3]);
         assert!(round.begin(2) && may_run(&busy));
         round.spend(&busy, Instant::now(), LONG_STEP);
@@ -209,7 +220,7 @@ mod tests {
         let round = Round::new(1);
         let (older, busy) = (round.open(), round.open());
         let may_run = |place| round.poll_step(place, &Context::from_waker(Waker::noop())).is_ready();
-        round.spend(&busy, Instant::now(), ROUND);
+        fill(&round, &busy);
         assert!(!may_run(&older) && round.begin(0) && !may_run(&busy));
         round.give_turn(&busy);
         let steps = [(); 3].map(|()| {

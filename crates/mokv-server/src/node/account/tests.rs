@@ -355,6 +355,17 @@ async fn light_client_overtakes_older_connections_that_fill_every_round() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn light_client_is_served_beside_steps_that_are_longer_than_a_round() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    keep_busy(&tasks, &account, 2 * ROUND);
+    sleep(Duration::from_secs(60)).await;
+    let light = account.open(None);
+    let served = tasks.spawn(async move { step(&light, Duration::ZERO).await });
+    timeout(10 * ROUND, served).await.expect("the step should wait for about one round").expect("step");
+}
+
+#[tokio::test(start_paused = true)]
 async fn light_client_waits_only_for_the_first_steps_of_an_older_wave() {
     let tasks = Tasks::new(1, DiskTasks::Inline);
     let account = Account::start(&tasks, 100 * MIB);
