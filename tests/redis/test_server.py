@@ -4,6 +4,7 @@ import contextlib
 import functools
 import json
 import os
+import select
 import signal
 import socket
 import threading
@@ -131,6 +132,19 @@ class Server(ClusterTest):
         for key, reply in [(keys[0], None), (keys[256], None), (keys[-1], None), ("watched/not", ["OK"])]:
             self.assertEqual([call("WATCH", *keys), other("SET", key, 1)], ["OK", "OK"])
             self.assertEqual(call.pipeline([["MULTI"], ["SET", "watcher", 1], ["EXEC"]])[2], reply)
+
+    def test_small_reads_overtake_large_ones(self):
+        small, large = self.connect(), [self.connect() for _ in range(200)]
+        self.assertEqual(small("SET", "overtaken/9998", 1), "OK")
+        request = resp.encode("MGET", *(f"overtaken/{n}" for n in range(9999)))
+        for call in large:
+            call.socket.sendall(request)
+        for _ in range(20):
+            self.assertEqual(small("GET", "overtaken/9998"), b"1")
+        answered, _, _ = select.select([call.socket for call in large], [], [], 0)
+        self.assertLess(len(answered), len(large) * 3 // 4)
+        for call in large:
+            self.assertEqual(call.reply(), [None] * 9998 + [b"1"])
 
     def test_a_pipeline_that_is_sent_whole_before_any_reply_is_read(self):
         call, value = self.connect(), b"v" * 1000

@@ -39,7 +39,8 @@ const BURST_STEPS: u32 = 8;
 /// A gap of this length between two steps ends a burst.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Bursts count only this long after a round was full. Otherwise, many cheap calls would keep the queue from emptying.
+/// The node is overloaded for this long after a round was full. Bursts count only then. Otherwise, many cheap calls would
+/// keep the queue from emptying.
 const OVERLOAD: Duration = Duration::from_millis(500);
 
 pub(super) struct Round {
@@ -49,6 +50,8 @@ pub(super) struct Round {
     usual_micros: AtomicU64,
     /// Whether the queue has calls. Steps read this to avoid locking an empty queue.
     has_queue: AtomicBool,
+    /// Whether the node was overloaded when the current round began.
+    is_overloaded: AtomicBool,
     queue: Mutex<Queue>,
 }
 
@@ -87,6 +90,7 @@ impl Round {
             micros_max: threads as u64 * ROUND.as_micros() as u64,
             usual_micros: AtomicU64::new(0),
             has_queue: AtomicBool::new(false),
+            is_overloaded: AtomicBool::new(false),
             queue: Mutex::default(),
         }
     }
@@ -94,6 +98,10 @@ impl Round {
     /// Returns the place of a new connection.
     pub(super) fn open(&self) -> Arc<Mutex<Place>> {
         Arc::new(Mutex::new(Place { ticket: self.queue.locked().draw(), ..Place::default() }))
+    }
+
+    pub(super) fn is_overloaded(&self) -> bool {
+        self.is_overloaded.load(Relaxed)
     }
 
     /// Returns `Pending` if a call must wait for a later round.
@@ -133,10 +141,11 @@ impl Round {
 
     /// Begins the next round, and wakes up to `woken_max` calls. Returns whether other calls still wait.
     pub(super) fn begin(&self, woken_max: usize) -> bool {
-        let mut queue = self.queue.locked();
+        let (mut queue, now) = (self.queue.locked(), Instant::now());
         if self.used_micros.swap(0, Relaxed) >= self.micros_max {
-            queue.was_full_at = Some(Instant::now());
+            queue.was_full_at = Some(now);
         }
+        self.is_overloaded.store(queue.is_overloaded(now), Relaxed);
         let woken = queue.take(woken_max);
         let has_queue = !queue.calls.is_empty();
         self.has_queue.store(has_queue, Relaxed);
@@ -157,15 +166,18 @@ impl Queue {
         self.last_number
     }
 
+    fn is_overloaded(&self, now: Instant) -> bool {
+        self.was_full_at.is_some_and(|at| now - at < OVERLOAD)
+    }
+
     /// Sends a connection to the back if this step shows that it is busy.
     fn charge(&mut self, place: &mut Place, began: Instant, took: Duration, is_expensive: bool) {
         if !place.turn.is_zero() {
             place.turn = place.turn.saturating_sub(took);
             return;
         }
-        let is_overloaded = self.was_full_at.is_some_and(|at| began - at < OVERLOAD);
         let has_paused = place.last_step_at.replace(began).is_none_or(|last| began - last >= PAUSE);
-        place.burst_steps = if is_overloaded && !has_paused { place.burst_steps + 1 } else { 1 };
+        place.burst_steps = if self.is_overloaded(began) && !has_paused { place.burst_steps + 1 } else { 1 };
         if is_expensive || place.burst_steps >= BURST_STEPS {
             (place.ticket, place.burst_steps) = (self.draw(), 0);
         }

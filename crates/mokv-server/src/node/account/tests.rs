@@ -366,6 +366,35 @@ async fn light_client_is_served_beside_steps_that_are_longer_than_a_round() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn client_that_needs_a_turn_overtakes_connections_that_gave_way() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    for budget in (0..1000).map(|_| account.open(None)) {
+        tasks.spawn(async move {
+            budget.give_way().await;
+            step(&budget, 5 * QUANTUM).await;
+        });
+    }
+    sleep(10 * ROUND).await;
+    let newest = account.open(None);
+    newest.end_turn();
+    let served = tasks.spawn(async move { step(&newest, Duration::ZERO).await });
+    timeout(10 * ROUND, served).await.expect("the client should get one of the next turns").expect("step");
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_is_overloaded_only_for_a_while_after_a_full_round() {
+    let account = account();
+    let observer = account.open(None);
+    for (steps, is_overloaded) in [(1, false), (2, true), (1, false)] {
+        sleep(Duration::from_secs(1)).await;
+        assert!((0..steps).all(|_| try_step(&account.open(None), ROUND / 2)));
+        sleep(ROUND).await;
+        assert_eq!(observer.is_overloaded(), is_overloaded);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn light_client_waits_only_for_the_first_steps_of_an_older_wave() {
     let tasks = Tasks::new(1, DiskTasks::Inline);
     let account = Account::start(&tasks, 100 * MIB);

@@ -52,7 +52,6 @@ pub(super) struct Turns {
     threads: Semaphore,
 }
 
-#[derive(Default)]
 struct Queue {
     /// The connections that wait for a turn, by position and ID. The one that has used the least time goes first.
     waiting: BTreeMap<(Duration, u64), ConnectionBudget>,
@@ -84,6 +83,12 @@ struct DebtState {
     wakers: VecDeque<Waker>,
 }
 
+impl DebtState {
+    fn advance_to(&mut self, position: Duration) {
+        self.position = self.position.max(position);
+    }
+}
+
 fn workers() -> usize {
     Handle::current().metrics().num_workers()
 }
@@ -91,7 +96,8 @@ fn workers() -> usize {
 impl Turns {
     pub(super) fn new() -> Self {
         let threads = Semaphore::new(workers().div_ceil(2));
-        Self { queue: Mutex::default(), round: Round::new(workers()), is_needed: Notify::new(), threads }
+        let queue = Mutex::new(Queue { waiting: BTreeMap::new(), reached: HEAD_START });
+        Self { queue, round: Round::new(workers()), is_needed: Notify::new(), threads }
     }
 
     /// Returns the record of a new connection.
@@ -106,7 +112,8 @@ impl Turns {
 
     fn push(&self, budget: &ConnectionBudget, state: &mut DebtState) {
         let mut queue = self.queue.locked();
-        state.position = state.position.max(queue.reached.saturating_sub(HEAD_START)) + state.spent.max(QUANTUM);
+        state.advance_to(queue.reached.saturating_sub(HEAD_START));
+        state.position += state.spent.max(QUANTUM);
         queue.waiting.insert((state.position, budget.0.id), budget.clone());
         self.is_needed.notify_one();
     }
@@ -207,6 +214,19 @@ impl ConnectionBudget {
     /// Ends the connection's CPU time slice early, so that other tasks run before its calls continue.
     pub(crate) fn end_turn(&self) {
         self.0.cpu_use.is_due.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits for a turn without a [`HEAD_START`], so that light clients go first. Call it before a step that may be long.
+    pub(crate) async fn give_way(&self) {
+        let reached = self.account().0.turns.queue.locked().reached;
+        self.0.cpu_use.state.locked().advance_to(reached);
+        self.end_turn();
+        yield_now().await;
+    }
+
+    /// Returns whether clients have recently filled a round.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.account().0.turns.round.is_overloaded()
     }
 
     /// Records that a call has arrived, so that a flood of calls is read in turns, too.

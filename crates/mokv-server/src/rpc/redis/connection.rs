@@ -134,6 +134,11 @@ impl Connection {
 
     /// Answers all requests that have arrived. Returns `false` if the connection must be closed.
     async fn serve_input(&mut self) -> io::Result<bool> {
+        // A large command such as `MGET` runs in one long step, so let light clients go first. Wait before the request
+        // is read, because it takes no memory until then.
+        if self.socket.has_more && !self.memory.is_held() && self.budget.connection().is_overloaded() {
+            self.budget.connection().give_way().await;
+        }
         self.session.admit().await;
         let mut reading_since = None;
         loop {

@@ -16,8 +16,8 @@ use crate::node::account::{ConnectionBudget, Part, Reservation};
 /// Maximum number of bytes that one read takes from the socket.
 pub(super) const READ_BYTES: usize = 16 << 10;
 
-/// Maximum size of one socket read while memory is scarce. It does not apply to a connection that has already reserved
-/// memory for a full read.
+/// Maximum size of one socket read while memory is scarce or the node is overloaded. It does not apply to a connection
+/// that has already reserved memory for a full read.
 const SHORT_READ_BYTES: usize = 512;
 
 /// Maximum size of the requests to buffer while the client is not reading replies. Many clients send a whole pipeline
@@ -55,7 +55,7 @@ impl Socket {
             // Copy the remaining bytes, so that the larger buffer is freed.
             self.input = self.input[..].into();
         }
-        let is_short = !has_memory && self.budget.is_scarce(Part::Requests);
+        let is_short = !has_memory && (self.budget.is_scarce(Part::Requests) || self.budget.is_overloaded());
         self.poll_fill(cx, if is_short { SHORT_READ_BYTES } else { READ_BYTES })
     }
 
