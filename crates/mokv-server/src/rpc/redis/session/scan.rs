@@ -1,7 +1,5 @@
 //! `SCAN`, `KEYS` and `DBSIZE`. They need permission to read their whole range. Searches run on a thread of their own.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -22,9 +20,6 @@ const LIST_MEMORY_BYTES_MAX: usize = 3 * LIST_BYTES_MAX;
 /// Maximum length of a pattern. It is limited because long patterns are slow to match.
 const PATTERN_BYTES_MAX: usize = 1 << 10;
 
-/// Time that a search gets even if its deadline has passed while it waited for a thread.
-const SEARCH_TIME_MIN: Duration = Duration::from_millis(100);
-
 /// A search for the keys that match a pattern.
 struct Search {
     /// The ranges to search, in ascending order.
@@ -41,12 +36,11 @@ impl Search {
     /// Returns the keys that match, and the key to continue at if the search stopped early.
     fn run(mut self, view: &View) -> (Vec<Reply>, Option<Bytes>) {
         let (mut found, mut bytes) = (Vec::new(), 0);
-        let deadline = self.deadline.max(Instant::now() + SEARCH_TIME_MIN);
         for range in self.ranges {
             let mut next = Some(range.start().clone());
             while let Some(from) = next {
                 let (rest, limit) = (range.clone().starting_at(from), ChunkLimit::default());
-                let is_over = self.count == 0 || bytes >= LIST_BYTES_MAX || Instant::now() >= deadline;
+                let is_over = self.count == 0 || bytes >= LIST_BYTES_MAX || Instant::now() >= self.deadline;
                 let entries_max = if is_over { 1 } else { limit.entries_max.min(self.count) };
                 let chunk = view.scan(&rest, ChunkLimit { entries_max, ..limit });
                 if is_over && (chunk.next.is_some() || !chunk.pairs.is_empty()) {
@@ -92,7 +86,9 @@ impl Session {
     pub(super) async fn keys(&mut self, pattern: &Bytes) -> Answer {
         match self.search(pattern.clone(), Bytes::new(), usize::MAX).await? {
             (found, None) => Ok(Reply::Array(found)),
-            (_, Some(_)) => Err(Failure::error("there are too many keys for one reply: use SCAN")),
+            (_, Some(_)) => {
+                Err(Failure::error("there are too many keys for one reply, or the node is too busy: use SCAN"))
+            }
         }
     }
 
@@ -123,21 +119,5 @@ impl Session {
         gate.require(|| Needs::read(KeyRange::prefix(self.database.prefix())))?;
         let count = count.ok_or_else(|| Failure::error("your permissions have just changed: try again"))?;
         Ok(Reply::number(count.keys))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::store::{ClusterTime, Position, Store, command};
-
-    #[tokio::test(start_paused = true)]
-    async fn search_finds_keys_after_waiting_beyond_its_deadline() {
-        let store = Store::new();
-        store.apply(Position { term: 1, index: 1 }, ClusterTime::default(), &[command::set("a", "")]).expect("apply");
-        let (ranges, pattern) = (vec![KeyRange::all()], Bytes::from_static(b"*"));
-        let search = Search { ranges, prefix_bytes: 0, pattern, count: 10, deadline: Instant::now() };
-        let (found, next) = search.run(&store.view(0).expect("view"));
-        assert_eq!((found.len(), next), (1, None));
     }
 }
