@@ -139,8 +139,10 @@ class Server(ClusterTest):
         request = resp.encode("MGET", *(f"overtaken/{n}" for n in range(9999)))
         for call in large:
             call.socket.sendall(request)
-        for _ in range(20):
+        for _ in range(10):
             self.assertEqual(small("GET", "overtaken/9998"), b"1")
+            # A long word does not make a command large. A script that renews a lock has one.
+            self.assertIsNone(small("GET", "long" * 250))
         answered, _, _ = select.select([call.socket for call in large], [], [], 0)
         self.assertLess(len(answered), len(large) * 3 // 4)
         for call in large:

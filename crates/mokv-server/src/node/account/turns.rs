@@ -216,10 +216,10 @@ impl ConnectionBudget {
         self.0.cpu_use.is_due.store(true, Ordering::Relaxed);
     }
 
-    /// Waits for a turn without a [`HEAD_START`], so that light clients go first. Call it before a step that may be long.
+    /// Waits for a turn with only half the [`HEAD_START`], so that light clients go first. Call it before a long step.
     pub(crate) async fn give_way(&self) {
         let reached = self.account().0.turns.queue.locked().reached;
-        self.0.cpu_use.state.locked().advance_to(reached);
+        self.0.cpu_use.state.locked().advance_to(reached.saturating_sub(HEAD_START / 2));
         self.end_turn();
         yield_now().await;
     }

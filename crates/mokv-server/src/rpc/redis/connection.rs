@@ -27,6 +27,9 @@ use crate::rpc::metrics::redis::RedisMetrics;
 const STEPS_MAX: usize = 1000;
 const STEPS_BYTES_MAX: usize = 1 << 20;
 
+/// Number of words from which a command gives way to others during an overload. Reading that many keys takes 250 µs.
+const MANY_WORDS: usize = 256;
+
 /// How long a connection stays open after its first reply, if it was opened while the node could not serve. Closing it
 /// at once would make clients reconnect in a tight loop.
 const OUTAGE_STAY: Duration = Duration::from_secs(1);
@@ -136,7 +139,7 @@ impl Connection {
     async fn serve_input(&mut self) -> io::Result<bool> {
         // A large command such as `MGET` runs in one long step, so let light clients go first. Wait before the request
         // is read, because it takes no memory until then.
-        if self.socket.has_more && !self.memory.is_held() && self.budget.connection().is_overloaded() {
+        if self.budget.connection().is_overloaded() && self.decoder.announced_words(&self.socket.input) >= MANY_WORDS {
             self.budget.connection().give_way().await;
         }
         self.session.admit().await;

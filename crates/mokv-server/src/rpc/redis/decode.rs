@@ -79,6 +79,13 @@ impl Decoder {
         self.held_bytes().saturating_sub(self.missing_bytes)
     }
 
+    /// Returns the number of words in the request at the start of `input`, or 0 if no request's header is there.
+    pub(super) fn announced_words(&self, input: &[u8]) -> usize {
+        let header = input.strip_prefix(b"*").filter(|_| self.missing_words == 0);
+        let count = header.and_then(|rest| parse_integer(&rest[..memchr::memchr(b'\r', rest)?]));
+        count.and_then(|count| count.try_into().ok()).unwrap_or(0)
+    }
+
     /// Discards the request that is being read. Once its last byte has arrived, [`Decoder::next`] returns `ending` in
     /// its place.
     pub(super) fn discard(&mut self, ending: Request) {
@@ -322,5 +329,14 @@ mod tests {
         ) {
             fuzz_redis_requests(input.as_bytes());
         }
+    }
+
+    #[test]
+    fn only_the_header_of_a_request_announces_words() {
+        let mut decoder = Decoder::default();
+        let inputs: [&[u8]; 5] = [b"*300\r\n$4", b"*300", b"*-1\r\n", b"GET *300\r\n", b""];
+        assert_eq!(inputs.map(|input| decoder.announced_words(input)), [300, 0, 0, 0, 0]);
+        assert_eq!(decoder.next(&mut b"*1\r\n$9\r\n"[..].into(), 100), Ok(None));
+        assert_eq!(decoder.announced_words(b"*300\r\n"), 0);
     }
 }
