@@ -135,18 +135,26 @@ class Server(ClusterTest):
 
     def test_small_reads_overtake_large_ones(self):
         small, large = self.connect(), [self.connect() for _ in range(200)]
-        self.assertEqual(small("SET", "overtaken/9998", 1), "OK")
-        request = resp.encode("MGET", *(f"overtaken/{n}" for n in range(9999)))
-        for call in large:
-            call.socket.sendall(request)
-        for _ in range(10):
-            self.assertEqual(small("GET", "overtaken/9998"), b"1")
-            # A long word does not make a command large. A script that renews a lock has one.
-            self.assertIsNone(small("GET", "long" * 250))
-        answered, _, _ = select.select([call.socket for call in large], [], [], 0)
-        self.assertLess(len(answered), len(large) * 3 // 4)
-        for call in large:
-            self.assertEqual(call.reply(), [None] * 9998 + [b"1"])
+        self.assertEqual(small("SET", "o9998", 1), "OK")
+        words, values = ["MGET", *(f"o{n}" for n in range(9999))], [None] * 9998 + [b"1"]
+        transaction = resp.encode("MULTI") + resp.encode(*words) + resp.encode("EXEC")
+        for name, request, replies in [
+            ("alone", resp.encode(*words), [values]),
+            ("in a transaction", transaction, ["OK", "QUEUED", [values]]),
+            ("in many commands", resp.encode("MGET", *words[-200:]) * 25, [values[-200:]] * 25),
+        ]:
+            with self.subTest(name):
+                for call in large:
+                    call.socket.sendall(request)
+                for _ in range(10):
+                    self.assertEqual(small("GET", "o9998"), b"1")
+                    # A long word does not make a command large. A script that renews a lock has one.
+                    self.assertIsNone(small("GET", "long" * 250))
+                readable, _, _ = select.select([call.socket for call in large], [], [], 0)
+                answered = sum(b"*" in client.recv(100, socket.MSG_PEEK) for client in readable)
+                for call in large:
+                    self.assertEqual([call.reply() for _ in replies], replies)
+                self.assertLess(answered, len(large) * 3 // 4)
 
     def test_a_pipeline_that_is_sent_whole_before_any_reply_is_read(self):
         call, value = self.connect(), b"v" * 1000

@@ -371,7 +371,7 @@ async fn client_that_needs_a_turn_overtakes_connections_that_gave_way() {
     let account = Account::start(&tasks, 100 * MIB);
     for budget in (0..1000).map(|_| account.open(None)) {
         tasks.spawn(async move {
-            budget.give_way().await;
+            budget.give_way(QUANTUM).await;
             step(&budget, 5 * QUANTUM).await;
         });
     }
@@ -380,6 +380,42 @@ async fn client_that_needs_a_turn_overtakes_connections_that_gave_way() {
     newest.end_turn();
     let served = tasks.spawn(async move { step(&newest, Duration::ZERO).await });
     timeout(10 * ROUND, served).await.expect("the client should get one of the next turns").expect("step");
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_that_has_paid_in_advance_finishes_before_the_others_begin() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    let begun = Arc::new(Mutex::new(0));
+    let call = |budget: ConnectionBudget| {
+        let begun = begun.clone();
+        tasks.spawn(async move {
+            budget.give_way(2 * QUANTUM).await;
+            step(&budget, QUANTUM / 2).await;
+            *begun.locked() += 1;
+            budget.give_way(QUANTUM).await;
+            step(&budget, QUANTUM).await;
+            *begun.locked()
+        })
+    };
+    let mut calls: Vec<_> = (0..1000).map(|_| account.open(None)).map(call).collect();
+    let begun_before = calls.swap_remove(0).await.expect("call");
+    assert!(begun_before < 10, "{begun_before}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_work_overtakes_longer_work_that_gave_way_earlier() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    let call = |time: Duration| {
+        let budget = account.open(None);
+        tasks.spawn(async move {
+            budget.give_way(time).await;
+            step(&budget, time).await;
+        })
+    };
+    let _long: Vec<_> = (0..1000).map(|_| call(5 * QUANTUM)).collect();
+    timeout(10 * ROUND, call(QUANTUM)).await.expect("the short work should get one of the first turns").expect("call");
 }
 
 #[tokio::test(start_paused = true)]

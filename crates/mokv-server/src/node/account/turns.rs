@@ -79,6 +79,8 @@ struct DebtState {
     spent_in_long_steps: Duration,
     /// The connection's latest position in the queue. Each turn moves it back by the time used.
     position: Duration,
+    /// Time that `position` already includes, but that the connection has not used yet.
+    prepaid: Duration,
     /// The calls that wait for a turn. The connection is in the queue if and only if there are any.
     wakers: VecDeque<Waker>,
 }
@@ -86,6 +88,12 @@ struct DebtState {
 impl DebtState {
     fn advance_to(&mut self, position: Duration) {
         self.position = self.position.max(position);
+    }
+
+    /// Moves the connection back, so that `time` is paid for.
+    fn pay(&mut self, time: Duration) {
+        self.position += time.saturating_sub(self.prepaid);
+        self.prepaid = self.prepaid.max(time);
     }
 }
 
@@ -113,7 +121,9 @@ impl Turns {
     fn push(&self, budget: &ConnectionBudget, state: &mut DebtState) {
         let mut queue = self.queue.locked();
         state.advance_to(queue.reached.saturating_sub(HEAD_START));
-        state.position += state.spent.max(QUANTUM);
+        let used = state.spent.max(QUANTUM);
+        state.pay(used);
+        state.prepaid -= used;
         queue.waiting.insert((state.position, budget.0.id), budget.clone());
         self.is_needed.notify_one();
     }
@@ -217,9 +227,16 @@ impl ConnectionBudget {
     }
 
     /// Waits for a turn with only half the [`HEAD_START`], so that light clients go first. Call it before a long step.
-    pub(crate) async fn give_way(&self) {
+    ///
+    /// The `expected` time is paid in advance. So shorter work goes first, and the connection keeps its position until it
+    /// has used that time.
+    pub(crate) async fn give_way(&self, expected: Duration) {
         let reached = self.account().0.turns.queue.locked().reached;
-        self.0.cpu_use.state.locked().advance_to(reached.saturating_sub(HEAD_START / 2));
+        {
+            let mut state = self.0.cpu_use.state.locked();
+            state.advance_to(reached.saturating_sub(HEAD_START / 2));
+            state.pay(expected);
+        }
         self.end_turn();
         yield_now().await;
     }

@@ -18,7 +18,7 @@ use super::reply::{Failure, Reply};
 use super::request_memory::{FREE_BYTES, RequestMemory};
 use super::session::{Action, Session};
 use super::socket::Socket;
-use super::step::Step;
+use super::step::{Step, long_step};
 use crate::node::CallError;
 use crate::node::account::{CallBudget, QUANTUM, Reservation};
 use crate::rpc::metrics::redis::RedisMetrics;
@@ -26,9 +26,6 @@ use crate::rpc::metrics::redis::RedisMetrics;
 /// Maximum number of commands in one batch, and their maximum memory use in bytes.
 const STEPS_MAX: usize = 1000;
 const STEPS_BYTES_MAX: usize = 1 << 20;
-
-/// Number of words from which a command gives way to others during an overload. Reading that many keys takes 250 µs.
-const MANY_WORDS: usize = 256;
 
 /// How long a connection stays open after its first reply, if it was opened while the node could not serve. Closing it
 /// at once would make clients reconnect in a tight loop.
@@ -137,14 +134,15 @@ impl Connection {
 
     /// Answers all requests that have arrived. Returns `false` if the connection must be closed.
     async fn serve_input(&mut self) -> io::Result<bool> {
-        // A large command such as `MGET` runs in one long step, so let light clients go first. Wait before the request
-        // is read, because it takes no memory until then.
-        if self.budget.connection().is_overloaded() && self.decoder.announced_words(&self.socket.input) >= MANY_WORDS {
-            self.budget.connection().give_way().await;
-        }
         self.session.admit().await;
         let mut reading_since = None;
         loop {
+            // Give way before a large request is read, because it takes no memory until then. Pay for both reading and
+            // running it, so that it runs before the next one is read.
+            if let Some(time) = long_step(self.budget.connection(), || self.decoder.announced_words(&self.socket.input))
+            {
+                self.budget.connection().give_way(2 * time).await;
+            }
             let decoded = self.decoder.next(&mut self.socket.input, self.session.request_bytes_max());
             let action = match decoded {
                 Ok(Some(request)) => {

@@ -1,13 +1,27 @@
 //! A step is a command, script or `MULTI` transaction. It takes effect atomically and gets one reply.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::attempt::{Attempt, Bulk, Seen};
+use super::attempt::{Attempt, Bulk, STEP_KEYS_MAX, Seen};
 use super::commands::{Call, Effect};
 use super::reply::{Answer, Failure, OK, Reply};
 use super::script::{Eval, Interpreter};
+use crate::node::account::{ConnectionBudget, QUANTUM};
+
+/// Number of keys from which a request gives way to others during an overload.
+const MANY_KEYS: usize = 256;
+
+/// The usual time to read one key.
+const KEY_TIME: Duration = Duration::from_micros(1);
+
+/// Returns the time that reading `keys` will take, if the request must give way first. Keys are read without a pause.
+pub(super) fn long_step(budget: &ConnectionBudget, keys: impl FnOnce() -> usize) -> Option<Duration> {
+    let keys = budget.is_overloaded().then(keys).filter(|keys| *keys >= MANY_KEYS)?;
+    Some(QUANTUM.max(KEY_TIME * keys.min(STEP_KEYS_MAX) as u32))
+}
 
 #[derive(Debug)]
 pub(super) enum Step {
@@ -31,6 +45,15 @@ impl Step {
             Self::Call(call) => call.effect,
             Self::Eval(_) | Self::Bulk(_) => Effect::Writes,
             Self::Exec { steps, .. } => steps.iter().map(Self::effect).fold(Effect::Reads, Effect::max),
+        }
+    }
+
+    /// Returns the most keys that the step can read, if it only reads.
+    pub(super) fn keys(&self) -> usize {
+        match self {
+            Self::Call(call) => call.words.len() - 1,
+            Self::Exec { watched, steps } => watched.len() + steps.iter().map(Self::keys).sum::<usize>(),
+            Self::Known(_) | Self::Eval(_) | Self::Bulk(_) => 0,
         }
     }
 

@@ -25,7 +25,7 @@ use super::decode::{self, ARGUMENT_BYTES, DELETE_TIMES_LARGER, Request};
 use super::queue::{Queue, REPLY_TIMEOUT};
 use super::reply::{Answer, Failure, OK, Protocol, Reply};
 use super::shared::{Shared, User};
-use super::step::Step;
+use super::step::{Step, long_step};
 use crate::node::account::{CallBudget, Reservation};
 use crate::node::{CallError, Fresh, Freshness, Gate, Missing, Named, Node, Staleness};
 use crate::rpc::call::caller::STRANGER_REQUEST_BYTES_MAX;
@@ -301,7 +301,7 @@ impl Session {
 
     /// Runs one or more steps, starting at index `first`, and returns their replies. Call it again for the remaining steps.
     pub(super) async fn run(&mut self, steps: &Arc<Vec<Step>>, first: usize) -> Vec<Reply> {
-        let gate = self.gate();
+        let mut gate = self.gate();
         let rest = &steps[first..];
         let ready = match rest.iter().map(Step::effect).max() {
             Some(Effect::Writes) => match self.settle(&gate).await {
@@ -323,6 +323,11 @@ impl Session {
             Ok(fresh) => fresh,
             Err(error) => return rest.iter().map(|step| step.failed(&error)).collect(),
         };
+        // Give way only now, because thousands of reads may have waited for the leader together.
+        if let Some(time) = long_step(self.budget.connection(), || rest.iter().map(Step::keys).sum()) {
+            self.budget.connection().give_way(time).await;
+            gate = self.gate();
+        }
         let (mut replies, overdue) = read(&gate, fresh, rest);
         if overdue.is_empty() {
             return replies;
