@@ -133,6 +133,13 @@ class Server(ClusterTest):
             self.assertEqual([call("WATCH", *keys), other("SET", key, 1)], ["OK", "OK"])
             self.assertEqual(call.pipeline([["MULTI"], ["SET", "watcher", 1], ["EXEC"]])[2], reply)
 
+    def test_exec_aborts_after_a_watch_that_was_too_large_to_read(self):
+        call, transaction = self.connect(), [["MULTI"], ["SET", "unguarded", 1], ["EXEC"]]
+        for name, reply in [("MGET", ["OK"]), ("WATCH", None)]:
+            replies = call.pipeline([[name, "unguarded", b"k" * (5 << 20)], *transaction])
+            self.assertIn("max-request-bytes", str(replies[0]))
+            self.assertEqual(replies[3], reply)
+
     def test_small_reads_overtake_large_ones(self):
         small, large = self.connect(), [self.connect() for _ in range(200)]
         self.assertEqual(small("SET", "o9998", 1), "OK")

@@ -13,7 +13,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
-use super::decode::{self, Decoder, ProtocolError, Request};
+use super::decode::{self, Decoder, Discard, ProtocolError};
 use super::reply::{Failure, Reply};
 use super::request_memory::{FREE_BYTES, RequestMemory};
 use super::session::{Action, Session};
@@ -212,7 +212,7 @@ impl Connection {
         let arrived = self.decoder.arrived_bytes() + self.socket.uncharged_bytes();
         let needed = self.needed_bytes();
         if self.memory.wait(&self.budget, needed, arrived).await.is_err() {
-            self.decoder.discard(Request::NoMemory);
+            self.decoder.discard(Discard::NoMemory);
             // The rest of the request must still be read. A thousand connections may be refused at once, so let other
             // tasks run first.
             self.budget.connection().end_turn();

@@ -32,13 +32,24 @@ const PREALLOCATED_BYTES_MAX: usize = 1 << 10;
 pub(super) enum Request {
     /// A command's name, followed by its arguments.
     Words(Vec<Bytes>),
-    /// A request that exceeded the size limit. It was read and discarded.
+    /// A request that was read and discarded.
+    Discarded { reason: Discard, is_watch: bool },
+}
+
+/// Why a request is discarded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Discard {
+    /// It exceeds the size limit.
     TooLarge,
-    /// A request for which the node had no memory. It was read and discarded.
+    /// The node has no memory for it.
     NoMemory,
 }
 
 impl Request {
+    fn discarded(reason: Discard, name: Option<&[u8]>) -> Self {
+        Self::Discarded { reason, is_watch: name.is_some_and(|name| name.eq_ignore_ascii_case(b"watch")) }
+    }
+
     /// Returns the memory that the request takes until it is answered.
     pub(super) fn memory_bytes(&self) -> usize {
         memory_bytes(if let Self::Words(words) = self { words } else { &[] })
@@ -64,7 +75,7 @@ pub(super) struct Decoder {
     missing_bytes: usize,
     /// Total size of the current request's strings, according to their length headers.
     bytes: usize,
-    /// Why the current request is being discarded.
+    /// What takes the place of the current request, if it is being discarded.
     discarded: Option<Request>,
 }
 
@@ -86,11 +97,10 @@ impl Decoder {
         count.and_then(|count| count.try_into().ok()).unwrap_or(0)
     }
 
-    /// Discards the request that is being read. Once its last byte has arrived, [`Decoder::next`] returns `ending` in
-    /// its place.
-    pub(super) fn discard(&mut self, ending: Request) {
+    /// Discards the request that is being read. [`Decoder::next`] reports that once its last byte has arrived.
+    pub(super) fn discard(&mut self, reason: Discard) {
         if self.missing_words > 0 {
-            self.discarded.get_or_insert(ending);
+            self.discarded.get_or_insert(Request::discarded(reason, self.words.first().map(Bytes::as_ref)));
             self.words = Vec::new();
             self.word = Vec::new();
         }
@@ -135,7 +145,10 @@ impl Decoder {
                 self.missing_words = count.ok_or_else(|| error("invalid multibulk length"))?.try_into().unwrap_or(0);
                 self.words = Vec::with_capacity(self.missing_words.min(16));
             }
-            (0, _) if line.len() > bytes_max => return Ok(Some(Request::TooLarge)),
+            (0, _) if line.len() > bytes_max => {
+                let name = line.trim_ascii_start().split(u8::is_ascii_whitespace).next();
+                return Ok(Some(Request::discarded(Discard::TooLarge, name)));
+            }
             (0, _) => {
                 let words = split_words(line).ok_or_else(|| error("unbalanced quotes in request"))?;
                 return Ok((!words.is_empty()).then_some(Request::Words(words)));
@@ -158,7 +171,7 @@ impl Decoder {
         self.bytes = self.bytes.saturating_add(length + ARGUMENT_BYTES);
         let times = if self.words.first().is_some_and(|name| is_delete(name)) { DELETE_TIMES_LARGER } else { 1 };
         if self.bytes > times * bytes_max {
-            self.discard(Request::TooLarge);
+            self.discard(Discard::TooLarge);
         } else if self.discarded.is_none() {
             self.word = Vec::with_capacity(length.min(PREALLOCATED_BYTES_MAX));
         }
@@ -304,7 +317,16 @@ mod tests {
     #[test]
     fn the_request_after_an_oversized_one_is_decoded() {
         let input = format!("*3\r\n$3\r\nSET\r\n$99\r\n{}\r\n$1\r\nv\r\nPING\r\n", "k".repeat(99));
-        assert_eq!(decode(&input), [Ok(Request::TooLarge), words(&["PING"])]);
+        let discarded = Request::Discarded { reason: Discard::TooLarge, is_watch: false };
+        assert_eq!(decode(&input), [Ok(discarded), words(&["PING"])]);
+    }
+
+    #[test]
+    fn a_discarded_watch_is_recognized() {
+        let key = "k".repeat(99);
+        for input in [format!("*3\r\n$5\r\nWATCH\r\n$99\r\n{key}\r\n$99\r\n{key}\r\n"), format!(" watch {key}\r\n")] {
+            assert_eq!(decode(&input), [Ok(Request::Discarded { reason: Discard::TooLarge, is_watch: true })]);
+        }
     }
 
     #[test]

@@ -21,7 +21,7 @@ use self::subscriptions::Subscriptions;
 use super::arguments::{Database, integer, keyword};
 use super::attempt::{Attempt, Bulk};
 use super::commands::{self, COMMANDS, Call, Control, Effect, Kind, Pipelined};
-use super::decode::{self, ARGUMENT_BYTES, DELETE_TIMES_LARGER, Request};
+use super::decode::{self, ARGUMENT_BYTES, DELETE_TIMES_LARGER, Discard, Request};
 use super::queue::{Queue, REPLY_TIMEOUT};
 use super::reply::{Answer, Failure, OK, Protocol, Reply};
 use super::shared::{Shared, User};
@@ -174,16 +174,25 @@ impl Session {
         })
     }
 
-    fn try_prepare(&mut self, request: Request) -> Answer<Action> {
-        let Request::Words(words) = request else {
-            self.check_admitted()?;
-            if request == Request::NoMemory {
-                return Err(CallError::TooManyRequests.into());
-            }
-            return Err(Failure::error(format_args!(
+    /// Returns the error for a request that was discarded.
+    fn refuse(&mut self, reason: Discard, is_watch: bool) -> Answer<Action> {
+        self.check_admitted()?;
+        if is_watch {
+            self.multi.fail_watch();
+        }
+        Err(match reason {
+            Discard::NoMemory => CallError::TooManyRequests.into(),
+            Discard::TooLarge => Failure::error(format_args!(
                 "the command exceeds max-request-bytes ({}), or {DELETE_TIMES_LARGER} times that for DEL and UNLINK",
                 self.request_bytes_max()
-            )));
+            )),
+        })
+    }
+
+    fn try_prepare(&mut self, request: Request) -> Answer<Action> {
+        let words = match request {
+            Request::Words(words) => words,
+            Request::Discarded { reason, is_watch } => return self.refuse(reason, is_watch),
         };
         let index = commands::find(&words[0]);
         self.server.metrics.count_command(index);

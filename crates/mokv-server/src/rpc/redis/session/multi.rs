@@ -48,6 +48,10 @@ impl Multi {
         Ok(OK)
     }
 
+    pub(super) fn fail_watch(&mut self) {
+        self.has_failed_watch = true;
+    }
+
     /// Makes the next `EXEC` fail, if a transaction is open.
     pub(super) fn spoil(&mut self) {
         if self.is_open() {
@@ -93,7 +97,7 @@ impl Session {
         if self.multi.is_open() {
             return Err(Failure::error("WATCH inside MULTI is not allowed"));
         }
-        self.add_watches(names).await.map(|()| OK).inspect_err(|_| self.multi.has_failed_watch = true)
+        self.add_watches(names).await.map(|()| OK).inspect_err(|_| self.multi.fail_watch())
     }
 
     async fn add_watches(&mut self, names: &[Bytes]) -> Answer<()> {
