@@ -8,7 +8,7 @@
 
 /// The highest feature level that this release supports. When adding a command or a field, increment this value and add
 /// a named constant for the feature.
-pub const FEATURE_LEVEL: u32 = 20;
+pub const FEATURE_LEVEL: u32 = 21;
 
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
@@ -106,3 +106,12 @@ pub const PURGED_SESSIONS: u32 = 19;
 /// A version shows whether a write just before it is missing from the history. The transaction's second version of the
 /// key overwrites its first, so the second has to inherit that information.
 pub const MARKED_DROPS: u32 = 20;
+
+/// From this feature level on, the time of keys catches up with real time after a full stop or a restore.
+pub const REAL_TIME_TTLS: u32 = 21;
+
+/// Minimum feature level at which a logout ends a login on every node.
+pub const LOGOUTS: u32 = 21;
+
+/// From this feature level on, the cluster remembers which members an operator has removed.
+pub const MANUAL_REMOVALS: u32 = 21;
