@@ -234,6 +234,10 @@ impl Driver {
                 }
                 Err(error) => reply(Some(done), Err(error)),
             },
+            Request::SetKeyring { keyring, reply: done } => {
+                self.serf.set_keyring(keyring);
+                reply(Some(done), ());
+            }
             Request::Counters { reply: done } => reply(Some(done), self.serf.counters()),
         }
     }

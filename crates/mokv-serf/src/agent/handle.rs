@@ -248,6 +248,15 @@ impl Agent {
         Ok(self.request(|reply| Request::Keys { command, reply }).await??)
     }
 
+    /// Replaces the keyring of this node alone.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent has stopped.
+    pub async fn set_keyring(&self, keyring: Keyring) -> Result<(), RequestError> {
+        self.request(|reply| Request::SetKeyring { keyring, reply }).await
+    }
+
     /// Returns the statistics collected since the agent started.
     ///
     /// # Errors

@@ -7,6 +7,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::serf::{Counters, KeyCommand, KeyReport, Query, QueryAnswer, QueryOptions, SendError};
 use crate::wire::Text;
+use crate::wire::keyring::Keyring;
 use crate::wire::serf::Tags;
 
 /// Error returned when a request to the local agent fails.
@@ -60,6 +61,10 @@ pub(super) enum Request {
     Keys {
         command: KeyCommand,
         reply: Reply<Result<KeyReport, SendError>>,
+    },
+    SetKeyring {
+        keyring: Keyring,
+        reply: Reply<()>,
     },
     Counters {
         reply: Reply<Counters>,

@@ -174,6 +174,12 @@ impl Serf {
         }
     }
 
+    /// Replaces the keyring of this node alone.
+    pub fn set_keyring(&mut self, keyring: Keyring) {
+        self.config.codec.keyring = Some(keyring.clone());
+        self.outputs.push(Output::KeyringChanged(keyring));
+    }
+
     fn change_keys(
         &mut self,
         now: Duration,
@@ -188,8 +194,7 @@ impl Serf {
         let message = match result {
             Ok(keyring) => {
                 info!(query = %query.name, by = %query.source_node, "updated the gossip keyring");
-                self.config.codec.keyring = Some(keyring.clone());
-                self.outputs.push(Output::KeyringChanged(keyring));
+                self.set_keyring(keyring);
                 None
             }
             Err(message) => Some(message),
