@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, PublicKeyData,
@@ -14,6 +16,7 @@ use tokio_rustls::rustls::server::ParsedCertificate;
 use crate::certificate::Certificate;
 use crate::files::TlsError;
 use crate::pem;
+use crate::server::provider;
 
 /// Validity period of a generated CA certificate.
 const AUTHORITY_LIFE: Duration = Duration::from_secs(10 * 365 * 86_400);
@@ -26,6 +29,18 @@ const BACKDATED: Duration = Duration::from_secs(3600);
 
 /// Loopback names added to every node certificate, so that local clients can connect.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// Length of a generated gossip key in bytes.
+pub(crate) const GOSSIP_KEY_BYTES: usize = 32;
+
+/// The validity period of a client certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Life {
+    /// One year.
+    Year,
+    /// Until the CA expires.
+    OfAuthority,
+}
 
 /// A newly generated certificate and its private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +60,17 @@ pub struct Authority {
 /// Generates an ECDSA P-256 key pair. P-384 is avoided because it makes handshakes several times slower.
 fn new_key() -> Result<KeyPair, TlsError> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| failed(&error))
+}
+
+/// Generates a gossip encryption key, in base64.
+///
+/// # Errors
+///
+/// Fails if the system's random number generator is unavailable.
+pub fn gossip_key() -> Result<String, TlsError> {
+    let mut key = [0; GOSSIP_KEY_BYTES];
+    provider().secure_random.fill(&mut key).map_err(|_| TlsError::new("failed to generate the gossip key"))?;
+    Ok(STANDARD.encode(key))
 }
 
 fn failed(error: &rcgen::Error) -> TlsError {
@@ -117,7 +143,13 @@ impl Authority {
     ///
     /// Fails if the system's random number generator is unavailable.
     pub fn client(&self, user: &str, now: u64) -> Result<Created, TlsError> {
-        let mut params = params(user, now, LIFE)?;
+        self.client_until(user, now, None)
+    }
+
+    /// Like [`Authority::client`], with `not_after` as the end of the validity period if it is given.
+    pub(crate) fn client_until(&self, user: &str, now: u64, not_after: Option<u64>) -> Result<Created, TlsError> {
+        let life = not_after.map_or(LIFE, |end| Duration::from_secs(end.saturating_sub(now)));
+        let mut params = params(user, now, life)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         self.sign(&params)
     }

@@ -10,6 +10,8 @@
 mod audience;
 mod certificate;
 mod client;
+#[cfg(feature = "create")]
+mod cluster_key;
 mod connect;
 #[cfg(feature = "create")]
 pub mod create;
@@ -20,17 +22,23 @@ mod look;
 mod pem;
 mod revocation;
 mod rotation;
+#[cfg(feature = "create")]
+mod self_issued;
 mod server;
 mod words;
 
 pub use audience::Audience;
 pub use certificate::Certificate;
 pub use client::{ClientTls, Expected};
+#[cfg(feature = "create")]
+pub use cluster_key::{ClusterKey, RotationStep};
 pub use connect::{Connector, Fallback};
 pub use files::{Contents, Files, TlsError};
 pub use identity::Identity;
 pub use look::presented_by;
 pub use pem::decode_text;
+#[cfg(feature = "create")]
+pub use self_issued::SelfIssued;
 pub use server::{Accepted, Accepting, Hello, ServerTls, ServerTlsOptions};
 
 /// The default DNS name that marks a certificate as a node certificate.

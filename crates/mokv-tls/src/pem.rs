@@ -30,12 +30,12 @@ const BASE64_LINE_CHARS_MIN: usize = 60;
 const SEQUENCE: u8 = 0x30;
 
 /// A block of PEM text.
-struct Block {
-    label: String,
+pub(crate) struct Block {
+    pub(crate) label: String,
     /// Line number of the BEGIN marker, starting at 1.
-    line: usize,
+    pub(crate) line: usize,
     /// Text of the block, including the BEGIN and END lines.
-    text: String,
+    pub(crate) text: String,
 }
 
 /// The type of object that a file should contain, such as a certificate or a private key.
@@ -135,7 +135,7 @@ pub fn decode_text(bytes: &[u8]) -> String {
 
 /// Splits PEM text into blocks. On failure, returns a phrase such as "is damaged at line 3", which the caller appends
 /// to the file name.
-fn blocks(text: &str) -> Result<Vec<Block>, String> {
+pub(crate) fn blocks(text: &str) -> Result<Vec<Block>, String> {
     let (mut blocks, mut open) = (Vec::new(), None::<Block>);
     for (index, line) in text.lines().enumerate() {
         // Split a line that has both an END and a BEGIN marker. This happens when files without a trailing newline are

@@ -279,6 +279,30 @@ impl ServerTls {
         Ok(false)
     }
 
+    /// Like [`ServerTls::reload`], but without its delays: the new certificate is presented, and a removed CA is no longer
+    /// trusted, at once. This suits a cluster key, whose operator takes these steps one by one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the contents are invalid, or share no CA with the previous contents. Those then stay in use.
+    pub fn replace(&self, contents: Contents) -> Result<bool, TlsError> {
+        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        if state.rotation.knows(&contents) {
+            return Ok(false);
+        }
+        if !contents.authorities.iter().any(|authority| state.rotation.newest().authorities.contains(authority)) {
+            return Err(TlsError::new(
+                "the file has none of the keys that this node uses. Put the previous file back and replace its key with \
+                 `mokv cert rotate-key`, or restart all nodes",
+            ));
+        }
+        let rotation = Rotation::new(contents);
+        state.side = Arc::new(Side::new(&rotation, &self.options, &state.nodes)?);
+        state.rotation = rotation;
+        self.reloads.fetch_add(1, Ordering::Release);
+        Ok(true)
+    }
+
     /// Returns the number of times the TLS configuration has changed since startup.
     pub fn reloads(&self) -> u64 {
         self.reloads.load(Ordering::Acquire)
