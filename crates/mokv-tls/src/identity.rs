@@ -86,7 +86,7 @@ impl Trust {
     pub(crate) fn identify(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Identity {
         let anonymous = |reason: String| Identity::Anonymous(reason.into());
         let Some(end) = chain.first() else {
-            return anonymous("you sent no certificate: set --tls-dir, or --cert and --key".into());
+            return anonymous("you sent no certificate: set --tls-dir, --cluster-key-file, or --cert and --key".into());
         };
         let certificate = match Certificate::read(end) {
             Ok(certificate) => certificate,

@@ -11,7 +11,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -63,6 +63,12 @@ impl AtomicFile {
 
     pub(crate) fn is_terminal(&self) -> bool {
         self.file.is_terminal()
+    }
+
+    /// Gives the file the owner, group and mode of `other`.
+    pub(crate) fn share_like(&self, other: &fs::Metadata) -> io::Result<()> {
+        std::os::unix::fs::fchown(&self.file, Some(other.uid()), Some(other.gid()))?;
+        self.file.set_permissions(other.permissions())
     }
 
     /// Syncs the file and renames it to its final path, replacing any existing file.

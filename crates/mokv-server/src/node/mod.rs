@@ -387,6 +387,7 @@ impl Node {
             readiness: inner.readiness.borrow().clone(),
             disk_full: !inner.log.has_room(),
             warning: self.warning(),
+            insecure: inner.options.insecure.clone(),
         }
     }
 

@@ -114,6 +114,8 @@ pub struct NodeOptions {
     /// Whether clients are prevented from posing as nodes. That is the case if calls between nodes require a node
     /// certificate, use a separate port, or are disabled.
     pub requires_tls: bool,
+    /// Describes how the node is open to other machines, if it is.
+    pub insecure: Option<String>,
     /// Whether this node refuses to have peers.
     pub is_standalone: bool,
     /// Whether only a user can have the root role, because clients cannot present a node certificate.
@@ -175,6 +177,7 @@ impl NodeOptions {
             pod_uid: None,
             rejoins_after_leave: false,
             requires_tls: false,
+            insecure: None,
             is_standalone: false,
             needs_root_user: false,
             clients: ClientPolicy::default(),

@@ -99,6 +99,8 @@ pub struct NodeStatus {
     pub disk_full: bool,
     /// A warning for the operator about a problem that does not stop the node from serving.
     pub warning: Option<String>,
+    /// Describes how the node is open to other machines, if it is.
+    pub insecure: Option<String>,
 }
 
 impl NodeStatus {

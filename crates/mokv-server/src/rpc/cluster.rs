@@ -328,6 +328,7 @@ fn status_to_proto(status: NodeStatus, restored_from: Vec<String>) -> StatusResp
         not_ready_reason,
         disk_full: status.disk_full,
         warning: status.warning.unwrap_or_default(),
+        insecure: status.insecure.unwrap_or_default(),
         feature_level: status.feature_level,
         restored_from,
     }

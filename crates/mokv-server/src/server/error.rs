@@ -25,6 +25,9 @@ pub enum RunError {
     /// The TLS certificates could not be loaded.
     #[error("TLS: {0}")]
     Tls(String),
+    /// The node would be less protected than its settings say. The message may have several lines.
+    #[error("{0}")]
+    Unprotected(String),
     /// Gossip could not be started with the given configuration.
     #[error("gossip: {0}")]
     Gossip(String),
@@ -57,13 +60,14 @@ pub enum RunError {
 }
 
 impl RunError {
-    /// Returns true if the node can never start with this data directory again, so a supervisor should not restart it.
+    /// Returns true if the node can never start with this data directory and these settings, so a supervisor should not restart it.
     pub fn is_final(&self) -> bool {
         matches!(
             self,
-            Self::Node(NodeError::Identity(
-                IdentityError::Left(_) | IdentityError::Refused { .. } | IdentityError::EtcdData(_)
-            ))
+            Self::Unprotected(_)
+                | Self::Node(NodeError::Identity(
+                    IdentityError::Left(_) | IdentityError::Refused { .. } | IdentityError::EtcdData(_)
+                ))
         )
     }
 }

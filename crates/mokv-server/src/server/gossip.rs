@@ -3,8 +3,10 @@
 use std::io;
 use std::path::Path;
 
+use mokv_serf::wire::keyring::Keyring;
+
 use super::config::{Config, EncryptKey, KeySource};
-use super::{RunError, own_address};
+use super::{RunError, cluster_key, own_address};
 use crate::cluster::discovery::NodeRole;
 use crate::cluster::gossip::GossipOptions;
 use crate::cluster::policy::Policy;
@@ -26,13 +28,6 @@ pub(super) async fn gossip_options(config: &Config) -> Result<GossipOptions, Run
     let name = &config.advertise_gossip_addr;
     let advertise = own_address::look_up_patiently(name).await;
     own_address::warn_of_loopback(name, advertise, &config.retry_join).await;
-    let key = gossip_key(config).await?;
-    if key.is_none() && !config.standalone && (config.tls.is_some() || config.peer_tls.is_some()) {
-        tracing::warn!(
-            "gossip is not encrypted, so an attacker could forge messages to get members removed: put the same \
-             {GOSSIP_KEY} in every node's tls-dir, or set encrypt-key-file"
-        );
-    }
     Ok(GossipOptions {
         name: config.node_name.clone(),
         advertise,
@@ -43,23 +38,24 @@ pub(super) async fn gossip_options(config: &Config) -> Result<GossipOptions, Run
             never_votes: !config.voter,
             declines_to_lead: config.leader_zone.is_some() && config.leader_zone != config.zone,
         },
-        keyring: key.map(EncryptKey::into_keyring),
+        keyring: gossip_key(config).await?,
         takes_plain: config.tls.as_ref().is_some_and(|tls| tls.takes_plain),
     })
 }
 
-/// Loads the gossip encryption key. Returns `None` if gossip is not encrypted.
-///
-/// # Errors
-///
-/// Fails if the configured key file is missing or does not contain a valid key.
-pub async fn gossip_key(config: &Config) -> Result<Option<EncryptKey>, RunError> {
+/// Loads the gossip encryption keys. Returns `None` if gossip is not encrypted.
+pub(super) async fn gossip_key(config: &Config) -> Result<Option<Keyring>, RunError> {
+    if let Some(path) = config.tls.as_ref().and_then(|tls| tls.cluster_key_file.as_ref()) {
+        let keyring =
+            cluster_key::keyring(path).map_err(|error| RunError::Tls(format!("cluster-key-file: {error}")))?;
+        return Ok(Some(keyring));
+    }
     match &config.encrypt_key {
         None => match config.tls.as_ref().and_then(|tls| tls.files.dir.as_ref()) {
             Some(dir) => read_key(&dir.join(GOSSIP_KEY)).await,
             None => Ok(None),
         },
-        Some(KeySource::Given(key)) => Ok(Some(key.clone())),
+        Some(KeySource::Given(key)) => Ok(Some(key.clone().into_keyring())),
         Some(KeySource::File(path)) => {
             let missing = || RunError::Gossip(format!("{}: no such file", path.display()));
             read_key(path).await?.ok_or_else(missing).map(Some)
@@ -68,10 +64,12 @@ pub async fn gossip_key(config: &Config) -> Result<Option<EncryptKey>, RunError>
 }
 
 /// Reads the gossip encryption key from `path`. Returns `None` if the file does not exist.
-async fn read_key(path: &Path) -> Result<Option<EncryptKey>, RunError> {
+async fn read_key(path: &Path) -> Result<Option<Keyring>, RunError> {
     let failed = |reason: String| RunError::Gossip(format!("{}: {reason}", path.display()));
     match disk::read(&OsDisk, path).await {
-        Ok(text) => mokv_tls::decode_text(&text).parse().map(Some).map_err(failed),
+        Ok(text) => {
+            mokv_tls::decode_text(&text).parse().map(|key: EncryptKey| Some(key.into_keyring())).map_err(failed)
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(failed(error.to_string())),
     }

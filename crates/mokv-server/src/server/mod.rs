@@ -9,6 +9,7 @@
 //!
 //! A stopped node remains a cluster member. A node that leaves its cluster shuts down automatically.
 
+mod cluster_key;
 pub mod config;
 mod default_name;
 mod error;
@@ -18,11 +19,13 @@ mod open_files;
 mod own_address;
 mod peer_urls;
 mod permissions;
+mod protection;
 mod restart;
 #[doc(hidden)]
 pub mod systemd;
 mod tls;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,13 +37,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 pub use self::error::RunError;
-pub use self::gossip::gossip_key;
 use self::listeners::GossipPort;
 #[doc(hidden)]
 pub use self::listeners::Listeners;
 use self::peer_urls::PeerUrls;
+pub use self::protection::check as check_protection;
 pub use self::restart::run;
-pub use self::tls::{check as check_tls, check_all as check_all_tls};
+pub use self::tls::check_all as check_all_tls;
 use crate::backup::target::Target;
 use crate::backup::{Backup, BackupOptions, revive};
 use crate::cluster::bootstrap::core::Mode;
@@ -161,13 +164,14 @@ impl Server {
         environment: Environment,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<ExitReason, RunError> {
-        self.run_with(environment, None, shutdown).await
+        self.run_with(environment, None, None, shutdown).await
     }
 
     async fn run_with(
         self,
         environment: Environment,
         peer_urls: Option<PeerUrls>,
+        cluster_key_file: Option<PathBuf>,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<ExitReason, RunError> {
         let tasks = environment.tasks.clone();
@@ -199,6 +203,9 @@ impl Server {
         let (metrics, clients_gone) = (grpc.metrics(), grpc.clients_gone());
         announce(&node, &self.listeners, self.gossip.as_ref());
         let gossip = self.gossip.map(|gossip| start_gossip(&tasks, &node, gossip)).transpose()?;
+        if let (Some(gossip), Some(path)) = (&gossip, cluster_key_file) {
+            tasks.spawn(cluster_key::follow_gossip_keys(tasks.clone(), gossip.agent().clone(), path));
+        }
         if let Some(peer_urls) = peer_urls {
             peer_urls.serve(&node, &grpc.peer_port(), self.tls.as_ref(), &stopping);
         }
@@ -223,6 +230,7 @@ impl Server {
             () = node.membership().left() => Ok(ExitReason::Left),
             () = added(&node), if self.waits_to_be_added => Ok(ExitReason::Added),
             reason = node.failed() => Err(RunError::Failed(reason)),
+            error = protection::auth_comes_too_late(&node) => Err(error),
             reason = open_files::exhausted() => Err(RunError::Failed(reason)),
             served = &mut serving => Err(RunError::Failed(format!("the gRPC server exited unexpectedly: {served:?}"))),
         };
@@ -342,7 +350,7 @@ async fn check_data_fits(node: &Node) -> Result<(), RunError> {
     let problem = if options.is_standalone && members > 1 {
         format!(
             "this node accepts no peers, but its cluster has {members} members. A cluster needs TLS between its nodes: \
-             set tls-dir or the tls-peer- settings"
+             set cluster-key-file, tls-dir or the tls-peer- settings"
         )
     } else if options.etcd_peer_port.is_some() && !node.tells_clients_from_nodes() && has_permissions {
         "permissions are on, so the members must verify each other: set --peer-cert-file, --peer-key-file and \

@@ -12,7 +12,7 @@ use super::listeners::{GossipPort, open_ports};
 use super::peer_urls::PeerUrls;
 use super::{
     BackupSetup, ExitReason, GossipSetup, RunError, Server, default_name, open_files, own_address, permissions,
-    systemd, tls,
+    protection, systemd, tls,
 };
 use crate::backup::place::{self, Place, PlaceOptions};
 use crate::backup::target::Target;
@@ -59,6 +59,9 @@ fn run_boxed(config: Config, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, Resul
 
 async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Result<(), RunError> {
     log_warnings(&config);
+    let insecure = protection::check(&config).await?;
+    insecure.iter().for_each(|how| tracing::warn!("this node is insecure: {how}"));
+    let cluster_key_file = config.tls.as_ref().and_then(|tls| tls.cluster_key_file.clone());
     etcd_data::check(&OsDisk, &config.data_dir).await.map_err(NodeError::Identity)?;
     let (connection_limit, redis) = port_limits(&config)?;
     let host_name = config.has_default_name.then(|| config.node_name.clone());
@@ -100,7 +103,7 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
         let (environment, gossip) =
             connect(&tasks, &config, tls.as_ref(), (!waits_to_be_added).then_some(gossip_listener).zip(gossip));
         let server = Server {
-            options: node_options(&config),
+            options: NodeOptions { insecure: insecure.clone(), ..node_options(&config) },
             gossip,
             waits_to_be_added,
             host_name: host_name.clone().filter(|host_name| *host_name == config.node_name),
@@ -123,7 +126,7 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
                 Some(now) = moved => moved_to = Some(now),
             }
         };
-        let ended = tasks.scope(server.run_with(environment, peer_urls, stop)).await;
+        let ended = tasks.scope(server.run_with(environment, peer_urls, cluster_key_file.clone(), stop)).await;
         match ended.map_err(|error| permissions::explained(error, &config.data_dir))? {
             ExitReason::Stopped if moved_to.is_some() => {
                 tracing::info!(now = ?moved_to, "the address of {name} has changed; restarting with the new address");

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use tokio_rustls::rustls::pki_types::UnixTime;
 
 use super::RunError;
+use super::cluster_key::{OwnCertificate, expiry_warning};
 use super::config::{Config, PeerTlsConfig, TlsConfig};
 use crate::environment::runtime::{Tasks, WallClock};
 use crate::node::Node;
@@ -19,7 +20,7 @@ use crate::rpc::peer::GrpcNetwork;
 use crate::types::url::host_of;
 
 /// Interval for checking the certificate files for changes.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
 /// Interval at which unresolved certificate problems are logged again.
 const TELL_AGAIN: Duration = Duration::from_secs(3600);
@@ -40,6 +41,8 @@ const ONE_PEER_CERTIFICATE: &str = "--peer-cert-file lacks the usage clientAuth,
 #[derive(Clone)]
 struct Source {
     files: Files,
+    /// Replaces `files` if the node has a cluster key file.
+    own: Option<OwnCertificate>,
     options: ServerTlsOptions,
     audience: Audience,
 }
@@ -48,9 +51,11 @@ impl Source {
     /// Returns the files for clients, if any, followed by the separate files for nodes, if any.
     fn all(config: &Config) -> Vec<Self> {
         let audience = if is_only_for_clients(config) { Audience::Clients } else { Audience::Everyone };
-        let main = config.tls.clone().map(|TlsConfig { files, options, .. }| Self { files, options, audience });
+        let own = OwnCertificate::of(config);
+        let main = config.tls.clone().map(|TlsConfig { files, options, .. }| Self { files, own, options, audience });
         let of_nodes = config.peer_tls.clone().map(|PeerTlsConfig { files, hosts, options }| Self {
             files,
+            own: None,
             options,
             audience: Audience::Nodes { hosts },
         });
@@ -59,9 +64,20 @@ impl Source {
 
     /// Performs blocking I/O.
     fn load(&self) -> Result<ServerTls, TlsError> {
-        let contents =
-            if self.audience == Audience::Clients { self.files.read_with_optional_ca() } else { self.files.read() };
+        let contents = match &self.own {
+            Some(own) => own.read(None),
+            None if self.audience == Audience::Clients => self.files.read_with_optional_ca(),
+            None => self.files.read(),
+        };
         ServerTls::for_audience(contents?, self.options.clone(), self.audience.clone())
+    }
+
+    /// See [`Files::read_again`]. Performs blocking I/O.
+    fn read_again(&self, in_use: &Contents) -> Result<(Contents, Option<TlsError>), TlsError> {
+        match &self.own {
+            Some(own) => Ok((own.read(Some(in_use))?, None)),
+            None => self.files.read_again(in_use),
+        }
     }
 }
 
@@ -71,7 +87,7 @@ pub(super) fn is_only_for_clients(config: &Config) -> bool {
 }
 
 /// Returns whether each URL's scheme (`http` or `https`) determines whether it uses TLS.
-fn follows_schemes(config: &Config) -> bool {
+pub(super) fn follows_schemes(config: &Config) -> bool {
     config.etcd.as_ref().is_some_and(|etcd| !etcd.is_tls_overridden(config))
 }
 
@@ -83,13 +99,13 @@ pub(super) async fn start(tasks: &Tasks, config: &Config) -> Result<Option<Tls>,
         .as_ref()
         .is_some_and(|etcd| etcd.initial_cluster.members().len() > 1 && etcd.peer_urls.iter().any(|url| url.is_tls));
     for source in Source::all(config) {
-        let files = source.files.clone();
-        let server = tasks.run_disk("certificates", async move { source.load().map_err(io::Error::other) }).await;
+        let loading = source.clone();
+        let server = tasks.run_disk("certificates", async move { loading.load().map_err(io::Error::other) }).await;
         let server = Arc::new(server.map_err(|error| RunError::Tls(error.to_string()))?);
         if has_other_members && server.audience() != Audience::Clients && !server.may_dial() {
             return Err(RunError::Tls(ONE_PEER_CERTIFICATE.into()));
         }
-        tasks.spawn(keep_current(tasks.clone(), server.clone(), files));
+        tasks.spawn(keep_current(tasks.clone(), server.clone(), source));
         servers.push(server);
     }
     let (mut servers, takes_plain) = (servers.into_iter(), config.tls.as_ref().is_some_and(|tls| tls.takes_plain));
@@ -134,15 +150,6 @@ pub(super) async fn follow_members(node: Node, server: Arc<ServerTls>) {
     }
 }
 
-/// Validates the TLS files of a node that has the same certificate for clients and nodes. See [`check_all`].
-///
-/// # Errors
-///
-/// Returns an error if the files would prevent a node from starting.
-pub fn check(config: &TlsConfig) -> Result<Vec<String>, TlsError> {
-    Ok(warnings(&ServerTls::new(config.files.read()?, config.options.clone())?))
-}
-
 /// Validates all TLS files as a node would at startup, and returns any warnings. Performs blocking I/O.
 ///
 /// # Errors
@@ -157,12 +164,6 @@ fn warnings(server: &ServerTls) -> Vec<String> {
     let now = WallClock::System.now();
     let warnings = [server.refusal(UnixTime::since_unix_epoch(now)), server.certificate().warning(now.as_secs())];
     warnings.into_iter().flatten().chain(server.expired_lists(UnixTime::since_unix_epoch(now))).collect()
-}
-
-/// Re-reads the TLS files on a disk thread. See [`Files::read_again`].
-async fn read_again(tasks: &Tasks, files: &Files, in_use: Contents) -> io::Result<(Contents, Option<TlsError>)> {
-    let files = files.clone();
-    tasks.run_disk("certificates", async move { files.read_again(&in_use).map_err(io::Error::other) }).await
 }
 
 /// Tracks which certificate problems have already been logged, to avoid repeating them on every check.
@@ -191,16 +192,22 @@ impl LoggedProblems {
     }
 }
 
-async fn keep_current(tasks: Tasks, server: Arc<ServerTls>, files: Files) {
+async fn keep_current(tasks: Tasks, server: Arc<ServerTls>, source: Source) {
     let (began, mut told) = (Instant::now(), LoggedProblems::default());
     loop {
         let now = WallClock::System.now();
         let mut errors = Vec::new();
         let in_use = server.contents();
         let had_node_ca = in_use.node_authorities.is_some();
-        let reloaded = read_again(&tasks, &files, in_use).await.and_then(|(contents, problem)| {
+        let reading = source.clone();
+        let read = tasks.run_disk("certificates", async move { reading.read_again(&in_use).map_err(io::Error::other) });
+        let reloaded = read.await.and_then(|(contents, problem)| {
             errors.extend(problem.map(|problem| problem.to_string()));
-            server.reload(contents, began.elapsed(), UnixTime::since_unix_epoch(now)).map_err(io::Error::other)
+            let reloaded = match source.own {
+                Some(_) => server.replace(contents),
+                None => server.reload(contents, began.elapsed(), UnixTime::since_unix_epoch(now)),
+            };
+            reloaded.map_err(io::Error::other)
         });
         let certificate = server.certificate();
         match reloaded {
@@ -218,7 +225,8 @@ async fn keep_current(tasks: Tasks, server: Arc<ServerTls>, files: Files) {
             }
         }
         errors.extend(server.refusal(UnixTime::since_unix_epoch(now)));
-        let expired = server.expired_lists(UnixTime::since_unix_epoch(now));
+        let mut expired = server.expired_lists(UnixTime::since_unix_epoch(now));
+        expired.extend(source.own.as_ref().and_then(|_| expiry_warning(&server.contents(), now.as_secs())));
         let warnings: Vec<String> = certificate.warning(now.as_secs()).into_iter().chain(expired.clone()).collect();
         told.tell(&errors, &warnings);
         errors.extend(expired);

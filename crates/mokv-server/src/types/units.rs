@@ -188,6 +188,11 @@ pub(crate) fn parse_host(text: &str) -> Option<&str> {
     text.chars().all(allowed).then_some(text)
 }
 
+/// Returns whether `host` is `localhost` or a loopback address.
+pub(crate) fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.parse().is_ok_and(|address: std::net::IpAddr| address.is_loopback())
+}
+
 /// A gossip encryption key. The key is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EncryptKey(Keyring);

@@ -1,7 +1,6 @@
 //! The URLs in etcd's flags and membership calls.
 
 use std::fmt;
-use std::net::IpAddr;
 use std::str::FromStr;
 
 use super::units::HostPort;
@@ -32,7 +31,7 @@ impl Url {
     }
 
     pub(crate) fn is_loopback(&self) -> bool {
-        self.address.host == "localhost" || self.address.host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+        super::units::is_loopback(&self.address.host)
     }
 }
 

@@ -21,6 +21,9 @@ const TIMEOUT: &str = "10s";
 /// Environment variables for `--tls-dir`, `--cacert`, `--cert` and `--key`.
 const TLS_VARIABLES: [&str; 4] = ["MOKV_TLS_DIR", "MOKV_CLIENT_CACERT", "MOKV_CLIENT_CERT", "MOKV_CLIENT_KEY"];
 
+/// Environment variable for `--cluster-key-file`.
+pub(crate) const CLUSTER_KEY_VARIABLE: &str = "MOKV_CLUSTER_KEY_FILE";
+
 /// Returns `default` if `text` is blank, so that an empty environment variable counts as unset.
 fn given<'a>(text: &'a str, default: &'a str) -> &'a str {
     if text.trim().is_empty() { default } else { text }
@@ -56,6 +59,10 @@ pub(crate) type Login = (String, String);
 /// TLS and authentication options for connecting to a cluster.
 #[derive(Debug, Args)]
 struct TlsArgs {
+    /// Act as root, with the file from mokv cert create-key [env: MOKV_CLUSTER_KEY_FILE]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["tls_dir", "tls_ca", "tls_cert", "tls_key"])]
+    cluster_key_file: Option<PathBuf>,
+
     /// Directory containing tls.crt, tls.key and ca.crt, as created by mokv cert [env: MOKV_TLS_DIR]
     #[arg(long, value_name = "DIR")]
     tls_dir: Option<PathBuf>,
@@ -85,14 +92,14 @@ struct TlsArgs {
 impl TlsArgs {
     /// Returns the TLS files that the options name, or else their environment variables.
     ///
-    /// With `--tls-dir`, all of these variables are ignored. A certificate from the environment would otherwise replace
+    /// With `--tls-dir` or `--cluster-key-file`, all of these variables are ignored. A certificate from the environment would otherwise replace
     /// the one in that directory, and the command would run as the wrong user.
     fn files(&self) -> Result<TlsFiles, Failure> {
         // List every field, so that a new option does not compile until it is handled here and in `pass_to`.
-        let Self { tls_dir, ca, cert, key, user: _, password: _ } = self;
+        let Self { cluster_key_file, tls_dir, ca, cert, key, user: _, password: _ } = self;
         let mut files = [tls_dir, ca, cert, key].map(Clone::clone);
         for (file, variable) in files.iter_mut().zip(TLS_VARIABLES) {
-            if file.is_none() && tls_dir.is_none() {
+            if file.is_none() && tls_dir.is_none() && cluster_key_file.is_none() {
                 *file = env::var_os(variable).map(PathBuf::from);
             }
             if file.as_ref().is_some_and(|file| file.as_os_str().is_empty()) {
@@ -101,6 +108,19 @@ impl TlsArgs {
         }
         let [dir, ca, cert, key] = files;
         Ok(TlsFiles { dir, cert, key, ca, crl: None })
+    }
+
+    /// Returns the cluster key file. Its variable counts only if no other TLS file is given, so that a user's certificate is
+    /// never replaced by root's.
+    fn key_file(&self) -> Result<Option<PathBuf>, Failure> {
+        let file = self.cluster_key_file.clone().or_else(|| env::var_os(CLUSTER_KEY_VARIABLE).map(PathBuf::from));
+        match file {
+            _ if !self.files()?.is_empty() => Ok(None),
+            Some(file) if file.as_os_str().is_empty() => {
+                Err(Failure::usage(format!("{CLUSTER_KEY_VARIABLE} is empty: set it to a path, or unset it")))
+            }
+            file => Ok(file),
+        }
     }
 
     fn user(&self) -> Option<&str> {
@@ -144,8 +164,8 @@ impl ClusterArgs {
 
     /// Returns the TLS configuration and the login credentials. Each is `None` if it is not configured.
     pub(crate) fn credentials(&self) -> Result<(Option<ClientTls>, Option<Login>), Failure> {
-        let (files, is_https) = (self.tls.files()?, self.endpoints.is_https);
-        if files.is_empty() && !is_https {
+        let (files, key_file, is_https) = (self.tls.files()?, self.tls.key_file()?, self.endpoints.is_https);
+        if files.is_empty() && key_file.is_none() && !is_https {
             let Some(user) = self.tls.user() else { return Ok((None, None)) };
             if self.endpoints.is_plain {
                 return Ok((None, Some(self.tls.login(user)?)));
@@ -156,7 +176,11 @@ impl ClusterArgs {
                  If the node has plain-clients, write its address as plain://HOST:PORT"
             )));
         }
-        let tls = if is_https { ClientTls::or_system_roots(files) } else { ClientTls::new(files, NODE_NAME) };
+        let tls = match key_file {
+            Some(key_file) => ClientTls::of_cluster_key(key_file),
+            None if is_https => ClientTls::or_system_roots(files),
+            None => ClientTls::new(files, NODE_NAME),
+        };
         Ok((Some(tls.map_err(Failure::usage)?), self.tls.user().map(|user| self.tls.login(user)).transpose()?))
     }
 
@@ -165,7 +189,8 @@ impl ClusterArgs {
         let Self { endpoints, timeout, tls } = self;
         child.env("MOKV_ENDPOINTS", endpoints.to_string()).env("MOKV_TIMEOUT", format!("{}ms", timeout.as_millis()));
         let TlsFiles { dir, ca, cert, key, crl: _ } = tls.files()?;
-        for (variable, file) in TLS_VARIABLES.into_iter().zip([dir, ca, cert, key]) {
+        let files = TLS_VARIABLES.into_iter().zip([dir, ca, cert, key]);
+        for (variable, file) in files.chain([(CLUSTER_KEY_VARIABLE, tls.key_file()?)]) {
             match file {
                 Some(file) => child.env(variable, file),
                 None => child.env_remove(variable),
@@ -180,10 +205,16 @@ impl ClusterArgs {
 
     /// Returns the connection flags and their values, for use in a command suggested to the user. Omits the password.
     pub(crate) fn options(&self) -> Vec<(&'static str, String)> {
-        let TlsArgs { tls_dir, ca, cert, key, user: _, password: _ } = &self.tls;
+        let TlsArgs { cluster_key_file, tls_dir, ca, cert, key, user: _, password: _ } = &self.tls;
         let is_implied = |endpoints: &String| endpoints == ENDPOINTS && env::var_os("MOKV_ENDPOINTS").is_none();
         let endpoints = Some(self.endpoints.to_string()).filter(|endpoints| !is_implied(endpoints));
-        let files = [("--tls-dir", tls_dir), ("--cacert", ca), ("--cert", cert), ("--key", key)];
+        let files = [
+            ("--cluster-key-file", cluster_key_file),
+            ("--tls-dir", tls_dir),
+            ("--cacert", ca),
+            ("--cert", cert),
+            ("--key", key),
+        ];
         let files = files.map(|(flag, file)| (flag, file.as_ref().map(|file| file.display().to_string())));
         let user = self.tls.user().filter(|user| env::var("MOKV_USER").as_deref() != Ok(user));
         let user = user.and_then(|user| user.split(':').next()).map(str::to_owned);

@@ -1,4 +1,4 @@
-//! The `mokv cert` command, which creates and inspects CA, node and client certificates.
+//! The `mokv cert` command, which creates cluster keys, and creates and inspects certificates.
 
 use std::fs;
 use std::io::{self, Write};
@@ -6,31 +6,32 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use clap::{Args, Subcommand};
-use mokv_tls::create::{Authority, Created, unused_name};
-use mokv_tls::{Certificate, Files, NODE_NAME};
+use clap::{Args, Subcommand, ValueEnum};
+use mokv_tls::create::{Authority, Created, Life, gossip_key, unused_name};
+use mokv_tls::{Certificate, ClusterKey, Files, NODE_NAME, RotationStep};
 use serde::Serialize;
 
+use crate::args::cluster::CLUSTER_KEY_VARIABLE;
 use crate::atomic_file::{AtomicFile, write_failure};
 use crate::exit::Failure;
 use crate::output::{self, TableFormat, TableOutput, note};
 
-/// Length of the gossip encryption key in bytes.
-const GOSSIP_KEY_BYTES: usize = 32;
-
 const EXAMPLES: &str = "\
 Examples:
-  mokv cert create-ca                              create certs/ca.crt and the secret signing key certs/ca.key
-  mokv cert create-node node-0 10.0.0.1 db-0.lan   create certs/node-0, the --tls-dir for node-0
-  mokv cert create-client app                      create certs/app, the --tls-dir for the user app
+  mokv cert create-key mokv.key                    create the --cluster-key-file for all nodes
+  mokv cert create-client app --cluster-key-file mokv.key
+                                                   create certs/app, the --tls-dir for the user app
   mokv cert show certs/app/tls.crt
   mokv cert show 10.0.0.1:8400                     show a running node's certificate
 
+To keep the signing key off the nodes, use a CA instead of a cluster key:
+  mokv cert create-ca                              create certs/ca.crt and the secret signing key certs/ca.key
+  mokv cert create-node node-0 10.0.0.1 db-0.lan   create certs/node-0, the --tls-dir for node-0
+  mokv cert create-client app
+
 To renew a certificate, create it again. Nodes reload changed files automatically.";
 
-/// Create and inspect TLS certificates
+/// Create a cluster key, and create and inspect TLS certificates
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct CertArgs {
@@ -40,6 +41,21 @@ pub(crate) struct CertArgs {
 
 #[derive(Debug, Subcommand)]
 enum CertCommand {
+    /// Create the one file that secures a cluster
+    CreateKey {
+        /// The file to create. It holds a CA, its signing key and a gossip key, and gives root access to the cluster
+        file: PathBuf,
+    },
+    /// Take one of the three steps that replace the key in a cluster key file
+    ///
+    /// After each step, copy the file to every node and wait 10 s. The nodes need no restart.
+    RotateKey {
+        /// The cluster key file
+        file: PathBuf,
+
+        /// The step to take
+        step: Step,
+    },
     /// Create the certificate authority (CA) for a cluster
     CreateCa {
         /// Name of the certificate authority
@@ -75,6 +91,10 @@ enum CertCommand {
         /// Name of the user
         user: String,
 
+        /// Sign with this cluster key file instead of the CA in --dir
+        #[arg(long, env = CLUSTER_KEY_VARIABLE, value_name = "FILE")]
+        cluster_key_file: Option<PathBuf>,
+
         #[command(flatten)]
         place: CaDir,
     },
@@ -89,6 +109,16 @@ enum CertCommand {
     },
 }
 
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Step {
+    /// Add a new key, which the nodes accept but do not use yet
+    Trust,
+    /// Make the nodes use the new key
+    Use,
+    /// Remove the old key. Certificates that it signed stop working
+    Drop,
+}
+
 /// The `--dir` option, which gives the location of the CA files.
 #[derive(Debug, Args)]
 struct CaDir {
@@ -100,6 +130,8 @@ struct CaDir {
 impl CertArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         match self.command {
+            CertCommand::CreateKey { file } => create_key(&file),
+            CertCommand::RotateKey { file, step } => rotate_key(&file, step),
             CertCommand::CreateCa { name, next, place } => {
                 create_authority(&place.dir, &name, next)?;
                 let dir = place.dir.display();
@@ -113,8 +145,11 @@ impl CertArgs {
                 note(format_args!("start {name} with --tls-dir {}", dir.display()));
                 Ok(())
             }
-            CertCommand::CreateClient { user, place } => {
-                let dir = create_client(&place.dir, &user)?;
+            CertCommand::CreateClient { user, cluster_key_file, place } => {
+                let dir = match cluster_key_file {
+                    Some(file) => create_client_of_key(&file, &place.dir, &user)?,
+                    None => create_client(&place.dir, &user)?,
+                };
                 note(format_args!("export MOKV_TLS_DIR={}", dir.display()));
                 Ok(())
             }
@@ -125,6 +160,50 @@ impl CertArgs {
 
 fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+fn create_key(path: &Path) -> Result<(), Failure> {
+    let (text, file) = (ClusterKey::generate(now()).map_err(Failure::error)?.to_text(), path.display());
+    let written = AtomicFile::open(path, 0o600).and_then(|mut file| {
+        file.write_all(text.as_bytes())?;
+        file.create_new()
+    });
+    written.map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => {
+            Failure::error(format!("{file} already exists. To replace a cluster's key, use `mokv cert rotate-key`"))
+        }
+        _ => write_failure(path, &error),
+    })?;
+    note(format_args!("copy {file} to every node, and set cluster-key-file. Keep it private: it gives root access"));
+    Ok(())
+}
+
+fn rotate_key(path: &Path, step: Step) -> Result<(), Failure> {
+    let (step, then) = match step {
+        Step::Trust => {
+            (RotationStep::Trust, ". Then give each client a new directory from create-client, and take the step `use`")
+        }
+        Step::Use => (RotationStep::Use, ". Then take the step `drop`"),
+        Step::Drop => (RotationStep::Drop, ". The old key then no longer works"),
+    };
+    let key = ClusterKey::read(path).and_then(|key| key.rotate(step, now())).map_err(Failure::error)?;
+    // Keep the owner and the mode, because a node that runs as another user may read this very file.
+    let written = fs::canonicalize(path).and_then(|path| {
+        let (before, mut file) = (fs::metadata(&path)?, AtomicFile::open(&path, 0o600)?);
+        file.write_all(key.to_text().as_bytes())?;
+        file.share_like(&before)?;
+        file.replace()
+    });
+    written.map_err(|error| write_failure(path, &error))?;
+    note(format_args!("copy {} to every node, and wait 10 s{then}", path.display()));
+    Ok(())
+}
+
+/// Creates a TLS directory for `user` from a cluster key file, and returns its path.
+fn create_client_of_key(key_file: &Path, dir: &Path, user: &str) -> Result<PathBuf, Failure> {
+    let key = ClusterKey::read(key_file).map_err(Failure::error)?;
+    let made = key.client(user, now(), Life::Year).map_err(Failure::error)?;
+    folder(dir, user, Owner::User, &made, &key.authorities())
 }
 
 /// Creates a certificate authority in `dir`. Also creates a gossip encryption key if none exists.
@@ -148,7 +227,7 @@ pub(crate) fn create_authority(dir: &Path, name: &str, is_next: bool) -> Result<
     write(&cert, &format!("{}{former}", made.cert), false)?;
     let gossip = dir.join("gossip.key");
     if !gossip.exists() {
-        write(&gossip, &STANDARD.encode(rand::random::<[u8; GOSSIP_KEY_BYTES]>()), true)?;
+        write(&gossip, &gossip_key().map_err(Failure::error)?, true)?;
     }
     Ok(())
 }
@@ -156,8 +235,9 @@ pub(crate) fn create_authority(dir: &Path, name: &str, is_next: bool) -> Result<
 /// Creates a node's TLS directory and returns its path. The directory contains the node's certificate and key, the CA
 /// certificate and the gossip key.
 pub(crate) fn create_node(dir: &Path, name: &str, hosts: &[String], node_name: &str) -> Result<PathBuf, Failure> {
-    let made = authority(dir)?.node(name, hosts, node_name, now()).map_err(Failure::error)?;
-    let own = folder(dir, name, Owner::Node, &made)?;
+    let (authority, authorities) = authority(dir)?;
+    let made = authority.node(name, hosts, node_name, now()).map_err(Failure::error)?;
+    let own = folder(dir, name, Owner::Node, &made, &authorities)?;
     let gossip = dir.join("gossip.key");
     if let Ok(key) = fs::read_to_string(gossip) {
         write(&own.join("gossip.key"), &key, true)?;
@@ -167,21 +247,24 @@ pub(crate) fn create_node(dir: &Path, name: &str, hosts: &[String], node_name: &
 
 /// Creates a TLS directory with a client certificate for `user` and returns its path.
 pub(crate) fn create_client(dir: &Path, user: &str) -> Result<PathBuf, Failure> {
-    let made = authority(dir)?.client(user, now()).map_err(Failure::error)?;
-    folder(dir, user, Owner::User, &made)
+    let (authority, authorities) = authority(dir)?;
+    let made = authority.client(user, now()).map_err(Failure::error)?;
+    folder(dir, user, Owner::User, &made, &authorities)
 }
 
-fn authority(dir: &Path) -> Result<Authority, Failure> {
+/// Returns the CA in `dir` that signs, and the certificates of all CAs there.
+fn authority(dir: &Path) -> Result<(Authority, String), Failure> {
     let read = |name: &str| {
         let path = dir.join(name);
         fs::read_to_string(&path).map_err(|error| {
             Failure::error(format!(
-                "{}: {error}. Create a CA with `mokv cert create-ca`, or use --dir to point to an existing one",
+                "{}: {error}. Create a CA with `mokv cert create-ca`, or use --dir to point to an existing one. For a client of a cluster with a key file, use --cluster-key-file",
                 path.display()
             ))
         })
     };
-    Authority::read(&read("ca.crt")?, &read("ca.key")?).map_err(Failure::error)
+    let authorities = read("ca.crt")?;
+    Ok((Authority::read(&authorities, &read("ca.key")?).map_err(Failure::error)?, authorities))
 }
 
 /// Whether a certificate directory belongs to a node or a user. Nodes have full access, while users are limited by
@@ -196,7 +279,7 @@ enum Owner {
 ///
 /// Fails if a user certificate would be replaced by a node certificate, or vice versa. Programs that use the directory
 /// would otherwise silently gain or lose full access.
-fn folder(dir: &Path, name: &str, owner: Owner, made: &Created) -> Result<PathBuf, Failure> {
+fn folder(dir: &Path, name: &str, owner: Owner, made: &Created, authorities: &str) -> Result<PathBuf, Failure> {
     if name.is_empty() || name.starts_with('.') || name.contains('/') {
         return Err(Failure::usage(format!("{name:?} is not a valid directory name")));
     }
@@ -219,8 +302,7 @@ fn folder(dir: &Path, name: &str, owner: Owner, made: &Created) -> Result<PathBu
     make_folder(&own)?;
     write(&own.join("tls.key"), &made.key, true)?;
     write(&own.join("tls.crt"), &made.cert, false)?;
-    let authorities = fs::read_to_string(dir.join("ca.crt")).map_err(Failure::error)?;
-    write(&own.join("ca.crt"), &authorities, false)?;
+    write(&own.join("ca.crt"), authorities, false)?;
     Ok(own)
 }
 

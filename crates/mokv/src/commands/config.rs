@@ -5,7 +5,7 @@ use std::{fmt, fs, io};
 
 use clap::Args;
 use mokv_server::server::config::{Config, Effective, KeySource};
-use mokv_server::server::{check_all_tls, gossip_key};
+use mokv_server::server::{RunError, check_all_tls, check_protection};
 use serde::Serialize;
 
 use crate::commands::serve::NodeArgs;
@@ -75,7 +75,11 @@ async fn check_files(config: &Config) -> Result<(), Failure> {
     }
     let warnings = check_all_tls(config).map_err(|error| refused(&error))?;
     warnings.iter().for_each(|warning| note(format_args!("warning: {warning}")));
-    gossip_key(config).await.map_err(|error| refused(&error))?;
+    let insecure = check_protection(config).await.map_err(|error| match error {
+        RunError::Unprotected(reason) => Failure::usage(reason),
+        error => refused(&error),
+    })?;
+    insecure.iter().for_each(|how| note(format_args!("insecure: {how}")));
     Ok(())
 }
 
@@ -87,7 +91,8 @@ fn out_of_reach(config: &Config) -> Option<(PathBuf, io::Error)> {
         config.encrypt_key.iter().filter_map(|key| if let KeySource::File(path) = key { Some(path) } else { None });
     // Check only the audit log's parent directory, because the node creates the file itself.
     let audit_dir = config.audit_log.iter().filter_map(|log| log.parent()).filter(|dir| !dir.as_os_str().is_empty());
-    let named: Vec<&Path> = tls.flatten().chain(key).map(PathBuf::as_path).chain(audit_dir).collect();
+    let secrets = config.tls.iter().flat_map(|tls| &tls.cluster_key_file).chain(&config.backup_secrets);
+    let named: Vec<&Path> = tls.flatten().chain(key).chain(secrets).map(PathBuf::as_path).chain(audit_dir).collect();
     let missing = named.iter().find_map(|path| Some((path.to_path_buf(), fs::metadata(path).err()?)));
     let secret = config.tls.iter().filter_map(|tls| tls.files.dir.as_ref()).map(|dir| dir.join("tls.key"));
     missing.or_else(|| {

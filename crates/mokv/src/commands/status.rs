@@ -75,6 +75,7 @@ impl StatusArgs {
                 if !reasons.is_empty() {
                     output::text(&format!("\n{reasons}"))?;
                 }
+                insecure(&reports).iter().for_each(|line| output::note(format_args!("{line}")));
             }
         }
         if let Some((one, other)) = divergence(&reports) {
@@ -231,6 +232,15 @@ fn take_reasons(rows: &mut [[String; 11]], width: Option<usize>) -> String {
     reasons
 }
 
+/// Returns a line for each way in which nodes are open to other machines.
+fn insecure(reports: &[Report]) -> Vec<String> {
+    let mut nodes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for status in reports.iter().filter_map(|report| report.status.as_ref().ok()) {
+        status.insecure.split_terminator("; ").for_each(|how| nodes.entry(how).or_default().push(&status.name));
+    }
+    nodes.iter().map(|(how, names)| format!("insecure ({}): {how}", names.join(", "))).collect()
+}
+
 /// Returns the names of two nodes whose data differs even though they have applied the same log entries.
 fn divergence(reports: &[Report]) -> Option<(&str, &str)> {
     let mut seen: BTreeMap<(&str, u64), (&str, &str)> = BTreeMap::new();
@@ -283,6 +293,8 @@ struct Status<'a> {
     disk_full: bool,
     #[serde(skip_serializing_if = "str::is_empty")]
     warning: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    insecure: &'a str,
 }
 
 impl<'a> From<&'a Report> for Entry<'a> {
@@ -321,6 +333,7 @@ impl<'a> From<&'a StatusResponse> for Status<'a> {
             not_ready_reason: &status.not_ready_reason,
             disk_full: status.disk_full,
             warning: &status.warning,
+            insecure: &status.insecure,
         }
     }
 }

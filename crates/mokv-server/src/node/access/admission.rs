@@ -15,8 +15,7 @@ use crate::node::options::ClientCert;
 use crate::store::access::{Needs, Principal};
 use crate::types::error::RequestError;
 
-const PLAIN_REFUSED: &str =
-    "this node accepts only TLS connections: set --tls-dir, or run the node with tls-mode prefer while clients migrate";
+const PLAIN_REFUSED: &str = "this node accepts only TLS connections: set --tls-dir or --cluster-key-file, or run the node with tls-mode prefer while clients migrate";
 const ONLY_FOR_NODES: &str = "this TLS server name is only for calls between nodes: connect with the node's host name";
 const ONLY_FOR_CLIENTS: &str = "this is a client URL: calls between nodes go to the peer URL";
 

@@ -1,7 +1,7 @@
 //! Detects cluster problems from the reports of all nodes. This module does no I/O.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mokv_proto::inspect::finding::Severity;
@@ -121,6 +121,7 @@ pub fn findings(view: &View<'_>) -> Vec<Finding> {
     found.extend(no_redundancy(view));
     found.extend(crowded_zone(view));
     found.extend(missing_zones(view));
+    found.extend(insecure(view));
     found.extend(different_leases(view));
     found.extend(different_states(view));
     found.extend(redis_time_ahead(view));
@@ -370,6 +371,16 @@ fn missing_zones(view: &View<'_>) -> Option<Finding> {
         names(without.clone())
     );
     Some(finding("zone_missing", Severity::Info, summary).on(without))
+}
+
+/// Reports the nodes that are open to other machines. An operator has chosen that, so this is only information.
+fn insecure(view: &View<'_>) -> Option<Finding> {
+    let open: Vec<_> = view.answering().filter(|node| !node.insecure.is_empty()).collect();
+    let ways: BTreeSet<_> = open.iter().flat_map(|node| node.insecure.split("; ")).map(str::to_owned).collect();
+    let summary = format!("The cluster is insecure, because of the settings of {}", names(open.clone()));
+    let found = finding("insecure", Severity::Info, summary).because(ways);
+    (!open.is_empty())
+        .then(|| found.because(["docs/security.md shows how to secure a running cluster".into()]).on(open))
 }
 
 /// Reports voters whose `read-lease` settings differ. A voter does not support a lease that is longer than its own.

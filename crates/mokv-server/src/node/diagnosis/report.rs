@@ -187,6 +187,7 @@ impl Node {
             ready: not_ready_reason.is_empty(),
             not_ready_reason,
             warning: status.warning.unwrap_or_default(),
+            insecure: status.insecure.unwrap_or_default(),
             applied_index: status.applied_index,
             state_hash: status.state_hash,
             revision: status.revision,

@@ -38,9 +38,24 @@ const VARIABLES_OF_THOSE_IT_RUNS: &[&str] = &[
     "MOKV_PULL_REVISION",
 ];
 
-/// Settings for which an empty value in a flag or config file is an error. Without this check, an unset shell variable
-/// could make a node start in the wrong directory or gossip unencrypted.
-const NEVER_EMPTY: &[&str] = &["data-dir", "encrypt-key", "encrypt-key-file"];
+/// Beginnings of the names of the settings for which an empty value is an error. An unset shell variable could otherwise
+/// turn off a protection or the backup, or make a node start in the wrong directory.
+const NEVER_EMPTY: &[&str] = &[
+    "data-dir",
+    "bootstrap-nodes",
+    "cluster-key-file",
+    "encrypt-key",
+    "tls-",
+    "metrics-tls",
+    "standalone",
+    "auth",
+    "audit-",
+    "backup-",
+    "restore-from",
+];
+
+/// The settings whose environment variables the client commands read too.
+const SHARED_WITH_COMMANDS: [&str; 2] = ["tls-dir", "cluster-key-file"];
 
 /// Minimum Jaro-Winkler similarity for a name to appear in a "did you mean" suggestion.
 const NEAR: f64 = 0.75;
@@ -74,7 +89,7 @@ impl Layer {
     /// for the settings in `NEVER_EMPTY`.
     pub(super) fn insert(&mut self, setting: &'static Setting, text: String, place: String) {
         let text = if text.trim().is_empty() { String::new() } else { text };
-        if !text.is_empty() || NEVER_EMPTY.contains(&setting.name) {
+        if !text.is_empty() || NEVER_EMPTY.iter().any(|name| setting.name.starts_with(name)) {
             self.values.insert(setting.name, Value { text, place });
         }
     }
@@ -158,7 +173,7 @@ impl Layer {
     pub fn from_env(variables: impl IntoIterator<Item = (String, String)>) -> Result<Self, ConfigError> {
         let mut layer = Self::default();
         for (name, text) in variables {
-            let passed_over = text.trim().is_empty()
+            let passed_over = (text.trim().is_empty() && Setting::of_variable(&name).is_none())
                 || VARIABLES_OF_THE_COMMAND_LINE.contains(&name.as_str())
                 || VARIABLES_OF_THOSE_IT_RUNS.contains(&name.as_str())
                 || is_service_link(&name, &text);
@@ -195,6 +210,24 @@ impl Layer {
     pub fn from_yaml(text: &str, file: &str) -> Result<Self, ConfigError> {
         YamlReader { events: Parser::new_from_str(text), file }.read()
     }
+}
+
+/// Returns `layers` without `MOKV_TLS_DIR` and `MOKV_CLUSTER_KEY_FILE` if a flag or the config file gives the node its
+/// certificate. Operators export these variables for the client commands, and may start a node from the same shell.
+pub(super) fn without_variables_of_commands(layers: &[Layer]) -> Vec<Layer> {
+    let is_variable = |value: &Value| value.place.starts_with("MOKV_");
+    let has_own = |name| layers.iter().any(|layer| layer.get(name).is_some_and(|value| !is_variable(value)));
+    let is_replaced = |name: &str| {
+        // `tls-dir` can still supply the CA and the gossip key beside `tls-cert-file`.
+        SHARED_WITH_COMMANDS.into_iter().any(has_own) || (name == "cluster-key-file" && has_own("tls-cert-file"))
+    };
+    let mut layers = layers.to_vec();
+    for layer in &mut layers {
+        layer
+            .values
+            .retain(|name, value| !(SHARED_WITH_COMMANDS.contains(name) && is_variable(value) && is_replaced(name)));
+    }
+    layers
 }
 
 /// Returns true if the variable looks like one that Kubernetes injects for a Service (`enableServiceLinks`).

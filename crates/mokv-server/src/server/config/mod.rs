@@ -54,6 +54,9 @@ const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Minimum interval between backup uploads. More frequent uploads would add cost without a real benefit.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
+/// Minimum backup retention period. A shorter value is a mistake, such as `0` for "for ever" or `6m` for six months.
+const BACKUP_KEEP_MIN: Duration = Duration::from_secs(3600);
+
 /// Maximum backup retention period. To keep a backup for longer, copy it elsewhere.
 const BACKUP_KEEP_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
@@ -124,6 +127,10 @@ pub struct Config {
     pub failed_grace: Option<Duration>,
     /// Source of the gossip encryption key, if one is configured explicitly.
     pub encrypt_key: Option<KeySource>,
+    /// Whether the node may start although it is open to other machines.
+    pub insecure: bool,
+    /// Whether `clients` allows plaintext because of etcd's `http` URLs, and not because of `plain-clients`.
+    pub(in crate::server) is_plain_by_scheme: bool,
     /// TLS settings, or `None` if TLS is disabled.
     pub tls: Option<TlsConfig>,
     /// TLS settings for calls between nodes, or `None` if `tls` applies to them.
@@ -306,7 +313,7 @@ impl Config {
     ///
     /// Returns a [`ConfigError`] if a setting is missing, is invalid or conflicts with another setting.
     pub fn from_layers(layers: &[Layer], host: &Host) -> Result<Self, ConfigError> {
-        let defaults = Layer::defaults();
+        let (layers, defaults) = (&layer::without_variables_of_commands(layers), Layer::defaults());
         let settings = Layers { layers, defaults: &defaults };
 
         let addresses = Addresses::read(&settings)?;
@@ -323,7 +330,7 @@ impl Config {
         let memory = memory_plan(&settings, memory_budget)?;
         let security = Security::read(&settings)?;
         let warnings = layers.iter().flat_map(Layer::warnings).cloned();
-        let warnings = warnings.chain(memory_warning(&memory, memory_budget)).chain(security.warning()).collect();
+        let warnings = warnings.chain(memory_warning(&memory, memory_budget)).collect();
         let mut config = Self {
             data_dir: data_dir(&settings, host, &node_name)?,
             node_name,
@@ -349,9 +356,11 @@ impl Config {
             voter,
             zone: settings.optional("zone", zone)?,
             leader_zone: settings.optional("leader-zone", zone)?,
-            failed_grace: Some(settings.duration_up_to(FAILED_GRACE_MAX, "remove-failed-after", Duration::ZERO)?)
+            failed_grace: Some(settings.period("remove-failed-after", Duration::ZERO, FAILED_GRACE_MAX)?)
                 .filter(|grace| !grace.is_zero()),
             encrypt_key: encrypt_key(&settings)?,
+            insecure: settings.required("insecure", parse_bool)?,
+            is_plain_by_scheme: security.is_plain_by_scheme,
             auth: security.auth,
             metrics_tls: security.metrics_tls,
             audit_log: settings.optional("audit-log", |text| Ok(PathBuf::from(text)))?,
@@ -371,7 +380,7 @@ impl Config {
             heartbeat_interval: settings.short_duration("heartbeat-interval", HEARTBEAT_INTERVAL_MIN)?,
             election_timeout_min: settings.short_duration("election-timeout-min", Duration::ZERO)?,
             election_timeout_max: settings.short_duration("election-timeout-max", Duration::ZERO)?,
-            has_own_timing: has_own_timing(layers),
+            has_own_timing: has_own_timing(&settings),
             lease_reads: settings.required("lease-reads", parse_bool)?,
             read_lease,
             leases_all_reads: settings.required("read-lease-reads", |text| leases_all_reads(text, read_lease))?,
@@ -403,6 +412,7 @@ impl Config {
     /// Returns the effective value and source of every setting. `layers` must be the layers that this configuration was
     /// built from.
     pub fn settings(&self, layers: &[Layer]) -> Vec<Effective> {
+        let layers = layer::without_variables_of_commands(layers);
         let settings = SETTINGS.iter().map(|setting| {
             let name = setting.name;
             let given = layers.iter().find_map(|layer| layer.get(name));
@@ -461,9 +471,19 @@ impl Config {
         }
         if self.standalone && (!self.retry_join.is_empty() || matches!(self.mode, Mode::Expect(_))) {
             let reason = "this node accepts no peers, because it is standalone or has no certificates for them. A \
-                          cluster needs TLS between its nodes: set tls-dir or the tls-peer- settings";
+                          cluster needs TLS between its nodes: set cluster-key-file, tls-dir or the tls-peer- settings";
             let setting = if self.retry_join.is_empty() { "bootstrap-expect" } else { "retry-join" };
             return Err(settings.invalid(setting, reason.into()));
+        }
+        let has_backup = self.backup_to.is_some() || self.restore_from.is_some();
+        let of_backup = ["backup-secrets", "backup-interval", "backup-keep"];
+        if let Some(name) = of_backup.iter().find(|name| !has_backup && settings.is_given(name)) {
+            return Err(settings.invalid(name, "there is no backup: also set backup-to".into()));
+        }
+        if self.audit_writes && self.audit_log.is_none() && self.log_level.trim().eq_ignore_ascii_case("off") {
+            return Err(
+                settings.invalid("audit-writes", "log-level is off, so nothing is recorded: set audit-log".into())
+            );
         }
         let lacks_peer_tls = |etcd: &EtcdMember| {
             !etcd.options(self).has_peer_certificate && etcd.peer_listeners(self).iter().any(|url| url.is_tls)
@@ -529,14 +549,14 @@ fn memory_warning(memory: &MemoryPlan, budget: Option<u64>) -> Option<String> {
 fn backup_options(settings: &Layers<'_>) -> Result<BackupOptions, ConfigError> {
     Ok(BackupOptions {
         interval: settings.duration("backup-interval", BACKUP_INTERVAL_MIN)?,
-        keep: settings.duration_up_to(BACKUP_KEEP_MAX, "backup-keep", Duration::ZERO)?,
+        keep: settings.period("backup-keep", BACKUP_KEEP_MIN, BACKUP_KEEP_MAX)?,
     })
 }
 
 /// Returns whether the operator has set any of Raft's timings.
-fn has_own_timing(layers: &[Layer]) -> bool {
+fn has_own_timing(settings: &Layers<'_>) -> bool {
     let timings = ["heartbeat-interval", "election-timeout-min", "election-timeout-max"];
-    timings.iter().any(|name| layers.iter().any(|layer| layer.get(name).is_some()))
+    timings.iter().any(|name| settings.is_given(name))
 }
 
 fn data_dir(settings: &Layers<'_>, host: &Host, node_name: &str) -> Result<PathBuf, ConfigError> {
@@ -660,7 +680,7 @@ fn master_names(text: &str) -> Result<Vec<String>, String> {
     if names.is_empty() { Err("expected at least one name, such as mymaster".into()) } else { Ok(names) }
 }
 
-fn is_wildcard(host: &str) -> bool {
+pub(super) fn is_wildcard(host: &str) -> bool {
     host.is_empty() || host.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified())
 }
 
@@ -688,6 +708,11 @@ struct Layers<'a> {
 impl Layers<'_> {
     fn get(&self, name: &str) -> Option<&layer::Value> {
         self.layers.iter().chain([self.defaults]).find_map(|layer| layer.get(name))
+    }
+
+    /// Returns whether the operator has set this setting.
+    fn is_given(&self, name: &str) -> bool {
+        self.layers.iter().any(|layer| layer.get(name).is_some())
     }
 
     fn optional<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, ConfigError> {
@@ -725,6 +750,18 @@ impl Layers<'_> {
             Err(_) => Ok(()),
         })?;
         self.duration(name, min)
+    }
+
+    /// Parses a duration that is usually minutes or days long. It must include a unit, unless it is 0, because a bare `30`
+    /// would mean seconds.
+    fn period(&self, name: &str, min: Duration, max: Duration) -> Result<Duration, ConfigError> {
+        self.required(name, |text| match text.trim().parse::<f64>() {
+            Ok(number) if number > 0.0 => {
+                Err(format!("{text:?} has no unit: write {0}d, {0}h, {0}m or {0}s", text.trim()))
+            }
+            _ => Ok(()),
+        })?;
+        self.duration_up_to(max, name, min)
     }
 
     fn size(&self, name: &str, min: u64, max: u64) -> Result<u64, ConfigError> {

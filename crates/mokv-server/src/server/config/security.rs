@@ -4,24 +4,59 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use mokv_tls::{Files, ServerTlsOptions};
 
 use super::layer::split_list;
-use super::{ConfigError, HostPort, Layers, layer};
+use super::{ConfigError, HostPort, Layers};
 use crate::node::{ClientCert, ClientPolicy, PlainClients};
 use crate::types::units::{self, parse_bool};
+
+const NO_TLS: &str = "no TLS certificates are configured: set cluster-key-file or tls-dir";
+
+/// The settings that `cluster-key-file` replaces.
+const REPLACED_BY_CLUSTER_KEY: [&str; 13] = [
+    "tls-dir",
+    "tls-cert-file",
+    "tls-key-file",
+    "tls-ca-file",
+    "tls-crl-file",
+    "tls-node-name",
+    "tls-peer-hosts",
+    "tls-peer-cert-file",
+    "tls-peer-key-file",
+    "tls-peer-ca-file",
+    "tls-peer-crl-file",
+    "encrypt-key",
+    "encrypt-key-file",
+];
 
 /// The TLS settings of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsConfig {
-    /// Paths of the certificate and key files.
+    /// Paths of the certificate and key files. Empty if the node issues its own certificate.
     pub files: Files,
+    /// Path of the cluster key file, from which the node issues its own certificate.
+    pub cluster_key_file: Option<PathBuf>,
+    /// Further hosts that the node's own certificate is valid for.
+    pub names: Vec<String>,
     /// Whether the server accepts plaintext connections as well as TLS (`tls-mode: prefer`). Plaintext clients are
     /// served as if TLS were disabled.
     pub takes_plain: bool,
     /// Options for verifying the certificates of other nodes.
     pub options: ServerTlsOptions,
+}
+
+impl TlsConfig {
+    fn is_on(&self) -> bool {
+        !self.files.is_empty() || self.cluster_key_file.is_some()
+    }
+
+    /// Returns whether the node can verify certificates.
+    pub(super) fn has_ca(&self) -> bool {
+        self.files.dir.is_some() || self.files.ca.is_some() || self.cluster_key_file.is_some()
+    }
 }
 
 /// The TLS settings for calls between nodes, if they differ from those for clients.
@@ -46,7 +81,7 @@ pub(super) struct Security {
     pub(super) auth: bool,
     pub(super) metrics_tls: bool,
     /// True if plaintext access comes from `http` client URLs rather than from the `plain-clients` setting.
-    is_plain_by_scheme: bool,
+    pub(super) is_plain_by_scheme: bool,
 }
 
 impl Security {
@@ -56,15 +91,15 @@ impl Security {
         let tls = tls(settings)?;
         // A node with etcd's flags and no TLS accepts plaintext clients, and lets them log in. They cannot bypass
         // permissions by sending Raft messages to the client port, because Raft has its own port on such a node.
-        let is_plain_by_scheme = has_peer_port && tls.files.is_empty() && plain == PlainClients::None;
+        let is_plain_by_scheme = has_peer_port && !tls.is_on() && plain == PlainClients::None;
         let clients = clients(settings, if is_plain_by_scheme { PlainClients::All } else { plain })?;
         let peer_tls = peer_tls(settings, &tls)?;
-        let has_no_ca = tls.files.dir.is_none() && tls.files.ca.is_none();
+        let has_no_ca = !tls.has_ca();
         // Without a CA, no other node could be verified.
         let has_no_node_ca = peer_tls.is_none() && has_no_ca;
         let is_open = clients.plain == PlainClients::All || clients.certificate == ClientCert::Optional;
         let security = Self {
-            tls: Some(tls).filter(|tls| !tls.files.is_empty()),
+            tls: Some(tls).filter(TlsConfig::is_on),
             standalone: settings.required("standalone", parse_bool)? || (has_no_node_ca && is_open && !has_peer_port),
             is_plain_by_scheme,
             auth: settings.required("auth", parse_bool)?,
@@ -85,7 +120,6 @@ impl Security {
         let (is_migrating, is_plain) =
             (self.tls.as_ref().is_some_and(|tls| tls.takes_plain), clients.plain == PlainClients::All);
         let is_usual = !has_peer_tls && !self.standalone;
-        let no_tls = "no TLS certificates are configured: set tls-dir";
         let conflicts = [
             (
                 has_tls && has_no_ca && clients.certificate != ClientCert::Optional,
@@ -93,13 +127,13 @@ impl Security {
                 "this file is required for TLS: set its path, or set tls-dir. To serve clients without a certificate, set \
                  tls-client-cert to optional",
             ),
-            (!has_tls && clients.certificate != ClientCert::OrPassword, "tls-client-cert", no_tls),
+            (!has_tls && clients.certificate != ClientCert::OrPassword, "tls-client-cert", NO_TLS),
             (
                 !has_tls && matches!(clients.plain, PlainClients::Loopback | PlainClients::Listed),
                 "plain-clients",
-                no_tls,
+                NO_TLS,
             ),
-            (!has_tls && self.metrics_tls, "metrics-tls", no_tls),
+            (!has_tls && self.metrics_tls, "metrics-tls", NO_TLS),
             (
                 is_plain && clients.certificate == ClientCert::Require,
                 "tls-client-cert",
@@ -130,15 +164,10 @@ impl Security {
             (
                 self.auth && (!has_tls || is_migrating),
                 "auth",
-                "permissions need TLS for all connections: set tls-dir, and set tls-mode to require",
+                "permissions need TLS for all connections: set cluster-key-file or tls-dir, and set tls-mode to require",
             ),
         ];
         conflicts.into_iter().find_map(|(applies, setting, reason)| applies.then_some((setting, reason)))
-    }
-
-    pub(super) fn warning(&self) -> Option<String> {
-        let warning = "plain-clients is all, so anyone who can read the network traffic can read passwords and data";
-        (self.clients.plain == PlainClients::All && !self.is_plain_by_scheme).then(|| warning.to_owned())
     }
 }
 
@@ -211,7 +240,7 @@ fn tls(settings: &Layers<'_>) -> Result<TlsConfig, ConfigError> {
                 Err(format!("{text:?} is not a valid hostname"))
             }
         })?,
-        expiry_grace: settings.required("tls-expiry-grace", units::parse_duration)?,
+        expiry_grace: settings.period("tls-expiry-grace", Duration::ZERO, Duration::MAX)?,
     };
     for (name, given) in [("tls-cert-file", &files.cert), ("tls-key-file", &files.key)] {
         if files.dir.is_none() && given.is_none() && !files.is_empty() {
@@ -220,17 +249,35 @@ fn tls(settings: &Layers<'_>) -> Result<TlsConfig, ConfigError> {
             );
         }
     }
-    Ok(TlsConfig { takes_plain, options, files })
+    let (cluster_key_file, names) = (path(settings, "cluster-key-file")?, hosts(settings, "tls-names")?);
+    let tls = TlsConfig { takes_plain, options, files, cluster_key_file, names };
+    if tls.cluster_key_file.is_some() {
+        if let Some(name) = REPLACED_BY_CLUSTER_KEY.iter().find(|name| settings.is_given(name)) {
+            let reason = "conflicts with cluster-key-file, which provides the certificates and the gossip key: set only \
+                          one of the two";
+            return Err(settings.invalid(name, reason.into()));
+        }
+    } else if !tls.names.is_empty() {
+        return Err(settings.invalid("tls-names", "applies only to the certificate from cluster-key-file".into()));
+    } else if !tls.is_on() && settings.is_given("tls-mode") {
+        return Err(settings.invalid("tls-mode", NO_TLS.into()));
+    }
+    Ok(tls)
+}
+
+/// Reads a list of host names and IP addresses. A name may begin with `*.`.
+fn hosts(settings: &Layers<'_>, name: &str) -> Result<Vec<String>, ConfigError> {
+    let host = |item: &str| match units::parse_host(item).filter(|host| !super::is_wildcard(host)) {
+        Some(host) => Ok(host.to_owned()),
+        None if item.strip_prefix("*.").and_then(units::parse_host).is_some() => Ok(item.to_owned()),
+        None if item.parse::<Ipv6Addr>().is_ok_and(|address| !address.is_unspecified()) => Ok(item.to_owned()),
+        None => Err(format!("{item:?} is not a host: expected a name or an IP address, without a port")),
+    };
+    Ok(settings.optional(name, |text| split_list(text).map(host).collect())?.unwrap_or_default())
 }
 
 fn peer_tls(settings: &Layers<'_>, tls: &TlsConfig) -> Result<Option<PeerTlsConfig>, ConfigError> {
-    let host = |item| match units::parse_host(item).filter(|host| !super::is_wildcard(host)) {
-        Some(host) => Ok(host.to_owned()),
-        None => Err(format!("{item:?} is not a host: expected a name or an IP address, without a port")),
-    };
-    let hosts = settings.get("tls-peer-hosts").map(|given| layer::split_list(&given.text).map(host).collect());
-    let hosts: Vec<String> =
-        hosts.transpose().map_err(|reason| settings.invalid("tls-peer-hosts", reason))?.unwrap_or_default();
+    let hosts = hosts(settings, "tls-peer-hosts")?;
     let own = Files {
         dir: None,
         cert: path(settings, "tls-peer-cert-file")?,

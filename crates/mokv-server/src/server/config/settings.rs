@@ -212,6 +212,29 @@ pub const SETTINGS: &[Setting] = &[
     )
     .formerly("failed-grace"),
     value(
+        "cluster-key-file",
+        "FILE",
+        None,
+        "Secure the cluster with this file from `mokv cert create-key`, the same on every node. The node encrypts \
+         gossip, requires TLS, and issues and renews its own certificate",
+    )
+    .path(),
+    value(
+        "tls-names",
+        "HOST,...",
+        None,
+        "More host names and IP addresses for the certificate from cluster-key-file, such as a load balancer's",
+    )
+    .list(),
+    value(
+        "insecure",
+        "BOOL",
+        Some("false"),
+        "Start even if the node listens beyond loopback without TLS, or gossips there without a key. Never turns \
+         configured TLS off",
+    )
+    .switch(),
+    value(
         "encrypt-key",
         "KEY",
         None,
@@ -223,8 +246,8 @@ pub const SETTINGS: &[Setting] = &[
         "tls-dir",
         "DIR",
         None,
-        "Enable TLS for clients and between nodes, using tls.crt, tls.key and ca.crt from this directory (see `mokv \
-         cert`). The directory may also contain gossip.key and crl.pem",
+        "Instead of cluster-key-file, use your own certificates: tls.crt, tls.key and ca.crt from this directory. \
+         The directory may also contain gossip.key and crl.pem",
     )
     .path(),
     value("tls-cert-file", "FILE", None, "Path to this node's certificate [default: tls.crt in tls-dir]").path(),
@@ -299,8 +322,8 @@ pub const SETTINGS: &[Setting] = &[
         "auth",
         "BOOL",
         Some("false"),
-        "Enable permissions in a new cluster before it serves any client. Requires TLS. Set this on all nodes. For an \
-         existing cluster, use `mokv auth` instead",
+        "Enable permissions in a new cluster before it serves any client. Requires TLS. Set this on all nodes. A \
+         cluster that already has data refuses it: use `mokv auth enable` there",
     )
     .switch(),
     value(

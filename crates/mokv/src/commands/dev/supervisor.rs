@@ -117,6 +117,7 @@ fn command(node: &NodePlan, log: File) -> io::Result<Command> {
         .env_remove("MOKV_CONFIG_FILE")
         .env_remove("MOKV_BOOTSTRAP")
         .env_remove("MOKV_TLS_DIR")
+        .env_remove("MOKV_CLUSTER_KEY_FILE")
         .env_remove("MOKV_REDIS_PORT")
         .args(node.tls_dir.iter().flat_map(|dir| [OsStr::new("--tls-dir"), dir.as_os_str()]))
         .stdin(Stdio::piped())

@@ -13,8 +13,8 @@ use std::thread;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use mokv_server::identity;
-use mokv_server::server;
 use mokv_server::server::config::{Config, Effective, Layer, SETTINGS, Setting};
+use mokv_server::server::{self, RunError};
 use rustix::process::{Signal, WaitOptions, wait};
 use tokio::sync::oneshot;
 
@@ -32,14 +32,15 @@ const LOG_TARGET: &str = "mokv::serve";
 
 const EXAMPLES: &str = "\
 Each setting can be given as a flag (--rpc-port), an environment variable (MOKV_RPC_PORT) or a config file key (rpc-port). \
-Flags override environment variables, which override the config file.
+Flags override environment variables, which override the config file. MOKV_TLS_DIR and MOKV_CLUSTER_KEY_FILE are an \
+exception, because the client commands read them too: they never replace a certificate that the file names.
 
 Examples:
-  mokv --bootstrap                     start the first node of a new cluster
-  mokv --node-name node-1 --bind-addr 10.0.0.2:8401 --retry-join 10.0.0.1:8401
+  mokv --bootstrap                     start a single node on loopback
+  mokv --cluster-key-file mokv.key --bind-addr db-1:8401 --bootstrap-expect 3 --retry-join db-0:8401,db-1:8401,db-2:8401
+                                       form a secure cluster from three nodes, started in any order
+  mokv --cluster-key-file mokv.key --bind-addr db-3:8401 --retry-join db-0:8401
                                        join an existing cluster
-  mokv --bootstrap-expect 3 --retry-join node-0:8401,node-1:8401,node-2:8401 --bind-addr node-1:8401
-                                       form a cluster from three nodes, started in any order
   mokv --config-file node-1.yaml
 
 SIGTERM, SIGINT and SIGHUP shut the server down gracefully. A second signal stops it immediately.";
@@ -85,7 +86,20 @@ const GROUPS: [(&str, &[&str]); 9] = [
             "remove-failed-",
         ],
     ),
-    ("Security", &["tls-", "plain-clients", "standalone", "metrics-tls", "encrypt-key", "auth", "audit-"]),
+    (
+        "Security",
+        &[
+            "cluster-key-file",
+            "insecure",
+            "tls-",
+            "plain-clients",
+            "standalone",
+            "metrics-tls",
+            "encrypt-key",
+            "auth",
+            "audit-",
+        ],
+    ),
     ("Redis clients", &["redis-"]),
     ("Backup", &["backup-", "restore-"]),
     ("Memory and disk", &["memory-", "history-size", "snapshot-threshold", "log-segment-size"]),
@@ -185,10 +199,11 @@ pub(super) async fn serve(config: Config, is_repeatable: bool, exit_with_stdin: 
     let ended = server::run(config, stop).await.map_err(|error| {
         // The error may contain untrusted text from other nodes, so it is escaped before being logged.
         let reason = error.to_string();
+        let reason = if matches!(error, RunError::Unprotected(_)) { reason } else { escaped(&reason).to_string() };
         let failure = match error.is_final() {
             // Exit with code 2 on a permanent error, so that supervisors such as systemd do not restart the node.
-            true => Failure::usage(escaped(&reason)),
-            false => Failure::error(escaped(&reason)),
+            true => Failure::usage(reason),
+            false => Failure::error(reason),
         };
         failure.report_to(&mut logs.node.clone())
     });

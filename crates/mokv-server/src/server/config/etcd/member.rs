@@ -11,7 +11,7 @@ use mokv_proto::internal::ClientAddresses;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 use crate::cluster::etcd_mode::EtcdOptions;
-use crate::server::config::{Config, is_wildcard};
+use crate::server::config::{Config, TlsConfig, is_wildcard};
 use crate::types::initial_cluster::InitialCluster;
 use crate::types::units::{HostPort, parse_bool};
 use crate::types::url::Url;
@@ -39,8 +39,7 @@ impl EtcdMember {
     /// Returns whether TLS for clients and nodes is turned on by a mökv setting such as `tls-dir`, rather than by
     /// etcd's flags. If so, every URL uses TLS, even an `http` one.
     pub(in crate::server) fn is_tls_overridden(&self, config: &Config) -> bool {
-        let has_ca = config.tls.as_ref().is_some_and(|tls| tls.files.dir.is_some() || tls.files.ca.is_some());
-        has_ca
+        config.tls.as_ref().is_some_and(TlsConfig::has_ca)
             && config.peer_tls.is_none()
             && !config.standalone
             && !self.listen_client_urls.iter().any(|url| url.is_tls)

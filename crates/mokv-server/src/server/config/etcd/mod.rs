@@ -38,18 +38,16 @@ const GOSSIP_SETTINGS: [&str; 10] = [
 
 /// Returns the warnings for a node started with etcd's flags.
 pub(super) fn warnings(config: &Config, layers: &[Layer]) -> Vec<String> {
-    let Some(member) = &config.etcd else { return Vec::new() };
+    if config.etcd.is_none() {
+        return Vec::new();
+    }
     // Warn only about gossip settings from the operator. The flag translation also sets some, to support upgrades.
     let of_operator = layers.iter().filter(|layer| layer.get("etcd-flags").is_none());
     let given = of_operator.flat_map(|layer| GOSSIP_SETTINGS.iter().filter_map(|name| layer.get(name)));
     let unused = given.map(|Value { place, .. }| {
         format!("{place} needs gossip, which etcd's flags use only during an upgrade: remove it once all members run this release")
     });
-    let open = member.peer_listeners(config).into_iter().filter(|url| !url.is_tls && url.address.host != "localhost");
-    let open = open.map(|url| {
-        format!("the peer URL {url} has no TLS, so it must be private: any program that reaches it can act as a member, without a password")
-    });
-    unused.chain(open).collect()
+    unused.collect()
 }
 
 fn local_url(port: u16) -> Url {

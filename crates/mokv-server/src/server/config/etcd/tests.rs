@@ -120,5 +120,4 @@ fn urls_and_the_token_pass_through_the_setting_whole() {
     assert_eq!(options.peer_urls, ["http://[::1]:1", "http://a:2"]);
     assert_eq!(options.clients.urls, ["http://a:4", "https://shared:443"]);
     assert_eq!(options.initial_cluster.token(), "a b%20");
-    assert!(config.warnings.iter().any(|warning| warning.contains("must be private")), "{:?}", config.warnings);
 }
