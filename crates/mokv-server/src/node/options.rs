@@ -34,7 +34,8 @@ pub enum PlainClients {
     /// None of them.
     #[default]
     None,
-    /// Those that connect from a loopback address.
+    /// Those whose connection has 127.0.0.1 or ::1 at both ends. If [`NodeOptions::plain_listen`] has addresses, those that
+    /// connect to one of them from any loopback address.
     Loopback,
     /// Clients that connect to one of the addresses in [`NodeOptions::plain_listen`].
     Listed,

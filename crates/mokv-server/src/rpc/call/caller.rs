@@ -1,7 +1,7 @@
 //! Extracts the connection's TLS state and the client's credentials from a request, so that the node can authenticate
 //! the client.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use tonic::Request;
 use tonic::codegen::http::header::AUTHORIZATION;
@@ -25,16 +25,16 @@ impl<'a> Link<'a> {
 
     pub(in crate::rpc) fn of_connection(node: &Node, connection: Option<&'a ConnectionInfo>) -> Self {
         let address = connection.and_then(ConnectionInfo::address);
+        let (listed, local) = (&node.options().plain_listen, || connection.and_then(ConnectionInfo::local_address));
         let is_listed = || {
-            let listed = &node.options().plain_listen;
-            let local = connection.and_then(ConnectionInfo::local_address);
             let accepts = |at: &SocketAddr, to: SocketAddr| {
                 at.port() == to.port() && (at.ip().is_unspecified() || at.ip() == to.ip().to_canonical())
             };
-            listed.is_empty() || local.is_some_and(|to| listed.iter().any(|at| accepts(at, to)))
+            local().is_some_and(|to| listed.iter().any(|at| accepts(at, to)))
         };
         let may_be_plain = || match node.options().clients.plain {
             PlainClients::None => false,
+            PlainClients::Loopback if listed.is_empty() => is_localhost(address) && is_localhost(local()),
             PlainClients::Loopback => address.is_some_and(|from| from.ip().to_canonical().is_loopback()) && is_listed(),
             PlainClients::Listed => is_listed(),
             PlainClients::All => true,
@@ -49,6 +49,15 @@ impl<'a> Link<'a> {
             None => Self::Unprotected,
         }
     }
+}
+
+/// Returns whether `address` is 127.0.0.1 or ::1. Other loopback addresses do not count, because the proxy of a service
+/// mesh passes on remote connections from them.
+fn is_localhost(address: Option<SocketAddr>) -> bool {
+    address.is_some_and(|address| match address.ip().to_canonical() {
+        IpAddr::V4(address) => address == Ipv4Addr::LOCALHOST,
+        IpAddr::V6(address) => address.is_loopback(),
+    })
 }
 
 impl<'a> Proof<'a> {

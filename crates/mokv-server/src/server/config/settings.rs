@@ -299,8 +299,8 @@ pub const SETTINGS: &[Setting] = &[
         "plain-clients",
         "WHICH",
         Some("none"),
-        "Serve clients without TLS, and accept their passwords unencrypted: `all`, `loopback`, or those of the listed \
-         loopback listen addresses. They can never act as nodes: a cluster still needs TLS between its nodes, and a node \
+        "Serve clients without TLS, and accept their passwords unencrypted: `all`, `loopback` (both ends are \
+         127.0.0.1 or ::1), or those of the listed loopback listen addresses. They can never act as nodes: a cluster still needs TLS between its nodes, and a node \
          without TLS accepts no peers",
     ),
     value(
