@@ -167,6 +167,8 @@ struct Inner {
     logins: Logins,
     claims: Claims,
     in_flight: InFlight,
+    /// The default quota, once the node has been ready. See [`Node::memory_quota`].
+    default_quota: OnceLock<u64>,
     rejoin_check: RejoinCheck,
     failover: Failover,
     readiness: watch::Receiver<Readiness>,
@@ -369,7 +371,7 @@ impl Node {
             revision: stats.revision,
             keys: stats.keys,
             memory_bytes: self.memory_bytes(),
-            memory_quota_bytes: inner.options.memory_quota,
+            memory_quota_bytes: self.memory_quota(),
             state_hash: stats.state_hash.to_string(),
             sessions: stats.sessions,
             feature_level: inner.store.feature_level(),

@@ -89,6 +89,9 @@ pub struct NodeOptions {
     pub limits: Limits,
     /// Maximum size of the store in bytes. At this limit, writes that would grow the store are rejected.
     pub memory_quota: Option<u64>,
+    /// The quota if `memory_quota` is `None`. Unlike `memory_quota`, it is raised for a store that is already large. See
+    /// [`Node::memory_quota`](super::Node::memory_quota).
+    pub default_memory_quota: Option<u64>,
     /// Maximum number of leases in the cluster. Only the leader's setting is enforced.
     pub leases_max: usize,
     /// Memory in bytes that the store and a copy loaded from the backup may use together.
@@ -168,6 +171,7 @@ impl NodeOptions {
             log: LogOptions::default(),
             limits: Limits::default(),
             memory_quota: None,
+            default_memory_quota: None,
             leases_max: usize::MAX,
             states_bytes_max: u64::MAX,
             memory_budget: None,

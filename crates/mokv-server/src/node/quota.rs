@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use tokio::sync::{Mutex, Notify};
 
-use super::Node;
+use super::{Node, Readiness};
 use crate::store::command::Command;
 use crate::types::error::RequestError;
 
@@ -91,6 +91,18 @@ impl Usage {
 }
 
 impl Node {
+    /// Returns the size of the store at which this node rejects writes that add data.
+    ///
+    /// The default quota never makes existing data read-only, whether that data comes from an older release, a backup or
+    /// the other members. It applies once the node is ready, and leaves the store room to grow by a quarter from there.
+    pub fn memory_quota(&self) -> Option<u64> {
+        let (inner, options) = (&*self.inner, self.options());
+        options.memory_quota.or(inner.default_quota.get().copied()).or_else(|| {
+            let share = options.default_memory_quota.filter(|_| *inner.readiness.borrow() == Readiness::Ready)?;
+            Some(*inner.default_quota.get_or_init(|| share.max(inner.store.quota_bytes() / 4 * 5)))
+        })
+    }
+
     /// Reserves memory quota for `command`. If the store is nearly full, whether `command` fits can depend on earlier
     /// writes, so this call may wait for them to finish.
     pub(super) async fn admit_growth(&self, command: &Command) -> Result<Option<Growth>, RequestError> {
@@ -124,7 +136,7 @@ impl Node {
         let (store, limits) = (self.store(), self.limits());
         // Enforce the other voters' quotas too, because each voter holds a full copy of the store.
         let of_voter = self.inner.shortage.borrow().of_memory;
-        let Some(quota) = of_voter.map(|(_, quota)| quota).or(self.options().memory_quota) else {
+        let Some(quota) = of_voter.map(|(_, quota)| quota).or_else(|| self.memory_quota()) else {
             return Some(Ok(None));
         };
         let at_most = commands.iter().map(|command| store.growth_max(command, limits.value_bytes_max)).sum();
@@ -154,7 +166,7 @@ impl Node {
 
     /// Returns `(used, quota)` in bytes if the store has reached its memory quota.
     pub(super) fn over_quota(&self) -> Option<(u64, u64)> {
-        let quota = self.inner.options.memory_quota?;
+        let quota = self.memory_quota()?;
         let used = self.inner.store.quota_bytes();
         (used >= quota).then_some((used, quota))
     }

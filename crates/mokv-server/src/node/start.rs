@@ -147,6 +147,7 @@ impl Node {
             logins: Logins::default(),
             claims: Claims::default(),
             in_flight: InFlight::default(),
+            default_quota: Default::default(),
             rejoin_check,
             failover,
             readiness,

@@ -263,6 +263,7 @@ fn node_options(config: &Config) -> NodeOptions {
             request_timeout: config.request_timeout,
         },
         memory_quota: config.memory.quota,
+        default_memory_quota: config.default_quota(),
         leases_max: config.memory.leases_max(config.memory_budget.unwrap_or_else(machine_bytes)),
         memory_budget: config.memory_budget,
         account_bytes: config.memory_budget.map_or(account::DEFAULT_BYTES, |budget| config.memory.account(budget)),

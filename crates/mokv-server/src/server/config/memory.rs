@@ -49,6 +49,11 @@ pub(in crate::server) fn connections_max(memory: u64) -> usize {
     usize::try_from((memory / BUDGET_PER_CONNECTION).max(CONNECTIONS_MIN)).unwrap_or(usize::MAX)
 }
 
+/// Returns the default quota on a machine with `memory` bytes: 40%, which leaves room for a second copy of the data.
+pub(super) fn quota_of_machine(memory: u64) -> u64 {
+    memory / 5 * 2
+}
+
 /// Memory limits for the components of a node, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {

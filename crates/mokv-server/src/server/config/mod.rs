@@ -27,6 +27,7 @@ use self::addresses::Addresses;
 use self::security::Security;
 use crate::backup::{BackupOptions, place};
 use crate::cluster::bootstrap::core::Mode;
+use crate::environment::process::machine_bytes;
 use crate::node::{ClientPolicy, Limits};
 use crate::types::units::{self, HostPort, parse_bool};
 pub use crate::types::units::{EncryptKey, parse_duration, parse_size};
@@ -163,6 +164,8 @@ pub struct Config {
     /// Whether `history-size` is unset. If so, the history may exceed its default size to keep the changes of the last
     /// five minutes.
     pub has_default_history: bool,
+    /// Whether `memory-quota` is unset.
+    has_default_quota: bool,
     /// Total memory that the process may use, in bytes.
     pub memory_budget: Option<u64>,
     /// Interval at which the leader sends heartbeats to its followers.
@@ -376,6 +379,7 @@ impl Config {
             log_level: settings.required("log-level", |text| Ok(text.to_owned()))?,
             memory,
             has_default_history: settings.optional("history-size", units::parse_size)?.is_none(),
+            has_default_quota: !settings.is_given("memory-quota"),
             memory_budget,
             heartbeat_interval: settings.short_duration("heartbeat-interval", HEARTBEAT_INTERVAL_MIN)?,
             election_timeout_min: settings.short_duration("election-timeout-min", Duration::ZERO)?,
@@ -436,12 +440,17 @@ impl Config {
             "rpc-listen" => self.rpc_listen.join(","),
             "metrics-listen" => self.metrics_listen.join(","),
             "memory-budget" => self.memory_budget.map_or_else(String::new, |bytes| bytes.to_string()),
-            "memory-quota" => self.memory.quota.unwrap_or(0).to_string(),
+            "memory-quota" => self.memory.quota.or(self.default_quota()).unwrap_or(0).to_string(),
             "history-size" => self.memory.history.to_string(),
             "max-key-bytes" => self.max_key_bytes.to_string(),
             "max-value-bytes" => self.max_value_bytes.to_string(),
             _ => String::new(),
         }
+    }
+
+    /// Returns the quota that follows from the machine's memory, if no setting and no memory limit gives the node one.
+    pub(in crate::server) fn default_quota(&self) -> Option<u64> {
+        (self.has_default_quota && self.memory.quota.is_none()).then(|| memory::quota_of_machine(machine_bytes()))
     }
 
     /// Returns the listen address for gossip, as `host:port`.

@@ -353,7 +353,7 @@ pub const SETTINGS: &[Setting] = &[
         "SIZE",
         None,
         "Maximum size of the stored data, such as 512MiB or 2GiB. Once the quota is reached, writes that add data are \
-         rejected. 0 means no quota [default: derived from memory-budget]",
+         rejected. 0 means no quota [default: derived from memory-budget, or else 40% of the machine's memory]",
     ),
     value(
         "memory-budget",

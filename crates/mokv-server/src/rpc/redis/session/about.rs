@@ -98,7 +98,7 @@ impl Session {
             ("appendonly", "yes".into()),
             ("databases", REDIS_DATABASES.to_string()),
             ("maxclients", self.server.options.connections_max.to_string()),
-            ("maxmemory", self.node().options().memory_quota.unwrap_or(0).to_string()),
+            ("maxmemory", self.node().memory_quota().unwrap_or(0).to_string()),
             ("maxmemory-policy", "noeviction".into()),
             ("notify-keyspace-events", String::new()),
             ("save", String::new()),

@@ -62,7 +62,7 @@ fn memory(session: &Session) -> Vec<String> {
     let node = session.node();
     let mut lines = vec![
         format!("used_memory:{}", node.memory_bytes()),
-        format!("maxmemory:{}", node.options().memory_quota.unwrap_or(0)),
+        format!("maxmemory:{}", node.memory_quota().unwrap_or(0)),
         "maxmemory_policy:noeviction".into(),
     ];
     lines.extend(process::resident_bytes().map(|bytes| format!("used_memory_rss:{bytes}")));
