@@ -30,7 +30,7 @@ class Server(Process):
         self.host, self.port, self.directory, self.tls = host, port, directory, tls
         self.address = f"{host.address}:{port}"
         self.redis_address = f"{host.address}:{port + REDIS_OFFSET}"
-        super().__init__([*host.enter, *command], directory.with_suffix(".log"))
+        super().__init__([*host.enter, *command], directory.with_suffix(".log"), {"MOKV_INSECURE": "true"})
 
     def is_listening(self) -> bool:
         """Returns whether the port is open. Fails with the server's log if the process has ended."""

@@ -6,6 +6,7 @@ mod backup_repair;
 mod bench;
 mod certs;
 mod cluster;
+mod cluster_key;
 mod commands;
 mod config;
 mod connection;

@@ -45,14 +45,14 @@ impl Certs {
 }
 
 /// A background client that increments a counter in a loop and counts its requests. It panics if any request fails.
-struct Counting {
+pub(super) struct Counting {
     is_over: Arc<AtomicBool>,
     counted: Arc<AtomicU64>,
     thread: JoinHandle<()>,
 }
 
 impl Counting {
-    fn start(endpoints: &str, tls: Option<&str>) -> Self {
+    pub(super) fn start(endpoints: &str, tls: Option<&str>) -> Self {
         let (is_over, counted) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (ended, calls) = (is_over.clone(), counted.clone());
         let (endpoints, tls) = (endpoints.to_owned(), tls.map(|dir| ClientTls::in_dir(dir).expect("certificates")));
@@ -73,7 +73,7 @@ impl Counting {
     }
 
     /// Waits until the background client has completed at least 20 more requests.
-    fn goes_on(&self) {
+    pub(super) fn goes_on(&self) {
         let before = self.counted.load(Ordering::Relaxed);
         wait_until("calls are answered", || {
             assert!(!self.thread.is_finished(), "a call has failed");
@@ -81,7 +81,7 @@ impl Counting {
         });
     }
 
-    fn stop(self) -> u64 {
+    pub(super) fn stop(self) -> u64 {
         self.is_over.store(true, Ordering::Relaxed);
         self.thread.join().expect("no call has failed");
         self.counted.load(Ordering::Relaxed)

@@ -165,11 +165,8 @@ fn an_encrypted_backup_stays_encrypted_and_has_the_last_write() {
     let key = secrets.join("backup.key");
     fs::write(&key, "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2U=\n").expect("a key");
     let (to, keys) = (backups.to_str().expect("UTF-8"), secrets.to_str().expect("UTF-8"));
-    let start = |keys: &str| {
-        let keep = ["--bootstrap", "--backup-to", to, "--backup-secrets", keys, "--backup-interval", "60s"];
-        Server::start_at(free_ports(3), &data, &keep, &[])
-    };
-    let server = start(keys);
+    let keep = ["--bootstrap", "--backup-to", to, "--backup-secrets", keys, "--backup-interval", "60s"];
+    let server = Server::start_with(&data, &keep, &[]);
     wait_until("the first snapshot is stored", || server.ask(&["backup", "status"]).code == 0);
     assert_eq!(server.ask(&["set", "last", "word"]).code, 0);
     server.stop();
@@ -186,8 +183,7 @@ fn an_encrypted_backup_stays_encrypted_and_has_the_last_write() {
     assert_eq!(server.ask(&["get", "last"]).out, "word", "it was written just before the node was stopped");
     server.stop();
 
-    fs::remove_file(&key).expect("a key");
-    let server = start(keys);
+    let server = Server::start_with(&data, &["--backup-to", to, "--backup-interval", "60s"], &[]);
     wait_until("it says what is missing", || server.ask(&["backup", "status"]).err.contains("backup.key"));
     server.stop();
     for file in fs::read_dir(cluster_folder(&backups).join("log")).expect("objects").flatten() {

@@ -62,7 +62,7 @@ impl Network {
             host: address(index),
             ports: [RPC_PORT, GOSSIP_PORT, METRICS_PORT],
             prefix: enter(node).to_vec(),
-            env: Vec::new(),
+            env: vec![("MOKV_INSECURE".into(), "true".into())],
         };
         nodes.map(place).collect()
     }

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use super::Setup;
+use super::{Running, Setup, reason, set};
 use crate::environment::disk::{Disk, OsDisk};
 use crate::environment::runtime::Tasks;
-use crate::node::{Environment, Node};
+use crate::node::{Environment, Node, NodeOptions, Readiness};
 use crate::offline::Survivor;
+use crate::rpc::Server;
 use crate::rpc::peer::GrpcNetwork;
 
 /// The thread that writes a snapshot cannot be aborted, and the next process may already own the directory.
@@ -36,4 +37,23 @@ async fn a_node_that_has_lost_its_log_neither_starts_nor_recovers() {
     let environment = Environment { tasks: tasks.clone(), disk, peers, surroundings: None };
     let started = tasks.scope(Node::start(environment, options)).await;
     assert!(started.is_err_and(|error| error.to_string().contains(&missing)));
+}
+
+#[tokio::test]
+async fn the_default_quota_leaves_room_above_existing_data() {
+    let before = Running::start(Setup::default()).await;
+    before.kv().await.set(set("old", vec![0; 40_000])).await.expect("set");
+    before.node.shutdown().await;
+
+    let options = NodeOptions { default_memory_quota: Some(1000), ..before.node.options().clone() };
+    let (tasks, peers) = (Tasks::from_os().expect("seed"), Arc::new(GrpcNetwork::default()));
+    let environment = Environment { tasks: tasks.clone(), disk: Arc::new(OsDisk), peers, surroundings: None };
+    let node = tasks.scope(Node::start(environment, options)).await.expect("start");
+    node.readiness().wait_for(|now| *now == Readiness::Ready).await.expect("ready");
+    let after = Running::serve(node.clone(), tempfile::tempdir().expect("directory"), Server::new(node)).await;
+    let mut kv = after.kv().await;
+    for key in ["a", "b"] {
+        kv.set(set(key, vec![0; 8000])).await.expect("less than a quarter has been added");
+    }
+    assert_eq!(reason(kv.set(set("c", "v")).await).1, "QUOTA_EXCEEDED");
 }

@@ -272,14 +272,65 @@ fn default_data_dir_depends_on_user() {
 }
 
 #[test]
-fn empty_value_counts_as_unset() {
-    for setting in
-        SETTINGS.iter().filter(|setting| !["data-dir", "encrypt-key", "encrypt-key-file"].contains(&setting.name))
-    {
-        let (flag, variable) = (flags(&[(setting.name, "")]), env(&[(&setting.variable(), " ")]));
-        assert_eq!([flag, variable.expect("env")], [Layer::default(), Layer::default()], "{}", setting.name);
-        assert_eq!(yaml(&format!("{}:\n", setting.name)), Ok(Layer::default()), "{}", setting.name);
+fn an_empty_value_is_refused_where_it_would_remove_a_protection() {
+    let protect = ["data-dir", "cluster-key-file", "encrypt-key", "tls-dir", "tls-crl-file", "auth", "audit-log"];
+    let mut unseen = Vec::from_iter(protect.into_iter().chain(["backup-to", "backup-keep", "restore-from"]));
+    for setting in SETTINGS {
+        let (variable, file) = (env(&[(&setting.variable(), " ")]), yaml(&format!("{}:\n", setting.name)));
+        let layers = [flags(&[(setting.name, "")]), variable.expect("env"), file.expect("file")];
+        if layers.iter().any(|layer| *layer != Layer::default()) {
+            unseen.retain(|name| *name != setting.name);
+            for layer in layers {
+                let message = complaint(Config::from_layers(&[layer], &host()));
+                assert!(message.contains("the value is empty"), "{}: {message}", setting.name);
+            }
+        }
     }
+    assert_eq!(unseen, [""; 0]);
+    assert_eq!(with_flags(&[("node-name", ""), ("memory-quota", " ")]), with_flags(&[]));
+}
+
+#[test]
+fn a_protection_that_would_have_no_effect_is_refused() {
+    let table: &[(&[(&str, &str)], &str)] = &[
+        (&[("tls-mode", "require")], "--tls-mode: no TLS certificates"),
+        (&[("tls-dir", "d"), ("tls-names", "a")], "--tls-names: applies only to"),
+        (&[("cluster-key-file", "k"), ("tls-crl-file", "c")], "--tls-crl-file: conflicts with cluster-key-file"),
+        (&[("cluster-key-file", "k"), ("encrypt-key", KEY)], "--encrypt-key: conflicts with cluster-key-file"),
+        (&[("backup-keep", "90d")], "--backup-keep: there is no backup"),
+        (&[("backup-to", "/b"), ("backup-keep", "86400")], "--backup-keep: \"86400\" has no unit"),
+        (&[("backup-to", "/b"), ("backup-keep", "0")], "--backup-keep: 0 is out of range"),
+        (&[("backup-to", "/b"), ("backup-keep", "6m")], "--backup-keep: 6m is out of range"),
+        (&[("remove-failed-after", "10")], "--remove-failed-after: \"10\" has no unit"),
+        (&[("tls-expiry-grace", "7")], "--tls-expiry-grace: \"7\" has no unit"),
+        (&[("audit-writes", "true"), ("log-level", "off")], "--audit-writes: log-level is off"),
+    ];
+    for (given, expected) in table {
+        let message = complaint(with_flags(given));
+        assert!(message.starts_with(expected), "{given:?}: {message}");
+    }
+}
+
+#[test]
+fn a_variable_for_the_commands_does_not_replace_the_certificate_of_the_file() {
+    let sources = |variable: &str, file: &str| {
+        let layers = [env(&[(variable, "exported")]).expect("env"), yaml(file).expect("file")];
+        let tls = Config::from_layers(&layers, &host()).expect("config").tls.expect("TLS");
+        [tls.files.dir, tls.cluster_key_file].map(|path| path.unwrap_or_default().display().to_string())
+    };
+    for variable in ["MOKV_TLS_DIR", "MOKV_CLUSTER_KEY_FILE"] {
+        assert_eq!(sources(variable, "tls-dir: own"), ["own", ""]);
+        assert_eq!(sources(variable, "cluster-key-file: own"), ["", "own"]);
+    }
+    assert_eq!(sources("MOKV_TLS_DIR", ""), ["exported", ""]);
+    assert_eq!(sources("MOKV_CLUSTER_KEY_FILE", "{tls-cert-file: c, tls-key-file: k, tls-ca-file: a}"), ["", ""]);
+}
+
+#[test]
+fn the_machine_gives_a_quota_unless_something_else_does() {
+    let default = |given: &[(&str, &str)]| with_flags(given).expect("config").default_quota();
+    assert!(default(&[]).is_some_and(|quota| quota > 0 && 2 * quota < machine_bytes()));
+    assert_eq!([default(&[("memory-quota", "0")]), default(&[("memory-budget", "1GiB")])], [None; 2]);
 }
 
 #[test]
@@ -323,19 +374,6 @@ fn paths_are_relative_to_config_file() {
     assert_eq!(with_paths("data-dir: ~/data", &[]), ("/home/ann/data".into(), 0));
     assert_eq!(with_paths("data-dir: /data", &["/data"]), ("/data".into(), 0));
     assert_eq!(with_paths("data-dir: data", &["data"]), ("data".into(), 1), "an earlier release made it there");
-}
-
-#[test]
-fn data_dir_and_gossip_key_reject_empty_values() {
-    for name in ["data-dir", "encrypt-key", "encrypt-key-file"] {
-        let message = complaint(with_flags(&[(name, "")]));
-        assert!(message.contains(&format!("--{name}: the value is empty")), "{message}");
-        assert!(
-            complaint(Config::from_layers(&[yaml(&format!("{name}:")).expect("file")], &host())).contains("is empty")
-        );
-    }
-    assert_eq!(with_flags(&[("node-name", ""), ("memory-quota", " ")]), with_flags(&[]));
-    assert_eq!(env(&[("MOKV_DATA_DIR", "")]), Ok(Layer::default()), "an empty variable counts as unset");
 }
 
 #[test]

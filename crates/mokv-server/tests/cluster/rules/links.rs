@@ -11,7 +11,7 @@ use mokv_tls::create::Created;
 use mokv_tls::{Audience, ClientTls, Files, NODE_NAME, ServerTls, ServerTlsOptions};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tonic::Code;
 use tonic::transport::Endpoint;
 
@@ -76,4 +76,23 @@ async fn only_a_listed_address_serves_plain_clients() {
     let mut replies = String::new();
     other.read_to_string(&mut replies).await.expect("replies");
     assert!(replies.starts_with("-NOAUTH"), "{replies}");
+}
+
+/// The proxy of a service mesh passes on remote connections from 127.0.0.6.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plain_client_is_local_only_at_127_0_0_1() {
+    let mut secure = Secure::without_nodes(now(), |options| options.clients.plain = PlainClients::Loopback);
+    let redis = free_addr();
+    secure.cluster.add_node_with(|node| node.redis = Some(redis)).await;
+    secure.cluster.wait_until_serving().await;
+
+    for (from, expected) in [("127.0.0.1:0", "$-1"), ("127.0.0.6:0", "-NOAUTH")] {
+        let socket = TcpSocket::new_v4().expect("a socket");
+        socket.bind(from.parse().expect("an address")).expect("bound");
+        let mut connection = socket.connect(redis).await.expect("a connection");
+        connection.write_all(b"GET k\r\nQUIT\r\n").await.expect("sent");
+        let mut replies = String::new();
+        connection.read_to_string(&mut replies).await.expect("replies");
+        assert!(replies.starts_with(expected), "{from}: {replies}");
+    }
 }
