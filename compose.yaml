@@ -23,10 +23,10 @@ x-environment: &environment
   MOKV_BIND_ADDR: 0.0.0.0:8401
   MOKV_RETRY_JOIN: mokv-0:8401,mokv-1:8401,mokv-2:8401
   MOKV_BOOTSTRAP_EXPECT: "3"
-  # To enable TLS, run `mokv cert create-ca` and `mokv cert create-node nodes mokv-0 mokv-1 mokv-2`. Mount
-  # ./certs/nodes at /tls in each node, make it readable by user 65532, and uncomment the next line. See
-  # docs/security.md.
-  # MOKV_TLS_DIR: /tls
+  # The published ports are on loopback, but every container of this project has full access. To secure the cluster, run
+  # `mokv cert create-key cluster.key`, mount that file in each node so that user 65532 can read it, and replace the next
+  # line with MOKV_CLUSTER_KEY_FILE. See docs/security.md.
+  MOKV_INSECURE: "true"
 
 services:
   # Change the owner of the data volumes, because new volumes belong to root and the nodes run unprivileged.

@@ -19,11 +19,13 @@ retry-join:
 # Bootstrap a new cluster once three nodes with empty data directories have discovered each other.
 bootstrap-expect: 3
 
-# Without TLS, anyone who can reach port 8400 can read and change all data. A production cluster also needs the
-# following settings. docs/settings.md explains how to prepare their directories.
+# The file from `mokv cert create-key`, the same on all nodes. It turns on TLS and encrypts gossip. The node's user must
+# be able to read it: see the comment on LoadCredential in mokv.service.
+cluster-key-file: /etc/mokv/cluster.key
+
+# A production cluster also needs the following settings. docs/settings.md explains how to prepare their directories.
 #   zone: zone-1
 #   memory-budget: 4GiB
-#   tls-dir: /etc/mokv/tls
 #   auth: true
 #   audit-log: /var/log/mokv/audit.jsonl
 #   backup-to: /mnt/backups

@@ -31,7 +31,7 @@ TIMEOUT_SECONDS = 90
 GIB = 1 << 30
 # Findings of `mokv doctor` that a busy or full test machine can cause with any settings.
 MACHINE_FINDINGS = {"clock", "disk_nearly_full", "election", "expensive_requests", "slow_disk"}
-AS_NODE = "--tls-dir=certs/node-1"
+AS_NODE = "--cluster-key-file=cluster.key"
 AS_APP = "--tls-dir=certs/app"
 
 
@@ -49,16 +49,15 @@ class Cluster:
 
     def __init__(self, binary: Path, work: Workspace) -> None:
         self.binary, self.path, self.nodes = binary, work.path, []
-        self.succeed("cert create-ca")
-        self.succeed("cert create-client app")
+        self.succeed("cert create-key cluster.key")
+        self.succeed(f"cert create-client app {AS_NODE}")
         (self.path / "shared/backups").mkdir(parents=True)
         backup_key = base64.b64encode(os.urandom(32))
-        for number, host in HOSTS.items():
+        for number in HOSTS:
             name = f"node-{number}"
             root = self.path / name
-            self.succeed(f"cert create-node {name} {host}")
-            shutil.copytree(self.path / "certs" / name, root / "etc/mokv/tls")
-            (root / "etc/mokv/backup").mkdir()
+            (root / "etc/mokv/backup").mkdir(parents=True)
+            shutil.copy(self.path / "cluster.key", root / "etc/mokv")
             (root / "etc/mokv/backup/backup.key").write_bytes(backup_key)
             (root / "mnt").symlink_to(self.path / "shared")
             (root / "var/log/mokv").mkdir(parents=True)
@@ -122,7 +121,7 @@ def check_access(cluster: Cluster) -> None:
     wait_for("permissions", lambda: 'user "app"' in cluster.run(f"get app/key {AS_APP}").stderr, TIMEOUT_SECONDS)
     for host in HOSTS.values():
         cluster.refuse(f"get app/key --endpoints={host}:8400", "accepts only TLS")
-    cluster.refuse("get app/key --cacert=certs/ca.crt", "no certificate")
+    cluster.refuse("get app/key --cacert=certs/app/ca.crt", "no certificate")
     for command in ("role add app", "role grant app readwrite --prefix app/", "user add app --role app --no-password"):
         cluster.succeed(f"{command} {AS_NODE}")
     cluster.succeed(f"set app/key value {AS_APP}")
