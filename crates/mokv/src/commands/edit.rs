@@ -12,7 +12,7 @@ use tokio::process::Command;
 
 use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
-use crate::input::confirm::{confirm, is_interactive};
+use crate::input::confirm::require_consent;
 use crate::output::pair::line_key;
 use crate::output::{self, diff, note};
 use crate::process::signals::Signals;
@@ -36,6 +36,10 @@ Examples:
 pub(crate) struct EditArgs {
     /// Key to edit or create
     key: String,
+
+    /// Replace valid JSON by invalid JSON without asking. Without a terminal, that needs this flag
+    #[arg(long, short)]
+    yes: bool,
 
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -71,16 +75,13 @@ impl EditArgs {
         })
     }
 
-    /// Warns if invalid JSON is about to replace a JSON object or array, and asks the user if that is possible.
+    /// Asks for confirmation if invalid JSON is about to replace a JSON object or array.
     fn check_json(&self, old: &[u8], new: &[u8]) -> Result<(), Failure> {
         let was_json =
             matches!(old.trim_ascii_start(), [b'{' | b'[', ..]) && serde_json::from_slice::<IgnoredAny>(old).is_ok();
         let Some(error) = serde_json::from_slice::<IgnoredAny>(new).err().filter(|_| was_json) else { return Ok(()) };
-        note(format_args!("warning: {} was valid JSON, and the new value is not: {error}", line_key(&self.key)));
-        match is_interactive() && !confirm("Save it anyway?")? {
-            true => Err(Failure::error("nothing was written")),
-            false => Ok(()),
-        }
+        let action = format!("replace the valid JSON of {} by invalid JSON ({error})", line_key(&self.key));
+        require_consent(&action, "--yes", self.yes)
     }
 
     async fn save(&self, client: &Client, before: Option<&Pair>, new: Vec<u8>) -> Result<(), Failure> {

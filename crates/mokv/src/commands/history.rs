@@ -9,7 +9,7 @@ use super::restore::recall;
 use crate::args::cluster::ClusterArgs;
 use crate::args::moment::{moment, parse_moment, rfc3339};
 use crate::exit::Failure;
-use crate::input::confirm::{confirm, is_interactive};
+use crate::input::confirm::require_consent;
 use crate::output::changes::{self, Lines};
 use crate::output::pair::{line_key, readable};
 use crate::output::{self, ResultOutput, TableFormat, diff, note};
@@ -56,7 +56,7 @@ pub(crate) struct HistoryArgs {
     #[arg(long, conflicts_with_all = ["diff", "format"])]
     purge: bool,
 
-    /// With --purge, do not ask for confirmation
+    /// With --purge, do not ask for confirmation. Required without a terminal
     #[arg(long, short, requires = "purge")]
     yes: bool,
 
@@ -138,12 +138,9 @@ impl HistoryArgs {
 
     async fn purge(&self, client: &Client) -> Result<(), Failure> {
         let key = line_key(&self.key);
-        let loss = format!("all earlier values of {key}, and the shared history of all keys up to its last change");
-        if !(self.yes || is_interactive() && confirm(&format!("Drop {loss} for good?"))?) {
-            return Err(Failure::refused(format!(
-                "this would drop {loss}, so nothing was changed. To go ahead, use --yes"
-            )));
-        }
+        let action =
+            format!("drop all earlier values of {key}, and the shared history of all keys up to its last change");
+        require_consent(&action, "--yes", self.yes)?;
         let done = client.purge(&self.key).await?;
         let purged = output::counted(done.purged, "kept version");
         output::line(format_args!(

@@ -10,11 +10,12 @@ use crate::output;
 const EXAMPLES: &str = "\
 A node stopped with SIGTERM remains a member and can be restarted. Leaving is permanent: the node transfers leadership, is \
 removed from the cluster, and exits. The request is rejected if the remaining nodes would have no quorum. If the last node \
-leaves, the cluster ends. The command warns of that first.
+leaves, the cluster ends. The command says so before it asks.
 
 Examples:
   mokv leave --endpoints 10.0.0.3:8400      remove the node at this address
-  mokv leave --node node-2                  remove a node by name";
+  mokv leave --node node-2                  remove a node by name
+  mokv leave --node node-2 --yes            the same in a script";
 
 /// Remove a node from its cluster permanently and stop it
 #[derive(Debug, Args)]
@@ -24,7 +25,7 @@ pub(crate) struct LeaveArgs {
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
 
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation. Required without a terminal
     #[arg(long, short)]
     yes: bool,
 

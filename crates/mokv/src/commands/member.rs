@@ -1,7 +1,5 @@
 //! Implements the `mokv member` command.
 
-use std::io::{self, IsTerminal};
-
 use clap::{Args, Subcommand};
 use mokv_client::Client;
 use mokv_client::messages::{Member, PeerState, Role};
@@ -9,7 +7,7 @@ use serde::Serialize;
 
 use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
-use crate::input::confirm::confirm;
+use crate::input::confirm::require_consent;
 use crate::output::members::{print_nodes, role};
 use crate::output::{self, TableFormat, TableOutput};
 
@@ -65,7 +63,7 @@ enum MemberCommand {
         /// Remove the member even if only a minority of the remaining voters is reachable
         #[arg(long)]
         force: bool,
-        /// Do not ask for confirmation
+        /// Do not ask for confirmation. Required without a terminal
         #[arg(long, short)]
         yes: bool,
         #[command(flatten)]
@@ -176,7 +174,7 @@ pub(super) fn shown_name(member: &Member) -> &str {
     if member.name.is_empty() { &member.rpc_addr } else { &member.name }
 }
 
-/// Finds a member by name or ID, and says what removing it means. On a terminal, asks for confirmation unless `yes`.
+/// Finds a member by name or ID, and says what removing it means. Asks for confirmation unless `yes`.
 ///
 /// Remove the returned member by its ID, because a new node may join under the same name in the meantime.
 pub(super) fn confirm_removal<'a>(members: &'a [Member], name: &str, yes: bool) -> Result<&'a Member, Failure> {
@@ -184,9 +182,7 @@ pub(super) fn confirm_removal<'a>(members: &'a [Member], name: &str, yes: bool) 
         return Err(Failure::not_found(format!("member {name} not found: run `mokv member list` to see all members")));
     };
     output::note(consequence(member, members));
-    if !yes && io::stdin().is_terminal() && !confirm("Permanently remove this node from the cluster?")? {
-        return Err(Failure::error("cancelled: the node is still a member"));
-    }
+    require_consent(&format!("remove {} from the cluster for good", shown_name(member)), "--yes", yes)?;
     Ok(member)
 }
 

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
-use crate::input::confirm::{confirm, is_interactive};
+use crate::input::confirm::require_consent;
 use crate::output::pair::readable;
 use crate::output::{self, TableFormat, TableOutput};
 
@@ -47,7 +47,7 @@ enum PrefixCommand {
         /// deletion each count as one. 0 drops the kept versions
         #[arg(long, value_name = "COUNT", group = "limit")]
         keep_versions: Option<u32>,
-        /// Do not ask before dropping kept versions
+        /// Drop kept versions without asking. Without a terminal, that needs this flag
         #[arg(long, short)]
         yes: bool,
         #[command(flatten)]
@@ -64,7 +64,7 @@ enum PrefixCommand {
     Remove {
         /// The prefix, exactly as it was set
         prefix: String,
-        /// Do not ask before dropping kept versions
+        /// Drop kept versions without asking. Without a terminal, that needs this flag
         #[arg(long, short)]
         yes: bool,
         #[command(flatten)]
@@ -106,15 +106,9 @@ impl PrefixArgs {
 async fn confirm_loss(client: &Client, prefix: &str, count: u32, yes: bool) -> Result<(), Failure> {
     let rules = client.prefixes().await?;
     let Some(loss) = loss(&rules, prefix, count) else { return Ok(()) };
-    // A rule is nested if a shorter prefix also keeps versions, such as `a/` for `a/b/`. Without a terminal, adding or
-    // removing a nested rule needs no --yes, so that existing scripts keep working.
-    let mut around = rules.iter().filter(|rule| rule.keep_versions > 0 && prefix.as_bytes().starts_with(&rule.prefix));
-    let is_nested =
-        if count == 0 { around.any(|rule| rule.prefix != prefix) } else { around.all(|rule| rule.prefix != prefix) };
-    if yes || (is_nested && !is_interactive()) {
+    require_consent(&format!("drop {loss}"), "--yes", yes)?;
+    if yes {
         output::note(format_args!("this drops {loss}"));
-    } else if !(is_interactive() && confirm(&format!("This drops {loss}. Go ahead?"))?) {
-        return Err(Failure::refused(format!("this would drop {loss}. Nothing was changed. To go ahead, use --yes")));
     }
     Ok(())
 }

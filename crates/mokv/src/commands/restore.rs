@@ -14,7 +14,7 @@ use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
 use crate::args::cluster::ClusterArgs;
 use crate::args::moment::{moment, parse_moment, rfc3339};
 use crate::exit::Failure;
-use crate::input::confirm::{confirm, is_interactive};
+use crate::input::confirm::require_consent;
 use crate::output::pair::line_key_of_bytes;
 use crate::output::{self, note};
 use crate::process::signals::until_interrupted;
@@ -75,7 +75,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     dry_run: bool,
 
-    /// Do not ask for confirmation
+    /// Replace and delete keys without asking. Without a terminal, that needs this flag
     #[arg(long, short)]
     yes: bool,
 
@@ -259,8 +259,10 @@ impl RestoreArgs {
 
     async fn write(&self, goal: &Goal<'_>, plan: &Plan) -> Result<(), Failure> {
         let (total, mut progress) = (plan.changes.len(), Progress::default());
-        if !self.yes && is_interactive() && !confirm(&format!("Write {}?", output::counted(total, "key")))? {
-            return Err(Failure::error("restore cancelled: nothing was changed"));
+        let [_, replaced, deleted] = count(plan.changes.iter());
+        if replaced + deleted > 0 {
+            let action = format!("replace {} and delete {deleted}", output::counted(replaced, "key"));
+            require_consent(&action, "--yes", self.yes)?;
         }
         let ended = until_interrupted("interrupted", goal.apply(plan, &mut progress)).await;
         let Progress { revisions, written, uncertain, skipped } = progress;

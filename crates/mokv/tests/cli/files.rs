@@ -193,7 +193,7 @@ fn a_split_sync_and_its_undo_work_in_a_full_prefix() {
     };
     assert_eq!([sync("b", 150), sync("a", 150), sync("c", 151)], [0, 0, 1]);
     assert_eq!(server.say(&["count", "c/a"]), "150\n", "a result that cannot fit changes nothing");
-    server.say(&["restore", "--prefix", "c/", "--revision", "2", "--exact"]);
+    server.say(&["restore", "--prefix", "c/", "--revision", "2", "--exact", "--yes"]);
     assert_eq!(server.say(&["count", "c/b"]), "150\n");
     server.stop();
 }
@@ -314,7 +314,7 @@ fn sync_and_restore_say_what_an_undo_cannot_do() {
     server.say(&["set", "c/a", &"1".repeat(4500), "--ttl", "1h"]);
     let synced = server.ask(&["sync", &write(dir.path(), &[("a", &"2".repeat(2000))]), "c/"]).err;
     assert!(synced.contains("--expiring") && synced.contains("undo may be refused"), "{synced}");
-    let restored = server.ask(&["restore", "--prefix", "c/", "--revision", "1", "--exact"]);
+    let restored = server.ask(&["restore", "--prefix", "c/", "--revision", "1", "--exact", "--yes"]);
     assert!(restored.code == 5 && restored.err.contains("use --expiring"), "{}", restored.err);
     server.stop();
 }
@@ -327,7 +327,7 @@ fn a_sync_that_nearly_fills_its_prefix_can_be_undone() {
     server.say(&["set", "c/a", &good]);
     let synced = server.ask(&["sync", &write(dir.path(), &[("a", &bad)]), "c/"]);
     assert!(synced.code == 0 && !synced.err.contains("warning"), "{}", synced.err);
-    server.say(&["restore", "--prefix", "c/", "--revision", "1", "--exact"]);
+    server.say(&["restore", "--prefix", "c/", "--revision", "1", "--exact", "--yes"]);
     assert_eq!(
         server.say(&["history", "c/a"]),
         format!("1\tput\tc/a\t{good}\n2\tput\tc/a\t{bad}\n3\tput\tc/a\t{good}\n")

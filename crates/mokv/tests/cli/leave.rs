@@ -1,7 +1,7 @@
 //! Tests for `mokv leave`, and for a node that its supervisor restarts afterwards.
 
 use crate::cli::names::members;
-use crate::cli::{free_ports, run, wait_until};
+use crate::cli::{free_ports, run, run_with_stdin, wait_until};
 use crate::support::server::Server;
 
 /// Returns a function that starts one of three nodes, in the pod with the given UID. A node keeps its data directory.
@@ -71,6 +71,18 @@ fn the_last_member_stays_if_its_next_start_would_delete_the_data() {
     server.say(&["set", "key", "value"]);
     let leave = server.ask(&["leave", "--yes"]);
     assert!(leave.code == 5 && leave.err.contains("would delete the only copy"), "{}: {}", leave.code, leave.err);
+    assert_eq!(server.say(&["get", "key"]), "value");
+    server.stop();
+}
+
+#[test]
+fn without_a_terminal_a_member_is_removed_only_with_the_flag() {
+    let server = Server::start();
+    server.say(&["set", "key", "value"]);
+    for command in [&["leave"][..], &["member", "remove", "n"]] {
+        let refused = run_with_stdin(&[command, &["--endpoints", server.endpoint()]].concat(), b"y\n");
+        assert!(refused.code == 5 && refused.err.contains("use --yes"), "{command:?}: {}", refused.err);
+    }
     assert_eq!(server.say(&["get", "key"]), "value");
     server.stop();
 }

@@ -80,7 +80,7 @@ fn misnamed_node_replaces_a_stopped_member_only_after_its_removal() {
     wait_until("gossip reports the member as failed", || first.ask(&["member", "list"]).out.contains("failed"));
     assert!(!first.say(&["member", "list"]).contains(misnamed.endpoint()));
     assert!(misnamed.probe("/readyz").contains("the name c is already used"));
-    first.say(&["member", "remove", "c"]);
+    first.say(&["member", "remove", "c", "--yes"]);
     wait_until("the new node is a member", || {
         first.ask(&["member", "list", "-o", "json"]).out.contains(misnamed.endpoint())
     });

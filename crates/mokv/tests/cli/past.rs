@@ -168,7 +168,7 @@ fn a_purge_hides_the_backup_is_uploaded_at_once_and_spares_other_keys() {
         let refused = server.ask(&[command, "c/secret", flag, "1"]);
         assert!(refused.code == 3 && refused.err.contains("purged"), "{}", refused.err);
     }
-    assert_eq!(server.ask(&["restore", "--prefix", "c/", "--revision", "2", "--exact"]).code, 5);
+    assert_eq!(server.ask(&["restore", "--prefix", "c/", "--revision", "2", "--exact", "--yes"]).code, 5);
     assert_eq!(server.say(&["list", "c/"]), "c/b\tgood\nc/secret\tnew\n");
     server.stop();
     assert!(
@@ -223,7 +223,7 @@ fn the_printed_command_undoes_a_sync_in_one_revision_from_kept_versions() {
     let bad = server.ask(&["sync", &write(&dir.path().join("bad"), &[("a", "2"), ("new", "2")]), "c/", "--delete"]);
     compact(&server);
     let undo = bad.err.lines().find_map(|line| line.strip_prefix("to undo: mokv ")).expect("a command");
-    assert_eq!(run(&undo.split(' ').collect::<Vec<_>>()).code, 0);
+    assert_eq!(run(&undo.split(' ').chain(["--yes"]).collect::<Vec<_>>()).code, 0);
     assert_eq!(server.say(&["list", "c/"]), "c/a\t1\nc/b\t1\n");
     assert_eq!(json(&server.ask(&["get", "c/a", "-o", "json"]))["revision"], 4);
     server.stop();
@@ -278,6 +278,7 @@ fn removing_a_nested_rule_says_which_versions_go() {
         server.say(&["set", key, value]);
     }
     assert!(server.ask(&["prefix", "remove", "c/"]).err.contains("1 kept version under c/ (but not under c/in/)"));
+    assert_eq!(server.ask(&["prefix", "remove", "c/in/"]).code, 5);
     assert!(server.ask(&["prefix", "remove", "c/in/", "--yes"]).err.contains("all but the newest 2 of up to 9"));
     server.stop();
 }
@@ -357,7 +358,7 @@ fn the_undo_of_a_sync_brings_back_ttls_and_leases_and_leaves_new_locks_alone() {
             compact(&server);
         }
         let undo = bad.err.lines().find_map(|line| line.strip_prefix("to undo: mokv ")).expect("a command");
-        assert_eq!(run(&undo.split(' ').collect::<Vec<_>>()).code, 0);
+        assert_eq!(run(&undo.split(' ').chain(["--yes"]).collect::<Vec<_>>()).code, 0);
         assert_eq!(server.say(&["list", "c/"]), "c/a\t1\nc/b\t1\nc/lock\t1\n");
         let [a, b] = ["c/a", "c/b"].map(|key| json(&server.ask(&["get", key, "-o", "json"])));
         assert!(a["ttl_ms"].as_u64().is_some_and(|ttl_ms| (3_000_000..3_600_000).contains(&ttl_ms)), "{a}");
@@ -374,7 +375,7 @@ fn restore_finds_a_ttl_that_the_kept_versions_have_dropped() {
     server.say(&["ttl", "k", "1h"]);
     compact(&server);
     server.say(&["set", "k", "v"]);
-    server.say(&["restore", "k", "--revision", "3", "--expiring"]);
+    server.say(&["restore", "k", "--revision", "3", "--expiring", "--yes"]);
     assert!(json(&server.ask(&["get", "k", "-o", "json"]))["ttl_ms"].as_u64() > Some(3_000_000));
     server.stop();
 }
@@ -402,7 +403,7 @@ fn restore_reverts_a_changed_key_that_expires_but_not_one_that_was_created_again
     set_both("old");
     server.say(&["delete", "c/lock"]);
     set_both("new");
-    server.say(&["restore", "--prefix", "c/", "--revision", "2", "--exact", "--expiring"]);
+    server.say(&["restore", "--prefix", "c/", "--revision", "2", "--exact", "--expiring", "--yes"]);
     assert_eq!(server.say(&["list", "c/"]), "c/a\told\nc/lock\tnew\n");
     server.stop();
 }
@@ -412,7 +413,7 @@ fn the_time_at_the_prompt_of_a_restore_does_not_extend_a_ttl() {
     let server = Server::start();
     server.say(&["set", "k", "v", "--ttl", "1h"]);
     server.say(&["set", "clock", "v", "--ttl", "1h"]);
-    server.say(&["delete", "k"]);
+    server.say(&["set", "k", "newer"]);
     let (mut keyboard, name) = terminal();
     let screen = || fs::File::options().read(true).write(true).open(&name).expect("the terminal");
     let mut restore = mokv(&["restore", "k", "--revision", "1", "--expiring", "--endpoints", server.endpoint()]);
@@ -423,7 +424,7 @@ fn the_time_at_the_prompt_of_a_restore_does_not_extend_a_ttl() {
     let at_prompt = ttl_ms("clock");
     wait_until("three seconds have passed at the prompt", || ttl_ms("clock") + 3000 < at_prompt);
     keyboard.write_all(b"y\n").expect("typed");
-    wait_until("the key is restored", || server.ask(&["get", "k"]).code == 0);
+    wait_until("the key is restored", || server.say(&["get", "k"]) == "v");
     assert!(ttl_ms("k") + 2000 < at_prompt);
     server.stop();
 }
@@ -506,7 +507,7 @@ fn a_time_at_which_a_copy_of_the_disks_ran_has_the_values_of_the_live_cluster() 
     other.stop();
     live.say(&["backup", "verify"]);
     live.say(&["set", "k", "bad"]);
-    let restored = live.ask(&["restore", "k", "--at", &time, "--exact"]);
+    let restored = live.ask(&["restore", "k", "--at", &time, "--exact", "--yes"]);
     assert!(restored.code == 0 && !restored.err.contains("rolled back"), "{}", restored.err);
     assert_eq!(live.say(&["get", "k"]), "live");
     live.stop();

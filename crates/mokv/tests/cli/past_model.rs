@@ -342,7 +342,7 @@ impl<'a> World<'a> {
         self.record();
         if self.rng.random_bool(0.3) && !before.is_empty() && before != self.now.state {
             let undo = synced.err.lines().find_map(|line| line.strip_prefix("to undo: mokv ")).expect("a command");
-            let undone = run(&undo.split(' ').collect::<Vec<_>>());
+            let undone = run(&undo.split(' ').chain(["--yes"]).collect::<Vec<_>>());
             // Only a sync that has purged a revived value may be impossible to undo.
             let has_purged = warns_of_revived && undone.err.contains("because of a purge");
             assert!(!has_purged || synced.err.contains("the undo may be incomplete"), "{}", synced.err);
@@ -365,7 +365,7 @@ impl<'a> World<'a> {
 
     fn restore_prefix(&mut self) {
         let (revision, point) = self.pick(self.by_revision.clone());
-        let ended = self.ask(&["restore", "--prefix", "c/", "--exact", "--revision", &revision.to_string()]);
+        let ended = self.ask(&["restore", "--prefix", "c/", "--exact", "--yes", "--revision", &revision.to_string()]);
         if ended.code == 0 || ended.err.contains("could not be restored") {
             self.expect_restored(&point.state, if ended.code == 0 { "" } else { &ended.err });
         }

@@ -56,7 +56,9 @@ fn restores_deleted_prefix_from_continuous_backup() {
     assert!(undo(&[]).out.ends_with("2 keys are as before\n"));
     assert_eq!(server.ask(&["get", "users/bob"]).out, "bob");
     assert_eq!(server.ask(&["get", "users/ann"]).out, "another", "only --exact undoes changes");
-    assert!(undo(&["--exact"]).out.ends_with("2 keys are as before\n"));
+    let unasked = undo(&["--exact"]);
+    assert!(unasked.code == 5 && unasked.err.contains("replace 1 key and delete 1. To go"), "{}", unasked.err);
+    assert!(undo(&["--exact", "--yes"]).out.ends_with("2 keys are as before\n"));
     assert_eq!(server.ask(&["get", "users/ann"]).out, "ann");
     assert_eq!(server.ask(&["get", "users/new"]).code, 3);
     assert_eq!(server.ask(&["get", "other"]).out, "x");

@@ -116,17 +116,17 @@ fn restore_needs_no_backup_while_the_revision_is_in_memory() {
         server.say(&["set", key, value]);
     }
     server.say(&["delete", "users/ab"]);
-    server.say(&["restore", "users/a", "--revision", "2"]);
+    server.say(&["restore", "users/a", "--revision", "2", "--yes"]);
     assert_eq!(server.say(&["list", "users/"]), "users/a\t1\n");
     server.say(&["restore", "--prefix", "users/", "--revision", "2"]);
     assert_eq!(server.say(&["list", "users/"]), "users/a\t1\nusers/ab\t1\n");
     flood(&server);
     let gone = server.ask(&["restore", "--prefix", "users/", "--revision", "2"]);
     assert!(gone.code == 5 && gone.err.contains("--backup-to") && gone.err.contains("not in memory"), "{}", gone.err);
-    server.say(&["restore", "config/a", "--revision", "3"]);
+    server.say(&["restore", "config/a", "--revision", "3", "--yes"]);
     assert_eq!(server.say(&["get", "config/a"]), "good");
     let written = history(&server, "config/a")[1]["time"].as_str().expect("a time").to_owned();
-    server.say(&["restore", "config/a", "--at", &written]);
+    server.say(&["restore", "config/a", "--at", &written, "--yes"]);
     assert_eq!(server.say(&["get", "config/a"]), "oops");
     server.stop();
 }
@@ -186,16 +186,16 @@ fn edit_keeps_the_ttl_and_never_overwrites_a_newer_change() {
     assert_eq!(edit(r#"echo 3 >"$1"; false"#).code, 1);
     assert!(edit(":").err.contains("unchanged"));
 
-    let conflict = edit(r#"echo 'mine' >"$1"; "$MOKV" set config/app.json theirs"#);
-    assert!(
-        conflict.code == 5 && conflict.out.contains("+theirs") && conflict.err.contains("valid JSON"),
-        "{}",
-        conflict.err
-    );
+    let invalid = edit(r#"echo '[3' >"$1""#);
+    assert!(invalid.code == 5 && invalid.err.contains("--yes; your text is in"), "{}", invalid.err);
+    assert_eq!(server.say(&["get", "config/app.json"]), "[2]");
+
+    let conflict = edit(r#"echo '"mine"' >"$1"; "$MOKV" set config/app.json theirs"#);
+    assert!(conflict.code == 5 && conflict.out.contains("+theirs"), "{}", conflict.err);
     let kept = conflict.err.trim_end().rsplit_once("your text is in ").expect("a file").1;
     assert_eq!(
         (fs::read_to_string(kept).expect("the text"), server.say(&["get", "config/app.json"])),
-        ("mine\n".into(), "theirs".into())
+        ("\"mine\"".into(), "theirs".into())
     );
     server.stop();
 }

@@ -44,7 +44,7 @@ async fn a_node_that_lost_its_directory_joins_as_a_new_one() {
     assert!(members.iter().any(|member| member.node_id == before), "the old one is a member until it is removed");
 
     // Replace the member using the procedure in docs/cluster.md.
-    mokv(&cluster, &["member", "remove", &before.to_string()]);
+    mokv(&cluster, &["member", "remove", &before.to_string(), "--yes"]);
     mokv(&cluster, &["member", "add", &cluster.nodes[lost].addr()]);
     let members = cluster.client(0).members().await.expect("members");
     let ids: Vec<u64> = members.iter().map(|member| member.node_id).collect();
