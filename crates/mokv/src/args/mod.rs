@@ -5,5 +5,6 @@ pub(crate) mod command_line;
 pub(crate) mod durations;
 pub(crate) mod endpoints;
 pub(crate) mod moment;
+pub(crate) mod neighbours;
 pub(crate) mod range;
 pub(crate) mod read;

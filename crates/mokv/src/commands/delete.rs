@@ -6,16 +6,15 @@ use clap::Args;
 use mokv_client::{Client, DeleteResult, KeyRange, Txn, TxnOp, TxnResult};
 
 use crate::args::cluster::ClusterArgs;
-use crate::args::range::RangeArgs;
+use crate::args::range::DeleteRangeArgs;
 use crate::exit::Failure;
 use crate::output::answer::{DeleteAnswer, DeleteRangeAnswer, deleted_keys};
 use crate::output::pair::{for_stdout, line_key, line_key_of};
 use crate::output::{self, ResultOutput, TableFormat, note};
 
-/// Maximum number of deleted keys to scan for accidental prefix matches, such as `users/10` for the prefix `users/1`.
-const SCANNED_KEYS_MAX: u64 = 1000;
-
 const EXAMPLES: &str = "\
+A prefix such as tenants/1 is refused if it would take both tenants/1/ and tenants/10/. End it with a slash, or use --raw-prefix.
+
 Examples:
   mokv delete greeting
   mokv delete users/1 users/2
@@ -32,15 +31,11 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub(crate) struct DeleteArgs {
     /// Keys to delete. Unlike in etcdctl, a second key is not the end of a range
-    #[arg(id = "key", value_name = "KEY", conflicts_with_all = ["prefix", "start", "end", "all"])]
+    #[arg(id = "key", value_name = "KEY", conflicts_with_all = ["prefix", "start", "end", "all", "raw_prefix"])]
     keys: Vec<String>,
 
     #[command(flatten)]
-    range: RangeArgs,
-
-    /// Delete all keys
-    #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]
-    all: bool,
+    range: DeleteRangeArgs,
 
     /// Delete only if the key exists
     #[arg(long, requires = "key", conflicts_with_all = ["if_revision", "prefix", "start", "end", "all"])]
@@ -70,8 +65,9 @@ impl DeleteArgs {
         // Do not retry if the response is lost. Safe retries need a session on the cluster, which is not worth opening
         // for a single write.
         let client = self.cluster.client()?.at_most_once();
-        if self.keys.is_empty() && self.range.is_all() && !self.all {
-            return Err(Failure::usage("specify the keys to delete with KEY, --prefix, --start, --end or --all"));
+        if self.keys.is_empty() {
+            self.range.check()?;
+            self.range.check_neighbours(&client, self.dry_run).await?;
         }
         if self.keys.len() > 1 && (self.if_present || self.if_revision.is_some() || self.previous) {
             return Err(Failure::usage(
@@ -124,34 +120,29 @@ impl DeleteArgs {
     }
 
     async fn delete_range(&self, client: &Client) -> Result<(), Failure> {
-        let deleted = client.delete_range(self.range.range()).await.map_err(Failure::of_write)?;
+        let deleted = client.delete_range(self.range.keys.range()).await.map_err(Failure::of_write)?;
         let plain = deleted_keys(deleted.deleted);
         output::answer(self.output.format, format_args!("{plain}"), &DeleteRangeAnswer::from(deleted))?;
         if deleted.deleted > 0 {
-            self.explain(client, deleted.revision - 1).await;
+            self.explain(deleted.revision - 1);
         }
         Ok(())
     }
 
-    /// Prints how to read and restore the deleted keys as of revision `before`. Also warns if the prefix may have
-    /// matched more keys than intended.
-    async fn explain(&self, client: &Client, before: u64) {
-        if let Some(prefix) = self.range.open_prefix()
-            && let Some(longer) = longer_word(client, prefix, before).await
-        {
-            note(format_args!("the prefix {prefix} also matched {longer}, which was deleted too"));
-        }
-        let range = self.range.options();
+    /// Prints how to read and restore the deleted keys as of revision `before`.
+    fn explain(&self, before: u64) {
+        let range = self.range.keys.options();
         note(format_args!("to read the deleted keys until they are compacted: `mokv list{range} --revision {before}`"));
         // `mokv restore` takes only a prefix. With a wider range, it could bring back keys that were deleted later.
-        if let Some(prefix) = self.range.quoted_prefix() {
-            note(format_args!("to bring them back: `mokv restore --prefix={prefix} --revision={before}`"));
+        if let Some(options) = self.range.restore_options() {
+            note(format_args!("to bring them back: `mokv restore {options} --revision={before}`"));
         }
     }
 
     async fn show(&self, client: &Client) -> Result<(), Failure> {
         let only = |key: &String| KeyRange::key(key);
-        let ranges = if self.keys.is_empty() { vec![self.range.range()] } else { self.keys.iter().map(only).collect() };
+        let ranges =
+            if self.keys.is_empty() { vec![self.range.keys.range()] } else { self.keys.iter().map(only).collect() };
         let mut count = 0_u64;
         for range in ranges {
             let mut list = client.list(range).keys_only().await?;
@@ -163,20 +154,6 @@ impl DeleteArgs {
         note(format_args!("dry run: {} would be deleted", output::counted(count, "key")));
         Ok(())
     }
-}
-
-/// Finds a key that `prefix` may have matched by accident, such as `users/10` for the prefix `users/1`. Returns `None`
-/// if there is no such key or the request fails.
-async fn longer_word(client: &Client, prefix: &str, revision: u64) -> Option<String> {
-    let keys = client.list(KeyRange::prefix(prefix)).keys_only().limit(SCANNED_KEYS_MAX).at_revision(revision);
-    let mut keys = keys.await.ok()?;
-    while let Some(pair) = keys.next().await.ok()? {
-        let key = if pair.key_bytes.is_empty() { pair.key.as_bytes() } else { &pair.key_bytes };
-        if String::from_utf8_lossy(key.strip_prefix(prefix.as_bytes())?).starts_with(char::is_alphanumeric) {
-            return Some(line_key_of(&pair).into_owned());
-        }
-    }
-    None
 }
 
 fn print_plain(deleted: &DeleteResult) -> io::Result<()> {

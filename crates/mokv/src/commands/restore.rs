@@ -13,6 +13,8 @@ use super::expiry::Expiry;
 use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
 use crate::args::cluster::ClusterArgs;
 use crate::args::moment::{moment, parse_moment, rfc3339};
+use crate::args::neighbours;
+use crate::args::range::require_all_if_empty;
 use crate::exit::Failure;
 use crate::input::confirm::require_consent;
 use crate::output::pair::line_key_of_bytes;
@@ -47,12 +49,20 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RestoreArgs {
     /// Key to restore
-    #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
+    #[arg(required_unless_present_any = ["prefix", "all"], conflicts_with_all = ["prefix", "all", "raw_prefix"])]
     key: Option<String>,
 
-    /// Restore keys with this prefix. An empty prefix matches every key
+    /// Restore keys with this prefix
     #[arg(long)]
     prefix: Option<String>,
+
+    /// Restore all keys. Beside --prefix, allow an empty value
+    #[arg(long)]
+    all: bool,
+
+    /// With --exact, allow a prefix that also matches longer names, as tenants/1 matches tenants/10/
+    #[arg(long, requires = "prefix")]
+    raw_prefix: bool,
 
     /// Local time to restore to, e.g. 12:02, "2026-12-22 12:02:30" or "10m ago". For UTC, use 2026-12-22T12:02:30Z
     #[arg(long, value_name = "TIME", value_parser = parse_moment, required_unless_present = "revision")]
@@ -132,6 +142,7 @@ impl Expiries {
 
 impl RestoreArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
+        require_all_if_empty(&[("--prefix", &self.prefix)], self.all)?;
         let client = self.cluster.client()?;
         let at = match (self.at, self.revision) {
             (_, Some(revision)) => Moment::Revision(revision),
@@ -164,6 +175,10 @@ impl RestoreArgs {
         let selects = &|change: &Change| is_asked(change) && expiries.allow(change);
         let goal = Goal { expiries: expiries.running.clone(), selects, ..goal };
         let mut plan = goal.plan().await?;
+        if self.exact && !self.raw_prefix {
+            let differing = plan.changes.iter().chain(&plan.left_out).map(|change| &change.key);
+            neighbours::check_keys(prefix, goal.wanted.keys().chain(differing).map(|key| &key[..]), self.dry_run)?;
+        }
         let (known, purged_but_present): (Vec<_>, Vec<_>) = plan.left_out.drain(..).partition(is_known);
         plan.left_out = known;
         self.preview(&past, &plan)?;

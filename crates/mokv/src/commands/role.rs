@@ -8,8 +8,10 @@ use mokv_server::store::KeyRange;
 use serde::Serialize;
 
 use crate::args::cluster::ClusterArgs;
+use crate::args::neighbours::is_open;
+use crate::args::range::require_all_if_empty;
 use crate::exit::Failure;
-use crate::output::pair::readable;
+use crate::output::pair::{line_key, readable};
 use crate::output::{self, TableFormat, TableOutput};
 
 const EXAMPLES: &str = "\
@@ -54,7 +56,13 @@ enum RoleCommand {
         cluster: ClusterArgs,
     },
     /// Grant a role access to a key or key range
-    Grant(PermissionArgs),
+    Grant {
+        #[command(flatten)]
+        permission: PermissionArgs,
+        /// Allow a prefix that ends in a letter or digit. It also matches longer names, as tenants/1 matches tenants/10/
+        #[arg(long, requires = "prefix")]
+        raw_prefix: bool,
+    },
     /// Revoke a role's access to a key or key range
     Revoke(PermissionArgs),
 }
@@ -68,10 +76,10 @@ struct PermissionArgs {
     what: What,
 
     /// Key that the permission applies to
-    #[arg(required_unless_present_any = ["prefix", "start", "end"], conflicts_with_all = ["prefix", "start", "end"])]
+    #[arg(required_unless_present_any = ["prefix", "start", "end", "all"], conflicts_with_all = ["prefix", "start", "end", "all"])]
     key: Option<String>,
 
-    /// Apply the permission to all keys with this prefix. An empty prefix matches every key
+    /// Apply the permission to all keys with this prefix
     #[arg(long, conflicts_with_all = ["start", "end"])]
     prefix: Option<String>,
 
@@ -82,6 +90,10 @@ struct PermissionArgs {
     /// End of the key range (exclusive)
     #[arg(long, value_name = "KEY")]
     end: Option<String>,
+
+    /// Apply the permission to all keys. Beside --prefix, --start or --end, allow an empty value
+    #[arg(long)]
+    all: bool,
 
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -101,12 +113,15 @@ impl RoleArgs {
             RoleCommand::List { output, cluster } => return list(&cluster.client()?, output.format).await,
             RoleCommand::Add { name, cluster } => (cluster, AccessChange::AddRole(name)),
             RoleCommand::Delete { name, cluster } => (cluster, AccessChange::DeleteRole(name)),
-            RoleCommand::Grant(args) => {
-                let change = args.change();
-                (args.cluster, AccessChange::GrantPermission(change))
+            RoleCommand::Grant { permission, raw_prefix } => {
+                let change = permission.change()?;
+                if !raw_prefix {
+                    permission.check_prefix()?;
+                }
+                (permission.cluster, AccessChange::GrantPermission(change))
             }
             RoleCommand::Revoke(args) => {
-                let change = args.change();
+                let change = args.change()?;
                 (args.cluster, AccessChange::RevokePermission(change))
             }
         };
@@ -115,7 +130,17 @@ impl RoleArgs {
 }
 
 impl PermissionArgs {
-    fn change(&self) -> RolePermission {
+    /// Fails if the prefix also matches longer names. The stored keys do not matter, because a grant covers future keys.
+    fn check_prefix(&self) -> Result<(), Failure> {
+        let Some(prefix) = self.prefix.as_deref().filter(|prefix| is_open(prefix)).map(line_key) else { return Ok(()) };
+        Err(Failure::usage(format!(
+            "the prefix {prefix} would grant both {prefix}/ and {prefix}0/. End it with its separator, such as a slash, or \
+             use --raw-prefix to grant both"
+        )))
+    }
+
+    fn change(&self) -> Result<RolePermission, Failure> {
+        require_all_if_empty(&[("--prefix", &self.prefix), ("--start", &self.start), ("--end", &self.end)], self.all)?;
         let (start, end) = match (self.key.clone(), self.prefix.clone()) {
             (Some(key), _) => KeyRange::key(key).to_bounds(),
             (None, Some(prefix)) => KeyRange::prefix(prefix).to_bounds(),
@@ -123,7 +148,7 @@ impl PermissionArgs {
         };
         let (read, write) = (self.what != What::Write, self.what != What::Read);
         let permission = Some(Permission { start, end, read, write });
-        RolePermission { role: self.role.clone(), permission }
+        Ok(RolePermission { role: self.role.clone(), permission })
     }
 }
 

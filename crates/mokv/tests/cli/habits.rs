@@ -5,6 +5,7 @@ use std::io::Write;
 use std::process::Stdio;
 
 use crate::cli::{Ended, mokv, run};
+use crate::support::server::Server;
 use crate::support::shell::Shell;
 
 #[test]
@@ -25,9 +26,8 @@ fn accepts_aliases_and_argument_order_of_other_stores() {
 
     let seen = shell.ask(&["delete", "--prefix", "users/1", "--dry-run"]);
     assert_eq!((seen.code, seen.out.as_str()), (0, "users/1\nusers/10\n"), "{}", seen.err);
-    let deleted = shell.ask(&["del", "--prefix", "users/1"]);
+    let deleted = shell.ask(&["del", "--prefix", "users/1", "--raw-prefix"]);
     assert_eq!(deleted.out, "deleted 2 keys\n");
-    assert!(deleted.err.contains("users/1 also matched users/10"), "{}", deleted.err);
     let revision = deleted.err.split("--revision ").nth(1).and_then(|rest| rest.split('`').next()).expect("a revision");
     shell.expect(&["get", "users/1", "--revision", revision], 0, "ann");
     assert!(deleted.err.contains(&format!("`mokv list --prefix users/1 --revision {revision}`")), "{}", deleted.err);
@@ -37,6 +37,72 @@ fn accepts_aliases_and_argument_order_of_other_stores() {
     let kinds: Vec<_> = history.out.lines().map(|line| line.split('\t').nth(1).expect("a kind")).collect();
     assert_eq!((history.code, kinds), (0, vec!["put", "put", "delete"]), "{}", history.err);
     shell.expect(&["history", "never"], 3, "");
+}
+
+/// Runs a command whose words are separated by single spaces. `''` stands for an empty word.
+fn typed(server: &Server, line: &str) -> Ended {
+    server.ask(&line.split(' ').map(|word| word.trim_matches('\'')).collect::<Vec<_>>())
+}
+
+#[test]
+fn an_empty_prefix_or_bound_needs_all() {
+    let server = Server::start();
+    for line in ["set a 1", "set m 1", "set z 1", "role add r"] {
+        assert_eq!(typed(&server, line).code, 0);
+    }
+    let dir = tempfile::tempdir().expect("directory");
+    let pull = format!("pull '' {} --delete", dir.path().display());
+    let lines = [
+        "restore --prefix '' --revision 3 --exact --yes",
+        "role grant r read --prefix ''",
+        "role revoke r read --start a --end ''",
+        &pull,
+        "delete --start z --end ''",
+        "delete --start '' --end b",
+        "delete --prefix '' --start n",
+    ];
+    for line in lines {
+        let refused = typed(&server, line);
+        assert!(refused.code == 2 && refused.err.contains("add --all"), "{line}: {}", refused.err);
+        let allowed = typed(&server, &format!("{line} --all"));
+        assert_eq!(allowed.code, 0, "{line}: {}", allowed.err);
+    }
+    assert_eq!(server.say(&["list"]), "m\t1\n", "--all does not widen the other options");
+    assert!(server.ask(&["delete", "--all"]).err.contains("`mokv restore --all --revision="));
+    server.say(&["restore", "--all", "--revision", "3"]);
+    assert_eq!(server.say(&["count"]), "3\n");
+    server.say(&["role", "grant", "r", "read", "--all"]);
+    assert_eq!(server.say(&["role", "list", "-o", "plain"]), "r\tread\tall\n");
+    server.stop();
+}
+
+#[test]
+fn a_prefix_takes_its_neighbour_only_with_the_flag() {
+    let server = Server::start();
+    for line in ["set t/1 old", "set t/1/a old", "set t/1/b old", "set t/10/a old", "set t/10/a new", "role add r"] {
+        assert_eq!(typed(&server, line).code, 0);
+    }
+    let preview = typed(&server, "delete --prefix t/1 --dry-run");
+    assert!(preview.code == 0 && preview.err.contains("would be refused"), "{}", preview.err);
+    let before = server.say(&["list"]);
+    let lines = [
+        ("role grant r read --prefix t/1", 2),
+        ("restore --prefix t/1 --revision 4 --exact --yes", 5),
+        ("delete --prefix t/1", 5),
+    ];
+    for (line, code) in lines {
+        let refused = typed(&server, line);
+        let names_both = refused.err.contains("t/10/") && refused.err.contains("--raw-prefix");
+        assert!(refused.code == code && names_both, "{line}: {}", refused.err);
+    }
+    assert_eq!((server.say(&["list"]), &*server.say(&["role", "list", "-o", "plain"])), (before, "r\tnothing\t-\n"));
+    for (line, _) in lines {
+        assert_eq!(typed(&server, &format!("{line} --raw-prefix")).code, 0, "{line}");
+    }
+    assert_eq!(typed(&server, "restore --prefix t/1 --revision 4").code, 0);
+    assert_eq!(typed(&server, "delete --prefix t/1 --end t/10").out, "deleted 3 keys\n");
+    assert_eq!(typed(&server, "delete --prefix t/10").out, "deleted 1 key\n");
+    server.stop();
 }
 
 #[test]

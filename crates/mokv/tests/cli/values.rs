@@ -129,7 +129,8 @@ fn delete_takes_several_keys_and_names_a_binary_one() {
     assert_eq!(server.ask(&["list"]).out, "b\tv\n");
     let put = json!({ "key": BASE64_STANDARD.encode(b"users\xff") });
     http(&server, "POST /v3/kv/put", put.to_string().as_bytes()).expect("a binary key");
-    let deleted = server.ask(&["delete", "--prefix", "user"]);
-    assert!(deleted.code == 0 && deleted.err.contains(r#"also matched "users\xff""#), "{}", deleted.err);
+    server.say(&["set", "users/1", "v"]);
+    let refused = server.ask(&["delete", "--prefix", "users"]);
+    assert!(refused.code == 5 && refused.err.contains(r#"both users/1 and "users\xff""#), "{}", refused.err);
     server.stop();
 }

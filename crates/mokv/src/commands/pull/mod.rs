@@ -19,7 +19,7 @@ use self::schedule::{Schedule, Step};
 use super::follow::{Follower, Keys};
 use crate::args::cluster::ClusterArgs;
 use crate::args::durations::parse_timeout;
-use crate::args::range::parse_folder;
+use crate::args::range::{parse_folder, require_all_if_empty};
 use crate::exit::Failure;
 use crate::output::pair::line_key;
 use crate::output::{counted, note};
@@ -73,6 +73,10 @@ pub(crate) struct PullArgs {
     #[arg(long)]
     delete: bool,
 
+    /// Allow --delete with an empty PREFIX, which selects all keys
+    #[arg(long, requires = "delete")]
+    all: bool,
+
     /// Permissions of the files, such as 600. By default, new files follow the umask and existing files keep theirs
     #[arg(long, value_name = "OCTAL", value_parser = parse_mode)]
     mode: Option<Mode>,
@@ -88,6 +92,7 @@ fn parse_mode(text: &str) -> Result<Mode, &'static str> {
 
 impl PullArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
+        require_all_if_empty(&[("PREFIX", &self.delete.then(|| self.prefix.clone()))], self.all)?;
         if self.watch {
             let mut signals = ChildSignals::of_service()?;
             self.follow(&mut signals).await?;

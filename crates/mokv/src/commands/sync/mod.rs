@@ -187,13 +187,15 @@ impl SyncArgs {
         // Use `--prefix=VALUE` if the prefix starts with a dash, because it would otherwise be parsed as an option.
         let separator = if self.prefix.starts_with('-') { '=' } else { ' ' };
         let quoted = |word: &str| shlex::try_quote(word).unwrap_or_default().into_owned();
+        let keys = if self.prefix.is_empty() {
+            "--all".into()
+        } else {
+            format!("--prefix{separator}{}", quoted(&self.prefix))
+        };
         let options: String =
             self.cluster.options().iter().map(|(flag, value)| format!(" {flag} {}", quoted(value))).collect();
         let expiring = if plan.changes.iter().any(Change::expires) { " --expiring" } else { "" };
-        note(format_args!(
-            "to undo: mokv restore --prefix{separator}{} --revision {revision} --exact{expiring}{options}",
-            quoted(&self.prefix)
-        ));
+        note(format_args!("to undo: mokv restore {keys} --revision {revision} --exact{expiring}{options}"));
         if self.prefix.is_empty() || !plan.left_out.is_empty() {
             note("the undo command also reverts any later changes to the other keys under the prefix");
         }
