@@ -47,7 +47,7 @@ impl From<io::Error> for FileError {
 /// The directory that `mokv pull` writes to.
 pub(super) struct Directory {
     pub(super) path: PathBuf,
-    /// The permissions of the files. Without them, new files follow the umask and existing files keep theirs.
+    /// The permissions of the files. Without them, new files are private and existing files keep theirs.
     pub(super) mode: Option<Mode>,
     /// The last known metadata of each file and folder, used to restore the mode and owner if it is recreated.
     ///
@@ -91,16 +91,14 @@ impl Directory {
         }
         // The leading dot hides the unfinished file from patterns such as `*.conf` and `*`.
         let temporary = format!(".mokv-{:016x}.partial", rand::random::<u64>());
-        let mode = self.mode.or(old_mode);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let first_mode = Mode::from_raw_mode(if mode.is_some() { 0o600 } else { 0o666 });
-        let mut new = File::from(openat(&parent, &temporary, flags, first_mode)?);
+        let mut new = File::from(openat(&parent, &temporary, flags, Mode::from_raw_mode(0o600))?);
         let mut finish = || -> Result<(), FileError> {
             new.write_all(value)?;
             if let Some(old) = &old {
                 keep_owner(&new, old, &self.path.join(name))?;
             }
-            mode.map(|mode| fchmod(&new, mode)).transpose()?;
+            self.mode.or(old_mode).map(|mode| fchmod(&new, mode)).transpose()?;
             new.sync_all()?;
             Ok(renameat(&parent, &temporary, &parent, file)?)
         };
@@ -277,6 +275,16 @@ mod tests {
         assert_eq!(fs::read_dir(&outside).expect("listed").count(), 1);
         assert_eq!(fs::read(outside.join("file")).expect("read"), b"theirs");
         assert_eq!(out.files().expect("listed"), BTreeSet::from(["plain".to_owned()]));
+    }
+
+    #[test]
+    fn a_new_file_is_private_unless_a_mode_is_given() {
+        for (mode, expected) in [(None, 0o600), (Some(Mode::from_raw_mode(0o644)), 0o644)] {
+            let parent = tempfile::tempdir().expect("a directory");
+            let out = Directory::new(parent.path().join("out"), mode);
+            assert_eq!(out.write("a/key", b"1"), Ok(true));
+            assert_eq!(fs::metadata(out.path.join("a/key")).expect("a file").permissions().mode() & 0o777, expected);
+        }
     }
 
     #[test]

@@ -38,7 +38,7 @@ command that failed. The files stay while the cluster is unreachable or another 
 
 Examples:
   mokv pull config/ ./config
-  mokv pull config/app/ /etc/app --watch --check 'jq empty *.json' -- systemctl reload app";
+  mokv pull config/app/ /etc/app --mode 644 --watch --check 'jq empty *.json' -- systemctl reload app";
 
 /// Write the keys under a prefix to files in a directory
 #[derive(Debug, Args)]
@@ -77,7 +77,7 @@ pub(crate) struct PullArgs {
     #[arg(long, requires = "delete")]
     all: bool,
 
-    /// Permissions of the files, such as 600. By default, new files follow the umask and existing files keep theirs
+    /// Permissions of the files, such as 644. By default, new files get 600 and existing files keep theirs
     #[arg(long, value_name = "OCTAL", value_parser = parse_mode)]
     mode: Option<Mode>,
 
