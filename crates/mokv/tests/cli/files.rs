@@ -47,6 +47,21 @@ fn sync_writes_only_what_differs_in_one_revision() {
 }
 
 #[test]
+fn sync_deletes_no_key_with_a_lease_or_ttl() {
+    let (server, dir) = (Server::start(), directory());
+    let lease = server.say(&["lease", "grant", "1h"]);
+    server.say(&["set", "c/lock", "1", "--lease", lease.trim()]);
+    server.say(&["set", "c/session", "1", "--ttl", "1h"]);
+    server.say(&["set", "c/stale", "1"]);
+    let path = write(dir.path(), &[("a", "1")]);
+    let synced = server.ask(&["sync", &path, "c/", "--delete"]);
+    assert_eq!(synced.out, "+ c/a\n- c/stale\n");
+    assert!(synced.err.contains("kept 2 keys with a lease or a TTL"), "{}", synced.err);
+    assert_eq!(server.say(&["sync", &path, "c/", "--delete", "--dry-run"]), "");
+    server.stop();
+}
+
+#[test]
 fn sync_splits_a_large_change_only_if_allowed() {
     let (server, dir) = (Server::start(), directory());
     let path = write(dir.path(), &[]);

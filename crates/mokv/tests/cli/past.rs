@@ -352,7 +352,7 @@ fn the_undo_of_a_sync_brings_back_ttls_and_leases_and_leaves_new_locks_alone() {
         let lease = server.say(&["lease", "grant", "1h"]);
         server.say(&["set", "c/a", "1", "--ttl", "1h"]);
         server.say(&["set", "c/b", "1", "--lease", lease.trim()]);
-        let bad = server.ask(&["sync", &write(dir.path(), &[("a", "2")]), "c/", "--delete"]);
+        let bad = server.ask(&["sync", &write(dir.path(), &[("a", "2"), ("b", "2")]), "c/", "--delete"]);
         server.say(&["set", "c/lock", "1", "--ttl", "1h"]);
         if keeps_versions {
             compact(&server);

@@ -334,6 +334,9 @@ impl<'a> World<'a> {
         assert!(warns_of_revived || self.now.revived.is_empty(), "no warning of {:?}", self.now.revived);
         let (source, before, missing) = (directory(), self.now.state.clone(), self.pick(KEYS));
         for key in KEYS {
+            if key == missing && before.get(key).is_some_and(|(_, expires)| *expires) {
+                continue;
+            }
             let value = (key != missing).then(|| self.next_value(key));
             value.inspect(|value| fs::write(source.path().join(&key[2..]), value.to_string()).expect("written"));
             self.set(key, value.map(|value| (value, false)));

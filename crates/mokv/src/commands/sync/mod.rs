@@ -42,7 +42,7 @@ pub(crate) struct SyncArgs {
     #[arg(value_parser = parse_folder)]
     prefix: String,
 
-    /// Also delete the keys that have no file. Refused if the directory has no files, or if PREFIX is ''
+    /// Also delete the keys that have no file, except those with a lease or TTL. Refused if the directory has no files, or if PREFIX is ''
     #[arg(long)]
     delete: bool,
 
@@ -101,7 +101,7 @@ impl SyncArgs {
             is_key: false,
             wanted: wanted.collect(),
             expiries: BTreeMap::new(),
-            selects: &|change| change.new.is_some() || (self.delete && !is_skipped(change)),
+            selects: &|change| change.new.is_some() || (self.delete && !change.expires() && !is_skipped(change)),
             split: if self.split { Split::Exclusive } else { Split::Refuse },
         };
         let (plan, mut progress) = (goal.plan().await?, Progress::default());
@@ -155,7 +155,7 @@ impl SyncArgs {
             let [old, new] =
                 [&change.old, &change.new].map(|content| content.as_ref().map(|content| &content.value[..]));
             output::text(&diff::unified([&key, &key], old, new))?;
-            match change.expires() && new.is_some() {
+            match change.expires() {
                 true => output::line("the key would lose its TTL or lease"),
                 false => Ok(()),
             }
@@ -170,13 +170,16 @@ impl SyncArgs {
             None if changes.is_empty() => note("nothing differs"),
             None => note(format_args!("dry run, nothing was written: {counts}")),
         }
-        if !left_out.is_empty() {
-            let why = if self.delete {
-                "of skipped files"
-            } else {
-                "without a synced file: --delete removes such keys, unless the file is skipped"
-            };
-            note(format_args!("kept {} {why}", counted(left_out.len(), "key")));
+        let expiring = left_out.iter().filter(|change| change.expires()).count();
+        let why = if self.delete {
+            "of skipped files"
+        } else {
+            "without a synced file: --delete removes such keys, unless the file is skipped"
+        };
+        for (keys, why) in [(expiring, "with a lease or a TTL"), (left_out.len() - expiring, why)] {
+            if keys > 0 {
+                note(format_args!("kept {} {why}", counted(keys, "key")));
+            }
         }
         // A closed pipe must not hide that something differs.
         if self.dry_run && !changes.is_empty() { Err(Failure::of_command(Failure::DIFFERS)) } else { Ok(printed?) }
