@@ -3,11 +3,12 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::process::Command;
 
 use rustix::process::Signal;
 
 use crate::cli::undo::json;
-use crate::cli::{free_ports, run};
+use crate::cli::{Ended, free_ports, mokv, run};
 use crate::support::dev::directory;
 use crate::support::server::Server;
 
@@ -176,16 +177,17 @@ fn sync_reads_a_config_map() {
 }
 
 #[test]
-fn sync_warns_of_ignored_files_and_never_deletes_the_key_of_a_skipped_one() {
+fn sync_skips_ignored_files_and_never_deletes_the_key_of_a_skipped_one() {
     let (server, dir) = (Server::start(), directory());
     write(dir.path(), &[(".git/HEAD", ""), (".gitignore", "*.env\n!public.env\nbuild/\n")]);
     let names = [".env", "a", "a~", "build/x", "help/x.md", "public.env"];
     let path = write(&dir.path().join("config"), &names.map(|name| (name, "1")));
-    let warned = server.ask(&["sync", &path, "c/"]).err;
-    assert_eq!(
-        names.map(|name| warned.contains(&format!("warning: {name} "))),
-        [true, false, true, true, false, false]
-    );
+    assert_eq!(server.say(&["sync", &path, "c/"]), "+ c/a\n+ c/help/x.md\n+ c/public.env\n");
+    assert_eq!(server.say(&["sync", &path, "c/", "--no-ignore"]), "+ c/.env\n+ c/a~\n+ c/build/x\n");
+    for (more, key) in [(&[][..], "c/.env"), (&["--exclude=.env", "--exclude=a~"], "c/build/x")] {
+        let refused = server.ask(&[&["sync", &path, "c/", "--delete"], more].concat());
+        assert!(refused.code == 5 && refused.err.contains(&format!("the key {key} exists")), "{}", refused.err);
+    }
     write(Path::new(&path), &names.map(|name| (name, "2")));
     for key in ["c/stale", "c/no-file.md", "c/sub/.git"] {
         server.say(&["set", key, "1"]);
@@ -194,6 +196,34 @@ fn sync_warns_of_ignored_files_and_never_deletes_the_key_of_a_skipped_one() {
         server.say(&["sync", &path, "c/", "--delete", "--gitignore", "--exclude", "*.md"]),
         "~ c/a\n~ c/public.env\n- c/stale\n"
     );
+    server.stop();
+}
+
+#[test]
+fn sync_follows_a_tracked_file_that_matches_an_ignore_rule() {
+    let (server, dir) = (Server::start(), directory());
+    let top = write(dir.path(), &[(".gitignore", "*.env\nbuild/\nout/*\n"), ("out/a", "1")]);
+    let path =
+        write(&dir.path().join("config"), &["a", "prod.env", "my.env", "build/x", "build/y"].map(|name| (name, "1")));
+    let git = |args: &[&str]| {
+        assert!(Command::new("git").args(args).current_dir(&top).env_clear().status().expect("git").success());
+    };
+    git(&["init", "--quiet"]);
+    git(&["add", "--force", "config/prod.env", "config/build/x"]);
+    let sync = |(name, value): (&str, &str), more: &[&str]| -> Ended {
+        let args = [&["sync", &path, "c/", "--delete", "--endpoints", server.endpoint()], more].concat();
+        mokv(&args).env(name, value).output().expect("mokv").into()
+    };
+    let (without_git, in_hook) = (("PATH", &top[..]), ("GIT_DIR", ".git"));
+    let unknown = sync(without_git, &[]);
+    assert!(unknown.code == 1 && unknown.err.contains("can't ask git"), "{}", unknown.err);
+    assert_eq!(sync(without_git, &["--gitignore"]).out, "+ c/a\n");
+    assert_eq!(sync(in_hook, &[]).out, "+ c/build/x\n+ c/prod.env\n");
+    git(&["rm", "--quiet", "--force", "config/prod.env"]);
+    assert_eq!(sync(in_hook, &[]).out, "- c/prod.env\n");
+
+    let nothing = server.ask(&["sync", &format!("{top}/out"), "out/"]);
+    assert!(nothing.code == 5 && nothing.err.contains("--no-ignore"), "{}", nothing.err);
     server.stop();
 }
 

@@ -1,6 +1,6 @@
 //! Reads all files below a directory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -19,8 +19,10 @@ const VOLUME_LINK: &str = "..data";
 #[derive(Default)]
 pub(super) struct Files {
     pub(super) contents: BTreeMap<String, Bytes>,
-    /// The files and folders that the filter left out.
-    pub(super) skipped: Vec<String>,
+    /// The files and folders that the filter excludes.
+    pub(super) excluded: BTreeSet<String>,
+    /// The other files and folders that the filter ignores.
+    pub(super) ignored: BTreeSet<String>,
 }
 
 pub(super) fn canonical(dir: &Path) -> Result<PathBuf, Failure> {
@@ -46,8 +48,10 @@ pub(super) fn read(root: &Path, filter: &Filter) -> Result<Files, Failure> {
                 continue;
             }
             let name = format!("{folder}{own_name}");
-            if filter.skips(&name, path.is_dir()) {
-                files.skipped.push(name);
+            if filter.excludes(&name, path.is_dir()) {
+                files.excluded.insert(name);
+            } else if filter.ignores(&name, path.is_dir())? {
+                files.ignored.insert(name);
             } else if entry.file_name().to_str().is_none() {
                 return Err(refused(&path, "its name is not UTF-8"));
             } else if entry.file_type().map_err(|error| unreadable(&path, &error))?.is_dir() {
@@ -65,7 +69,6 @@ pub(super) fn read(root: &Path, filter: &Filter) -> Result<Files, Failure> {
             dir.display()
         )));
     }
-    files.skipped.sort();
     Ok(files)
 }
 

@@ -1,37 +1,50 @@
-//! Decides which files `mokv sync` skips, and which ones it warns about.
+//! Decides which files `mokv sync` skips.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::cell::{OnceCell, RefCell};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use ignore::gitignore::{Gitignore, GitignoreBuilder, gitconfig_excludes_path};
 
 use crate::exit::Failure;
-use crate::output::note;
 
 /// Patterns of the files that editors, merge tools and file managers leave behind.
 const LEFTOVERS: [&str; 11] =
     ["*~", "*.swp", "*.swo", ".*.sw?", ".#*", "\\#*#", "*.bak", "*.orig", "*.rej", ".DS_Store", "Thumbs.db"];
 
-/// The rules for skipping files under one directory. The rules also apply to keys that have no local file, so that
-/// `--delete` does not delete the keys of skipped names.
+/// Which files count as ignored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ignore {
+    Nothing,
+    /// Leftovers, and the files that match git's ignore rules and are not tracked.
+    Untracked,
+    /// Leftovers, and all files that match git's ignore rules.
+    Matching,
+}
+
+/// The rules for skipping files under one directory. Names are relative to that directory, and need not exist.
 pub(super) struct Filter {
     root: PathBuf,
     excluded: Gitignore,
     leftovers: Gitignore,
     /// The top-level directory of the git checkout that contains `root`, or `root` itself outside a checkout.
     top: PathBuf,
-    /// The rules from `.git/info/exclude` and from the user's git configuration.
-    general: [Gitignore; 2],
-    /// Cache of the parsed `.gitignore` of each folder.
-    by_folder: RefCell<BTreeMap<PathBuf, Gitignore>>,
-    skips_ignored: bool,
+    /// The files with the rules of the whole checkout and of the user, in the order of their precedence.
+    general: Vec<PathBuf>,
+    /// Cache of the parsed ignore files.
+    rules: RefCell<BTreeMap<PathBuf, Gitignore>>,
+    /// The names that git tracks. They are read when a file first matches a rule, so a clean checkout needs no git.
+    tracked: OnceCell<BTreeSet<String>>,
+    ignore: Ignore,
 }
 
 impl Filter {
     /// Creates a filter for `root`, which must be a canonical path. `excluded` holds patterns in `.gitignore` syntax.
-    pub(super) fn new(root: &Path, excluded: &[String], skips_ignored: bool) -> Result<Self, Failure> {
+    pub(super) fn new(root: &Path, excluded: &[String], ignore: Ignore) -> Result<Self, Failure> {
         let top = root.ancestors().find(|folder| folder.join(".git").exists()).unwrap_or(root);
         let invalid = |error| Failure::usage(format!("invalid --exclude: {error}"));
         // Escape a leading #, which would start a comment in a `.gitignore` file.
@@ -48,35 +61,40 @@ impl Filter {
             .map_err(invalid)?,
             leftovers: patterns(root, LEFTOVERS).map_err(Failure::error)?,
             top: top.to_owned(),
-            general: [read_rules(top, git_dir(top).join("info/exclude")), GitignoreBuilder::new(top).build_global().0],
-            by_folder: RefCell::default(),
-            skips_ignored,
+            general: [git_dirs(top).common.join("info/exclude")].into_iter().chain(gitconfig_excludes_path()).collect(),
+            rules: RefCell::default(),
+            tracked: OnceCell::new(),
+            ignore,
         })
     }
 
-    /// Returns whether to skip the file or folder `name`, which is relative to `root`.
-    pub(super) fn skips(&self, name: &str, is_folder: bool) -> bool {
+    /// Returns whether the file or folder `name` matches `--exclude`, or is in `.git`.
+    pub(super) fn excludes(&self, name: &str, is_folder: bool) -> bool {
         name.split('/').any(|part| part == ".git")
             || self.paths(name, is_folder).any(|(path, is_folder)| self.excluded.matched(path, is_folder).is_ignore())
-            || (self.skips_ignored && self.doubt(name, is_folder).is_some())
     }
 
-    /// Returns why `name` is probably not meant to be uploaded.
-    pub(super) fn doubt(&self, name: &str, is_folder: bool) -> Option<&'static str> {
-        if self.paths(name, is_folder).any(|(path, is_folder)| self.git_ignores(&path, is_folder)) {
-            return Some("it matches git's ignore rules");
+    /// Returns whether `name` is ignored by git, is an editor's leftover, or is a link to such a file.
+    pub(super) fn ignores(&self, name: &str, is_folder: bool) -> Result<bool, Failure> {
+        if self.ignore == Ignore::Nothing {
+            return Ok(false);
         }
-        let (path, _) = self.paths(name, is_folder).last().filter(|_| !is_folder)?;
+        for (path, is_folder) in self.paths(name, is_folder) {
+            if self.matches_rules(&path, is_folder)? && (self.ignore == Ignore::Matching || !self.is_tracked(name)?) {
+                return Ok(true);
+            }
+        }
+        let Some((path, false)) = self.paths(name, is_folder).last() else { return Ok(false) };
+        if self.leftovers.matched(&path, false).is_ignore() {
+            return Ok(true);
+        }
         // For a symlink, also check its target, unless the target is in a Kubernetes volume. The folder names in such a
         // volume start with `..`, so an ignore pattern such as `.*` would match every target.
         let target = path.canonicalize().ok().filter(|target| *target != path);
-        let target = target.as_ref().and_then(|target| target.strip_prefix(&self.root).ok()?.to_str());
-        if target.is_some_and(|target| {
-            !target.split('/').any(|part| part.starts_with("..")) && self.doubt(target, false).is_some()
-        }) {
-            return Some("it is a link to an ignored file");
+        match target.as_ref().and_then(|target| target.strip_prefix(&self.root).ok()?.to_str()) {
+            Some(target) if !target.split('/').any(|part| part.starts_with("..")) => self.ignores(target, false),
+            _ => Ok(false),
         }
-        self.leftovers.matched(path, false).is_ignore().then_some("it looks like an editor's leftover")
     }
 
     /// Yields `(path, is_folder)` for each parent folder of `name`, and then for `name` itself.
@@ -90,26 +108,77 @@ impl Filter {
             .map(|(name, is_folder)| (self.root.join(name), is_folder))
     }
 
-    /// Returns whether git ignores `path`. The nearest ignore file with a matching pattern takes precedence.
-    fn git_ignores(&self, path: &Path, is_folder: bool) -> bool {
-        let verdict = |rules: &Gitignore| {
-            Some(rules.matched(path, is_folder)).filter(|found| !found.is_none()).map(|found| found.is_ignore())
+    /// Returns whether git's rules ignore `path`. The nearest ignore file with a matching pattern takes precedence.
+    fn matches_rules(&self, path: &Path, is_folder: bool) -> Result<bool, Failure> {
+        let folders = path.ancestors().skip(1).take_while(|folder| folder.starts_with(&self.top));
+        let general = self.general.iter().map(|file| (self.top.as_path(), file.clone()));
+        let mut cache = self.rules.borrow_mut();
+        for (folder, file) in folders.map(|folder| (folder, folder.join(".gitignore"))).chain(general) {
+            let rules = match cache.entry(file) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => {
+                    let rules = read_rules(folder, new.key())?;
+                    new.insert(rules)
+                }
+            };
+            let found = rules.matched(path, is_folder);
+            if !found.is_none() {
+                return Ok(found.is_ignore());
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether git tracks the file `name`, or a file in the folder `name`.
+    fn is_tracked(&self, name: &str) -> Result<bool, Failure> {
+        let tracked = match self.tracked.get() {
+            Some(tracked) => tracked,
+            None => {
+                let tracked = self.list_tracked().map_err(|why| {
+                    Failure::error(format!(
+                        "can't ask git whether it tracks {name}, which matches its ignore rules: {why}. Nothing was \
+                         written. To skip all such files, use --gitignore. To sync them, use --no-ignore"
+                    ))
+                })?;
+                self.tracked.get_or_init(|| tracked)
+            }
         };
-        let mut by_folder = self.by_folder.borrow_mut();
-        let mut folders = path.ancestors().skip(1).take_while(|folder| folder.starts_with(&self.top));
-        let nearest = folders.find_map(|folder| {
-            verdict(by_folder.entry(folder.to_owned()).or_insert_with(|| read_rules(folder, ".gitignore")))
-        });
-        nearest.or_else(|| self.general.iter().find_map(verdict)).unwrap_or(false)
+        let folder = format!("{name}/");
+        Ok(tracked.contains(name)
+            || tracked.range(folder.clone()..).next().is_some_and(|next| next.starts_with(&folder)))
+    }
+
+    fn list_tracked(&self) -> Result<BTreeSet<String>, String> {
+        if !git_dirs(&self.top).own.join("index").exists() {
+            return Ok(BTreeSet::new());
+        }
+        // `core.fsmonitor` would let the checkout run a program. In a git hook, the variables name the hook's repository.
+        let listed = Command::new("git")
+            .args(["-c", "core.fsmonitor=", "ls-files", "-z", "--recurse-submodules"])
+            .current_dir(&self.root)
+            .env_remove("GIT_DIR")
+            .env_remove("GIT_INDEX_FILE")
+            .env_remove("GIT_WORK_TREE")
+            .output()
+            .map_err(|error| error.to_string())?;
+        if !listed.status.success() {
+            return Err(String::from_utf8_lossy(&listed.stderr).lines().next().unwrap_or("it failed").to_owned());
+        }
+        Ok(String::from_utf8_lossy(&listed.stdout).split_terminator('\0').map(str::to_owned).collect())
     }
 }
 
-/// Returns the git directory of the checkout `top`.
-/// In a worktree or a submodule, `.git` is a file that points to that directory.
-fn git_dir(top: &Path) -> PathBuf {
+/// The git directories of a checkout. They differ only in a worktree.
+struct GitDirs {
+    own: PathBuf,
+    common: PathBuf,
+}
+
+/// Returns the git directories of the checkout `top`. In a worktree or a submodule, `.git` is a file that points there.
+fn git_dirs(top: &Path) -> GitDirs {
     let link = fs::read_to_string(top.join(".git")).unwrap_or_default();
     let own = top.join(link.strip_prefix("gitdir:").unwrap_or(".git").trim());
-    own.join(fs::read_to_string(own.join("commondir")).unwrap_or_default().trim())
+    GitDirs { common: own.join(fs::read_to_string(own.join("commondir")).unwrap_or_default().trim()), own }
 }
 
 fn patterns<'a>(root: &Path, lines: impl IntoIterator<Item = &'a str>) -> Result<Gitignore, ignore::Error> {
@@ -120,23 +189,80 @@ fn patterns<'a>(root: &Path, lines: impl IntoIterator<Item = &'a str>) -> Result
     rules.build()
 }
 
-/// Reads the patterns in the file `name` in `folder`, if it exists.
-fn read_rules(folder: &Path, name: impl AsRef<Path>) -> Gitignore {
-    let (mut rules, file) = (GitignoreBuilder::new(folder), folder.join(name));
-    let warn = |error: &dyn std::fmt::Display| {
-        note(format_args!("warning: some patterns in {} do not apply: {error}", file.display()))
+/// Reads the patterns for `folder` from `file`, if it exists. Fails if a pattern would not apply, because the file that
+/// the pattern was written for may be a secret.
+fn read_rules(folder: &Path, file: &Path) -> Result<Gitignore, Failure> {
+    let failed = |why: &dyn Display| {
+        Failure::error(format!(
+            "can't use {}: {why}. Nothing was written. To sync without ignore rules, use --no-ignore",
+            file.display()
+        ))
     };
-    let bytes =
-        if file.is_file() { fs::read(&file).inspect_err(|error| warn(error)).unwrap_or_default() } else { Vec::new() };
-    if bytes.contains(&0) {
-        warn(&"git does not read UTF-16");
-    }
-    if bytes.contains(&b'\r') && !bytes.contains(&b'\n') {
-        warn(&"git needs a line feed at the end of each line");
-    }
+    let bytes = if file.is_file() { fs::read(file).map_err(|error| failed(&error))? } else { Vec::new() };
+    parse_rules(folder, &bytes).map_err(|why| failed(&why))
+}
+
+fn parse_rules(folder: &Path, bytes: &[u8]) -> Result<Gitignore, String> {
     // Decode lossily, so that a line with invalid UTF-8 does not disable the later patterns. Git also keeps reading.
-    for line in String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines() {
-        rules.add_line(None, line).err().inspect(|error| warn(error));
+    let text = String::from_utf8_lossy(bytes);
+    let mut rules = GitignoreBuilder::new(folder);
+    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+        let line = line.trim_end_matches('\r');
+        if line.contains('\0') {
+            return Err(format!("line {number} is UTF-16, which git does not read: save the file as UTF-8"));
+        }
+        // Git's own templates have `Icon[\r]`, for a file that macOS creates.
+        if line.replace("[\r", "").contains('\r') {
+            return Err(format!("line {number} ends in CR alone, which git does not read: save the file with LF"));
+        }
+        let Some(glob) = to_glob(line).filter(|_| !line.starts_with('#')) else { continue };
+        if glob.split_once("[:").is_some_and(|(before, after)| before.contains('[') && after.contains(":]")) {
+            return Err(format!("line {number} has a named character class: write a range, such as [0-9]"));
+        }
+        rules.add_line(None, &glob).map_err(|error| format!("line {number}: {error}"))?;
     }
-    rules.build().inspect_err(|error| warn(error)).unwrap_or_else(|_| Gitignore::empty())
+    rules.build().map_err(|error| error.to_string())
+}
+
+/// Escapes the braces in one of git's patterns, which the matcher would take for alternatives. Returns `None` if the
+/// pattern ends in a lone backslash, because git matches nothing with it.
+fn to_glob(pattern: &str) -> Option<String> {
+    let (mut glob, mut chars) = (String::new(), pattern.chars());
+    while let Some(c) = chars.next() {
+        match c {
+            '\\' => glob.extend([c, chars.next()?]),
+            '{' | '}' => glob.extend(['\\', c]),
+            _ => glob.push(c),
+        }
+    }
+    Some(glob)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_mean_what_they_mean_to_git_or_are_refused() {
+        let table: [(&[u8], &str, Result<bool, &str>); 11] = [
+            (b"\xef\xbb\xbf.env\r\nb\r\n", ".env", Ok(true)),
+            (b"# caf\xe9\n.env  ", ".env", Ok(true)),
+            (b"build\\\nIcon\r\r\nIcon[\r]\n.env\n", ".env", Ok(true)),
+            (b"*.{yml,json}\n", "a.yml", Ok(false)),
+            (b"{{name}}\n{\n", "{{name}}", Ok(true)),
+            (b"# [[:digit:]]\n", "1", Ok(false)),
+            (b"a\nkey[[:digit:]]\n", "key1", Err("line 2 has a named")),
+            (b"\xff\xfe.\0e\0n\0v\0", ".env", Err("line 1 is UTF-16")),
+            (b"a\n.\0e\0n\0v\0\r\0\n\0", ".env", Err("line 2 is UTF-16")),
+            (b"# secrets\r.env\r", ".env", Err("line 1 ends in CR")),
+            (b"a\n[z-a]\n", "z", Err("line 2: ")),
+        ];
+        for (text, name, expected) in table {
+            let found = parse_rules(Path::new("/top"), text).map(|rules| rules.matched(name, false).is_ignore());
+            match expected {
+                Ok(is_ignored) => assert_eq!(found, Ok(is_ignored), "{}", text.escape_ascii()),
+                Err(start) => assert!(found.as_ref().is_err_and(|why| why.starts_with(start)), "{found:?}"),
+            }
+        }
+    }
 }

@@ -3,13 +3,14 @@
 mod files;
 mod filter;
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use clap::Args;
 use mokv_client::{Error, KeyRange};
 
-use self::filter::Filter;
+use self::filter::{Filter, Ignore};
 use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
 use crate::args::cluster::ClusterArgs;
 use crate::args::range::parse_folder;
@@ -18,17 +19,18 @@ use crate::output::pair::{line_key, line_key_of_bytes};
 use crate::output::{self, counted, diff, note};
 use crate::process::signals::until_interrupted;
 
-/// Maximum number of file names in a list of warnings.
+/// Maximum number of skipped files that are named.
 const NAMED_MAX: usize = 20;
 
 const EXAMPLES: &str = "\
-Each file becomes a key, named as the prefix followed by the file's path in the directory. .git is skipped. Only what \
+Each file becomes a key, named as the prefix followed by the file's path in the directory. .git, the files that git \
+ignores, and editors' leftovers such as *~, *.swp and *.bak are skipped. Only what \
 differs is written, all in one revision, so watchers never see half a change. If another client changes the keys \
 meanwhile, nothing is written and the exit code is 5. Afterwards, mokv prints the command that undoes the sync.
 
 Examples:
   mokv sync ./config config/ --delete --dry-run    print a diff, and exit with code 6 if anything differs
-  mokv sync ./config config/ --delete --gitignore --exclude '*.md'";
+  mokv sync ./config config/ --delete --exclude '*.md'";
 
 /// Make the keys under a prefix equal to the files in a directory
 #[derive(Debug, Args)]
@@ -50,10 +52,14 @@ pub(crate) struct SyncArgs {
     #[arg(long, value_name = "PATTERN")]
     exclude: Vec<String>,
 
-    /// Skip the files that match git's ignore rules, even committed ones, and editors' leftovers such as *~ and *.swp. Their
-    /// keys are never deleted
+    /// Skip the files that match git's ignore rules even if git tracks them. Keys whose names match those rules or look like
+    /// leftovers are never deleted
     #[arg(long)]
     gitignore: bool,
+
+    /// Also sync the files that git ignores, and editors' leftovers
+    #[arg(long, conflicts_with = "gitignore")]
+    no_ignore: bool,
 
     /// Print the differences without writing. The exit code is 6 if there are any
     #[arg(long)]
@@ -73,13 +79,20 @@ impl SyncArgs {
             return Err(Failure::usage("--delete with an empty prefix would delete every other key in the store"));
         }
         let root = files::canonical(&self.dir)?;
-        let filter = Filter::new(&root, &self.exclude, self.gitignore)?;
-        let files::Files { contents: files, skipped } = files::read(&root, &filter)?;
-        note_files(skipped.iter().map(|name| format!("skipped {}", line_key(name))));
-        note_files(files.keys().filter_map(|name| {
-            let doubt = filter.doubt(name, false)?;
-            Some(format!("warning: {} is synced although {doubt}. To skip it, use --gitignore", line_key(name)))
-        }));
+        let ignore = match (self.no_ignore, self.gitignore) {
+            (true, _) => Ignore::Nothing,
+            (_, true) => Ignore::Matching,
+            _ => Ignore::Untracked,
+        };
+        let filter = Filter::new(&root, &self.exclude, ignore)?;
+        let files::Files { contents: files, excluded, ignored } = files::read(&root, &filter)?;
+        note_files(excluded.union(&ignored).map(|name| format!("skipped {}", line_key(name))));
+        if files.is_empty() && !ignored.is_empty() && ignore == Ignore::Untracked {
+            return Err(Failure::refused(format!(
+                "all files in {} are ignored, so nothing was written. To sync them, use --no-ignore",
+                self.dir.display()
+            )));
+        }
         // Git cannot hold an empty directory, so people leave a placeholder in it.
         let is_placeholder =
             |name: &String| [".gitkeep", ".keep", ".gitignore"].iter().any(|own| name.rsplit('/').next() == Some(own));
@@ -93,8 +106,11 @@ impl SyncArgs {
         let wanted = files
             .into_iter()
             .map(|(name, value)| (format!("{}{name}", self.prefix).into(), Content { value, expires: false }));
-        let is_skipped =
-            |change: &Change| filter.skips(&String::from_utf8_lossy(&change.key[self.prefix.len()..]), false);
+        let is_skipped = |change: &Change| {
+            let name = self.name(change);
+            // If the rules cannot be read, keep the key.
+            filter.excludes(&name, false) || (self.gitignore && filter.ignores(&name, false).unwrap_or(true))
+        };
         let goal = Goal {
             client: &self.cluster.client()?,
             prefix: &self.prefix,
@@ -109,6 +125,7 @@ impl SyncArgs {
             let key = line_key_of_bytes(&binary.key);
             return Err(Failure::error(format!("the key {key} is not UTF-8: delete it with etcdctl, then sync again")));
         }
+        self.check_ignored_keys(&plan, &ignored)?;
         let applied = match plan.changes.is_empty() || self.dry_run {
             true => Ok(true),
             false => until_interrupted("interrupted", goal.apply(&plan, &mut progress)).await,
@@ -143,6 +160,26 @@ impl SyncArgs {
             goal.check_undo(&plan).await;
         }
         done
+    }
+
+    /// Returns the name of the file that belongs to the key of `change`.
+    fn name<'c>(&self, change: &'c Change) -> Cow<'c, str> {
+        String::from_utf8_lossy(&change.key[self.prefix.len()..])
+    }
+
+    /// Fails if `plan` deletes the key of an ignored file. The key is either a leaked secret that must go or a generated
+    /// file that programs need, and only the user knows which.
+    fn check_ignored_keys(&self, plan: &Plan, ignored: &BTreeSet<String>) -> Result<(), Failure> {
+        let is_ignored = |change: &&Change| {
+            let name = self.name(change);
+            ignored.contains(&*name) || name.match_indices('/').any(|(end, _)| ignored.contains(&name[..end]))
+        };
+        let Some(change) = plan.changes.iter().find(is_ignored) else { return Ok(()) };
+        Err(Failure::refused(format!(
+            "the key {} exists, but its file is ignored, so nothing was written. Delete the key, keep it with \
+             --exclude, or sync its file with --no-ignore",
+            line_key_of_bytes(&change.key)
+        )))
     }
 
     /// Prints the changes and a summary. `revisions` lists the revisions that were written, and is empty in a dry run.
