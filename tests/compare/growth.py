@@ -175,7 +175,7 @@ def measure(binary: Path, small: Store, large: Store, pairs: int) -> Iterator[li
         return [f"p99 / slowest call {name}", latency_during(binary, leader, action)]
 
     def delete(prefix: str) -> None:
-        subprocess.check_output([str(binary), "delete", f"--prefix={prefix}", "--raw-prefix", "--endpoints", leader.address])
+        subprocess.check_output([binary, "delete", "--prefix", prefix, "--raw-prefix", "--endpoints", leader.address])
 
     def restart() -> float:
         follower.kill()
