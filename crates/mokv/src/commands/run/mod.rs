@@ -16,7 +16,7 @@ use crate::args::cluster::ClusterArgs;
 use crate::args::range::parse_folder;
 use crate::exit::Failure;
 use crate::output::note;
-use crate::output::pair::line_key;
+use crate::output::pair::line_key_of_bytes;
 use crate::process::child::{ChildSignals, Order, Run};
 
 const SIGNALS: [(&str, Signal); 7] = [
@@ -31,8 +31,8 @@ const SIGNALS: [(&str, Signal); 7] = [
 
 const EXAMPLES: &str = "\
 Each key becomes a variable, named as the key without the prefix. Characters other than letters and digits become _. \
-A key is skipped with a warning if its variable is already set, or is one that loaders and interpreters obey, such as \
-PATH, LD_PRELOAD or PYTHONPATH.
+A value of one line loses its final line break. The command is not started if the prefix has no keys, or if a key would \
+change an inherited variable, or set one that loaders and interpreters obey, such as PATH, LD_PRELOAD or PYTHONPATH.
 
 The signals HUP, INT, QUIT, TERM, USR1 and USR2 are passed to the command, and its exit code becomes that of mokv. While the cluster is unreachable or another cluster has its address, the \
 command keeps running.
@@ -110,24 +110,22 @@ impl RunArgs {
     }
 
     fn first_variables(&self, keys: &Keys) -> Result<Variables, Failure> {
-        if keys.values.is_empty() {
-            note(format_args!("warning: no key begins with {}", line_key(&self.prefix)));
-        }
-        self.variables(keys, &Variables::default()).map_err(Failure::error)
+        let failure = if keys.values.is_empty() { Failure::not_found } else { Failure::error };
+        self.variables(keys).map_err(|why| failure(format!("the command was not started: {why}")))
     }
 
-    /// Converts the keys, and prints the warnings that `before` did not have.
-    fn variables(&self, keys: &Keys, before: &Variables) -> Result<Variables, String> {
-        let variables = self.naming.variables(&self.prefix, &keys.values, |name| env::var_os(name).is_some())?;
-        variables.warnings.difference(&before.warnings).for_each(|warning| note(format_args!("warning: {warning}")));
-        Ok(variables)
+    fn variables(&self, keys: &Keys) -> Result<Variables, String> {
+        if let Some(key) = keys.skipped.first() {
+            return Err(format!("the key {} is not UTF-8, so it cannot name a variable", line_key_of_bytes(key)));
+        }
+        self.naming.variables(&self.prefix, &keys.values, |name| env::var_os(name))
     }
 
     /// Updates `variables` from `keys`, and returns whether a value has changed.
     ///
     /// Errors only cause a warning, because running the program with old values is better than stopping it.
     fn update(&self, variables: &mut Variables, keys: &Keys) -> bool {
-        match self.variables(keys, variables) {
+        match self.variables(keys) {
             Ok(new) => {
                 let has_changed = new.values != variables.values;
                 if has_changed {

@@ -1,6 +1,8 @@
 //! Turns keys into environment variables, and decides which of them a key may set.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
 use clap::Args;
@@ -32,7 +34,7 @@ pub(super) struct Naming {
     #[arg(long)]
     upcase: bool,
 
-    /// Remove the line breaks at the end of each value, which the files of `mokv sync` usually have
+    /// Also remove the line breaks at the end of values that have several lines
     #[arg(long)]
     trim: bool,
 
@@ -43,65 +45,74 @@ pub(super) struct Naming {
     /// Let a key set this variable, even if it is inherited or protected. Can be repeated
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     allow: Vec<String>,
+
+    /// Ignore the key that would set this variable. Can be repeated
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    skip: Vec<String>,
 }
 
 /// The variables that the keys set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Variables {
     pub(super) values: BTreeMap<String, Bytes>,
-    /// One warning for each key that was left out, or whose value ends in a line break.
-    pub(super) warnings: BTreeSet<String>,
     /// The last revision at which the keys could not be turned into environment variables. It is stored so that the
     /// warning is printed only once per revision.
     pub(super) ignored: Option<u64>,
 }
 
 impl Naming {
-    /// Turns `keys` into environment variables. Fails if no variable can hold a value, or if two keys get the same name.
+    /// Turns `keys` into environment variables. Fails if a key cannot set its variable, or if there are no keys.
     pub(super) fn variables(
         &self,
         prefix: &str,
         keys: &BTreeMap<String, Bytes>,
-        is_inherited: impl Fn(&str) -> bool,
+        inherited: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Variables, String> {
         let (mut variables, mut sources) = (Variables::default(), BTreeMap::new());
         // Consul marks a folder with an empty key that ends in a slash.
         for (rest, value) in
             keys.iter().filter(|(rest, value)| !(value.is_empty() && (rest.is_empty() || rest.ends_with('/'))))
         {
-            let (key, name) = (line_key(&format!("{prefix}{rest}")).into_owned(), self.name(rest));
-            let refusal = match &name {
-                name if name.is_empty() => Some("it has no name after the prefix".into()),
-                name if self.allow.contains(name) => None,
-                name if is_protected(name) => {
-                    Some(format!("{name} can change what a program runs or trusts. To set it, use --allow {name}"))
-                }
-                name if is_inherited(name) && !self.overrides => {
-                    Some(format!("{name} is already set. To replace it, use --allow {name} or --override"))
-                }
-                _ => None,
-            };
-            if let Some(why) = refusal {
-                variables.warnings.insert(format!("skipped the key {key}: {why}"));
-            } else if value.contains(&0) {
-                return Err(format!("the value of {key} has a NUL byte, which a variable cannot hold"));
-            } else if name.len() + value.len() + 2 > VARIABLE_BYTES_MAX {
-                return Err(format!(
-                    "the value of {key} is too large for a variable, which holds 128 KiB: use `mokv pull`"
-                ));
-            } else if let Some(other) = sources.insert(name.clone(), key.clone()) {
-                return Err(format!("the keys {other} and {key} would both set {name}: rename one"));
-            } else {
-                let end = value.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
-                if end < value.len() && !self.trim {
-                    variables
-                        .warnings
-                        .insert(format!("the value of {key} ends in a line break. To remove it, use --trim"));
-                }
-                variables.values.insert(name, if self.trim { value.slice(..end) } else { value.clone() });
+            let (key, name, value) =
+                (line_key(&format!("{prefix}{rest}")).into_owned(), self.name(rest), self.trimmed(value));
+            if self.skip.contains(&name) {
+                continue;
             }
+            self.check(&name, &value, inherited(&name)).map_err(|why| format!("the key {key} {why}"))?;
+            if let Some(other) = sources.insert(name.clone(), key.clone()) {
+                return Err(format!("the keys {other} and {key} would both set {name}: rename one"));
+            }
+            variables.values.insert(name, value);
+        }
+        if variables.values.is_empty() {
+            return Err(format!("no key under {} sets a variable", line_key(prefix)));
         }
         Ok(variables)
+    }
+
+    /// Fails if a key must not or cannot set the variable `name`. The reason follows the key in a sentence.
+    fn check(&self, name: &str, value: &[u8], inherited: Option<OsString>) -> Result<(), String> {
+        let is_allowed = self.allow.iter().any(|allowed| allowed == name);
+        let ways = format!("To set it, use --allow {name}. To ignore the key, use --skip {name}");
+        if name.is_empty() {
+            Err("has no name after the prefix: rename it, or use a shorter prefix".into())
+        } else if !is_allowed && is_protected(name) {
+            Err(format!("would set {name}, which can change what a program runs or trusts. {ways}"))
+        } else if !is_allowed && !self.overrides && inherited.is_some_and(|old| old.as_bytes() != value) {
+            Err(format!("would set {name}, which already has another value. {ways}"))
+        } else if value.contains(&0) {
+            Err("has a NUL byte in its value, which a variable cannot hold".into())
+        } else if name.len() + value.len() + 2 > VARIABLE_BYTES_MAX {
+            Err("is too large for a variable, which holds 128 KiB: use `mokv pull`".into())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Removes the line breaks after a value of one line, because they only end the file that it came from.
+    fn trimmed(&self, value: &Bytes) -> Bytes {
+        let end = value.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
+        if self.trim || !value[..end].contains(&b'\n') { value.slice(..end) } else { value.clone() }
     }
 
     /// Returns the variable's name for a key without its prefix.
@@ -131,17 +142,36 @@ mod tests {
 
     fn names(naming: &Naming, keys: &[&str]) -> Result<Vec<String>, String> {
         let keys = keys.iter().map(|key| ((*key).to_owned(), Bytes::from("v"))).collect();
-        let variables = naming.variables("app/", &keys, |name| name == "USER")?;
-        assert_eq!(variables.values.len() + variables.warnings.len(), keys.len(), "no key is dropped silently");
-        Ok(variables.values.into_keys().collect())
+        let inherited = |name: &str| match name {
+            "USER" => Some("root".into()),
+            "SAME" => Some("v".into()),
+            _ => None,
+        };
+        Ok(naming.variables("app/", &keys, inherited)?.values.into_keys().collect())
     }
 
     #[test]
     fn keys_set_neither_inherited_nor_protected_variables_unless_allowed() {
-        let keys = ["", "LD/PRELOAD", "PATH", "USER", "db/host", "https_proxy", "path", "BASH_FUNC_ls%%", "2fa"];
-        assert_eq!(names(&Naming::default(), &keys), Ok(vec!["_2fa".into(), "db_host".into(), "path".into()]));
-        let upcase = Naming { trim: false, upcase: true, overrides: true, allow: vec!["LD_PRELOAD".into()] };
-        assert_eq!(names(&upcase, &keys), Ok(["DB_HOST", "LD_PRELOAD", "USER", "_2FA"].map(String::from).into()));
+        let plain = names(&Naming::default(), &["db/host", "path", "2fa", "SAME"]);
+        assert_eq!(plain, Ok(["SAME", "_2fa", "db_host", "path"].map(String::from).into()));
+        for key in ["", "LD/PRELOAD", "PATH", "USER", "https_proxy", "BASH_FUNC_ls%%"] {
+            let refused = names(&Naming::default(), &["db/host", key]);
+            assert!(refused.is_err_and(|error| error.starts_with(&format!("the key app/{key} "))), "{key}");
+        }
+        let (allow, skip) = (vec!["LD_PRELOAD".into()], vec!["PATH".into()]);
+        let upcase = Naming { trim: false, upcase: true, overrides: true, allow, skip };
+        let keys = ["LD/PRELOAD", "path", "USER", "db/host"];
+        assert_eq!(names(&upcase, &keys), Ok(["DB_HOST", "LD_PRELOAD", "USER"].map(String::from).into()));
+        assert!(names(&upcase, &["path"]).is_err_and(|error| error.contains("no key under app/")));
+    }
+
+    #[test]
+    fn a_value_of_one_line_loses_its_line_break() {
+        for (trim, value, expected) in
+            [(false, "a\n", "a"), (false, "a \r\n\r\n", "a "), (false, "a\nb\n", "a\nb\n"), (true, "a\nb\n", "a\nb")]
+        {
+            assert_eq!(Naming { trim, ..Naming::default() }.trimmed(&value.into()), expected);
+        }
     }
 
     #[test]
@@ -149,7 +179,7 @@ mod tests {
         let naming = Naming::default();
         assert!(names(&naming, &["a-b", "a/b"]).is_err_and(|error| error.contains("app/a-b and app/a/b")));
         for value in [vec![0], vec![b'x'; VARIABLE_BYTES_MAX]] {
-            let refused = naming.variables("app/", &BTreeMap::from([("A".into(), value.into())]), |_| false);
+            let refused = naming.variables("app/", &BTreeMap::from([("A".into(), value.into())]), |_| None);
             assert!(refused.is_err_and(|error| error.contains("app/A")));
         }
     }
