@@ -56,11 +56,27 @@ impl ValueArgs {
     pub(crate) fn is_stdin(&self) -> bool {
         self.argument.as_deref().is_some_and(|argument| argument == "-")
     }
+
+    /// Returns whether the value should be read from a file.
+    pub(crate) fn is_file(&self) -> bool {
+        self.argument.as_deref().is_some_and(|argument| argument.as_encoded_bytes().starts_with(b"@"))
+    }
 }
 
-/// Option names to check for typos, so that a misspelled option is not stored as the value.
-const OPTIONS: [&str; 8] =
-    ["--if-absent", "--if-present", "--if-revision", "--keep-ttl", "--lease", "--previous", "--timeout", "--endpoints"];
+/// Options of mokv and etcdctl. A value that resembles one is probably a misspelled or misplaced option.
+const OPTIONS: [&str; 11] = [
+    "--if-absent",
+    "--if-present",
+    "--if-revision",
+    "--keep-ttl",
+    "--lease",
+    "--previous",
+    "--timeout",
+    "--endpoints",
+    "--ignore-value",
+    "--ignore-lease",
+    "--prev-kv",
+];
 
 /// If `value` looks like a misspelled option, returns the option that was probably intended.
 fn meant_option(value: &str) -> Option<&'static str> {

@@ -6,7 +6,7 @@
 //! A word that starts with a curly quote (`“`) is rejected as ambiguous. The quote could be part of the word, or a word
 //! processor could have substituted it for `"` or `'`.
 
-use std::iter::Peekable;
+use std::iter::{self, Peekable};
 use std::str::Chars;
 
 use crate::input::typography::{hint, is_quote};
@@ -18,11 +18,13 @@ const INNER_QUOTE: &str = "quotes must enclose a whole word. To keep quotes in a
 pub(crate) struct Words<'a> {
     rest: Peekable<Chars<'a>>,
     keeps_inner_quotes: bool,
+    /// Whether the most recent word had enclosing quotes.
+    was_quoted: bool,
 }
 
 impl<'a> Words<'a> {
     pub(crate) fn of_shell(line: &'a str) -> Self {
-        Self { rest: line.chars().peekable(), keeps_inner_quotes: false }
+        Self { rest: line.chars().peekable(), keeps_inner_quotes: false, was_quoted: false }
     }
 
     pub(crate) fn of_txn(line: &'a str) -> Self {
@@ -33,6 +35,7 @@ impl<'a> Words<'a> {
     /// `ends`. The delimiter is not consumed.
     pub(crate) fn next(&mut self, ends: &[char]) -> Result<Option<Vec<u8>>, String> {
         self.skip_spaces();
+        self.was_quoted = false;
         if self.rest.peek().is_none_or(|c| ends.contains(c)) {
             return Ok(None);
         }
@@ -49,6 +52,7 @@ impl<'a> Words<'a> {
             }
             match c {
                 '"' | '\'' if may_open => {
+                    self.was_quoted = true;
                     if c == '"' { self.quoted(&mut word) } else { self.verbatim(&mut word) }?;
                     if self.rest.peek().is_some_and(continues) {
                         return Err(INNER_QUOTE.into());
@@ -65,6 +69,16 @@ impl<'a> Words<'a> {
     pub(crate) fn take(&mut self, wanted: char) -> bool {
         self.skip_spaces();
         self.rest.next_if_eq(&wanted).is_some()
+    }
+
+    /// Skips whitespace, then consumes and returns the following characters that are in `wanted`.
+    pub(crate) fn take_all(&mut self, wanted: &str) -> String {
+        self.skip_spaces();
+        iter::from_fn(|| self.rest.next_if(|c| wanted.contains(*c))).collect()
+    }
+
+    pub(crate) fn was_quoted(&self) -> bool {
+        self.was_quoted
     }
 
     pub(crate) fn is_at_end(&mut self) -> bool {

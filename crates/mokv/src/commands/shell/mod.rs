@@ -4,12 +4,12 @@ mod completion;
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
-use std::io::{IsTerminal, stdin};
+use std::io::{BufRead, IsTerminal, stdin};
 use std::ops::ControlFlow;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::ExitStatus;
+use std::process::{ExitStatus, Stdio};
 
 use clap::{Args, Command};
 use rustix::process::Signal;
@@ -22,6 +22,7 @@ use tokio::task::spawn_blocking;
 use crate::args::cluster::ClusterArgs;
 use crate::exit::Failure;
 use crate::host::state_dir;
+use crate::input::text::Text;
 use crate::input::words::Words;
 use crate::output;
 use crate::process::program::own_command;
@@ -33,10 +34,16 @@ const PROMPT: &str = "mokv> ";
 /// Exit code of a command that handled Ctrl-C.
 const INTERRUPTED: u8 = 130;
 
+/// Words that a POSIX shell would not pass to the command.
+const OPERATORS: [&str; 10] = ["#", "\\", ";", "&", "&&", "|", "||", "<", ">", ">>"];
+
 const EXAMPLES: &str = "\
 Type commands without the `mokv` prefix. Tab completes commands, options, keys and file names. Use single or double \
 quotes around a whole argument that has spaces or quotes. Lines that start with a space are not saved in the history. Press Ctrl-D to exit. \
 Each command connects with the shell's options, such as --tls-dir and --user, unless its line sets them.
+
+A script on standard input stops at the first line that fails, and mokv exits with that line's code. Lines that start \
+with # are comments. There are no variables, pipes or redirections.
 
 Examples:
   mokv shell --endpoints 10.0.0.1:8400,10.0.0.2:8400
@@ -60,27 +67,34 @@ impl ShellArgs {
         let runtime = Handle::current();
         let completion = Completion { cli, client, runtime };
         let session = move || if stdin().is_terminal() { self.run_prompt(completion) } else { self.run_script() };
-        // Exit with the last command's exit code, so that scripts piped to the shell can detect failures.
-        match spawn_blocking(session).await.map_err(Failure::error)?? {
-            0 => Ok(()),
-            ended => Err(Failure::of_command(ended)),
-        }
+        spawn_blocking(session).await.map_err(Failure::error)?
     }
 
-    /// Runs piped lines, and returns the last exit code. The line editor is not used, because it would treat a backspace
-    /// in a value as an edit.
-    fn run_script(&self) -> Result<u8, Failure> {
-        let (mut line, mut ended) = (String::new(), 0);
-        while stdin().read_line(&mut line).map_err(Failure::error)? > 0
-            && self.run_text(&line, &mut ended)?.is_continue()
-        {
-            line.clear();
+    /// Runs piped lines until one fails. The line editor is not used, because it would treat a backspace in a value as
+    /// an edit.
+    fn run_script(&self) -> Result<(), Failure> {
+        let unreadable = |error| Failure::error(format!("can't read the script: {error}"));
+        let script = Text::read(Box::new(stdin())).map_err(unreadable)?.reader;
+        for (number, line) in (1_u64..).zip(script.lines()) {
+            let stopped = format!("the script stopped at line {number}");
+            let line = line.map_err(|error| unreadable(error).of(&stopped))?;
+            let args = script_args(&line).map_err(|reason| Failure::usage(reason).of(&stopped))?;
+            if args.is_empty() {
+                continue;
+            } else if is_exit(&args) {
+                break;
+            }
+            // The command must not consume the rest of the script.
+            if let code @ 1.. = exit_code(self.run_command(&args, Stdio::null())?) {
+                output::note(stopped);
+                return Err(Failure::of_command(code));
+            }
         }
-        Ok(ended)
+        Ok(())
     }
 
-    /// Runs the lines that the user types, and returns the last exit code.
-    fn run_prompt(&self, completion: Completion) -> Result<u8, Failure> {
+    /// Runs the lines that the user types. Ends with the last command's exit code.
+    fn run_prompt(&self, completion: Completion) -> Result<(), Failure> {
         let config = Config::builder().completion_type(CompletionType::List).history_ignore_space(true).build();
         let mut editor = Editor::<Completion, FileHistory>::with_config(config).map_err(Failure::error)?;
         editor.set_helper(Some(completion));
@@ -106,7 +120,7 @@ impl ShellArgs {
         if let Some(file) = &history {
             save(&mut editor, file);
         }
-        Ok(ended)
+        if ended == 0 { Ok(()) } else { Err(Failure::of_command(ended)) }
     }
 
     /// Runs each line of `text`, which has several if it was pasted. Sets `ended` to the last exit code. Returns `Break`
@@ -124,11 +138,11 @@ impl ShellArgs {
         };
         let mut commands = commands.iter().filter(|args| !args.is_empty());
         while let Some(args) = commands.next() {
-            if args[0] == "exit" || args[0] == "quit" {
+            if is_exit(args) {
                 return Ok(ControlFlow::Break(()));
             }
-            let status = self.run_command(args)?;
-            *ended = status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1);
+            let status = self.run_command(args, Stdio::inherit())?;
+            *ended = exit_code(status);
             let is_interrupted = status.signal().is_some() || *ended == INTERRUPTED;
             if is_interrupted && let left @ 1.. = commands.by_ref().count() {
                 output::note(format_args!("interrupted: skipped {}", output::counted(left, "pasted line")));
@@ -138,21 +152,51 @@ impl ShellArgs {
     }
 
     /// Runs a `mokv` subcommand in a child process.
-    fn run_command(&self, args: &[OsString]) -> Result<ExitStatus, Failure> {
+    fn run_command(&self, args: &[OsString], input: Stdio) -> Result<ExitStatus, Failure> {
         let cannot = |error| Failure::error(format!("can't start the command: {error}"));
         let mut command = own_command().map_err(cannot)?;
-        self.cluster.pass_to(command.args(args))?;
+        self.cluster.pass_to(command.args(args).stdin(input))?;
         command.status().map_err(cannot)
     }
 }
 
-/// Splits a line into arguments, dropping an optional leading `mokv`.
+fn is_exit(args: &[OsString]) -> bool {
+    args[0] == "exit" || args[0] == "quit"
+}
+
+fn exit_code(status: ExitStatus) -> u8 {
+    status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
+}
+
+/// Splits a line of a script into arguments. Refuses the value `-`, which would be read as empty.
+fn script_args(line: &str) -> Result<Vec<OsString>, String> {
+    let args = args(line)?;
+    let takes_value = args.iter().any(|arg| arg == "set" || arg == "put" || arg == "elect");
+    if takes_value && args.windows(2).any(|pair| pair[1] == "-" && pair[0] != "--value") {
+        return Err("a value can't be read from standard input, which holds the script: use @FILE or --value".into());
+    }
+    Ok(args)
+}
+
+/// Splits a line into arguments, dropping an optional leading `mokv`. A comment has no arguments.
 fn args(line: &str) -> Result<Vec<OsString>, String> {
+    if line.trim_start().starts_with('#') {
+        return Ok(Vec::new());
+    }
     let mut words = Words::of_shell(line);
     let mut args = Vec::new();
     while let Some(word) = words.next(&[])? {
         if word.contains(&0) {
             return Err("an argument can't contain a NUL byte: put the value in a file and pass @FILE".into());
+        }
+        // Otherwise `delete a # not b` and `delete a; get b` would delete b.
+        let is_syntax = OPERATORS.iter().any(|operator| word == operator.as_bytes())
+            || (word.starts_with(b"#") || word.ends_with(b";")) && !words.is_at_end();
+        if is_syntax && !words.was_quoted() {
+            return Err(format!(
+                "a line holds one command, with no comment, pipe or redirection. To pass {} as an argument, put it in quotes",
+                String::from_utf8_lossy(&word)
+            ));
         }
         args.push(OsString::from_vec(word));
     }
@@ -179,5 +223,19 @@ mod tests {
         assert_eq!(args("set k 'a b'").expect("words"), ["set", "k", "a b"]);
         assert_eq!(args("mokv get k").expect("words"), ["get", "k"]);
         assert!(args("get 'k").is_err());
+        assert_eq!(args(" # it's a comment"), Ok(vec![]));
+    }
+
+    #[test]
+    fn shell_syntax_is_not_taken_for_keys_or_values() {
+        for line in ["delete a # not b", "delete a #not b", "delete a; get b", "delete a && get b", "set k \\"] {
+            assert!(args(line).is_err_and(|error| error.contains("one command")), "{line}");
+        }
+        for line in
+            ["set k #fff", "set k a;", "set '#' '|' --ttl 1h", "set --value='a;' k", "set k --value -", "export -"]
+        {
+            assert!(script_args(line).is_ok(), "{line}");
+        }
+        assert!(script_args("set k -").is_err_and(|error| error.contains("standard input")));
     }
 }

@@ -39,7 +39,7 @@ Operations (put and del are aliases for set and delete):
 
 Arguments are separated by spaces. As in `etcdctl txn`, quotes inside a word are part of it, so
 `put k {"a":"b"}` stores the JSON. Double quotes support escapes such as \n, \\, \", \xFF and \u00e9.
-Single quotes have no escapes. @FILE reads a file even in quotes: to store such text, use --value.
+Single quotes have no escapes. To store text that begins with @, use --value. Only set takes @FILE.
 
 Prints SUCCESS or FAILURE, followed by the result of each operation. FAILURE means that a comparison
 was false, and the exit code is 5."#;

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand, value_parser};
+use clap::{Args, Parser, Subcommand};
 use mokv_client::{Compare, CompareBuilder, Txn, TxnOp};
 
 use crate::args::durations::parse_ttl;
@@ -47,6 +47,13 @@ pub(super) fn parse(script: &str) -> Result<Txn, String> {
         return Err(
             "the script has no operations: add a blank line after the comparisons, followed by the operations".into()
         );
+    }
+    if compare.is_empty() && !otherwise.is_empty() {
+        return Err(format!(
+            "{}: this would never run, because it is in the third section and the script has no comparisons. Remove the \
+             blank line above it",
+            otherwise[0]
+        ));
     }
     build(&compare, &then, &otherwise)
 }
@@ -98,19 +105,13 @@ enum Operator {
 }
 
 fn operator(words: &mut Words<'_>) -> Result<Operator, String> {
-    Ok(if words.take('=') {
-        // Accept `==` as well as `=`.
-        words.take('=');
-        Operator::Equal
-    } else if words.take('!') && words.take('=') {
-        Operator::NotEqual
-    } else if words.take('>') {
-        Operator::Greater
-    } else if words.take('<') {
-        Operator::Less
-    } else {
-        return Err("expected an operator after the key: one of = != < >".into());
-    })
+    match words.take_all("=!<>").as_str() {
+        "=" | "==" => Ok(Operator::Equal),
+        "!=" => Ok(Operator::NotEqual),
+        ">" => Ok(Operator::Greater),
+        "<" => Ok(Operator::Less),
+        _ => Err("expected an operator after the key: one of = != < >".into()),
+    }
 }
 
 fn with_value(comparing: CompareBuilder<bytes::Bytes>, words: &mut Words<'_>) -> Result<Compare, String> {
@@ -150,8 +151,8 @@ struct Line {
 
 #[derive(Debug, Subcommand)]
 enum Op {
-    #[command(alias = "put")]
     Set(SetOp),
+    Put(SetOp),
     Get {
         key: String,
     },
@@ -170,7 +171,7 @@ struct SetOp {
     #[arg(long, value_parser = parse_ttl, group = "life")]
     ttl: Option<Duration>,
 
-    #[arg(long, value_parser = value_parser!(u64).range(1..), group = "life")]
+    #[arg(long, value_parser = parse_lease, group = "life")]
     lease: Option<u64>,
 
     #[arg(long, group = "life")]
@@ -178,6 +179,12 @@ struct SetOp {
 
     #[arg(long)]
     previous: bool,
+}
+
+/// Parses a lease ID. mokv prints it in decimal, and etcdctl as 16 hex digits.
+fn parse_lease(text: &str) -> Result<u64, &'static str> {
+    let is_hex = text.len() == 16 && (text.starts_with('0') || text.contains(char::is_alphabetic));
+    u64::from_str_radix(text, if is_hex { 16 } else { 10 }).ok().filter(|id| *id > 0).ok_or("not the ID of a lease")
 }
 
 #[derive(Debug, Args)]
@@ -221,7 +228,11 @@ fn parse_op(line: &str) -> Result<TxnOp, String> {
     }
     let line = Line::try_parse_from(args).map_err(|error| first_line(&error.to_string()))?;
     match line.op {
-        Op::Set(set) => set.op(),
+        Op::Put(put) if put.value.is_file() => {
+            Err("for etcdctl, a value that begins with @ is text: use --value to store it, or `set` to read a file"
+                .into())
+        }
+        Op::Set(set) | Op::Put(set) => set.op(),
         Op::Get { key } => Ok(TxnOp::get(key)),
         Op::Delete(delete) => delete.op(),
         Op::List(list) => Ok(list.op()),
@@ -330,6 +341,16 @@ list doing/ --limit 3 --reverse --keys-only
     }
 
     #[test]
+    fn values_and_leases_are_read_as_written() {
+        let expected = Txn::new()
+            .when(Compare::value("a").equals("=b"))
+            .then(TxnOp::set("@k", "@x").lease(16))
+            .then(TxnOp::set("b", "1").lease(10));
+        let script = "value(a) = =b\n\nput '@k' --value '@x' --lease=0000000000000010\nset b 1 --lease 10";
+        assert_eq!(parse(script), Ok(expected));
+    }
+
+    #[test]
     fn reports_syntax_errors() {
         let table = [
             ("", "no operations"),
@@ -337,6 +358,12 @@ list doing/ --limit 3 --reverse --keys-only
             ("size(a) = 1\n\nget a", "size(a) = 1: \"size\" can't be compared"),
             ("mod(a) = x\n\nget a", "not a non-negative integer"),
             ("mod(a) ~ 1\n\nget a", "one of = != < >"),
+            ("value(a) >=1\n\nget a", "one of = != < >"),
+            ("mod(a) !> 1\n\nget a", "one of = != < >"),
+            ("\nset a 1\n\nset b 2", "set b 2: this would never run"),
+            ("\nput a @/dev/null", "use --value"),
+            ("\nput a --ignore-value", "looks like the option"),
+            ("\nput a 1 --lease 0", "not the ID of a lease"),
             ("mod(a = 1\n\nget a", "expected `)`"),
             ("mod a = 1\n\nget a", "expected (\"KEY\")"),
             ("mod(a) = 1 2\n\nget a", "unexpected text after"),
