@@ -2,6 +2,9 @@
 //!
 //! A `#` after whitespace starts a comment. Quoted values may span multiple lines. Lines inside a quoted value are
 //! never parsed as assignments.
+//!
+//! Shells, Compose and the dotenv libraries read these files differently. A value is refused if it refers to a variable
+//! or a command, or has an escape that they do not know. After `export`, unquoted shell syntax is refused too.
 
 use std::io::BufRead;
 
@@ -12,6 +15,12 @@ use crate::transfer::exported::Exported;
 /// Markers at the start and end of a PEM block.
 const PEM_BEGIN: &str = "-----BEGIN ";
 const PEM_END: &str = "-----END ";
+
+/// Characters that end or change an unquoted value in a shell.
+const SHELL_SYNTAX: &str = " \t\\'\";&|<>()";
+
+const NOT_EXPANDED: &str = "the value seems to refer to a variable or a command, which an import does not expand. Write out \
+                            the result, or put the value in single quotes to store it as it is";
 
 /// Returns whether `line` starts with a variable name followed by `=`. An `=` elsewhere in the line is not enough.
 pub(super) fn is_assignment(line: &[u8]) -> bool {
@@ -106,22 +115,34 @@ fn parse(text: &str) -> Result<Option<Exported>, String> {
             "invalid key {key:?}: keys in KEY=VALUE lines can't contain whitespace or control characters"
         ));
     }
+    if let Some(hint) = key.chars().find_map(hint) {
+        return Err(hint);
+    }
+    // These are comments, quoted names and assignments of other languages, such as `;A=1`, `"A"=1` and `A+=1`.
+    if key.starts_with([';', '!'])
+        || key.starts_with("//")
+        || key.contains(['"', '\''])
+        || key.ends_with(['+', '?', ':'])
+    {
+        return Err(format!("invalid key {key:?}: write KEY=VALUE with an unquoted key, and begin a comment with #"));
+    }
+    let is_for_shell = text.trim_start().starts_with("export ");
     // Treat `KEY= # text` as an empty value followed by a comment. In `KEY=#text`, the `#` is part of the value.
     let is_empty = value.starts_with('#') && text.split_once('=').is_some_and(|(_, rest)| !rest.starts_with('#'));
-    let value = if is_empty { String::new() } else { plain_value(value)? };
+    let value = if is_empty { String::new() } else { plain_value(value, is_for_shell)? };
     Ok(Some(Exported::lasting(key.into(), value.into_bytes())))
 }
 
 /// Unquotes a value and strips any trailing comment.
-fn plain_value(value: &str) -> Result<String, String> {
+fn plain_value(value: &str, is_for_shell: bool) -> Result<String, String> {
     let (text, rest) = match value.chars().next() {
         Some('\'') => {
             let (text, rest) = value[1..].split_once('\'').ok_or("missing closing quote")?;
             (text.to_owned(), rest)
         }
-        Some('"') => unescaped(&value[1..])?,
+        Some('"') => unescaped(&value[1..], is_for_shell)?,
         Some('`') => return Err("values in backticks are not supported: use single quotes instead".into()),
-        first => return first.and_then(hint).map_or_else(|| Ok(without_comment(value).to_owned()), Err),
+        first => return first.and_then(hint).map_or_else(|| unquoted(without_comment(value), is_for_shell), Err),
     };
     match rest.trim() {
         "" => Ok(text),
@@ -130,36 +151,51 @@ fn plain_value(value: &str) -> Result<String, String> {
     }
 }
 
+fn unquoted(value: &str, is_for_shell: bool) -> Result<String, String> {
+    if value.starts_with("$'") || value.starts_with("$\"") {
+        return Err("the quotes $'...' and $\"...\" are not supported: use single or double quotes".into());
+    }
+    if value.char_indices().any(|(at, _)| begins_expansion(&value[at..])) {
+        return Err(NOT_EXPANDED.into());
+    }
+    if is_for_shell && (value.starts_with('~') || value.contains(|c| SHELL_SYNTAX.contains(c))) {
+        return Err("a shell would not read this value as it is written: put it in single quotes, and write one \
+                    assignment per line"
+            .into());
+    }
+    Ok(value.to_owned())
+}
+
+/// Returns whether `text` begins with a reference to a variable or a command, or with Compose's `$$`.
+fn begins_expansion(text: &str) -> bool {
+    let begins_name = |c: char| c.is_ascii_alphabetic() || "_{($".contains(c);
+    text.starts_with('`') || text.strip_prefix('$').is_some_and(|rest| rest.starts_with(begins_name))
+}
+
 fn without_comment(value: &str) -> &str {
     let comment = value.char_indices().find(|(at, c)| *c == '#' && value[..*at].ends_with(char::is_whitespace));
     comment.map_or(value, |(at, _)| value[..at].trim_end())
 }
 
-/// Unescapes a double-quoted string, accepting both shell and JSON escapes. Returns the string and the input after the
-/// closing quote.
-fn unescaped(quoted: &str) -> Result<(String, &str), String> {
+/// Unescapes a double-quoted string. Returns the string and the input after the closing quote.
+fn unescaped(quoted: &str, is_for_shell: bool) -> Result<(String, &str), String> {
     let mut text = String::new();
     let mut rest = quoted.char_indices();
     while let Some((at, c)) = rest.next() {
         match c {
             '"' => return Ok((text, &quoted[at + 1..])),
             '\\' => match rest.next().map(|(_, escape)| escape) {
+                Some(c @ ('"' | '\\' | '$' | '`')) => text.push(c),
+                // A backslash before a newline is a line continuation, as in a shell.
+                Some('\n') => {}
+                Some(c @ ('n' | 'r' | 't')) if is_for_shell => {
+                    return Err(format!(
+                        "\\{c} is an escape for dotenv, but not for a shell: remove `export`, or put the value in single quotes"
+                    ));
+                }
                 Some('n') => text.push('\n'),
                 Some('r') => text.push('\r'),
                 Some('t') => text.push('\t'),
-                Some('b') => text.push('\x08'),
-                Some('f') => text.push('\x0c'),
-                Some(c @ ('"' | '\\' | '/' | '$' | '`' | '\'')) => text.push(c),
-                // A backslash before a newline is a line continuation, as in a shell.
-                Some('\n') => {}
-                Some('u') => {
-                    let json = quoted.get(at..).map(code_units).unwrap_or_default();
-                    let decoded: String = serde_json::from_str(&format!("\"{json}\""))
-                        .map_err(|_| "\\u must be followed by four hex digits".to_owned())?;
-                    text.push_str(&decoded);
-                    // Skip the rest of the escape sequence. The leading `\u` has already been consumed.
-                    rest.by_ref().take(json.len() - 2).for_each(drop);
-                }
                 Some(c) => {
                     return Err(format!(
                         "unknown escape sequence \\{c}: use \\\\{c}, or put the value in single quotes"
@@ -167,16 +203,11 @@ fn unescaped(quoted: &str) -> Result<(String, &str), String> {
                 }
                 None => break,
             },
+            _ if begins_expansion(&quoted[at..]) => return Err(NOT_EXPANDED.into()),
             c => text.push(c),
         }
     }
     Err("missing closing quote".into())
-}
-
-/// Returns the leading `\uXXXX` escape, or both escapes if they form a surrogate pair.
-fn code_units(text: &str) -> &str {
-    let is_pair = text.get(2..3).is_some_and(|digit| digit.eq_ignore_ascii_case("d")) && text.get(6..8) == Some("\\u");
-    text.get(..if is_pair { 12 } else { 6 }).unwrap_or("\\u")
 }
 
 #[cfg(test)]
@@ -236,13 +267,37 @@ mod tests {
     }
 
     #[test]
-    fn supports_shell_and_json_escapes() {
+    fn supports_the_escapes_of_shells_and_dotenv() {
         assert_eq!(read(r#"A="\"a\\n\" \$b\n""#), ["1 A=\"a\\n\" $b\n"]);
         assert_eq!(read("A=\"a\\\nb\""), ["1 A=ab"]);
-        assert_eq!(read(r#"A="\u00fc\ud83d\ude00.""#), ["1 A=ü😀."]);
         assert_eq!(read(r"A='\n'"), [r"1 A=\n"]);
-        for wrong in [r#"A="\u12""#, r#"A="\ud83d""#, r#"A="\d""#, "A=“x”", "A=\"x\" y"] {
+        for wrong in [r#"A="\u00fc""#, r#"A="a\/b""#, r#"A="C:\bin""#, r#"A="\d""#, "A=“x”", "A=\"x\" y"] {
             assert!(read(wrong)[0].starts_with("1 bad: "), "{wrong}");
         }
+    }
+
+    #[test]
+    fn refuses_what_other_readers_would_change() {
+        for (line, cause) in [
+            ("A=http://${HOST}/", "does not expand"),
+            ("A=\"$HOME/bin\"", "does not expand"),
+            ("A=$(date)", "does not expand"),
+            ("A=\"at `date`\"", "does not expand"),
+            ("A=pa$$", "does not expand"),
+            (r"A=$'a\n'", "not supported"),
+            ("export A=1 B=2", "a shell would not"),
+            ("export A=1;", "a shell would not"),
+            ("export A=~/bin", "a shell would not"),
+            (r#"export A="a\nb""#, "not for a shell"),
+            ("A+=1", "invalid key"),
+            (";A=1", "invalid key"),
+            ("\"A\"=1", "invalid key"),
+            ("\u{feff}A=1", "U+FEFF"),
+        ] {
+            let found = read(line);
+            assert!(found[0].starts_with("1 bad: ") && found[0].contains(cause), "{line}: {found:?}");
+        }
+        let kept = read("A='${B}'\nB=$5 or 5$\nC=C:\\new a&b # $X\nexport D=\"a b\" # c\n");
+        assert_eq!(kept, ["1 A=${B}", "2 B=$5 or 5$", r"3 C=C:\new a&b", "4 D=a b"]);
     }
 }
