@@ -35,12 +35,12 @@ class ClusterTest(unittest.TestCase):
         if len(result.failures + result.errors) > problems:
             print_logs(self.workspace.path)
 
-    def start_redis(self):
+    def start_redis(self, name="redis", *flags):
         """Starts a Redis server for this test, and returns its address."""
-        port = reserve_ports("redis")
+        port = reserve_ports(name)
         address = f"127.0.0.1:{port}"
         command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--dir", self.work]
-        self.addCleanup(self.workspace.start("redis", command).kill)
+        self.addCleanup(self.workspace.start(name, [*command, *flags]).kill)
         wait_for("Redis", lambda: resp.Connection(address)).close()
         return address
 

@@ -399,14 +399,14 @@ class Import(ClusterTest):
     flags = ("--nodes=1",)
     settings = (("MOKV_REDIS_SCRIPTS", "false"),)
 
-    def test_strings_are_copied_and_the_rest_is_counted(self):
+    def test_strings_are_copied_and_other_types_fail_the_import(self):
         address = self.start_redis()
         source, target = self.connect(address), self.connect()
         source.pipeline([["SET", f"k{n}", b"\xff%d" % n] for n in range(250)])
         source.pipeline(
             [["EXPIRE", "k7", 3600], ["LPUSH", "l1", 1], ["LPUSH", "l2", 1], ["SELECT", 2], ["SET", "k7", "x"]]
         )
-        printed = self.mokv("import", "--from-redis", address)
+        printed = self.mokv("import", "--from-redis", address, code=1)
         self.assertRegex(printed, "(?s)imported 251 pairs.*left out 2 keys of type list")
         self.assertEqual(
             [target("GET", "k249"), target("TTL", "k8"), round(target("TTL", "k7"), -2)], [b"\xff249", -1, 3600]
@@ -419,7 +419,22 @@ class Import(ClusterTest):
         self.assertIn("another database", self.mokv("import", "--from-redis", f"redis://{address}/0", code=1))
         self.assertIn("databases 0 to 15", self.mokv("import", "--from-redis", f"redis://{address}/20", code=1))
         source("REPLICAOF", "127.0.0.1", reserve_ports("a primary that is down"))
-        self.assertIn("cut off", self.mokv("import", "--from-redis", address, code=1))
+        self.assertIn("is a replica", self.mokv("import", "--from-redis", address, code=1))
+
+    def test_every_primary_of_a_redis_cluster_is_copied(self):
+        addresses, bus_ports = [], [reserve_ports(f"bus {half}") for half in range(2)]
+        for half, port in enumerate(bus_ports):
+            flags = ["--cluster-enabled", "yes", "--cluster-config-file", f"{half}.conf", "--cluster-port", str(port)]
+            addresses.append(self.start_redis(f"half-{half}", *flags))
+        nodes = [self.connect(address) for address in addresses]
+        for half, node in enumerate(nodes):
+            node("CLUSTER", "ADDSLOTSRANGE", half * 8192, half * 8192 + 8191)
+        nodes[0]("CLUSTER", "MEET", *addresses[1].split(":"), bus_ports[1])
+        wait_for("the cluster", lambda: all(b"cluster_state:ok" in node("CLUSTER", "INFO") for node in nodes))
+        for node in nodes:
+            # Each node refuses the keys of the other.
+            node.pipeline([["SET", f"spread/{n}", n] for n in range(50)])
+        self.assertIn("imported 50 pairs", self.mokv("import", "--from-redis", addresses[0]))
 
     def test_an_export_keeps_absolute_ends(self):
         call, end = self.connect(), int(time.time() + 3600) * 1000

@@ -46,6 +46,11 @@ impl Connection {
 
     /// Sends `commands` at once, and returns the reply to the last. Fails if any reply is an error.
     pub(crate) async fn call(&mut self, commands: &[&[&[u8]]]) -> Result<Reply, String> {
+        Ok(self.call_all(commands).await?.pop().unwrap_or(Reply::Null))
+    }
+
+    /// Sends `commands` at once, and returns their replies. Fails if any reply is an error.
+    pub(crate) async fn call_all(&mut self, commands: &[&[&[u8]]]) -> Result<Vec<Reply>, String> {
         let mut request = Vec::new();
         for command in commands {
             request.extend_from_slice(format!("*{}\r\n", command.len()).as_bytes());
@@ -57,15 +62,15 @@ impl Connection {
         }
         self.stream.write_all(&request).await.map_err(|error| error.to_string())?;
         self.stream.flush().await.map_err(|error| error.to_string())?;
-        let (mut last, mut failure) = (Reply::Null, None);
+        let (mut replies, mut failure) = (Vec::new(), None);
         // Read every reply, even after an error. An unread reply would be mistaken for that of the next request.
         for _ in commands {
             match self.reply().await? {
                 Reply::Error(error) => failure = failure.or(Some(error)),
-                reply => last = reply,
+                reply => replies.push(reply),
             }
         }
-        failure.map_or(Ok(last), Err)
+        failure.map_or(Ok(replies), Err)
     }
 
     /// Reads one reply.

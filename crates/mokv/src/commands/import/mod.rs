@@ -79,8 +79,8 @@ pub(crate) struct ImportArgs {
     )]
     from_etcd: Vec<String>,
 
-    /// Copy the strings of a running Redis with their TTLs, and count the keys of other types. Takes HOST:PORT, or a
-    /// URL such as `rediss://NAME:PASSWORD@HOST:PORT/DATABASE`
+    /// Copy the strings of a running Redis with their TTLs, or of a whole Redis Cluster. Fails afterwards if there are
+    /// keys of other types. Takes HOST:PORT, or a URL such as `rediss://NAME:PASSWORD@HOST:PORT/DATABASE`
     #[arg(
         id = "redis",
         long = "from-redis",

@@ -1,6 +1,6 @@
 //! Copies the strings of a running Redis, for `--from-redis`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,17 +57,21 @@ impl Source {
             database: (!database.is_empty()).then(|| database.parse().map_err(|_| invalid())).transpose()?,
         })
     }
+
+    async fn open(&self, address: &str, tls: Option<&Arc<ClientTls>>) -> Result<Connection, Failure> {
+        timeout(REDIS_TIMEOUT, Connection::open(address, tls, self.login.as_ref())).await.map_err(|_| silent())?
+    }
 }
 
 pub(super) struct Copy {
+    source: Source,
+    tls: Option<Arc<ClientTls>>,
     redis: Connection,
     client: Client,
     /// Only keys with this prefix are copied.
     prefix: String,
     in_flight_max: usize,
     progress: Progress,
-    /// The databases to copy.
-    databases: Vec<u32>,
     /// The number of keys of each type other than string.
     other_types: BTreeMap<String, usize>,
     /// The number of strings that mökv could not take.
@@ -85,11 +89,19 @@ impl Copy {
         let files = TlsFiles { dir: tls_dir, ..TlsFiles::default() };
         let tls = (source.has_tls || !files.is_empty()).then(|| ClientTls::or_system_roots(files).map(Arc::new));
         let tls = tls.transpose().map_err(Failure::usage)?;
-        let opened =
-            timeout(REDIS_TIMEOUT, Connection::open(&source.address, tls.as_ref(), source.login.as_ref())).await;
-        let redis = opened.map_err(|_| silent())??;
-        let (progress, databases) = (Progress::new(None, "imported"), source.database.into_iter().collect());
-        Ok(Self { redis, client, prefix, in_flight_max, progress, databases, other_types: BTreeMap::new(), refused: 0 })
+        let redis = source.open(&source.address, tls.as_ref()).await?;
+        let progress = Progress::new(None, "imported");
+        Ok(Self {
+            source,
+            tls,
+            redis,
+            client,
+            prefix,
+            in_flight_max,
+            progress,
+            other_types: BTreeMap::new(),
+            refused: 0,
+        })
     }
 
     pub(super) async fn run(mut self) -> Result<(), Failure> {
@@ -99,10 +111,10 @@ impl Copy {
             note(format_args!("left out {} of type {kind}: mökv has strings only", counted(*keys, "key")));
         }
         ended.map_err(|failure| failure.of(format_args!("stopped after {count} pairs were imported")))?;
-        match self.refused {
+        match self.refused + self.other_types.values().sum::<usize>() {
             0 if count == 0 => Err(Failure::error("nothing was imported: Redis has no matching strings")),
             0 => Ok(()),
-            refused => Err(Failure::error(format!("{} could not be imported", counted(refused, "string")))),
+            left => Err(Failure::error(format!("{} could not be imported, as listed above", counted(left, "key")))),
         }
     }
 
@@ -110,24 +122,23 @@ impl Copy {
         let Reply::Text(info) = self.call(&[&[b"INFO"]]).await? else { return Err(unexpected("INFO")) };
         let info = String::from_utf8_lossy(&info);
         if info.contains("cluster_enabled:1") {
-            note("warning: this is one node of a Redis Cluster. Run the import against each of its primaries");
+            return self.copy_cluster().await;
         }
-        if info.contains("master_link_status:down") {
-            return Err(Failure::error("this replica is cut off, so its data may be stale: import from the primary"));
-        } else if info.contains("role:slave") {
-            note("warning: this is a replica, which may lack the latest writes of its primary");
+        if info.contains("role:slave") {
+            return Err(Failure::error("this Redis is a replica, so its data may be stale: import from the primary"));
         }
-        if self.databases.is_empty() {
-            let number = |line: &str| line.strip_prefix("db")?.split_once(":keys=")?.0.parse::<u32>().ok();
-            self.databases = info.lines().filter_map(number).collect();
-        }
-        if let Some(database) = self.databases.iter().find(|database| **database > DATABASE_MAX) {
+        let number = |line: &str| line.strip_prefix("db")?.split_once(":keys=")?.0.parse::<u32>().ok();
+        let databases = match self.source.database {
+            Some(database) => vec![database],
+            None => info.lines().filter_map(number).collect(),
+        };
+        if let Some(database) = databases.iter().find(|database| **database > DATABASE_MAX) {
             return Err(Failure::error(format!(
                 "mökv has databases 0 to {DATABASE_MAX}, and Redis uses {database}: move its keys to a lower one, or \
                  import the others one by one with redis://HOST:PORT/DATABASE"
             )));
         }
-        for database in self.databases.clone() {
+        for database in databases {
             if database > 0 {
                 self.call(&[&[b"SELECT", database.to_string().as_bytes()]]).await?;
                 note(format_args!("database {database} goes to the keys under db{database}/"));
@@ -135,6 +146,44 @@ impl Copy {
             self.copy_database(database).await?;
         }
         Ok(())
+    }
+
+    /// Copies each primary of a Redis Cluster. Fails if a slot moves meanwhile, because its keys may have been missed.
+    async fn copy_cluster(&mut self) -> Result<(), Failure> {
+        if self.source.database.is_some_and(|database| database > 0) {
+            return Err(Failure::usage("only database 0 of a Redis Cluster can be imported: remove the URL's number"));
+        }
+        let slots = self.slots().await?;
+        for primary in slots.iter().map(|(_, _, primary)| primary).collect::<BTreeSet<_>>() {
+            self.redis = self.source.open(primary, self.tls.as_ref()).await?;
+            self.copy_database(0).await?;
+        }
+        if self.slots().await? != slots {
+            return Err(Failure::error("slots have moved within the Redis Cluster: run the import again"));
+        }
+        Ok(())
+    }
+
+    /// Returns the first and last slot of each range of slots, and the address of its primary.
+    async fn slots(&mut self) -> Result<BTreeSet<(i64, i64, String)>, Failure> {
+        let reply = self.call(&[&[b"CLUSTER", b"SLOTS"]]).await?;
+        let own_host = self.source.address.rsplit_once(':').map_or("", |(host, _)| host);
+        let parse = |range: &Reply| {
+            let Reply::Array(range) = range else { return None };
+            let [Reply::Integer(first), Reply::Integer(last), Reply::Array(primary), ..] = &range[..] else {
+                return None;
+            };
+            let [host, Reply::Integer(port), ..] = &primary[..] else { return None };
+            let host = match host {
+                Reply::Text(host) if host.contains(&b':') => format!("[{}]", host.escape_ascii()),
+                Reply::Text(host) if !host.is_empty() => host.escape_ascii().to_string(),
+                // Redis leaves out the host if clients are to use the one that they already know.
+                _ => own_host.to_owned(),
+            };
+            Some((*first, *last, format!("{host}:{port}")))
+        };
+        let slots = if let Reply::Array(ranges) = &reply { ranges.iter().map(parse).collect() } else { None };
+        slots.ok_or_else(|| unexpected("CLUSTER SLOTS"))
     }
 
     async fn copy_database(&mut self, database: u32) -> Result<(), Failure> {
@@ -154,16 +203,20 @@ impl Copy {
     }
 
     async fn copy_keys(&mut self, database: u32, keys: &[&Bytes]) -> Result<(), Failure> {
-        // Read in a transaction, so that each value comes with its own TTL.
-        let reads: Vec<[&[u8]; 2]> =
-            keys.iter().flat_map(|key| ["TYPE", "GET", "PTTL"].map(|name| [name.as_bytes(), key])).collect();
-        let mut commands: Vec<&[&[u8]]> = vec![&[b"MULTI"]];
-        commands.extend(reads.iter().map(|read| &read[..]));
-        commands.push(&[b"EXEC"]);
-        let Reply::Array(replies) = self.call(&commands).await? else { return Err(unexpected("EXEC")) };
+        // Read each key in a transaction, so that its value comes with its own TTL. A Redis Cluster refuses a
+        // transaction with keys of several slots.
+        let reads: Vec<[[&[u8]; 2]; 3]> =
+            keys.iter().map(|key| ["TYPE", "GET", "PTTL"].map(|name| [name.as_bytes(), key])).collect();
+        let mut commands: Vec<&[&[u8]]> = Vec::new();
+        for [kind, value, ttl] in &reads {
+            let transaction: [&[&[u8]]; 5] = [&[b"MULTI"], kind, value, ttl, &[b"EXEC"]];
+            commands.extend(transaction);
+        }
+        let replies = answer(self.redis.call_all(&commands)).await?;
         let mut writes = Vec::new();
-        for (key, replies) in keys.iter().zip(replies.chunks(3)) {
-            match replies {
+        for (key, transaction) in keys.iter().zip(replies.chunks(5)) {
+            let [.., Reply::Array(replies)] = transaction else { return Err(unexpected("EXEC")) };
+            match &replies[..] {
                 // The key has expired or was deleted since the scan.
                 [_, Reply::Null, _] | [_, _, Reply::Integer(-2 | 0)] => {}
                 [_, Reply::Text(value), Reply::Integer(ttl_ms)] => match key_in_mokv(database, key) {
@@ -204,9 +257,13 @@ impl Copy {
     }
 
     async fn call(&mut self, commands: &[&[&[u8]]]) -> Result<Reply, Failure> {
-        let reply = timeout(REDIS_TIMEOUT, self.redis.call(commands)).await.map_err(|_| silent())?;
-        reply.map_err(|error| Failure::error(format!("Redis: {error}")))
+        answer(self.redis.call(commands)).await
     }
+}
+
+async fn answer<T>(call: impl Future<Output = Result<T, String>>) -> Result<T, Failure> {
+    let reply = timeout(REDIS_TIMEOUT, call).await.map_err(|_| silent())?;
+    reply.map_err(|error| Failure::error(format!("Redis: {error}")))
 }
 
 fn key_in_mokv(database: u32, key: &[u8]) -> Result<Vec<u8>, &'static str> {
