@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use rustix::process::Signal;
 
-use crate::cli::wait_until;
+use crate::cli::{Ended, mokv, wait_until};
 use crate::support::shell::Shell;
 
 /// Sends a POST request to the etcd JSON API and returns the raw HTTP response.
@@ -35,6 +35,11 @@ fn put_bytes(shell: &Shell) {
     assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
 }
 
+fn import_once(old: &Shell, new: &Shell, more: &[&str]) -> Ended {
+    let mut command = mokv(&new.with_endpoints(&["import", "--from-etcd", &old.endpoints, "--once"]));
+    command.args(more).env("XDG_STATE_HOME", new.dir.path()).output().expect("mokv").into()
+}
+
 #[test]
 fn import_copies_all_keys_and_mirrors_changes() {
     let (old, new) = (Shell::start(), Shell::start());
@@ -46,7 +51,9 @@ fn import_copies_all_keys_and_mirrors_changes() {
     put_bytes(&old);
     new.expect(&["set", "own", "v"], 0, "OK\n");
 
-    let once = new.ask(&["import", "--from-etcd", old_endpoints, "--once"]);
+    let homeless = new.ask(&["import", "--from-etcd", old_endpoints, "--once"]);
+    assert!(homeless.code == 2 && homeless.err.contains("XDG_STATE_HOME"), "{}", homeless.err);
+    let once = import_once(&old, &new, &[]);
     assert_eq!(once.code, 0, "{}", once.err);
     assert!(once.err.contains("kept 1 key found in mökv but not in etcd"), "{}", once.err);
     let everything = "k/0\tv\nk/1\tv\nk/2\tv\nown\tv\nshort\tv\n\"\\xff\\x00\"\t1\n";
@@ -81,7 +88,7 @@ fn copy_works_both_ways_and_mirrors_deletions() {
     assert_eq!(following.code(), 0);
     new.expect(&["get", "k/1"], 3, "");
     new.expect(&["get", "other"], 0, "v");
-    let mirrored = new.ask(&["import", "--from-etcd", old_endpoints, "--once", "--delete-others"]);
+    let mirrored = import_once(&old, &new, &["--delete-others"]);
     assert_eq!(mirrored.code, 0, "{}", mirrored.err);
     new.expect(&["get", "other"], 3, "");
     held.signal(Signal::TERM);

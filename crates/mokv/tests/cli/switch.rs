@@ -258,7 +258,8 @@ fn a_copy_stays_within_its_prefix_and_needs_two_clusters() {
 
     let itself = both.mokv.endpoint().replace("127.0.0.1", "localhost");
     for args in [["import", "--from-etcd", &itself], ["export", "--to-etcd", &itself]] {
-        let refused = both.mokv.ask(&args);
+        let mut command = mokv(&[&args[..], &["--endpoints", both.mokv.endpoint()]].concat());
+        let refused = Ended::from(command.env("XDG_STATE_HOME", both.dir.path()).output().expect("mokv"));
         assert!(refused.code == 2 && refused.err.contains("the same cluster"), "{}", refused.err);
     }
 }

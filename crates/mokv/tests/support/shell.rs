@@ -65,7 +65,7 @@ impl Shell {
         // Reset signal handling to the defaults, because the test runner may ignore some signals (e.g. under `nohup`).
         let mut command = Command::new("env");
         command.args(["--default-signal", env!("CARGO_BIN_EXE_mokv")]).args(self.with_endpoints(args));
-        command.env_clear().stdin(Stdio::null()).stdout(stdout).stderr(stderr);
+        command.env_clear().env("XDG_STATE_HOME", self.dir.path()).stdin(Stdio::null()).stdout(stdout).stderr(stderr);
         Killed::spawn(&mut command)
     }
 

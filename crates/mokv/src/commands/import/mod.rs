@@ -210,18 +210,17 @@ impl ImportArgs {
 impl ImportArgs {
     async fn copy_etcd(self) -> Result<(), Failure> {
         let from = self.etcd.connect(&self.from_etcd).await?;
-        let ledger_dir = state_dir().map(|dir| dir.join("imports"));
-        if ledger_dir.is_none() {
-            output::note(
-                "warning: neither HOME nor XDG_STATE_HOME is set, so a later import will not know which keys this one \
-                 has copied. It would bring back keys that clients delete in mökv",
-            );
-        }
+        let state_dir = state_dir().ok_or_else(|| {
+            Failure::usage(
+                "set HOME or XDG_STATE_HOME. The import records the copied keys there, so that a repeated import does \
+                 not bring back keys that clients have deleted in mökv",
+            )
+        })?;
         let options = CopyOptions {
             prefix: self.prefix.unwrap_or_default(),
             overwrites: self.overwrite,
             deletes_others: self.delete_others,
-            ledger_dir,
+            ledger_dir: Some(state_dir.join("imports")),
             ttls_from: None,
         };
         let mut copy = etcd::Copy::new(from, etcd::cluster(&self.cluster).await?, options).await?;
