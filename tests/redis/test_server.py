@@ -441,11 +441,13 @@ class Import(ClusterTest):
         call.pipeline([["SET", "end/token", 1, "PXAT", end], ["SET", "end/session", 1, "EX", 3600]])
         session, token = map(json.loads, self.mokv("export", "--prefix", "end/").splitlines()[:2])
         self.assertEqual([session.get("expires_at_ms"), token.get("expires_at_ms")], [None, end])
+        del token["line"]
         over = token | {"key": "over", "expires_at_ms": end - 7_200_000}
-        self.assertRegex(self.mokv("import", "-", "--dry-run", stdin=json.dumps(over)), "(?s)- over.*would delete 1")
+        call("SET", "copy/over", "newer")
+        self.assertIn("would skip 1 pair that expired", self.mokv("import", "-", "--dry-run", stdin=json.dumps(over)))
         printed = self.mokv("import", "-", "--prefix", "copy/", stdin=f"{json.dumps(token)}\n{json.dumps(over)}")
-        self.assertIn("1 imported pair had already ended", printed)
-        self.assertEqual([call("PEXPIRETIME", "copy/end/token"), call("GET", "copy/over")], [end, None])
+        self.assertIn("skipped 1 pair that expired", printed)
+        self.assertEqual([call("PEXPIRETIME", "copy/end/token"), call("GET", "copy/over")], [end, b"newer"])
 
     def test_lists_show_absolute_ends(self):
         end = int(time.time() + 3600) * 1000

@@ -1,22 +1,23 @@
 //! Implements the `mokv export` command.
 
-use std::fs;
+use std::fs::{self, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use clap::Args;
 use mokv_client::{KeyRange, List};
 
 use crate::args::cluster::ClusterArgs;
-use crate::atomic_file::{AtomicFile, write_failure};
+use crate::atomic_file::{AtomicFile, exists, is_stream, write_failure};
 use crate::exit::Failure;
 use crate::input::confirm::{confirm, is_interactive};
 use crate::output;
 use crate::output::escape::Escaping;
 use crate::process::signals::until_interrupted;
 use crate::transfer::etcd::{self, CopyOptions, EtcdArgs};
-use crate::transfer::exported;
+use crate::transfer::exported::{Edge, Written};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -25,13 +26,14 @@ Examples:
   mokv export --to-etcd 10.0.0.9:2379
 
 Each line has the form {\"key\": ..., \"value\": ...}. Binary values use \"value_base64\" instead. \"ttl_ms\" is the \
-remaining TTL, \"expires_at_ms\" is an absolute end in Unix milliseconds, and \"lease_id\" is set if the key has a lease. \
-`mokv import` reads this format but skips keys with a lease.
+TTL that remained at \"exported_at_ms\", \"expires_at_ms\" is an absolute end, and \"lease_id\" is set if the key has a \
+lease. Times are in Unix milliseconds. \"line\" marks the first and the last line, so that an import can detect a \
+truncated file. `mokv import` skips the keys that have a lease or have expired.
 
 To import the file with an older release, export it with --plain.";
 
-/// Permissions for a new export file, before the umask is applied. Shell redirection uses the same mode.
-const FILE_MODE: u32 = 0o666;
+/// Default permissions of an export. Only the owner has access, because the values may be secrets.
+const FILE_MODE: u32 = 0o600;
 
 /// Export a consistent snapshot of all key-value pairs as JSON Lines
 #[derive(Debug, Args)]
@@ -47,7 +49,7 @@ pub(crate) struct ExportArgs {
         long = "to-etcd",
         value_name = "HOST:PORT,...",
         value_delimiter = ',',
-        conflicts_with_all = ["file", "force", "plain"]
+        conflicts_with_all = ["file", "force", "mode", "plain"]
     )]
     to_etcd: Vec<String>,
 
@@ -57,6 +59,10 @@ pub(crate) struct ExportArgs {
     /// Overwrite an existing file without asking
     #[arg(long)]
     force: bool,
+
+    /// Permissions of the file, such as 640. By default, only its owner can read it
+    #[arg(long, value_name = "OCTAL", value_parser = parse_mode, requires = "file")]
+    mode: Option<u32>,
 
     /// Export only keys with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
@@ -71,6 +77,10 @@ pub(crate) struct ExportArgs {
     cluster: ClusterArgs,
 }
 
+fn parse_mode(text: &str) -> Result<u32, &'static str> {
+    u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777).ok_or("use three octal digits, such as 640")
+}
+
 impl ExportArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         if !self.to_etcd.is_empty() {
@@ -81,14 +91,14 @@ impl ExportArgs {
             copy.copy("exported").await?;
             return copy.finish().await;
         }
-        self.check_file()?;
+        let replaces = self.check_file()?;
         let client = self.cluster.client()?;
-        let list = client.list(KeyRange::prefix(self.prefix)).await?;
+        let list = client.list(KeyRange::prefix(&self.prefix)).await?;
         let revision = list.revision();
         let exported = if self.file == Path::new("-") {
             write_pairs(list, output::stdout(), self.plain).await?
         } else {
-            write_file(list, &self.file, self.plain).await?
+            self.write_file(list, replaces).await?
         };
         let pairs = |count| output::counted(count, "pair");
         let revision = revision.map(|revision| format!(" as of revision {revision}")).unwrap_or_default();
@@ -113,28 +123,52 @@ impl ExportArgs {
 }
 
 impl ExportArgs {
-    /// Validates the output path. Prompts for confirmation if the file exists or if its name looks like a key prefix.
-    /// Non-interactive runs overwrite the file without prompting.
-    fn check_file(&self) -> Result<(), Failure> {
+    /// Validates the output path, and returns whether an existing file may be replaced. On a terminal, asks before it
+    /// replaces a file or takes a name that looks like a key prefix.
+    fn check_file(&self) -> Result<bool, Failure> {
         let name = self.file.to_string_lossy();
         if name.ends_with('/') {
             return Err(Failure::usage(format!(
                 "{name} is not a file name. To export the keys with this prefix, run: mokv export --prefix {name}"
             )));
         }
-        if self.force || name == "-" || !is_interactive() {
-            return Ok(());
+        if self.force || name == "-" || is_stream(&self.file) {
+            return Ok(true);
         }
-        let question = match (self.file.exists(), self.file.extension()) {
-            (true, _) => format!("{name} exists. Replace it?"),
-            (false, None) if self.prefix.is_empty() => {
-                format!(
-                    "This will export all keys to a file named {name}. To filter by prefix instead, use --prefix {name}. Continue?"
-                )
+        if exists(&self.file) {
+            if is_interactive() && confirm(&format!("{name} exists. Replace it?"))? {
+                return Ok(true);
             }
-            (false, _) => return Ok(()),
+            return Err(Failure::error(format!(
+                "{name} already exists: choose a different file name, or use --force to overwrite it"
+            )));
+        }
+        let question = format!(
+            "This will export all keys to a file named {name}. To filter by prefix instead, use --prefix {name}. Continue?"
+        );
+        if self.file.extension().is_none() && self.prefix.is_empty() && is_interactive() && !confirm(&question)? {
+            return Err(Failure::error("export cancelled: nothing was written"));
+        }
+        Ok(false)
+    }
+
+    /// Writes the pairs to the file atomically.
+    async fn write_file(&self, list: List, replaces: bool) -> Result<Count, Failure> {
+        let path = &self.file;
+        let failed = |error: io::Error| write_failure(path, &error);
+        let write = async {
+            let mut file = AtomicFile::open(path, self.mode.unwrap_or(FILE_MODE)).map_err(failed)?;
+            let is_terminal = file.is_terminal();
+            let count = write_pairs(list, Escaping::new(&mut file, is_terminal), self.plain).await;
+            Ok((file, count.map_err(|failure| failure.of(path.display()))?))
         };
-        if confirm(&question)? { Ok(()) } else { Err(Failure::error("export cancelled: nothing was written")) }
+        let (file, count) = until_interrupted("interrupted: no file was written", write).await?;
+        if replaces { file.replace() } else { file.create_new() }.map_err(failed)?;
+        // The umask may have narrowed the mode.
+        if let Some(mode) = self.mode.filter(|_| !is_stream(path)) {
+            fs::set_permissions(path, Permissions::from_mode(mode)).map_err(failed)?;
+        }
+        Ok(count)
     }
 }
 
@@ -150,24 +184,12 @@ struct Count {
     not_text: u64,
 }
 
-/// Writes the pairs to `path` atomically. When replacing a file, the new file's permissions are no broader than the old
-/// file's.
-async fn write_file(list: List, path: &Path, is_plain: bool) -> Result<Count, Failure> {
-    let failed = |error: io::Error| write_failure(path, &error);
-    let mode = fs::metadata(path).map_or(FILE_MODE, |replaced| replaced.permissions().mode() & FILE_MODE);
-    let write = async {
-        let mut file = AtomicFile::open(path, mode).map_err(failed)?;
-        let is_terminal = file.is_terminal();
-        let count = write_pairs(list, Escaping::new(&mut file, is_terminal), is_plain).await;
-        Ok((file, count.map_err(|failure| failure.of(path.display()))?))
-    };
-    let (file, count) = until_interrupted("interrupted: no file was written", write).await?;
-    file.replace().map_err(failed)?;
-    Ok(count)
-}
-
 async fn write_pairs(mut list: List, mut out: impl Write, is_plain: bool) -> Result<Count, Failure> {
-    let mut count = Count::default();
+    let mut write = |pair: Written, edge: Option<Edge>| {
+        writeln!(out, "{}", pair.line(edge.filter(|_| !is_plain)).map_err(io::Error::from)?)
+    };
+    // Each pair is held back until the next one arrives, because the last line gets a mark.
+    let (mut count, mut held) = (Count::default(), None);
     while let Some((found, end)) = list.next_with_end().await? {
         let (is_leased, is_text) = (found.lease_id.is_some(), found.key_bytes.is_empty());
         count.leased += u64::from(is_leased);
@@ -176,13 +198,14 @@ async fn write_pairs(mut list: List, mut out: impl Write, is_plain: bool) -> Res
             continue;
         }
         count.pairs += 1;
-        let line = if is_plain {
-            count.expiring += u64::from(found.ttl.is_some());
-            exported::plain_line(&found)
-        } else {
-            exported::line(found, end)
-        };
-        writeln!(out, "{}", line.map_err(io::Error::from)?)?;
+        count.expiring += u64::from(is_plain && found.ttl.is_some());
+        let pair = if is_plain { Written::plain(&found) } else { Written::new(&found, end, SystemTime::now()) };
+        if let Some(previous) = held.replace(pair) {
+            write(previous, (count.pairs == 2).then_some(Edge::First))?;
+        }
+    }
+    if let Some(last) = held {
+        write(last, (count.pairs > 1).then_some(Edge::Last))?;
     }
     out.flush()?;
     Ok(count)

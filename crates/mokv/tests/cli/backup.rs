@@ -118,7 +118,7 @@ fn concurrent_saves_produce_complete_files() {
     for _ in 0..3 {
         write_at_once(&["snapshot", "save", text(&file), "--force"]);
         assert_eq!(json(&run(&["snapshot", "status", text(&file), "-o", "json"]))["keys"], LARGE_PAIRS);
-        write_at_once(&["export", text(&file)]);
+        write_at_once(&["export", text(&file), "--force"]);
         let exported = fs::read_to_string(&file).expect("read");
         assert_eq!(exported.lines().filter(|line| serde_json::from_str::<Value>(line).is_ok()).count(), LARGE_PAIRS);
     }

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::Read;
+use std::time::SystemTime;
 
 use mokv_client::{Client, Error};
 use tokio::task::spawn_blocking;
@@ -24,24 +25,22 @@ pub(super) const NO_REVISION: u64 = i64::MAX.unsigned_abs();
 struct Survey {
     listed: Vec<BadLine>,
     bad_lines: u64,
-    /// The records with the shortest key, the longest key, the largest value, the longest TTL, and the earliest and
-    /// latest expiry time. If the cluster accepts these, it accepts all records.
-    extremes: Option<[Record; 6]>,
+    /// The records with the shortest key, the longest key, the largest value, and the longest TTL. If the cluster
+    /// accepts these, it accepts all records.
+    extremes: Option<[Record; 4]>,
 }
 
 impl Survey {
     fn add(&mut self, record: Result<Record, BadLine>) {
         match record {
-            Ok(record) if record.pair.is_leased => {}
+            Ok(record) if record.pair.is_leased || record.pair.has_expired(SystemTime::now()) => {}
             Ok(record) => {
-                let [shortest, longest, largest, lasting, earliest, latest] =
-                    self.extremes.get_or_insert_with(|| [(); 6].map(|()| record.clone()));
+                let [shortest, longest, largest, lasting] =
+                    self.extremes.get_or_insert_with(|| [(); 4].map(|()| record.clone()));
                 keep_highest(shortest, &record, |pair| Reverse(pair.key.len()));
                 keep_highest(longest, &record, |pair| pair.key.len());
                 keep_highest(largest, &record, |pair| pair.value.len());
                 keep_highest(lasting, &record, |pair| pair.ttl.filter(|_| pair.end.is_none()));
-                keep_highest(earliest, &record, |pair| pair.end.map(Reverse));
-                keep_highest(latest, &record, |pair| pair.end);
             }
             Err(bad) => {
                 self.bad_lines += 1;

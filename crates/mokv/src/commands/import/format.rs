@@ -9,7 +9,10 @@ use serde_json::Value;
 use super::record::{BadLine, Lines, Record, Sink, read_line};
 use super::table::{self, DELIMITERS, delimiter, is_above_header, names_delimiter};
 use super::{env, json};
-use crate::transfer::exported::{Exported, LineError};
+use crate::transfer::exported::{Edge, Exported, LineError};
+
+const CUT_OFF: &str = "the export is cut off: the line with \"line\":\"last\" is missing. Export it again. If you removed \
+                       lines on purpose, remove \"line\":\"first\" too";
 
 /// Format of an import file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -49,7 +52,11 @@ impl Format {
             let line = read[begin..].trim_ascii();
             let format = match line.first() {
                 None => continue,
-                _ if delimiter(line).is_some() || names_delimiter(&read[begin..]) => Self::Csv,
+                _ if names_delimiter(&read[begin..]) => Self::Csv,
+                // A value in another format may contain what looks like a header.
+                Some(first) if !b"{[".contains(first) && !env::is_assignment(line) && delimiter(line).is_some() => {
+                    Self::Csv
+                }
                 Some(b'#') => {
                     only_comments = Some(Self::Env);
                     continue;
@@ -78,7 +85,9 @@ impl Format {
     /// ambiguous.
     fn of_object(line: &[u8], text: &mut impl BufRead, read: &mut Vec<u8>) -> io::Result<Self> {
         let is_cut_off = match serde_json::from_slice::<Value>(line) {
-            Ok(Value::Object(fields)) if fields.contains_key("kvs") => return Ok(Self::Json),
+            Ok(Value::Object(fields)) if fields.contains_key("kvs") || fields.contains_key("header") => {
+                return Ok(Self::Json);
+            }
             Ok(Value::Object(fields)) if !json::is_pair_or_answer(fields.keys()) => false,
             // An etcd response can be a single line that is too long to read in full. Recognize it by its `kvs` field,
             // even though the JSON is incomplete.
@@ -99,11 +108,25 @@ impl Format {
     /// Parses `text` in this format and passes each record or parse error to `sink`. Returns the names of the CSV
     /// columns that are not imported.
     pub(super) fn read(self, text: impl BufRead, sink: &mut impl Sink) -> Vec<String> {
+        // Several exports may follow each other, and their lines may have been sorted, so only count the marks.
+        let (mut unfinished, mut next_line) = (0_i64, None);
+        let mut counting = |record: Result<Record, BadLine>| {
+            let edge = record.as_ref().ok().and_then(|record| record.pair.edge);
+            unfinished += edge.map_or(0, |edge| if edge == Edge::First { 1 } else { -1 });
+            // An invalid last line may be the one with the mark, and is reported anyway.
+            let line = record.as_ref().ok().map(|record| record.line + 1);
+            let wants_more = sink(record);
+            next_line = line.filter(|_| wants_more);
+            wants_more
+        };
         match self {
-            Self::Jsonl => read_jsonl(text, sink),
-            Self::Json => json::read(text, sink),
+            Self::Jsonl => read_jsonl(text, &mut counting),
+            Self::Json => json::read(text, &mut counting),
             Self::Csv => return table::read(text, sink),
             Self::Env => env::read(text, sink),
+        }
+        if let Some(line) = next_line.filter(|_| unfinished > 0) {
+            sink(Err(BadLine { line, reason: CUT_OFF.into() }));
         }
         Vec::new()
     }
@@ -240,6 +263,55 @@ mod tests {
     }
 
     #[test]
+    fn only_a_whole_etcd_dump_passes() {
+        let header = r#""header":{"cluster_id":1,"revision":3}"#;
+        let (full, empty) = (r#"{"key":"YQ==","mod_revision":2,"value":"MQ=="}"#, r#"{"key":"Yg==","mod_revision":3}"#);
+        for (text, cause) in [
+            (format!(r#"{{{header},"kvs":[{empty}],"count":1}}"#), "--keys-only"),
+            (format!(r#"{{{header},"kvs":[{full}],"more":true}}"#), "--limit"),
+            (format!(r#"{{{header},"kvs":[{full}],"count":"2"}}"#), "--limit"),
+            (format!(r#"{{{header},"count":2}}"#), "--count-only"),
+            (format!(r#"{{{header},"deleted":1}}"#), "not the output of `etcdctl get"),
+            (format!("[{full}]"), "whole output"),
+            (full.into(), "whole output"),
+            (r#"{"Header":{"revision":3},"Events":[]}"#.into(), "etcdctl watch"),
+            (r#"{"action":"get","node":{"dir":true}}"#.into(), "version 2"),
+            (r#"{"error":"x","code":3,"message":"x"}"#.into(), "error message"),
+            (r#"{"items":[],"revision":3}"#.into(), "mokv export"),
+        ] {
+            let found = read(&text).1;
+            assert!(found[0].starts_with("1 bad: ") && found[0].contains(cause), "{text}: {found:?}");
+        }
+        let whole = format!(r#"{{{header},"kvs":[{full},{empty}],"count":"2"}}"#);
+        assert_eq!(read(&format!("{{{header}}}\n{whole}")).1, ["2 a=1", "2 b="]);
+        assert!(read(&format!("{{{header}}}")).1.is_empty());
+        assert_eq!(read(r#"{"header":{"size":1}}"#).1, [r#"1 header={"size":1}"#]);
+        assert!(read(r#"[{"Key":"a","value":"1"}]"#).1[0].contains("missing field `Value`"));
+    }
+
+    #[test]
+    fn a_truncated_export_is_refused() {
+        let [first, middle, last] =
+            [r#","line":"first""#, "", r#","line":"last""#].map(|mark| format!(r#"{{"key":"a","value":"1"{mark}}}"#));
+        let bad = |lines: &[&String]| {
+            let found = read(&lines.iter().map(|line| format!("{line}\n")).collect::<String>()).1;
+            found.into_iter().find(|line| line.contains(" bad: "))
+        };
+        for whole in [&[&first, &middle, &last][..], &[&last, &first], &[&middle]] {
+            assert_eq!(bad(whole), None);
+        }
+        assert_eq!(bad(&[&first, &middle]), Some(format!("3 bad: {CUT_OFF}")));
+        assert_eq!(bad(&[&first, &first, &last]), Some(format!("4 bad: {CUT_OFF}")));
+    }
+
+    #[test]
+    fn a_value_is_not_taken_for_a_csv_header() {
+        for text in [r#"{"key":"a","value":"x,key,value"}"#, "a=x,key,value"] {
+            assert_eq!(read(text).1, ["1 a=x,key,value"]);
+        }
+    }
+
+    #[test]
     fn json_values_are_stored_as_written() {
         let found = read("{\"db\": {\"host\": \"a\"},\n\"none\": null,\n\"version\": 1.10, \"list\": [1e3]\n}").1;
         let none = r#"2 bad: "none": the value is null: use "" for an empty value"#;
@@ -258,6 +330,9 @@ mod tests {
             ("key,value\na,\"say \"hi\"\"\n", "2 bad: unexpected text after a closing quote"),
             ("key,value,Value\na,1,2\n", "1 bad: the header has the column `value` twice"),
             ("key,value,TTL (s)\na,1,2\n", "1 bad: the column `ttl (s)` is not understood"),
+            ("key,value,session_ttl\na,1,2\n", "1 bad: the column `session_ttl` is not understood"),
+            ("key,value,ttl\nTotal,,90\n", "2 bad: the row looks like a spreadsheet's total"),
+            ("key,value\nKey,Value\n", "2 bad: the row repeats the header"),
             ("key;value;ttl\na;1;1.500\n", "2 bad: the TTL 1.500 is ambiguous"),
             ("key;value;ttl_ms\na;1;1.500\n", "2 bad: ttl_ms must be a whole number"),
             ("key,value,ttl,ttl_ms\na,1,2,3\n", "2 bad: the row has both ttl and ttl_ms"),

@@ -14,6 +14,17 @@ use super::record::{BadLine, Record, Sink};
 use crate::input::typography::hint;
 use crate::transfer::exported::{Exported, LineError};
 
+/// Responses that would pass for an object of keys and values. Each has its first two fields, and may have the others.
+const OTHER_ANSWERS: [(&[&str], &str); 4] = [
+    (
+        &["Header", "Events", "CompactRevision", "Canceled", "Created"],
+        "this is the output of `etcdctl watch`: use `etcdctl get -w json`, or --from-etcd",
+    ),
+    (&["action", "node"], "this is a response of version 2 of etcd's API: use `etcdctl get -w json` with version 3"),
+    (&["code", "message", "error", "details"], "this is a server's error message, and has no keys"),
+    (&["items", "revision", "prefixes", "next"], "this is one page of a list over HTTP: use `mokv export`"),
+];
+
 /// A reader that tracks the current line number for error messages.
 struct Counted<R> {
     text: R,
@@ -48,8 +59,12 @@ pub(super) fn read(text: impl BufRead, sink: &mut impl Sink) {
                 let (last_line, is_end) = (line.get(), input.end().is_ok());
                 // An object like `{"a": "1", "b": "2"}` is imported as one key per field, but only if it is the whole
                 // input.
-                if is_first && is_end && !is_pair_or_answer(fields.iter().map(|(_, name, _)| name)) {
-                    fields.into_iter().all(|field| sink(record_of_field(field)));
+                let names = || fields.iter().map(|(_, name, _)| name);
+                if is_first && is_end && !is_pair_or_answer(names()) && !fields.iter().any(is_etcd_header) {
+                    match OTHER_ANSWERS.iter().find(|(known, _)| is_answer_of(known, names())) {
+                        Some((_, reason)) => sink(Err(BadLine { line: fields[0].0, reason: (*reason).into() })),
+                        None => fields.into_iter().all(|field| sink(record_of_field(field))),
+                    };
                     return;
                 }
                 (pass_pairs(&object_text(fields), last_line, sink), is_end)
@@ -160,6 +175,16 @@ impl<'de, F: FnMut(&str) -> bool> Visitor<'de> for Items<'_, F> {
         }
         Ok(Document::Object(fields))
     }
+}
+
+fn is_answer_of<'a>(known: &[&str], mut names: impl Iterator<Item = &'a String> + Clone) -> bool {
+    known[..2].iter().all(|required| names.clone().any(|name| name == required))
+        && names.all(|name| known.contains(&name.as_str()))
+}
+
+/// Returns whether `field` is the header of an etcd response. An empty range has no other field.
+fn is_etcd_header((_, name, json): &Field) -> bool {
+    name == "header" && serde_json::from_str::<Value>(json.get()).is_ok_and(|header| header.get("cluster_id").is_some())
 }
 
 /// Returns whether a JSON object looks like a key-value pair or an etcd response, judging by its field names.

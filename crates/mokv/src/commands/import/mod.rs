@@ -18,7 +18,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use format::Format;
@@ -54,7 +54,8 @@ Examples:
   mokv import everything.jsonl.gz --endpoints 10.0.0.1:8400,10.0.0.2:8400,10.0.0.3:8400
 
 Each JSON line is {\"key\": ..., \"value\": ...} or {\"key\": ..., \"value_base64\": ...}. \"ttl_ms\" sets an optional TTL. \
-Keys that were attached to a lease are skipped and must be recreated by the lease holder. An import is not atomic. \
+Keys that have expired since the export are skipped. So are keys with a lease, which its holder must create again. \
+An import is not atomic. \
 You can repeat it, but that overwrites changes made in the meantime. \
 With several endpoints, the import continues even if a node fails.";
 
@@ -187,9 +188,9 @@ impl ImportArgs {
             output::note(format_args!("skipped {} attached to a lease", output::counted(import.leased, "pair")));
         }
         if import.expired > 0 {
-            let pairs = output::counted(import.expired, "imported pair");
             output::note(format_args!(
-                "{pairs} had already ended by this machine's clock. The cluster deletes such keys"
+                "skipped {} that expired before the import",
+                output::counted(import.expired, "pair")
             ));
         }
         if import.flagged > 0 {
@@ -241,8 +242,7 @@ struct Import {
     progress: Progress,
     /// Number of pairs that were skipped because they were attached to a lease.
     leased: u64,
-    /// Number of imported pairs whose expiry time had already passed. They are imported anyway, because this machine's
-    /// clock may be wrong.
+    /// Number of pairs that were skipped because they had expired by this machine's clock.
     expired: u64,
     /// Number of pairs that had Consul's flags.
     flagged: u64,
@@ -318,6 +318,7 @@ impl Import {
                 done = self.complete_one(), if !self.writing.is_empty() => done?,
                 record = records.recv() => match record {
                     Some(Ok(record)) if record.pair.is_leased => self.leased += 1,
+                    Some(Ok(record)) if record.pair.has_expired(SystemTime::now()) => self.expired += 1,
                     Some(Ok(record)) => self.begin(record, in_flight_max).await?,
                     Some(Err(bad)) if self.keeps_going => self.bad_lines.push(bad),
                     Some(Err(BadLine { line, reason })) => return Err(self.fail_at(line, Failure::error(reason))),
@@ -361,17 +362,17 @@ impl Import {
             let line = str::from_utf8(key).map_or_else(|_| line_key_of_bytes(key).into(), escaped) + "\n";
             log.write_all(line.as_bytes()).map_err(|error| Failure::error(format!("{}: {error}", path.display())))?;
         }
-        self.expired += u64::from(record.pair.has_ended());
         self.progress.add(record.offset);
         Ok(())
     }
 }
 
-fn set(client: &Client, Exported { key, value, ttl, end, .. }: &Exported) -> Set {
-    let set = client.set_binary(key.clone(), value.clone());
-    match (*end, *ttl) {
+fn set(client: &Client, pair: &Exported) -> Set {
+    let set = client.set_binary(pair.key.clone(), pair.value.clone());
+    match (pair.end, pair.ttl_at(SystemTime::now())) {
         (Some(end), _) => set.expires_at(end),
-        (None, Some(ttl)) => set.ttl(ttl),
+        // The TTL may have run out while the pair waited for its turn, and a TTL of 0 is invalid.
+        (None, Some(ttl)) => set.ttl(ttl.max(Duration::from_millis(1))),
         (None, None) => set,
     }
 }
@@ -420,7 +421,7 @@ fn read_records(input: Box<dyn Read + Send>, reading: &Reading, note: impl Fn(St
     let read = || -> io::Result<_> {
         let Text { mut reader, is_plain } = Text::read(input)?;
         let (recognised, begun) = Format::recognise(&mut reader)?;
-        Ok((reading.format.or(recognised), format::from_beginning(begun, reader), is_plain))
+        Ok((recognised.map(|found| reading.format.unwrap_or(found)), format::from_beginning(begun, reader), is_plain))
     };
     match read() {
         Ok((Some(format), text, is_plain)) => {
@@ -435,13 +436,11 @@ fn read_records(input: Box<dyn Read + Send>, reading: &Reading, note: impl Fn(St
             };
             let skipped = format.read(text, &mut |record: Result<Record, BadLine>| send(record.map(measured)));
             if !skipped.is_empty() {
-                note(format!(
-                    "these columns are not imported: {}. Only key, value, value_base64, ttl, ttl_ms and expires_at_ms are",
-                    skipped.join(", ")
-                ));
+                note(format!("these columns are not imported: {}", skipped.join(", ")));
             }
         }
-        Ok((None, ..)) => {}
+        // A program that fails before a pipe or a redirection leaves nothing but an empty input.
+        Ok((None, ..)) => drop(send(Err(BadLine { line: 1, reason: "the input is empty".into() }))),
         Err(error) => drop(send(Err(BadLine { line: 1, reason: format!("can't read the input: {error}") }))),
     }
 }
@@ -473,7 +472,7 @@ mod tests {
         assert_eq!(read("{\"key\":\"a\",\"value\":\"1\"}\n"), [Ok(first.clone())]);
         let second = (3, "b".to_owned(), 48);
         assert_eq!(read("{\"key\":\"a\",\"value\":\"1\"}\n\n{\"key\":\"b\",\"value\":\"2\"}"), [Ok(first), Ok(second)]);
-        assert_eq!(read(""), []);
+        assert_eq!(read(""), [Err(1)]);
     }
 
     #[test]

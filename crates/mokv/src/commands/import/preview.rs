@@ -1,6 +1,7 @@
 //! Shows what an import would change, for `--dry-run`.
 
 use std::collections::BTreeMap;
+use std::time::SystemTime;
 
 use futures_util::{StreamExt, stream};
 use mokv_client::{Client, Error, Pair};
@@ -27,7 +28,7 @@ pub(super) async fn print(
     };
     let mut compared = stream::poll_fn(|context| records.poll_recv(context)).map(with_stored).buffered(in_flight_max);
     // An import keeps the last record of a key, so a later record replaces the verdict on an earlier one.
-    let (mut signs, mut leased, mut invalid) = (BTreeMap::new(), 0, 0);
+    let (mut signs, mut leased, mut expired, mut invalid) = (BTreeMap::new(), 0, 0, 0);
     while let Some(next) = compared.next().await {
         let (new, stored) = match next {
             Ok((new, stored)) => (new, stored?),
@@ -42,7 +43,10 @@ pub(super) async fn print(
                 leased += 1;
                 continue;
             }
-            _ if new.has_ended() => '-',
+            _ if new.has_expired(SystemTime::now()) => {
+                expired += 1;
+                continue;
+            }
             None => '+',
             Some(old) if old.value == new.value && !new.expires() && old.ttl.is_none() && old.lease_id.is_none() => '=',
             Some(_) => '~',
@@ -52,11 +56,10 @@ pub(super) async fn print(
     for (key, sign) in signs.iter().filter(|(_, sign)| **sign != '=') {
         output::line(format_args!("{sign} {}", line_key_of_bytes(key)))?;
     }
-    let [added, changed, equal, ended] =
-        ['+', '~', '=', '-'].map(|kind| signs.values().filter(|sign| **sign == kind).count());
+    let [added, changed, equal] = ['+', '~', '='].map(|kind| signs.values().filter(|sign| **sign == kind).count());
     note(format_args!("dry run, nothing was written: {added} added, {changed} changed, {equal} unchanged"));
-    if ended > 0 {
-        note(format_args!("would delete {} whose end has passed by this machine's clock", counted(ended, "key")));
+    if expired > 0 {
+        note(format_args!("would skip {} that expired before the import", counted(expired, "pair")));
     }
     if leased > 0 {
         note(format_args!("would skip {} attached to a lease", counted(leased, "pair")));

@@ -2,18 +2,19 @@
 
 use std::io::BufRead;
 use std::mem;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use mokv_server::server::config::parse_duration;
 
 use super::record::{BadLine, LINE_BYTES_MAX, Lines, Record, Sink};
-use crate::transfer::exported::{Exported, LineError};
+use crate::transfer::exported::{Exported, LineError, unix_time};
 
 /// Supported CSV field delimiters.
 pub(super) const DELIMITERS: [u8; 3] = [b',', b';', b'\t'];
 
 /// The columns that are imported.
-const KNOWN: [&str; 6] = ["key", "value", "value_base64", "ttl", "ttl_ms", "expires_at_ms"];
+const KNOWN: [&str; 8] =
+    ["key", "value", "value_base64", "ttl", "ttl_ms", "exported_at_ms", "expires_at_ms", "lease_id"];
 
 /// Maximum number of title or comment lines allowed before the CSV header.
 pub(super) const LINES_ABOVE_MAX: u64 = 10;
@@ -63,7 +64,10 @@ impl Columns {
                 return Err(format!("the header has the column `{name}` twice: rename or remove one"));
             }
             // Skipping such a column would make keys permanent that were meant to expire.
-            if !is_known && ["ttl", "expir", "time to live"].iter().any(|word| name.starts_with(word)) {
+            let is_about_ttl = |word: &str| word.starts_with("ttl") || word.starts_with("expir");
+            if !is_known
+                && (name.starts_with("time to live") || name.split(|c: char| !c.is_alphabetic()).any(is_about_ttl))
+            {
                 return Err(format!(
                     "the column `{name}` is not understood. Name it `ttl` if it holds seconds or durations such as 30m, \
                      `ttl_ms` if it holds a duration in milliseconds, or `expires_at_ms` if it holds a Unix time in \
@@ -77,6 +81,9 @@ impl Columns {
     fn pair(&self, row: &[Vec<u8>]) -> Result<Exported, String> {
         if self.is_spaced && row.iter().any(|cell| cell.starts_with(b" \"")) {
             return Err("unexpected space between the delimiter and a quoted cell: remove it".into());
+        }
+        if row.iter().map(|cell| name(cell)).eq(self.names.iter().cloned()) {
+            return Err("the row repeats the header: remove it".into());
         }
         let has_no_name = |column: &usize| self.names.get(*column).is_none_or(String::is_empty);
         // Columns before the first name are not cut off from a value. Tools such as pandas put row numbers there.
@@ -102,9 +109,21 @@ impl Columns {
             (Some(value), None) => value.as_bytes().to_vec(),
             (None, None) => return Err("the row has no value".into()),
         };
+        if key == "Total" && value.is_empty() {
+            return Err("the row looks like a spreadsheet's total: remove it".into());
+        }
         let ttl = ttl(filled("ttl")?, filled("ttl_ms")?)?;
-        let unix_time = filled("expires_at_ms")?.map(|text| parse_millis("expires_at_ms", text)).transpose()?;
-        Ok(Exported { ttl, end: unix_time.map(|time| UNIX_EPOCH + time), ..Exported::lasting(key.to_owned(), value) })
+        let time = |column: &'static str| {
+            let unix_ms = filled(column)?.map(|text| parse_whole(column, text)).transpose()?;
+            unix_time(column, unix_ms).map_err(|error| error.to_string())
+        };
+        Ok(Exported {
+            ttl,
+            exported_at: time("exported_at_ms")?,
+            end: time("expires_at_ms")?,
+            is_leased: filled("lease_id")?.is_some_and(|id| id != "0"),
+            ..Exported::lasting(key.to_owned(), value)
+        })
     }
 }
 
@@ -119,17 +138,15 @@ fn ttl(duration: Option<&str>, millis: Option<&str>) -> Result<Option<Duration>,
             ));
         }
         (Some(text), None) => parse_duration(text)?,
-        (None, Some(text)) => parse_millis("ttl_ms", text)?,
+        (None, Some(text)) => Duration::from_millis(parse_whole("ttl_ms", text)?),
     };
     if ttl.is_zero() { Err(LineError::NoTime.to_string()) } else { Ok(Some(ttl)) }
 }
 
-fn parse_millis(column: &str, text: &str) -> Result<Duration, String> {
+fn parse_whole(column: &str, text: &str) -> Result<u64, String> {
     // Spreadsheets and pandas write whole numbers as `1500.0`.
-    let millis = text.strip_suffix(".0").unwrap_or(text).parse();
-    millis
-        .map(Duration::from_millis)
-        .map_err(|_| format!("{column} must be a whole number without separators, not {text}"))
+    let number = text.strip_suffix(".0").unwrap_or(text).parse();
+    number.map_err(|_| format!("{column} must be a whole number without separators, not {text}"))
 }
 
 /// Returns whether `text` is a number like `1.500`, which means 1500 in some countries and 1.5 in others.
