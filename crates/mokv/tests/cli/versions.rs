@@ -195,7 +195,7 @@ fn edit_keeps_the_ttl_and_never_overwrites_a_newer_change() {
     let kept = conflict.err.trim_end().rsplit_once("your text is in ").expect("a file").1;
     assert_eq!(
         (fs::read_to_string(kept).expect("the text"), server.say(&["get", "config/app.json"])),
-        ("\"mine\"".into(), "theirs".into())
+        ("\"mine\"\n".into(), "theirs".into())
     );
     server.stop();
 }
