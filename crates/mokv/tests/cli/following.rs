@@ -231,10 +231,8 @@ fn pull_fails_if_its_terminal_is_closed() {
 fn run_follows_after_signals_that_the_program_survives() {
     let server = Server::start();
     server.say(&["set", "c/A", "0\n"]);
-    let warned = run(&["run", "--prefix", "c/", "--endpoints", server.endpoint(), "--", "true"]).err;
-    assert!(warned.contains("c/A ends in a line break"), "{warned}");
     let script = r#"trap 'echo survived' HUP INT; echo "[$A]"; while :; do sleep 0.1; done"#;
-    let mut program = server.begin(&["run", "--prefix", "c/", "--restart", "--trim", "--", "sh", "-c", script]);
+    let mut program = server.begin(&["run", "--prefix", "c/", "--restart", "--", "sh", "-c", script]);
     program.wait_for("[0]");
     for (signal, value) in [(Signal::HUP, "1"), (Signal::INT, "2")] {
         program.signal(signal);

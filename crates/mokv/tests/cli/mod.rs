@@ -33,6 +33,7 @@ mod switch;
 mod terminal;
 mod tls;
 mod traces;
+mod transfer;
 mod undo;
 mod unreachable;
 mod values;

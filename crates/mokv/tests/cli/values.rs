@@ -52,10 +52,15 @@ fn write_every_way(server: &Server, value: &[u8]) -> Vec<(&'static str, bool)> {
     ];
     assert!(value.contains(&0) || ways.iter().all(|(_, is_accepted)| *is_accepted), "{ways:?}");
     let Ok(text) = str::from_utf8(value) else { return ways };
+    let escaped = |c: char| match c {
+        '"' | '\\' | '$' | '`' => format!("\\{c}"),
+        '\r' => "\\r".into(),
+        c => c.to_string(),
+    };
     let quoted = [
         ("json", import("json", json!({ "json": text }).to_string())),
         ("csv", import("csv", format!("key,value\ncsv,\"{}\"\n", text.replace('"', "\"\"")))),
-        ("env", import("env", format!("env={}\n", json!(text)))),
+        ("env", import("env", format!("env=\"{}\"\n", text.chars().map(escaped).collect::<String>()))),
     ];
     assert!(quoted.iter().all(|(_, is_accepted)| *is_accepted), "{quoted:?}");
     ways.extend(quoted);
