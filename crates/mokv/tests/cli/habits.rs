@@ -85,6 +85,7 @@ fn a_prefix_takes_its_neighbour_only_with_the_flag() {
     let preview = typed(&server, "delete --prefix t/1 --dry-run");
     assert!(preview.code == 0 && preview.err.contains("would be refused"), "{}", preview.err);
     let before = server.say(&["list"]);
+    assert!(server.ask(&["txn", "--then", "delete --prefix t/1"]).err.contains("--raw-prefix"));
     let lines = [
         ("role grant r read --prefix t/1", 2),
         ("restore --prefix t/1 --revision 4 --exact --yes", 5),

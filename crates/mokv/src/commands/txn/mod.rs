@@ -35,7 +35,7 @@ Operations (put and del are aliases for set and delete):
   get KEY
   list [PREFIX] [--start KEY] [--end KEY] [--limit COUNT] [--keys-only] [--reverse]
   delete KEY [--previous]
-  delete --prefix PREFIX | --start KEY | --end KEY | --all
+  delete --prefix PREFIX [--raw-prefix] | --start KEY | --end KEY | --all
 
 Arguments are separated by spaces. As in `etcdctl txn`, quotes inside a word are part of it, so
 `put k {"a":"b"}` stores the JSON. Double quotes support escapes such as \n, \\, \", \xFF and \u00e9.
@@ -71,12 +71,15 @@ impl TxnArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?.at_most_once();
         let is_script = self.compare.is_empty() && self.then.is_empty() && self.otherwise.is_empty();
-        let txn = if is_script {
-            script::parse(&read_script()?)
-        } else {
-            script::build(&self.compare, &self.then, &self.otherwise)
-        };
-        let answer = client.txn(txn.map_err(Failure::usage)?).await.map_err(Failure::of_write)?;
+        let text = if is_script { read_script()? } else { String::new() };
+        let txn =
+            if is_script { script::parse(&text) } else { script::build(&self.compare, &self.then, &self.otherwise) };
+        let txn = txn.map_err(Failure::usage)?;
+        let operations = self.then.iter().chain(&self.otherwise).map(String::as_str).chain(text.lines());
+        for range in script::deleted_ranges(operations) {
+            range.check_neighbours(&client, false).await?;
+        }
+        let answer = client.txn(txn).await.map_err(Failure::of_write)?;
         let succeeded = answer.succeeded;
         let is_incomplete = answer.truncated;
         // Treat a truncated response as an error, because values are missing. The exception is a truncated key listing,

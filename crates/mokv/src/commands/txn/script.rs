@@ -8,7 +8,7 @@ use clap::{Args, Parser, Subcommand};
 use mokv_client::{Compare, CompareBuilder, Txn, TxnOp};
 
 use crate::args::durations::parse_ttl;
-use crate::args::range::{PrefixArgs, RangeArgs};
+use crate::args::range::{DeleteRangeArgs, PrefixArgs};
 use crate::input::value::ValueArgs;
 use crate::input::words::Words;
 
@@ -193,10 +193,7 @@ struct DeleteOp {
     key: Option<String>,
 
     #[command(flatten)]
-    range: RangeArgs,
-
-    #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]
-    all: bool,
+    range: DeleteRangeArgs,
 
     #[arg(long, conflicts_with_all = ["prefix", "start", "end", "all"])]
     previous: bool,
@@ -217,7 +214,16 @@ struct ListOp {
     reverse: bool,
 }
 
-fn parse_op(line: &str) -> Result<TxnOp, String> {
+/// Returns the ranges that the operations among `lines` delete.
+pub(super) fn deleted_ranges<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<DeleteRangeArgs> {
+    let range = |line| match parse_line(line).ok()?.op {
+        Op::Delete(delete) => Some(delete.range),
+        _ => None,
+    };
+    lines.filter_map(range).collect()
+}
+
+fn parse_line(line: &str) -> Result<Line, String> {
     let mut words = Words::of_txn(line);
     let mut args = Vec::new();
     while let Some(word) = words.next(&[])? {
@@ -226,7 +232,11 @@ fn parse_op(line: &str) -> Result<TxnOp, String> {
     if args.is_empty() {
         return Err("expected an operation, such as `set KEY VALUE`".into());
     }
-    let line = Line::try_parse_from(args).map_err(|error| first_line(&error.to_string()))?;
+    Line::try_parse_from(args).map_err(|error| first_line(&error.to_string()))
+}
+
+fn parse_op(line: &str) -> Result<TxnOp, String> {
+    let line = parse_line(line)?;
     match line.op {
         Op::Put(put) if put.value.is_file() => {
             Err("for etcdctl, a value that begins with @ is text: use --value to store it, or `set` to read a file"
@@ -271,10 +281,8 @@ impl SetOp {
 impl DeleteOp {
     fn op(self) -> Result<TxnOp, String> {
         let Some(key) = self.key else {
-            if self.range.is_all() && !self.all {
-                return Err("specify the keys to delete with --prefix, --start, --end or --all".into());
-            }
-            return Ok(TxnOp::delete_range(self.range.range()));
+            self.range.check().map_err(|failure| failure.to_string())?;
+            return Ok(TxnOp::delete_range(self.range.keys.range()));
         };
         let delete = TxnOp::delete(key);
         Ok(if self.previous { delete.previous() } else { delete }.into())
@@ -376,7 +384,7 @@ list doing/ --limit 3 --reverse --keys-only
             ("\nset a -", "standard input"),
             ("\nset a @/no/such/file", "/no/such/file"),
             ("\ndelete", "required"),
-            ("\ndelete --prefix \"\"", "specify the keys"),
+            ("\ndelete --start a --end \"\"", "add --all"),
             ("\nset a \"1", "missing closing double quote"),
             ("\nget a\n\nget b\n\nget c", "more than three"),
         ];
