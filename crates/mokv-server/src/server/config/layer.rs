@@ -64,9 +64,9 @@ const NEAR: f64 = 0.75;
 /// variables only cause a warning, because scripts often define names such as `MOKV_VERSION`.
 const MISSPELT: usize = 2;
 
-/// Settings whose names are close to those that scripts define, such as `MOKV_HOME` and `MOKV_VOTERS`. A name that is
+/// Settings whose names are close to those that scripts define, such as `MOKV_HOME` and `MOKV_SECURE`. A name that is
 /// close to one of these only causes a warning.
-const CLOSE_TO_COMMON_NAMES: &[&str] = &["MOKV_VOTER", "MOKV_ZONE"];
+const CLOSE_TO_COMMON_NAMES: &[&str] = &["MOKV_INSECURE", "MOKV_VOTER", "MOKV_ZONE"];
 
 /// The settings from one configuration source, such as the flags or the config file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
