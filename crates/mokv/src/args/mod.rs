@@ -4,6 +4,7 @@ pub(crate) mod cluster;
 pub(crate) mod command_line;
 pub(crate) mod durations;
 pub(crate) mod endpoints;
+pub(crate) mod mode;
 pub(crate) mod moment;
 pub(crate) mod neighbours;
 pub(crate) mod range;

@@ -10,6 +10,7 @@ use clap::Args;
 use mokv_client::{KeyRange, List};
 
 use crate::args::cluster::ClusterArgs;
+use crate::args::mode::parse_mode;
 use crate::atomic_file::{AtomicFile, exists, is_stream, write_failure};
 use crate::exit::Failure;
 use crate::input::confirm::{confirm, is_interactive};
@@ -75,10 +76,6 @@ pub(crate) struct ExportArgs {
 
     #[command(flatten)]
     cluster: ClusterArgs,
-}
-
-fn parse_mode(text: &str) -> Result<u32, &'static str> {
-    u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777).ok_or("use three octal digits, such as 640")
 }
 
 impl ExportArgs {

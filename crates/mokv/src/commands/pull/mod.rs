@@ -19,6 +19,7 @@ use self::schedule::{Schedule, Step};
 use super::follow::{Follower, Keys};
 use crate::args::cluster::ClusterArgs;
 use crate::args::durations::parse_timeout;
+use crate::args::mode::parse_mode;
 use crate::args::range::{parse_folder, require_all_if_empty};
 use crate::exit::Failure;
 use crate::output::pair::line_key;
@@ -79,15 +80,10 @@ pub(crate) struct PullArgs {
 
     /// Permissions of the files, such as 644. By default, new files get 600 and existing files keep theirs
     #[arg(long, value_name = "OCTAL", value_parser = parse_mode)]
-    mode: Option<Mode>,
+    mode: Option<u32>,
 
     #[command(flatten)]
     cluster: ClusterArgs,
-}
-
-fn parse_mode(text: &str) -> Result<Mode, &'static str> {
-    let mode = RawMode::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
-    mode.map(Mode::from_raw_mode).ok_or("use three octal digits, such as 640")
 }
 
 impl PullArgs {
@@ -178,7 +174,10 @@ impl PullArgs {
 
     /// Creates the set of managed files. With --delete, it includes the files that are already in the directory.
     fn files(&self, keys: &Keys) -> Result<Files<'_>, Failure> {
-        let (directory, dir) = (Directory::new(self.dir.clone(), self.mode), self.dir.display());
+        let (directory, dir) = (
+            Directory::new(self.dir.clone(), self.mode.map(|mode| Mode::from_raw_mode(mode as RawMode))),
+            self.dir.display(),
+        );
         if self.delete && !keys.values.keys().any(|name| directory::is_file_name(name)) {
             let prefix = line_key(&self.prefix);
             return Err(Failure::refused(format!(
