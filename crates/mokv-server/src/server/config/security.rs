@@ -242,13 +242,6 @@ fn tls(settings: &Layers<'_>) -> Result<TlsConfig, ConfigError> {
         })?,
         expiry_grace: settings.period("tls-expiry-grace", Duration::ZERO, Duration::MAX)?,
     };
-    for (name, given) in [("tls-cert-file", &files.cert), ("tls-key-file", &files.key)] {
-        if files.dir.is_none() && given.is_none() && !files.is_empty() {
-            return Err(
-                settings.invalid(name, "this file is required for TLS: set its path, or set tls-dir".to_owned())
-            );
-        }
-    }
     let (cluster_key_file, names) = (path(settings, "cluster-key-file")?, hosts(settings, "tls-names")?);
     let tls = TlsConfig { takes_plain, options, files, cluster_key_file, names };
     if tls.cluster_key_file.is_some() {
@@ -261,6 +254,14 @@ fn tls(settings: &Layers<'_>) -> Result<TlsConfig, ConfigError> {
         return Err(settings.invalid("tls-names", "applies only to the certificate from cluster-key-file".into()));
     } else if !tls.is_on() && settings.is_given("tls-mode") {
         return Err(settings.invalid("tls-mode", NO_TLS.into()));
+    }
+    let files = &tls.files;
+    for (name, given) in [("tls-cert-file", &files.cert), ("tls-key-file", &files.key)] {
+        if files.dir.is_none() && given.is_none() && !files.is_empty() {
+            return Err(
+                settings.invalid(name, "this file is required for TLS: set its path, or set tls-dir".to_owned())
+            );
+        }
     }
     Ok(tls)
 }
