@@ -17,8 +17,11 @@ use super::call::status;
 use crate::node::{Gate, Link, Node};
 use crate::rpc::call::caller::gate_of;
 use crate::store::KeyRange;
-use crate::store::access::{Principal, Role, Rules};
+use crate::store::access::{Principal, Role, Rules, RulesError};
 use crate::types::units::millis;
+
+const REPORT_ONLY_WOULD_OPEN: &str = "this cluster enforces permissions, and report-only mode would allow every \
+                                      request. To stop enforcing them, run `mokv auth disable` first";
 
 /// Implementation of the `Auth` gRPC service.
 pub(super) struct AuthService {
@@ -94,6 +97,9 @@ async fn apply(gate: &Gate, change: Change) -> Result<(), Status> {
         Change::SetMode(mode) => {
             let mode = mode_from_proto(mode)?;
             let set_mode = |rules: &mut Rules| {
+                if mode == Mode::ReportOnly && (rules.mode() == Mode::On || gate.node().awaits_permissions()) {
+                    return Err(RulesError::Refused(REPORT_ONLY_WOULD_OPEN.into()));
+                }
                 rules.set_mode(mode);
                 Ok(())
             };

@@ -211,6 +211,19 @@ async fn enabling_permissions_does_not_disrupt_authorized_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn report_only_does_not_open_a_protected_cluster() {
+    let secure = Secure::with_permissions().await;
+    let (node, app) = (secure.node(), secure.user("app"));
+    let report_only = || AccessChange::SetMode(AccessMode::ReportOnly.into());
+    let refused = node.change_access(report_only()).await.expect_err("permissions are enforced");
+    assert!(refused.to_string().contains("`mokv auth disable` first"), "{refused}");
+    denied(app.get("other").await);
+    secure.change(&node, AccessChange::SetMode(AccessMode::Off.into())).await;
+    secure.change(&node, report_only()).await;
+    app.get("other").await.expect("the operator has opened the cluster");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_store_still_enforces_permissions() {
     let secure = Secure::start_with(now(), |options| options.memory_quota = Some(1)).await.permit_app().await;
     let app = secure.user("app");

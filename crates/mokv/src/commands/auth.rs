@@ -31,7 +31,7 @@ pub(crate) struct AuthArgs {
 enum AuthCommand {
     /// Enable access control on all nodes. Every node must require TLS, or have the setting plain-clients
     Enable {
-        /// Allow all requests, but log the ones that would be denied
+        /// Allow all requests, but log the ones that would be denied. Refused if access control is already enabled
         #[arg(long)]
         report_only: bool,
         #[command(flatten)]

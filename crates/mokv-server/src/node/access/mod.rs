@@ -464,7 +464,7 @@ impl From<RulesError> for RequestError {
     fn from(error: RulesError) -> Self {
         match error {
             RulesError::Missing { .. } => Self::NotFound(error.to_string()),
-            RulesError::Exists { .. } => Self::Refused(error.to_string()),
+            RulesError::Exists { .. } | RulesError::Refused(_) => Self::Refused(error.to_string()),
             RulesError::Invalid(reason) => Self::Invalid(reason),
         }
     }

@@ -66,7 +66,7 @@ fn in_words(refused: &RulesError) -> Status {
         RulesError::Missing { .. } => error::refused("role name not found"),
         RulesError::Exists { kind: "user", .. } => error::refused("user name already exists"),
         RulesError::Exists { .. } => error::refused("role name already exists"),
-        RulesError::Invalid(reason) => error::refused(reason),
+        RulesError::Invalid(reason) | RulesError::Refused(reason) => error::refused(reason),
     }
 }
 

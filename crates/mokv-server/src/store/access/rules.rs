@@ -52,6 +52,9 @@ pub enum RulesError {
     /// The requested change is invalid. Contains the reason.
     #[error("{0}")]
     Invalid(String),
+    /// The change is well-formed, but the current rules do not allow it. Contains the reason.
+    #[error("{0}")]
+    Refused(String),
 }
 
 /// A user's effective permissions, combined from all of their roles.
