@@ -16,9 +16,10 @@ use mokv_proto::etcd::etcdserverpb::auth_client::AuthClient as EtcdAuthClient;
 use mokv_proto::etcd::etcdserverpb::kv_client::KvClient as EtcdKvClient;
 use mokv_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use mokv_proto::etcd::etcdserverpb::{
-    AlarmRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-    AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthenticateRequest, DeleteRangeRequest, PutRequest,
-    RangeRequest, RequestOp, TxnRequest, request_op,
+    AlarmRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest,
+    AuthRoleListRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGetRequest,
+    AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest, DeleteRangeRequest, PutRequest,
+    RangeRequest, RequestOp, SnapshotRequest, TxnRequest, request_op,
 };
 use mokv_proto::internal::VoteRequest;
 use mokv_proto::internal::peer_client::PeerClient;
@@ -404,6 +405,44 @@ async fn ca_rotates_under_load() {
 }
 
 /// Follows etcd's usual setup: `etcdctl user add root`, `etcdctl auth enable`, then a password login.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_etcd_clients_role_named_backup_has_only_its_own_permissions() {
+    let secure = Secure::with_permissions().await;
+    for (name, roles) in [("saver", vec!["backup".into()]), ("job", vec![])] {
+        let user = AddUser { name: name.into(), password: String::new(), roles };
+        secure.change(&secure.node(), AccessChange::AddUser(user)).await;
+    }
+    let mut auth = EtcdAuthClient::new(secure.channel(secure.tls("node")));
+    let add = || AuthRoleAddRequest { name: "backup".into() };
+    auth.role_add(add()).await.expect("a new role");
+    assert_eq!(auth.role_add(add()).await.expect_err("a repeat").message(), "etcdserver: role name already exists");
+    let permit = |key: &'static str| {
+        let perm = authpb::Permission { key: key.into(), range_end: "app0".into(), ..Default::default() };
+        AuthRoleGrantPermissionRequest { name: "backup".into(), perm: Some(perm) }
+    };
+    auth.role_grant_permission(permit("app/")).await.expect("a permission");
+    auth.role_grant_permission(permit("")).await.expect_err("an empty key grants nothing in etcd");
+    auth.user_grant_role(AuthUserGrantRoleRequest { user: "job".into(), role: "backup".into() }).await.expect("a role");
+    let listed = auth.role_list(AuthRoleListRequest {}).await.expect("roles").into_inner();
+    assert_eq!(listed.roles, ["app", "backup", "root"]);
+    let job = auth.user_get(AuthUserGetRequest { name: "job".into() }).await.expect("a user").into_inner();
+    assert_eq!(job.roles, ["backup"]);
+
+    let save = async |user| {
+        let saved = MaintenanceClient::new(secure.channel_of(user)).snapshot(SnapshotRequest {}).await;
+        saved.map(drop).map_err(|status| status.code())
+    };
+    secure.user("job").get("app/a").await.expect("the role's prefix");
+    denied(secure.user("saver").get("app/a").await);
+    assert_eq!(save("job").await, Err(Code::PermissionDenied));
+    auth.role_delete(AuthRoleDeleteRequest { role: "backup".into() }).await.expect("the client's own role");
+    denied(secure.user("job").get("app/a").await);
+    assert_eq!(save("saver").await, Ok(()));
+    let revoke = AuthUserRevokeRoleRequest { name: "saver".into(), role: "backup".into() };
+    auth.user_revoke_role(revoke).await.expect("the built-in role");
+    assert_eq!(save("saver").await, Err(Code::PermissionDenied));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcd_auth_api_configures_permissions() {
     let secure = Secure::start().await;

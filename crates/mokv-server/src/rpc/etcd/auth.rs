@@ -1,7 +1,10 @@
 //! Implements etcd's `etcdserverpb.Auth` service on top of mökv's users and roles.
+//!
+//! A role that a client names `backup` is an ordinary role, as in etcd. See [`role_from_etcd`].
 
 use std::sync::Mutex;
 
+use itertools::Itertools;
 use mokv_proto::auth as auth_proto;
 use mokv_proto::auth::change_request::Change;
 use mokv_proto::auth::{AddUser, RolePermission, SetPassword, UserRole};
@@ -28,7 +31,7 @@ use crate::offline::etcd::{etcd_permission, shows_root};
 use crate::rpc::auth::{self as native_auth};
 use crate::rpc::call::audit::Client;
 use crate::store::KeyRange;
-use crate::store::access::{Needs, ROOT, Rules, RulesError};
+use crate::store::access::{Needs, ROOT, Rules, RulesError, role_for_etcd, role_from_etcd};
 use crate::types::error::RequestError;
 
 impl Etcd {
@@ -154,7 +157,7 @@ impl Auth for Etcd {
             gate.require(|| Needs::role(ROOT))?;
         }
         let user = access.rules().user(&name).ok_or_else(|| error::refused("user name not found"))?;
-        let roles = user.roles.iter().cloned().collect();
+        let roles = user.roles.iter().map(|role| role_for_etcd(role).to_owned()).sorted().dedup().collect();
         Ok(Response::new(AuthUserGetResponse { header: self.present_header(), roles }))
     }
 
@@ -194,8 +197,14 @@ impl Auth for Etcd {
     ) -> Result<Response<AuthUserGrantRoleResponse>, Status> {
         let AuthUserGrantRoleRequest { user, role } = request.get_ref();
         let change = Change::GrantRole(UserRole { user: user.clone(), role: role.clone() });
-        let header = self.edit(&request, change, |rules| rules.set_role(user, role, true)).await?;
-        Ok(Response::new(AuthUserGrantRoleResponse { header }))
+        let grant = |rules: &mut Rules| {
+            // The built-in role `backup` gives access to all data. A script for etcd never means that role, even if it
+            // has failed to add its own.
+            let own = role_from_etcd(role);
+            let means_own = self.node.options().etcd.is_some() || rules.roles().contains_key(own);
+            rules.set_role(user, if means_own { own } else { role }, true)
+        };
+        Ok(Response::new(AuthUserGrantRoleResponse { header: self.edit(&request, change, grant).await? }))
     }
 
     async fn user_revoke_role(
@@ -203,10 +212,17 @@ impl Auth for Etcd {
         request: Request<AuthUserRevokeRoleRequest>,
     ) -> Result<Response<AuthUserRevokeRoleResponse>, Status> {
         let AuthUserRevokeRoleRequest { name, role } = request.get_ref();
-        let revoke = |rules: &mut Rules| match rules.user(name) {
-            _ if rules.mode() != Mode::Off && name == ROOT && role == ROOT => Err(refuse("invalid auth management")),
-            Some(user) if !user.roles.contains(role) => Err(refuse("role is not granted to the user")),
-            _ => rules.set_role(name, role, false),
+        let revoke = |rules: &mut Rules| {
+            if rules.mode() != Mode::Off && name == ROOT && role == ROOT {
+                return Err(refuse("invalid auth management"));
+            }
+            let user = rules.user(name).ok_or_else(|| refuse("user name not found"))?;
+            // The name `backup` stands for both the client's own role and the built-in one.
+            let held: Vec<_> = user.roles.iter().filter(|held| role_for_etcd(held) == role).cloned().collect();
+            if held.is_empty() {
+                return Err(refuse("role is not granted to the user"));
+            }
+            held.iter().try_for_each(|held| rules.set_role(name, held, false))
         };
         let change = Change::RevokeRole(UserRole { user: name.clone(), role: role.clone() });
         Ok(Response::new(AuthUserRevokeRoleResponse { header: self.edit(&request, change, revoke).await? }))
@@ -220,7 +236,7 @@ impl Auth for Etcd {
         let add = |rules: &mut Rules| match name == ROOT {
             true if shows_root(rules) => Err(refuse("role name already exists")),
             true => Ok(()),
-            false => rules.add_role(name),
+            false => rules.add_etcd_role(name),
         };
         let header = self.edit(&request, Change::AddRole(name.clone()), add).await?;
         Ok(Response::new(AuthRoleAddResponse { header }))
@@ -229,12 +245,12 @@ impl Auth for Etcd {
     async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Result<Response<AuthRoleGetResponse>, Status> {
         let gate = self.gate(&request);
         let access = gate.rules().await?;
-        let role = request.into_inner().role;
+        let role = role_from_etcd(&request.get_ref().role);
         let user = gate.principal().user().and_then(|name| access.rules().user(name));
-        if user.is_none_or(|user| !user.roles.contains(&role)) {
+        if user.is_none_or(|user| !user.roles.contains(role)) {
             gate.require(|| Needs::role(ROOT))?;
         }
-        let perm = match access.rules().roles().get(&role) {
+        let perm = match access.rules().roles().get(role) {
             Some(role) => role.grants().map(etcd_permission).collect(),
             None if role == ROOT => vec![etcd_permission((KeyRange::all(), true, true))],
             None => return Err(error::refused("role name not found")),
@@ -245,8 +261,8 @@ impl Auth for Etcd {
     async fn role_list(&self, request: Request<AuthRoleListRequest>) -> Result<Response<AuthRoleListResponse>, Status> {
         let access = self.gate(&request).rules().await?;
         let root = shows_root(access.rules()).then(|| ROOT.to_owned());
-        let mut roles: Vec<_> = access.rules().roles().keys().cloned().chain(root).collect();
-        roles.sort();
+        let roles =
+            access.rules().roles().keys().map(|role| role_for_etcd(role).to_owned()).chain(root).sorted().collect();
         Ok(Response::new(AuthRoleListResponse { header: self.present_header(), roles }))
     }
 
@@ -257,7 +273,7 @@ impl Auth for Etcd {
         let role = &request.get_ref().role;
         let delete = |rules: &mut Rules| match role == ROOT {
             true => Err(refuse("invalid auth management")),
-            false => rules.delete_role(role),
+            false => rules.delete_role(role_from_etcd(role)),
         };
         let header = self.edit(&request, Change::DeleteRole(role.clone()), delete).await?;
         Ok(Response::new(AuthRoleDeleteResponse { header }))
@@ -269,6 +285,10 @@ impl Auth for Etcd {
     ) -> Result<Response<AuthRoleGrantPermissionResponse>, Status> {
         let AuthRoleGrantPermissionRequest { name, perm } = request.get_ref();
         let perm = perm.as_ref().ok_or_else(|| error::invalid("permission not given"))?;
+        // In etcd, a range that starts at the empty key grants nothing. Here it would start at the first key.
+        if perm.key.is_empty() {
+            return Err(error::invalid("invalid auth management"));
+        }
         let (read, write) = match perm.perm_type() {
             Type::Read => (true, false),
             Type::Write => (false, true),
@@ -281,8 +301,8 @@ impl Auth for Etcd {
                 return Ok(());
             }
             // A new grant replaces any existing permission for the same range, so revoke the old one first.
-            rules.remove_grant(name, &keys)?;
-            rules.set_permission(name, &keys, (read, write), true)
+            rules.remove_grant(role_from_etcd(name), &keys)?;
+            rules.set_permission(role_from_etcd(name), &keys, (read, write), true)
         };
         let change = Change::GrantPermission(role_permission(name, &keys, read, write));
         Ok(Response::new(AuthRoleGrantPermissionResponse { header: self.edit(&request, change, grant).await? }))
@@ -294,7 +314,7 @@ impl Auth for Etcd {
     ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
         let AuthRoleRevokePermissionRequest { role, key, range_end } = request.get_ref();
         let keys = range(key, range_end);
-        let revoke = |rules: &mut Rules| match role != ROOT && rules.remove_grant(role, &keys)? {
+        let revoke = |rules: &mut Rules| match role != ROOT && rules.remove_grant(role_from_etcd(role), &keys)? {
             true => Ok(()),
             false => Err(refuse("permission is not granted to the role")),
         };

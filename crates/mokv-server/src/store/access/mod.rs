@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use self::key_set::KeySet;
 pub use self::needs::{Needs, ROOT, is_of_client};
 pub use self::role::Role;
-pub use self::rules::{BACKUP, Rights, Rules, RulesError, User};
+pub use self::rules::{BACKUP, Rights, Rules, RulesError, User, role_for_etcd, role_from_etcd};
 use super::hash;
 use crate::store::command::Op;
 

@@ -15,6 +15,10 @@ use crate::store::KeyRange;
 /// Name of the built-in role that may save snapshots. A snapshot exposes all data in the store.
 pub const BACKUP: &str = "backup";
 
+/// Stored name of the role that etcd's clients call `backup`. In etcd that is an ordinary name, so the role must differ
+/// from the built-in one. No other role can have this name, because it contains a colon.
+const ETCD_BACKUP: &str = "etcd:backup";
+
 /// Maximum length of a user or role name, in characters. The limit keeps tokens and error messages short.
 const NAME_CHARS_MAX: usize = 128;
 
@@ -357,7 +361,22 @@ impl Rules {
     /// Fails if the name is invalid or already taken.
     pub fn add_role(&mut self, name: &str) -> Result<(), RulesError> {
         check_name("role", name)?;
-        if self.check_role(name).is_ok() {
+        self.insert_role(name)
+    }
+
+    /// Like [`Rules::add_role`], for a name that an etcd client has chosen. See [`role_from_etcd`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid or already taken.
+    pub fn add_etcd_role(&mut self, name: &str) -> Result<(), RulesError> {
+        check_name("role", name)?;
+        self.insert_role(role_from_etcd(name))
+    }
+
+    fn insert_role(&mut self, name: &str) -> Result<(), RulesError> {
+        check_not_built_in(name)?;
+        if self.roles.contains_key(name) {
             return Err(RulesError::Exists { kind: "role", name: name.into() });
         }
         self.roles.insert(name.into(), Role::default());
@@ -370,7 +389,8 @@ impl Rules {
     ///
     /// Fails if the role does not exist or is built in.
     pub fn delete_role(&mut self, name: &str) -> Result<(), RulesError> {
-        self.roles.remove(name).ok_or_else(|| missing("role", name))?;
+        self.custom_role(name)?;
+        self.roles.remove(name);
         for user in self.users.values_mut() {
             user.roles.remove(name);
         }
@@ -395,7 +415,7 @@ impl Rules {
                 "a permission must specify read or write access and a non-empty key range".into(),
             ));
         }
-        let held = self.roles.get_mut(role).ok_or_else(|| missing("role", role))?;
+        let held = self.custom_role(role)?;
         match is_granted {
             true => held.grant(range, read, write),
             false => held.revoke(range, read, write),
@@ -411,11 +431,16 @@ impl Rules {
     ///
     /// Fails if the role does not exist.
     pub fn remove_grant(&mut self, role: &str, range: &KeyRange) -> Result<bool, RulesError> {
-        let held = self.roles.get_mut(role).ok_or_else(|| missing("role", role))?;
+        let held = self.custom_role(role)?;
         let (removed, kept): (Vec<_>, Vec<_>) = held.grants().partition(|(keys, ..)| keys == range);
         *held = kept.into_iter().collect();
         self.recompute_rights();
         Ok(!removed.is_empty())
+    }
+
+    fn custom_role(&mut self, name: &str) -> Result<&mut Role, RulesError> {
+        check_not_built_in(name)?;
+        self.roles.get_mut(name).ok_or_else(|| missing("role", name))
     }
 
     fn check_role(&self, name: &str) -> Result<(), RulesError> {
@@ -441,6 +466,25 @@ impl Rules {
             user.rights = rights;
         }
     }
+}
+
+/// Returns the stored name of the role that etcd's clients call `name`.
+pub fn role_from_etcd(name: &str) -> &str {
+    if name == BACKUP { ETCD_BACKUP } else { name }
+}
+
+/// Returns the name under which etcd's clients see the stored role `name`.
+pub fn role_for_etcd(name: &str) -> &str {
+    if name == ETCD_BACKUP { BACKUP } else { name }
+}
+
+fn check_not_built_in(role: &str) -> Result<(), RulesError> {
+    if [ROOT, BACKUP].contains(&role) {
+        return Err(RulesError::Refused(format!(
+            "role {role:?} is built in, gives access to all data, and cannot be changed: use a role with another name"
+        )));
+    }
+    Ok(())
 }
 
 fn permission_to_proto((range, read, write): (KeyRange, bool, bool)) -> AccessPermission {
@@ -562,6 +606,9 @@ mod tests {
             rules.set_role("app", ROOT, false),
             rules.set_role("app", "none", true),
             rules.add_role(ROOT),
+            rules.add_role(BACKUP),
+            rules.add_role(ETCD_BACKUP),
+            rules.add_etcd_role(ETCD_BACKUP),
             rules.add_role(""),
             rules.delete_role(BACKUP),
             rules.set_permission("a", &KeyRange::all(), (false, false), true),
