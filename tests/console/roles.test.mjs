@@ -118,6 +118,27 @@ test("root sees everything, and logs out", async () => {
   await page.context().close();
 });
 
+test("a logout that the cluster cannot record is reported, and can be repeated", async (t) => {
+  const page = await logIn("ann");
+  const logOut = page.getByRole("button", { name: "Log out" });
+  await logOut.waitFor();
+  const [{ name, value }] = await page.context().cookies();
+  const resume = cluster.pauseFollowers();
+  t.after(resume);
+  await logOut.click();
+  const dialog = page.getByRole("dialog", { name: "You may still be logged in" });
+  await dialog.getByRole("button", { name: "Close" }).click();
+  assert.equal(await page.getByLabel("Password").count(), 0);
+  resume();
+  cluster.run(["set", "orders/3", "a lamp", "--timeout", "60s"]);
+  await logOut.click();
+  await page.getByRole("main").getByLabel("Password").waitFor();
+  assert.equal(await page.getByRole("dialog").count(), 0);
+  const copied = await page.request.get(`${cluster.urls[1]}/v1/me`, { headers: { cookie: `${name}=${value}` } });
+  assert.equal(copied.status(), 401);
+  await page.context().close();
+});
+
 test("without a majority, the login form says what to do instead", async (t) => {
   t.after(cluster.pauseFollowers());
   const page = await logIn("ann");

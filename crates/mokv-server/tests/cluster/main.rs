@@ -16,6 +16,7 @@ mod etcd;
 mod etcd_members;
 mod gossip;
 mod large;
+mod logins;
 mod membership;
 mod permissions;
 #[path = "../../../mokv/tests/support/ports.rs"]

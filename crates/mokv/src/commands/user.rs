@@ -44,7 +44,7 @@ enum UserCommand {
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Delete a user. All nodes reject the user's requests from then on
+    /// Delete a user and end its logins. While access control is enabled, all nodes also reject its certificate
     Delete {
         /// Name of the user to delete
         name: String,

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::node::Node;
 use crate::node::error::{CallError, Missing};
 use crate::node::options::ClientCert;
-use crate::store::access::{Needs, Principal};
+use crate::store::access::{LoginId, Needs, Principal};
 use crate::types::error::RequestError;
 
 const PLAIN_REFUSED: &str = "this node accepts only TLS connections: set --tls-dir or --cluster-key-file, or run the node with tls-mode prefer while clients migrate";
@@ -190,7 +190,7 @@ impl Node {
             }
             (_, Proof::Login(principal)) if is_of_client => Ok(principal.clone()),
             (Link::Secure { identity: Identity::User(name), .. }, _) if !self.options().clients.ignores_common_name => {
-                Ok(Principal::User { name: name.clone(), password: 0 })
+                Ok(Principal::User { name: name.clone(), password: 0, login: LoginId::NONE })
             }
             (Link::Secure { identity: Identity::Node { is_out_of_date: true }, .. }, _) if is_of_client => {
                 let reason = "your certificate has expired: the grace period applies only to calls between nodes";

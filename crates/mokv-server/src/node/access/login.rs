@@ -1,7 +1,7 @@
 //! Password login and authentication tokens.
 //!
 //! A token contains a user name and an expiry time, and is signed with a key that all nodes share. Any node can verify
-//! a token without storing it, and tokens stay valid across restarts.
+//! a token without storing it, and tokens stay valid across restarts. A logout is recorded in the access rules.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::login_turns::{LoginTurns, Turn};
 use crate::environment::lock::Locked;
 use crate::node::Node;
-use crate::store::ClusterTime;
-use crate::store::access::{Principal, password_fingerprint};
+use crate::store::access::{LoginId, Principal, Rules, password_fingerprint};
+use crate::store::features::LOGOUTS;
 use crate::types::error::RequestError;
 
 /// Lifetime of a token. Clients automatically log in again when their token expires.
@@ -127,12 +127,35 @@ impl Node {
         let mut access = self.store().access();
         while access.token_key().is_empty() {
             let key = Bytes::from_owner(random::<KEY_BYTES>().map_err(unavailable)?);
-            self.replace_access(&Principal::Node, &access, access.rules(), key, deadline).await?;
+            // A restored cluster has no key, but has the logouts of its source, whose clock may be ahead.
+            self.replace_access(&Principal::Node, &access, &access.rules().without_logouts(), key, deadline).await?;
             access = self.newest_access(deadline).await?;
         }
-        let now = self.cluster_clock().now();
-        let token = Token { user: name.to_owned(), expires_ms: (now + TOKEN_TTL).as_millis(), password: fingerprint };
+        let expires_ms = (self.cluster_clock().now() + TOKEN_TTL).as_millis();
+        let nonce = u16::from_le_bytes(random().map_err(unavailable)?).into();
+        let token = Token { user: name.to_owned(), expires_ms, password: fingerprint, nonce };
         Ok((sign(access.token_key(), &token), TOKEN_TTL))
+    }
+
+    /// Returns the user and the login that `token` was issued for, or `None` if this cluster has not issued it.
+    pub(in crate::node) fn login_of(&self, token: &str) -> Option<Principal> {
+        let token = verify(self.store().access().token_key(), token)?;
+        Some(Principal::User { login: LoginId::of(&token), name: token.user.into(), password: token.password })
+    }
+
+    /// Ends one login of a user on all nodes.
+    pub(in crate::node) async fn log_out(
+        &self,
+        name: &str,
+        login: LoginId,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        self.require_level(LOGOUTS, "logouts", deadline).await?;
+        let log_out = |rules: &mut Rules| {
+            rules.log_out(name, login);
+            Ok(())
+        };
+        self.change_rules(&Principal::Node, log_out, deadline).await
     }
 
     /// Fails if this node has had no leader for longer than an election takes, because a login needs a leader.
@@ -169,7 +192,7 @@ impl Node {
         };
         let outage = current.await.err();
         match self.check_password(name, password, from, deadline).await {
-            Ok(fingerprint) => Ok(Principal::User { name: name.into(), password: fingerprint }),
+            Ok(fingerprint) => Ok(Principal::User { name: name.into(), password: fingerprint, login: LoginId::NONE }),
             Err(refusal) => Err(outage.unwrap_or(refusal)),
         }
     }
@@ -231,12 +254,12 @@ impl Node {
     ///
     /// Returns an error message if the token is invalid or expired. The user must log in again.
     pub fn user_of(&self, token: &str) -> Result<Principal, String> {
-        let access = self.store().access();
-        let Token { user, expires_ms, password } = verify(access.token_key(), token)
-            .ok_or("the token was not issued by this cluster, or predates a restore: log in again")?;
-        match self.remaining(ClusterTime::from_millis(expires_ms)) {
-            Duration::ZERO => Err("the token has expired: log in again".into()),
-            _ => Ok(Principal::User { name: user.into(), password }),
+        match self.login_of(token) {
+            None => Err("the token was not issued by this cluster, or predates a restore: log in again".into()),
+            Some(Principal::User { login, .. }) if self.remaining(login.expires()).is_zero() => {
+                Err("the token has expired: log in again".into())
+            }
+            Some(user) => Ok(user),
         }
     }
 
@@ -376,7 +399,7 @@ mod tests {
 
     #[test]
     fn token_requires_valid_signature() {
-        let token = Token { user: "app".into(), expires_ms: 7, password: 9 };
+        let token = Token { user: "app".into(), expires_ms: 7, password: 9, nonce: 3 };
         let signed = sign(b"key", &token);
         assert_eq!(verify(b"key", &signed), Some(token.clone()));
         assert_eq!((verify(b"other", &signed), verify(b"", &sign(b"", &token))), (None, None));

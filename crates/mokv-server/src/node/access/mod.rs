@@ -148,6 +148,10 @@ impl Node {
     /// [`Node::authorize`], this also works while the cluster is waiting to be restored.
     fn check_permissions(&self, principal: &Principal, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {
         if !self.store().has_permissions() {
+            // A password admits a client even while permissions are off, except under etcd's flags, which ignore it then.
+            if matches!(principal, Principal::User { password: 1.., .. }) && self.options().etcd.is_none() {
+                self.store().access().check_login(principal)?;
+            }
             return match *principal != Principal::Node && self.awaits_permissions() {
                 true => Err(no_permissions_yet()),
                 false => Ok(0),
@@ -159,6 +163,7 @@ impl Node {
             Err(denied) => denied,
         };
         if access.rules().mode() == Mode::ReportOnly {
+            access.check_login(principal)?;
             tracing::info!(target: AUDIT, user = %principal, result = "would be refused", detail = %denied);
             return Ok(access.version());
         }

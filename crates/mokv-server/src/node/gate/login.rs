@@ -1,4 +1,4 @@
-//! Logins and new passwords. Logins are recorded in the audit log.
+//! Logins, logouts and new passwords. Logins and logouts are recorded in the audit log.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::{Gate, audit};
 use crate::node::access::admission::Link;
 use crate::node::error::CallError;
 use crate::node::limits::TooLong;
-use crate::store::access::Principal;
+use crate::store::access::{LoginId, Principal};
 use crate::types::error::RequestError;
 
 /// Maximum length in bytes of the user name in a login.
@@ -42,6 +42,22 @@ impl Gate {
             Ok(self.node.log_in_connection(name, password, self.ip(), self.deadline).await?)
         };
         self.audit_login(name, login).await
+    }
+
+    /// Ends the login that issued `token`, on all nodes. Succeeds also if the token is already invalid.
+    pub(crate) async fn log_out(&self, token: &str) -> Result<(), RequestError> {
+        // Catch up first, because this node may not have the key that signed the token yet.
+        self.node.newest_access(self.deadline).await?;
+        let user = self.node.login_of(token);
+        let Some(user @ Principal::User { name, login, .. }) = &user else { return Ok(()) };
+        let result = self.node.log_out(name, *login, self.deadline).await;
+        let address = self.budget.connection().address();
+        match &result {
+            Ok(()) => audit(user, address, "log out", "ok", ""),
+            Err(RequestError::Refused(reason)) => audit(user, address, "log out", "refused", reason),
+            Err(error) => audit(user, address, "log out", "unknown", error),
+        }
+        result
     }
 
     /// Hashes a new password for storage. Returns `None` if the password is empty.
@@ -124,7 +140,7 @@ impl LoginEntry<'_> {
         // cannot pose as a node by using that name.
         let name = if name.contains(char::is_whitespace) { format!("{name:?}").into() } else { name.into() };
         let address = self.gate.budget.connection().address();
-        audit(&Principal::User { name, password: 0 }, address, "log in", result, detail);
+        audit(&Principal::User { name, password: 0, login: LoginId::NONE }, address, "log in", result, detail);
     }
 }
 

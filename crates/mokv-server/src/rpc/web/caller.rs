@@ -49,7 +49,7 @@ impl<S: HttpService> Caller<S> {
     pub(super) async fn of(grpc: S, web: &Web, head: &Parts) -> Result<Self, Problem> {
         let mut caller = Self::unknown(grpc, head);
         caller.authorization = match head.headers.get(AUTHORIZATION) {
-            None => web.logins.cookie(&head.headers, &web.node),
+            None => web.logins.cookie(&head.headers, &web.node).and_then(|token| bearer(token).ok()),
             Some(given) => match Credentials::parse(given) {
                 None => Some(given.clone()),
                 Some(Credentials::Token(token)) => Some(bearer(&token)?),
@@ -214,6 +214,15 @@ impl Credentials {
             (token, "") | ("", token) => Self::Token(token.to_owned()),
             (user, password) => Self::Password { user: user.to_owned(), password: password.to_owned() },
         })
+    }
+}
+
+/// Returns the token in the `Authorization` header, or `None` if the header is missing or has a password.
+pub(super) fn token_in(headers: &HeaderMap) -> Option<String> {
+    match (Credentials::parse(headers.get(AUTHORIZATION)?), Proof::of(headers)) {
+        (Some(Credentials::Token(token)), _) => Some(token),
+        (None, Proof::Token(token)) => Some(String::from_utf8_lossy(token).into_owned()),
+        _ => None,
     }
 }
 

@@ -1,4 +1,4 @@
-//! HTTP login. A password is exchanged for a token, which browsers store in a cookie.
+//! HTTP login and logout. A password is exchanged for a token, which browsers store in a cookie.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -13,7 +13,7 @@ use tonic::codegen::http::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Response};
 
-use super::caller::{Caller, bearer, check_is_json};
+use super::caller::{Caller, bearer, check_is_json, token_in};
 use super::problem::Problem;
 use super::{HttpService, Web, json, not_allowed, respond};
 use crate::environment::lock::Locked;
@@ -29,6 +29,9 @@ const REMEMBERED_MAX: usize = 1024;
 
 /// Number of characters of the cluster ID to include in the cookie name.
 const CLUSTER_CHARS: usize = 8;
+
+/// The gRPC method whose audience may log in and out.
+const LOG_IN: &str = "/mokv.auth.v1.Auth/LogIn";
 
 /// Cache of recently issued tokens, keyed by a digest of the user name, the password and the version of the access
 /// rules. A change of the rules may have revoked the token.
@@ -63,13 +66,13 @@ impl Logins {
         Ok(authorization)
     }
 
-    /// Returns the token from the console's session cookie as an `Authorization` header value.
-    pub(super) fn cookie(&self, headers: &HeaderMap, node: &Node) -> Option<HeaderValue> {
+    /// Returns the token from the console's session cookie.
+    pub(super) fn cookie<'a>(&self, headers: &'a HeaderMap, node: &Node) -> Option<&'a str> {
         let name = cookie_name(node);
         let cookies = headers.get_all(COOKIE).iter().filter_map(|cookies| cookies.to_str().ok());
         let mut cookies =
             cookies.flat_map(|cookies| cookies.split(';')).filter_map(|cookie| cookie.trim().split_once('='));
-        bearer(cookies.find(|(found, _)| *found == name)?.1).ok()
+        cookies.find(|(found, _)| *found == name).map(|(_, token)| token)
     }
 }
 
@@ -92,7 +95,7 @@ pub(super) async fn log_in<S: HttpService>(
     }
     check_is_json(&head.headers)?;
     let caller = Caller::unknown(grpc, head);
-    let body = caller.body(&web.node, "/mokv.auth.v1.Auth/LogIn", body, Content::Json).await?;
+    let body = caller.body(&web.node, LOG_IN, body, Content::Json).await?;
     let body: Value = serde_json::from_slice(&body).map_err(|error| Problem::invalid(error.to_string()))?;
     let text = |name: &str| body[name].as_str().map(str::to_owned);
     let (Some(user), Some(password)) = (text("user"), text("password")) else {
@@ -107,10 +110,20 @@ pub(super) async fn log_in<S: HttpService>(
     Ok(response)
 }
 
-pub(super) fn log_out(web: &Web) -> Response<Body> {
+/// Handles `POST /v1/logout`. Ends the login of the request's cookie or token. After an error, the browser keeps the
+/// cookie, because it needs the token to try again.
+pub(super) async fn log_out<S: HttpService>(
+    caller: &Caller<S>,
+    web: &Web,
+    head: &Parts,
+) -> Result<Response<Body>, Problem> {
+    let in_header = token_in(&head.headers);
+    for token in [web.logins.cookie(&head.headers, &web.node), in_header.as_deref()].into_iter().flatten() {
+        caller.admit(&web.node, LOG_IN).await?.log_out(token).await?;
+    }
     let mut response = respond(&json!({}));
     set_cookie(&mut response, web, "", 0);
-    response
+    Ok(response)
 }
 
 /// Sets the session cookie. It is hidden from scripts and is sent only with same-site requests. It needs TLS

@@ -371,7 +371,7 @@ async fn answer_caller<S: HttpService>(
         "watch" if is_get => watch::follow(caller, web, head).await,
         "txn" if method == Method::POST => txn::run(caller, web, head, body).await,
         "sessions" if method == Method::POST => txn::open_session(caller).await,
-        "logout" if method == Method::POST => Ok(login::log_out(web)),
+        "logout" if method == Method::POST => login::log_out(caller, web, head).await,
         "me" if is_get => login::who_am_i(caller, web).await,
         "txn" | "sessions" | "logout" => Err(not_allowed("POST")),
         _ if is_get => reports::answer(caller, web, path, head).await,

@@ -355,7 +355,7 @@ paths:
         "200": { description: A JSON object., content: { application/json: { schema: { type: object } } } }
         default: { $ref: "#/components/responses/Problem" }
   /logout:
-    post: { operationId: logOut, summary: Remove the session cookie, responses: *report }
+    post: { operationId: logOut, summary: End the login of the cookie or token on all nodes, responses: *report }
   /me:
     get: { operationId: me, summary: "Report the caller's user, roles and permissions", responses: *report }
   /status:

@@ -8,6 +8,7 @@
 //! cause replicas to diverge. The rules also hold the limits of prefixes, which it does enforce.
 
 mod key_set;
+mod logouts;
 mod needs;
 mod role;
 mod rules;
@@ -22,6 +23,7 @@ use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::key_set::KeySet;
+pub use self::logouts::LoginId;
 pub use self::needs::{Needs, ROOT, is_of_client};
 pub use self::role::Role;
 pub use self::rules::{BACKUP, Rights, Rules, RulesError, User, role_for_etcd, role_from_etcd};
@@ -46,6 +48,8 @@ pub enum Principal {
         name: Arc<str>,
         /// Fingerprint of the password used to log in, or 0 if the user authenticated with a certificate.
         password: u64,
+        /// The login that issued the user's token.
+        login: LoginId,
     },
     /// A caller that could not be authenticated. Contains the reason.
     Unknown(Arc<str>),
@@ -92,8 +96,8 @@ impl From<Principal> for Option<internal::Asker> {
         let who = match principal {
             Principal::Plain => return None,
             Principal::Node => Who::Node(true),
-            Principal::User { name, password } => {
-                Who::User(internal::AskingUser { name: (*name).to_owned(), password })
+            Principal::User { name, password, login } => {
+                Who::User(internal::AskingUser { name: (*name).to_owned(), password, login: login.0 })
             }
             Principal::Unknown(reason) => Who::Unknown((*reason).to_owned()),
         };
@@ -107,7 +111,9 @@ impl From<Option<internal::Asker>> for Principal {
         match principal.map(|principal| principal.who) {
             None => Self::Plain,
             Some(Some(Who::Node(true))) => Self::Node,
-            Some(Some(Who::User(user))) => Self::User { name: user.name.into(), password: user.password },
+            Some(Some(Who::User(user))) => {
+                Self::User { name: user.name.into(), password: user.password, login: LoginId(user.login) }
+            }
             Some(Some(Who::Unknown(reason))) => Self::Unknown(reason.into()),
             Some(Some(Who::Node(false)) | None) => {
                 Self::Unknown("the forwarding node did not identify the caller".into())
@@ -225,7 +231,7 @@ impl Access {
     /// Returns [`Denied`] if the caller is not authenticated or the user does not exist.
     pub fn rights(&self, principal: &Principal) -> Result<Option<&Rights>, Denied> {
         let unauthenticated = |reason: String| Err(Denied::Unauthenticated(reason));
-        let (name, password) = match principal {
+        let name = match principal {
             Principal::Node => return Ok(None),
             Principal::Plain => {
                 return unauthenticated(
@@ -233,17 +239,33 @@ impl Access {
                 );
             }
             Principal::Unknown(reason) => return unauthenticated(reason.to_string()),
-            Principal::User { name, password } => (name, *password),
+            Principal::User { name, .. } => name,
         };
+        self.check_login(principal)?;
         match self.rules.user(name) {
-            Some(user) if password == 0 || user.password.as_deref().map(password_fingerprint) == Some(password) => {
-                Ok(Some(&user.rights))
+            Some(user) => Ok(Some(&user.rights)),
+            None => {
+                Err(Denied::Forbidden(format!("user {name:?} does not exist: create it with `mokv user add {name}`")))
             }
-            _ if password != 0 => unauthenticated(format!(
-                "the password of user {name:?} has changed, or the user was deleted: log in again"
-            )),
-            _ => Err(Denied::Forbidden(format!("user {name:?} does not exist: create it with `mokv user add {name}`"))),
         }
+    }
+
+    /// Checks that the caller's login has not ended. A caller that has not logged in with a password passes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Denied::Unauthenticated`] after a logout, a change of the password or the deletion of the user.
+    pub fn check_login(&self, principal: &Principal) -> Result<(), Denied> {
+        let Principal::User { name, password: password @ 1.., login } = principal else { return Ok(()) };
+        let current = self.rules.user(name).and_then(|user| user.password.as_deref());
+        let reason = if current.map(password_fingerprint) != Some(*password) {
+            format!("the password of user {name:?} has changed, or the user was deleted: log in again")
+        } else if self.rules.has_logged_out(name, *login) {
+            format!("user {name:?} has logged out: log in again")
+        } else {
+            return Ok(());
+        };
+        Err(Denied::Unauthenticated(reason))
     }
 }
 
@@ -287,7 +309,7 @@ mod tests {
 
     #[test]
     fn caller_identity_round_trips() {
-        let user = Principal::User { name: "app".into(), password: 7 };
+        let user = Principal::User { name: "app".into(), password: 7, login: LoginId(9) };
         for principal in [Principal::Plain, Principal::Node, user, Principal::Unknown("why".into())] {
             assert_eq!(Principal::from(Option::<internal::Asker>::from(principal.clone())), principal);
         }
@@ -298,7 +320,9 @@ mod tests {
         let mut rules = Rules::default();
         rules.add_user("app", Some("hash".into()), &[]).expect("the name should be unused");
         let access = Access { rules, ..Access::default() };
-        let rights = |name: &str, password| access.rights(&Principal::User { name: name.into(), password }).map(|_| ());
+        let rights = |name: &str, password| {
+            access.rights(&Principal::User { name: name.into(), password, login: LoginId::NONE }).map(|_| ())
+        };
         assert_eq!((rights("app", 0), rights("app", password_fingerprint("hash"))), (Ok(()), Ok(())));
         assert!(matches!(rights("app", 7), Err(Denied::Unauthenticated(_))));
         assert!(matches!(rights("other", 7), Err(Denied::Unauthenticated(_))));

@@ -8,6 +8,7 @@ use mokv_proto::internal::{AccessPermission, AccessRole, AccessRules, AccessUser
 use prost::Message;
 
 use super::key_set::KeySet;
+use super::logouts::{LoginId, Logouts};
 use super::needs::{Needs, ROOT};
 use super::role::Role;
 use crate::store::KeyRange;
@@ -22,7 +23,8 @@ const ETCD_BACKUP: &str = "etcd:backup";
 /// Maximum length of a user or role name, in characters. The limit keeps tokens and error messages short.
 const NAME_CHARS_MAX: usize = 128;
 
-/// Maximum encoded size of the access rules, in bytes. Every change writes the complete rule set to the log.
+/// Maximum encoded size of the access rules, in bytes. Every change writes the complete rule set to the log. Logouts
+/// have their own limit, so that full rules do not prevent a logout, nor logouts a change of the rules.
 const BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of prefix rules. Each range delete checks all of them.
@@ -98,6 +100,7 @@ pub struct Rules {
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
     prefixes: BTreeMap<Bytes, PrefixRule>,
+    logouts: Logouts,
 }
 
 impl Rights {
@@ -161,6 +164,7 @@ impl Rules {
             users: users.collect(),
             roles: roles.collect(),
             prefixes: decoded.prefixes.into_iter().map(|rule| (rule.prefix.clone(), rule)).collect(),
+            logouts: Logouts::decode(decoded.logouts),
         };
         rules.recompute_rights();
         Ok(rules)
@@ -189,9 +193,10 @@ impl Rules {
             restore: self.restore.into(),
             backup: self.backup.clone(),
             prefixes: self.prefixes.values().cloned().collect(),
+            logouts: Vec::new(),
         };
         match rules.encoded_len() {
-            ..=BYTES_MAX => Ok(rules.encode_to_vec().into()),
+            ..=BYTES_MAX => Ok(AccessRules { logouts: self.logouts.encode(), ..rules }.encode_to_vec().into()),
             bytes => Err(RulesError::Invalid(format!(
                 "users and roles would need {bytes} bytes, but the limit is {BYTES_MAX}: share roles between users, or delete unused users and roles"
             ))),
@@ -322,7 +327,25 @@ impl Rules {
     ///
     /// Fails if the user does not exist.
     pub fn delete_user(&mut self, name: &str) -> Result<(), RulesError> {
-        self.users.remove(name).map(drop).ok_or_else(|| missing("user", name))
+        self.users.remove(name).ok_or_else(|| missing("user", name))?;
+        self.logouts.remove_user(name);
+        Ok(())
+    }
+
+    /// Ends one login of a user.
+    pub fn log_out(&mut self, name: &str, login: LoginId) {
+        if self.users.contains_key(name) {
+            self.logouts.insert(name, login);
+        }
+    }
+
+    pub(super) fn has_logged_out(&self, name: &str, login: LoginId) -> bool {
+        self.logouts.contains(name, login)
+    }
+
+    /// Returns a copy of the rules for a new token key, under which no earlier login is valid.
+    pub fn without_logouts(&self) -> Self {
+        Self { logouts: Logouts::default(), ..self.clone() }
     }
 
     /// Sets a user's password hash. Passing `None` removes the password.
@@ -530,6 +553,8 @@ mod tests {
     fn rules_round_trip() {
         let mut rules = rules();
         rules.set_mode(Mode::On);
+        rules.log_out("app", LoginId(1 << 40));
+        assert_ne!(rules, rules.without_logouts());
         assert_eq!(Rules::decode(&rules.encode().expect("small")), Ok(rules));
     }
 

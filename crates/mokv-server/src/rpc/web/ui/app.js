@@ -3,6 +3,7 @@
 import { Access } from "./access.js";
 import { onLoginRequired, postJson } from "./api.js";
 import { newestCluster, onCluster, readCluster } from "./cluster.js";
+import { ask } from "./dialog.js";
 import { h, update } from "./dom.js";
 import { hideFrame, showFrame } from "./frame.js";
 import * as health from "./health.js";
@@ -104,7 +105,14 @@ function logIn() {
 
 async function logOut() {
   if (!mayLeave()) return;
-  await postJson("logout", {}).catch(() => {});
+  try {
+    await postJson("logout", {});
+  } catch (problem) {
+    await ask("You may still be logged in", h("p", `The logout was not confirmed. Try again. (${problem.message})`));
+    return;
+  }
+  // Another request may have noticed the logout first, and opened the login dialog.
+  document.querySelector("dialog.again")?.close();
   start();
 }
 
