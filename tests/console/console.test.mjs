@@ -130,6 +130,20 @@ test("a key is created, changed, restored and deleted with the keyboard alone", 
   await person.close();
 });
 
+test("a key that changes while the Delete dialog is open is not deleted", async () => {
+  await store.put("contested", "seen");
+  const person = await browser.person();
+  const page = await person.newPage();
+  await page.goto(urlOfKey("contested"));
+  await button(page, "Delete").click();
+  const { revision } = await (await store.put("contested", "unseen")).json();
+  await page.locator(".facts").getByText(`revision ${revision}`, { exact: true }).waitFor();
+  await page.getByRole("dialog").getByRole("button", { name: "Delete" }).click();
+  await page.getByText("Not deleted: the key has changed").waitFor();
+  assert.equal(await store.get("contested"), "unseen");
+  await person.close();
+});
+
 test("the first of 100,000 keys appear within a second", async () => {
   await store.putAll(
     Array.from({ length: 100_000 }, (_, at) => `many/${String(at).padStart(6, "0")}`),

@@ -85,6 +85,8 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
     editor = showEditor(value, key, found, { done: written, cancel: load, reopen: () => open(true), signal });
   };
   const deleteKey = async () => {
+    // Keep the revision that the user has seen, because `pair` follows changes while the dialog is open.
+    const { revision } = pair;
     const content = h(
       "p",
       "This deletes ",
@@ -94,7 +96,7 @@ export async function showKey(place, back, key, { access, refresh, signal }) {
     const answer = await ask("Delete this key?", content, [{ label: "Delete", value: "delete", class: "danger" }]);
     if (answer !== "delete") return;
     try {
-      await remove(key, pair.revision);
+      await remove(key, revision);
       refresh();
       await load();
     } catch (problem) {
