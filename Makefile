@@ -2,7 +2,7 @@
 
 .DEFAULT_GOAL := quickstart
 .PHONY: help check fix reference binary verify test lint lint-variants lint-scripts docs oldest-rust deny past-model sim soak mutants \
-	faults root-faults interop upgrade fuzz compat readme openapi redis-clients etcd-clients etcd-agreement console \
+	faults root-faults interop previous upgrade fuzz compat readme openapi redis-clients etcd-clients etcd-agreement console \
 	example bench compare compare-all loads failover hostile gray stability histories endurance figures
 
 # Number of seeds for `make sim`. Set SEED to replay a single seed instead.
@@ -12,6 +12,9 @@ SEED ?=
 MINUTES ?= 480
 # More arguments for the scripts of `make gray`, `make stability`, `make histories`, `make endurance` and `make loads`, such as --help.
 ARGS ?=
+
+# The commit from which `make upgrade` upgrades, unless OLD names a binary.
+PREVIOUS ?= fd0b142b
 
 # The oldest supported Rust, as Cargo.toml states it.
 OLDEST_RUST := $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
@@ -35,6 +38,9 @@ need = @command -v $(1) >/dev/null || { echo "$(1) is missing: $(2)" >&2; exit 1
 
 # Builds an optimised mokv, and mokv-check beside it.
 build_with_checker = cargo build --locked --release --bin mokv --bin mokv-check --workspace
+
+old_binary = tests/upgrade/old-binary $(PREVIOUS)
+old = $(or $(OLD),"$$($(old_binary))")
 
 compare = tests/compare/compare.py $(built)/production/mokv --write docs/benchmarks.md
 histories = tests/compare/histories.py $(built)/release/mokv $(ARGS)
@@ -136,9 +142,13 @@ endurance: ## Run six nodes for an hour with every feature on, clients of every 
 interop: ## Test gossip against HashiCorp Serf (apt-get install serf)
 	cargo test --workspace --test serf --locked interop::
 
-upgrade: binary ## Test a rolling upgrade under load from an earlier release (OLD=path/to/mokv)
-	tests/upgrade/play.py $(OLD) $(built)/debug/mokv
-	tests/upgrade/etcd_flags.py $(OLD) $(built)/debug/mokv
+previous: ## Build the commit PREVIOUS from the git history into the cache, and print the binary's path
+	@$(old_binary)
+
+# The other clusters of etcd_flags.py differ only for releases that gossip under etcd's flags.
+upgrade: binary $(if $(OLD),,previous) ## Test a rolling upgrade under load from the commit PREVIOUS, or from OLD=path/to/mokv
+	tests/upgrade/play.py $(old) $(built)/debug/mokv
+	tests/upgrade/etcd_flags.py $(old) $(built)/debug/mokv $(if $(OLD),,plain kubeadm learner single)
 
 fuzz: ## Fuzz each parser for SECONDS_EACH=600 (needs cargo-fuzz and a C++ compiler)
 	fuzz/run $(or $(SECONDS_EACH),600)

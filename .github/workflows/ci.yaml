@@ -20,9 +20,12 @@ env:
 jobs:
   verify:
     runs-on: ubuntu-24.04
-    timeout-minutes: 75
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
+        with:
+          # `make upgrade` builds an earlier commit.
+          fetch-depth: 0
       # Pin the toolchain, because each Rust release adds lints.
       - run: rustup toolchain install 1.95 --profile default && rustup default 1.95
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run

@@ -53,7 +53,8 @@ class Upgrade:
         self.kind, self.old, self.new = kind, [old, "etcd"], [new, "etcd"]
         authority = Authority(work.path) if kind == "kubeadm" else None
         flags = [] if kind == "kubeadm" else [f"--initial-cluster-token={kind}"]
-        env = {}
+        # An open cluster gets this setting before its upgrade, so the old release must accept it too.
+        env = {} if authority else {"MOKV_INSECURE": "true"}
         if kind == "encrypted":
             key = work.path / "gossip.key"
             key.touch(0o600)
@@ -269,8 +270,10 @@ def main() -> None:
         case ["--inside", output, old, new]:
             play(Path(output), old, new)
         case [old, new, *kinds] if set(kinds) <= set(CLUSTERS):
-            with run_in_namespaces({kind: [Path(old).absolute(), Path(new).absolute()] for kind in kinds or CLUSTERS}):
-                print("ok: no call failed")
+            # One cluster at a time, because busy cores cause elections, which fail changes of the membership.
+            for kind in kinds or CLUSTERS:
+                with run_in_namespaces({kind: [Path(old).absolute(), Path(new).absolute()]}):
+                    print(f"ok: {kind}: no call failed", flush=True)
         case _:
             sys.exit(__doc__)
 

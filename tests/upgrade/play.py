@@ -18,6 +18,8 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "support"))
 from harness import Node, Process, Workspace, reserve_ports, wait_for
 
 NODES = 3
+# An open cluster gets this setting before its upgrade, so the old release must accept it too.
+UPGRADE_STEP = {"MOKV_INSECURE": "true"}
 
 until = functools.partial(wait_for, seconds=60, interval=0.1)
 
@@ -40,7 +42,7 @@ def play(old: pathlib.Path, new: pathlib.Path, client: pathlib.Path, work: Works
     endpoints = ",".join(node.address for node in nodes)
 
     def start(node: Node, binary: pathlib.Path, *flags: str) -> Process:
-        return work.start(node.name, node.command(binary, nodes[:2], *flags))
+        return work.start(node.name, node.command(binary, nodes[:2], *flags), UPGRADE_STEP)
 
     def ask(*args: str, binary: pathlib.Path = new) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
