@@ -1,0 +1,36 @@
+//! The `mokv kubernetes` commands, which the Helm chart runs in its pods.
+
+mod api;
+mod pre_stop;
+mod secrets;
+mod serve;
+
+use clap::{Args, Subcommand};
+
+use crate::exit::Failure;
+
+/// Helper commands for the Helm chart
+#[derive(Debug, Args)]
+pub(crate) struct KubernetesArgs {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    CreateKey(secrets::CreateKeyArgs),
+    CreateGossipKey(secrets::CreateGossipKeyArgs),
+    Serve(serve::ServeArgs),
+    PreStop(pre_stop::PreStopArgs),
+}
+
+impl KubernetesArgs {
+    pub(crate) async fn run(self) -> Result<(), Failure> {
+        match self.command {
+            Command::CreateKey(args) => args.run().await,
+            Command::CreateGossipKey(args) => args.run().await,
+            Command::Serve(args) => args.run().await,
+            Command::PreStop(args) => args.run().await,
+        }
+    }
+}
