@@ -54,7 +54,7 @@ redeploy: docker-build kind-load ## Rebuild the image with the same tag and do a
 	kubectl --namespace $(NAMESPACE) rollout restart statefulset --selector app.kubernetes.io/instance=$(RELEASE)
 	kubectl --namespace $(NAMESPACE) rollout status statefulset --selector app.kubernetes.io/instance=$(RELEASE) --timeout 10m
 
-undeploy: ## Uninstall the Helm release, keeping its volumes
+undeploy: ## Uninstall the Helm release, keeping its volumes and its key
 	$(call need,helm,https://helm.sh/docs/intro/install)
 	helm uninstall $(RELEASE) --namespace $(NAMESPACE)
 
@@ -65,7 +65,7 @@ logs: ## Follow the logs of all nodes
 
 status: ## Show the pods, volumes and cluster members
 	$(call need,kubectl,https://kubernetes.io/docs/tasks/tools)
-	kubectl --namespace $(NAMESPACE) get statefulset,pod,pvc --selector app.kubernetes.io/instance=$(RELEASE)
+	kubectl --namespace $(NAMESPACE) get statefulset,job,pod,pvc --selector app.kubernetes.io/instance=$(RELEASE)
 	@pod=$$(kubectl --namespace $(NAMESPACE) get pod -o name \
 		--selector app.kubernetes.io/instance=$(RELEASE),app.kubernetes.io/component=node | head -1); \
 	[ -z "$$pod" ] || kubectl --namespace $(NAMESPACE) exec "$$pod" -- /mokv member list

@@ -71,10 +71,20 @@ resources:
 # value is ignored if there is no memory limit.
 memoryQuotaPercent:
 
-# TLS for client and peer connections. All nodes share one certificate. See docs/kubernetes.md.
+# By default, the nodes require TLS and encrypt their gossip, with a cluster key. If true, there is no such key, and
+# every pod that reaches the nodes has full access. Certificates and gossip keys that you set below still apply.
+insecure: false
+
+clusterKey:
+  # Runs a Job that creates the Secret NAME-key if it is missing, and the Secret NAME-client for clients. Both survive
+  # an uninstall. If false, create NAME-key yourself, with the entry cluster.key from `mokv cert create-key`.
+  create: true
+
+# TLS for client and peer connections. See docs/kubernetes.md.
 tls:
-  # Name of an existing Secret that contains tls.crt, tls.key and ca.crt. The certificate must be valid for the name
-  # node.mokv.internal, and must allow both server and client authentication.
+  # Name of an existing Secret that contains tls.crt, tls.key and ca.crt, to use instead of the cluster key. All nodes
+  # share the certificate. It must be valid for the name node.mokv.internal, and must allow both server and client
+  # authentication.
   existingSecret: ""
   # Lets cert-manager issue the certificate, as an alternative to `existingSecret`.
   certManager:
@@ -84,14 +94,23 @@ tls:
   # running release to or from TLS.
   mode: require
 
-# Encryption of the gossip traffic between nodes.
+# The gossip key of a release without a cluster key. With your own certificate, the default is the entry gossip.key of
+# `tls.existingSecret`, or else a random key that a Job creates once, in the Secret NAME-gossip.
 gossipEncryption:
   # Name of an existing Secret that holds the gossip key in the entry named by `secretKey`. The key must be 16, 24 or
   # 32 random bytes, encoded as base64.
   existingSecret: ""
   secretKey: gossip-key
-  # If true, the chart creates a Secret with a random gossip key and reuses that key across upgrades.
+  # If true, the nodes use the key in NAME-gossip even with `insecure`, or if `tls.existingSecret` has a gossip key.
   generate: false
+
+# `helm upgrade` refuses to take one of these from a running release, unless it is true here.
+allowTurningOff:
+  backup: false
+  backupSecret: false
+  certificate: false
+  gossipKey: false
+  permissions: false
 
 # Continuous backup with point-in-time restore. See docs/backup.md.
 backup:

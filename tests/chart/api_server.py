@@ -1,4 +1,4 @@
-"""A fake Kubernetes API server that serves a release's StatefulSets to Helm's `lookup` function in upgrade tests."""
+"""A fake Kubernetes API server that serves a release's objects to Helm's `lookup` function in upgrade tests."""
 
 import http.server
 import json
@@ -7,15 +7,18 @@ from typing import Any
 
 from helm_python import Chart, Config
 
-KIND = {
-    "name": "statefulsets",
-    "singularName": "statefulset",
-    "namespaced": True,
-    "kind": "StatefulSet",
-    "verbs": ["get"],
-}
-GROUP = {"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": "apps/v1", "resources": [KIND]}
+# The kinds that the chart looks up, by API version.
+KINDS = {"apps/v1": ["StatefulSet"], "v1": ["PersistentVolumeClaim", "Secret"]}
 MISSING = {"kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": "NotFound", "code": 404}
+
+
+def discovery(version: str) -> dict[str, Any]:
+    """Returns the page from which Helm learns the paths of an API version's kinds."""
+    resources = [
+        {"name": f"{kind.lower()}s", "singularName": kind.lower(), "namespaced": True, "kind": kind, "verbs": ["get"]}
+        for kind in KINDS[version]
+    ]
+    return {"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": version, "resources": resources}
 
 
 class ApiServer:
@@ -24,6 +27,8 @@ class ApiServer:
     def __init__(self) -> None:
         self.stateful_set: dict[str, Any] | None = None
         self.read_replicas: dict[str, Any] | None = None
+        # Objects that outlive a release, by the end of their path, such as secrets/mokv-key.
+        self.kept: dict[str, dict[str, Any]] = {}
         api = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
@@ -53,10 +58,10 @@ class ApiServer:
         self.config = Config(kubeconfig_content=json.dumps(kubeconfig), namespace="default")
 
     def find(self, path: str) -> dict[str, Any] | None:
-        if path == "/apis/apps/v1":
-            return GROUP
-        name = path.removeprefix("/apis/apps/v1/namespaces/default/statefulsets/")
-        return {"mokv": self.stateful_set, "mokv-replica": self.read_replicas}.get(name)
+        if path in ("/apis/apps/v1", "/api/v1"):
+            return discovery(path.split("/", 2)[2])
+        objects = {"statefulsets/mokv": self.stateful_set, "statefulsets/mokv-replica": self.read_replicas, **self.kept}
+        return objects.get(path.partition("/namespaces/default/")[2])
 
     def render(self, chart: Chart, values: dict[str, Any]) -> dict[str, str]:
         """Renders the chart as an upgrade of the release named mokv."""

@@ -10,6 +10,7 @@ from typing import Any
 import data_loss
 import helm_python
 import kept_values
+import keys
 import kubernetes_validate
 import server_settings
 import upgrades
@@ -40,6 +41,11 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"config": {"node-name": "a"}}, "Set fullnameOverride instead"),
     ({"config": {"voter": False}}, "Set readReplicas.enabled instead"),
     ({"config": {"leader-zone": "b"}, "leaderZone": "a"}, "leaderZone is a"),
+    ({"config": {"insecure": True}}, "Set insecure instead"),
+    ({"config": {"cluster-key-file": "/key"}}, "the Secret mokv-key"),
+    ({"config": {"encrypt-key": "a2V5"}}, "yours would not be used"),
+    ({"gossipEncryption": {"existingSecret": "mine"}}, "yours would not be used"),
+    ({"allowTurningOff": {"backups": True}}, "backups"),
     ({"config": {"pod-uid": "a"}}, "Remove config.pod-uid"),
     ({"config": {"advertise-addr": "a.example.com"}}, "$(MOKV_NODE_NAME)"),
     ({"config": {"redis-advertise-addr": "a.example.com:6379"}}, "$(MOKV_NODE_NAME)"),
@@ -77,9 +83,7 @@ def render(chart: Chart, path: pathlib.Path) -> str:
     files = chart.render(settings, name=name, namespace=namespace, is_install=True)
     notes = files.pop("mokv/templates/NOTES.txt")
     assert "mokv set" in notes, notes
-    manifests = "".join(f"---\n# {name}\n{text.strip()}\n" for name, text in sorted(files.items()) if text.strip())
-    # Mask the gossip key, because the chart generates it randomly.
-    return "\n".join("  gossip-key: ..." if "gossip-key: " in line else line for line in manifests.split("\n"))
+    return "".join(f"---\n# {name}\n{text.strip()}\n" for name, text in sorted(files.items()) if text.strip())
 
 
 def judge(values: str, manifests: str) -> int:
@@ -92,8 +96,6 @@ def judge(values: str, manifests: str) -> int:
         names.add((kind, name))
         if kind in FOREIGN:
             continue
-        if kind == "Secret":
-            manifest.pop("data")
         for minor in MINORS:
             kubernetes_validate.validate(manifest, minor, strict=True)
     return len(names)
@@ -177,7 +179,13 @@ def check_protocols(chart: Chart) -> int:
     tls = {"existingSecret": "certificate"}
     ca = {"secret": {"name": "certificate", "key": "ca.crt"}}
     cases: list[tuple[dict[str, Any], tuple[str, str], str, dict[str, Any] | None]] = [
-        ({}, ("kubernetes.io/h2c", "kubernetes.io/h2c"), "http", None),
+        ({"insecure": True}, ("kubernetes.io/h2c", "kubernetes.io/h2c"), "http", None),
+        (
+            {"config": {"metrics-tls": True}},
+            ("https", "https"),
+            "https",
+            {"ca": {"secret": {"name": "mokv-client", "key": "ca.crt"}}, "serverName": "node.mokv.internal"},
+        ),
         ({"tls": {**tls, "mode": "prefer"}}, ("kubernetes.io/h2c", "tcp"), "http", None),
         ({"tls": tls}, ("https", "https"), "http", None),
         ({"tls": tls, "service": {"type": "LoadBalancer"}}, ("tls", "https"), "http", None),
@@ -214,6 +222,7 @@ def main() -> None:
     passed = check_golden(chart, accept="--accept" in sys.argv)
     passed += check_protocols(chart)
     passed += server_settings.check(chart)
+    passed += keys.check(chart)
     passed += check_refused(chart)
     passed += upgrades.check(chart)
     passed += kept_values.check()

@@ -9,9 +9,11 @@ from api_server import ApiServer
 from helm_python import Chart
 
 TLS: dict[str, dict[str, Any]] = {
-    "off": {},
+    "off": {"insecure": True, "allowTurningOff": {"certificate": True, "gossipKey": True}},
     "prefer": {"tls": {"existingSecret": "certificate", "mode": "prefer"}},
     "require": {"tls": {"existingSecret": "certificate"}},
+    "key-prefer": {"tls": {"mode": "prefer"}},
+    "key": {"allowTurningOff": {"certificate": True}},
 }
 # Sequences of TLS modes to upgrade through. Each is paired with a substring of the error expected from the last
 # upgrade, or None if it should succeed. A "..." suffix means that the next upgrade starts before the rollout
@@ -28,6 +30,26 @@ TLS_CHANGES = [
     (["require", "prefer...", "require"], None),
     # Requiring TLS is still rejected after a second unfinished upgrade, because some pods may not have TLS yet.
     (["off", "prefer...", "prefer...", "require"], "rollout status"),
+    (["off", "key-prefer", "key"], None),
+    (["key", "key-prefer", "off"], None),
+    (["off", "key-prefer...", "key"], "rollout status"),
+    (["key", "off"], "--set tls=null,insecure=true"),
+    (["key", "require"], "can't connect to each other"),
+    (["require", "key"], "can't connect to each other"),
+]
+# Values of a running release, each with the values of an upgrade and the protections that this upgrade would turn off.
+DROPS: list[tuple[dict[str, Any], dict[str, Any], list[str]]] = [
+    ({"backup": {"to": "s3://b/f", "existingSecret": "keys"}}, {}, ["backup", "backupSecret"]),
+    ({"backup": {"to": "s3://b/f", "existingSecret": "keys"}}, {"backup": {"to": "s3://b/f"}}, ["backupSecret"]),
+    ({"config": {"backup-to": "s3://b/f"}}, {"backup": {"to": ""}}, ["backup"]),
+    ({"config": {"backup-to": "s3://b/f"}}, {"backup": {"to": "s3://b/f"}}, []),
+    ({"config": {"auth": "yes"}}, {}, ["permissions"]),
+    ({"config": {"auth": False}}, {}, []),
+    ({"replicas": 1, "tls": {"existingSecret": "certificate"}}, {"replicas": 1}, ["certificate"]),
+    ({"replicas": 1, "tls": {"existingSecret": "a"}}, {"replicas": 1, "insecure": True}, ["certificate", "gossipKey"]),
+    ({"insecure": True, "gossipEncryption": {"generate": True}}, {"insecure": True}, ["gossipKey"]),
+    ({"insecure": True, "gossipEncryption": {"generate": True}}, {"tls": {"mode": "prefer"}}, []),
+    ({"replicas": 1}, {"replicas": 1, "insecure": True}, []),
 ]
 
 
@@ -69,8 +91,41 @@ def check_tls(chart: Chart) -> int:
         is_right = error is None if expected is None else expected in (error or "")
         assert is_right, f"TLS {' -> '.join(modes)}: {error}"
     # A single-node release may switch directly to requiring TLS, because it has no peer connections.
-    assert Release(chart, {"replicas": 1}).error({"replicas": 1, **TLS["require"]}) is None
+    assert Release(chart, {"replicas": 1, "insecure": True}).error({"replicas": 1, **TLS["require"]}) is None
     return len(TLS_CHANGES) + 1
+
+
+def check_open_release(chart: Chart) -> int:
+    """Checks that the defaults close neither an open release nor the volumes that it left, and name both choices."""
+
+    def assert_must_choose(release: Release, values: dict[str, Any]) -> None:
+        error = release.error(values) or ""
+        assert "--set insecure=true" in error and "tls.mode=prefer" in error, error
+        for choice in ({"insecure": True}, {"tls": {"mode": "prefer"}}):
+            assert release.error({**values, **choice}) is None, choice
+
+    for replicas in (1, 3):
+        release = Release(chart, {"replicas": replicas, "insecure": True})
+        assert_must_choose(release, {"replicas": replicas})
+    assert release.api.stateful_set
+    claim = release.api.stateful_set["spec"]["volumeClaimTemplates"][0]
+    release.api.stateful_set, release.api.kept = None, {"persistentvolumeclaims/data-mokv-0": claim}
+    assert_must_choose(release, {})
+    release.api.kept["secrets/mokv-key"] = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "mokv-key"}}
+    assert release.error({}) is None
+    return 4
+
+
+def check_drops(chart: Chart) -> int:
+    """Checks that an upgrade turns a protection off only if `allowTurningOff` names it."""
+    for running, values, lost in DROPS:
+        release = Release(chart, running)
+        for missing in lost:
+            error = release.error({**values, "allowTurningOff": {name: name != missing for name in lost}}) or ""
+            assert f"--set allowTurningOff.{missing}=true" in error, f"{running} -> {values}: {error}"
+        error = release.error({**values, "allowTurningOff": dict.fromkeys(lost, True)}) or ""
+        assert not error, f"{running} -> {values}: {error}"
+    return len(DROPS)
 
 
 def check_storage(chart: Chart) -> int:
@@ -126,6 +181,6 @@ def check_notes(chart: Chart) -> int:
 
 def check(chart: Chart) -> int:
     passed = check_storage(chart) + check_replicas(chart) + check_disruption_budget(chart) + check_tls(chart)
-    passed += check_notes(chart)
+    passed += check_notes(chart) + check_open_release(chart) + check_drops(chart)
     print(f"{passed} upgrades of a running release end as they should")
     return passed

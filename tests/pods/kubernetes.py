@@ -1,5 +1,6 @@
 """What a pod gets from Kubernetes: its manifest, its environment variables and an API server."""
 
+import base64
 import http.server
 import json
 import pathlib
@@ -15,14 +16,16 @@ from processes import run
 ROOT = pathlib.Path(__file__).parent.parent.parent
 NAMESPACE, RELEASE = "default", "mokv"
 TOKEN = "a-token"
+SECRETS = f"/api/v1/namespaces/{NAMESPACE}/secrets/"
 ACCOUNT_MOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 
 
 class Api:
-    """A fake Kubernetes API server that serves one StatefulSet to authorized clients."""
+    """A fake Kubernetes API server that serves one StatefulSet and stores Secrets for authorized clients."""
 
     def __init__(self, host: str, work: pathlib.Path) -> None:
-        self.replicas = 0
+        self.replicas, self.work = 0, work
+        self.secrets: dict[str, Any] = {}
         self.account = work / "serviceaccount"
         self.account.mkdir()
         certificate, key = self.account / "ca.crt", work / "key.pem"
@@ -35,12 +38,21 @@ class Api:
 
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_GET(self) -> None:
-                path = f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/{RELEASE}"
+                stateful_set = {"metadata": {"name": RELEASE}, "spec": {"replicas": api.replicas}}
+                objects = {f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/{RELEASE}": stateful_set, **api.secrets}
+                self.answer(objects.get(self.path))
+
+            def do_PATCH(self) -> None:
+                secret = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+                api.secrets[self.path.partition("?")[0]] = secret
+                self.answer(secret)
+
+            def answer(self, found: object) -> None:
                 if self.headers["Authorization"] != f"Bearer {TOKEN}":
                     return self.send_error(401)
-                if self.path != path:
-                    return self.send_error(403)
-                body = json.dumps({"metadata": {"name": RELEASE}, "spec": {"replicas": api.replicas}}).encode()
+                if not found:
+                    return self.send_error(404)
+                body = json.dumps(found).encode()
                 self.send_response(200)
                 self.send_header("Content-Length", str(len(body)))
                 self.end_headers()
@@ -56,11 +68,26 @@ class Api:
         self.host, self.port = host, self.server.server_address[1]
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
+    def mount(self, secret: str, path: str) -> str:
+        """Writes a Secret's entries to a folder, and returns the mount that puts the folder at `path`."""
+        folder = self.work / secret
+        if not folder.exists():
+            folder.mkdir()
+            for entry, data in self.secrets[SECRETS + secret]["data"].items():
+                (folder / entry).write_bytes(base64.b64decode(data))
+        return f"{folder}:{path}:ro"
+
+    def mounts(self, pod: dict[str, Any]) -> list[str]:
+        """Returns the mounts of a pod's service account and Secrets."""
+        paths = {mount["name"]: mount["mountPath"] for mount in pod["containers"][0].get("volumeMounts", [])}
+        secrets = [self.mount(one["secret"]["secretName"], paths[one["name"]]) for one in pod.get("volumes", [])]
+        return [f"{self.account}:{ACCOUNT_MOUNT}:ro", *secrets]
+
 
 def rendered(template: str) -> dict[str, Any]:
-    """Returns the manifest that one of the chart's templates renders with the default values."""
+    """Returns the last manifest that one of the chart's templates renders with the default values."""
     manifests = Chart.load(str(ROOT / "deploy" / "mokv")).render({}, name=RELEASE, namespace=NAMESPACE)
-    return yaml.safe_load(manifests[f"mokv/templates/{template}"])
+    return list(yaml.safe_load_all(manifests[f"mokv/templates/{template}"]))[-1]
 
 
 def environment(container: dict[str, Any], pod: str, api: Api) -> dict[str, str]:
@@ -71,7 +98,7 @@ def environment(container: dict[str, Any], pod: str, api: Api) -> dict[str, str]
         "metadata.uid": str(uuid.uuid4()),
         "metadata.labels['topology.kubernetes.io/zone']": "",
     }
-    for variable in container["env"]:
+    for variable in container.get("env", []):
         field = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
         value = fields[field] if field else variable["value"]
         for known, text in variables.items():

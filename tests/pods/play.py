@@ -16,7 +16,7 @@ import time
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from kubernetes import ACCOUNT_MOUNT, NAMESPACE, RELEASE, Api, environment, rendered
+from kubernetes import NAMESPACE, RELEASE, Api, environment, rendered
 from processes import run, until
 
 IMAGE = sys.argv[1] if len(sys.argv) > 1 else "mokv:0.1.0"
@@ -39,6 +39,17 @@ class Pods:
         docker("network", "create", self.network)
         config = json.loads(docker("network", "inspect", self.network))[0]["IPAM"]["Config"][0]
         self.api = Api(config["Gateway"], work)
+
+    def create_key(self):
+        """Runs the chart's Job, and prepares the `docker run` options of a client."""
+        job = rendered("create-key.yaml")["spec"]["template"]["spec"]
+        options = [f"--volume={mount}" for mount in self.api.mounts(job)]
+        options += [
+            f"--env={name}={value}" for name, value in environment(job["containers"][0], "job", self.api).items()
+        ]
+        print(docker("run", "--rm", "--network", self.network, *options, IMAGE, *job["containers"][0]["args"]))
+        secret = self.api.mount(f"{RELEASE}-client", "/client")
+        self.client = ["--network", self.network, "--volume", secret, "--env", "MOKV_TLS_DIR=/client"]
 
     def name(self, index):
         return f"{PREFIX}-{RELEASE}-{index}"
@@ -65,7 +76,7 @@ class Pods:
         arguments += ["--read-only", "--user", f"{user['runAsUser']}:{user['runAsGroup']}", "--cap-drop", "ALL"]
         arguments += ["--group-add", str(user["fsGroup"]), "--security-opt", "no-new-privileges:true"]
         arguments += ["--memory", "1g", "--volume", f"{self.volume(index)}:/var/lib/mokv"]
-        arguments += ["--volume", f"{self.api.account}:{ACCOUNT_MOUNT}:ro"]
+        arguments += [f"--volume={mount}" for mount in self.api.mounts(self.pod)]
         for name, value in env.items():
             arguments += ["--env", f"{name}={value}"]
         docker(*arguments, IMAGE, *self.container["args"])
@@ -155,8 +166,7 @@ class Load:
             "--detach",
             "--name",
             self.name,
-            "--network",
-            pods.network,
+            *pods.client,
             "--stop-signal",
             "SIGINT",
             IMAGE,
@@ -204,6 +214,7 @@ def new_nodes(before, after):
 
 def play(pods):
     began = time.monotonic()
+    pods.create_key()
     pods.scale(3)
     pods.members(everybody(3))
     print(f"installed: three voters after {time.monotonic() - began:.1f} s")
@@ -275,7 +286,7 @@ def play(pods):
         assert [pods.address(index) for index in range(3)] != before
 
     endpoint = f"{pods.domain}:8400"
-    ask = ("run", "--rm", "--network", pods.network, IMAGE)
+    ask = ("run", "--rm", *pods.client, IMAGE)
     docker(*ask, "set", "kept", "yes", "--endpoints", endpoint)
     copy = run("docker", "exec", pods.name(0), "/mokv", "snapshot", "save", "-", text=False).stdout
     docker(*ask, "set", "kept", "no", "--endpoints", endpoint)
@@ -310,7 +321,7 @@ def play(pods):
     assert docker(*ask, "get", "kept", "--endpoints", endpoint) == "yes"
     print("restored from a copy: a new cluster with what was saved")
 
-    said = docker("run", "--rm", "--network", pods.network, IMAGE, "check", "--endpoints", f"{pods.domain}:8400")
+    said = docker(*ask, "check", "--endpoints", endpoint)
     print(f"helm test: {said}")
 
 

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 import yaml
 from cluster_dns import ClusterDns
-from kubernetes import ACCOUNT_MOUNT, NAMESPACE, RELEASE, ROOT, Api, environment, rendered
+from kubernetes import NAMESPACE, RELEASE, ROOT, Api, environment, rendered
 from processes import run, until
 
 IMAGE = sys.argv[1]
@@ -182,16 +182,32 @@ def as_the_chart(work: pathlib.Path) -> None:
     mounts = [
         etc_mount(work, "hosts", f"127.0.0.1 localhost\n{ADDRESSES[0]} {HOSTS_ONLY}\n"),
         etc_mount(work, "resolv.conf", dns.resolv_conf(NAMESPACE)),
-        f"{api.account}:{ACCOUNT_MOUNT}:ro",
     ]
+    job = rendered("create-key.yaml")["spec"]["template"]["spec"]
+    (work / "job").mkdir()
+    creator = Node(NAMES[0], work / "job", environment(job["containers"][0], "job", api), api.mounts(job))
+    print(creator.run("/mokv", *job["containers"][0]["args"]))
+    created = dict(api.secrets)
+    creator.run("/mokv", *job["containers"][0]["args"])
+    assert api.secrets == created, "a second run of the Job should change no Secret"
+    mounts += api.mounts(spec["template"]["spec"])
     nodes = [Node(name, work, environment(container, name, api), mounts) for name in NAMES]
     for node in nodes:
         node.start(container["args"])
     use("chart", nodes)
     assert set(pods) <= set(dns.queried), f"the nodes should look each other up in DNS: {set(dns.queried)}"
     check_names(nodes[2], dns, spec["serviceName"], work)
-    test = rendered("tests/write-and-read.yaml")["spec"]["containers"][0]
-    print("helm test:", nodes[0].run("/mokv", *test["args"]))
+    test = rendered("tests/write-and-read.yaml")["spec"]
+    tested = run(*nodes[0].command("/mokv", *test["containers"][0]["args"], mounts=api.mounts(test)[1:]))
+    print("helm test:", tested.stdout.strip())
+
+    (work / "client").mkdir()
+    client = Node(NAMES[0], work / "client", {}, [*mounts[:2], api.mount(f"{RELEASE}-client", "/client")])
+    get = ["/mokv", "get", "greeting", f"--endpoints={NAMES[1]}.{peers}:8400"]
+    assert client.run(*get, "--tls-dir=/client") == "hello"
+    assert "only TLS" in run(*client.command(*get), check=False).stderr
+    assert client.run("/mokv", "get", "greeting", "--endpoints=127.0.0.1:8400?routing=single") == "hello"
+    print("a client needs the clients' Secret, except on the pod's loopback address")
 
     hook = container["lifecycle"]["preStop"]["exec"]["command"]
     api.replicas = 2

@@ -19,6 +19,10 @@ readReplicas:
   enabled: false
   count: 2
   nodeSelector: {}
+insecure: false
+clusterKey:
+  create: true
+allowTurningOff: {}
 {{- end -}}
 
 {{- define "mokv.addValues" -}}
@@ -67,9 +71,22 @@ Copies missing keys from the second map into the first. Sprig's `merge` is unsui
 {{- printf "%s-peers" (include "mokv.fullname" .) -}}
 {{- end -}}
 
+{{/* Address of the Service that clients connect to. */}}
+{{- define "mokv.endpoint" -}}
+{{- printf "%s.%s.svc.%s:%d" (include "mokv.fullname" .) .Release.Namespace .Values.clusterDomain (int .Values.rpcPort) -}}
+{{- end -}}
+
 {{/* DNS domain of the pods' hostnames. */}}
 {{- define "mokv.peersDomain" -}}
 {{- printf "%s.%s.svc.%s" (include "mokv.peers" .) .Release.Namespace .Values.clusterDomain -}}
+{{- end -}}
+
+{{/* Security context of every container. */}}
+{{- define "mokv.containerSecurity" -}}
+allowPrivilegeEscalation: false
+readOnlyRootFilesystem: true
+capabilities:
+  drop: [ALL]
 {{- end -}}
 
 {{/* Labels that select the pods of one StatefulSet. */}}
@@ -208,79 +225,6 @@ If you did not intend this change, add --reset-then-reuse-values. Without it, He
 {{- end -}}
 {{- end -}}
 
-{{/* Returns the TLS mode for the given server settings: off, prefer or require. */}}
-{{- define "mokv.tlsMode" -}}
-{{- ternary "off" (get . "tls-mode" | default "require") (get . "tls-dir" | empty) -}}
-{{- end -}}
-
-{{/* Returns the TLS mode configured in a StatefulSet's pod template. */}}
-{{- define "mokv.tlsModeOf" -}}
-{{- $settings := dict -}}
-{{- range (first .spec.template.spec.containers).env -}}
-{{- $_ := set $settings (.name | trimPrefix "MOKV_" | lower | replace "_" "-") (get . "value") -}}
-{{- end -}}
-{{- include "mokv.tlsMode" $settings -}}
-{{- end -}}
-
-{{/*
-Lists the TLS modes in use during this upgrade: the new mode and the modes of the running pods. Fails if the upgrade
-would mix `off` and `require`. Such nodes can't connect to each other, so the rollout would get stuck halfway.
-*/}}
-{{- define "mokv.tlsModes" -}}
-{{- $new := include "mokv.tlsMode" (include "mokv.settings" . | fromYaml) -}}
-{{- $modes := list -}}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "mokv.fullname" .) -}}
-{{- if gt (dig "spec" "replicas" 0 ($running | default dict) | int) 1 -}}
-{{- $status := $running.status | default dict -}}
-{{- $isObserved := ge (get $status "observedGeneration" | int) (int $running.metadata.generation) -}}
-{{- if not (and $isObserved (eq (get $status "currentRevision") (get $status "updateRevision"))) -}}
-{{- $modes = dig "metadata" "annotations" "mokv.io/tls-modes" "" $running | splitList " " | compact -}}
-{{- end -}}
-{{- $modes = append $modes (include "mokv.tlsModeOf" $running) -}}
-{{- if and (eq $new "require") (has "off" $modes) -}}
-{{- include "mokv.refuseTls" (dict "root" . "running" $running "pods" "run without TLS, and can't connect to nodes that require it"
-  "first" "Repeat this Helm command with --reset-then-reuse-values" "then" "tls.mode=require") -}}
-{{- else if and (eq $new "off") (has "require" $modes) -}}
-{{- include "mokv.refuseTls" (dict "root" . "running" $running "pods" "require TLS, and can't connect to nodes without it"
-  "first" (include "mokv.upgradeCommand" .) "then" "tls=null") -}}
-{{- end -}}
-{{- end -}}
-{{- append $modes $new | uniq | join " " -}}
-{{- end -}}
-
-{{/* Rejects an unsafe change of the TLS mode, and explains how to make the change in steps. */}}
-{{- define "mokv.refuseTls" -}}
-{{- $wait := printf "kubectl -n %s rollout status statefulset/%s" .root.Release.Namespace (include "mokv.fullname" .root) -}}
-{{- if eq (include "mokv.tlsModeOf" .running) "prefer" -}}
-{{- fail (printf `the previous upgrade is still rolling out: some pods %s. Before you retry, wait for the rollout to finish:
-  %s` .pods $wait) -}}
-{{- end -}}
-{{- fail (printf `this release's pods %s. Change the TLS mode in stages:
-  1. %s --set tls.mode=prefer
-  2. Wait until all pods are replaced:
-     %s
-  3. %s --set %s
-%s` .pods .first $wait (include "mokv.upgradeCommand" .root) .then (include "mokv.droppedValuesHint" .)) -}}
-{{- end -}}
-
-{{/* Name of the Secret that holds the gossip key. Empty if gossip is not encrypted. */}}
-{{- define "mokv.gossipSecret" -}}
-{{- if .Values.gossipEncryption.existingSecret -}}
-{{- .Values.gossipEncryption.existingSecret -}}
-{{- else if .Values.gossipEncryption.generate -}}
-{{- printf "%s-gossip" (include "mokv.fullname" .) -}}
-{{- end -}}
-{{- end -}}
-
-{{/* Name of the Secret that holds the certificate shared by all nodes. Empty if TLS is disabled. */}}
-{{- define "mokv.tlsSecret" -}}
-{{- if .Values.tls.existingSecret -}}
-{{- .Values.tls.existingSecret -}}
-{{- else if .Values.tls.certManager.issuerRef -}}
-{{- printf "%s-tls" (include "mokv.fullname" .) -}}
-{{- end -}}
-{{- end -}}
-
 {{/* Converts a Kubernetes quantity, such as 2Gi, to bytes. */}}
 {{- define "mokv.bytes" -}}
 {{- $quantity := toString . -}}
@@ -307,6 +251,13 @@ would mix `off` and `require`. Such nodes can't connect to each other, so the ro
 {{- $_ := set $settings $name $text -}}
 {{- end -}}
 {{- end -}}
+{{- if include "mokv.keySecret" . -}}
+{{- $_ := set $settings "tls-names" (list (include "mokv.tlsNames" .) (get $settings "tls-names") | compact | join ",") -}}
+{{- if eq (include "mokv.tlsMode" $settings) "require" -}}
+{{- /* For `kubectl port-forward`, which connects from the pod's own loopback address. */ -}}
+{{- $settings = merge $settings (dict "plain-clients" "loopback") -}}
+{{- end -}}
+{{- end -}}
 {{- toYaml $settings -}}
 {{- end -}}
 
@@ -327,6 +278,10 @@ would mix `off` and `require`. Such nodes can't connect to each other, so the ro
 {{- $why = "it would apply to all nodes. Set readReplicas.enabled instead" -}}
 {{- else if and (eq .name "leader-zone") .own (ne .value .own) -}}
 {{- $why = printf "leaderZone is %s. Remove one of the two" .own -}}
+{{- else if eq .name "insecure" -}}
+{{- $why = "it also decides whether the chart creates a key. Set insecure instead" -}}
+{{- else if eq .name "cluster-key-file" -}}
+{{- $why = printf "the chart mounts the key. Put yours in the Secret %s-key, as cluster.key" (include "mokv.fullname" .root) -}}
 {{- else if eq .name "pod-uid" -}}
 {{- $why = "each node uses its pod's UID. Remove config.pod-uid" -}}
 {{- else if and (has .name (list "advertise-addr" "redis-advertise-addr")) (not (contains "$(MOKV_NODE_NAME)" .value)) -}}
@@ -368,8 +323,15 @@ log-level: {{ .Values.logLevel | quote }}
 {{- if and $limit (not (kindIs "invalid" .Values.memoryQuotaPercent)) }}
 memory-quota: {{ div (mul (include "mokv.bytes" $limit | int64) .Values.memoryQuotaPercent) 100 | toString | quote }}
 {{- end }}
+{{- if .Values.insecure }}
+insecure: "true"
+{{- end }}
+{{- if include "mokv.keySecret" . }}
+cluster-key-file: /etc/mokv/key/cluster.key
+tls-mode: {{ .Values.tls.mode }}
+{{- end }}
 {{- if include "mokv.gossipSecret" . }}
-encrypt-key-file: /etc/mokv/gossip/key
+encrypt-key-file: /etc/mokv/gossip/gossip.key
 {{- end }}
 {{- if include "mokv.tlsSecret" . }}
 tls-dir: /etc/mokv/tls

@@ -99,7 +99,12 @@ spec:
         - name: mokv
           image: {{ include "mokv.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- if include "mokv.keySecret" . }}
+          # Does not close an open release unless the operator has chosen to.
+          args: [kubernetes, serve, --volume=/var/lib/mokv, {{ printf "--endpoints=%s" (include "mokv.endpoint" .) | quote }}]
+          {{- else }}
           args: [serve]
+          {{- end }}
           env:
             - name: MOKV_NODE_NAME
               valueFrom:
@@ -177,52 +182,20 @@ spec:
             {{- toYaml . | nindent 12 }}
           {{- end }}
           securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
+            {{- include "mokv.containerSecurity" . | nindent 12 }}
           volumeMounts:
             - name: data
               mountPath: /var/lib/mokv
-            {{- if include "mokv.gossipSecret" . }}
-            - name: gossip-key
-              mountPath: /etc/mokv/gossip
+            {{- /* Whole folders, because files that are mounted one by one are never renewed. */}}
+            {{- $volumes := include "mokv.secretVolumes" . | fromYamlArray }}
+            {{- range $volumes }}
+            - name: {{ .name }}
+              mountPath: /etc/mokv/{{ .name }}
               readOnly: true
             {{- end }}
-            {{- if include "mokv.tlsSecret" . }}
-            # As a folder: files that are mounted one by one are never renewed.
-            - name: tls
-              mountPath: /etc/mokv/tls
-              readOnly: true
-            {{- end }}
-            {{- if .Values.backup.existingSecret }}
-            - name: backup
-              mountPath: /etc/mokv/backup
-              readOnly: true
-            {{- end }}
-      {{- if or (include "mokv.gossipSecret" .) (include "mokv.tlsSecret" .) .Values.backup.existingSecret }}
+      {{- with $volumes }}
       volumes:
-        {{- with include "mokv.gossipSecret" . }}
-        - name: gossip-key
-          secret:
-            secretName: {{ . }}
-            defaultMode: 0440
-            items:
-              - key: {{ $.Values.gossipEncryption.secretKey }}
-                path: key
-        {{- end }}
-        {{- with include "mokv.tlsSecret" . }}
-        - name: tls
-          secret:
-            secretName: {{ . }}
-            defaultMode: 0440
-        {{- end }}
-        {{- with .Values.backup.existingSecret }}
-        - name: backup
-          secret:
-            secretName: {{ . }}
-            defaultMode: 0440
-        {{- end }}
+        {{- toYaml . | nindent 8 }}
       {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1

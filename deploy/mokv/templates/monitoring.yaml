@@ -19,10 +19,10 @@ spec:
     - port: metrics
       interval: {{ .Values.metrics.serviceMonitor.interval }}
       {{- $settings := include "mokv.settings" . | fromYaml }}
-      {{- if has (get $settings "metrics-tls" | lower) (list "true" "yes" "on" "1" "y" "t") }}
+      {{- if include "mokv.isOn" (get $settings "metrics-tls") }}
       scheme: https
       tlsConfig:
-        {{- with include "mokv.tlsSecret" . }}
+        {{- with include "mokv.clientSecret" . | default (include "mokv.tlsSecret" .) }}
         ca:
           secret:
             name: {{ . }}

@@ -1,3 +1,4 @@
 {{- include "mokv.addValues" . -}}
 {{- include "mokv.checkVolumes" . -}}
+{{- include "mokv.checkProtection" . -}}
 {{ include "mokv.statefulSet" . }}

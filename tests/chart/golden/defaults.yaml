@@ -1,4 +1,100 @@
 ---
+# mokv/templates/create-key.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: mokv-key
+  namespace: default
+  labels:
+    app.kubernetes.io/name: mokv
+    app.kubernetes.io/instance: mokv
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: mokv-0.1.0
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: mokv-key
+  namespace: default
+  labels:
+    app.kubernetes.io/name: mokv
+    app.kubernetes.io/instance: mokv
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: mokv-0.1.0
+rules:
+  # The Job uses server-side apply, where the names limit `create` too.
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: ["mokv-key","mokv-client"]
+    verbs: [get, create, patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: mokv-key
+  namespace: default
+  labels:
+    app.kubernetes.io/name: mokv
+    app.kubernetes.io/instance: mokv
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: mokv-0.1.0
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: mokv-key
+subjects:
+  - kind: ServiceAccount
+    name: mokv-key
+    namespace: default
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: mokv-key-766989
+  namespace: default
+  labels:
+    app.kubernetes.io/name: mokv
+    app.kubernetes.io/instance: mokv
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: mokv-0.1.0
+spec:
+  # A Job with a generated selector can't be replaced.
+  manualSelector: true
+  selector:
+    matchLabels:
+      mokv/job: mokv-key-766989
+  template:
+    metadata:
+      labels:
+        mokv/job: mokv-key-766989
+    spec:
+      restartPolicy: OnFailure
+      serviceAccountName: mokv-key
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: create-key
+          image: "mokv:0.1.0"
+          imagePullPolicy: IfNotPresent
+          args: ["kubernetes","create-key","--client-secret=mokv-client","--secret=mokv-key","--namespace=default"]
+          resources:
+            requests: {cpu: 10m, memory: 64Mi}
+            limits: {cpu: 500m, memory: 64Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+---
 # mokv/templates/poddisruptionbudget.yaml
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -101,7 +197,7 @@ spec:
       port: 8400
       targetPort: grpc
       # h2c is HTTP/2 without TLS. In the mode prefer, nodes connect with and without TLS.
-      appProtocol: kubernetes.io/h2c
+      appProtocol: https
     - name: serf-tcp
       port: 8401
       targetPort: serf-tcp
@@ -133,8 +229,7 @@ spec:
     - name: grpc
       port: 8400
       targetPort: grpc
-      # HTTP/2 without TLS. In the mode prefer, gateways go on without TLS.
-      appProtocol: kubernetes.io/h2c
+      appProtocol: https
     - name: metrics
       port: 4000
       targetPort: metrics
@@ -157,7 +252,7 @@ metadata:
     # Only these may form a cluster.
     mokv.io/installed-replicas: "3"
     # The TLS modes that pods may have until an upgrade is finished.
-    mokv.io/tls-modes: "off"
+    mokv.io/tls-modes: "require"
 spec:
   replicas: 3
   serviceName: mokv-peers
@@ -220,7 +315,8 @@ spec:
         - name: mokv
           image: "mokv:0.1.0"
           imagePullPolicy: IfNotPresent
-          args: [serve]
+          # Does not close an open release unless the operator has chosen to.
+          args: [kubernetes, serve, --volume=/var/lib/mokv, "--endpoints=mokv.default.svc.cluster.local:8400"]
           env:
             - name: MOKV_NODE_NAME
               valueFrom:
@@ -244,12 +340,16 @@ spec:
               value: "3"
             - name: MOKV_BOOTSTRAP_NODES
               value: "mokv-0,mokv-1,mokv-2"
+            - name: MOKV_CLUSTER_KEY_FILE
+              value: "/etc/mokv/key/cluster.key"
             - name: MOKV_DATA_DIR
               value: "/var/lib/mokv/data"
             - name: MOKV_LOG_LEVEL
               value: "info"
             - name: MOKV_METRICS_PORT
               value: "4000"
+            - name: MOKV_PLAIN_CLIENTS
+              value: "loopback"
             - name: MOKV_REJOIN_AFTER_LEAVE
               value: "true"
             - name: MOKV_RPC_PORT
@@ -258,6 +358,10 @@ spec:
               value: "5s"
             - name: MOKV_START_JOIN_ADDRS
               value: "mokv-peers.default.svc.cluster.local:8401"
+            - name: MOKV_TLS_MODE
+              value: "require"
+            - name: MOKV_TLS_NAMES
+              value: "mokv,mokv.default,mokv.default.svc,mokv.default.svc.cluster.local,mokv-peers,mokv-peers.default,mokv-peers.default.svc,mokv-peers.default.svc.cluster.local,$(MOKV_NODE_NAME).mokv-peers,$(MOKV_NODE_NAME).mokv-peers.default,$(MOKV_NODE_NAME).mokv-peers.default.svc,$(MOKV_NODE_NAME).mokv-peers.default.svc.cluster.local"
           ports:
             - name: grpc
               containerPort: 8400
@@ -316,6 +420,14 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/mokv
+            - name: key
+              mountPath: /etc/mokv/key
+              readOnly: true
+      volumes:
+        - name: key
+          secret:
+            defaultMode: 288
+            secretName: mokv-key
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim
@@ -363,8 +475,18 @@ spec:
       args:
         - check
         - --endpoints=mokv.default.svc.cluster.local:8400
+        - --cluster-key-file=/etc/mokv/tls/cluster.key
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
         capabilities:
           drop: [ALL]
+      volumeMounts:
+        - name: tls
+          mountPath: /etc/mokv/tls
+          readOnly: true
+  volumes:
+    - name: tls
+      secret:
+        secretName: mokv-key
+        defaultMode: 0444

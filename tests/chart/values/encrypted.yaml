@@ -1,3 +1,4 @@
+insecure: true
 gossipEncryption: {generate: true}
 networkPolicy:
   enabled: true

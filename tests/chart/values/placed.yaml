@@ -9,6 +9,7 @@ topologySpreadConstraints:
     labelSelector: {matchLabels: {app.kubernetes.io/instance: mokv}}
 affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/arch, operator: In, values: [amd64, arm64]}]}]}}}
 podAnnotations: {example.com/a: b}
+imagePullSecrets: [{name: registry}]
 podLabels: {team: a}
 serviceAccount: {create: false, name: shared}
 podDisruptionBudget: {enabled: false}

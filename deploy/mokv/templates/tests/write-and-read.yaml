@@ -30,16 +30,15 @@ spec:
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       args:
         - check
-        - --endpoints={{ include "mokv.fullname" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:{{ .Values.rpcPort }}
-        {{- if include "mokv.tlsSecret" . }}
+        - --endpoints={{ include "mokv.endpoint" . }}
+        {{- if include "mokv.keySecret" . }}
+        - --cluster-key-file=/etc/mokv/tls/cluster.key
+        {{- else if include "mokv.tlsSecret" . }}
         - --tls-dir=/etc/mokv/tls
         {{- end }}
       securityContext:
-        allowPrivilegeEscalation: false
-        readOnlyRootFilesystem: true
-        capabilities:
-          drop: [ALL]
-      {{- with include "mokv.tlsSecret" . }}
+        {{- include "mokv.containerSecurity" . | nindent 8 }}
+      {{- with include "mokv.keySecret" . | default (include "mokv.tlsSecret" .) }}
       volumeMounts:
         - name: tls
           mountPath: /etc/mokv/tls
