@@ -17,6 +17,7 @@ mod following;
 mod formats;
 mod from_etcd;
 mod habits;
+mod kubernetes;
 mod leave;
 mod locks;
 mod lost_purges;
