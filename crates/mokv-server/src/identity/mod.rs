@@ -16,6 +16,7 @@
 
 pub(crate) mod etcd_data;
 mod file;
+pub(crate) mod hostname;
 pub mod incarnation;
 pub mod promise;
 pub mod rejoin;
@@ -149,6 +150,17 @@ pub enum IdentityError {
         restored: PathBuf,
         /// The node's own directory.
         empty: PathBuf,
+    },
+    /// A node that is named after its host would start empty beside the data of another node.
+    #[error(
+        "{other} holds a node's data, but the hostname is {hostname}, so this node would start without those keys. If the \
+         hostname has changed, start it with --data-dir {other}. To start a new node, add --node-name {hostname}"
+    )]
+    OtherHostname {
+        /// The other node's directory.
+        other: PathBuf,
+        /// The current hostname.
+        hostname: String,
     },
     /// An earlier identity update was written to disk, but was interrupted before it took effect in the running node.
     #[error("an earlier update of this node's identity was interrupted: restart the node to complete it")]

@@ -66,7 +66,10 @@ impl RunError {
             self,
             Self::Unprotected(_)
                 | Self::Node(NodeError::Identity(
-                    IdentityError::Left(_) | IdentityError::Refused { .. } | IdentityError::EtcdData(_)
+                    IdentityError::Left(_)
+                        | IdentityError::Refused { .. }
+                        | IdentityError::EtcdData(_)
+                        | IdentityError::OtherHostname { .. }
                 ))
         )
     }

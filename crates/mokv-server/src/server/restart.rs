@@ -20,7 +20,7 @@ use crate::cluster::gossip::{self, GossipOptions};
 use crate::environment::disk::OsDisk;
 use crate::environment::process::machine_bytes;
 use crate::environment::runtime::Tasks;
-use crate::identity::{DataDir, etcd_data};
+use crate::identity::{DataDir, etcd_data, hostname};
 use crate::node::{Environment, Limits, NodeError, NodeOptions, account};
 use crate::raft::log::LogOptions;
 use crate::raft::network::NetworkOptions;
@@ -63,6 +63,9 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
     insecure.iter().for_each(|how| tracing::warn!("this node is insecure: {how}"));
     let cluster_key_file = config.tls.as_ref().and_then(|tls| tls.cluster_key_file.clone());
     etcd_data::check(&OsDisk, &config.data_dir).await.map_err(NodeError::Identity)?;
+    if config.has_default_name {
+        hostname::check(&OsDisk, &config.data_dir, &config.node_name).await.map_err(NodeError::Identity)?;
+    }
     let (connection_limit, redis) = port_limits(&config)?;
     let host_name = config.has_default_name.then(|| config.node_name.clone());
     let (mut is_restart, stop_max) = (false, config.shutdown_delay + config.shutdown_grace);
