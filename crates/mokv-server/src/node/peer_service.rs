@@ -270,6 +270,7 @@ impl PeerService {
             never_votes: self.node.options().never_votes,
             restores: Some(self.node.options().begins_with_backup),
             etcd,
+            rejoins_after_leave: self.node.options().rejoins_after_leave,
             join_addrs: self.node.bootstrap().join_addrs().iter().map(ToString::to_string).collect(),
         }
     }

@@ -73,6 +73,9 @@ impl Member {
     }
 }
 
+/// Maximum number of removed nodes that the membership remembers. The oldest removal is dropped first.
+const REMOVED_MAX: usize = 256;
+
 /// The latest membership in a node's log. [`Raft::change_members`] uses it to detect concurrent changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
@@ -80,6 +83,8 @@ pub struct Members {
     pub members: Vec<Member>,
     /// Whether the membership is committed or a change is still in progress.
     pub state: MembersState,
+    /// The nodes that operators removed most recently, oldest first. Autopilot does not add them again.
+    pub removed: Arc<[NodeId]>,
     /// ID of the log entry that contains this membership.
     log_id: Option<types::LogId>,
 }
@@ -103,7 +108,13 @@ impl Members {
     /// Creates a membership without a log ID, for tests.
     #[cfg(test)]
     pub(crate) fn of(members: Vec<Member>, state: MembersState) -> Self {
-        Self { members, state, log_id: None }
+        Self { members, state, ..Self::default() }
+    }
+
+    /// Adds a node to [`Members::removed`]. A change that is made on this membership stores the new list.
+    pub(crate) fn note_removal(&mut self, node_id: NodeId) {
+        let removed: Vec<NodeId> = self.removed.iter().copied().filter(|id| *id != node_id).chain([node_id]).collect();
+        self.removed = removed[removed.len().saturating_sub(REMOVED_MAX)..].into();
     }
 
     /// Returns the member with the given node ID.
@@ -301,7 +312,8 @@ impl Raft {
             }
             _ => MembersState::Uncommitted,
         };
-        Members { members: self.members_in(&metrics), state, log_id: *stored.log_id() }
+        let removed = types::removed_from(stored.membership());
+        Members { members: self.members_in(&metrics), state, removed, log_id: *stored.log_id() }
     }
 
     fn members_in(&self, metrics: &RaftMetrics<TypeConfig>) -> Vec<Member> {
@@ -319,7 +331,7 @@ impl Raft {
             .nodes()
             .map(|(id, info)| Member {
                 node_id: *id,
-                info: info.clone(),
+                info: MemberInfo { removed: Arc::default(), ..info.clone() },
                 is_voter: voters.contains(id),
                 lag: lag(id),
                 last_heard: if *id == self.node_id { Some(Duration::ZERO) } else { heard(id) },
@@ -337,10 +349,12 @@ impl Raft {
     pub async fn change_members(&self, on: &Members, change: MembersChange) -> Result<u64, ChangeError> {
         let Ok(_alone) = self.changing.try_lock() else { return Err(ChangeError::InProgress) };
         let ids = |ids: &[NodeId]| ids.iter().copied().collect::<BTreeSet<NodeId>>();
+        let stored = |(id, info): (NodeId, MemberInfo)| (id, MemberInfo { removed: on.removed.clone(), ..info });
         let (change, keep_removed) = match change {
-            MembersChange::AddLearner(id, info) => (ChangeMembers::AddNodes(BTreeMap::from([(id, info)])), true),
-            MembersChange::SetInfo(id, info) => (ChangeMembers::SetNodes(BTreeMap::from([(id, info)])), true),
+            MembersChange::AddLearner(id, info) => (ChangeMembers::AddNodes([stored((id, info))].into()), true),
+            MembersChange::SetInfo(id, info) => (ChangeMembers::SetNodes([stored((id, info))].into()), true),
             MembersChange::Replace { remove, set } => {
+                let set = set.into_iter().map(stored).collect();
                 (ChangeMembers::Batch(vec![ChangeMembers::RemoveNodes(remove), ChangeMembers::SetNodes(set)]), true)
             }
             MembersChange::RemoveLearner(id) => (ChangeMembers::RemoveNodes(ids(&[id])), true),
@@ -350,6 +364,8 @@ impl Raft {
             }
             MembersChange::Finish { keep_removed } => (ChangeMembers::AddVoterIds(ids(&[])), keep_removed),
         };
+        let present = on.members.iter().map(|member| stored((member.node_id, member.info.clone()))).collect();
+        let change = ChangeMembers::Batch(vec![ChangeMembers::SetNodes(present), change]);
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: on.log_id };
         match self.raft.change_membership_if(change, keep_removed, [unchanged]).await {
             Ok(done) => Ok(done.log_id.index),
@@ -367,5 +383,17 @@ impl Raft {
             }),
             Err(RaftError::Fatal(fatal)) => Err(ChangeError::Unknown(fatal.to_string())),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_latest_removals_are_remembered() {
+        let mut members = Members::default();
+        (1..=256).chain([1, 257]).for_each(|node_id| members.note_removal(node_id));
+        assert_eq!(*members.removed, *(3..=256).chain([1, 257]).collect::<Vec<_>>());
     }
 }

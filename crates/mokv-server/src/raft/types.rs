@@ -24,6 +24,9 @@ pub struct MemberInfo {
     /// The member's etcd ID and URLs, if the cluster was started with etcd's flags. Kept in an `Arc`, because each
     /// forwarded request clones the leader's `MemberInfo`.
     pub etcd: Option<Arc<EtcdLabel>>,
+    /// The cluster's [`Members::removed`](super::Members::removed). Every node in openraft's membership carries the
+    /// list, because openraft has no other place for it. Empty in a [`Member`](super::Member).
+    pub(crate) removed: Arc<[NodeId]>,
 }
 
 impl MemberInfo {
@@ -114,7 +117,7 @@ pub fn membership_to_proto(membership: &Membership) -> internal::Membership {
         configs: configs.map(|voters| internal::Voters { node_ids: voters.iter().copied().collect() }).collect(),
         nodes: membership
             .nodes()
-            .map(|(id, MemberInfo { name, rpc_addr, next_rpc_addr, etcd })| internal::Node {
+            .map(|(id, MemberInfo { name, rpc_addr, next_rpc_addr, etcd, .. })| internal::Node {
                 node_id: *id,
                 name: name.clone(),
                 rpc_addr: rpc_addr.clone(),
@@ -122,7 +125,13 @@ pub fn membership_to_proto(membership: &Membership) -> internal::Membership {
                 etcd: etcd.as_deref().cloned(),
             })
             .collect(),
+        removed: removed_from(membership).to_vec(),
     }
+}
+
+/// Returns the nodes that operators have removed from `membership`.
+pub(super) fn removed_from(membership: &Membership) -> Arc<[NodeId]> {
+    membership.nodes().next().map(|(_, info)| info.removed.clone()).unwrap_or_default()
 }
 
 /// Converts a membership from protobuf.
@@ -135,11 +144,12 @@ pub fn membership_from_proto(membership: internal::Membership) -> Result<Members
     if membership.configs.is_empty() && membership.nodes.is_empty() {
         return Ok(Membership::default());
     }
+    let removed: Arc<[NodeId]> = membership.removed.into();
     let nodes: BTreeMap<NodeId, MemberInfo> = membership
         .nodes
         .into_iter()
         .map(|internal::Node { node_id, name, rpc_addr, next_rpc_addr, etcd }| {
-            (node_id, MemberInfo { name, rpc_addr, next_rpc_addr, etcd: etcd.map(Arc::new) })
+            (node_id, MemberInfo { name, rpc_addr, next_rpc_addr, etcd: etcd.map(Arc::new), removed: removed.clone() })
         })
         .collect();
     let configs: Vec<BTreeSet<NodeId>> =
@@ -210,7 +220,7 @@ mod tests {
     use crate::store::command;
 
     fn node(n: u64) -> MemberInfo {
-        MemberInfo::new(format!("node-{n}"), format!("127.0.0.1:{}", 8400 + n))
+        MemberInfo { removed: [8, 7].into(), ..MemberInfo::new(format!("node-{n}"), format!("127.0.0.1:{}", 8400 + n)) }
     }
 
     #[test]
@@ -246,7 +256,7 @@ mod tests {
     #[test]
     fn a_membership_with_an_unknown_voter_is_refused() {
         let config = internal::Voters { node_ids: vec![1] };
-        let membership = internal::Membership { configs: vec![config], nodes: vec![] };
+        let membership = internal::Membership { configs: vec![config], ..internal::Membership::default() };
         assert!(membership_from_proto(membership).is_err());
     }
 }

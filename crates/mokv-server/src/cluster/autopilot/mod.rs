@@ -247,6 +247,10 @@ impl Reconciler {
             }
             Change::AddLearner(node_id, info) => {
                 let newcomer = self.identify(node_id, &info).await?;
+                if members.removed.contains(&node_id) && !newcomer.rejoins_after_leave {
+                    self.membership.tell_removed(node_id, &info, members.index()).await;
+                    return Err(Failure::Node(node_id, format!("an operator has removed {}", info.name)));
+                }
                 let failed = |error: RequestError| Failure::Node(node_id, error.to_string());
                 self.membership.check_welcome(&newcomer).map_err(failed)?;
                 self.check_wants_this_cluster(&newcomer)?;

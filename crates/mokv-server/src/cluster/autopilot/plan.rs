@@ -462,8 +462,7 @@ impl<'a> Cluster<'a> {
                     let name = if is_free { &peer.name } else { &known.name };
                     let is_where_it_was = tags.rpc_addr == known.rpc_addr;
                     let next_rpc_addr = if is_where_it_was { known.next_rpc_addr.clone() } else { String::new() };
-                    let info =
-                        MemberInfo { name: name.clone(), rpc_addr: tags.rpc_addr.clone(), next_rpc_addr, etcd: None };
+                    let info = MemberInfo { next_rpc_addr, ..MemberInfo::new(name.clone(), tags.rpc_addr.clone()) };
                     if info != *known && !self.view.deferred.contains(&of.id()) {
                         update = update.or(Some(Change::UpdateInfo(of.id(), info)));
                     }

@@ -25,6 +25,7 @@ use crate::cluster::discovery::{NodeRole, PeerState};
 use crate::peer::{Target, admin_error, millis};
 use crate::raft::types::{MemberInfo, NodeId};
 use crate::raft::{ChangeError, Leader, Member, Members, MembersChange, MembersState};
+use crate::store::features::MANUAL_REMOVALS;
 use crate::types::error::RequestError;
 use crate::types::units;
 
@@ -46,8 +47,8 @@ pub(super) enum Step {
     Done,
     /// Apply this change, provided that the membership is unchanged and a quorum of voters is reachable.
     Change(MembersChange),
-    /// Apply this change if the membership is unchanged, skipping the quorum check.
-    ForcedChange(MembersChange),
+    /// Like `Change`, for an operator's removal of `node_id`. If `is_forced`, the quorum check is skipped.
+    Remove { node_id: NodeId, change: MembersChange, is_forced: bool },
     /// Wait and try again, for example because a learner is still catching up.
     Wait,
 }
@@ -239,11 +240,16 @@ impl Membership {
     ) -> Result<Option<u64>, RequestError> {
         let mut index = None;
         loop {
-            let members = self.settled().await?;
+            let mut members = self.settled().await?;
             let (change, is_forced) = match decide(&members)? {
                 Step::Done => return Ok(index),
                 Step::Change(change) => (change, false),
-                Step::ForcedChange(change) => (change, true),
+                Step::Remove { node_id, change, is_forced } => {
+                    if self.store.feature_level() >= MANUAL_REMOVALS {
+                        members.note_removal(node_id);
+                    }
+                    (change, is_forced)
+                }
                 Step::Wait => {
                     sleep(POLL).await;
                     continue;
@@ -435,10 +441,11 @@ impl Membership {
         let heir = if leaving.is_voter && known.voters().count() == 1 { self.heir().await } else { None };
         let view = self.view_of(&leaving);
         let node_id = leaving.node_id;
+        let step = |change| Ok(Step::Remove { node_id, change, is_forced: request.force });
         let remove = |members: &Members| {
             let Some(member) = members.get(node_id) else { return Ok(Step::Done) };
             if !member.is_voter {
-                return Ok(Step::Change(MembersChange::RemoveLearner(node_id)));
+                return step(MembersChange::RemoveLearner(node_id));
             }
             let mut add = BTreeSet::new();
             if members.voters().count() == 1 {
@@ -451,11 +458,10 @@ impl Membership {
                     )));
                 }
             }
-            let change = MembersChange::Voters { add, remove: BTreeSet::from([node_id]), keep_removed: false };
-            Ok(if request.force { Step::ForcedChange(change) } else { Step::Change(change) })
+            step(MembersChange::Voters { add, remove: BTreeSet::from([node_id]), keep_removed: false })
         };
-        if let Some(index) = self.change_settled(remove).await? {
-            self.tell_removed(&leaving, index).await;
+        if let Some(index) = self.change_settled(remove).await?.filter(|_| leaving.has_started()) {
+            self.tell_removed(node_id, &leaving.info, index).await;
         }
         Ok(view)
     }
@@ -494,27 +500,18 @@ impl Membership {
         member.was_heard_within(self.reachable_within())
     }
 
-    /// Notifies a member that the log entry at `index` removed it, so that it shuts down.
+    /// Notifies a node that it is missing from the membership at log index `index`, so that it shuts down.
     ///
     /// This is best effort. A removed node is harmless even if it keeps running, because its vote no longer counts and
-    /// it gets no votes while there is a leader.
-    pub(crate) async fn tell_removed(&self, member: &Member, index: u64) {
-        if member.node_id == self.node_id() {
+    /// it gets no votes while there is a leader. Autopilot notifies it again when it appears in gossip.
+    pub(crate) async fn tell_removed(&self, node_id: NodeId, info: &MemberInfo, index: u64) {
+        if node_id == self.node_id() {
             return self.note_left().await;
         }
-        if !member.has_started() {
-            return;
-        }
-        let peer = self.peer(&Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() });
+        let peer = self.peer(&Target { node_id: Some(node_id), rpc_addr: info.rpc_addr.clone() });
         let notice =
             AdminRequest { change: Some(Change::Removed(RemovedNotice { index })), timeout_ms: millis(TELL_TIMEOUT) };
-        let told = timeout(TELL_TIMEOUT, peer.admin(notice)).await;
-        if !told.is_ok_and(|told| told.is_ok()) {
-            tracing::info!(
-                member = member.info.name,
-                "removed a member that could not be notified: move its data directory away before restarting it"
-            );
-        }
+        drop(timeout(TELL_TIMEOUT, peer.admin(notice)).await);
     }
 
     async fn transfer(&self, to: &str, deadline: Instant) -> Result<cluster::Member, RequestError> {
