@@ -22,7 +22,7 @@ use crate::gossip::DialId;
 use crate::serf::{Event, KeyReport, Namesake, Output, QueryAnswer, QueryId, SendError, Serf};
 use crate::wire::Side;
 use crate::wire::keyring::Keyring;
-use crate::wire::memberlist::StreamMessage;
+use crate::wire::memberlist::{NodeState, StreamMessage};
 
 /// Maximum number of concurrent connections in each direction. At the limit, new inbound connections wait in the listen
 /// backlog and new outbound connections fail.
@@ -66,7 +66,7 @@ pub(super) struct Driver {
 /// finished.
 #[derive(Default)]
 pub(super) struct Waiting {
-    joins: BTreeMap<DialId, Reply<Result<usize, String>>>,
+    joins: BTreeMap<DialId, Reply<Result<Vec<NodeState>, String>>>,
     leaves: Vec<Reply<()>>,
     has_left: bool,
     queries: BTreeMap<QueryId, mpsc::Sender<QueryAnswer>>,

@@ -19,6 +19,7 @@ use crate::serf::{
 };
 use crate::wire::Text;
 use crate::wire::keyring::Keyring;
+use crate::wire::memberlist::NodeState;
 use crate::wire::serf::Tags;
 
 /// Capacity of the agent's request channel. Callers wait while the channel is full.
@@ -178,6 +179,18 @@ impl Agent {
             0 => Err(JoinError { failures }),
             joined => Ok(joined),
         }
+    }
+
+    /// Joins a cluster by contacting one address. Returns the nodes that the peer knows, including the peer itself.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why the attempt failed.
+    pub async fn join_one(&self, to: SocketAddr) -> Result<Vec<NodeState>, String> {
+        let (reply, outcome) = oneshot::channel();
+        // Ignore the send error. If the agent has stopped, awaiting `outcome` reports the failure.
+        let _ = self.requests.send(Request::Join { to, reply }).await;
+        outcome.await.unwrap_or_else(|_| Err(RequestError::Stopped.to_string()))
     }
 
     /// Announces that this node is leaving and waits for the announcement to propagate. The agent keeps responding to

@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::serf::{Counters, KeyCommand, KeyReport, Query, QueryAnswer, QueryOptions, SendError};
 use crate::wire::Text;
 use crate::wire::keyring::Keyring;
+use crate::wire::memberlist::NodeState;
 use crate::wire::serf::Tags;
 
 /// Error returned when a request to the local agent fails.
@@ -27,7 +28,7 @@ pub(super) type Reply<T> = oneshot::Sender<T>;
 pub(super) enum Request {
     Join {
         to: SocketAddr,
-        reply: Reply<Result<usize, String>>,
+        reply: Reply<Result<Vec<NodeState>, String>>,
     },
     Leave {
         reply: Reply<()>,

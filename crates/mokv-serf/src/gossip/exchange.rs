@@ -62,16 +62,19 @@ impl Gossip {
         StreamMessage::PushPull(ours)
     }
 
-    /// Merges the response to a push/pull request. Returns the number of nodes in the peer's state.
+    /// Merges the response to a push/pull request. Returns the nodes in the peer's state.
     pub(super) fn answered(
         &mut self,
         now: Duration,
         join: bool,
         result: Result<Option<StreamMessage>, String>,
         out: &mut Vec<Output>,
-    ) -> Result<usize, String> {
+    ) -> Result<Vec<NodeState>, String> {
         match result? {
-            Some(StreamMessage::PushPull(theirs)) => self.merge(now, join, theirs, out),
+            Some(StreamMessage::PushPull(theirs)) => {
+                let nodes = theirs.nodes.clone();
+                self.merge(now, join, theirs, out).map(|()| nodes)
+            }
             Some(StreamMessage::Error(why)) => Err(why.to_string()),
             Some(_) => Err("unexpected response to a state sync request".into()),
             None => Err("the peer sent no response".into()),
@@ -83,20 +86,19 @@ impl Gossip {
         PushPull { join, nodes, user_state: d.local_state(join) }
     }
 
-    fn merge(&mut self, now: Duration, join: bool, theirs: PushPull, out: &mut Vec<Output>) -> Result<usize, String> {
+    fn merge(&mut self, now: Duration, join: bool, theirs: PushPull, out: &mut Vec<Output>) -> Result<(), String> {
         if let Err(why) = self.verify_versions(&theirs.nodes) {
             self.counters.merges_refused += 1;
             return Err(why);
         }
         self.counters.merges += 1;
-        let count = theirs.nodes.len();
         for node in theirs.nodes {
             self.merge_node(now, node, out);
         }
         if !theirs.user_state.is_empty() {
             out.push(Output::Fact(Fact::RemoteState { join, state: theirs.user_state }));
         }
-        Ok(count)
+        Ok(())
     }
 
     /// Merges one node from a peer's state by handling it as the equivalent gossip message.

@@ -39,7 +39,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::wire::Text;
-use crate::wire::memberlist::{Ack, Alive, Dead, Liveness, Message, StreamMessage};
+use crate::wire::memberlist::{Ack, Alive, Dead, Liveness, Message, NodeState, StreamMessage};
 
 use awareness::Awareness;
 use node::Nodes;
@@ -132,8 +132,8 @@ pub enum Fact {
     JoinFinished {
         /// The ID returned by `Gossip::join`.
         id: DialId,
-        /// The number of nodes in the peer's response, or the reason the join failed.
-        result: Result<usize, String>,
+        /// The nodes in the peer's response, or the reason the join failed.
+        result: Result<Vec<NodeState>, String>,
     },
     /// The local node has finished broadcasting its leave message.
     Left,

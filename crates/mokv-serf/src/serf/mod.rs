@@ -37,7 +37,7 @@ use rand::rngs::StdRng;
 use tracing::debug;
 
 use crate::gossip::{self, DialId, Fact, Gossip};
-use crate::wire::memberlist::{Liveness, META_BYTES_MAX, StreamMessage};
+use crate::wire::memberlist::{Liveness, META_BYTES_MAX, NodeState, StreamMessage};
 use crate::wire::serf::{JoinIntent, LamportTime, LeaveIntent, Message, PushPull, Tags, UserEvent, encode_tags};
 use crate::wire::{Codec, Text};
 use broadcasts::Kind;
@@ -303,7 +303,7 @@ impl Serf {
         }
     }
 
-    fn join_finished(&mut self, now: Duration, id: DialId, result: Result<usize, String>) {
+    fn join_finished(&mut self, now: Duration, id: DialId, result: Result<Vec<NodeState>, String>) {
         match self.joins.remove(&id) {
             Some(Purpose::Join) => {
                 if result.is_ok() && self.life == Life::Alive {

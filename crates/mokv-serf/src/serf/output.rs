@@ -10,7 +10,7 @@ use super::members::Member;
 use crate::gossip::DialId;
 use crate::wire::Text;
 use crate::wire::keyring::Keyring;
-use crate::wire::memberlist::StreamMessage;
+use crate::wire::memberlist::{NodeState, StreamMessage};
 use crate::wire::serf::{self as wire, LamportTime, Tags, UserEvent};
 
 /// An I/O action for the caller to perform, or a notification for the application.
@@ -43,8 +43,8 @@ pub enum Output {
     JoinFinished {
         /// The ID returned by `Serf::join`.
         id: DialId,
-        /// The number of nodes in the peer's response, or the reason the join failed.
-        result: Result<usize, String>,
+        /// The nodes in the peer's response, or the reason the join failed.
+        result: Result<Vec<NodeState>, String>,
     },
     /// A query sent by this node received an ack or a response, or has finished.
     QueryAnswer {

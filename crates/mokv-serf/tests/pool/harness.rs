@@ -386,7 +386,7 @@ impl Pool {
         let said = &mut self.nodes.get_mut(&addr).expect("the node should be running").said;
         match output {
             Output::Event(event) => said.events.push(event),
-            Output::JoinFinished { result, .. } => said.joins.push(result),
+            Output::JoinFinished { result, .. } => said.joins.push(result.map(|nodes| nodes.len())),
             Output::QueryAnswer { id, answer } => said.answers.push((id, answer)),
             Output::KeysFinished { report, .. } => said.key_reports.push(report),
             Output::KeyringChanged(keyring) => said.keyrings.push(keyring),

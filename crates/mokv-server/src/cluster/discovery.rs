@@ -78,14 +78,11 @@ pub struct Namesake {
 /// All nodes in the gossip pool by name, including the local node.
 pub type Peers = BTreeMap<String, Peer>;
 
+/// The IDs of the nodes that last answered at each address in `retry-join`.
+pub type Reached = BTreeMap<SocketAddr, BTreeSet<NodeId>>;
+
 /// Returns the role that a node advertises. A renamed node leaves a failed entry behind, so the healthiest entry counts.
 pub fn role_in(peers: &Peers, node_id: NodeId) -> Option<&NodeRole> {
     let claims = peers.values().filter_map(|peer| Some((peer.state, peer.tags.as_ref()?)));
     claims.filter(|(_, tags)| tags.node_id == node_id).min_by_key(|(state, _)| *state).map(|(_, tags)| &tags.role)
-}
-
-/// Returns the IDs of the clusters that have a member at one of the given gossip addresses, even one that is down.
-pub fn clusters_at<'a>(peers: &'a Peers, addresses: &BTreeSet<SocketAddr>) -> BTreeSet<&'a str> {
-    let found = peers.values().filter(|peer| peer.state != PeerState::Left && addresses.contains(&peer.gossip_addr));
-    found.filter_map(|peer| peer.tags.as_ref()?.cluster_id.as_deref()).collect()
 }

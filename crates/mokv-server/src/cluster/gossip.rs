@@ -3,15 +3,17 @@
 //! The pool's members are published as [`Peers`], so the rest of the server does not depend on Serf. Membership
 //! decisions are made by [`autopilot`](crate::cluster::autopilot) and [`bootstrap`](crate::cluster::bootstrap).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use mokv_serf::agent::{Agent, Members, Transport};
 use mokv_serf::gossip;
 use mokv_serf::serf::{self, Member, SendError, Status};
 use mokv_serf::wire::keyring::Keyring;
+use mokv_serf::wire::memberlist::{Liveness, NodeState};
 use mokv_serf::wire::serf::{Tags, decode_tags};
 use mokv_serf::wire::{Codec, Text};
 use rand::RngExt;
@@ -20,7 +22,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::bootstrap::GossipView;
-use crate::cluster::discovery::{Namesake, NodeRole, Peer, PeerState, PeerTags, Peers};
+use crate::cluster::discovery::{Namesake, NodeRole, Peer, PeerState, PeerTags, Peers, Reached};
 use crate::cluster::join_addrs::{self, Lookup, Tries};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
@@ -41,6 +43,9 @@ const REMIND_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for one attempt to join the gossip pool. Host names are resolved again before the next attempt.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of join addresses that are contacted at once. One host name can resolve to many.
+const JOINS_AT_ONCE: usize = 32;
 
 /// Gossip configuration of a node.
 #[derive(Debug, Clone)]
@@ -68,7 +73,7 @@ pub struct GossipPublisher {
     peers: watch::Sender<Arc<Peers>>,
     has_joined: watch::Sender<bool>,
     namesake: watch::Sender<Option<Namesake>>,
-    join_addrs: watch::Sender<BTreeSet<SocketAddr>>,
+    reached: watch::Sender<Reached>,
 }
 
 /// Creates a connected `GossipPublisher` and `GossipView`.
@@ -76,9 +81,9 @@ pub fn feed() -> (GossipPublisher, GossipView) {
     let (peers, peers_seen) = watch::channel(Arc::default());
     let (has_joined, joined) = watch::channel(false);
     let (namesake, namesake_seen) = watch::channel(None);
-    let (join_addrs, resolved) = watch::channel(BTreeSet::new());
-    let view = GossipView { peers: peers_seen, has_joined: joined, namesake: namesake_seen, join_addrs: resolved };
-    (GossipPublisher { peers, has_joined, namesake, join_addrs }, view)
+    let (reached, reached_seen) = watch::channel(BTreeMap::new());
+    let view = GossipView { peers: peers_seen, has_joined: joined, namesake: namesake_seen, reached: reached_seen };
+    (GossipPublisher { peers, has_joined, namesake, reached }, view)
 }
 
 impl GossipPublisher {
@@ -125,8 +130,8 @@ impl Gossip {
         let seed = tasks.rng().random::<[u8; 32]>();
         let spawner = tasks.clone();
         let agent = Agent::spawn(config, transport, seed, move |task| drop(spawner.spawn(task)))?;
-        let GossipPublisher { peers, has_joined, namesake, join_addrs } = feed;
-        let seen = Arc::new(Seen { agent: agent.clone(), peers, namesake, join_addrs });
+        let GossipPublisher { peers, has_joined, namesake, reached } = feed;
+        let seen = Arc::new(Seen { agent: agent.clone(), peers, namesake, reached });
         let tasks = [
             tasks.spawn(publish(seen.clone())),
             tasks.spawn(introduce(agent.clone(), data_dir.clone(), options.clone())),
@@ -171,8 +176,12 @@ fn tags(node_id: NodeId, cluster_id: Option<&str>, options: &GossipOptions) -> T
 
 /// Returns whether two encoded tag sets contain the same node ID.
 fn is_same_node(one: &[u8], other: &[u8]) -> bool {
-    let id = |tags| read_tags(&decode_tags(tags).ok()?).map(|tags| tags.node_id);
-    id(one).is_some_and(|one| id(other) == Some(one))
+    node_id_in(one).is_some_and(|one| node_id_in(other) == Some(one))
+}
+
+/// Returns the node ID in an encoded tag set.
+fn node_id_in(tags: &[u8]) -> Option<NodeId> {
+    read_tags(&decode_tags(tags).ok()?).map(|tags| tags.node_id)
 }
 
 /// Parses a peer's gossip tags. Returns `None` if the peer is not a mökv node.
@@ -224,10 +233,36 @@ struct Seen {
     agent: Agent,
     peers: watch::Sender<Arc<Peers>>,
     namesake: watch::Sender<Option<Namesake>>,
-    join_addrs: watch::Sender<BTreeSet<SocketAddr>>,
+    reached: watch::Sender<Reached>,
 }
 
 impl Seen {
+    /// Returns whether the node that last answered at the join address `address` is still running there.
+    fn knows(&self, address: SocketAddr) -> bool {
+        let (peers, reached) = (self.peers.borrow(), self.reached.borrow());
+        let there = peers.values().filter(|peer| peer.state == PeerState::Alive && peer.gossip_addr == address);
+        let mut running = there.filter_map(|peer| peer.tags.as_ref());
+        reached.get(&address).is_some_and(|answered| running.any(|tags| answered.contains(&tags.node_id)))
+    }
+
+    /// Contacts the join addresses that lead to no known node, and records who answers. Returns the number of answers,
+    /// and a message for each failure.
+    async fn reach(&self, addresses: &[SocketAddr]) -> (usize, Vec<String>) {
+        self.reached.send_modify(|reached| reached.retain(|address, _| addresses.contains(address)));
+        let unknown: Vec<SocketAddr> = addresses.iter().copied().filter(|address| !self.knows(*address)).collect();
+        let attempts = stream::iter(unknown).map(|address| self.reach_one(address));
+        let results: Vec<Result<(), String>> = attempts.buffered(JOINS_AT_ONCE).collect().await;
+        (results.iter().flatten().count(), results.into_iter().filter_map(Result::err).collect())
+    }
+
+    async fn reach_one(&self, address: SocketAddr) -> Result<(), String> {
+        let answer = timeout(JOIN_TIMEOUT, self.agent.join_one(address)).await;
+        let answer = answer.unwrap_or_else(|_| Err(format!("no answer within {JOIN_TIMEOUT:?}")));
+        let nodes = answer.map_err(|reason| format!("{address}: {reason}"))?;
+        self.reached.send_modify(|reached| drop(reached.insert(address, answerers(address, &nodes))));
+        Ok(())
+    }
+
     fn publish(&self) {
         let now = peers(&self.agent.members().borrow(), &self.peers.borrow(), Instant::now());
         self.peers.send_if_modified(|before| {
@@ -306,6 +341,21 @@ fn to_remind(peers: &Peers) -> Vec<SocketAddr> {
     members.map(|member| member.gossip_addr).collect()
 }
 
+/// Returns the IDs of the nodes that the join address `address` leads to. `nodes` is the answer from there, which does
+/// not name its sender.
+fn answerers(address: SocketAddr, nodes: &[NodeState]) -> BTreeSet<NodeId> {
+    let alive = nodes.iter().filter(|node| node.state == Liveness::Alive);
+    let alive = alive.filter_map(|node| Some((SocketAddr::new(node.addr, node.port), node_id_in(&node.meta)?)));
+    let there: BTreeSet<NodeId> = alive.clone().filter(|(at, _)| *at == address).map(|(_, id)| id).collect();
+    match there.len() {
+        // No node advertises the address. It is a load balancer or an alias, so any of the nodes may have answered.
+        0 => alive.map(|(_, id)| id).collect(),
+        1 => there,
+        // The address was reused, and gossip has not noticed yet that its previous node is gone.
+        _ => BTreeSet::new(),
+    }
+}
+
 /// Joins the gossip pool, then periodically retries any join addresses that are missing from it.
 async fn join(
     agent: Agent,
@@ -318,26 +368,14 @@ async fn join(
     let is_own = |address: &SocketAddr| join_addrs::is_own(address, &agent.local_addr(), &options.advertise);
     loop {
         let found = join_addrs::resolve(&options.join_addrs, is_own, &*lookup).await;
-        seen.join_addrs.send_replace(found.addresses.iter().copied().collect());
-        let alive = alive(&agent.members().borrow());
-        let missing: Vec<SocketAddr> =
-            found.addresses.iter().copied().filter(|address| !alive.contains(address)).collect();
-        let result = match missing.is_empty() {
-            true => Ok(0),
-            false => match timeout(JOIN_TIMEOUT, agent.join(&missing)).await {
-                Ok(joined) => joined.map_err(|error| error.to_string()),
-                Err(_) => Err(format!("no answer from {missing:?} within {JOIN_TIMEOUT:?}")),
-            },
-        };
+        let (joined, failures) = seen.reach(&found.addresses).await;
         // Reaching one node is enough, because the rest are discovered through gossip.
-        let alive = self::alive(&agent.members().borrow());
-        let has_reached = result.is_ok() && !missing.is_empty();
-        let is_connected =
-            found.is_alone() || has_reached || found.addresses.iter().any(|address| alive.contains(address));
-        let pause = match (is_connected, result) {
-            (true, result) => {
+        let alive = alive(&agent.members().borrow());
+        let is_connected = found.is_alone() || joined > 0 || found.addresses.iter().any(|address| seen.knows(*address));
+        let pause = match is_connected {
+            true => {
                 if tries.worked() || !*has_joined.borrow() && !found.is_alone() {
-                    tracing::info!(joined = result.unwrap_or_default(), "joined the gossip pool");
+                    tracing::info!(joined, "joined the gossip pool");
                 }
                 if !*has_joined.borrow() && !found.problems.is_empty() {
                     tracing::warn!(problem = found.problems.join("; "), "some addresses in retry-join do not resolve");
@@ -349,10 +387,8 @@ async fn join(
                 let may_find_others = alive.len() == 1 && !options.join_addrs.is_empty();
                 if may_find_others { LOOK_AGAIN_ALONE } else { LOOK_AGAIN }
             }
-            (false, result) => {
-                let reason = result.err().unwrap_or_default();
-                let problem = found.problems.iter().cloned().chain([reason]).filter(|part| !part.is_empty());
-                let (pause, news) = tries.failed(problem.collect::<Vec<_>>().join("; "));
+            false => {
+                let (pause, news) = tries.failed([found.problems, failures].concat().join("; "));
                 if let Some(problem) = news {
                     tracing::warn!(problem, "can't join gossip yet, trying again");
                 }
@@ -369,8 +405,9 @@ fn alive(members: &Members) -> BTreeSet<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
+    use mokv_serf::wire::serf::encode_tags;
+
     use super::*;
-    use crate::cluster::discovery::clusters_at;
 
     fn peer(port: u16, state: PeerState, cluster: &str) -> (String, Peer) {
         let tags = [("id", "1"), ("rpc_addr", "host:8400"), ("cluster", cluster)];
@@ -380,13 +417,22 @@ mod tests {
     }
 
     #[test]
-    fn an_address_leads_to_the_cluster_of_a_running_or_failed_member() {
-        let members =
-            [(PeerState::Alive, "a"), (PeerState::Failed, "b"), (PeerState::Left, "c"), (PeerState::Alive, "")];
-        let peers: Peers = (1..).zip(members).map(|(port, (state, cluster))| peer(port, state, cluster)).collect();
-        let at = |names: &[&str]| clusters_at(&peers, &names.iter().map(|name| peers[*name].gossip_addr).collect());
-        assert_eq!(at(&["1"]), ["a"].into());
-        assert_eq!(at(&["1", "2", "3", "4"]), ["a", "b"].into());
+    fn a_join_address_leads_to_the_node_that_runs_there() {
+        let node = |id: &str, port, state| {
+            let tags = [("id", id), ("rpc_addr", "host:8400")].map(|(name, text)| (Text::from(name), Text::from(text)));
+            let (name, meta) = (Text::from(id), encode_tags(&Tags::from(tags)));
+            NodeState { name, addr: [127, 0, 0, 1].into(), port, meta, incarnation: 1, state, versions: None }
+        };
+        let nodes = [
+            node("1", 1, Liveness::Dead),
+            node("2", 1, Liveness::Alive),
+            node("3", 2, Liveness::Alive),
+            node("4", 2, Liveness::Alive),
+        ];
+        let at = |port| answerers(SocketAddr::from(([127, 0, 0, 1], port)), &nodes);
+        assert_eq!(at(1), BTreeSet::from([2]));
+        assert_eq!(at(2), BTreeSet::new(), "one of the two entries is outdated");
+        assert_eq!(at(3), BTreeSet::from([2, 3, 4]), "an alias");
     }
 
     #[test]

@@ -271,7 +271,6 @@ impl PeerService {
             restores: Some(self.node.options().begins_with_backup),
             etcd,
             rejoins_after_leave: self.node.options().rejoins_after_leave,
-            join_addrs: self.node.bootstrap().join_addrs().iter().map(ToString::to_string).collect(),
         }
     }
 
@@ -288,6 +287,7 @@ impl PeerService {
                 "this node holds restored data: it needs an empty data directory to join",
             ));
         }
+        self.node.bootstrap().check_may_join(&request).await?;
         let adopted = self.node.data_dir().set_cluster_id(&request.cluster_id).await;
         adopted.map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(AdoptResponse {})

@@ -239,7 +239,7 @@ impl Host {
     fn surroundings(&self) -> Option<GossipView> {
         let Gossip { peers, has_joined, namesake } = self.gossip.as_ref()?;
         let (peers, has_joined, namesake) = (peers.subscribe(), has_joined.subscribe(), namesake.subscribe());
-        Some(GossipView { peers, has_joined, namesake, join_addrs: watch::Sender::default().subscribe() })
+        Some(GossipView { peers, has_joined, namesake, reached: watch::Sender::default().subscribe() })
     }
 
     /// Returns the gossip entry for this host's node, or `None` if the node is not running.

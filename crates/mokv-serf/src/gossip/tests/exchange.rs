@@ -74,10 +74,10 @@ fn join_merges_peer_state() {
         node(4, Liveness::Suspect, 1),
         node(5, Liveness::Dead, 1),
     ];
-    let out = bench.dial_finished(id, Ok(Some(push_pull(false, theirs))));
+    let out = bench.dial_finished(id, Ok(Some(push_pull(false, theirs.clone()))));
     let facts = facts(&out);
     assert!(matches!(facts[0], Fact::Joined(node) if node.name == name(2)));
-    assert_eq!(facts[1..], [&remote_state(true), &Fact::JoinFinished { id, result: Ok(5) }]);
+    assert_eq!(facts[1..], [&remote_state(true), &Fact::JoinFinished { id, result: Ok(theirs) }]);
     // Unknown nodes are only added if the peer reports them as alive, so nodes 3 to 5 are skipped.
     assert_eq!(bench.gossip.nodes().map(|node| &node.name).collect::<Vec<_>>(), [&name(1), &name(2)]);
     assert_eq!(bench.dial_finished(id, Ok(None)), [], "a join should finish only once");

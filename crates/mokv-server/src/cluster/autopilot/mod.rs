@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 pub use self::plan::{BlockedChange, Change, LastSeen, Plan, View, foreign_clusters, plan};
-use crate::cluster::discovery::{PeerState, Peers, clusters_at};
+use crate::cluster::discovery::{PeerState, Peers};
 use crate::cluster::members::membership::Membership;
 use crate::cluster::members::quorum::NoQuorum;
 use crate::cluster::policy::AutopilotConfig;
@@ -72,7 +72,7 @@ struct Reconciler {
 struct Deferred {
     until: Instant,
     backoff: Backoff,
-    /// The reason to show to the operator, if the node was refused on purpose.
+    /// The reason to show to the operator, if the node declined to join.
     blocked: Option<BlockedChange>,
 }
 
@@ -82,7 +82,7 @@ enum Failure {
     Overtaken(String),
     /// The affected node was unreachable or failed validation.
     Node(NodeId, String),
-    /// The affected node was refused on purpose.
+    /// The affected node declined to join.
     Blocked(NodeId, BlockedChange),
 }
 
@@ -164,7 +164,7 @@ impl Reconciler {
         }
     }
 
-    /// Returns why nodes were refused on purpose, if they are still waiting for a cluster.
+    /// Returns why nodes declined to join, if they are still waiting for a cluster.
     fn refusals(&self, peers: &Peers) -> impl Iterator<Item = BlockedChange> {
         let alive = peers.values().filter(|peer| peer.state == PeerState::Alive).filter_map(|peer| peer.tags.as_ref());
         alive
@@ -253,8 +253,14 @@ impl Reconciler {
                 }
                 let failed = |error: RequestError| Failure::Node(node_id, error.to_string());
                 self.membership.check_welcome(&newcomer).map_err(failed)?;
-                self.check_wants_this_cluster(&newcomer)?;
-                self.membership.adopt(&newcomer, &info.rpc_addr).await.map_err(failed)?;
+                let is_placeholder = |member: &Member| !member.has_started() && member.info.rpc_addr == info.rpc_addr;
+                let by_operator = members.members.iter().any(is_placeholder);
+                self.membership.adopt(&newcomer, &info.rpc_addr, by_operator).await.map_err(|error| match error {
+                    RequestError::Refused(reason) => {
+                        Failure::Blocked(node_id, BlockedChange::Declined { name: info.name.clone(), reason })
+                    }
+                    error => failed(error),
+                })?;
                 MembersChange::AddLearner(node_id, info)
             }
             Change::HandOver => {
@@ -274,23 +280,6 @@ impl Reconciler {
                 Err(Failure::Overtaken(why))
             }
         }
-    }
-
-    /// Refuses a new node whose join addresses lead to another cluster in the same gossip pool, and not to this one.
-    fn check_wants_this_cluster(&self, newcomer: &IdentifyResponse) -> Result<(), Failure> {
-        let identity = self.membership.data_dir.identity();
-        let ours = identity.cluster_id.unwrap_or_default();
-        let Some(peers) = self.membership.peers().filter(|_| newcomer.cluster_id != ours) else { return Ok(()) };
-        let join_addrs = newcomer.join_addrs.iter().filter_map(|address| address.parse().ok()).collect();
-        let mut wanted = clusters_at(&peers, &join_addrs);
-        // A restored cluster takes the place of its source, unless the source is still running.
-        let source = identity.origin.map(|origin| origin.source_cluster_id);
-        if let Some(source) = source.filter(|source| !foreign_clusters(&peers, &ours).contains_key(source)) {
-            wanted.remove(source.as_str());
-        }
-        let Some(theirs) = wanted.first().filter(|_| !wanted.contains(ours.as_str())) else { return Ok(()) };
-        let (name, rpc_addr, theirs) = (newcomer.name.clone(), newcomer.rpc_addr.clone(), (*theirs).to_owned());
-        Err(Failure::Blocked(newcomer.node_id, BlockedChange::WantsOtherCluster { name, rpc_addr, theirs }))
     }
 
     /// Transfers the leadership to a voter. A transfer that fails stops all writes until the next election, so this

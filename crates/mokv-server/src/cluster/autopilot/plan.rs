@@ -120,14 +120,12 @@ pub enum BlockedChange {
         /// ID of the local cluster.
         ours: String,
     },
-    /// A new node is not added, because its join addresses lead to a different cluster.
-    WantsOtherCluster {
+    /// A new node has declined to join.
+    Declined {
         /// Name of the new node.
         name: String,
-        /// The gRPC address of the new node.
-        rpc_addr: String,
-        /// ID of the cluster that the join addresses lead to.
-        theirs: String,
+        /// The reason that the node gave.
+        reason: String,
     },
     /// Several live nodes claim the same node ID.
     SameIdentity(Vec<String>),
@@ -174,11 +172,7 @@ impl fmt::Display for BlockedChange {
                 "{name} belongs to cluster {theirs}, this is cluster {ours}: clusters never merge. Give them separate \
                  join addresses, or move the data directory of {name} away and restart it"
             ),
-            Self::WantsOtherCluster { name, rpc_addr, theirs } => write!(
-                f,
-                "not adding {name}: its --retry-join leads to another cluster ({theirs}). To add it to this one, run \
-                 `mokv member add {rpc_addr}`"
-            ),
+            Self::Declined { name, reason } => write!(f, "not adding {name}: {reason}"),
             Self::SameIdentity(names) => write!(
                 f,
                 "{} have the same node id: one data directory is a copy of another. Stop one of them, move its directory \
@@ -582,7 +576,12 @@ impl<'a> Cluster<'a> {
     }
 
     fn remove_learner(&self) -> Option<Change> {
-        self.learners().find(|of| of.going.is_some()).map(|of| Change::RemoveLearner(of.id()))
+        let goes = |of: &&Standing<'_>| match of.going {
+            // Keep a replaced member until its successor has joined, because the successor may join only in its place.
+            Some(Reason::Replaced(successor)) => self.standings.contains_key(&successor),
+            going => going.is_some(),
+        };
+        self.learners().find(goes).map(|of| Change::RemoveLearner(of.id()))
     }
 
     fn add_learner(&self, waiting: &mut BTreeSet<BlockedChange>) -> Option<Change> {

@@ -4,19 +4,19 @@
 //! initializes Raft. Every initial member installs the same membership before accepting Raft traffic, so the membership
 //! survives the loss of any node.
 //!
-//! A node that loses its disk may start a new cluster while its old one still exists. [`encounter`] resolves that
-//! conflict.
+//! [`joining`] decides which existing cluster an empty node joins. A node that loses its disk may start a new cluster
+//! while its old one still exists. [`encounter`] resolves that conflict.
 
 pub mod core;
 pub mod encounter;
 mod founders;
+mod joining;
 mod listed;
 mod name_owner;
 #[cfg(test)]
 mod simulation;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ use tonic::Status;
 use self::core::{BootstrapRequest, BootstrapState, DiscoveredNode, LocalNode, Mode, Step, View, take};
 use self::encounter::Fate;
 use self::founders::Founders;
-use crate::cluster::discovery::{Namesake, PeerState, Peers, clusters_at};
+use crate::cluster::discovery::{Namesake, PeerState, Peers, Reached};
 use crate::identity::promise::{InitialMember, Proposal};
 use crate::identity::{Identity, IdentityError, Origin, fresh_cluster_id};
 use crate::peer::{ConnectionClass, Target};
@@ -73,8 +73,8 @@ pub struct GossipView {
     pub has_joined: watch::Receiver<bool>,
     /// The most recently seen node whose name conflicts with this node's name, if any.
     pub namesake: watch::Receiver<Option<Namesake>>,
-    /// The gossip addresses to which the configured join addresses last resolved.
-    pub join_addrs: watch::Receiver<BTreeSet<SocketAddr>>,
+    /// The nodes that the configured join addresses lead to.
+    pub reached: watch::Receiver<Reached>,
 }
 
 /// A node's bootstrap progress, and any conflicts with other nodes or clusters.
@@ -148,11 +148,6 @@ impl Bootstrap {
     /// Returns the reason why this node must not serve clients, or `None` if it may serve them.
     pub fn halted(&self) -> Option<String> {
         self.inner.outlook.borrow().halted.clone()
-    }
-
-    /// Returns the gossip addresses to which this node's join addresses resolve.
-    pub(crate) fn join_addrs(&self) -> BTreeSet<SocketAddr> {
-        self.inner.gossip.as_ref().map(|gossip| gossip.join_addrs.borrow().clone()).unwrap_or_default()
     }
 
     /// Handles a bootstrap request from a peer and returns this node's resulting state.
@@ -259,7 +254,7 @@ impl Bootstrap {
         self.inner.founders.as_ref().map(|founders| founders.cluster_id(&random)).unwrap_or(random)
     }
 
-    /// Returns the other mökv nodes in gossip, except those that have left. Members of a cluster that the join addresses
+    /// Returns the other mökv nodes in gossip, except those that have left. The nodes that the join addresses
     /// lead to come first, because the status names the first cluster as the one that this node waits for.
     fn discovered(&self) -> Vec<DiscoveredNode> {
         let Inner { parts: Parts { caller, .. }, gossip, .. } = &*self.inner;
@@ -274,8 +269,8 @@ impl Bootstrap {
                 is_alive: peer.state == PeerState::Alive,
             })
         });
-        let (mut discovered, wanted) = (ours.collect::<Vec<_>>(), clusters_at(&peers, &self.join_addrs()));
-        discovered.sort_by_key(|peer| !peer.cluster_id.as_deref().is_some_and(|theirs| wanted.contains(theirs)));
+        let (mut discovered, reached) = (ours.collect::<Vec<_>>(), self.reached());
+        discovered.sort_by_key(|peer| !reached.contains(&peer.node.id));
         discovered
     }
 
@@ -335,10 +330,11 @@ impl Bootstrap {
         let answers: Vec<BootstrapState> = answers.await.into_iter().flatten().collect();
         let step = view.decide(&answers, self.fresh_cluster_id());
         if let Step::Wait(mut reason) = step {
-            if view.cluster_seen().is_some() && !has_looked && !self.join_addrs().is_empty() {
+            if view.cluster_seen().is_some_and(|peer| !self.reached().contains(&peer.node.id)) {
                 reason = format!(
-                    "{reason}. No address in --retry-join has answered yet. If it names a member of another cluster, this \
-                     node waits for that cluster instead"
+                    "{reason}. No address in --retry-join has led to that cluster, so this node joins it only in place of a \
+                     member with the same name and address, or after `mokv member add {}`",
+                    me.rpc_addr
                 );
             }
             self.tell(|outlook| outlook.waits_for = Some(reason));
@@ -441,7 +437,8 @@ impl Bootstrap {
         let asked = alive.into_values().map(|peer| self.ask(peer.node.rpc_addr, BootstrapRequest::Ask));
         let answers: Vec<BootstrapState> = join_all(asked).await.into_iter().flatten().collect();
         let fates: Vec<(Fate, &BootstrapState)> = answers.iter().map(|there| (Fate::of(&here, there), there)).collect();
-        if let Some((_, there)) = fates.iter().find(|(fate, _)| *fate == Fate::Dissolves) {
+        if let Some((_, there)) = fates.iter().find(|(fate, there)| *fate == Fate::Dissolves && self.would_join(there))
+        {
             return self.dissolve(there);
         }
         let halted = fates.iter().find_map(|(fate, there)| match fate {

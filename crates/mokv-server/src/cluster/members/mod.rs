@@ -284,7 +284,7 @@ impl Membership {
         let known = self.settled().await?;
         self.check_newcomer(&newcomer, &rpc_addr, &known)?;
         if known.get(node_id).is_none() {
-            self.adopt(&newcomer, &rpc_addr).await?;
+            self.adopt(&newcomer, &rpc_addr, true).await?;
         }
         let info = MemberInfo::new(newcomer.name.clone(), rpc_addr.clone());
         let add = |members: &Members| {
@@ -392,11 +392,18 @@ impl Membership {
     }
 
     /// Assigns this cluster's ID to a new node. Does nothing if the node already has that cluster ID.
-    pub(crate) async fn adopt(&self, newcomer: &IdentifyResponse, rpc_addr: &str) -> Result<(), RequestError> {
+    ///
+    /// Unless an operator has added it, the node refuses a cluster that it was not meant to join.
+    pub(crate) async fn adopt(
+        &self,
+        newcomer: &IdentifyResponse,
+        rpc_addr: &str,
+        by_operator: bool,
+    ) -> Result<(), RequestError> {
         let cluster_id = self.data_dir.identity().cluster_id.unwrap_or_default();
         let peer = self.peer(&Target { node_id: None, rpc_addr: rpc_addr.to_owned() });
-        let adopted = peer.adopt(AdoptRequest { cluster_id, node_id: newcomer.node_id }).await;
-        adopted.map(drop).map_err(|status| admin_error(&status))
+        let request = AdoptRequest { cluster_id, node_id: newcomer.node_id, by_operator: Some(by_operator) };
+        peer.adopt(request).await.map(drop).map_err(|status| admin_error(&status))
     }
 
     /// Asks a member directly whether it is a read replica, because gossip may lack that information. Returns `None` if

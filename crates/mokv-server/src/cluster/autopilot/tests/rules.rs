@@ -201,8 +201,7 @@ fn placeholder_is_replaced_when_its_node_starts() {
     world.silent.insert(50, world.now - MINUTE);
     assert_eq!(world.change(), None, "the placeholder stays until its node starts");
     world.up(4);
-    assert_eq!(world.change(), Some(Change::RemoveLearner(50)));
-    world.settle();
+    assert!(matches!(world.settle()[..], [Change::AddLearner(4, _), Change::RemoveLearner(50)]));
     assert_eq!((world.voters(), world.learners()), (vec![1, 2, 3], vec![4]));
 }
 
@@ -237,13 +236,12 @@ fn a_node_that_lost_its_disk_replaces_its_former_self_in_one_step() {
     world.set_state(10, PeerState::Left);
     world.settle();
 
-    // A replaced learner is removed immediately.
+    // A replaced learner is removed as soon as its successor has joined.
     world.up(4);
     world.settle();
     world.silent.insert(4, world.now - MINUTE);
     world.up_as(40, &name(4));
-    assert_eq!(world.change(), Some(Change::RemoveLearner(4)));
-    world.settle();
+    assert!(matches!(world.settle()[..], [Change::AddLearner(40, _), Change::RemoveLearner(4)]));
     assert_eq!(world.learners(), [40]);
 }
 

@@ -160,7 +160,7 @@ impl Membership {
             return self.change_member(member, MembersChange::SetInfo(node_id, info)).await;
         }
         self.check_welcome(&node)?;
-        self.adopt(&node, &url).await?;
+        self.adopt(&node, &url, true).await?;
         tracing::info!(name = node.name, url, "a new member is joining the cluster");
         let (remove, set) = (BTreeSet::from([member.node_id]), BTreeMap::from([(node_id, info)]));
         self.change_member(member, MembersChange::Replace { remove, set }).await
