@@ -74,6 +74,7 @@ pub struct GossipPublisher {
     has_joined: watch::Sender<bool>,
     namesake: watch::Sender<Option<Namesake>>,
     reached: watch::Sender<Reached>,
+    claimant: watch::Receiver<Option<SocketAddr>>,
 }
 
 /// Creates a connected `GossipPublisher` and `GossipView`.
@@ -82,8 +83,10 @@ pub fn feed() -> (GossipPublisher, GossipView) {
     let (has_joined, joined) = watch::channel(false);
     let (namesake, namesake_seen) = watch::channel(None);
     let (reached, reached_seen) = watch::channel(BTreeMap::new());
-    let view = GossipView { peers: peers_seen, has_joined: joined, namesake: namesake_seen, reached: reached_seen };
-    (GossipPublisher { peers, has_joined, namesake, reached }, view)
+    let (claimant, claimant_seen) = watch::channel(None);
+    let view =
+        GossipView { peers: peers_seen, has_joined: joined, namesake: namesake_seen, reached: reached_seen, claimant };
+    (GossipPublisher { peers, has_joined, namesake, reached, claimant: claimant_seen }, view)
 }
 
 impl GossipPublisher {
@@ -98,7 +101,7 @@ impl GossipPublisher {
 pub struct Gossip {
     agent: Agent,
     /// The background tasks that join the gossip pool and publish the pool's state.
-    tasks: [AbortHandle; 4],
+    tasks: [AbortHandle; 5],
 }
 
 impl Gossip {
@@ -130,12 +133,13 @@ impl Gossip {
         let seed = tasks.rng().random::<[u8; 32]>();
         let spawner = tasks.clone();
         let agent = Agent::spawn(config, transport, seed, move |task| drop(spawner.spawn(task)))?;
-        let GossipPublisher { peers, has_joined, namesake, reached } = feed;
+        let GossipPublisher { peers, has_joined, namesake, reached, claimant } = feed;
         let seen = Arc::new(Seen { agent: agent.clone(), peers, namesake, reached });
         let tasks = [
             tasks.spawn(publish(seen.clone())),
             tasks.spawn(introduce(agent.clone(), data_dir.clone(), options.clone())),
             tasks.spawn(join(agent.clone(), lookup, options, has_joined, seen.clone())),
+            tasks.spawn(join_claimants(agent.clone(), claimant)),
             tasks.spawn(remind_until_added(data_dir.clone(), seen)),
         ];
         Ok(Self { agent, tasks: tasks.map(|task| task.abort_handle()) })
@@ -331,6 +335,18 @@ async fn remind_until_added(data_dir: DataDir, seen: Arc<Seen>) {
         let addresses = to_remind(&seen.peers.borrow());
         // Ignore a failure, because the next round tries again.
         drop(timeout(JOIN_TIMEOUT, seen.agent.join(&addresses)).await);
+    }
+}
+
+/// Joins the gossip pool of each node that claims this node as a member of its cluster.
+async fn join_claimants(agent: Agent, mut claimant: watch::Receiver<Option<SocketAddr>>) {
+    while claimant.changed().await.is_ok() {
+        let address = *claimant.borrow_and_update();
+        let missing = address.filter(|address| !alive(&agent.members().borrow()).contains(address));
+        if let Some(address) = missing {
+            // Ignore a failure, because the claim is repeated.
+            drop(timeout(JOIN_TIMEOUT, agent.join_one(address)).await);
+        }
     }
 }
 

@@ -184,6 +184,7 @@ impl Peer for PeerService {
                 Ok(Answer::Announce(self.node.membership().answer_announcement(&request, self.node.log()).await))
             }
             Question::Claim(request) => {
+                self.node.bootstrap().note_claim(&request);
                 self.node.membership().note_claim(request);
                 Ok(Answer::Claim(ClaimResponse {}))
             }

@@ -281,6 +281,7 @@ fn start_membership(
         blocked_changes: watch::Sender::default(),
     };
     autopilot::start(&parts.tasks, &membership, parts.log.clone());
+    parts.tasks.spawn(members::claim::run(membership.clone()));
     members::etcd::start(&membership, &parts.log);
     membership
 }

@@ -239,7 +239,8 @@ impl Host {
     fn surroundings(&self) -> Option<GossipView> {
         let Gossip { peers, has_joined, namesake } = self.gossip.as_ref()?;
         let (peers, has_joined, namesake) = (peers.subscribe(), has_joined.subscribe(), namesake.subscribe());
-        Some(GossipView { peers, has_joined, namesake, reached: watch::Sender::default().subscribe() })
+        let (reached, claimant) = (watch::Sender::default().subscribe(), watch::Sender::default());
+        Some(GossipView { peers, has_joined, namesake, reached, claimant })
     }
 
     /// Returns the gossip entry for this host's node, or `None` if the node is not running.

@@ -18,7 +18,7 @@ use mokv_proto::internal::IdentifyResponse;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
-pub use self::plan::{BlockedChange, Change, LastSeen, Plan, View, foreign_clusters, plan};
+pub use self::plan::{BlockedChange, Change, LastSeen, Plan, View, plan};
 use crate::cluster::discovery::{PeerState, Peers};
 use crate::cluster::members::membership::Membership;
 use crate::cluster::members::quorum::NoQuorum;

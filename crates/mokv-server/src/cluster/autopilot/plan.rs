@@ -604,7 +604,7 @@ impl<'a> Cluster<'a> {
 }
 
 /// Returns the names of live nodes that belong to other clusters, grouped by cluster ID.
-pub fn foreign_clusters(peers: &Peers, ours: &str) -> BTreeMap<String, Vec<String>> {
+fn foreign_clusters(peers: &Peers, ours: &str) -> BTreeMap<String, Vec<String>> {
     let mut clusters = BTreeMap::<String, Vec<String>>::new();
     for peer in peers.values().filter(|peer| peer.state == PeerState::Alive) {
         let theirs = peer.tags.as_ref().and_then(|tags| tags.cluster_id.as_ref());

@@ -21,6 +21,9 @@ use crate::identity::promise::{InitialMember, Proposal};
 use crate::identity::{Identity, Origin};
 use crate::types::{NodeAddress, NodeId};
 
+/// Why a node with `bootstrap` has not formed its cluster yet.
+pub(super) const LOOKING_FOR_CLUSTER: &str = "looking for an existing cluster before forming a new one";
+
 /// Determines how a new node forms or joins a cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mode {
@@ -311,7 +314,7 @@ impl View<'_> {
         let has_answered = |peer: &DiscoveredNode| answers.iter().any(|answer| answer.node.id == peer.node.id);
         let knows_all = self.has_looked && self.empty_ones().all(has_answered);
         if !knows_all && !self.is_impatient {
-            return Step::Wait("looking for an existing cluster before forming a new one".into());
+            return Step::Wait(LOOKING_FOR_CLUSTER.into());
         }
         Step::Propose(Proposal {
             cluster_id: fresh_id,

@@ -1,4 +1,4 @@
-//! Decides which cluster an empty node joins.
+//! Decides which cluster an empty node joins, and keeps it from forming a cluster in the place of a member.
 //!
 //! Sharing a gossip pool is not enough, because a cluster keeps contacting the address of a stopped member, and another
 //! cluster's node may get that address. An empty node joins a cluster only if:
@@ -7,17 +7,48 @@
 //! - the cluster's operator adds it.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use mokv_proto::internal::AdoptRequest;
+use mokv_proto::internal::{AdoptRequest, ClaimRequest};
 use tonic::Status;
 
 use super::Bootstrap;
 use super::core::{BootstrapRequest, BootstrapState};
 use crate::types::NodeId;
 
+/// Minimum time for which a node waits for a claim before it forms a single-member cluster.
+const CLAIM_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
+/// The same time in heartbeat intervals, because a cluster claims a member only after it has missed a few.
+const CLAIM_TIMEOUT_HEARTBEATS: u32 = 5;
+
 impl Bootstrap {
+    /// Returns how long a running cluster may need to [claim](crate::cluster::members::claim) this node as its member.
+    pub(super) fn claim_timeout(&self) -> Duration {
+        CLAIM_TIMEOUT_MIN.max(CLAIM_TIMEOUT_HEARTBEATS * self.inner.parts.raft.heartbeat_interval())
+    }
+
+    /// Passes the sender of `claim` on to gossip, if its cluster has a member at this node's advertised address and this
+    /// node is not in that cluster. What follows is the same as for any cluster in gossip.
+    pub(crate) fn note_claim(&self, claim: &ClaimRequest) {
+        let is_member = self.inner.parts.data_dir.identity().cluster_id.as_ref() == Some(&claim.cluster_id);
+        if let Some(gossip) = &self.inner.gossip
+            && let Ok(sender) = claim.gossip_addr.parse()
+            && claim.rpc_addr == self.inner.me.rpc_addr
+            && !is_member
+        {
+            gossip.claimant.send_replace(Some(sender));
+        }
+    }
+
+    /// Returns the gossip address of the node that has last claimed this node, if any has.
+    pub(super) fn claimant(&self) -> Option<SocketAddr> {
+        *self.inner.gossip.as_ref()?.claimant.borrow()
+    }
+
     /// Checks that this node may join the cluster that sent `request`.
     ///
     /// # Errors

@@ -18,10 +18,6 @@ use crate::cluster::etcd_mode::EtcdMode;
 use crate::raft::Parts;
 use crate::types::url::host_of;
 
-/// How long a node waits before it forms a single-member cluster. If the node already belongs to another cluster, the
-/// delay gives that cluster time to say so.
-const CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Interval at which a single-member cluster checks whether it conflicts with another cluster and must stop serving.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -75,7 +71,7 @@ impl Bootstrap {
         let (began, mut logged) = (Instant::now(), None);
         while self.inner.parts.data_dir.identity().cluster_id.is_none() {
             match self.find_founders(founders, mode).await {
-                Ok(discovered) => drop(self.round(&discovered, began.elapsed() >= CLAIM_TIMEOUT, false).await),
+                Ok(discovered) => drop(self.round(&discovered, began.elapsed() >= self.claim_timeout(), false).await),
                 Err(reason) => drop(self.tell(|outlook| outlook.waits_for = Some(reason))),
             }
             let reason = self.inner.outlook.borrow().waits_for.clone().filter(|_| began.elapsed() >= LOG_AFTER);

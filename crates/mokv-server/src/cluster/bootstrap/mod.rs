@@ -5,7 +5,7 @@
 //! survives the loss of any node.
 //!
 //! [`joining`] decides which existing cluster an empty node joins. A node that loses its disk may start a new cluster
-//! while its old one still exists. [`encounter`] resolves that conflict.
+//! while its old one is down. [`encounter`] resolves that conflict.
 
 pub mod core;
 pub mod encounter;
@@ -17,6 +17,7 @@ mod name_owner;
 mod simulation;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +31,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use self::core::{BootstrapRequest, BootstrapState, DiscoveredNode, LocalNode, Mode, Step, View, take};
+use self::core::{
+    BootstrapRequest, BootstrapState, DiscoveredNode, LOOKING_FOR_CLUSTER, LocalNode, Mode, Step, View, take,
+};
 use self::encounter::Fate;
 use self::founders::Founders;
 use crate::cluster::discovery::{Namesake, PeerState, Peers, Reached};
@@ -75,6 +78,8 @@ pub struct GossipView {
     pub namesake: watch::Receiver<Option<Namesake>>,
     /// The nodes that the configured join addresses lead to.
     pub reached: watch::Receiver<Reached>,
+    /// Tells gossip to contact this address, from which another cluster has claimed this node as its member.
+    pub claimant: watch::Sender<Option<SocketAddr>>,
 }
 
 /// A node's bootstrap progress, and any conflicts with other nodes or clusters.
@@ -284,6 +289,12 @@ impl Bootstrap {
         let mut cluster_id = self.inner.parts.data_dir.watch_cluster_id();
         let first = Backoff::new(TICK_MIN, TICK_MAX);
         let (began, mut backoff) = (Instant::now(), first);
+        if self.inner.me.mode == Mode::Alone && cluster_id.borrow().is_none() {
+            self.tell(|outlook| outlook.waits_for = Some(LOOKING_FOR_CLUSTER.into()));
+            // Claims can arrive only once the node serves its peers, which it does when gossip starts.
+            drop(timeout(PATIENCE, gossip.has_joined.wait_for(|has_joined| *has_joined)).await);
+            sleep(self.claim_timeout()).await;
+        }
         let mut rng = self.inner.parts.tasks.rng();
         loop {
             let is_in = cluster_id.borrow_and_update().is_some();
@@ -306,7 +317,7 @@ impl Bootstrap {
             tokio::select! {
                 biased;
                 changed = cluster_id.changed() => if changed.is_err() { return },
-                changed = gossip.peers.changed(), if !is_in => if changed.is_err() { return },
+                changed = gossip.peers.changed() => if changed.is_err() { return },
                 changed = gossip.has_joined.changed(), if !is_in => if changed.is_err() { return },
                 changed = gossip.namesake.changed() => if changed.is_err() { return },
                 () = sleep(pause) => {}
@@ -337,6 +348,14 @@ impl Bootstrap {
                     me.rpc_addr
                 );
             }
+            self.tell(|outlook| outlook.waits_for = Some(reason));
+            return false;
+        }
+        if let Some(claimant) = self.claimant().filter(|_| matches!(step, Step::Propose(_))) {
+            let reason = format!(
+                "a running cluster has a member at this node's address, so this node forms no cluster of its own. To join it, \
+                 this node must reach {claimant} by gossip: check that port and the gossip key"
+            );
             self.tell(|outlook| outlook.waits_for = Some(reason));
             return false;
         }

@@ -3,6 +3,7 @@
 //! A new node joins as a learner and is promoted only after catching up, so quorum never depends on an empty node.
 //! Every step is idempotent, so an interrupted request can simply be retried.
 
+pub(crate) mod claim;
 pub(crate) mod etcd;
 mod expected;
 pub mod leave;

@@ -8,14 +8,12 @@
 //! |---|---|
 //! | `rules.rs` | decides which changes and which nodes are accepted |
 //! | `announce.rs` | lets a node join, record its client URLs, or learn that it was removed |
-//! | `claim.rs` | keeps an empty node from forming its own cluster in a member's place |
 //! | `upkeep.rs` | completes `member add` and `member update` on the leader |
 //! | `switch.rs` | moves an upgraded or restored cluster to its peer URLs |
 //! | `early_changes.rs` | saves the membership changes that happen during an upgrade |
 //! | `first_labels.rs` | decides each member's URLs and role at the end of an upgrade |
 
 mod announce;
-mod claim;
 mod early_changes;
 mod first_labels;
 mod rules;
@@ -61,7 +59,6 @@ pub(crate) fn start(membership: &Membership, log: &Log) {
     };
     tasks.spawn(follow_peer_urls(membership.clone()));
     tasks.spawn(announce::run(membership.clone(), mode.clone(), log.clone()));
-    tasks.spawn(claim::run(membership.clone(), mode.clone()));
     tasks.spawn(upkeep::run(membership.clone(), log.clone()));
     tasks.spawn(switch::run(membership.clone(), mode, log.clone()));
 }

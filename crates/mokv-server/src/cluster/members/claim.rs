@@ -1,53 +1,77 @@
-//! Sends and handles `Claim` requests. A claim tells a node that its peer URL belongs to a member of an existing
-//! cluster.
+//! Sends `Claim` requests. A claim tells a node that its address belongs to a member of an existing cluster.
 //!
-//! Claims prevent a second cluster. For example, kubeadm's first member lists only itself in `--initial-cluster`. If it
-//! lost its data directory, it would form a new cluster and serve an empty store. So a cluster keeps sending claims to
-//! its missing members. A node that gets a claim serves no cluster of its own (see `bootstrap/listed.rs`).
+//! Claims prevent a second cluster. A first member often knows no other: it has only `--bootstrap`, or lists only itself
+//! in `--initial-cluster`. If it lost its data directory, it would form a new cluster and serve an empty store. So a
+//! cluster keeps sending claims to its missing members. A node that gets a claim serves no cluster of its own (see
+//! `bootstrap/joining.rs`, and `bootstrap/listed.rs` for etcd's flags).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use mokv_proto::internal::ClaimRequest;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CHANGE_TIMEOUT, TICK};
+use crate::cluster::discovery::PeerState;
 use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::members::membership::Membership;
 use crate::peer::Target;
 use crate::raft::Member;
 
+/// Interval between the claims to one member.
+const CLAIM_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Timeout for one claim.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// A member counts as missing if it has not answered for this many heartbeat intervals.
 const MISSED_HEARTBEATS: u32 = 3;
 
 /// Periodically sends a `Claim` request to each member that is not responding.
-pub(super) async fn run(membership: Membership, mode: EtcdMode) {
+pub(crate) async fn run(membership: Membership) {
+    let Membership { raft, etcd, .. } = &membership;
+    let heard_within = MISSED_HEARTBEATS * raft.heartbeat_interval();
     loop {
-        sleep(TICK).await;
-        let members = membership.raft.membership();
-        // Normally the leader sends the claims. During an upgrade, followers send them too, because an older leader
-        // does not.
-        if !membership.raft.is_leader() && membership.has_leader(&members) && !mode.is_upgrading() {
+        sleep(CLAIM_INTERVAL).await;
+        // Normally the leader sends the claims. Followers send them while the leader is missing, and during an upgrade
+        // to peer URLs, because an older leader does not.
+        let hears_leader = raft.leader_contact().last().is_some_and(|last| last.elapsed() < heard_within);
+        if !raft.is_leader() && hears_leader && !etcd.as_ref().is_some_and(EtcdMode::is_upgrading) {
             continue;
         }
-        let heard_within = MISSED_HEARTBEATS * membership.raft.heartbeat_interval();
-        let cluster_id = membership.data_dir.identity().cluster_id.unwrap_or_default();
-        let peer_urls: BTreeSet<String> =
-            members.peer_urls().into_iter().chain(mode.options.peer_urls.clone()).collect();
+        let members = raft.membership();
+        let own_urls = etcd.iter().flat_map(|mode| mode.options.peer_urls.clone());
+        let peer_urls: BTreeSet<String> = members.peer_urls().into_iter().chain(own_urls).collect();
+        let gossip_addr = own_gossip_addr(&membership);
         for member in members.members.iter().filter(|member| !member.was_heard_within(heard_within)) {
             let request = ClaimRequest {
                 name: member.expected_name().unwrap_or(&member.info.name).to_owned(),
                 has_started: member.has_started(),
-                cluster_id: cluster_id.clone(),
+                cluster_id: membership.data_dir.identity().cluster_id.unwrap_or_default(),
                 peer_urls: peer_urls.iter().cloned().collect(),
+                rpc_addr: member.info.rpc_addr.clone(),
+                gossip_addr: gossip_addr.clone().unwrap_or_default(),
             };
-            for rpc_addr in urls_to_claim(&mode, member) {
+            let addresses = match etcd {
+                Some(mode) => urls_to_claim(mode, member),
+                None if gossip_addr.is_some() => vec![member.info.rpc_addr.clone()],
+                None => Vec::new(),
+            };
+            for rpc_addr in addresses {
                 let (peer, request) = (membership.peer(&Target { node_id: None, rpc_addr }), request.clone());
                 // Send each claim in its own task, so that an unresponsive member does not delay the claims to other
                 // members.
-                membership.tasks.spawn(timeout(CHANGE_TIMEOUT, async move { peer.claim(request).await }));
+                membership.tasks.spawn(timeout(CALL_TIMEOUT, async move { peer.claim(request).await }));
             }
         }
     }
+}
+
+/// Returns this node's gossip address, or `None` if gossip is disabled.
+fn own_gossip_addr(membership: &Membership) -> Option<String> {
+    let peers = membership.peers()?;
+    let alive = peers.values().filter(|peer| peer.state == PeerState::Alive);
+    let mut own = alive.filter(|peer| peer.tags.as_ref().is_some_and(|tags| tags.node_id == membership.node_id()));
+    own.next().map(|peer| peer.gossip_addr.to_string())
 }
 
 fn urls_to_claim(mode: &EtcdMode, member: &Member) -> Vec<String> {
@@ -62,7 +86,7 @@ fn urls_to_claim(mode: &EtcdMode, member: &Member) -> Vec<String> {
 }
 
 impl Membership {
-    /// Handles another cluster's report that this node is one of its members. A single-node cluster stops serving,
+    /// Handles a claim under etcd's flags. A single-node cluster stops serving,
     /// unless it was restored from a snapshot. Any other cluster only shows a warning.
     pub(crate) fn note_claim(&self, claim: ClaimRequest) {
         let Some(mode) = self.etcd.as_ref().filter(|mode| mode.name == claim.name) else { return };
