@@ -78,7 +78,7 @@ impl Bootstrap {
     }
 
     /// Returns whether this node would join the cluster of the member `there` without an operator.
-    pub(super) fn would_join(&self, there: &BootstrapState) -> bool {
+    fn would_join(&self, there: &BootstrapState) -> bool {
         let (me, reached) = (&self.inner.me, self.reached());
         let mut members = there.addresses.iter();
         members.any(|member| reached.contains(&member.id) || (member.name == me.name && member.rpc_addr == me.rpc_addr))

@@ -456,8 +456,7 @@ impl Bootstrap {
         let asked = alive.into_values().map(|peer| self.ask(peer.node.rpc_addr, BootstrapRequest::Ask));
         let answers: Vec<BootstrapState> = join_all(asked).await.into_iter().flatten().collect();
         let fates: Vec<(Fate, &BootstrapState)> = answers.iter().map(|there| (Fate::of(&here, there), there)).collect();
-        if let Some((_, there)) = fates.iter().find(|(fate, there)| *fate == Fate::Dissolves && self.would_join(there))
-        {
+        if let Some((_, there)) = fates.iter().find(|(fate, _)| *fate == Fate::Dissolves) {
             return self.dissolve(there);
         }
         let halted = fates.iter().find_map(|(fate, there)| match fate {

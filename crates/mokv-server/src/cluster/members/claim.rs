@@ -11,11 +11,12 @@ use std::time::Duration;
 use mokv_proto::internal::ClaimRequest;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::discovery::PeerState;
+use crate::cluster::discovery::{PeerState, Peers};
 use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::members::membership::Membership;
 use crate::peer::Target;
-use crate::raft::Member;
+use crate::raft::{Member, Members};
+use crate::types::NodeId;
 
 /// Interval between the claims to one member.
 const CLAIM_INTERVAL: Duration = Duration::from_millis(250);
@@ -38,40 +39,65 @@ pub(crate) async fn run(membership: Membership) {
         if !raft.is_leader() && hears_leader && !etcd.as_ref().is_some_and(EtcdMode::is_upgrading) {
             continue;
         }
-        let members = raft.membership();
-        let own_urls = etcd.iter().flat_map(|mode| mode.options.peer_urls.clone());
-        let peer_urls: BTreeSet<String> = members.peer_urls().into_iter().chain(own_urls).collect();
-        let gossip_addr = own_gossip_addr(&membership);
-        for member in members.members.iter().filter(|member| !member.was_heard_within(heard_within)) {
-            let request = ClaimRequest {
-                name: member.expected_name().unwrap_or(&member.info.name).to_owned(),
-                has_started: member.has_started(),
-                cluster_id: membership.data_dir.identity().cluster_id.unwrap_or_default(),
-                peer_urls: peer_urls.iter().cloned().collect(),
-                rpc_addr: member.info.rpc_addr.clone(),
-                gossip_addr: gossip_addr.clone().unwrap_or_default(),
-            };
-            let addresses = match etcd {
-                Some(mode) => urls_to_claim(mode, member),
-                None if gossip_addr.is_some() => vec![member.info.rpc_addr.clone()],
-                None => Vec::new(),
-            };
-            for rpc_addr in addresses {
-                let (peer, request) = (membership.peer(&Target { node_id: None, rpc_addr }), request.clone());
-                // Send each claim in its own task, so that an unresponsive member does not delay the claims to other
-                // members.
-                membership.tasks.spawn(timeout(CALL_TIMEOUT, async move { peer.claim(request).await }));
-            }
+        let (members, cluster_id) = (raft.membership(), membership.data_dir.identity().cluster_id.unwrap_or_default());
+        let missing = members.members.iter().filter(|member| !member.was_heard_within(heard_within));
+        let claims = match (etcd, membership.peers()) {
+            (Some(mode), _) => claims_at_urls(mode, &members, missing),
+            (None, Some(peers)) => claims_in_gossip(&peers, &members, missing, membership.node_id(), &cluster_id),
+            (None, None) => Vec::new(),
+        };
+        for claim in claims {
+            let peer = membership.peer(&Target { node_id: None, rpc_addr: claim.rpc_addr.clone() });
+            let claim = ClaimRequest { cluster_id: cluster_id.clone(), ..claim };
+            // Send each claim in its own task, so that an unresponsive member does not delay the claims to other
+            // members.
+            membership.tasks.spawn(timeout(CALL_TIMEOUT, async move { peer.claim(claim).await }));
         }
     }
 }
 
-/// Returns this node's gossip address, or `None` if gossip is disabled.
-fn own_gossip_addr(membership: &Membership) -> Option<String> {
-    let peers = membership.peers()?;
-    let alive = peers.values().filter(|peer| peer.state == PeerState::Alive);
-    let mut own = alive.filter(|peer| peer.tags.as_ref().is_some_and(|tags| tags.node_id == membership.node_id()));
-    own.next().map(|peer| peer.gossip_addr.to_string())
+/// Returns the claims of the node `me` for the `missing` members. A member that was removed for being down is claimed
+/// too, as long as gossip lists it, because replacing a disk often takes longer than `remove-failed-after`.
+fn claims_in_gossip<'a>(
+    peers: &'a Peers,
+    members: &Members,
+    missing: impl Iterator<Item = &'a Member>,
+    me: NodeId,
+    cluster_id: &str,
+) -> Vec<ClaimRequest> {
+    let with = |state: PeerState| {
+        let found = peers.values().filter(move |peer| peer.state == state);
+        found.filter_map(|peer| Some((peer.gossip_addr, peer.tags.as_ref()?)))
+    };
+    let Some((gossip_addr, _)) = with(PeerState::Alive).find(|(_, tags)| tags.node_id == me) else { return Vec::new() };
+    let dropped = with(PeerState::Failed).map(|(_, tags)| tags).filter(|tags| {
+        let is_ours = tags.cluster_id.as_deref() == Some(cluster_id);
+        is_ours && members.get(tags.node_id).is_none() && !members.removed.contains(&tags.node_id)
+    });
+    let addresses = missing.map(|member| &member.info.rpc_addr).chain(dropped.map(|tags| &tags.rpc_addr));
+    let claim = |rpc_addr: &String| ClaimRequest {
+        rpc_addr: rpc_addr.clone(),
+        gossip_addr: gossip_addr.to_string(),
+        ..ClaimRequest::default()
+    };
+    addresses.map(claim).collect()
+}
+
+/// Returns the claims for the `missing` members of a cluster under etcd's flags.
+fn claims_at_urls<'a>(
+    mode: &EtcdMode,
+    members: &Members,
+    missing: impl Iterator<Item = &'a Member>,
+) -> Vec<ClaimRequest> {
+    let peer_urls: BTreeSet<String> = members.peer_urls().into_iter().chain(mode.options.peer_urls.clone()).collect();
+    let claim = |member: &Member, rpc_addr| ClaimRequest {
+        name: member.expected_name().unwrap_or(&member.info.name).to_owned(),
+        has_started: member.has_started(),
+        peer_urls: peer_urls.iter().cloned().collect(),
+        rpc_addr,
+        ..ClaimRequest::default()
+    };
+    missing.flat_map(|member| urls_to_claim(mode, member).into_iter().map(move |url| claim(member, url))).collect()
 }
 
 fn urls_to_claim(mode: &EtcdMode, member: &Member) -> Vec<String> {
