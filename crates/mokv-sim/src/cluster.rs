@@ -101,6 +101,10 @@ struct Host {
     is_gone: bool,
     /// Whether a node that starts on this host with an empty disk bootstraps a new cluster.
     bootstrap: bool,
+    /// The hosts in the node's `retry-join`, if they are not all hosts.
+    retry_join: Option<Vec<usize>>,
+    /// Whether the node has the setting `rejoin-after-leave`.
+    rejoins_after_leave: bool,
     /// ID of the node whose data is on this host's disk. `None` until a node has started.
     node_id: Option<NodeId>,
     /// The node's etcd-style flags, if it was started with them.
@@ -216,6 +220,8 @@ impl Cluster {
             excuse: None,
             is_gone: false,
             bootstrap: number == 0,
+            retry_join: None,
+            rejoins_after_leave: false,
             node_id: None,
             clock_ms: Arc::default(),
             has_set_clock: false,
@@ -386,7 +392,9 @@ impl Cluster {
         }
         options.wall_clock = WallClock::Since(self.inner.epoch, slot.clock_ms.clone());
         options.begins_with_backup = self.begins_with().is_some();
-        let gossip = self.inner.plan.gossip_options(host, count, slot.addr.clone());
+        options.rejoins_after_leave = slot.rejoins_after_leave;
+        let joined = slot.retry_join.clone().unwrap_or_else(|| (0..count).collect());
+        let gossip = self.inner.plan.gossip_options(host, &joined, slot.addr.clone());
         let (feed, surroundings) = gossip::feed();
         let gossip = gossip.map(|options| (options, feed));
         let tasks_seed = seed::derived(self.inner.plan.seed, &format!("node {host} start {start}"));
@@ -625,6 +633,22 @@ impl Cluster {
         slot.etcd_flags = slot.etcd_flags.take().map(|_| EtcdFlags { is_existing: true, ..EtcdFlags::new(0..count) });
         drop(hosts);
         self.inner.trace.note(format_args!("host {host} gets an empty disk"));
+    }
+
+    /// Sets the hosts that the node on `host` has in `retry-join` from its next start on.
+    pub fn set_retry_join(&self, host: usize, hosts: &[usize]) {
+        self.hosts()[host].retry_join = Some(hosts.to_vec());
+    }
+
+    /// Gives the node on `host` the setting `rejoin-after-leave` from its next start on.
+    pub fn set_rejoin_after_leave(&self, host: usize) {
+        self.hosts()[host].rejoins_after_leave = true;
+    }
+
+    /// Gives a stopped host an empty disk, but leaves its settings as they are. The first host then bootstraps again.
+    pub fn wipe(&self, host: usize) {
+        self.replace_disk(host);
+        self.hosts()[host].bootstrap = host == 0;
     }
 
     /// Sets the etcd flags that the node on `host` uses at its next start.

@@ -399,13 +399,12 @@ impl Plan {
 
     /// Returns the gossip options for the node on `host`, or `None` if gossip is disabled. `hosts` is the total number
     /// of hosts.
-    pub fn gossip_options(&self, host: usize, hosts: usize, rpc_addr: String) -> Option<GossipOptions> {
-        let all = 0..hosts;
+    pub fn gossip_options(&self, host: usize, retry_join: &[usize], rpc_addr: String) -> Option<GossipOptions> {
         self.discovery.has_gossip().then(|| GossipOptions {
             name: format!("node-{host}"),
             advertise: gossip_addr(host),
             rpc_addr,
-            join_addrs: all.map(|host| gossip_addr(host).to_string()).collect(),
+            join_addrs: retry_join.iter().map(|host| gossip_addr(*host).to_string()).collect(),
             role: self.roles.get(host).cloned().unwrap_or_default(),
             keyring: None,
             takes_plain: false,

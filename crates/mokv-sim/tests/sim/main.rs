@@ -16,6 +16,7 @@ mod full_disk;
 mod gray;
 mod hand_over;
 mod incarnations;
+mod joining;
 mod leadership;
 mod lifecycle;
 mod lives;

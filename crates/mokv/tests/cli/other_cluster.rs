@@ -151,3 +151,43 @@ fn new_node_waits_for_the_cluster_that_its_join_address_names() {
     assert_eq!(new.say(&["get", "cluster"]), "named");
     [named, second, other, new].into_iter().for_each(Server::stop);
 }
+
+/// The address in `--retry-join` may differ from the one that the member advertises, as it does behind a load balancer.
+#[test]
+fn new_node_joins_through_an_address_that_no_member_advertises() {
+    let dir = tempfile::tempdir().expect("directory");
+    let port = free_ports(6);
+    let advertised = format!("127.0.0.2:{port}");
+    let more = ["--bootstrap", "--advertise-gossip-addr", &advertised];
+    let first = Server::start_named(Some("a"), port, &dir.path().join("a"), &more, &[]);
+    let more = ["--retry-join", &format!("127.0.0.1:{port}")];
+    let new = Server::start_named(Some("b"), port + 3, &dir.path().join("b"), &more, &[]);
+    wait_until("the new node is ready", || new.is_ready());
+    [new, first].into_iter().for_each(Server::stop);
+}
+
+#[test]
+fn wiped_bootstrap_node_never_serves_an_empty_store_while_its_cluster_is_up() {
+    let dir = tempfile::tempdir().expect("directory");
+    let port = free_ports(9);
+    let join = format!("127.0.0.1:{port}");
+    let start = |node: u16| {
+        let name = format!("n{node}");
+        let more: &[&str] = if node == 0 { &["--bootstrap"] } else { &["--retry-join", &join] };
+        Server::start_named(Some(&name), port + 3 * node, &dir.path().join(&name), more, &[])
+    };
+    let (first, others) = (start(0), [start(1), start(2)]);
+    wait_until("three vote", || members(&first).iter().filter(|(_, is_voter)| *is_voter).count() == 3);
+    first.say(&["set", "k", "old"]);
+    first.stop();
+    fs::remove_dir_all(dir.path().join("n0")).expect("a directory");
+
+    let wiped = start(0);
+    wait_until("the wiped node has the key", || {
+        let read = wiped.ask(&["get", "k", "--timeout", "500ms"]);
+        assert_ne!(read.code, 3, "the key is reported as missing");
+        read.out == "old"
+    });
+    wiped.stop();
+    others.into_iter().for_each(Server::stop);
+}
