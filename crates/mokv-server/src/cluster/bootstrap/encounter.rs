@@ -16,7 +16,7 @@ pub enum Fate {
     /// The cluster keeps running normally.
     Stays,
     /// The cluster has one node and was never written to, so the node abandons it. It then joins the other cluster
-    /// like any [empty node](super::joining).
+    /// like any empty node.
     Dissolves,
     /// The cluster stops serving clients but keeps its data. This happens if one of its nodes belonged to the other
     /// cluster and then lost its disk or was recovered. The string is that node's name.

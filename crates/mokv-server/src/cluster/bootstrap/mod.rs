@@ -4,7 +4,7 @@
 //! initializes Raft. Every initial member installs the same membership before accepting Raft traffic, so the membership
 //! survives the loss of any node.
 //!
-//! [`joining`] decides which existing cluster an empty node joins. A node that loses its disk may start a new cluster
+//! `joining.rs` decides which existing cluster an empty node joins. A node that loses its disk may start a new cluster
 //! while its old one is down. [`encounter`] resolves that conflict.
 
 pub mod core;

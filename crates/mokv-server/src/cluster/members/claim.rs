@@ -112,8 +112,8 @@ fn urls_to_claim(mode: &EtcdMode, member: &Member) -> Vec<String> {
 }
 
 impl Membership {
-    /// Handles a claim under etcd's flags. A single-node cluster stops serving,
-    /// unless it was restored from a snapshot. Any other cluster only shows a warning.
+    /// Handles a claim under etcd's flags. A single-node cluster stops serving, unless it was restored from a snapshot.
+    /// Any other cluster only shows a warning.
     pub(crate) fn note_claim(&self, claim: ClaimRequest) {
         let Some(mode) = self.etcd.as_ref().filter(|mode| mode.name == claim.name) else { return };
         let identity = self.data_dir.identity();
