@@ -152,15 +152,68 @@ fn opens_and_continues_format_4() {
     }
 }
 
-/// Parses an export, keeping only the key and value of each line.
+/// The fixture has a data directory, its continuous backup and a snapshot file, written by `fd0b142`. In the first two,
+/// the keys and users named `early` are in the snapshot, and those named `late` are in the log.
+#[test]
+fn opens_and_continues_format_5() {
+    let (_dir, fixture, expected) = stored("5");
+    let path = |name: &str| fixture.join(name).display().to_string();
+    let backups = path("backups");
+    for (source, data_dir) in [("saved.snap", "of-file"), ("backups", "of-backup")] {
+        let made = run(&["snapshot", "restore", &path(source), "--data-dir", &path(data_dir), "--name", "n"]);
+        assert_eq!(made.code, 0, "{}", made.err);
+    }
+    let starts: [(&str, &[&str]); 4] = [
+        ("of-file", &[]),
+        ("of-backup", &[]),
+        ("new", &["--bootstrap", "--restore-from", &backups]),
+        ("data", &["--backup-to", &backups]),
+    ];
+    for (data_dir, flags) in starts {
+        let server = Server::start_with(&fixture.join(data_dir), flags, &[]);
+        crate::cli::wait_until("the keys whose end has passed are gone", || {
+            server.is_ready() && pairs(&server.say(&["export", "-"])) == expected
+        });
+        let exported = server.say(&["export", "-"]);
+        let field = |key: String, name: &str| {
+            let line = exported.lines().find(|line| line.contains(&format!("\"{key}\""))).expect("the key");
+            serde_json::from_str::<Value>(line).expect("a line of JSON")[name].as_u64().expect("a number")
+        };
+        for (part, lease_id, first) in [("early", 7_261_125_132_592_607, 6), ("late", 5_964_781_697_018_990, 16)] {
+            let ttl_ms = field(format!("{part}/ttl"), "ttl_ms");
+            assert!(
+                (3_400_000..3_600_000).contains(&ttl_ms),
+                "{data_dir}: data without a time keeps its TTL: {ttl_ms}"
+            );
+            assert_eq!(field(format!("{part}/end"), "expires_at_ms"), 4_102_444_800_000);
+            assert_eq!(field(format!("{part}/leased"), "lease_id"), lease_id);
+            assert!(server.say(&["user", "list"]).contains(&format!("{part}-user")));
+            let versions = [1, 2, 3].map(|value| format!("{}\tput\tc/{part}\t{value}\n", first + value - 1));
+            assert_eq!(server.say(&["history", &format!("c/{part}")]), versions.concat());
+            let secret = format!("c/{part}-secret");
+            assert_eq!(server.say(&["history", &secret]), format!("{}\tput\t{secret}\treplaced\n", first + 4));
+        }
+        if data_dir == "data" {
+            assert!(server.ask(&["restore", "c/late-secret", "--revision", "19"]).err.contains("purged"));
+            server.say(&["backup", "verify"]);
+            assert!(
+                !server.say(&["backup", "status"]).contains("new folder"),
+                "an upgrade must not start a new backup folder"
+            );
+        }
+        server.stop();
+    }
+}
+
+/// Parses an export, keeping only the keys and values.
 fn pairs(export: &str) -> Vec<Value> {
     let pair = |line| {
         let mut pair: Value = serde_json::from_str(line).expect("a line of JSON");
         let fields = pair.as_object_mut().expect("an object");
         fields.retain(|name, _| ["key", "key_base64", "value", "value_base64"].contains(&name.as_str()));
-        pair
+        (!fields.is_empty()).then_some(pair)
     };
-    export.lines().map(pair).collect()
+    export.lines().filter_map(pair).collect()
 }
 
 pub(super) fn copy(from: &Path, to: &Path) {
