@@ -195,6 +195,7 @@ impl<'a> Calls<'a> {
                 Event::Return { .. }
                 | Event::Commit { .. }
                 | Event::Expiry { .. }
+                | Event::CatchUp { .. }
                 | Event::Seen { .. }
                 | Event::Unwatch { .. } => {}
             }

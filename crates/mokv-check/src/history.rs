@@ -81,6 +81,14 @@ pub enum Event {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         leases: Vec<u64>,
     },
+    /// The time of keys caught up with the wall clocks, after all nodes had been stopped. The keys that existed then may
+    /// expire that much earlier, because the wall clocks may be wrong. Leases may not.
+    CatchUp {
+        /// The time at which the catch-up was recorded: after a node applied it, and before any later expiry.
+        at: u64,
+        /// How far the time of keys advanced, in milliseconds.
+        by_ms: u64,
+    },
     /// A client is about to open a watch.
     Watch {
         /// The watch ID. Must be unique among all watches and calls in the history.

@@ -144,7 +144,7 @@ fn show(out: &mut impl Write, history: &History, calls: &[u64], revisions: &[u64
         | Event::Seen { id, .. }
         | Event::Unwatch { id, .. } => calls.contains(id),
         Event::Expiry { revision, .. } => revisions.contains(revision),
-        Event::Clocks { .. } => false,
+        Event::Clocks { .. } | Event::CatchUp { .. } => false,
         Event::Commit { revision, call, .. } => {
             revisions.contains(revision) || call.as_ref().is_some_and(|call| calls.contains(call))
         }

@@ -84,8 +84,10 @@ impl Cluster {
             (backup::target(&tasks, Arc::new(backup.clone())), EtcdFlags::new(0..self.len()).initial_cluster());
         for host in 0..self.len() {
             let NodeOptions { name, data_dir, .. } = self.plan().node_options(host, String::new());
-            let (disk, member) =
-                (Arc::new(self.disk(host)), InitialMember { name, revisions_skipped: REVISIONS_SKIPPED });
+            let (disk, member) = (
+                Arc::new(self.disk(host)),
+                InitialMember { name, revisions_skipped: REVISIONS_SKIPPED, keeps_ttls: false },
+            );
             let source = Source::Backup(&target, Moment::Newest);
             tasks.scope(restore_from(&tasks, disk.clone(), source, data_dir.clone(), &member, Some(&listed))).await?;
             let snapshots = Snapshots::open(&tasks, disk, data_dir.join("snapshots")).await?;

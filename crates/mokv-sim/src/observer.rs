@@ -483,7 +483,13 @@ impl Observer {
         let Ok(entry) = entry_from_proto(encoded) else {
             return self.trace.violate(format_args!("entry {term}.{index} can't be decoded"));
         };
+        let before = state.reference.store.cluster_time();
         let writes = state.reference.apply(&entry, hash);
+        if matches!(&entry.payload, EntryPayload::Normal(batch) if batch.decode().is_ok_and(|(time, _)| time.catches_up))
+        {
+            self.trace.count("check.catch-up");
+            self.recorder.catch_up(state.reference.store.cluster_time().as_millis() - before.as_millis());
+        }
         if let Err(wrong) = state.reference.check_versions(&writes) {
             self.trace.violate(wrong);
         }

@@ -72,6 +72,12 @@ impl Recorder {
         self.state().events.push(Event::Expiry { node: 0, at, revision, keys, leases });
     }
 
+    /// Records that the time of keys has caught up by `by_ms`.
+    pub fn catch_up(&self, by_ms: u64) {
+        let at = self.trace.now();
+        self.state().events.push(Event::CatchUp { at, by_ms });
+    }
+
     /// Records the start of a watch and returns the watch's ID.
     pub fn watch(&self, client: u64, watch: Watch) -> u64 {
         let at = self.trace.now();

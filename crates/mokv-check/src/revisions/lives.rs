@@ -5,7 +5,8 @@
 //! - A key's last write determines its lease or TTL.
 //! - A key's TTL counts from the start of the call that set it.
 //! - A lease's TTL counts from the start of each acknowledged grant or keep-alive.
-//! - Nothing may expire until its TTL has elapsed on the fastest node clock.
+//! - Nothing may expire until its TTL has elapsed on the fastest node clock. A catch-up counts towards the TTLs of
+//!   keys, but not of leases.
 //! - All keys of an expired lease must be deleted in the same revision.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,8 @@ pub(super) struct Life {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Ttl {
     call: u64,
+    /// Start time of the call.
+    from: u64,
     /// The earliest time at which the key may expire: the start of the call plus the TTL.
     until: u64,
 }
@@ -113,7 +116,7 @@ impl<'a> Lives<'a> {
 fn life_by(calls: &Calls<'_>, call: &Call<'_>, key: &str, value: &str, before: Option<Life>) -> Life {
     let ttl = |milliseconds: u64| {
         let until = call.at + calls.clocks.least(milliseconds);
-        (milliseconds > 0).then_some(Ttl { call: call.id, until })
+        (milliseconds > 0).then_some(Ttl { call: call.id, from: call.at, until })
     };
     if let Op::Increment { ttl_ms, .. } = call.op {
         return before.unwrap_or(Life { ttl: ttl(*ttl_ms), ..Life::default() });
@@ -135,8 +138,13 @@ pub(super) fn check(
 ) -> Result<(), Violation> {
     let promises = promises(calls);
     let expiries = expiries(history);
+    let catch_ups = history.events.iter().filter_map(|event| match event {
+        Event::CatchUp { at, by_ms } => Some((*at, calls.clocks.most(*by_ms))),
+        _ => None,
+    });
+    let catch_ups: Vec<(u64, u64)> = catch_ups.collect();
     for expiry in &expiries {
-        check_keys(expiry, timeline, lives)?;
+        check_keys(expiry, timeline, lives, &catch_ups)?;
         for lease in expiry.leases {
             check_lease(expiry, *lease, &promises)?;
         }
@@ -148,8 +156,13 @@ pub(super) fn check(
 }
 
 /// Checks that an expiry deleted the right keys. It must delete all keys of the expired leases. Any other key that it
-/// deletes must have reached the end of its own TTL.
-fn check_keys(expiry: &Expiry<'_>, timeline: &Timeline<'_>, lives: &Lives<'_>) -> Result<(), Violation> {
+/// deletes must have reached the end of its own TTL. `catch_ups` has the time and the length of each catch-up.
+fn check_keys(
+    expiry: &Expiry<'_>,
+    timeline: &Timeline<'_>,
+    lives: &Lives<'_>,
+    catch_ups: &[(u64, u64)],
+) -> Result<(), Violation> {
     let Expiry { at, revision, keys, leases } = *expiry;
     // Find the store's revision just before the expiry. The expiry incremented the revision only if it deleted keys.
     let before = if keys.is_empty() { revision } else { revision - 1 };
@@ -165,7 +178,9 @@ fn check_keys(expiry: &Expiry<'_>, timeline: &Timeline<'_>, lives: &Lives<'_>) -
         if is_open {
             expected.insert(key);
         }
-        if let Some(Ttl { call, until }) = ttl {
+        if let Some(Ttl { call, from, until }) = ttl {
+            let skipped = catch_ups.iter().filter(|(when, _)| (from..=at).contains(when)).map(|(_, length)| *length);
+            let until = skipped.fold(until, u64::saturating_sub);
             if until > at {
                 return Err(Violation::KeyEndsEarly { key: key.clone(), revision, call, at, until });
             }

@@ -64,6 +64,24 @@ fn fast_clock_allows_earlier_expiry() {
 }
 
 #[test]
+fn a_catch_up_shortens_only_the_ttls_of_the_keys_that_exist() {
+    let story = |at, by_ms| {
+        [
+            call(1, 1_000..1_500, set_with("x", "a", with_ttl(9)), wrote(1, 1, 1)),
+            commit(1, &[put("x", "a")]),
+            vec![Event::CatchUp { at, by_ms }],
+            expiry(3_000, 2, &["x"], &[]),
+        ]
+    };
+    assert_legal(&story(2_000, 7));
+    for (at, by_ms) in [(2_000, 6), (999, 7), (3_001, 7)] {
+        assert!(matches!(refused(&story(at, by_ms)), Violation::KeyEndsEarly { .. }), "{by_ms} ms at {at}");
+    }
+    let of_lease = [leased(), vec![Event::CatchUp { at: 2_000, by_ms: 7 }], expiry(3_000, 2, &["x"], &[7])];
+    assert!(matches!(refused(&of_lease), Violation::LeaseEndsEarly { .. }));
+}
+
+#[test]
 fn overwrite_clears_ttl_unless_keep_ttl_is_set() {
     let story = |keep_ttl| {
         let again = set_with("x", "b", Set { keep_ttl, ..Set::default() });

@@ -24,7 +24,7 @@ use super::quota::Growth;
 use crate::cluster::failover::{CutOff, until_cut_off};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::{Tasks, WallClock};
-use crate::node::leases::cluster_clock::SharedClusterClock;
+use crate::node::leases::cluster_clock::{Phase, SharedClusterClock};
 use crate::node::leases::lessor::Lessor;
 use crate::node::placed::Placed;
 use crate::raft::{ProposeError, Raft};
@@ -366,6 +366,10 @@ impl Proposing {
         forwarded: Vec<(Placed, usize)>,
         term: u64,
     ) -> Result<Vec<Outcome>, ProposeError> {
+        // A batch before the catch-up would hide the stop, and a TTL that it starts would end early.
+        if self.clock.phase() == Phase::Stopped {
+            return Err(ProposeError::NotLeader);
+        }
         // A newly elected leader may not know the cluster time yet. In that case, use a timestamp of zero, which leaves
         // the store's clock unchanged.
         let proposed = self.raft.counters().propose(groups.iter().map(Group::commands).sum());
@@ -373,7 +377,8 @@ impl Proposing {
         let cluster_time = stamp.map_or_else(ClusterTime::default, |stamp| stamp.cluster_time);
         let wall_time = self.wall_clock.now();
         let majority_ms = self.raft.majority_time(wall_time).map_or(0, millis);
-        let batch = Batch::of_groups(&groups, BatchTime { cluster_time, wall_ms: millis(wall_time), majority_ms });
+        let time = BatchTime { cluster_time, wall_ms: millis(wall_time), majority_ms, catches_up: false };
+        let batch = Batch::of_groups(&groups, time);
         let announcement = (!forwarded.is_empty()).then(|| self.raft.announcement(&batch));
         let mut committed = pin!(self.raft.propose(batch, Some(term)));
         let outcomes = tokio::select! {

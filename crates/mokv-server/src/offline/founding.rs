@@ -84,6 +84,7 @@ pub(super) struct Founding<'a> {
     /// Highest Raft term known to have been used by the old cluster.
     pub(super) term: u64,
     pub(super) revisions_skipped: u64,
+    pub(super) keeps_ttls: bool,
 }
 
 impl Founding<'_> {
@@ -118,11 +119,15 @@ impl Founding<'_> {
             store,
             term,
             revisions_skipped,
+            keeps_ttls,
         } = self;
         if !store.skip(revisions_skipped, IDS_SKIPPED) {
             return Err(OfflineError::NoNumbers(revisions_skipped));
         }
         store.note_source(source);
+        if keeps_ttls {
+            store.keep_ttls();
+        }
         let applied = store.stats().applied;
         let at = Position { term, index: applied.map_or(0, |applied| applied.index + 1) };
         let log_id = types::log_id(at.term, at.index);

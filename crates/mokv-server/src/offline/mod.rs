@@ -66,6 +66,8 @@ pub struct InitialMember {
     /// Any revision that a client remembers then lies in the past. Resuming a watch from it fails with a compaction
     /// error, and using it as the `min_revision` of a read succeeds.
     pub revisions_skipped: u64,
+    /// Whether keys keep the TTL that they had left. By default, the time since the backup counts towards it.
+    pub keeps_ttls: bool,
 }
 
 /// Summary of the single-member cluster created by a restore or recovery.

@@ -171,6 +171,7 @@ impl Survivor {
             store: &store,
             term,
             revisions_skipped: initial_member.revisions_skipped,
+            keeps_ttls: initial_member.keeps_ttls,
         };
         let founded = founding.found().await?;
         let cluster_id = Some(founded.cluster_id.clone());

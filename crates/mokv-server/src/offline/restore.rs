@@ -119,6 +119,7 @@ pub async fn restore_from(
         term: store.stats().applied.map_or(0, |last| last.term),
         revisions_skipped: highest_revision
             .map_or(skipped, |highest| revisions_to_skip(store.revision(), highest, skipped)),
+        keeps_ttls: initial_member.keeps_ttls,
     };
     let founded = Founded { notes, is_from_etcd: source_cluster_id == ETCD_CLUSTER, ..founding.found().await? };
     let begin = |identity: &mut Identity| {

@@ -2,7 +2,7 @@
 //!
 //! The leader stamps each batch with the current cluster time, and the state machine keeps the highest value it has
 //! seen. Deadlines therefore expire at the same log position on every node. Cluster time does not advance while there
-//! is no leader.
+//! is no leader, but catches up after a full stop or a restore (see `catch_up.rs`).
 
 use std::fmt;
 use std::ops::Add;

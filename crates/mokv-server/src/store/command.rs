@@ -83,6 +83,15 @@ pub struct BatchTime {
     /// The Unix time in milliseconds at which the batch was proposed, according to a majority of the voters' clocks.
     /// Absolute deadlines are compared with it.
     pub majority_ms: u64,
+    /// Whether cluster time catches up with `majority_ms`, because the cluster was stopped or restored.
+    pub catches_up: bool,
+}
+
+impl BatchTime {
+    /// Returns the time of a batch that lets cluster time catch up with the Unix time `majority_ms`.
+    pub fn catching_up(majority_ms: u64) -> Self {
+        Self { majority_ms, catches_up: true, ..Self::default() }
+    }
 }
 
 impl From<ClusterTime> for BatchTime {
@@ -110,6 +119,7 @@ impl Batch {
             log_time_ms: time.cluster_time.as_millis(),
             wall_time_ms: time.wall_ms,
             majority_time_ms: time.majority_ms,
+            catches_up: time.catches_up,
         };
         let bytes = groups.iter().map(Group::bytes).sum::<usize>() + rest.encoded_len();
         let mut encoded = BytesMut::with_capacity(bytes);
@@ -162,10 +172,8 @@ impl Batch {
     pub fn decode(&self) -> Result<(BatchTime, Vec<Command>), prost::DecodeError> {
         let batch = internal::Batch::decode(self.encoded.clone())?;
         let cluster_time = ClusterTime::from_millis(batch.log_time_ms);
-        Ok((
-            BatchTime { cluster_time, wall_ms: batch.wall_time_ms, majority_ms: batch.majority_time_ms },
-            batch.commands,
-        ))
+        let (wall_ms, majority_ms) = (batch.wall_time_ms, batch.majority_time_ms);
+        Ok((BatchTime { cluster_time, wall_ms, majority_ms, catches_up: batch.catches_up }, batch.commands))
     }
 }
 
@@ -336,9 +344,17 @@ mod tests {
         let times = [(0, 0), (300, 0), (0, 1_800_000_000_000), (300, 1_800_000_000_000)];
         for (log_time_ms, wall_time_ms) in times {
             let cluster_time = ClusterTime::from_millis(log_time_ms);
-            let message =
-                internal::Batch { commands: commands.clone(), log_time_ms, wall_time_ms, majority_time_ms: 5 };
-            let batch = Batch::of_groups(&groups, BatchTime { cluster_time, wall_ms: wall_time_ms, majority_ms: 5 });
+            let message = internal::Batch {
+                commands: commands.clone(),
+                log_time_ms,
+                wall_time_ms,
+                majority_time_ms: 5,
+                catches_up: true,
+            };
+            let batch = Batch::of_groups(
+                &groups,
+                BatchTime { cluster_time, wall_ms: wall_time_ms, majority_ms: 5, catches_up: true },
+            );
             assert_eq!(internal::Batch::decode(batch.encoded().clone()).expect("decode"), message);
             assert_eq!(batch.encoded().len(), message.encoded_len());
             assert_eq!((batch.cluster_time(), batch.wall_time_ms()), (cluster_time, wall_time_ms));

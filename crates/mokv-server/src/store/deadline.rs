@@ -11,7 +11,7 @@ pub(super) const ABSOLUTE: u64 = 1 << 62;
 /// The time at which a key expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Deadline {
-    /// The cluster time at which a TTL expires. Cluster time pauses while there is no leader.
+    /// The cluster time at which a TTL expires. Cluster time pauses during an election.
     Relative(ClusterTime),
     /// A Unix time in milliseconds. Requires the feature level [`TIMELY_EXPIRY`](super::features::TIMELY_EXPIRY).
     Absolute(u64),

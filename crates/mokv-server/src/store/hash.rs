@@ -112,6 +112,11 @@ pub(super) fn script_time(time: Option<ScriptTime>) -> u128 {
     time.map_or(0, |time| digest([15, time.unix_us, time.log_time_ms]))
 }
 
+/// Returns the part of the state hash that covers the Unix time from which cluster time would catch up.
+pub(super) fn majority_time(majority_ms: u64) -> u128 {
+    if majority_ms == 0 { 0 } else { digest([21, majority_ms]) }
+}
+
 /// Returns what `key` contributes to the state hash while it holds a revived value. A revived value is a purged value
 /// that a restore or a rollback brought back.
 pub(super) fn revived(key: &[u8]) -> u128 {

@@ -159,8 +159,22 @@ impl Leases {
 
     /// Renews all leases. This is several times faster than renewing them one by one.
     pub(super) fn renew_all(&mut self, now: ClusterTime) {
+        self.change_all(|id, terms| terms.renew(id, now));
+    }
+
+    /// Moves the deadline of every lease `millis` into the future.
+    pub(super) fn postpone_all(&mut self, millis: u64) {
+        self.change_all(|id, terms| {
+            let before = terms.hash(id);
+            terms.deadline = terms.deadline.after(millis);
+            terms.hash(id).wrapping_sub(before)
+        });
+    }
+
+    /// Applies `change` to every lease. It returns the resulting change in the store's hash.
+    fn change_all(&mut self, change: impl Fn(u64, &mut Terms) -> u128) {
         let deadlines = self.table.iter_mut().map(|(id, terms)| {
-            self.hash = self.hash.wrapping_add(terms.renew(*id, now));
+            self.hash = self.hash.wrapping_add(change(*id, terms));
             (terms.deadline, *id)
         });
         self.by_deadline = deadlines.collect();

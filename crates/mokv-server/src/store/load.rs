@@ -101,6 +101,7 @@ pub struct Loader {
     deletions: Deletions,
     compacted: u64,
     script_time: Option<internal::ScriptTime>,
+    majority_ms: u64,
     last_changes: Option<internal::LastChanges>,
     epochs: Vec<internal::Epoch>,
     timeline: Option<internal::Timeline>,
@@ -170,6 +171,7 @@ impl Loader {
             deletions: Deletions::load(head.deletions.as_ref(), head.revision),
             compacted: head.compacted_revision,
             script_time: head.script_time,
+            majority_ms: head.majority_time_ms,
             last_changes: head.last_changes,
             timeline: head.timeline,
             epochs: head.epochs,
@@ -247,6 +249,7 @@ impl Loader {
         let mut pairs = Pairs::from_records(self.pairs.finish(), self.revision, self.leases, self.deletions)
             .map_err(|lease_id| LoadError::UnknownLease { lease_id })?;
         pairs.script_time = self.script_time;
+        pairs.majority_ms = self.majority_ms;
         pairs.versions = self.versions;
         pairs.versions.finish_loading();
         pairs.load_timeline(self.timeline);
@@ -286,6 +289,12 @@ impl Loaded {
     /// Replaces the list of purged keys.
     pub(crate) fn with_purges(mut self, purges: internal::Purges) -> Self {
         self.pairs.timeline.purges = Purges::load(purges).into();
+        self
+    }
+
+    /// Sets the Unix time in milliseconds at which the data was current, or 0 if it is unknown.
+    pub(crate) fn with_time(mut self, time_ms: u64) -> Self {
+        (self.pairs.majority_ms, self.pairs.timeline.last_ms) = (time_ms, time_ms);
         self
     }
 

@@ -21,6 +21,7 @@
 
 pub mod access;
 mod attached_keys;
+mod catch_up;
 mod cluster_time;
 pub mod command;
 mod cost;
@@ -315,6 +316,7 @@ impl Store {
             state.pairs.history.advance_to(cluster_time);
             if outcomes.is_empty() {
                 state.begin_entry(at, time.wall_ms, commands);
+                state.follow_clocks(time);
             }
             state.pairs.prefetch(now.iter().filter_map(|(_, op)| match op {
                 Op::Set(set) => Some(&set.key[..]),
@@ -782,6 +784,7 @@ impl Store {
             access: state.access.export(),
             compacted: state.pairs.compacted(),
             script_time: state.pairs.script_time,
+            majority_ms: state.pairs.majority_ms,
             last_changes: state.pairs.last_changes(),
             timeline: state.pairs.export_timeline(),
             epochs: state.epochs.clone(),

@@ -75,6 +75,9 @@ pub(super) struct Pairs {
     compacted: u64,
     /// The latest time that the `TIME` command has returned to a Redis script.
     pub(super) script_time: Option<internal::ScriptTime>,
+    /// The Unix time in milliseconds, by a majority of the voters' clocks, that belongs to the store's cluster time.
+    /// It is 0 if it is unknown.
+    pub(super) majority_ms: u64,
     /// Whether the write in progress has changed any key.
     is_changed: bool,
     /// The keys that the write in progress has set or deleted while they held a revived value. A revived value is a

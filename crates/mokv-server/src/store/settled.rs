@@ -37,6 +37,7 @@ impl Settled {
             pairs.leases.hash(),
             versions,
             script_time,
+            hash::majority_time(pairs.majority_ms),
             pairs.timeline.purges.hash,
             sessions.hash(),
             starts.hash(),

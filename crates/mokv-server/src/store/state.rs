@@ -262,7 +262,7 @@ impl State {
         true
     }
 
-    fn figures(&self, applied: Option<Position>) -> Settled {
+    pub(super) fn figures(&self, applied: Option<Position>) -> Settled {
         let Self { pairs, sessions, starts, access, cluster_time, feature_level, .. } = self;
         Settled::new(applied, pairs, sessions, starts, access, *cluster_time, *feature_level)
     }

@@ -231,12 +231,13 @@ fn one_wrong_clock_neither_hastens_nor_delays_an_absolute_end() {
 }
 
 #[test]
-fn an_absolute_end_passes_during_a_stop_and_a_ttl_pauses() {
+fn absolute_ends_and_ttls_pass_during_a_stop() {
     on_three_nodes(|world| async move {
-        set_clocks(&world).await?;
+        let began = set_clocks(&world).await?;
         let end = START.as_secs() + 30;
-        let commands =
-            format!("SET named 1 EXAT {end}\nSET old 1\nEXPIREAT old {end}\nRENAME old unread\nSET session 1 EX 30");
+        let commands = format!(
+            "SET named 1 EXAT {end}\nSET old 1\nEXPIREAT old {end}\nRENAME old unread\nSET session 1 EX 30\nSET long 1 EX 100"
+        );
         insist(&world, 0, &commands).await?;
         insist(&world, 0, "EVAL \"return redis.call('pexpire', 'unread', redis.call('pttl', 'unread'))\" 0").await?;
         (0..3).for_each(|host| world.cluster.kill(host));
@@ -244,7 +245,117 @@ fn an_absolute_end_passes_during_a_stop_and_a_ttl_pauses() {
         (0..3).for_each(|host| world.cluster.start(host));
         ensure(insist(&world, 1, "SET named 2 NX").await? == "+OK", "the key is back after its end")?;
         sleep(2 * SECOND).await;
-        ensure([copies(&world, "unread"), copies(&world, "session")] == [0, 3], "the wrong keys have expired")
+        let found = ["unread", "session", "long"].map(|key| copies(&world, key));
+        ensure(found == [0, 0, 3], format_args!("the wrong keys have expired: {found:?}"))?;
+        ensure_left(&world, "long", 100 * SECOND - (began.elapsed() - SECOND)).await
+    });
+}
+
+/// Checks that `key` has about the TTL `expected` left.
+async fn ensure_left(world: &World, key: &str, expected: Duration) -> Expected {
+    let reply = insist(world, 0, &format!("PTTL {key}")).await?;
+    let is_near = reply[1..].parse().is_ok_and(|left| Duration::from_millis(left).abs_diff(expected) < 2 * SECOND);
+    ensure(is_near, format_args!("{key} has {reply} ms left instead of {expected:?}"))
+}
+
+/// Stops all nodes for a day, and starts them again.
+fn stop_for_a_day(world: &World, began: Instant) {
+    let hosts = 0..world.cluster.len();
+    hosts.clone().for_each(|host| world.cluster.kill(host));
+    hosts.clone().for_each(|host| world.cluster.set_wall_clock(host, START + began.elapsed() + DAY));
+    hosts.for_each(|host| world.cluster.start(host));
+}
+
+#[test]
+fn no_read_sees_a_key_that_expired_during_a_stop() {
+    let plan = |seed| Plan { sync_max: Duration::from_millis(50), ..Plan::quiet(seed, [3, 1][seed as usize % 2]) };
+    each_seed(SEEDS, plan, |world| async move {
+        world.recorder.keep_nothing();
+        let (world, began) = (&world, set_clocks(&world).await?);
+        // It takes several entries to delete this many keys.
+        let many = "EVAL \"for i = 1, 1000 do redis.call('set', ARGV[1] .. i, 1, 'ex', 3600) end return 1\" 0";
+        for prefix in ["probe-", "probe-a", "probe-b"] {
+            insist(world, 0, &format!("{many} {prefix}")).await?;
+        }
+        sleep(2 * SECOND).await;
+        stop_for_a_day(world, began);
+        let count = async |host: usize, consistency: api::Consistency| {
+            let (start, end, consistency) = ("probe-".into(), "probe.".into(), consistency.into());
+            let request = api::CountRequest { start, end, consistency, ..Default::default() };
+            Some(world.cluster.running(host)?.kv().count(request).await.ok()?.into_inner().count > 0)
+        };
+        let probe = async |host: usize, number: usize| loop {
+            let found = match WAYS.get(number) {
+                Some(way) => way.finds(world, host, &format!("probe-{}", 100 * (host + 1) + number)).await,
+                None => count(host, [api::Consistency::Linearizable, api::Consistency::Local][number % 2]).await,
+            };
+            match found {
+                Some(found) => return ensure(!found, format_args!("read {number} saw an expired key on host {host}")),
+                None => sleep(Duration::from_millis(1)).await,
+            }
+        };
+        // The writes among the ways would create keys in the counted range.
+        let reads = (0..WAYS.len() + 2).filter(|number| ![5, 11].contains(number));
+        let probes = (0..world.cluster.len()).flat_map(|host| reads.clone().map(move |number| (host, number)));
+        try_join_all(probes.map(|(host, number)| probe(host, number))).await.map(drop)
+    });
+}
+
+#[test]
+fn a_lease_pauses_during_a_stop_and_a_new_ttl_starts_after_it() {
+    on_three_nodes(|world| async move {
+        let began = set_clocks(&world).await?;
+        let mut kv = world.cluster.running(0).ok_or("host 0 is down")?.kv();
+        let grant = api::GrantLeaseRequest { ttl_ms: 100_000, ..Default::default() };
+        let lease_id = kv.grant_lease(grant).await.map_err(|status| status.to_string())?.into_inner().lease_id;
+        let set = api::SetRequest { key: "leased".into(), lease_id, ..Default::default() };
+        kv.set(set).await.map_err(|status| status.to_string())?;
+        sleep(50 * SECOND).await;
+        stop_for_a_day(&world, began);
+        insist(&world, 1, "SET new 1 EX 30").await?;
+        ensure_left(&world, "new", 30 * SECOND).await?;
+        all_ready(&world).await?;
+        ensure_left(&world, "leased", 50 * SECOND).await
+    });
+}
+
+#[test]
+fn no_failover_or_rolling_restart_ends_a_lock_while_the_clocks_jump() {
+    on_three_nodes(|world| async move {
+        let (began, mut rng) = (set_clocks(&world).await?, generator(&world));
+        insist(&world, 0, "SET lock 1 EX 3600").await?;
+        for days in 1..12 {
+            // The leader alone, or all nodes but one. A restarted node may win the election.
+            let (old, spared) = (leader(&world).await?, rng.random_range(0..3));
+            let failed: Vec<usize> =
+                (0..3).filter(|host| if days % 2 == 0 { *host == old } else { *host != spared }).collect();
+            failed.iter().for_each(|host| world.cluster.kill(*host));
+            (0..3).for_each(|host| world.cluster.set_wall_clock(host, START + began.elapsed() + days * DAY));
+            failed.iter().for_each(|host| world.cluster.start(*host));
+            all_ready(&world).await?;
+            ensure(
+                insist(&world, spared, "GET lock").await? == "$1",
+                format_args!("the lock has ended on day {days}"),
+            )?;
+            sleep(SECOND).await;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn one_wrong_clock_ends_no_ttl_after_a_stop() {
+    on_three_nodes(|world| async move {
+        let began = set_clocks(&world).await?;
+        insist(&world, 0, "SET lock 1 EX 3600").await?;
+        for wrong in 0..3 {
+            (0..3).for_each(|host| world.cluster.kill(host));
+            let ahead = |host| if host == wrong { DAY } else { Duration::ZERO };
+            (0..3).for_each(|host| world.cluster.set_wall_clock(host, START + began.elapsed() + ahead(host)));
+            all_ready(&world).await?;
+            ensure_left(&world, "lock", 3601 * SECOND - began.elapsed()).await?;
+        }
+        Ok(())
     });
 }
 
@@ -263,7 +374,7 @@ fn a_node_that_has_just_started_never_reads_back_a_key_whose_end_has_passed() {
 }
 
 #[test]
-fn a_restore_keeps_absolute_ends() {
+fn a_restore_keeps_absolute_ends_and_counts_ttls() {
     let backup = Mutex::new(None);
     each_seed(
         0..1,
@@ -273,6 +384,7 @@ fn a_restore_keeps_absolute_ends() {
             set_clocks(&world).await?;
             let [soon, later] = [START + DAY, START + 3 * DAY].map(|end| end.as_secs());
             insist(&world, 0, &format!("SET soon 1 EXAT {soon}\nSET later 1 EXAT {later}")).await?;
+            insist(&world, 0, "SET session 1 EX 86400\nSET long 1 EX 259200").await?;
             sleep(5 * SECOND).await;
             *backup.lock().expect("alive") = world.cluster.backup_disk();
             Ok(())
@@ -284,8 +396,11 @@ fn a_restore_keeps_absolute_ends() {
         async |world| {
             world.recorder.keep_nothing();
             world.cluster.begin_with(backup.lock().expect("alive").clone().expect("a backup"));
+            let began = Instant::now();
             (0..3).for_each(|host| world.cluster.set_wall_clock(host, START + 2 * DAY));
             world.cluster.form().await;
+            ensure(copies(&world, "session") == 0, "the restore has revived a session")?;
+            ensure_left(&world, "long", DAY + SECOND - began.elapsed()).await?;
             let ends = [insist(&world, 0, "EXPIRETIME soon").await?, insist(&world, 1, "EXPIRETIME later").await?];
             ensure(
                 ends == [":-2".into(), format!(":{}", (START + 3 * DAY).as_secs())],

@@ -84,6 +84,7 @@ impl RecoverArgs {
         let initial_member = InitialMember {
             name: self.name.unwrap_or_else(|| survey.name.clone()),
             revisions_skipped: self.bump_revision,
+            keeps_ttls: false,
         };
         let next = match survivor.etcd_members(&initial_member.name) {
             Some(members) => etcd_way::after_recovery(&members, &self.data_dir, &initial_member.name),

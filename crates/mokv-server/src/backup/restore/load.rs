@@ -24,9 +24,9 @@ use crate::raft::snapshot::codec::{Block, Decoder};
 use crate::raft::snapshot::push_block;
 use crate::raft::state_machine::apply_entry;
 use crate::raft::types::Entry;
-use crate::store::command::{Batch, Command, expire_named};
+use crate::store::command::{Batch, BatchTime, Command, expire_named};
 use crate::store::features::TIMELY_EXPIRY;
-use crate::store::{ClusterTime, Loader, Position, StateHash, Store, named_keys};
+use crate::store::{Loader, Position, StateHash, Store, named_keys};
 
 /// Maximum number and total size of the log objects that are downloaded together as a group. An object of unknown size
 /// forms its own group.
@@ -523,9 +523,13 @@ impl<'a> Restoring<'a> {
 
 /// Applies `command` to a store that was loaded from a backup and is not in service.
 pub(in crate::backup) fn apply_to_copy(copy: &Store, command: Command) {
+    apply_to_copy_at(copy, BatchTime::default(), &[Command { access_version: copy.access().version(), ..command }]);
+}
+
+/// Applies a batch to a store that is not in service.
+pub(in crate::backup) fn apply_to_copy_at(copy: &Store, time: BatchTime, commands: &[Command]) {
     let at = copy.stats().applied.map(|applied| Position { index: applied.index + 1, ..applied });
-    let command = Command { access_version: copy.access().version(), ..command };
-    drop(at.map(|at| copy.apply(at, ClusterTime::default(), &[command]).expect("a command of this release")));
+    drop(at.map(|at| copy.apply(at, time, commands).expect("commands of this release")));
 }
 
 /// Splits `chain` into groups that are small enough to download at once.

@@ -16,11 +16,12 @@ use mokv_proto::internal::{
     self, DeleteRange, Install, InstallBegin, InstallEnd, InstallItems, ReportRequest, SetAccess, SnapshotHead,
 };
 use prost::Message;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backup::restore::choice::{Choice, ChoiceError, choose, rehearse};
 use crate::backup::restore::lineage::hand_on;
-use crate::backup::restore::load::{Restored, Restoring, Room, apply_to_copy};
+use crate::backup::restore::load::{Restored, Restoring, Room, apply_to_copy, apply_to_copy_at};
 use crate::backup::restore::purges::apply_listed;
 use crate::backup::target::Target;
 use crate::backup::{BackupError, Moment, revisions_to_skip};
@@ -28,11 +29,11 @@ use crate::node::Node;
 use crate::peer;
 use crate::raft::Leader;
 use crate::store::access::{Principal, Rules, RulesError};
-use crate::store::command::{self, Group, Op, OutcomeResult};
+use crate::store::command::{self, BatchTime, Group, Op, OutcomeResult};
 use crate::store::features::{
     DISTINCT_VERSIONS, INSTALL, KEPT_VERSIONS, MANY_LEASES, REVIVED_VALUES, SHARED_VALUES, TIMELY_EXPIRY,
 };
-use crate::store::{ChunkLimit, Deadline, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, REVISIONS_SKIPPED, Store};
+use crate::store::{ChunkLimit, Deadline, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, Now, REVISIONS_SKIPPED, Store};
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 
@@ -172,9 +173,10 @@ async fn revive(
     let Restored { store, cluster_id, .. } = Restoring::open(target, &folder, room).await?.load(Moment::Newest).await?;
     apply_listed(target, &folder, &store).await.map_err(BackupError::from)?;
     let revision = store.revision();
+    let now_ms = node.majority_time().map(millis).ok_or(ReviveError::Interrupted("too few voters have answered"))?;
     let skipped = revisions_to_skip(revision, highest, REVISIONS_SKIPPED);
     let installed = match store.skip(skipped, IDS_SKIPPED) {
-        true => Installing { node, term }.install(&store, &cluster_id).await,
+        true => Installing { node, term, began: Instant::now() }.install(&store, &cluster_id, now_ms).await,
         false => Err(ReviveError::Interrupted("the backup's revision is too high to continue from")),
     };
     room.free(store).await;
@@ -197,11 +199,19 @@ async fn advance(node: &Node, to: Restore) -> Result<(), RequestError> {
 struct Installing<'a> {
     node: &'a Node,
     term: u64,
+    began: Instant,
 }
 
 impl Installing<'_> {
     /// Replicates the state of `copy`, which was loaded from the backup of the cluster `source`. Empties `copy`.
-    async fn install(&self, copy: &Store, source: &str) -> Result<(), ReviveError> {
+    /// Leaves out the keys that have expired at the Unix time `now_ms`.
+    async fn install(&self, copy: &Store, source: &str, now_ms: u64) -> Result<(), ReviveError> {
+        apply_to_copy_at(copy, BatchTime::catching_up(now_ms), &[]);
+        while copy.has_expired(Now { cluster_time: copy.cluster_time(), unix_ms: now_ms }) {
+            let time = BatchTime { majority_ms: now_ms, ..BatchTime::default() };
+            apply_to_copy_at(copy, time, &[command::expire_keys()]);
+            yield_now().await;
+        }
         let (mut rules, stats) = (copy.access().rules().clone(), copy.stats());
         if rules.mode() == Mode::On {
             self.node.check_all_require_tls(Instant::now() + REQUEST_MAX).await?;
@@ -282,10 +292,11 @@ impl Installing<'_> {
         // Clear the rules in `copy` to save memory, because a rule can make the store keep old versions of keys.
         // Without rules, the store frees those versions, and the deletes below create no new ones.
         apply_to_copy(copy, command::set_access(copy.access().version(), internal::Access::default()));
-        let now = copy.cluster_time();
+        let caught_up = copy.cluster_time();
+        let now = || caught_up + self.began.elapsed();
         let with_time_left = |pair: internal::Pair| match Deadline::from_wire(pair.deadline_ms) {
             Some(Deadline::Relative(end)) => {
-                internal::Pair { deadline_ms: millis(end.saturating_duration_since(now)).max(1), ..pair }
+                internal::Pair { deadline_ms: millis(end.saturating_duration_since(now())).max(1), ..pair }
             }
             Some(Deadline::Absolute(_)) | None => pair,
         };

@@ -3,6 +3,7 @@
 //! The deletion goes through the log. Hiding the key would not be enough: a later leader might not consider it expired,
 //! and the key would come back. Writes need no such step, because the store deletes their expired keys itself.
 
+use std::slice;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,12 +12,14 @@ use tokio::time::{sleep, timeout_at};
 
 use super::{Fresh, Gate};
 use crate::environment::mutants::mutant;
+use crate::node::leases::cluster_clock::Phase;
 use crate::node::{Consistency, Freshness};
 use crate::store::access::Principal;
 use crate::store::command::{self, OutcomeResult};
 use crate::store::features::TIMELY_EXPIRY;
 use crate::store::{EXPIRED_MAX, KeyRange, named_in_txn};
 use crate::types::error::RequestError;
+use crate::types::units::millis;
 
 /// Delay before a failed deletion is retried. A node that is shutting down fails each attempt immediately.
 const RETRY: Duration = Duration::from_millis(5);
@@ -49,6 +52,34 @@ impl Named<'_> {
 }
 
 impl Gate {
+    /// Returns whether a read of `named` could see a key that expired while this node was stopped. The first deletions
+    /// after a start can be many, and a local read can precede even the catch-up of cluster time.
+    pub(super) fn precedes_catch_up(&self, named: Named<'_>) -> bool {
+        let (node, store) = (&self.node, self.node.store());
+        // Full disks prevent the deletions, and must not stop all reads.
+        if node.cluster_clock().phase() == Phase::CaughtUp || node.inner.shortage.borrow().of_disk {
+            return false;
+        }
+        let now = store.time_at(millis(node.options().wall_clock.now().max(node.majority_time().unwrap_or_default())));
+        match named {
+            Named::Key(key) => {
+                store.get(key).record.and_then(|record| record.deadline).is_some_and(|end| end.has_passed(now))
+            }
+            Named::Range(range) => store.has_expired(now) && store.count_keys(slice::from_ref(range)).expiring > 0,
+            Named::Nothing | Named::Txn(_) => store.has_expired(now),
+        }
+    }
+
+    /// Waits until the keys that expired while this node was stopped are deleted.
+    pub(super) async fn await_catch_up(&self) -> Result<(), RequestError> {
+        // Fail early, and with the usual reason, if there is no leader.
+        self.node.read_barrier(Freshness::LINEARIZABLE, self.deadline).await?;
+        timeout_at(self.deadline, self.node.cluster_clock().caught_up()).await.map_err(|_| {
+            let reason = "the keys that expired while the node was stopped are still being deleted: try again".into();
+            RequestError::Unavailable { reason }
+        })
+    }
+
     /// Returns the keys in `named` that may have expired and that the client may read. Returns no keys for a read with
     /// `Local` consistency.
     pub(crate) fn overdue(&self, fresh: Fresh, named: Named<'_>) -> Vec<Bytes> {

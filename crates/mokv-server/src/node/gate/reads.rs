@@ -57,6 +57,9 @@ impl Gate {
 
     /// Deletes the expired keys in `named` through the log, and waits until this node has applied the deletion.
     pub(crate) async fn without_expired(&self, fresh: Fresh, named: Named<'_>) -> Result<Fresh, RequestError> {
+        if self.precedes_catch_up(named) {
+            Box::pin(self.await_catch_up()).await?;
+        }
         let overdue = self.overdue(fresh, named);
         if !overdue.is_empty() {
             // Boxed, to keep the future of every read small.

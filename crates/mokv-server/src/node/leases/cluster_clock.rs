@@ -1,8 +1,8 @@
 //! Cluster time: the clock by which keys and leases expire. The leader advances it, and followers estimate it.
 //!
-//! A new leader resumes from the last timestamp in the log and adds the time elapsed on its monotonic clock. The wall
-//! clock is never used, and cluster time pauses while there is no leader. It therefore never runs faster than real
-//! time, and a leader change cannot make a TTL expire early.
+//! A new leader resumes from the last timestamp in the log and adds the time elapsed on its monotonic clock. Cluster
+//! time pauses while there is no leader, so a leader change cannot make a TTL expire early. Wall clocks count only after
+//! a full stop or a restore, before the clock starts (see `catch_up.rs`).
 //!
 //! A timestamp is only valid in the term in which it was taken ([`Stamp::term`]), because an old leader's clock keeps
 //! running during an election. [`Raft::propose`](crate::raft::Raft::propose) enforces this rule.
@@ -83,6 +83,18 @@ impl ClusterClock {
     }
 }
 
+/// How far a node's clock has got since the node started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::node) enum Phase {
+    /// Cluster time may have to catch up, so the node gives out no timestamps.
+    #[default]
+    Stopped,
+    /// Cluster time runs, but the store may still have keys that expired during the stop.
+    Running,
+    /// The keys that expired before the start are deleted.
+    CaughtUp,
+}
+
 /// A shared handle to a node's cluster clock. Cheap to clone.
 #[derive(Clone)]
 pub struct SharedClusterClock {
@@ -91,6 +103,7 @@ pub struct SharedClusterClock {
 
 struct Inner {
     clock: Mutex<ClusterClock>,
+    phase: watch::Sender<Phase>,
     leadership: watch::Receiver<Leadership>,
     progress: watch::Receiver<Progress>,
     store: Store,
@@ -100,15 +113,33 @@ impl SharedClusterClock {
     /// Creates a clock that follows the node's leadership state and store.
     pub fn new(leadership: watch::Receiver<Leadership>, store: Store) -> Self {
         let progress = store.progress();
-        Self { inner: Arc::new(Inner { clock: Mutex::default(), leadership, progress, store }) }
+        let phase = watch::Sender::default();
+        Self { inner: Arc::new(Inner { clock: Mutex::default(), phase, leadership, progress, store }) }
+    }
+
+    pub(in crate::node) fn phase(&self) -> Phase {
+        *self.inner.phase.borrow()
+    }
+
+    pub(super) fn enter(&self, phase: Phase) {
+        self.inner.phase.send_replace(phase);
+    }
+
+    /// Waits for [`Phase::CaughtUp`].
+    pub(in crate::node) async fn caught_up(&self) {
+        drop(self.inner.phase.subscribe().wait_for(|phase| *phase == Phase::CaughtUp).await);
     }
 
     fn clock(&self) -> MutexGuard<'_, ClusterClock> {
         self.inner.clock.locked()
     }
 
-    /// Returns the current cluster time if this node is the leader and has applied an entry from its own term.
+    /// Returns the current cluster time if the clock has started, and this node is the leader and has applied an entry
+    /// from its own term.
     pub fn stamp(&self) -> Option<Stamp> {
+        if self.phase() == Phase::Stopped {
+            return None;
+        }
         let leads = Some(self.inner.leadership.borrow()).filter(|now| now.is_leader()).map(|now| now.term);
         let applied_term = self.inner.progress.borrow().applied.map_or(0, |at| at.term);
         // Read `applied_term` first and the store's time second. In the opposite order, a new leader could start its

@@ -19,6 +19,7 @@ use crate::node::forward::ForwardFailure;
 use crate::node::leases::lessor::{Due, PendingRevocation};
 use crate::store::access::Principal;
 use crate::store::command::{self, Command, Op};
+use crate::store::features::REAL_TIME_TTLS;
 use crate::store::{Deadline, Now, Progress, named_keys};
 use crate::types::units::millis;
 
@@ -78,6 +79,7 @@ impl Node {
 /// Spawns the task that expires keys and leases.
 pub(crate) fn start(node: &Node) {
     let expiry = Expiry { node: node.clone(), progress: node.store().progress() };
+    node.tasks().spawn(super::catch_up::run(node.clone()));
     node.tasks().spawn(expiry.run());
     node.tasks().spawn(watch_for_stalls(node.clone()));
 }
@@ -151,7 +153,11 @@ impl Expiry {
         // Propose `expire_keys` on every tick, even if no key has expired, to record the current time in the log. This
         // command is used because older releases also support it.
         let reasons = [relative, absolute, tick.filter(|_| !mutant!(TimeUntold))];
-        let keys = reasons.iter().flatten().any(|deadline| deadline.has_passed(now));
+        // After an upgrade, record the Unix time at once, so that a stop within the next tick counts too.
+        let store = self.node.store();
+        let lacks_time = store.feature_level() >= REAL_TIME_TTLS && store.logged_time().unix_ms == 0 && unix_ms > 0;
+        let keys =
+            (lacks_time && relative.is_some()) || reasons.iter().flatten().any(|deadline| deadline.has_passed(now));
         if due.doomed.is_none() && !keys {
             let next = [relative, absolute, tick, due.next.map(Deadline::from)];
             let wait = next.iter().flatten().map(|deadline| deadline.remaining(now)).min()?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mokv_proto::internal::{Clocks, LeaderTime, ScriptTime};
 
 use crate::node::Node;
+use crate::node::leases::cluster_clock::Phase;
 use crate::store::{ClusterTime, Deadline, Now};
 use crate::types::units::{micros, millis};
 
@@ -81,13 +82,17 @@ impl Node {
 
     /// Returns the median of the voters' wall clocks as a Unix time, or `None` if too few clocks are known. A majority
     /// of the clocks show this time or later.
-    pub(in crate::node) fn majority_time(&self) -> Option<Duration> {
+    pub(crate) fn majority_time(&self) -> Option<Duration> {
         self.raft().majority_time(self.options().wall_clock.now())
     }
 
     /// Returns this node's clock readings, to be sent in a ping response.
     pub(in crate::node) fn clocks(&self) -> Clocks {
-        Clocks { wall_us: micros(self.options().wall_clock.now()), leader: self.time_as_leader() }
+        Clocks {
+            wall_us: micros(self.options().wall_clock.now()),
+            leader: self.time_as_leader(),
+            has_seen_time_run: self.cluster_clock().phase() > Phase::Stopped,
+        }
     }
 
     fn time_as_leader(&self) -> Option<LeaderTime> {

@@ -1,11 +1,13 @@
 //! Leases and key expiry.
 //!
 //! - [`cluster_clock`] provides the time by which keys and leases expire.
+//! - `catch_up` starts that clock, and first lets it catch up after a full stop or a restore.
 //! - `leader_time` lets every node estimate that time, and the time of day.
 //! - [`lessor`] tracks lease deadlines on the leader.
 //! - [`expiry`] removes expired keys and leases.
 //! - `pace` lets renewals share a log entry.
 
+mod catch_up;
 pub mod cluster_clock;
 pub mod expiry;
 pub(crate) mod leader_time;

@@ -114,6 +114,10 @@ impl EtcdExport {
         if self.has_ends {
             buckets.insert(ends::BUCKET, ends::write(self.keyed_pairs()));
         }
+        let logged = self.checkpoint.logged_time();
+        if logged.unix_ms > 0 {
+            buckets.insert(ends::TTLS_BUCKET, ends::write_ttls(self.keyed_pairs(), logged));
+        }
         if let Some(id) = &self.cluster_id {
             let source = [("cluster_id", id.clone()), ("revision", self.revision().to_string())];
             buckets.insert(SOURCE_BUCKET, listed(source.map(|(name, value)| (name.into(), value.into())).into()));

@@ -87,7 +87,7 @@ pub(super) fn write<'a>(checkpoint: &'a Checkpoint, ttls: &'a TtlLeases) -> Entr
 /// Adds a warning to `notes` for each way in which the exported leases and TTLs will behave differently in etcd.
 pub(super) fn note_losses(checkpoint: &Checkpoint, ttls: &TtlLeases, notes: &mut Vec<String>) {
     if !ttls.seconds.is_empty() {
-        notes.push("keys with a TTL of their own get a lease instead, which starts at the restore".into());
+        notes.push("in etcd, keys with a TTL of their own get a lease instead, which starts at the restore".into());
     }
     if checkpoint.leases().any(|lease| !lease.owner.is_empty()) {
         notes.push("etcd ignores the owners of leases, and checks only the permissions on their keys".into());

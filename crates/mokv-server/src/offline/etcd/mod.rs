@@ -64,7 +64,7 @@ pub(super) fn convert(file: &[u8]) -> Result<Converted, String> {
         return Err(damaged("its checksum is wrong"));
     }
     let mut notes = Vec::new();
-    let Contents { revision, pairs, leases, rules, members } =
+    let Contents { revision, time_ms, pairs, leases, rules, members } =
         Contents::read(database, &mut notes).ok_or_else(|| damaged("its pages cannot be read"))?;
     let encoded = rules.encode().map_err(|error| format!("cannot be restored, because {error}"))?;
     let access =
@@ -74,7 +74,7 @@ pub(super) fn convert(file: &[u8]) -> Result<Converted, String> {
     let purges = internal::Purges::decode(purges).map_err(|_| damaged("its list of purged keys is invalid"))?;
     Ok(Converted {
         source: String::from_utf8_lossy(source).into_owned(),
-        state: state.ok_or_else(|| damaged("its leases are invalid"))?.with_purges(purges),
+        state: state.ok_or_else(|| damaged("its leases are invalid"))?.with_purges(purges).with_time(time_ms),
         members,
         notes,
     })
@@ -100,6 +100,8 @@ pub fn fuzz_etcd_snapshot(database: &[u8]) {
 
 struct Contents {
     revision: u64,
+    /// The Unix time from which the TTLs of `pairs` count, or 0 if it is unknown.
+    time_ms: u64,
     pairs: BTreeMap<Bytes, internal::Pair>,
     leases: Vec<internal::Lease>,
     rules: Rules,
@@ -111,7 +113,7 @@ impl Contents {
         let bolt = Bolt::open(database)?;
         let revision_of = |key: &[u8]| key.first_chunk().copied().map(u64::from_be_bytes);
         let (mut revision, mut pairs) = (1, BTreeMap::new());
-        let ends = ends::read(&bolt)?;
+        let (ends, time_ms) = ends::read(&bolt)?;
         let mut replaced_leases = BTreeSet::new();
         for (change, value) in bolt.bucket("key")? {
             revision = revision.max(revision_of(change)?);
@@ -143,7 +145,14 @@ impl Contents {
         if orphans > 0 {
             notes.push(format!("{orphans} keys name a lease that does not exist. As in etcd, they never expire"));
         }
-        Some(Self { revision, pairs, leases, rules: access::read(&bolt, notes)?, members: members::read(&bolt)? })
+        Some(Self {
+            revision,
+            time_ms,
+            pairs,
+            leases,
+            rules: access::read(&bolt, notes)?,
+            members: members::read(&bolt)?,
+        })
     }
 }
 

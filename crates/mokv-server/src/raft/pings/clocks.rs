@@ -60,6 +60,12 @@ pub(super) fn leader_time(samples: impl Iterator<Item = Sample>, now: Instant) -
     })
 }
 
+/// Returns whether any voter has reported that it has seen cluster time run. An older release shows that only as the
+/// leader.
+pub(super) fn has_seen_time_run(mut samples: impl Iterator<Item = Sample>) -> bool {
+    samples.any(|sample| sample.clocks.has_seen_time_run || sample.clocks.leader.is_some())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -68,7 +74,11 @@ mod tests {
 
     /// Returns a sample whose ping took one second, and whose answer arrived `age` before `now`.
     fn sample(wall: Duration, leader: Option<LeaderTime>, age: Duration, now: Instant) -> Sample {
-        Sample { clocks: Clocks { wall_us: micros(wall), leader }, sent: now - age - SECOND, received: now - age }
+        Sample {
+            clocks: Clocks { wall_us: micros(wall), leader, has_seen_time_run: true },
+            sent: now - age - SECOND,
+            received: now - age,
+        }
     }
 
     #[test]

@@ -130,6 +130,11 @@ impl Links {
         clocks::leader_time(self.lock().links.values().filter_map(|link| link.clocks), Instant::now())
     }
 
+    /// Returns whether another voter has seen cluster time run. This node has then not been through a full stop.
+    pub(crate) fn has_seen_time_run(&self) -> bool {
+        clocks::has_seen_time_run(self.lock().links.values().filter_map(|link| link.clocks))
+    }
+
     /// Triggers a test of whether large packets reach `voter` and come back. Call this when entries or forwarded
     /// requests on that link are overdue.
     pub fn test_large_packets(&self, voter: NodeId) {

@@ -10,6 +10,7 @@ use prost::Message;
 use crate::environment::lock::Locked;
 use crate::store::access::{Access, AccessState};
 use crate::store::cluster_time::ClusterTime;
+use crate::store::deadline::Now;
 use crate::store::hash::StateHash;
 use crate::store::record::Record;
 use crate::store::scan::{Chunk, ChunkLimit, Found, KeyRange, Order};
@@ -129,6 +130,7 @@ pub struct Checkpoint {
     pub(in crate::store) deletions: internal::Deletions,
     pub(in crate::store) access: Option<internal::Access>,
     pub(in crate::store) compacted: u64,
+    pub(in crate::store) majority_ms: u64,
     pub(in crate::store) script_time: Option<internal::ScriptTime>,
     pub(in crate::store) last_changes: Option<internal::LastChanges>,
     pub(in crate::store) timeline: internal::Timeline,
@@ -152,6 +154,11 @@ impl Checkpoint {
     /// Returns the store's revision at the time of the checkpoint.
     pub fn revision(&self) -> u64 {
         self.pin.revision()
+    }
+
+    /// Returns the time of the checkpoint's latest batch. See [`Store::logged_time`](crate::store::Store::logged_time).
+    pub(crate) fn logged_time(&self) -> Now {
+        Now { cluster_time: self.cluster_time, unix_ms: self.majority_ms }
     }
 
     /// Returns the number of keys in the checkpoint.
@@ -196,6 +203,7 @@ impl Checkpoint {
             last_changes: self.last_changes.clone(),
             versions: self.versions,
             script_time: self.script_time,
+            majority_time_ms: self.majority_ms,
             epochs: self.epochs.clone(),
             timeline: Some(self.timeline.clone()),
         }

@@ -78,6 +78,12 @@ pub(crate) struct RestoreArgs {
     /// revision in the location. Use 0 if you only want to inspect old data
     #[arg(long, value_name = "COUNT", default_value_t = REVISIONS_SKIPPED)]
     bump_revision: u64,
+
+    /// Give keys the TTL that they had left in the backup. By default, the time since then counts, so expired keys stay
+    /// away. Absolute ends pass either way
+    #[arg(long)]
+    keep_ttls: bool,
+
     #[command(flatten)]
     etcd: EtcdWayArgs,
 
@@ -159,6 +165,7 @@ impl RestoreArgs {
             self.revision.map(|revision| format!("--revision {revision}")),
             self.secrets.as_ref().map(|dir| format!("--secrets {}", dir.display())),
             (self.bump_revision != REVISIONS_SKIPPED).then(|| format!("--bump-revision {}", self.bump_revision)),
+            self.keep_ttls.then(|| "--keep-ttls".into()),
         ];
         words.into_iter().flatten().collect::<Vec<_>>().join(" ")
     }
@@ -167,7 +174,7 @@ impl RestoreArgs {
         let tasks = Tasks::from_os().map_err(Failure::error)?;
         let name = self.name.clone().unwrap_or_else(|| self.etcd.default_name());
         let cluster = self.etcd.initial_cluster(&name)?;
-        let initial_member = InitialMember { name, revisions_skipped: self.bump_revision };
+        let initial_member = InitialMember { name, revisions_skipped: self.bump_revision, keeps_ttls: self.keep_ttls };
         // Remember the directory's owner. When running as root, the restored files are chowned to this owner so that
         // the server can access them.
         let owner = fs::metadata(&self.data_dir).ok().map(|dir| (dir.uid(), dir.gid()));
