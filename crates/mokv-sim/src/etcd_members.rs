@@ -1,6 +1,7 @@
 //! Test helpers that start simulated nodes with etcd's flags, and call etcd's membership API.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mokv_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use mokv_proto::etcd::etcdserverpb::{
@@ -13,7 +14,7 @@ use mokv_server::cluster::etcd_mode::EtcdOptions;
 use mokv_server::environment::disk::sim::SimDisk;
 use mokv_server::environment::runtime::{DiskTasks, Tasks};
 use mokv_server::node::NodeOptions;
-use mokv_server::offline::{InitialCluster, InitialMember, OfflineError, REVISIONS_SKIPPED, Source, restore_from};
+use mokv_server::offline::{Bump, InitialCluster, InitialMember, OfflineError, Source, restore_from};
 use mokv_server::raft::snapshot::Snapshots;
 use mokv_server::raft::types::NodeId;
 use tonic::Status;
@@ -84,10 +85,9 @@ impl Cluster {
             (backup::target(&tasks, Arc::new(backup.clone())), EtcdFlags::new(0..self.len()).initial_cluster());
         for host in 0..self.len() {
             let NodeOptions { name, data_dir, .. } = self.plan().node_options(host, String::new());
-            let (disk, member) = (
-                Arc::new(self.disk(host)),
-                InitialMember { name, revisions_skipped: REVISIONS_SKIPPED, keeps_ttls: false },
-            );
+            // Each member restores at another moment.
+            let bump = Bump::ByAge { now: Duration::from_secs(1_800_000_000 + 60 * host as u64) };
+            let (disk, member) = (Arc::new(self.disk(host)), InitialMember { name, bump, keeps_ttls: false });
             let source = Source::Backup(&target, Moment::Newest);
             tasks.scope(restore_from(&tasks, disk.clone(), source, data_dir.clone(), &member, Some(&listed))).await?;
             let snapshots = Snapshots::open(&tasks, disk, data_dir.join("snapshots")).await?;

@@ -609,8 +609,9 @@ impl Reference {
                 let leases: BTreeSet<u64> = self.store.leases().iter().map(|lease| lease.id).collect();
                 let outcomes = self.store.apply(at, time, &commands);
                 let outcomes = outcomes.expect("committed commands should apply");
-                // Installing a backup resets the history, and no client writes meanwhile.
-                let installs = commands.iter().any(|command| matches!(command.op, Some(Op::Install(_))));
+                // Installing a backup or raising its revision resets the history, and no client writes meanwhile.
+                let installs =
+                    time.catches_up || commands.iter().any(|command| matches!(command.op, Some(Op::Install(_))));
                 let mut changes = if installs { BTreeMap::new() } else { self.changes_after(before) };
                 let mut last = before;
                 let now = Now { cluster_time: self.store.cluster_time(), unix_ms: time.majority_ms };

@@ -8,15 +8,19 @@ use mokv_proto::internal::EtcdLabel;
 use openraft::storage::RaftLogStorage;
 use prost::Message;
 
-use super::{Founded, IDS_SKIPPED, OfflineError};
+use super::{Bump, Founded, IDS_SKIPPED, InitialMember, OfflineError};
+use crate::backup::load::apply_to_copy;
+use crate::backup::revisions_to_skip;
 use crate::environment::disk::Disk;
 use crate::environment::runtime::Tasks;
 use crate::raft::log::{Log, LogOptions};
 use crate::raft::snapshot::{SnapshotError, Snapshots};
 use crate::raft::state_machine::decode_membership;
 use crate::raft::types::{self, MemberInfo, Membership, NodeId, StoredMembership, Vote};
-use crate::store::{Position, Store};
+use crate::store::features::REAL_TIME_TTLS;
+use crate::store::{Position, Store, command};
 use crate::types::initial_cluster::InitialCluster;
+use crate::types::units::millis;
 
 /// The initial members of a restored or recovered cluster.
 pub(super) enum FirstMembers<'a> {
@@ -83,8 +87,9 @@ pub(super) struct Founding<'a> {
     pub(super) store: &'a Store,
     /// Highest Raft term known to have been used by the old cluster.
     pub(super) term: u64,
-    pub(super) revisions_skipped: u64,
-    pub(super) keeps_ttls: bool,
+    /// The highest revision that the old cluster or another restored one is known to have reached.
+    pub(super) highest_revision: u64,
+    pub(super) options: &'a InitialMember,
 }
 
 impl Founding<'_> {
@@ -118,14 +123,23 @@ impl Founding<'_> {
             members,
             store,
             term,
-            revisions_skipped,
-            keeps_ttls,
+            highest_revision,
+            options,
         } = self;
+        let revisions_skipped = revisions_to_skip(store.revision(), highest_revision, options.bump.fixed());
         if !store.skip(revisions_skipped, IDS_SKIPPED) {
             return Err(OfflineError::NoNumbers(revisions_skipped));
         }
         store.note_source(source);
-        if keeps_ttls {
+        match (options.bump, &members) {
+            (Bump::Exactly(_), _) => {}
+            (Bump::ByAge { .. }, FirstMembers::Listed(cluster)) if cluster.members().len() > 1 => {
+                apply_to_copy(store, command::raise_level(REAL_TIME_TTLS));
+                store.defer_bump();
+            }
+            (Bump::ByAge { now }, _) => store.bump_by_age(millis(now)),
+        }
+        if options.keeps_ttls {
             store.keep_ttls();
         }
         let applied = store.stats().applied;

@@ -19,8 +19,8 @@
 //! # Skipped IDs and revisions
 //!
 //! The old cluster may have issued revisions, session IDs and lease IDs after the backup was taken. To avoid reusing
-//! them, IDs advance by [`IDS_SKIPPED`] and the revision advances by [`REVISIONS_SKIPPED`]. The operator can override
-//! the latter with [`InitialMember::revisions_skipped`].
+//! them, IDs advance by [`IDS_SKIPPED`] and the revision advances by [`REVISIONS_SKIPPED`] and by the age of the
+//! data. The operator can override the latter with a [`Bump`].
 
 pub(crate) mod etcd;
 mod founding;
@@ -31,6 +31,7 @@ mod restore;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 #[cfg(fuzzing)]
 pub use etcd::fuzz_etcd_snapshot;
@@ -55,8 +56,30 @@ use crate::store::{LoadError, StateHash};
 #[doc(inline)]
 pub use crate::types::{initial_cluster::InitialCluster, url::Url};
 
+/// How far a restore or a recovery raises the revision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Bump {
+    /// By [`REVISIONS_SKIPPED`], and by a million for each second of the data's age.
+    ByAge {
+        /// The current time since the Unix epoch.
+        now: Duration,
+    },
+    /// By exactly this many revisions.
+    Exactly(u64),
+}
+
+impl Bump {
+    /// Returns the part that does not depend on the time.
+    fn fixed(self) -> u64 {
+        match self {
+            Self::ByAge { .. } => REVISIONS_SKIPPED,
+            Self::Exactly(revisions) => revisions,
+        }
+    }
+}
+
 /// Options for the first member of a restored or recovered cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitialMember {
     /// Initial name of the member. Starting the node with a different name overrides it.
     pub name: String,
@@ -65,7 +88,7 @@ pub struct InitialMember {
     ///
     /// Any revision that a client remembers then lies in the past. Resuming a watch from it fails with a compaction
     /// error, and using it as the `min_revision` of a read succeeds.
-    pub revisions_skipped: u64,
+    pub bump: Bump,
     /// Whether keys keep the TTL that they had left. By default, the time since the backup counts towards it.
     pub keeps_ttls: bool,
 }
@@ -77,7 +100,7 @@ pub struct Founded {
     pub cluster_id: String,
     /// Node ID of the cluster's only member.
     pub node_id: NodeId,
-    /// Initial store revision of the new cluster.
+    /// Initial store revision of the new cluster. If several members are restored, their first leader raises it further.
     pub revision: u64,
     /// Number of keys.
     pub keys: u64,

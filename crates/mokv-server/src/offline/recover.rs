@@ -170,8 +170,8 @@ impl Survivor {
             members: FirstMembers::Alone { info, expected: &labels_in(&store) },
             store: &store,
             term,
-            revisions_skipped: initial_member.revisions_skipped,
-            keeps_ttls: initial_member.keeps_ttls,
+            highest_revision: survey.revision,
+            options: initial_member,
         };
         let founded = founding.found().await?;
         let cluster_id = Some(founded.cluster_id.clone());

@@ -10,7 +10,7 @@ use super::founding::{FirstMembers, Founding, labels_in};
 use super::{ETCD_CLUSTER, File, Founded, InitialMember, OfflineError, load};
 use crate::backup::load::Restored;
 use crate::backup::target::Target;
-use crate::backup::{Moment, load_from_location, revisions_to_skip};
+use crate::backup::{Moment, load_from_location};
 use crate::environment::disk::Disk;
 use crate::environment::runtime::Tasks;
 use crate::identity::{DataDir, Identity, IdentityError, Origin, fresh_cluster_id};
@@ -105,7 +105,6 @@ pub async fn restore_from(
     // members, expect them to rejoin. If the old cluster had a single member, this node replaces it.
     let info = MemberInfo::new(initial_member.name.clone(), String::new());
     let expected = if labels.len() > 1 { &labels[..] } else { &[] };
-    let skipped = initial_member.revisions_skipped;
     let founding = Founding {
         tasks,
         disk: data_dir.disk(),
@@ -117,9 +116,8 @@ pub async fn restore_from(
         members: initial_cluster.map_or(FirstMembers::Alone { info, expected }, FirstMembers::Listed),
         store: &store,
         term: store.stats().applied.map_or(0, |last| last.term),
-        revisions_skipped: highest_revision
-            .map_or(skipped, |highest| revisions_to_skip(store.revision(), highest, skipped)),
-        keeps_ttls: initial_member.keeps_ttls,
+        highest_revision,
+        options: initial_member,
     };
     let founded = Founded { notes, is_from_etcd: source_cluster_id == ETCD_CLUSTER, ..founding.found().await? };
     let begin = |identity: &mut Identity| {
@@ -135,8 +133,8 @@ pub async fn restore_from(
 struct Contents {
     restored: Restored,
     /// The highest revision that any cluster using this backup location has reached. The restored cluster can skip past
-    /// it to avoid reusing revisions. `None` for a snapshot file.
-    highest_revision: Option<u64>,
+    /// it to avoid reusing revisions. 0 for a snapshot file.
+    highest_revision: u64,
     /// The etcd metadata of the old cluster's members. Empty if that cluster did not use etcd-style peer URLs.
     labels: Vec<EtcdLabel>,
     notes: Vec<String>,
@@ -157,16 +155,16 @@ async fn read(tasks: &Tasks, disk: Arc<dyn Disk>, source: Source<'_>) -> Result<
     Ok(match source {
         Source::Backup(target, moment) => {
             let (restored, highest) = load_from_location(target, moment).await?;
-            own(restored, Some(highest))
+            own(restored, highest)
         }
         Source::File(file) => match load(tasks, disk, file).await? {
-            File::Own(backup) => own(restored(backup.state, backup.head.cluster_id), None),
+            File::Own(backup) => own(restored(backup.state, backup.head.cluster_id), 0),
             File::Etcd(converted, _) => {
                 let restored = restored(converted.state, ETCD_CLUSTER.into());
                 restored.store.note_source(&converted.source);
                 Contents {
                     restored,
-                    highest_revision: None,
+                    highest_revision: 0,
                     labels: converted
                         .members
                         .into_iter()

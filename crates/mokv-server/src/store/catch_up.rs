@@ -22,6 +22,9 @@ impl State {
             let stopped_ms = self.millis_until(time.majority_ms);
             self.cluster_time = self.cluster_time.after(stopped_ms);
             self.pairs.leases.postpone_all(stopped_ms);
+            if self.pairs.awaits_bump {
+                self.bump_by_age(time.majority_ms);
+            }
         }
         // Record an unknown time too. The batch may start a TTL, which a catch-up from an earlier time would cut short.
         if time.catches_up || time.wall_ms > 0 {
@@ -55,9 +58,7 @@ impl Store {
 
     /// Discards the recorded Unix time of a store that is being restored, so that keys keep their remaining TTLs.
     pub(crate) fn keep_ttls(&self) {
-        let mut state = self.shared.write();
-        state.pairs.majority_ms = 0;
-        state.settled = state.figures(state.settled.progress.applied);
+        self.shared.edit(|state| state.pairs.majority_ms = 0);
     }
 }
 

@@ -112,9 +112,10 @@ pub(super) fn script_time(time: Option<ScriptTime>) -> u128 {
     time.map_or(0, |time| digest([15, time.unix_us, time.log_time_ms]))
 }
 
-/// Returns the part of the state hash that covers the Unix time from which cluster time would catch up.
-pub(super) fn majority_time(majority_ms: u64) -> u128 {
-    if majority_ms == 0 { 0 } else { digest([21, majority_ms]) }
+/// Returns the part of the state hash that covers the Unix time from which cluster time would catch up, and whether
+/// that would raise the revision.
+pub(super) fn catch_up(majority_ms: u64, awaits_bump: bool) -> u128 {
+    if majority_ms == 0 && !awaits_bump { 0 } else { digest([21, majority_ms, awaits_bump.into()]) }
 }
 
 /// Returns what `key` contributes to the state hash while it holds a revived value. A revived value is a purged value

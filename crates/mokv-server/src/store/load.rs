@@ -102,6 +102,7 @@ pub struct Loader {
     compacted: u64,
     script_time: Option<internal::ScriptTime>,
     majority_ms: u64,
+    awaits_bump: bool,
     last_changes: Option<internal::LastChanges>,
     epochs: Vec<internal::Epoch>,
     timeline: Option<internal::Timeline>,
@@ -172,6 +173,7 @@ impl Loader {
             compacted: head.compacted_revision,
             script_time: head.script_time,
             majority_ms: head.majority_time_ms,
+            awaits_bump: head.awaits_bump,
             last_changes: head.last_changes,
             timeline: head.timeline,
             epochs: head.epochs,
@@ -249,7 +251,7 @@ impl Loader {
         let mut pairs = Pairs::from_records(self.pairs.finish(), self.revision, self.leases, self.deletions)
             .map_err(|lease_id| LoadError::UnknownLease { lease_id })?;
         pairs.script_time = self.script_time;
-        pairs.majority_ms = self.majority_ms;
+        (pairs.majority_ms, pairs.awaits_bump) = (self.majority_ms, self.awaits_bump);
         pairs.versions = self.versions;
         pairs.versions.finish_loading();
         pairs.load_timeline(self.timeline);

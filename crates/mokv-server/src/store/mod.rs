@@ -21,6 +21,7 @@
 
 pub mod access;
 mod attached_keys;
+mod bump;
 mod catch_up;
 mod cluster_time;
 pub mod command;
@@ -117,8 +118,8 @@ pub const IDS_SKIPPED: u64 = 1 << 32;
 
 /// Default number of revisions to skip on restore, so that revisions issued after the backup are not reused.
 ///
-/// This covers 115 days at 100,000 writes per second. Even after 9,000 restores, the revision stays below 2^53 and is
-/// exact as a JSON number.
+/// This covers 115 days at 100,000 writes per second, whatever the clocks show. The age of the backup adds more (see
+/// `bump.rs`).
 pub const REVISIONS_SKIPPED: u64 = 1_000_000_000_000;
 
 /// Maximum number of commands applied per acquisition of the write lock. Applying them takes about 0.1 ms.
@@ -785,6 +786,7 @@ impl Store {
             compacted: state.pairs.compacted(),
             script_time: state.pairs.script_time,
             majority_ms: state.pairs.majority_ms,
+            awaits_bump: state.pairs.awaits_bump,
             last_changes: state.pairs.last_changes(),
             timeline: state.pairs.export_timeline(),
             epochs: state.epochs.clone(),
@@ -857,6 +859,15 @@ impl Shared {
         if let Some(tasks) = self.tasks.get().filter(|_| bytes > FREED_INLINE_BYTES_MAX) {
             tasks.free(garbage);
         }
+    }
+
+    /// Changes the state of a store that is being restored, outside any log entry.
+    fn edit(&self, edit: impl FnOnce(&mut State)) {
+        let mut state = self.write();
+        edit(&mut state);
+        state.settled = state.figures(state.settled.progress.applied);
+        drop(state);
+        self.publish();
     }
 
     fn applying(&self) -> MutexGuard<'_, ()> {

@@ -78,6 +78,8 @@ pub(super) struct Pairs {
     /// The Unix time in milliseconds, by a majority of the voters' clocks, that belongs to the store's cluster time.
     /// It is 0 if it is unknown.
     pub(super) majority_ms: u64,
+    /// Whether the next catch-up must raise the revision by the age of the restored data.
+    pub(super) awaits_bump: bool,
     /// Whether the write in progress has changed any key.
     is_changed: bool,
     /// The keys that the write in progress has set or deleted while they held a revived value. A revived value is a
@@ -198,8 +200,16 @@ impl Pairs {
     /// Advances the current revision by `revisions`. Must not be called while a read view is open.
     pub(super) fn skip_revisions(&mut self, revisions: u64) {
         debug_assert_eq!(self.pins(), 0, "cannot skip revisions while a read view is open");
-        self.timeline.skip(self.revision, self.revision + revisions);
-        self.revision += revisions;
+        self.timeline.skip(self.revision, self.revision);
+        self.skip_further(self.revision + revisions);
+    }
+
+    /// Extends the range of revisions that the latest restore has skipped, up to `revision`.
+    pub(super) fn skip_further(&mut self, revision: u64) {
+        if let Some(gap) = self.timeline.gaps.last_mut() {
+            gap.until_revision = revision;
+        }
+        self.revision = revision;
         // Reset the history, because the changes in the skipped revisions are unknown. Watchers that saw those
         // revisions must list their keys again.
         self.history = self.history.anew(self.revision, Deletions::unknown_until(self.revision));

@@ -37,7 +37,7 @@ impl Settled {
             pairs.leases.hash(),
             versions,
             script_time,
-            hash::majority_time(pairs.majority_ms),
+            hash::catch_up(pairs.majority_ms, pairs.awaits_bump),
             pairs.timeline.purges.hash,
             sessions.hash(),
             starts.hash(),

@@ -257,7 +257,7 @@ impl State {
         }
         self.pairs.skip_revisions(revisions);
         self.sessions.skip_ids(ids);
-        self.pairs.script_time = None;
+        (self.pairs.script_time, self.pairs.awaits_bump) = (None, false);
         self.settled = self.figures(self.settled.progress.applied);
         true
     }

@@ -14,7 +14,7 @@ use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
 use crate::scenario::{
-    PATIENCE, all_ready, client_at, each_seed, ensure, from_nothing, generator, planted, set, three,
+    PATIENCE, all_ready, client_at, each_seed, ensure, from_nothing, generator, get, planted, set, three,
 };
 
 const KEYS: usize = 60;
@@ -77,6 +77,28 @@ fn a_restore_on_every_member_forms_one_cluster_despite_power_failures() {
         all_ready(&world).await?;
         ensure((0..4).all(|host| kept(&world, host) == *values), "every member has the restored keys")
     });
+}
+
+/// The first leader adds the age, because each member restores at another moment.
+#[test]
+fn a_second_restore_on_every_member_continues_above_the_first() {
+    let (disk, _) = &lost_cluster(0, STORED_WITHIN);
+    let revisions = &Mutex::new(Vec::new());
+    let plan = |seed| Plan { discovery: Discovery::Kubeadm, ..three(1000 + seed) };
+    from_nothing(0..3, plan, |world| async move {
+        world.recorder.keep_nothing();
+        let now = Duration::from_secs(1_800_000_000 + 3600 * revisions.lock().expect("alive").len() as u64);
+        (0..3).for_each(|host| world.cluster.set_wall_clock(host, now));
+        world.cluster.restore_everywhere(disk).await.map_err(|error| error.to_string())?;
+        all_ready(&world).await?;
+        let mut client = client_at(&world, 0, 1);
+        set(&mut client, "token").await?;
+        let token = get(&mut client, "token").await?.ok_or("the token is gone")?;
+        revisions.lock().expect("alive").push(token.mod_revision);
+        Ok(())
+    });
+    let revisions = revisions.lock().expect("alive");
+    assert!(revisions.windows(2).all(|pair| pair[1] > pair[0] + 3_000_000_000), "{revisions:?}");
 }
 
 #[test]

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use clap::Args;
 use mokv_server::environment::disk::OsDisk;
 use mokv_server::environment::runtime::Tasks;
-use mokv_server::offline::{InitialMember, REVISIONS_SKIPPED, Survey, Survivor};
+use mokv_server::offline::{InitialMember, Survey, Survivor};
 use mokv_server::server::config::parse_node_name;
 
-use crate::commands::snapshot::{etcd_way, next_commands};
+use crate::commands::snapshot::{bump, etcd_way, next_commands};
 use crate::exit::Failure;
 use crate::input::confirm::confirm;
 use crate::output::facts::{Facts, founded};
@@ -51,8 +51,9 @@ pub(crate) struct RecoverArgs {
     name: Option<String>,
 
     /// Amount to add to the revision, so that new writes do not reuse the revision numbers of lost writes
-    #[arg(long, value_name = "COUNT", default_value_t = REVISIONS_SKIPPED)]
-    bump_revision: u64,
+    /// [default: over 10^12, and more with every second]
+    #[arg(long, value_name = "COUNT")]
+    bump_revision: Option<u64>,
 
     /// Do not ask for confirmation
     #[arg(long)]
@@ -83,7 +84,7 @@ impl RecoverArgs {
         }
         let initial_member = InitialMember {
             name: self.name.unwrap_or_else(|| survey.name.clone()),
-            revisions_skipped: self.bump_revision,
+            bump: bump(self.bump_revision),
             keeps_ttls: false,
         };
         let next = match survivor.etcd_members(&initial_member.name) {

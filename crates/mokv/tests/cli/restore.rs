@@ -1,7 +1,8 @@
-//! Tests for revision numbers after a restore, and for restoring the same backup on several machines.
+//! Tests for revisions, TTLs and purges after a restore, and for restoring the same backup on several machines.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use futures_util::stream;
 use mokv_proto::etcd::etcdserverpb::watch_client::WatchClient;
@@ -11,6 +12,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
+use crate::cli::backup_repair::{Site, await_safe};
+use crate::cli::lost_purges::etcd_snapshot;
 use crate::cli::names::members;
 use crate::cli::{free_ports, run, wait_until};
 use crate::support::server::Server;
@@ -33,6 +36,69 @@ fn text(path: &Path) -> &str {
 fn revision(json: &str) -> u64 {
     let answer: Value = serde_json::from_str(json).expect("JSON");
     answer["revision"].as_u64().expect("a revision")
+}
+
+/// Restores `source` into the directory `name` beside it, and starts a node there.
+fn restored(source: &Path, name: &str, more: &[&str]) -> Server {
+    let data_dir = source.with_file_name(name);
+    let made =
+        run(&[&["snapshot", "restore", text(source), "--data-dir", text(&data_dir), "--name", "n"], more].concat());
+    assert_eq!(made.code, 0, "{}", made.err);
+    Server::start_on(&data_dir)
+}
+
+#[test]
+fn a_second_restore_of_a_file_repeats_no_revision() {
+    let dir = tempfile::tempdir().expect("directory");
+    let (file, _) = backup(dir.path());
+    let [first, second] = ["first", "second"].map(|name| {
+        let server = restored(&file, name, &[]);
+        let revisions = [0; 3].map(|_| revision(&server.say(&["set", "lock", "held", "-o", "json"])));
+        server.stop();
+        revisions
+    });
+    assert!(first[2] < second[0] && second[2] < 1 << 53, "{first:?} and {second:?}");
+}
+
+#[test]
+fn a_ttl_counts_the_time_until_a_restart_or_a_restore() {
+    const TTL: Duration = Duration::from_secs(10);
+    let site = Site::new();
+    let server = site.start("a", &[]);
+    await_safe(&server);
+    let ttl = format!("{}s", TTL.as_secs());
+    let lease = server.say(&["lease", "grant", &ttl]);
+    server.say(&["set", "leased", "v", "--lease", lease.trim()]);
+    server.say(&["set", "token", "v", "--ttl", &ttl]);
+    server.say(&["set", "deleted", "v", "--ttl", &ttl]);
+    let written = Instant::now();
+    server.say(&["delete", "deleted"]);
+    server.say(&["set", "lasting", "v", "--ttl", "30d"]);
+    let [file, of_etcd] = ["saved.snap", "saved.db"].map(|name| site.path(name));
+    server.say(&["snapshot", "save", text(&file)]);
+    fs::write(&of_etcd, Runtime::new().expect("a runtime").block_on(etcd_snapshot(&server))).expect("written");
+    await_safe(&server);
+    server.stop();
+
+    let sources = [(text(&file), "of-file"), (text(&of_etcd), "of-etcd"), (&site.backups, "of-backup")];
+    for (source, name) in sources.into_iter().chain([(text(&file), "kept")]) {
+        let data_dir = site.path(name);
+        let restore = ["snapshot", "restore", source, "--data-dir", text(&data_dir), "--name", "a", "--keep-ttls"];
+        assert_eq!(run(&restore[..restore.len() - usize::from(name != "kept")]).code, 0);
+    }
+    wait_until("the TTL has passed", || written.elapsed() > TTL + Duration::from_millis(100));
+    for name in ["a", "of-file", "of-etcd", "of-backup", "kept"] {
+        let server = Server::start_named(Some("a"), free_ports(3), &site.path(name), &[], &[]);
+        wait_until("it serves", || server.is_ready());
+        let listed = server.say(&["export", "-"]);
+        let found = ["leased", "lasting", "token"].map(|key| listed.contains(&format!("\"{key}\"")));
+        assert_eq!(found, [true, true, name == "kept"], "{name}: {listed}");
+        if name == "a" {
+            let refused = server.ask(&["undo", "deleted"]);
+            assert!(refused.err.contains("TTL"), "an undo must not revive an expired key: {}", refused.err);
+        }
+        server.stop();
+    }
 }
 
 /// Resuming an old watch after a restore must fail, because the client may have seen revisions that are missing from

@@ -522,7 +522,7 @@ impl<'a> Restoring<'a> {
 }
 
 /// Applies `command` to a store that was loaded from a backup and is not in service.
-pub(in crate::backup) fn apply_to_copy(copy: &Store, command: Command) {
+pub(crate) fn apply_to_copy(copy: &Store, command: Command) {
     apply_to_copy_at(copy, BatchTime::default(), &[Command { access_version: copy.access().version(), ..command }]);
 }
 

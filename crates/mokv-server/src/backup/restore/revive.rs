@@ -176,7 +176,10 @@ async fn revive(
     let now_ms = node.majority_time().map(millis).ok_or(ReviveError::Interrupted("too few voters have answered"))?;
     let skipped = revisions_to_skip(revision, highest, REVISIONS_SKIPPED);
     let installed = match store.skip(skipped, IDS_SKIPPED) {
-        true => Installing { node, term, began: Instant::now() }.install(&store, &cluster_id, now_ms).await,
+        true => {
+            store.bump_by_age(now_ms);
+            Installing { node, term, began: Instant::now() }.install(&store, &cluster_id, now_ms).await
+        }
         false => Err(ReviveError::Interrupted("the backup's revision is too high to continue from")),
     };
     room.free(store).await;

@@ -60,6 +60,10 @@ impl Gate {
         if node.cluster_clock().phase() == Phase::CaughtUp || node.inner.shortage.borrow().of_disk {
             return false;
         }
+        // A watch could not continue from a revision before the bump.
+        if store.awaits_bump() {
+            return true;
+        }
         let now = store.time_at(millis(node.options().wall_clock.now().max(node.majority_time().unwrap_or_default())));
         match named {
             Named::Key(key) => {

@@ -57,7 +57,7 @@ async fn may_start(node: &Node) -> bool {
     let Some(term) = leads.filter(|term| store.stats().applied.is_some_and(|at| at.term == *term)) else {
         return false;
     };
-    if store.logged_time().unix_ms == 0 {
+    if store.logged_time().unix_ms == 0 && !store.awaits_bump() {
         return true;
     }
     let Some(majority_time) = majority_time else { return false };

@@ -131,6 +131,7 @@ pub struct Checkpoint {
     pub(in crate::store) access: Option<internal::Access>,
     pub(in crate::store) compacted: u64,
     pub(in crate::store) majority_ms: u64,
+    pub(in crate::store) awaits_bump: bool,
     pub(in crate::store) script_time: Option<internal::ScriptTime>,
     pub(in crate::store) last_changes: Option<internal::LastChanges>,
     pub(in crate::store) timeline: internal::Timeline,
@@ -204,6 +205,7 @@ impl Checkpoint {
             versions: self.versions,
             script_time: self.script_time,
             majority_time_ms: self.majority_ms,
+            awaits_bump: self.awaits_bump,
             epochs: self.epochs.clone(),
             timeline: Some(self.timeline.clone()),
         }

@@ -7,7 +7,7 @@ mod status;
 
 use clap::{Args, Subcommand};
 
-pub(crate) use self::restore::next_commands;
+pub(crate) use self::restore::{bump, next_commands};
 use crate::exit::Failure;
 
 const EXAMPLES: &str = "\

@@ -9,8 +9,8 @@ use clap::Args;
 use mokv_server::backup::place::{self, Place, PlaceOptions};
 use mokv_server::backup::{Moment, known_until};
 use mokv_server::environment::disk::OsDisk;
-use mokv_server::environment::runtime::Tasks;
-use mokv_server::offline::{InitialCluster, InitialMember, REVISIONS_SKIPPED, Restoration, Source, restore_from};
+use mokv_server::environment::runtime::{Tasks, WallClock};
+use mokv_server::offline::{Bump, InitialCluster, InitialMember, Restoration, Source, restore_from};
 use mokv_server::server::config::parse_node_name;
 use rustix::process::geteuid;
 
@@ -75,9 +75,10 @@ pub(crate) struct RestoreArgs {
 
     /// Amount to add to the revision, so that new writes do not reuse revision numbers that clients have already seen.
     /// Must exceed the number of revisions written since the backup. For a continuous backup, it is added to the highest
-    /// revision in the location. Use 0 if you only want to inspect old data
-    #[arg(long, value_name = "COUNT", default_value_t = REVISIONS_SKIPPED)]
-    bump_revision: u64,
+    /// revision in the location. Use 0 if you only want to inspect old data [default: over 10^12, and more with every
+    /// second, so that no two restores share a revision]
+    #[arg(long, value_name = "COUNT")]
+    bump_revision: Option<u64>,
 
     /// Give keys the TTL that they had left in the backup. By default, the time since then counts, so expired keys stay
     /// away. Absolute ends pass either way
@@ -164,7 +165,7 @@ impl RestoreArgs {
             self.at.map(|time_ms| format!("--at '{}'", moment(time_ms))),
             self.revision.map(|revision| format!("--revision {revision}")),
             self.secrets.as_ref().map(|dir| format!("--secrets {}", dir.display())),
-            (self.bump_revision != REVISIONS_SKIPPED).then(|| format!("--bump-revision {}", self.bump_revision)),
+            self.bump_revision.map(|count| format!("--bump-revision {count}")),
             self.keep_ttls.then(|| "--keep-ttls".into()),
         ];
         words.into_iter().flatten().collect::<Vec<_>>().join(" ")
@@ -174,7 +175,7 @@ impl RestoreArgs {
         let tasks = Tasks::from_os().map_err(Failure::error)?;
         let name = self.name.clone().unwrap_or_else(|| self.etcd.default_name());
         let cluster = self.etcd.initial_cluster(&name)?;
-        let initial_member = InitialMember { name, revisions_skipped: self.bump_revision, keeps_ttls: self.keep_ttls };
+        let initial_member = InitialMember { name, bump: bump(self.bump_revision), keeps_ttls: self.keep_ttls };
         // Remember the directory's owner. When running as root, the restored files are chowned to this owner so that
         // the server can access them.
         let owner = fs::metadata(&self.data_dir).ok().map(|dir| (dir.uid(), dir.gid()));
@@ -211,6 +212,11 @@ impl RestoreArgs {
         }
         Ok(())
     }
+}
+
+/// Converts the value of `--bump-revision`.
+pub(crate) fn bump(revisions: Option<u64>) -> Bump {
+    revisions.map_or_else(|| Bump::ByAge { now: WallClock::System.now() }, Bump::Exactly)
 }
 
 /// Returns instructions for starting the new cluster's nodes. The commands include `--bind-addr`, because nodes on

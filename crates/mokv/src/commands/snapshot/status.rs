@@ -48,7 +48,7 @@ impl StatusArgs {
         facts.print(self.output.format)?;
         if found.is_from_etcd {
             output::note(format_args!(
-                "This snapshot has etcd's format. A restore drops the history before revision {}, adds \
+                "This snapshot has etcd's format. A restore drops the history before revision {}, adds over \
                  {REVISIONS_SKIPPED} to the revision (--bump-revision), and gives each lease its full TTL. The cluster \
                  gets a new ID, and clients must log in again.",
                 found.revision
