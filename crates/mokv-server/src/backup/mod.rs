@@ -39,6 +39,7 @@ pub use self::format::names;
 #[doc(hidden)]
 #[cfg(fuzzing)]
 pub use self::format::object::fuzz_object;
+pub(crate) use self::restore::later_purges::RecordedPurges;
 use self::restore::lineage::{Location, SILENCE_MAX, own_line};
 pub use self::restore::lineage::{find_cluster, known_until};
 use self::restore::load::{Restored, Room};
@@ -239,17 +240,18 @@ impl Backup {
 }
 
 /// Restores `moment` from whichever cluster in the location was running then. Also returns the highest revision that any
-/// cluster there has given out.
-pub(crate) async fn load_from_location(target: &dyn Target, moment: Moment) -> Result<(Restored, u64), BackupError> {
+/// cluster there has given out, and the purges that the caller must apply.
+pub(crate) async fn load_from_location(
+    target: &dyn Target,
+    moment: Moment,
+) -> Result<(Restored, u64, RecordedPurges), BackupError> {
     let location = Location::read(target).await?;
     let cluster = location.at(location.latest()?, moment)?;
     cluster.check_reaches(moment, SILENCE_MAX)?;
-    let highest = location.highest_revision().max(Location::around(target).await.highest_revision());
+    let around = Location::around(target).await;
+    let purges = RecordedPurges::read(target, cluster, &location, &around).await?;
     let restored = load::load(target, &cluster.folder(), moment).await?;
-    if matches!(moment, Moment::Newest) {
-        restore::purges::apply_listed(target, &cluster.folder(), &restored.store).await?;
-    }
-    Ok((restored, highest))
+    Ok((restored, location.highest_revision().max(around.highest_revision()), purges))
 }
 
 /// Returns how many revisions a restored cluster must skip so that it reuses none. The result is the distance from

@@ -10,7 +10,7 @@ use prost::Message;
 
 use super::{Bump, Founded, IDS_SKIPPED, InitialMember, OfflineError};
 use crate::backup::load::apply_to_copy;
-use crate::backup::revisions_to_skip;
+use crate::backup::{RecordedPurges, revisions_to_skip};
 use crate::environment::disk::Disk;
 use crate::environment::runtime::Tasks;
 use crate::raft::log::{Log, LogOptions};
@@ -89,6 +89,7 @@ pub(super) struct Founding<'a> {
     pub(super) term: u64,
     /// The highest revision that the old cluster or another restored one is known to have reached.
     pub(super) highest_revision: u64,
+    pub(super) purges: &'a RecordedPurges,
     pub(super) options: &'a InitialMember,
 }
 
@@ -124,6 +125,7 @@ impl Founding<'_> {
             store,
             term,
             highest_revision,
+            purges,
             options,
         } = self;
         let revisions_skipped = revisions_to_skip(store.revision(), highest_revision, options.bump.fixed());
@@ -139,6 +141,8 @@ impl Founding<'_> {
             }
             (Bump::ByAge { now }, _) => store.bump_by_age(millis(now)),
         }
+        // Purge after the bump, because a deletion takes a revision, which the old cluster must not have used.
+        let notes = purges.apply(store);
         if options.keeps_ttls {
             store.keep_ttls();
         }
@@ -184,7 +188,7 @@ impl Founding<'_> {
             keys: stats.keys,
             sessions: stats.sessions,
             state_hash: stats.state_hash,
-            notes: Vec::new(),
+            notes,
             is_from_etcd: false,
         })
     }

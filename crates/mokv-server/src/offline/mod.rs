@@ -109,7 +109,7 @@ pub struct Founded {
     /// Hash of the new cluster's state. It differs from the old cluster's hash even if the keys are identical, because
     /// the ID counters were advanced and the records of the old members were dropped.
     pub state_hash: StateHash,
-    /// What the operator should know about data that came from etcd.
+    /// What the operator should know about purges, and about data that came from etcd.
     pub notes: Vec<String>,
     /// True if the data came from etcd's snapshot.
     pub is_from_etcd: bool,

@@ -18,6 +18,7 @@ use rand::Rng;
 
 use super::founding::{FirstMembers, Founding, labels_in};
 use super::{Founded, InitialMember, OfflineError};
+use crate::backup::RecordedPurges;
 use crate::environment::disk::Disk;
 use crate::environment::runtime::Tasks;
 use crate::identity::{DataDir, Identity, Origin, fresh_cluster_id};
@@ -171,6 +172,7 @@ impl Survivor {
             store: &store,
             term,
             highest_revision: survey.revision,
+            purges: &RecordedPurges::default(),
             options: initial_member,
         };
         let founded = founding.found().await?;

@@ -10,7 +10,7 @@ use super::founding::{FirstMembers, Founding, labels_in};
 use super::{ETCD_CLUSTER, File, Founded, InitialMember, OfflineError, load};
 use crate::backup::load::Restored;
 use crate::backup::target::Target;
-use crate::backup::{Moment, load_from_location};
+use crate::backup::{Moment, RecordedPurges, load_from_location};
 use crate::environment::disk::Disk;
 use crate::environment::runtime::Tasks;
 use crate::identity::{DataDir, Identity, IdentityError, Origin, fresh_cluster_id};
@@ -98,6 +98,7 @@ pub async fn restore_from(
     let Contents {
         restored: Restored { store, cluster_id: source_cluster_id, time_ms },
         highest_revision,
+        purges,
         labels,
         notes,
     } = read(tasks, disk, source).await?;
@@ -117,9 +118,11 @@ pub async fn restore_from(
         store: &store,
         term: store.stats().applied.map_or(0, |last| last.term),
         highest_revision,
+        purges: &purges,
         options: initial_member,
     };
-    let founded = Founded { notes, is_from_etcd: source_cluster_id == ETCD_CLUSTER, ..founding.found().await? };
+    let mut founded = Founded { is_from_etcd: source_cluster_id == ETCD_CLUSTER, ..founding.found().await? };
+    founded.notes.extend(notes);
     let begin = |identity: &mut Identity| {
         identity.cluster_id = initial_cluster.is_none().then(|| founded.cluster_id.clone());
         identity.origin = Some(Origin { source_cluster_id, has_grown: false });
@@ -135,16 +138,18 @@ struct Contents {
     /// The highest revision that any cluster using this backup location has reached. The restored cluster can skip past
     /// it to avoid reusing revisions. 0 for a snapshot file.
     highest_revision: u64,
+    purges: RecordedPurges,
     /// The etcd metadata of the old cluster's members. Empty if that cluster did not use etcd-style peer URLs.
     labels: Vec<EtcdLabel>,
     notes: Vec<String>,
 }
 
 async fn read(tasks: &Tasks, disk: Arc<dyn Disk>, source: Source<'_>) -> Result<Contents, OfflineError> {
-    let own = |restored: Restored, highest_revision| Contents {
+    let own = |restored: Restored, highest_revision, purges| Contents {
         labels: labels_in(&restored.store),
         restored,
         highest_revision,
+        purges,
         notes: Vec::new(),
     };
     let restored = |state, cluster_id| {
@@ -154,17 +159,18 @@ async fn read(tasks: &Tasks, disk: Arc<dyn Disk>, source: Source<'_>) -> Result<
     };
     Ok(match source {
         Source::Backup(target, moment) => {
-            let (restored, highest) = load_from_location(target, moment).await?;
-            own(restored, highest)
+            let (restored, highest, purges) = load_from_location(target, moment).await?;
+            own(restored, highest, purges)
         }
         Source::File(file) => match load(tasks, disk, file).await? {
-            File::Own(backup) => own(restored(backup.state, backup.head.cluster_id), 0),
+            File::Own(backup) => own(restored(backup.state, backup.head.cluster_id), 0, RecordedPurges::default()),
             File::Etcd(converted, _) => {
                 let restored = restored(converted.state, ETCD_CLUSTER.into());
                 restored.store.note_source(&converted.source);
                 Contents {
                     restored,
                     highest_revision: 0,
+                    purges: RecordedPurges::default(),
                     labels: converted
                         .members
                         .into_iter()

@@ -12,9 +12,10 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use crate::cli::backup_repair::{Site, await_safe};
+use crate::cli::backup_repair::{Site, await_safe, store};
 use crate::cli::lost_purges::etcd_snapshot;
 use crate::cli::names::members;
+use crate::cli::undo::cluster_folder;
 use crate::cli::{free_ports, run, wait_until};
 use crate::support::server::Server;
 
@@ -99,6 +100,49 @@ fn a_ttl_counts_the_time_until_a_restart_or_a_restore() {
         }
         server.stop();
     }
+}
+
+#[test]
+fn a_restore_of_an_earlier_moment_applies_the_later_purges() {
+    let site = Site::new();
+    let purge = |server: &Server, key| server.say(&["history", key, "--purge", "--yes"]);
+    let server = site.start("a", &[]);
+    await_safe(&server);
+    server.say(&["prefix", "set", "c/", "--keep-versions", "5"]);
+    for key in ["c/current", "c/replaced", "c/in-successor"] {
+        server.say(&["set", key, "leaked"]);
+    }
+    let moment = store(&server, "c/replaced").to_string();
+    store(&server, "c/current");
+    purge(&server, "c/current");
+    purge(&server, "c/replaced");
+    server.stop();
+    let folder = cluster_folder(&site.path("backups"));
+    assert_eq!(site.restore("b", &[]).code, 0);
+    let server = site.start("b", &[]);
+    store(&server, "c/in-successor");
+    purge(&server, "c/in-successor");
+    server.stop();
+
+    let check = |source: &str, name: &str| {
+        let data_dir = site.path(name);
+        let made =
+            run(&["snapshot", "restore", source, "--revision", &moment, "--data-dir", text(&data_dir), "--name", "n"]);
+        assert!(made.code == 0 && made.err.matches("was left out").count() == 2, "{name}: {}", made.err);
+        let server = Server::start_on(&data_dir);
+        assert_eq!(server.say(&["get", "c/replaced"]), "v");
+        assert!(!server.say(&["export", "-"]).contains("leaked"), "{name}");
+        for key in ["c/current", "c/replaced", "c/in-successor"] {
+            assert!(!server.ask(&["history", key]).out.contains("leaked"), "{name}: {key}");
+        }
+        server.stop();
+    };
+    check(&site.backups, "of-location");
+    check(text(&folder), "of-folder");
+    let notes = fs::read_dir(folder.join("notes")).expect("a directory").flatten();
+    let lists = notes.filter(|note| note.file_name().to_string_lossy().starts_with("purges"));
+    lists.for_each(|list| fs::write(list.path(), "damaged").expect("written"));
+    check(&site.backups, "without-list");
 }
 
 /// Resuming an old watch after a restore must fail, because the client may have seen revisions that are missing from

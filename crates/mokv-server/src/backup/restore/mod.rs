@@ -2,6 +2,7 @@
 
 pub(super) mod choice;
 pub(super) mod drill;
+pub(super) mod later_purges;
 pub(super) mod lineage;
 pub mod load;
 pub(super) mod past;
