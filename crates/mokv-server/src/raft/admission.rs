@@ -6,9 +6,9 @@
 //! Two limits ensure that admitted entries fit in the log's reserved disk space:
 //!
 //! - The bytes in flight on each stream never exceed the reserve.
-//! - Once the disk is full, only entries that reads must wait for are admitted: a new leader's first entry, entries from
-//!   earlier terms, and entries whose sync the leader has announced. These count against a fixed allowance, unless they
-//!   are already in the log.
+//! - Once the disk is full, only entries that reads must wait for are admitted: a new leader's first entry, its catch-up
+//!   of cluster time, entries from earlier terms, and entries whose sync the leader has announced. These count against
+//!   a fixed allowance, unless they are already in the log.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -21,6 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::environment::lock::Locked;
 use crate::raft::log::{ENTRY_OVERHEAD_BYTES, Log};
 use crate::raft::term_state::TermState;
+use crate::store::command::Batch;
 
 /// Admission control for one stream of append requests. Clones are cheap and share the same state.
 #[derive(Clone)]
@@ -91,5 +92,6 @@ fn bytes_of(entry: &Entry) -> u64 {
 /// writes from the leader's own `term` return `false`.
 fn is_needed_to_lead(entry: &Entry, term: u64) -> bool {
     let is_earlier = entry.log_id.is_some_and(|log_id| log_id.term < term);
-    is_earlier || !matches!(entry.payload, Some(Payload::Batch(_)))
+    let Some(Payload::Batch(batch)) = &entry.payload else { return true };
+    is_earlier || Batch::from_encoded(batch.clone()).decode().is_ok_and(|(time, _)| time.catches_up)
 }
