@@ -81,7 +81,7 @@ fn a_ttl_counts_the_time_until_a_restart_or_a_restore() {
     await_safe(&server);
     server.stop();
 
-    let sources = [(text(&file), "of-file"), (text(&of_etcd), "of-etcd"), (&site.backups, "of-backup")];
+    let sources = [(text(&file), "of-file"), (text(&of_etcd), "of-etcd"), (site.backups.as_str(), "of-backup")];
     for (source, name) in sources.into_iter().chain([(text(&file), "kept")]) {
         let data_dir = site.path(name);
         let restore = ["snapshot", "restore", source, "--data-dir", text(&data_dir), "--name", "a", "--keep-ttls"];

@@ -78,7 +78,7 @@ impl Gate {
     pub(super) async fn await_catch_up(&self) -> Result<(), RequestError> {
         // Fail early, and with the usual reason, if there is no leader.
         self.node.read_barrier(Freshness::LINEARIZABLE, self.deadline).await?;
-        timeout_at(self.deadline, self.node.cluster_clock().caught_up()).await.map_err(|_| {
+        timeout_at(self.deadline, self.node.cluster_clock().reach(Phase::CaughtUp)).await.map_err(|_| {
             let reason = "the keys that expired while the node was stopped are still being deleted: try again".into();
             RequestError::Unavailable { reason }
         })

@@ -125,9 +125,9 @@ impl SharedClusterClock {
         self.inner.phase.send_replace(phase);
     }
 
-    /// Waits for [`Phase::CaughtUp`].
-    pub(in crate::node) async fn caught_up(&self) {
-        drop(self.inner.phase.subscribe().wait_for(|phase| *phase == Phase::CaughtUp).await);
+    /// Waits until the clock has reached the phase `wanted`.
+    pub(in crate::node) async fn reach(&self, wanted: Phase) {
+        drop(self.inner.phase.subscribe().wait_for(|phase| *phase >= wanted).await);
     }
 
     fn clock(&self) -> MutexGuard<'_, ClusterClock> {

@@ -16,6 +16,7 @@ use crate::environment::lock::Locked;
 use crate::environment::mutants::mutant;
 use crate::node::Node;
 use crate::node::forward::ForwardFailure;
+use crate::node::leases::cluster_clock::Phase;
 use crate::node::leases::lessor::{Due, PendingRevocation};
 use crate::store::access::Principal;
 use crate::store::command::{self, Command, Op};
@@ -107,7 +108,9 @@ impl Expiry {
         loop {
             self.progress.borrow_and_update();
             leadership.borrow_and_update();
-            self.node.cluster_clock().note_applied();
+            let clock = self.node.cluster_clock();
+            let is_stopped = clock.phase() == Phase::Stopped;
+            clock.note_applied();
             // Update the count of expired keys often, so that it stays accurate around a leader change. An update
             // credits this node with all keys expired since the last update, provided that it leads at that moment.
             self.node.expired_keys();
@@ -125,6 +128,7 @@ impl Expiry {
                 biased;
                 changed = leadership.changed() => if changed.is_err() { return },
                 changed = self.progress.changed() => if changed.is_err() { return },
+                () = clock.reach(Phase::Running), if is_stopped => {}
                 () = until_next => {}
             }
             sleep(LOOK_PAUSE).await;
