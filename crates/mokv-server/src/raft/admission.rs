@@ -95,3 +95,20 @@ fn is_needed_to_lead(entry: &Entry, term: u64) -> bool {
     let Some(Payload::Batch(batch)) = &entry.payload else { return true };
     is_earlier || Batch::from_encoded(batch.clone()).decode().is_ok_and(|(time, _)| time.catches_up)
 }
+
+#[cfg(test)]
+mod tests {
+    use mokv_proto::internal::LogId;
+
+    use super::*;
+    use crate::store::command::BatchTime;
+
+    #[test]
+    fn the_only_batch_that_a_leader_needs_in_its_own_term_is_the_catch_up() {
+        let is_needed = |time| {
+            let payload = Some(Payload::Batch(Batch::of_groups(&[], time).encoded().clone()));
+            is_needed_to_lead(&Entry { log_id: Some(LogId { term: 2, index: 9 }), payload }, 2)
+        };
+        assert_eq!([BatchTime::catching_up(5), BatchTime::default()].map(is_needed), [true, false]);
+    }
+}

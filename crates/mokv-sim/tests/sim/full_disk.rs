@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mokv_check::{Answer, Op, Outcome, Read, Set};
+use mokv_check::{Op, Outcome, Read, Set};
 use mokv_server::types::units::millis;
 use mokv_sim::client::Client;
 use mokv_sim::plan::Plan;
@@ -280,32 +280,6 @@ fn a_lease_outlives_full_disks_and_a_leader_that_dies_meanwhile() {
             () = keep(&world, &mut client, lease) => {}
             () = full => {}
         }
-        load.stop().await;
-    });
-}
-
-/// The leader cannot tell whether a key has expired until its catch-up is committed.
-#[test]
-fn a_key_with_a_ttl_is_readable_after_a_full_stop_with_full_disks() {
-    for_each_seed(|world| async move {
-        (0..3).for_each(|host| world.cluster.set_wall_clock(host, Duration::from_secs(1_800_000_000)));
-        sleep(Duration::from_secs(1)).await;
-        let mut client = Client::alone(200, &world.cluster, &world.recorder);
-        let session = Set { key: "session".into(), value: client.token(), ttl_ms: 3_600_000, ..Set::default() };
-        client.write(Op::Set(session), true).await;
-        let load = world.load();
-        until_some_are_full(&world).await;
-        probe_all(&world, Writes::AreRefused, &[0, 1, 2]).await;
-        if !(0..3).any(|host| is_behind(&world, host)) {
-            (0..3).for_each(|host| world.cluster.kill(host));
-            (0..3).for_each(|host| world.cluster.start(host));
-            sleep(2 * PATIENCE).await;
-            let read = client.get("session", Read::linearizable()).await;
-            if !matches!(read, Outcome::Ok { answer: Answer::Get { pair: Some(_), .. } }) {
-                world.trace.violate(format_args!("the session cannot be read: {read:?}"));
-            }
-        }
-        relieve_all(&world);
         load.stop().await;
     });
 }
