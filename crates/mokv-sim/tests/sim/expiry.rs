@@ -324,13 +324,22 @@ fn no_failover_or_rolling_restart_ends_a_lock_while_the_clocks_jump() {
     on_three_nodes(|world| async move {
         let (began, mut rng) = (set_clocks(&world).await?, generator(&world));
         insist(&world, 0, "SET lock 1 EX 3600").await?;
-        for days in 1..12 {
-            // The leader alone, or all nodes but one. A restarted node may win the election.
+        for days in 1..5 {
+            // The leader alone, or all nodes but one.
             let (old, spared) = (leader(&world).await?, rng.random_range(0..3));
             let failed: Vec<usize> =
                 (0..3).filter(|host| if days % 2 == 0 { *host == old } else { *host != spared }).collect();
+            if failed.len() > 1 {
+                // The spared node misses a write, so that a restarted node wins the election.
+                world.cluster.pause(spared);
+                sleep(5 * SECOND).await;
+                insist(&world, failed[0], "SET missed 1").await?;
+            }
             failed.iter().for_each(|host| world.cluster.kill(*host));
             (0..3).for_each(|host| world.cluster.set_wall_clock(host, START + began.elapsed() + days * DAY));
+            if failed.len() > 1 {
+                world.cluster.resume(spared);
+            }
             failed.iter().for_each(|host| world.cluster.start(*host));
             all_ready(&world).await?;
             ensure(
