@@ -117,8 +117,17 @@ fn the_leader_replaces_a_lost_list_of_purges() {
 #[test]
 fn a_purged_value_that_a_restore_makes_current_is_purged_when_it_is_replaced() {
     let site = Site::new();
-    lose_a_purge(&site);
-    assert_eq!(site.restore("b", &["--revision", "1"]).code, 0);
+    let server = site.start("a", &[]);
+    await_safe(&server);
+    server.say(&["prefix", "set", "secret", "--keep-versions", "5"]);
+    server.say(&["set", "secret", "leaked"]);
+    // Unlike a continuous backup, a file does not know of later purges.
+    let [file, data_dir] = ["saved.snap", "b"].map(|name| site.path(name).display().to_string());
+    server.say(&["snapshot", "save", &file]);
+    store(&server, "secret");
+    server.say(&["history", "secret", "--purge", "--yes"]);
+    server.stop();
+    assert_eq!(run(&["snapshot", "restore", &file, "--data-dir", &data_dir, "--name", "b"]).code, 0);
     let server = site.start("b", &[]);
     await_safe(&server);
     let warns = |server: &Server| server.say(&["backup", "status"]).contains("a purged value may be current again");
@@ -162,7 +171,7 @@ fn a_restore_from_a_snapshot_in_etcds_format_repeats_only_later_purges() {
     server.stop();
 }
 
-async fn etcd_snapshot(server: &Server) -> Vec<u8> {
+pub(super) async fn etcd_snapshot(server: &Server) -> Vec<u8> {
     let mut client = MaintenanceClient::connect(format!("http://{}", server.endpoint())).await.expect("a node");
     let (mut pieces, mut file) =
         (client.snapshot(SnapshotRequest {}).await.expect("a stream").into_inner(), Vec::new());

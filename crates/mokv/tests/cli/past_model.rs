@@ -470,12 +470,18 @@ impl<'a> World<'a> {
         let restore = |more: &[&str]| {
             run(&[&["snapshot", "restore", &source, "--data-dir", &data, "--name", "n"], more].concat())
         };
-        match how {
-            "restore-from" if self.has_backup => return self.start(&["--restore-from", &source]),
-            "earlier" if self.has_backup && restore(&["--revision", &revision.to_string()]).code == 0 => {
-                self.go_back(point)
+        let earlier = (how == "earlier" && self.has_backup).then(|| restore(&["--revision", &revision.to_string()]));
+        match earlier.filter(|ended| ended.code == 0) {
+            None if how == "restore-from" && self.has_backup => return self.start(&["--restore-from", &source]),
+            Some(ended) => {
+                let purged = &self.now.purged - &point.revived;
+                self.go_back(point);
+                let is_left_out =
+                    |key: &&str| ended.err.lines().any(|line| line.contains(key) && line.contains("left out"));
+                KEYS.into_iter().filter(is_left_out).for_each(|key| self.set(key, None));
+                assert!(self.now.state.values().all(|(value, _)| !purged.contains(value)), "a purged value is current");
             }
-            _ => assert_eq!(Some(restore(&[])).filter(|ended| ended.code != 0).map(|ended| ended.err), None),
+            None => assert_eq!(Some(restore(&[])).filter(|ended| ended.code != 0).map(|ended| ended.err), None),
         }
         self.start(&[]);
     }
