@@ -49,10 +49,11 @@ impl Node {
         self.read_barrier(freshness, deadline).await
     }
 
-    /// Returns whether this node was started with etcd's flags and has not joined its cluster yet. Such a node must not
-    /// serve reads, because its store is empty.
+    /// Returns whether this node has not joined its cluster yet. Such a node must not serve reads, because its store is
+    /// empty.
     pub(crate) fn is_outside_cluster(&self) -> bool {
-        self.inner.options.etcd.is_some() && !self.inner.raft.has_joined()
+        let has_no_cluster = self.inner.caller.cluster_id.borrow().is_none();
+        has_no_cluster || (self.inner.options.etcd.is_some() && !self.inner.raft.has_joined())
     }
 
     /// Like [`Node::read_barrier`], but also works after the node has stopped serving clients. Used to export the whole

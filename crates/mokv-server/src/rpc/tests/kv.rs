@@ -125,6 +125,13 @@ async fn without_a_leader_only_local_reads_are_answered() {
 }
 
 #[tokio::test]
+async fn a_node_without_a_cluster_answers_no_local_read() {
+    let server = Running::start(Setup { has_cluster: false, ..Setup::leaderless() }).await;
+    let local = api::GetRequest { consistency: Consistency::Local.into(), ..get("k") };
+    assert_eq!(reason(server.kv().await.get(local).await).1, "NO_LEADER");
+}
+
+#[tokio::test]
 async fn server_responds_before_the_client_deadline() {
     let mut setup = Setup::leaderless();
     setup.limits.request_timeout = Duration::from_secs(60);

@@ -49,6 +49,8 @@ use crate::store::access::Principal;
 struct Setup {
     /// If true, the node forms a single-node cluster. If false, it never has a leader.
     leads: bool,
+    /// Whether a node that does not lead belongs to a cluster.
+    has_cluster: bool,
     limits: Limits,
     memory_quota: Option<u64>,
     history_bytes: u64,
@@ -64,14 +66,21 @@ impl Default for Setup {
             txn_operations_max: 128,
             request_timeout: Duration::from_secs(10),
         };
-        Self { leads: true, limits, memory_quota: None, history_bytes: 64 << 20, account_bytes: 1 << 30 }
+        Self {
+            leads: true,
+            has_cluster: false,
+            limits,
+            memory_quota: None,
+            history_bytes: 64 << 20,
+            account_bytes: 1 << 30,
+        }
     }
 }
 
 impl Setup {
     /// Returns the configuration for a node with no leader and a short request timeout.
     fn leaderless() -> Self {
-        let mut setup = Self { leads: false, ..Self::default() };
+        let mut setup = Self { leads: false, has_cluster: true, ..Self::default() };
         setup.limits.request_timeout = Duration::from_millis(50);
         setup
     }
@@ -105,6 +114,8 @@ impl Setup {
         if self.leads {
             let ready = |readiness: &Readiness| *readiness == Readiness::Ready;
             node.readiness().wait_for(ready).await.expect("ready");
+        } else if self.has_cluster {
+            node.data_dir().set_cluster_id("0123456789abcdef0123456789abcdef").await.expect("a cluster");
         }
         (node, dir)
     }

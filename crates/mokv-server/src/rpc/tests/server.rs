@@ -212,7 +212,7 @@ async fn a_call_for_another_cluster_has_no_effect() {
 
 #[tokio::test]
 async fn node_without_a_cluster_rejects_requests_with_a_cluster_id() {
-    let server = Running::start(Setup::leaderless()).await;
+    let server = Running::start(Setup { has_cluster: false, ..Setup::leaderless() }).await;
     let mut request = Request::new(get("k"));
     request.metadata_mut().insert(CLUSTER, "some".parse().expect("text"));
     let (code, reason, _) = reason(server.kv().await.get(request).await);
