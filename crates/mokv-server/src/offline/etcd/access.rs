@@ -13,7 +13,7 @@ use super::bolt::Bolt;
 use super::bolt_writer::Entry;
 use crate::node::{is_argon2, is_bcrypt};
 use crate::store::KeyRange;
-use crate::store::access::{Access, BACKUP, ROOT, Rules};
+use crate::store::access::{Access, BACKUP, ROOT, Rules, role_for_etcd, role_from_etcd};
 
 #[derive(Message)]
 struct User {
@@ -47,13 +47,14 @@ pub(super) fn read(bolt: &Bolt<'_>, notes: &mut Vec<String>) -> Option<Rules> {
     for Role { name, permissions } in roles.iter().filter(|role| role.name != ROOT.as_bytes()) {
         let old = String::from_utf8_lossy(name).into_owned();
         let name = role_name(&old, &roles, &rules);
-        if let Err(error) = rules.add_role(&name) {
+        if let Err(error) = rules.add_etcd_role(&name) {
             notes.push(format!("the role {old:?} was left out: {error}"));
             continue;
         }
         if name != old {
-            notes.push(format!("the role {old:?} is now named {name:?}, because its name is reserved or invalid here"));
+            notes.push(format!("the role {old:?} is now named {name:?}, because its name is invalid here"));
         }
+        let name = role_from_etcd(&name).to_owned();
         for permission in permissions {
             if permission.key.is_empty() {
                 notes.push(format!(
@@ -101,11 +102,11 @@ pub(super) fn read(bolt: &Bolt<'_>, notes: &mut Vec<String>) -> Option<Rules> {
     Some(rules)
 }
 
-/// Returns a free name for a role. `backup` is renamed, because mökv's role of that name may read all data.
+/// Returns a valid and free name for a role.
 fn role_name(old: &str, all: &[Role], rules: &Rules) -> String {
     let mut name = old.replace(|c: char| c.is_control() || c.is_whitespace() || c == ':', "-");
     let is_taken = |name: &str| rules.roles().contains_key(name) || all.iter().any(|role| role.name == name.as_bytes());
-    while name == BACKUP || (name != old && is_taken(&name)) {
+    while name != old && is_taken(&name) {
         name.push_str("-etcd");
     }
     name
@@ -127,7 +128,13 @@ pub(super) fn write_users(rules: &Rules) -> Vec<Entry> {
         name: name.clone().into(),
         password: user.password.clone().unwrap_or_default().into(),
         // Omit mökv's built-in role `backup`. In etcd, someone could create an unrelated role with that name.
-        roles: user.roles.iter().filter(|role| *role != BACKUP).cloned().collect(),
+        roles: user
+            .roles
+            .iter()
+            .filter(|role| *role != BACKUP)
+            .map(|role| role_for_etcd(role).to_owned())
+            .sorted()
+            .collect(),
         options: Some(UserAddOptions { no_password: user.password.is_none() }),
         may_back_up: user.rights.may_back_up,
     });
@@ -142,7 +149,7 @@ pub(super) fn write_roles(rules: &Rules) -> Vec<Entry> {
             let keys = keys.starting_at(vec![0]);
             (!keys.is_empty()).then(|| etcd_permission((keys, read, write)))
         });
-        Role { name: name.clone().into(), permissions: permissions.collect() }
+        Role { name: role_for_etcd(name).into(), permissions: permissions.collect() }
     });
     let root = shows_root(rules).then(|| Role { name: ROOT.into(), permissions: Vec::new() });
     roles.chain(root).map(|role| (role.name.clone(), role.encode_to_vec())).sorted().collect()
@@ -214,6 +221,16 @@ mod tests {
         let permission = Permission { range_end: vec![0].into(), ..Permission::default() };
         let role = Role { name: "r".into(), permissions: vec![permission] };
         assert_eq!(rules_in("authRoles", &role).roles()["r"].permissions(), []);
+    }
+
+    #[test]
+    fn a_role_named_backup_stays_an_ordinary_role_of_that_name() {
+        let role = Role { name: BACKUP.into(), permissions: Vec::new() };
+        let mut rules = rules_in("authRoles", &role);
+        rules.add_user("job", None, &[role_from_etcd(BACKUP).into()]).expect("the role exists");
+        assert_eq!(write_roles(&rules), [(BACKUP.into(), role.encode_to_vec())]);
+        let job = User::decode(&write_users(&rules)[0].1[..]).expect("a user");
+        assert_eq!((job.roles, job.may_back_up), (vec![BACKUP.to_owned()], false));
     }
 
     #[test]
