@@ -1,6 +1,5 @@
 //! Implements the `mokv recover` command.
 
-use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -12,7 +11,7 @@ use mokv_server::server::config::parse_node_name;
 
 use crate::commands::snapshot::{bump, etcd_way, next_commands};
 use crate::exit::Failure;
-use crate::input::confirm::confirm;
+use crate::input::confirm::require_consent;
 use crate::output::facts::{Facts, founded};
 use crate::output::{self, TableOutput};
 
@@ -73,15 +72,11 @@ impl RecoverArgs {
             output::note(format_args!("This directory was marked unusable during an earlier run: {reason}."));
         }
         output::note(consequences(&survey));
-        if !self.i_understand_that_writes_may_be_lost {
-            if !io::stdin().is_terminal() {
-                let flag = "--i-understand-that-writes-may-be-lost";
-                return Err(Failure::usage(format!("nothing was changed: pass {flag} to proceed")));
-            }
-            if !confirm("Create a new cluster from this node's data?")? {
-                return Err(Failure::error("recovery cancelled: nothing was changed"));
-            }
-        }
+        require_consent(
+            "create a new cluster from this node's data",
+            "--i-understand-that-writes-may-be-lost",
+            self.i_understand_that_writes_may_be_lost,
+        )?;
         let initial_member = InitialMember {
             name: self.name.unwrap_or_else(|| survey.name.clone()),
             bump: bump(self.bump_revision),
