@@ -18,8 +18,8 @@ use crate::output::{self, TableFormat, TableOutput, note};
 
 const EXAMPLES: &str = "\
 Examples:
-  mokv cert create-key mokv.key                    create the --cluster-key-file for all nodes
-  mokv cert create-client app --cluster-key-file mokv.key
+  mokv cert create-key cluster.key                 create the --cluster-key-file for all nodes
+  mokv cert create-client app --cluster-key-file cluster.key
                                                    create certs/app, the --tls-dir for the user app
   mokv cert show certs/app/tls.crt
   mokv cert show 10.0.0.1:8400                     show a running node's certificate

@@ -31,7 +31,8 @@ enum MemberCommand {
     /// List all nodes with their cluster role and gossip state
     ///
     /// The table also shows non-members discovered through gossip. Live nodes that have no cluster yet are added
-    /// automatically. Nodes from other clusters are never added. The plain and json formats list only members.
+    /// automatically if their retry-join leads to this cluster. Nodes from other clusters are never added. The plain and
+    /// json formats list only members.
     List {
         #[command(flatten)]
         output: TableOutput,

@@ -37,9 +37,9 @@ exception, because the client commands read them too: they never replace a certi
 
 Examples:
   mokv --bootstrap                     start a single node on loopback
-  mokv --cluster-key-file mokv.key --bind-addr db-1:8401 --bootstrap-expect 3 --retry-join db-0:8401,db-1:8401,db-2:8401
+  mokv --cluster-key-file cluster.key --bind-addr db-1:8401 --bootstrap-expect 3 --retry-join db-0:8401,db-1:8401,db-2:8401
                                        form a secure cluster from three nodes, started in any order
-  mokv --cluster-key-file mokv.key --bind-addr db-3:8401 --retry-join db-0:8401
+  mokv --cluster-key-file cluster.key --bind-addr db-3:8401 --retry-join db-0:8401
                                        join an existing cluster
   mokv --config-file node-1.yaml
 

@@ -32,9 +32,9 @@ Examples:
   mokv snapshot restore backup.snap --data-dir /var/lib/mokv --node-name node-0
   mokv snapshot restore /mnt/backups --at 12:02 --data-dir /var/lib/mokv --node-name node-0
                                                              restore from a continuous backup
-  mokv --data-dir /var/lib/mokv --node-name node-0 --bind-addr 10.0.0.1:8401
+  mokv --data-dir /var/lib/mokv --node-name node-0 --cluster-key-file cluster.key --bind-addr 10.0.0.1:8401
                                                              start the restored node
-  mokv --data-dir /var/lib/mokv --node-name node-1 --bind-addr 10.0.0.2:8401 --retry-join 10.0.0.1:8401
+  mokv --data-dir /var/lib/mokv --node-name node-1 --cluster-key-file cluster.key --bind-addr 10.0.0.2:8401 --retry-join 10.0.0.1:8401
                                                              join from another machine with an empty data directory
   mokv snapshot restore etcd.db --data-dir /var/lib/etcd --node-name a --initial-cluster a=https://a:2380,b=https://b:2380,c=https://c:2380
                                                              restore one of three members for `mokv etcd`";
@@ -226,7 +226,7 @@ pub(crate) fn next_commands(data_dir: &Path, name: &str) -> String {
     format!(
         "start this node:        mokv --data-dir {dir} --node-name {name} --bind-addr THIS_IP:8401\n\
          start each other node:  mokv --data-dir EMPTY_DIR --node-name OTHER_NAME --bind-addr OTHER_IP:8401 --retry-join THIS_IP:8401\n\
-         Add your --config-file or other settings to both commands, or the nodes run without TLS and backup."
+         Add your --config-file, or at least --cluster-key-file, to both commands: settings such as the backup are not restored."
     )
 }
 
