@@ -229,10 +229,15 @@ impl ServerTls {
         *self.problems.write().unwrap_or_else(PoisonError::into_inner) = problems;
     }
 
+    /// Returns the problems that [`ServerTls::note_problems`] has set.
+    pub fn problems(&self) -> Vec<String> {
+        self.problems.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// Returns the TLS warnings shown by `mokv status`, such as invalid files or an expiring certificate. `now` is the
     /// Unix time in seconds.
     pub fn warning(&self, now: u64) -> Option<String> {
-        let mut warnings = self.problems.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut warnings = self.problems();
         warnings.extend(self.certificate().warning(now));
         Some(warnings.join("; ")).filter(|warnings| !warnings.is_empty())
     }

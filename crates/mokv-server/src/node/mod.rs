@@ -389,8 +389,17 @@ impl Node {
             readiness: inner.readiness.borrow().clone(),
             disk_full: !inner.log.has_room(),
             warning: self.warning(),
-            insecure: inner.options.insecure.clone(),
+            insecure: self.insecure(),
         }
+    }
+
+    /// Describes how this node is open to other machines, if it is.
+    fn insecure(&self) -> Option<String> {
+        let takes_anyone = self.options().clients.certificate == ClientCert::Optional && !self.enforces_permissions();
+        let of_clients = "tls-client-cert is optional and permissions are off, so a client needs no credential";
+        let ways: Vec<_> =
+            self.options().insecure.as_deref().into_iter().chain(takes_anyone.then_some(of_clients)).collect();
+        (!ways.is_empty()).then(|| ways.join("; "))
     }
 
     fn warning(&self) -> Option<String> {

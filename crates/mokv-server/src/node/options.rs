@@ -120,6 +120,8 @@ pub struct NodeOptions {
     pub requires_tls: bool,
     /// Describes how the node is open to other machines, if it is.
     pub insecure: Option<String>,
+    /// Whether the node's certificates come from a cluster key file.
+    pub has_cluster_key: bool,
     /// Whether this node refuses to have peers.
     pub is_standalone: bool,
     /// Whether only a user can have the root role, because clients cannot present a node certificate.
@@ -183,6 +185,7 @@ impl NodeOptions {
             rejoins_after_leave: false,
             requires_tls: false,
             insecure: None,
+            has_cluster_key: false,
             is_standalone: false,
             needs_root_user: false,
             clients: ClientPolicy::default(),

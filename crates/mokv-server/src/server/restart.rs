@@ -285,6 +285,7 @@ fn node_options(config: &Config) -> NodeOptions {
         http_origins: config.http_origins.clone(),
         has_console: config.ui,
         requires_tls: needs_root_user || config.tls.as_ref().is_some_and(|tls| !tls.takes_plain),
+        has_cluster_key: config.tls.as_ref().is_some_and(|tls| tls.cluster_key_file.is_some()),
         is_standalone: config.standalone,
         needs_root_user,
         clients: config.clients,

@@ -87,7 +87,7 @@ impl<'a> Cluster<'a> {
 #[test]
 fn the_key_of_a_cluster_is_replaced_under_load() {
     let dir = directory();
-    let key = path(dir.path(), "mokv.key");
+    let key = path(dir.path(), "cluster.key");
     cert(&["create-key", &key]);
     assert_eq!(fs::metadata(&key).expect("the file").permissions().mode() & 0o777, 0o600);
     assert!(run(&["cert", "create-key", &key]).err.contains("already exists"));
@@ -119,6 +119,10 @@ fn the_key_of_a_cluster_is_replaced_under_load() {
     cluster.await_client(&old, true);
 
     cert(&["rotate-key", &key, "drop"]);
+    fs::copy(&key, dir.path().join("n1.key")).expect("a copy");
+    wait_until("the doctor sees the others lag", || {
+        as_root(&cluster, &["doctor"]).out.contains("different cluster key")
+    });
     cluster.distribute(&key);
     cluster.await_client(&old, false);
     // This node knows only the new gossip key.
@@ -132,7 +136,7 @@ fn the_key_of_a_cluster_is_replaced_under_load() {
 #[test]
 fn an_open_cluster_moves_to_a_key_file_under_load() {
     let dir = directory();
-    let key = path(dir.path(), "mokv.key");
+    let key = path(dir.path(), "cluster.key");
     cert(&["create-key", &key]);
     let mut cluster = Cluster::start(dir.path(), &key, &[]);
     let plain = Counting::start(&cluster.endpoints(), None);
@@ -155,7 +159,7 @@ fn an_open_cluster_moves_to_a_key_file_under_load() {
 #[test]
 fn a_users_certificate_is_never_replaced_by_the_exported_key() {
     let dir = directory();
-    let key = path(dir.path(), "mokv.key");
+    let key = path(dir.path(), "cluster.key");
     cert(&["create-key", &key]);
     let app = client(&key, dir.path(), "app");
     let flags = ["--bootstrap", "--cluster-key-file", &key, "--auth"];
@@ -168,6 +172,22 @@ fn a_users_certificate_is_never_replaced_by_the_exported_key() {
     wait_until("root may write", || set(&[("MOKV_CLUSTER_KEY_FILE", &key)]).code == 0);
     let refused = set(&[("MOKV_CLUSTER_KEY_FILE", &key), ("MOKV_TLS_DIR", &app)]);
     assert!(refused.code == 5 && refused.err.contains("\"app\""), "{}", refused.err);
+}
+
+#[test]
+fn the_doctor_reports_an_open_door_and_a_refused_key_file() {
+    let dir = directory();
+    let [key, own, other] = ["cluster.key", "own.key", "other.key"].map(|name| path(dir.path(), name));
+    for file in [&key, &other] {
+        cert(&["create-key", file]);
+    }
+    fs::copy(&key, &own).expect("a copy");
+    let flags = ["--bootstrap", "--cluster-key-file", &own, "--tls-client-cert", "optional"];
+    let server = Server::start_with(&dir.path().join("data"), &flags, &[]);
+    let finds = |words: &str| server.ask(&["doctor", "--cluster-key-file", &key]).out.contains(words);
+    wait_until("the doctor sees the open door", || finds("a client needs no credential"));
+    fs::copy(&other, &own).expect("a copy");
+    wait_until("the doctor sees the wrong file", || finds("has none of the keys that this node uses"));
 }
 
 #[test]
@@ -197,7 +217,7 @@ fn backup_secrets_that_cannot_encrypt_are_refused() {
 #[test]
 fn auth_is_refused_for_a_cluster_that_has_data() {
     let dir = directory();
-    let (key, data_dir) = (path(dir.path(), "mokv.key"), dir.path().join("data"));
+    let (key, data_dir) = (path(dir.path(), "cluster.key"), dir.path().join("data"));
     cert(&["create-key", &key]);
     let server = Server::start_with(&data_dir, &["--bootstrap", "--cluster-key-file", &key], &[]);
     server.say(&["set", "a", "1", "--cluster-key-file", &key]);

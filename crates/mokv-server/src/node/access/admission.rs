@@ -210,7 +210,7 @@ impl Node {
         }
     }
 
-    fn enforces_permissions(&self) -> bool {
+    pub(in crate::node) fn enforces_permissions(&self) -> bool {
         self.has_permissions() && self.store().access().rules().mode() == Mode::On
     }
 }

@@ -122,6 +122,7 @@ pub fn findings(view: &View<'_>) -> Vec<Finding> {
     found.extend(crowded_zone(view));
     found.extend(missing_zones(view));
     found.extend(insecure(view));
+    found.extend(different_keys(view));
     found.extend(different_leases(view));
     found.extend(different_states(view));
     found.extend(redis_time_ahead(view));
@@ -381,6 +382,18 @@ fn insecure(view: &View<'_>) -> Option<Finding> {
     let found = finding("insecure", Severity::Info, summary).because(ways);
     (!open.is_empty())
         .then(|| found.because(["docs/security.md shows how to secure a running cluster".into()]).on(open))
+}
+
+/// Reports nodes that are at different steps in the replacement of the cluster key.
+fn different_keys(view: &View<'_>) -> Option<Finding> {
+    let nodes = || view.answering().filter(|node| !node.cluster_keys.is_empty());
+    let first = nodes().next()?;
+    if nodes().all(|node| node.cluster_keys == first.cluster_keys) {
+        return None;
+    }
+    let keys = nodes().map(|node| format!("{} uses {}", node.name, node.cluster_keys.join(", and trusts ")));
+    let summary = "The nodes have different cluster key files: copy the newest one to all of them before the next step";
+    Some(finding("cluster_keys_differ", Severity::Warning, summary.into()).because(keys).on(nodes()))
 }
 
 /// Reports voters whose `read-lease` settings differ. A voter does not support a lease that is longer than its own.

@@ -11,7 +11,7 @@ mod report;
 
 use std::sync::Arc;
 
-use mokv_tls::ServerTls;
+use mokv_tls::{Certificate, ServerTls};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -54,6 +54,21 @@ impl Node {
     /// Registers the node's TLS configuration, so that health reports can include the certificate's expiry time.
     pub fn show_certificate(&self, tls: Arc<ServerTls>) {
         self.inner.notes.tls.send_modify(|all| all.push(tls));
+    }
+
+    /// Returns the names of the keys that this node has from its cluster key file, beginning with the one in use.
+    fn cluster_keys(&self) -> Vec<String> {
+        let tls = self.inner.notes.tls.borrow().first().filter(|_| self.options().has_cluster_key).cloned();
+        let authorities = tls.map(|tls| tls.contents().authorities).unwrap_or_default();
+        authorities.iter().filter_map(|der| Certificate::read(der).ok()).map(|key| key.issuer).collect()
+    }
+
+    /// Returns the problems of the last attempt to reload the certificates.
+    fn certificate_problems(&self) -> Vec<String> {
+        let mut problems: Vec<_> = self.inner.notes.tls.borrow().iter().flat_map(|tls| tls.problems()).collect();
+        problems.sort();
+        problems.dedup();
+        problems
     }
 
     /// Returns when the first of this node's certificates expires, in seconds since the Unix epoch.
