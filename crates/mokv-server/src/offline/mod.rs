@@ -19,8 +19,8 @@
 //! # Skipped IDs and revisions
 //!
 //! The old cluster may have issued revisions, session IDs and lease IDs after the backup was taken. To avoid reusing
-//! them, IDs advance by [`IDS_SKIPPED`] and the revision advances by [`REVISIONS_SKIPPED`] and by the age of the
-//! data. The operator can override the latter with a [`Bump`].
+//! them, IDs advance by [`IDS_SKIPPED`] and the revision advances with the clock.
+//! The operator can override the latter with a [`Bump`].
 
 pub(crate) mod etcd;
 mod founding;
@@ -51,7 +51,7 @@ use crate::raft::snapshot::codec::DecodeError;
 use crate::raft::snapshot::{Backup, SnapshotError};
 use crate::raft::types::NodeId;
 #[doc(inline)]
-pub use crate::store::{IDS_SKIPPED, REVISIONS_SKIPPED};
+pub use crate::store::IDS_SKIPPED;
 use crate::store::{LoadError, StateHash};
 #[doc(inline)]
 pub use crate::types::{initial_cluster::InitialCluster, url::Url};
@@ -59,7 +59,7 @@ pub use crate::types::{initial_cluster::InitialCluster, url::Url};
 /// How far a restore or a recovery raises the revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bump {
-    /// By [`REVISIONS_SKIPPED`], and by a million for each second of the data's age.
+    /// To a revision that follows from the clock, and by at least a million for each second of the data's age.
     ByAge {
         /// The current time since the Unix epoch.
         now: Duration,
@@ -72,7 +72,7 @@ impl Bump {
     /// Returns the part that does not depend on the time.
     fn fixed(self) -> u64 {
         match self {
-            Self::ByAge { .. } => REVISIONS_SKIPPED,
+            Self::ByAge { .. } => 1,
             Self::Exactly(revisions) => revisions,
         }
     }

@@ -116,12 +116,6 @@ use crate::types::{NodeId, Start};
 /// still allows billions of restores.
 pub const IDS_SKIPPED: u64 = 1 << 32;
 
-/// Default number of revisions to skip on restore, so that revisions issued after the backup are not reused.
-///
-/// This covers 115 days at 100,000 writes per second, whatever the clocks show. The age of the backup adds more (see
-/// `bump.rs`).
-pub const REVISIONS_SKIPPED: u64 = 1_000_000_000_000;
-
 /// Maximum number of commands applied per acquisition of the write lock. Applying them takes about 0.1 ms.
 const LOCKED_COMMANDS_MAX: usize = 64;
 

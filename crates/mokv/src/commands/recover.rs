@@ -50,7 +50,7 @@ pub(crate) struct RecoverArgs {
     name: Option<String>,
 
     /// Amount to add to the revision, so that new writes do not reuse the revision numbers of lost writes
-    /// [default: over 10^12, and more with every second]
+    /// [default: a revision that follows from the clock]
     #[arg(long, value_name = "COUNT")]
     bump_revision: Option<u64>,
 

@@ -33,7 +33,7 @@ use crate::store::command::{self, BatchTime, Group, Op, OutcomeResult};
 use crate::store::features::{
     DISTINCT_VERSIONS, INSTALL, KEPT_VERSIONS, MANY_LEASES, REVIVED_VALUES, SHARED_VALUES, TIMELY_EXPIRY,
 };
-use crate::store::{ChunkLimit, Deadline, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, Now, REVISIONS_SKIPPED, Store};
+use crate::store::{ChunkLimit, Deadline, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, Now, Store};
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 
@@ -174,7 +174,7 @@ async fn revive(
     apply_listed(target, &folder, &store).await.map_err(BackupError::from)?;
     let revision = store.revision();
     let now_ms = node.majority_time().map(millis).ok_or(ReviveError::Interrupted("too few voters have answered"))?;
-    let skipped = revisions_to_skip(revision, highest, REVISIONS_SKIPPED);
+    let skipped = revisions_to_skip(revision, highest, 1);
     let installed = match store.skip(skipped, IDS_SKIPPED) {
         true => {
             store.bump_by_age(now_ms);

@@ -75,8 +75,8 @@ pub(crate) struct RestoreArgs {
 
     /// Amount to add to the revision, so that new writes do not reuse revision numbers that clients have already seen.
     /// Must exceed the number of revisions written since the backup. For a continuous backup, it is added to the highest
-    /// revision in the location. Use 0 if you only want to inspect old data [default: over 10^12, and more with every
-    /// second, so that no two restores share a revision]
+    /// revision in the location. Use 0 if you only want to inspect old data [default: a revision that follows from the
+    /// clock, so that no two restores share one]
     #[arg(long, value_name = "COUNT")]
     bump_revision: Option<u64>,
 

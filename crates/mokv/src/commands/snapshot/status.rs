@@ -6,7 +6,7 @@ use std::sync::Arc;
 use clap::Args;
 use mokv_server::environment::disk::OsDisk;
 use mokv_server::environment::runtime::Tasks;
-use mokv_server::offline::{REVISIONS_SKIPPED, inspect};
+use mokv_server::offline::inspect;
 
 use crate::exit::Failure;
 use crate::output::facts::Facts;
@@ -48,8 +48,8 @@ impl StatusArgs {
         facts.print(self.output.format)?;
         if found.is_from_etcd {
             output::note(format_args!(
-                "This snapshot has etcd's format. A restore drops the history before revision {}, adds over \
-                 {REVISIONS_SKIPPED} to the revision (--bump-revision), and gives each lease its full TTL. The cluster \
+                "This snapshot has etcd's format. A restore drops the history before revision {}, raises the \
+                 revision (--bump-revision), and gives each lease its full TTL. The cluster \
                  gets a new ID, and clients must log in again.",
                 found.revision
             ));
