@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use mokv_serf::agent::Agent;
 use mokv_serf::wire::keyring::{Keyring, key_from_text};
@@ -12,9 +13,11 @@ use nix::ifaddrs::getifaddrs;
 use tokio::time::sleep;
 
 use super::config::{Config, is_wildcard};
-use super::tls::LOOK_AGAIN;
 use crate::environment::runtime::{Tasks, WallClock};
 use crate::types::url::host_of;
+
+/// Interval for checking the key file and the certificate files for changes.
+pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
 /// Maximum number of this machine's addresses in a certificate. Some machines have thousands, which a TLS handshake could
 /// not carry.

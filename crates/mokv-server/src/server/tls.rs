@@ -11,16 +11,13 @@ use tokio::time::{Instant, sleep};
 use tokio_rustls::rustls::pki_types::UnixTime;
 
 use super::RunError;
-use super::cluster_key::{OwnCertificate, expiry_warning};
+use super::cluster_key::{LOOK_AGAIN, OwnCertificate, expiry_warning};
 use super::config::{Config, PeerTlsConfig, TlsConfig};
 use crate::environment::runtime::{Tasks, WallClock};
 use crate::node::Node;
 use crate::rpc::Tls;
 use crate::rpc::peer::GrpcNetwork;
 use crate::types::url::host_of;
-
-/// Interval for checking the certificate files for changes.
-pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
 /// Interval at which unresolved certificate problems are logged again.
 const TELL_AGAIN: Duration = Duration::from_secs(3600);
