@@ -376,8 +376,8 @@ impl Proposing {
         let stamp = self.clock.stamp().filter(|stamp| stamp.term == term);
         let cluster_time = stamp.map_or_else(ClusterTime::default, |stamp| stamp.cluster_time);
         let wall_time = self.wall_clock.now();
-        let majority_ms = self.raft.majority_time(wall_time).map_or(0, millis);
-        let time = BatchTime { cluster_time, wall_ms: millis(wall_time), majority_ms, catches_up: false };
+        let clocks = self.raft.batch_time(wall_time).unwrap_or_default();
+        let time = BatchTime { cluster_time, wall_ms: millis(wall_time), ..clocks };
         let batch = Batch::of_groups(&groups, time);
         let announcement = (!forwarded.is_empty()).then(|| self.raft.announcement(&batch));
         let mut committed = pin!(self.raft.propose(batch, Some(term)));

@@ -1,7 +1,8 @@
 //! Lets cluster time catch up with real time after a full stop or a restore.
 //!
-//! The store records the Unix time that belongs to its cluster time, by a majority of the voters' clocks. A catch-up
-//! advances cluster time by the difference to the current Unix time. Keys keep their deadlines, so their TTLs count
+//! The store records the latest Unix time that can belong to its cluster time, by a majority of the voters' clocks. A
+//! catch-up advances cluster time by the difference to the earliest that the current Unix time can be.
+//! Keys keep their deadlines, so their TTLs count
 //! the stop. The deadlines of leases move along, because their owners could not renew them.
 //!
 //! The leader decides when to catch up (see `node/leases/catch_up.rs`).
@@ -28,7 +29,7 @@ impl State {
         }
         // Record an unknown time too. The batch may start a TTL, which a catch-up from an earlier time would cut short.
         if time.catches_up || time.wall_ms > 0 {
-            self.pairs.majority_ms = time.majority_ms;
+            self.pairs.majority_ms = time.majority_ms.saturating_add(time.doubt_ms);
         }
     }
 
@@ -111,6 +112,13 @@ mod tests {
         assert_eq!(left_at(&store, START_MS), [0, 10]);
         let leases = &store.shared.read().pairs.leases;
         assert_eq!(leases.recount().0, leases.hash());
+    }
+
+    #[test]
+    fn a_slow_clock_before_the_stop_does_not_lengthen_it() {
+        let store = stopped_at(REAL_TIME_TTLS);
+        apply(&store, BatchTime { doubt_ms: 3_600_000, ..stamped(START_MS - 3_600_000) }, &[]);
+        assert_eq!(left_at(&store, START_MS + 3000), [7, 10]);
     }
 
     #[test]

@@ -83,6 +83,8 @@ pub struct BatchTime {
     /// The Unix time in milliseconds at which the batch was proposed, according to a majority of the voters' clocks.
     /// Absolute deadlines are compared with it.
     pub majority_ms: u64,
+    /// How much later than `majority_ms` the majority's time may be, because some voters' clocks were unknown.
+    pub doubt_ms: u64,
     /// Whether cluster time catches up with `majority_ms`, because the cluster was stopped or restored.
     pub catches_up: bool,
 }
@@ -120,6 +122,7 @@ impl Batch {
             wall_time_ms: time.wall_ms,
             majority_time_ms: time.majority_ms,
             catches_up: time.catches_up,
+            doubt_ms: time.doubt_ms,
         };
         let bytes = groups.iter().map(Group::bytes).sum::<usize>() + rest.encoded_len();
         let mut encoded = BytesMut::with_capacity(bytes);
@@ -172,8 +175,8 @@ impl Batch {
     pub fn decode(&self) -> Result<(BatchTime, Vec<Command>), prost::DecodeError> {
         let batch = internal::Batch::decode(self.encoded.clone())?;
         let cluster_time = ClusterTime::from_millis(batch.log_time_ms);
-        let (wall_ms, majority_ms) = (batch.wall_time_ms, batch.majority_time_ms);
-        Ok((BatchTime { cluster_time, wall_ms, majority_ms, catches_up: batch.catches_up }, batch.commands))
+        let (wall_ms, majority_ms, doubt_ms) = (batch.wall_time_ms, batch.majority_time_ms, batch.doubt_ms);
+        Ok((BatchTime { cluster_time, wall_ms, majority_ms, doubt_ms, catches_up: batch.catches_up }, batch.commands))
     }
 }
 
@@ -350,10 +353,11 @@ mod tests {
                 wall_time_ms,
                 majority_time_ms: 5,
                 catches_up: true,
+                doubt_ms: 6,
             };
             let batch = Batch::of_groups(
                 &groups,
-                BatchTime { cluster_time, wall_ms: wall_time_ms, majority_ms: 5, catches_up: true },
+                BatchTime { cluster_time, wall_ms: wall_time_ms, majority_ms: 5, doubt_ms: 6, catches_up: true },
             );
             assert_eq!(internal::Batch::decode(batch.encoded().clone()).expect("decode"), message);
             assert_eq!(batch.encoded().len(), message.encoded_len());

@@ -234,7 +234,12 @@ mod tests {
         let commands = [command::set("k", "v"), command::set_access(0, access)];
         let batch = Batch::of_groups(
             &[Group::new(&commands)],
-            BatchTime { cluster_time: ClusterTime::from_millis(5), wall_ms: 99, majority_ms: 98, catches_up: false },
+            BatchTime {
+                cluster_time: ClusterTime::from_millis(5),
+                wall_ms: 99,
+                majority_ms: 98,
+                ..BatchTime::default()
+            },
         );
         let entry = |index, payload| Entry { log_id: log_id(2, index), payload };
         let entries = [entry(7, EntryPayload::Blank), entry(8, EntryPayload::Normal(batch))];

@@ -512,8 +512,8 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
     if ahead.abs() > CLOCK_MS {
         let way = if ahead > 0 { "ahead" } else { "behind" };
         let summary = format!(
-            "The clock of {name} is {} s {way}. This affects certificate checks and log timestamps, but not \
-             relative TTLs. While another voter is down, a clock that is behind delays absolute ends",
+            "The clock of {name} is {} s {way}. This affects certificate checks and log timestamps. While \
+             another voter is down, it can delay absolute ends, and keep TTLs from counting a full stop",
             ahead.abs() / 1000
         );
         add("clock", Severity::Warning, summary);

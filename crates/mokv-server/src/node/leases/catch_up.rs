@@ -39,7 +39,8 @@ pub(super) async fn run(node: Node) {
     }
     let start = store.logged_time();
     // Do not wait for an absolute end that has moved into the future again, because the clocks were set back.
-    while store.has_expired(Now { unix_ms: start.unix_ms.min(store.logged_time().unix_ms), ..start }) {
+    let unix_ms = || node.majority_time().map_or(store.logged_time().unix_ms, millis);
+    while store.has_expired(Now { unix_ms: start.unix_ms.min(unix_ms()), ..start }) {
         drop(progress.changed().await);
     }
     node.cluster_clock().enter(Phase::CaughtUp);
@@ -49,7 +50,7 @@ pub(super) async fn run(node: Node) {
 async fn may_start(node: &Node) -> bool {
     let (raft, store) = (node.raft(), node.store());
     // Read the clocks first, so that the check below covers every voter whose clock counts.
-    let majority_time = node.majority_time();
+    let clocks = raft.batch_time(node.options().wall_clock.now());
     if raft.links().has_seen_time_run() {
         return true;
     }
@@ -60,9 +61,9 @@ async fn may_start(node: &Node) -> bool {
     if store.logged_time().unix_ms == 0 && !store.awaits_bump() {
         return true;
     }
-    let Some(majority_time) = majority_time else { return false };
+    let Some(clocks) = clocks else { return false };
     // Skip the check for disk space, as for a new leader's first entry. Reads of keys with a TTL depend on this entry.
-    let batch = Batch::of_groups(&[], BatchTime::catching_up(millis(majority_time)));
+    let batch = Batch::of_groups(&[], BatchTime { catches_up: true, ..clocks });
     let before = store.cluster_time();
     let is_applied = tokio::select! {
         biased;

@@ -3,6 +3,7 @@
 //! An estimate is a reading plus the time that has passed since it was taken. That time is not known exactly, because
 //! the voter took the reading somewhere between the sending of the ping and the arrival of the response.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use mokv_proto::internal::{Clocks, LeaderTime};
@@ -29,19 +30,22 @@ impl Sample {
     }
 }
 
-/// Returns the latest Unix time that a majority of the voters' wall clocks have reached, or `None` if too few clocks
-/// are known. `own` is this node's wall-clock time if the node is a voter.
+/// Returns the bounds of the latest Unix time that a majority of the voters' wall clocks have reached, or `None` if too
+/// few clocks are known. The bounds differ only if some clocks are unknown. `own` is this node's wall-clock time if the
+/// node is a voter.
 pub(super) fn majority_time(
     own: Option<Duration>,
     samples: impl Iterator<Item = Sample>,
     voters: usize,
     now: Instant,
-) -> Option<Duration> {
+) -> Option<RangeInclusive<Duration>> {
     let recent = samples.filter(|sample| sample.is_recent(now));
     let others = recent.map(|sample| Duration::from_micros(sample.clocks.wall_us) + (now - sample.received));
     let mut times: Vec<Duration> = others.chain(own).collect();
     times.sort_by(|a, b| b.cmp(a));
-    times.get(if mutant!(OneClockDecides) { 0 } else { majority(voters) - 1 }).copied()
+    let rank = if mutant!(OneClockDecides) { 0 } else { majority(voters) - 1 };
+    let unknown = voters.saturating_sub(times.len());
+    Some(*times.get(rank)?..=times[rank.saturating_sub(unknown)])
 }
 
 /// Returns an upper bound for the time that the leader uses to expire keys, as of `now`. Returns `None` if no leader
@@ -86,7 +90,7 @@ mod tests {
         let now = Instant::now() + 60 * SECOND;
         let time = |own: u32, others: &[(u32, u32)], voters| {
             let samples = others.iter().map(|(wall, age)| sample(*wall * SECOND, None, *age * SECOND, now));
-            majority_time(Some(own * SECOND), samples, voters, now).map(|time| time.as_secs())
+            majority_time(Some(own * SECOND), samples, voters, now).map(|time| time.start().as_secs())
         };
         assert_eq!(time(9000, &[(100, 2), (100, 1)], 3), Some(102));
         assert_eq!(time(0, &[(100, 2), (100, 1)], 3), Some(101));
@@ -94,6 +98,17 @@ mod tests {
         assert_eq!(time(9000, &[(100, 0)], 3), Some(100));
         assert_eq!(time(9000, &[(9000, 30)], 3), None, "an old sample does not count");
         assert_eq!(time(100, &[], 1), Some(100));
+    }
+
+    #[test]
+    fn a_silent_voter_may_agree_with_the_faster_clock() {
+        let now = Instant::now() + 60 * SECOND;
+        let bounds = |others: &[u32]| {
+            let samples = others.iter().map(|wall| sample(*wall * SECOND, None, Duration::ZERO, now));
+            majority_time(Some(100 * SECOND), samples, 3, now)
+        };
+        assert_eq!(bounds(&[9000]), Some(100 * SECOND..=9000 * SECOND));
+        assert_eq!(bounds(&[9000, 9001]), Some(9000 * SECOND..=9000 * SECOND));
     }
 
     #[test]

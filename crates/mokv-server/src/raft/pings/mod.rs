@@ -13,6 +13,7 @@ mod clocks;
 mod link;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -32,8 +33,9 @@ use crate::environment::runtime::Tasks;
 use crate::identity::incarnation::{Start, Starts};
 use crate::peer::is_refused;
 use crate::store::Position;
+use crate::store::command::BatchTime;
 use crate::types::majority;
-use crate::types::units::micros;
+use crate::types::units::{micros, millis};
 
 /// A follower pings its leader at least this many times within one ping timeout.
 const PINGS_PER_PATIENCE: u32 = 4;
@@ -236,6 +238,16 @@ impl Raft {
     ///
     /// A majority of the clocks show this time or later. `wall_time` is the time on this node's clock.
     pub(crate) fn majority_time(&self, wall_time: Duration) -> Option<Duration> {
+        self.majority_time_bounds(wall_time).map(|bounds| *bounds.start())
+    }
+
+    /// Returns the time of a batch that has only the voters' clocks. See [`Raft::majority_time`].
+    pub(crate) fn batch_time(&self, wall_time: Duration) -> Option<BatchTime> {
+        let (earliest, latest) = self.majority_time_bounds(wall_time)?.into_inner();
+        Some(BatchTime { majority_ms: millis(earliest), doubt_ms: millis(latest - earliest), ..BatchTime::default() })
+    }
+
+    fn majority_time_bounds(&self, wall_time: Duration) -> Option<RangeInclusive<Duration>> {
         let (own, voters) = (self.votes(self.node_id).then_some(wall_time), self.raft.voter_ids().count());
         let samples = self.links.lock();
         clocks::majority_time(own, samples.links.values().filter_map(|link| link.clocks), voters, Instant::now())
