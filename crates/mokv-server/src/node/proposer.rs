@@ -18,7 +18,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::quota::Growth;
 use crate::cluster::failover::{CutOff, until_cut_off};
@@ -31,6 +31,9 @@ use crate::raft::{ProposeError, Raft};
 use crate::store::ClusterTime;
 use crate::store::command::{Batch, BatchTime, Group, Outcome, OutcomeResult};
 use crate::types::units::millis;
+
+/// Timeout for the cluster clock to start, after which the waiting writes are rejected and retried.
+const CLOCK_START_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum number of commands in a batch. Commands submitted together are never split, so they may exceed this limit.
 const BATCH_COMMANDS_MAX: usize = 1024;
@@ -367,7 +370,9 @@ impl Proposing {
         term: u64,
     ) -> Result<Vec<Outcome>, ProposeError> {
         // A batch before the catch-up would hide the stop, and a TTL that it starts would end early.
-        if self.clock.phase() == Phase::Stopped {
+        if self.clock.phase() == Phase::Stopped
+            && timeout(CLOCK_START_TIMEOUT, self.clock.reach(Phase::Running)).await.is_err()
+        {
             return Err(ProposeError::NotLeader);
         }
         // A newly elected leader may not know the cluster time yet. In that case, use a timestamp of zero, which leaves
