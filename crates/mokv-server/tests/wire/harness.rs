@@ -16,7 +16,7 @@ use mokv_server::cluster::bootstrap::GossipView;
 use mokv_server::cluster::bootstrap::core::Mode;
 use mokv_server::cluster::discovery::{Namesake, Peer, PeerState, PeerTags, Peers};
 use mokv_server::environment::disk::sim::SimDisk;
-use mokv_server::environment::runtime::{DiskTasks, Tasks};
+use mokv_server::environment::runtime::{DiskTasks, Tasks, WallClock};
 use mokv_server::identity::incarnation::{IncarnationHistory, Starts};
 use mokv_server::node::status::NodeStatus;
 use mokv_server::node::{Environment, Node, NodeOptions};
@@ -277,6 +277,8 @@ impl World {
                 },
                 // Use small segments, because the simulated disk is held in memory.
                 log: LogOptions { segment_bytes: 256 << 10, ..LogOptions::default() },
+                // The state includes the time of day, so the real clock would make runs of one seed differ.
+                wall_clock: WallClock::Fixed(Duration::from_secs(1_800_000_000)),
                 ..NodeOptions::new(name(index), address(index), "/data")
             };
             (setup.options)(&mut options);
