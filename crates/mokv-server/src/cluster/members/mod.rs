@@ -14,6 +14,7 @@ pub(super) mod quorum;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use mokv_proto::cluster;
 use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::admin_request::Change;
@@ -246,7 +247,7 @@ impl Membership {
                 Step::Done => return Ok(index),
                 Step::Change(change) => (change, false),
                 Step::Remove { node_id, change, is_forced } => {
-                    if self.store.feature_level() >= MANUAL_REMOVALS {
+                    if self.can_record_removal(&members, node_id).await {
                         members.note_removal(node_id);
                     }
                     (change, is_forced)
@@ -276,6 +277,16 @@ impl Membership {
                 Err(ChangeError::Unknown(reason)) => return Err(RequestError::OutcomeUnknown { reason }),
             }
         }
+    }
+
+    /// Returns whether the members that remain understand the record of a removal. A member that is down keeps the
+    /// feature level from rising, so an upgrade often ends with such a removal.
+    async fn can_record_removal(&self, members: &Members, leaving: NodeId) -> bool {
+        let others = members.members.iter().filter(|member| ![leaving, self.node_id()].contains(&member.node_id));
+        let supports = async |member: &Member| {
+            self.identify(&member.info.rpc_addr).await.is_ok_and(|node| node.feature_level >= MANUAL_REMOVALS)
+        };
+        self.store.feature_level() >= MANUAL_REMOVALS || !join_all(others.map(supports)).await.contains(&false)
     }
 
     async fn add(&self, request: cluster::AddMemberRequest) -> Result<cluster::Member, RequestError> {
