@@ -41,6 +41,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"config": {"node-name": "a"}}, "Set fullnameOverride instead"),
     ({"config": {"voter": False}}, "Set readReplicas.enabled instead"),
     ({"config": {"leader-zone": "b"}, "leaderZone": "a"}, "leaderZone is a"),
+    ({"insecure": True, "tls": {"mode": "prefer"}}, "also set insecure=false"),
     ({"config": {"insecure": True}}, "Set insecure instead"),
     ({"config": {"cluster-key-file": "/key"}}, "the Secret mokv-key"),
     ({"config": {"encrypt-key": "a2V5"}}, "yours would not be used"),

@@ -48,6 +48,9 @@ permissions: {{ include "mokv.isOn" (get . "auth") | empty | not }}
 {{- end -}}
 {{- end -}}
 {{- end -}}
+{{- if and .Values.insecure (eq .Values.tls.mode "prefer") (not (get $new "tls-mode")) -}}
+{{- fail "insecure is true, so the release has no TLS, and tls.mode would have no effect. To move to TLS, also set insecure=false. To stay open, set tls=null" -}}
+{{- end -}}
 {{- if and $key (or .Values.gossipEncryption.existingSecret (include "mokv.gossipKeyOf" $new)) -}}
 {{- fail "the cluster key has its own gossip key, so yours would not be used. Remove gossipEncryption.existingSecret and config.encrypt-key, or set insecure=true" -}}
 {{- end -}}
