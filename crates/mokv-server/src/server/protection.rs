@@ -9,7 +9,8 @@ use super::RunError;
 use super::config::Config;
 use super::gossip::gossip_key;
 use super::tls::follows_schemes;
-use crate::environment::disk::{Disk, OsDisk};
+use crate::backup::place;
+use crate::environment::disk::OsDisk;
 use crate::node::{Node, PlainClients, Readiness};
 use crate::types::units::is_loopback;
 use crate::types::url::host_of;
@@ -111,18 +112,14 @@ pub async fn check(config: &Config) -> Result<Option<String>, RunError> {
     Ok(Some(texts.join("; ")).filter(|text| !text.is_empty()))
 }
 
-/// Refuses `backup-secrets` without `backup.key` if no bucket needs credentials. The key is then the only possible purpose
+/// Refuses `backup-secrets` without a valid `backup.key` if no bucket needs credentials. The key is then the only possible purpose
 /// of that setting.
 async fn check_backup_key(config: &Config) -> Result<(), RunError> {
     let has_bucket = config.backup_to.iter().chain(&config.restore_from).any(|place| place.contains("://"));
     let Some(dir) = config.backup_secrets.as_ref().filter(|_| !has_bucket) else { return Ok(()) };
-    let problem = match OsDisk.list(dir).await {
-        Ok(names) if names.iter().any(|name| name == "backup.key") => return Ok(()),
-        Ok(_) => "it has no file backup.key".to_owned(),
-        Err(error) => error.to_string(),
-    };
+    let Err(problem) = place::check_key(&OsDisk, dir).await else { return Ok(()) };
     Err(RunError::Unprotected(format!(
-        "backup-secrets {} cannot encrypt the backup: {problem}. Put backup.key there, or remove the setting",
+        "backup-secrets {} cannot encrypt the backup: {problem}. Put a key there, or remove the setting",
         dir.display()
     )))
 }

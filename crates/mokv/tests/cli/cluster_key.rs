@@ -208,10 +208,20 @@ fn a_node_does_not_start_open_to_the_network() {
 fn backup_secrets_that_cannot_encrypt_are_refused() {
     let dir = directory();
     let check = || run(&["config", "--data-dir", "d", "--backup-to", "/b", "--backup-secrets", &path(dir.path(), "")]);
-    fs::write(dir.path().join("backup.key.txt"), "").expect("a file");
-    assert!(check().code == 2 && check().err.contains("no file backup.key"), "{}", check().err);
-    fs::write(dir.path().join("backup.key"), "").expect("a file");
-    assert_eq!(check().code, 0);
+    let key = "c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2VjcmV0c2U=\n";
+    for (name, text, code) in [("backup.key.txt", key, 2), ("backup.key", "", 2), ("backup.key", key, 0)] {
+        fs::write(dir.path().join(name), text).expect("a file");
+        let ended = check();
+        assert_eq!((ended.code, ended.err.contains("backup.key")), (code, code == 2), "{}", ended.err);
+    }
+}
+
+#[test]
+fn an_empty_name_of_the_config_file_is_refused() {
+    let by_variable = mokv(&["config"]).env("MOKV_CONFIG_FILE", "").output().expect("mokv").into();
+    for ended in [run(&["config", "--config-file", ""]), by_variable] {
+        assert!(ended.code == 2 && ended.err.contains("is empty"), "{}", ended.err);
+    }
 }
 
 #[test]

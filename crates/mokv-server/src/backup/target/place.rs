@@ -1,7 +1,7 @@
 //! Opens the configured backup directory or bucket, and reopens it when its secrets change.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{env, fmt, io};
@@ -82,6 +82,12 @@ pub fn check(to: &str) -> Result<String, String> {
             SCHEMES.join(", ")
         )),
     }
+}
+
+/// Checks that the directory `secrets` has a valid encryption key.
+pub(crate) async fn check_key(disk: &dyn Disk, secrets: &Path) -> Result<(), String> {
+    let text = disk::read(disk, &secrets.join(KEY)).await.map_err(|error| format!("{KEY}: {error}"))?;
+    Keys::parse(&String::from_utf8_lossy(&text)).map(drop)
 }
 
 /// Returns why the URL of a bucket looks mistyped, or `None` if it looks right. Such a URL is still valid, because folder

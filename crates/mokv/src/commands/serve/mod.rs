@@ -159,8 +159,7 @@ impl FromArgMatches for Flags {
 impl ServeArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         // A pipe, as in `--config-file <(...)`, can be read only once.
-        let is_repeatable =
-            self.node.config_file.as_ref().is_none_or(|file| file.as_os_str().is_empty() || file.is_file());
+        let is_repeatable = self.node.config_file.as_ref().is_none_or(|file| file.is_file());
         let (config, _) = self.node.load()?;
         serve(config, is_repeatable, self.exit_with_stdin).await
     }
@@ -228,8 +227,11 @@ fn read(flags: Flags, config_file: Option<&Path>) -> Result<Vec<Layer>, Failure>
     let with_paths = |layer: Layer, base: &Path| layer.with_paths(base, home.as_deref(), find);
     let mut layers = vec![with_paths(Layer::from_flags(flags.0), here)];
     layers.push(with_paths(Layer::from_env(variables()).map_err(Failure::usage)?, here));
-    // Treat an empty `MOKV_CONFIG_FILE` as unset, like all other environment variables.
-    if let Some(file) = config_file.filter(|file| !file.as_os_str().is_empty()) {
+    if let Some(file) = config_file {
+        // An unset shell variable must not start a node without the protections of its file.
+        if file.as_os_str().is_empty() {
+            return Err(Failure::usage("--config-file or MOKV_CONFIG_FILE is empty: name a file, or leave it out"));
+        }
         let name = file.display().to_string();
         let layer = Layer::from_yaml(&read_yaml(file)?, &name).map_err(Failure::usage)?;
         layers.push(with_paths(layer, file.parent().unwrap_or(here)));
