@@ -98,12 +98,32 @@ def play(old: pathlib.Path, new: pathlib.Path, client: pathlib.Path, work: Works
     assert not late.is_ready()
 
 
+def remove_last_old_member(old: pathlib.Path, new: pathlib.Path, work: Workspace) -> None:
+    """A member that is down keeps the feature level from rising. Once an operator has removed it, it must stay out."""
+    nodes = [Node(work.path, reserve_ports("cluster"), number) for number in range(NODES + 1)]
+
+    def start(node: Node, binary: pathlib.Path, *flags: str) -> Process:
+        process = work.start(node.name, node.command(binary, nodes[:2], *flags))
+        until(f"{node.name} to be ready or to exit", lambda: node.is_ready() or process.process.poll() is not None)
+        return process
+
+    processes = [start(node, old, f"--bootstrap={node is nodes[0]}") for node in nodes]
+    processes.pop().kill()
+    for node, process in zip(nodes, processes, strict=False):
+        process.stop()
+        start(node, new)
+    subprocess.run([new, "member", "remove", nodes[-1].name, "--yes", "--endpoints", nodes[0].address], check=True)
+    assert start(nodes[-1], new).process.poll() is not None, "the removed node is a member again"
+
+
 def main() -> None:
     old, new = (pathlib.Path(path).resolve() for path in sys.argv[1:3])
     for client, name in ((old, "old"), (new, "new")):
         print(f"clients of the {name} release")
         with Workspace() as work:
             play(old, new, client, work)
+    with Workspace() as work:
+        remove_last_old_member(old, new, work)
 
 
 if __name__ == "__main__":
