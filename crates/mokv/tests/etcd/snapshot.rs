@@ -115,10 +115,12 @@ async fn users_keep_their_passwords_and_permissions() {
     let setup = format!(
         "user add root:root,user grant-role root root,user add app:app,role add app,user grant-role app app,\
          role grant-permission app readwrite --prefix app/,role grant-permission app read one,\
-         user add job:job,user grant-role job backup,user add long:{long},user grant-role long app,\
-         role add all,user add all:all,user grant-role all all,role grant-permission all read --prefix ,auth enable"
+         user add job:job,user add long:{long},user grant-role long app,\
+         role add all,user add all:all,user grant-role all all,role grant-permission all read --prefix "
     );
     setup.split(',').for_each(|line| drop(etcdctl(&ours, line)));
+    succeeded(run(&["user", "grant-role", "job", "backup", "--endpoints", &ours.address]));
+    etcdctl(&ours, "auth enable");
     assert!(try_etcdctl(&ours, &format!("--user all:all snapshot save {file}")).err.contains("permission denied"));
     etcdctl(&ours, &format!("--user job:job snapshot save {file}"));
     wait_until("the log names the user", || ours.log().contains("hashes of these users: long."));
