@@ -217,8 +217,10 @@ fn doctor_reports_broken_links() {
         let words = format!("{} cannot reach {}", cluster.nodes[one].name, cluster.nodes[other].name);
         found(&cluster.nodes[leader], "unreachable", &words).await;
         network.heal();
-        eventually("nothing is left to say", async || match cluster.nodes[leader].client().diagnose().await {
-            Ok(answer) if are_healthy(&answer.findings) => Ok(()),
+        // These nodes have no TLS, and their addresses are beyond loopback.
+        let is_only_insecure = |(last, rest): (&Finding, &[Finding])| last.kind == "insecure" && are_healthy(rest);
+        eventually("nothing else is left to say", async || match cluster.nodes[leader].client().diagnose().await {
+            Ok(answer) if answer.findings.split_last().is_some_and(is_only_insecure) => Ok(()),
             other => Err(format!("{other:?}")),
         })
         .await;
