@@ -5,6 +5,7 @@ import { after, afterEach, before, test } from "node:test";
 
 import { assertAccessible, Browser } from "./browser.mjs";
 import { Cluster } from "./cluster.mjs";
+import { until } from "./until.mjs";
 
 let cluster;
 let browser;
@@ -118,6 +119,15 @@ test("root sees everything, and logs out", async () => {
   await page.context().close();
 });
 
+function takesWrites(node) {
+  try {
+    cluster.run(["set", "orders/3", "a lamp", "--endpoints", `${node.rpc_addr}?routing=single`]);
+    return true;
+  } catch {
+    return false;
+  }
+}
+
 test("a logout that the cluster cannot record is reported, and can be repeated", async (t) => {
   const page = await logIn("ann");
   const logOut = page.getByRole("button", { name: "Log out" });
@@ -130,7 +140,7 @@ test("a logout that the cluster cannot record is reported, and can be repeated",
   await dialog.getByRole("button", { name: "Close" }).click();
   assert.equal(await page.getByLabel("Password").count(), 0);
   resume();
-  cluster.run(["set", "orders/3", "a lamp", "--timeout", "60s"]);
+  for (const node of cluster.nodes) await until("the node has a majority again", () => takesWrites(node));
   await logOut.click();
   await page.getByRole("main").getByLabel("Password").waitFor();
   assert.equal(await page.getByRole("dialog").count(), 0);
