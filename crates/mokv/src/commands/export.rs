@@ -133,7 +133,7 @@ impl ExportArgs {
             return Ok(true);
         }
         if exists(&self.file) {
-            if is_interactive() && confirm(&format!("{name} exists. Replace it?"))? {
+            if confirm(&format!("{name} exists. Replace it?"))? {
                 return Ok(true);
             }
             return Err(Failure::error(format!(
