@@ -1,7 +1,8 @@
 //! Detects a prefix that takes more than the name that it spells, as `tenants/1` also takes `tenants/10/`.
 //!
 //! A prefix is ambiguous if it ends in a letter or digit, and its keys continue in different ways. `logs/202401` is not
-//! ambiguous if all of its keys continue with a digit.
+//! ambiguous if all of its keys continue with a digit. A prefix is also ambiguous if it finds only folders with longer
+//! names, as `tenants/1` does if tenant 1 has no keys.
 
 use mokv_client::{Client, Error, KeyRange};
 
@@ -37,10 +38,16 @@ pub(crate) fn is_open(prefix: &str) -> bool {
 
 /// Fails if `keys`, which all begin with `prefix`, make the prefix ambiguous. A dry run only prints the reason.
 pub(crate) fn check_keys<'a>(prefix: &str, keys: impl Iterator<Item = &'a [u8]>, dry_run: bool) -> Result<(), Failure> {
-    let Some([own, neighbour]) = find(prefix, keys).map(|keys| keys.map(line_key_of_bytes)) else { return Ok(()) };
+    let keys: Vec<_> = keys.collect();
+    let (matches, them) = match find(prefix, keys.iter().copied()).map(|keys| keys.map(line_key_of_bytes)) {
+        Some([own, neighbour]) => (format!("both {own} and {neighbour}"), "both"),
+        None if !keys.is_empty() && keys.iter().all(|key| is_in_longer_folder(prefix, key)) => {
+            (format!("only folders with longer names, such as that of {}", line_key_of_bytes(keys[0])), "them")
+        }
+        None => return Ok(()),
+    };
     let reason = format!(
-        "the prefix {} matches both {own} and {neighbour}. End it with its separator, such as a slash, or use \
-         --raw-prefix to take both",
+        "the prefix {} matches {matches}. End it with its separator, such as a slash, or use --raw-prefix to take {them}",
         line_key(prefix)
     );
     if !dry_run {
@@ -74,6 +81,13 @@ fn find<'a>(prefix: &str, mut keys: impl Iterator<Item = &'a [u8]>) -> Option<[&
     Some(both)
 }
 
+/// Returns whether `prefix` ends inside the name of one of the folders of `key`.
+fn is_in_longer_folder(prefix: &str, key: &[u8]) -> bool {
+    is_open(prefix)
+        && Continuation::of(prefix, key) != Continuation::Folder
+        && key.iter().skip(prefix.len()).any(|byte| matches!(byte, b'/' | b':'))
+}
+
 /// Returns one key of `range` for each character that follows `prefix`. All characters beyond ASCII count as one, so
 /// the number of reads is bounded however many keys the range has.
 async fn sample(client: &Client, prefix: &str, mut range: KeyRange) -> Result<Vec<Vec<u8>>, Error> {
@@ -95,6 +109,23 @@ async fn sample(client: &Client, prefix: &str, mut range: KeyRange) -> Result<Ve
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_prefix_that_finds_only_folders_with_longer_names_is_refused() {
+        let table = [
+            ("t/1", "t/10/a t/11/a", true),
+            ("u:1", "u:10:a", true),
+            ("acme", "acme-corp/a", true),
+            ("t/1", "t/1/a/b", false),
+            ("t/", "t/10/a", false),
+            ("logs/202401", "logs/20240101 logs/20240131/a", false),
+            ("t/1", "", false),
+        ];
+        for (prefix, keys, is_refused) in table {
+            let checked = check_keys(prefix, keys.split_whitespace().map(str::as_bytes), false);
+            assert_eq!(checked.is_err(), is_refused, "{prefix}: {keys}");
+        }
+    }
 
     #[test]
     fn a_prefix_is_ambiguous_if_its_keys_continue_in_different_ways() {
