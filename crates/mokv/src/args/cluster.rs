@@ -176,6 +176,10 @@ impl ClusterArgs {
                  If the node has plain-clients, write its address as plain://HOST:PORT"
             )));
         }
+        // An unset shell variable must not fall back to the key's or the certificate's user, which may be root.
+        if self.tls.user.as_deref() == Some("") {
+            return Err(Failure::usage("the user is empty: give a name, or remove --user and MOKV_USER"));
+        }
         let tls = match key_file {
             Some(key_file) => ClientTls::of_cluster_key(key_file),
             None if is_https => ClientTls::or_system_roots(files),

@@ -77,6 +77,12 @@ fn an_empty_prefix_or_bound_needs_all() {
 }
 
 #[test]
+fn an_empty_user_does_not_fall_back_to_the_cluster_key() {
+    let refused = Server::start().ask(&["get", "a", "--cluster-key-file", "cluster.key", "--user", ""]);
+    assert!(refused.code == 2 && refused.err.contains("the user is empty"), "{}", refused.err);
+}
+
+#[test]
 fn a_prefix_takes_its_neighbour_only_with_the_flag() {
     let server = Server::start();
     for line in ["set t/1 old", "set t/1/a old", "set t/1/b old", "set t/10/a old", "set t/10/a new", "role add r"] {
