@@ -1,7 +1,7 @@
 # Development commands. `make help` lists them, and `make` alone installs mökv in a local Kubernetes cluster.
 
 .DEFAULT_GOAL := quickstart
-.PHONY: help check fix reference binary verify test lint lint-variants lint-scripts docs oldest-rust deny past-model sim soak mutants \
+.PHONY: help check fix reference binary verify nightly test lint lint-variants lint-scripts docs oldest-rust deny past-model sim soak mutants \
 	faults root-faults interop previous upgrade fuzz compat readme openapi redis-clients etcd-clients etcd-agreement console \
 	example bench compare compare-all loads failover hostile gray stability histories endurance figures
 
@@ -67,7 +67,9 @@ binary: ## Build target/debug/mokv, the binary that the tests run
 
 ##@ Checks
 
-verify: lint lint-variants lint-scripts test docs compat context chart ## Check formatting, lints, tests, docs, other languages, image sources and chart
+verify: lint lint-scripts test docs chart ## Check formatting, lints, tests, docs and chart
+
+nightly: lint-variants context openapi compat ## Run the checks that CI runs only at night and before a release
 
 test: ## Run the Rust tests
 	cargo test --workspace --locked

@@ -12,8 +12,11 @@ jobs:
   checks:
     uses: ./.github/workflows/ci.yaml
 
+  nightly-checks:
+    uses: ./.github/workflows/nightly.yaml
+
   build:
-    needs: checks
+    needs: [checks, nightly-checks]
     strategy:
       matrix:
         include:
