@@ -105,11 +105,10 @@ def check_members(cluster: Cluster) -> None:
     """The nodes form one cluster in three zones with encrypted gossip, and each has a quota of almost 2 GiB."""
 
     def are_three_voters(members: list[dict[str, Any]]) -> bool:
-        roles = sorted(member["role"] for member in members if member["gossip"] == "alive")
-        return roles == ["leader", "voter", "voter"]
+        roles = sorted((member["role"], member["is_leader"]) for member in members if member["gossip"] == "alive")
+        return roles == [("voter", False), ("voter", False), ("voter", True)]
 
-    # Unlike `member list`, this command includes zones and gossip in its JSON.
-    members = cluster.wait("three voters", "members", are_three_voters)
+    members = cluster.wait("three voters", "member list", are_three_voters)
     assert len({member.get("zone") for member in members}) == len(HOSTS), f"the zones must differ: {members}"
     assert all(member.get("gossip_encrypted") for member in members), f"gossip must be encrypted: {members}"
     nodes = cluster.wait("ready nodes", "status", lambda nodes: [node.get("ready") for node in nodes] == [True] * 3)

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use mokv_client::Client;
-use mokv_client::messages::{Member, PeerState, Role};
+use mokv_client::messages::{ListMembersResponse, Member, PeerState, Role};
 use serde::Serialize;
 
 use crate::args::cluster::ClusterArgs;
@@ -71,7 +71,7 @@ enum MemberCommand {
         cluster: ClusterArgs,
     },
     /// Transfer leadership to another voter
-    #[command(name = "transfer-leader", alias = "transfer")]
+    #[command(name = "transfer-leader")]
     Transfer {
         /// Name or ID of the new leader [default: the voter with the most up-to-date log]
         member: Option<String>,
@@ -115,13 +115,18 @@ struct Entry<'a> {
     is_leader: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     lag: Option<u64>,
+    /// `alive`, `leaving`, `left` or `failed`, or `unknown` if gossip has not discovered the member.
+    gossip: &'static str,
+    gossip_encrypted: bool,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    zone: &'a str,
 }
 
 async fn list(client: &Client, format: TableFormat) -> Result<(), Failure> {
     if format == TableFormat::Table {
-        return print_nodes(client, format).await;
+        return print_nodes(client).await;
     }
-    let members = client.members().await?;
+    let ListMembersResponse { members, peers } = client.members_and_peers().await?;
     if format == TableFormat::Json {
         let entries = members.iter().map(|member| Entry {
             node_id: member.node_id.to_string(),
@@ -130,6 +135,9 @@ async fn list(client: &Client, format: TableFormat) -> Result<(), Failure> {
             role: role(member),
             is_leader: member.is_leader,
             lag: member.lag,
+            gossip: member.gossip().name(),
+            gossip_encrypted: peers.iter().any(|peer| peer.node_id == member.node_id && peer.gossip_encrypted),
+            zone: &member.zone,
         });
         return Ok(output::json(&entries.collect::<Vec<_>>())?);
     }

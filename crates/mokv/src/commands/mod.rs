@@ -9,7 +9,6 @@ mod completion;
 mod config;
 mod count;
 mod delete;
-mod deprecated;
 mod dev;
 mod doctor;
 mod edit;
@@ -85,7 +84,6 @@ pub(crate) enum Command {
     Lease(lease::LeaseArgs),
     Lock(lock::LockArgs),
     Elect(elect::ElectArgs),
-    Servers(deprecated::ServersArgs),
     Status(status::StatusArgs),
     Doctor(doctor::DoctorArgs),
     Backup(backup::BackupArgs),
@@ -94,7 +92,6 @@ pub(crate) enum Command {
     Usage(usage::UsageArgs),
     Prefix(prefix::PrefixArgs),
     Member(member::MemberArgs),
-    Members(deprecated::MembersArgs),
     Leave(leave::LeaveArgs),
     Snapshot(snapshot::SnapshotArgs),
     Recover(recover::RecoverArgs),
@@ -145,7 +142,6 @@ impl Command {
             Self::Lease(args) => args.run().await,
             Self::Lock(args) => args.run().await,
             Self::Elect(args) => args.run().await,
-            Self::Servers(args) => args.run().await,
             Self::Status(args) => args.run().await.map_err(Failure::of_status),
             Self::Doctor(args) => args.run().await.map_err(Failure::of_status),
             Self::Backup(args) => args.run().await.map_err(Failure::of_status),
@@ -154,7 +150,6 @@ impl Command {
             Self::Usage(args) => args.run().await,
             Self::Prefix(args) => args.run().await,
             Self::Member(args) => args.run().await,
-            Self::Members(args) => args.run().await,
             Self::Leave(args) => args.run().await,
             Self::Snapshot(args) => args.run().await,
             Self::Recover(args) => args.run().await,

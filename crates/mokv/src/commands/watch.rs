@@ -57,7 +57,7 @@ pub(crate) struct WatchArgs {
     command: Vec<OsString>,
 
     /// Start watching from this revision (inclusive)
-    #[arg(long = "revision", alias = "from", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+    #[arg(long = "revision", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     from: u64,
 
     /// Print the existing pairs before the changes

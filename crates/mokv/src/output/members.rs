@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use mokv_client::Client;
 use mokv_client::messages::{ListMembersResponse, Member, Peer, PeerState};
-use serde::Serialize;
 
 use crate::exit::Failure;
 use crate::output::{self, TableFormat};
@@ -14,19 +13,17 @@ use crate::output::{self, TableFormat};
 const CLUSTER_CHARS: usize = 8;
 
 /// Prints all cluster members and gossip peers, one row per node.
-pub(crate) async fn print_nodes(client: &Client, format: TableFormat) -> Result<(), Failure> {
+pub(crate) async fn print_nodes(client: &Client) -> Result<(), Failure> {
     let cluster_id = client.status().await?.cluster_id;
     let views = side_by_side(client.members_and_peers().await?, &cluster_id);
-    if format == TableFormat::Json {
-        return Ok(output::json(&views)?);
-    }
+    let format = TableFormat::Table;
     let mut rows: Vec<_> = views.iter().map(View::row).collect();
     if output::is_terminal() {
         for row in &mut rows {
             row[3] = role_on_terminal(&row[3]);
         }
     }
-    if format == TableFormat::Table && views.iter().any(|view| !view.zone.is_empty()) {
+    if views.iter().any(|view| !view.zone.is_empty()) {
         let with_zone = |([name, id, address, role, lag, gossip, since], view): ([String; 7], &View)| {
             [name, id, address, role, lag, gossip, since, or_dash(&view.zone)]
         };
@@ -46,8 +43,8 @@ fn role_on_terminal(role: &str) -> String {
     }
 }
 
-/// A node's membership and gossip state. IDs are strings, because 64-bit integers can lose precision as JSON numbers.
-#[derive(Debug, Default, PartialEq, Serialize)]
+/// A node's membership and gossip state.
+#[derive(Debug, Default, PartialEq)]
 struct View {
     name: String,
     /// The node ID, or an empty string if the gossip peer is not a mökv node.
@@ -60,34 +57,19 @@ struct View {
     /// - `foreign`: not a mökv node
     /// - `no member`: about to join this cluster, or removed from it
     role: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
     lag: Option<u64>,
     /// The node's gossip state: `alive`, `leaving`, `left` or `failed`, or `unknown` if gossip has not discovered the
     /// node.
     gossip: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
     since_ms: Option<u64>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    gossip_addr: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
     cluster_id: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
     version: String,
-    #[serde(skip_serializing_if = "is_false")]
     gossip_encrypted: bool,
-    #[serde(skip_serializing_if = "String::is_empty")]
     zone: String,
     /// Whether the member has the setting `voter: false`.
-    #[serde(skip_serializing_if = "is_false")]
     never_votes: bool,
     /// Whether this node sends unencrypted gossip while other nodes encrypt theirs.
-    #[serde(skip)]
     is_in_the_clear: bool,
-}
-
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
-fn is_false(flag: &bool) -> bool {
-    !flag
 }
 
 fn or_dash(text: &str) -> String {
@@ -128,7 +110,6 @@ fn side_by_side(ListMembersResponse { members, peers }: ListMembersResponse, clu
             views.entry((peer.name.clone(), peer.node_id)).or_insert_with(|| view_of_non_member(&peer, cluster_id));
         view.gossip = peer.state().name();
         view.since_ms = Some(peer.since_ms);
-        view.gossip_addr = peer.gossip_addr;
         view.version = peer.version;
         view.gossip_encrypted = peer.gossip_encrypted;
     }

@@ -79,20 +79,19 @@ fn basic_commands_work() {
     let again = ask(&["delete", "a"]);
     assert_eq!((again.code, again.out.as_str()), (0, "there was no such key\n"));
 
-    assert_eq!(ask(&["servers", "-o", "plain"]).out.lines().count(), 3);
+    assert_eq!(ask(&["member", "list", "-o", "plain"]).out.lines().count(), 3);
     let unknown = ask(&["member", "remove", "node-9", "--yes"]);
     assert_eq!(unknown.code, 3, "{}", unknown.err);
     let target = if dev.leader() == 1 { "node-2" } else { "node-1" };
-    let transfer = ask(&["member", "transfer", target]);
+    let transfer = ask(&["member", "transfer-leader", target]);
     assert_eq!((transfer.code, transfer.out), (0, format!("{target} leads\n")), "{}", transfer.err);
     // Poll, because the queried node may not know about the new leader yet.
     wait_until("all nodes have their roles", || {
-        let nodes: Value = serde_json::from_str(&ask(&["members", "-o", "json"]).out).expect("JSON");
+        let nodes: Value = serde_json::from_str(&ask(&["member", "list", "-o", "json"]).out).expect("JSON");
         let nodes = nodes.as_array().expect("nodes");
-        assert!(nodes.iter().all(|node| node["gossip"].is_string()), "{nodes:?}");
-        let mut roles: Vec<&str> = nodes.iter().map(|node| node["role"].as_str().expect("a role")).collect();
-        roles.sort_unstable();
-        roles == ["leader", "voter", "voter"]
+        let leaders = nodes.iter().filter(|node| node["is_leader"] == true).count();
+        let live_voters = nodes.iter().filter(|node| node["role"] == "voter" && node["gossip"] == "alive").count();
+        (nodes.len(), live_voters, leaders) == (3, 3, 1)
     });
     assert_eq!(ask(&["leave", "--node", "node-9", "--yes"]).code, 3);
     let endpoints = dev.endpoints();

@@ -10,9 +10,6 @@ fn help_lists_every_command_and_the_manual_lists_the_exit_codes() {
         assert!(help.out.split([' ', ',', '\n']).any(|listed| listed == word), "{word} is missing:\n{}", help.out);
         assert_eq!(run(&[word, "--help"]).code, 0, "{word}");
     }
-    for deprecated in ["servers", "members"] {
-        assert!(run(&[deprecated, "--help"]).out.starts_with("Deprecated: use `mokv member list`"), "{deprecated}");
-    }
     let manual = run(&["man"]);
     for code in 0..=5 {
         assert!(manual.out.contains(&format!("\n  {code}  ")), "exit code {code} is missing");
@@ -116,7 +113,6 @@ fn unreachable_cluster_exits_with_code_4_and_hint() {
         &["lease", "keep-alive", "7"],
         &["lock", "l"],
         &["elect", "e", "me"],
-        &["servers"],
         &["member", "list"],
         &["member", "add", "127.0.0.1:1"],
         &["export"],

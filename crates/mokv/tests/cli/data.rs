@@ -117,7 +117,7 @@ fn watches_print_what_changes_or_run_a_command() {
         "echo $MOKV_WATCH_EVENT $MOKV_WATCH_KEY $MOKV_WATCH_REVISION >> {0}; cat >> {0}; exit 7",
         file.display()
     );
-    let ran = shell.ask(&["watch", "k/b", "--from", &from, "--", "sh", "-c", &command]);
+    let ran = shell.ask(&["watch", "k/b", "--revision", &from, "--", "sh", "-c", &command]);
     assert_eq!((ran.code, ran.out.as_str(), ran.err.as_str()), (7, "", ""));
     assert_eq!(fs::read_to_string(&file).expect("file"), format!("put k/b {second}\ntwo words"));
     assert_eq!(shell.ask(&["watch"]).code, 2);
