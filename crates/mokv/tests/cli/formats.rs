@@ -1,7 +1,9 @@
 //! Checks that data written by older releases can still be read.
 //!
-//! `formats/` contains a data directory for each on-disk format and an export of its expected contents. Only keys and
-//! values are compared, because the old exports have no TTLs.
+//! `formats/` has the samples, and docs/storage.md says which build wrote each.
+//!
+//! Each sample has a `.jsonl` file, which was recorded from the server that wrote the sample. For `full-*` and
+//! `level-11` it holds commands and their answers. For the others it holds an export.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,24 +13,137 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::cli::from_etcd::post;
-use crate::cli::run;
+use crate::cli::{free_ports, run, wait_until};
 use crate::support::dev::directory;
 use crate::support::server::Server;
 
+fn formats() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cli/formats")
+}
+
+fn recorded(name: &str) -> String {
+    fs::read_to_string(formats().join(name).with_extension("jsonl")).expect("the sample's record")
+}
+
 /// Copies a fixture into a temporary directory. Returns the copy's path and the pairs it should contain.
 fn stored(name: &str) -> (TempDir, PathBuf, Vec<Value>) {
-    let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cli/formats");
-    let expected = pairs(&fs::read_to_string(formats.join(name).with_extension("jsonl")).expect("the export"));
+    let (dir, data_dir) = unpack(name);
+    (dir, data_dir, pairs(&recorded(name)))
+}
+
+/// Copies a fixture into a temporary directory, and returns the copy's path.
+fn unpack(name: &str) -> (TempDir, PathBuf) {
     let dir = directory();
     let data_dir = dir.path().join("data");
-    let archive = formats.join(name).with_extension("tar.gz");
+    let archive = formats().join(name).with_extension("tar.gz");
     if archive.exists() {
         fs::create_dir(&data_dir).expect("a directory");
         assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(&data_dir).status().expect("tar").success());
     } else {
-        copy(&formats.join(name), &data_dir);
+        copy(&formats().join(name), &data_dir);
     }
-    (dir, data_dir, expected)
+    (dir, data_dir)
+}
+
+/// Reduces a command's answer to the stored facts. Only the presence of a TTL is kept, because a TTL runs down.
+fn facts(answer: &Value) -> Value {
+    const FIELDS: &str = "key value revision create_revision mod_revision version lease_id ids name roles has_password \
+                          permissions what keys prefix keep_versions versions kind time_ms";
+    match answer {
+        Value::Array(items) => items.iter().map(facts).collect(),
+        Value::Object(fields) => {
+            let kept = FIELDS.split(' ').filter_map(|name| Some((name, facts(fields.get(name)?))));
+            kept.chain([("expires", fields.contains_key("ttl_ms").into())]).collect()
+        }
+        other => other.clone(),
+    }
+}
+
+/// Asserts that `server` answers every recorded command as the server that wrote `sample` did.
+fn assert_same_answers(server: &Server, sample: &str, source: &str) {
+    let json = |line: &str| serde_json::from_str::<Value>(line).expect("a line of JSON");
+    wait_until("the node is ready", || server.is_ready());
+    for record in recorded(sample).lines().map(json) {
+        let ask = record["ask"].as_str().expect("a command");
+        let args: Vec<&str> = ask.split(' ').chain(["-o", "json"]).collect();
+        let answer = server.say(&args).lines().map(json).collect();
+        assert_eq!(facts(&answer), facts(&record["answer"]), "mokv {ask}, on {source} of {sample}");
+    }
+}
+
+/// Restores the snapshot file of a sample, and its continuous backup if it has one.
+fn assert_restores(fixture: &Path, sample: &str, sources: &[&str]) {
+    for source in sources {
+        let (from, to) = (fixture.join(source), fixture.join(format!("restored-{source}")));
+        let paths = [from.to_str().expect("UTF-8"), "--data-dir", to.to_str().expect("UTF-8")];
+        let made = run(&[&["snapshot", "restore", "--node-name", "n", "--bump-revision", "0"][..], &paths].concat());
+        assert_eq!(made.code, 0, "{}", made.err);
+        let server = Server::start_on(&to);
+        assert_same_answers(&server, sample, source);
+        server.stop();
+    }
+}
+
+/// Opens the data directory of a `full-*` sample, and restores `sources`.
+///
+/// The samples use what their build had of TTLs, leases, users, roles, kept versions and purges. The names with `early`
+/// are in the snapshot, and those with `late` are in the log.
+fn assert_opens_whole(sample: &str, sources: &[&str]) {
+    let (_dir, fixture) = unpack(sample);
+    assert_restores(&fixture, sample, sources);
+    for source in ["the directory", "the upgraded directory"] {
+        let server = Server::start_on(&fixture.join("data"));
+        assert_same_answers(&server, sample, source);
+        server.stop();
+    }
+}
+
+#[test]
+fn format_1_opens_whole() {
+    assert_opens_whole("full-1", &["saved.snap"]);
+}
+
+#[test]
+fn format_2_opens_whole() {
+    assert_opens_whole("full-2", &["saved.snap"]);
+}
+
+#[test]
+fn format_3_opens_whole() {
+    assert_opens_whole("full-3", &["saved.snap", "backups"]);
+}
+
+#[test]
+fn format_4_opens_whole() {
+    assert_opens_whole("full-4", &["saved.snap", "backups"]);
+}
+
+#[test]
+fn format_5_opens_whole() {
+    assert_opens_whole("full-5", &["saved.snap", "backups"]);
+}
+
+/// `17572ca` formed a cluster of `a`, `b` and `c`, and wrote the names with `early`. Then `a` and `b` ran `fd0b142`
+/// while `c` stayed down, so the cluster stayed at feature level 11. They wrote `middle`, a snapshot, and `late`.
+///
+/// Later rules would replay the log differently: `late/overdue` was overwritten after its TTL had ended but before it
+/// was deleted, and writing the same value to `late/kept/repeated` evicted its older versions.
+#[test]
+fn format_5_at_feature_level_11_opens_whole_while_a_member_is_down() {
+    let (_dir, fixture) = unpack("level-11");
+    assert_restores(&fixture, "level-11", &["saved.snap", "backups"]);
+    let (port, backups) = (free_ports(6), fixture.join("backups"));
+    let join = format!("127.0.0.1:{port},127.0.0.1:{}", port + 3);
+    let flags = ["--retry-join", &join, "--backup-to", backups.to_str().expect("UTF-8")];
+    for source in ["the directories", "the upgraded directories"] {
+        let servers = [("a", port), ("b", port + 3)]
+            .map(|(name, port)| Server::start_named(Some(name), port, &fixture.join(name), &flags, &[]));
+        for server in &servers {
+            assert_same_answers(server, "level-11", source);
+        }
+        servers[0].say(&["backup", "verify"]);
+        servers.into_iter().for_each(Server::stop);
+    }
 }
 
 /// Opens a format 1 data directory written by release `ccf250a`. The fixture has text, binary, empty and numeric
@@ -72,13 +187,9 @@ fn a_continuous_backup_of_format_1_is_restored() {
 fn a_continuous_backup_of_format_3_is_restored() {
     let (dir, backup, expected) = stored("backup-3");
     let from = backup.to_str().expect("UTF-8");
-    let server = Server::start_at(
-        crate::cli::free_ports(3),
-        &dir.path().join("new"),
-        &["--bootstrap", "--restore-from", from],
-        &[],
-    );
-    crate::cli::wait_until("the restore is complete", || server.is_ready());
+    let server =
+        Server::start_at(free_ports(3), &dir.path().join("new"), &["--bootstrap", "--restore-from", from], &[]);
+    wait_until("the restore is complete", || server.is_ready());
     assert_eq!(pairs(&server.ask(&["export", "-"]).out), expected);
     assert!(server.ask(&["user", "list"]).out.contains("ann"));
     server.stop();
@@ -136,7 +247,7 @@ fn opens_and_continues_format_4() {
     let backups = fixture.join("backups").display().to_string();
     for (data_dir, flag) in [("new", "--restore-from"), ("data", "--backup-to")] {
         let server = Server::start_with(&fixture.join(data_dir), &["--bootstrap", flag, &backups], &[]);
-        crate::cli::wait_until("the node is ready", || server.is_ready());
+        wait_until("the node is ready", || server.is_ready());
         assert_eq!(pairs(&server.say(&["export", "-"])), expected);
         assert_eq!(server.say(&["history", "c/a"]), "2\tput\tc/a\t2\n5\tput\tc/a\t3\n6\tput\tc/a\t3\n");
         assert_eq!(server.say(&["get", "c/gone", "--revision", "3"]), "x");
@@ -171,7 +282,7 @@ fn opens_and_continues_format_5() {
     ];
     for (data_dir, flags) in starts {
         let server = Server::start_with(&fixture.join(data_dir), flags, &[]);
-        crate::cli::wait_until("the keys whose end has passed are gone", || {
+        wait_until("the keys whose end has passed are gone", || {
             server.is_ready() && pairs(&server.say(&["export", "-"])) == expected
         });
         let exported = server.say(&["export", "-"]);
