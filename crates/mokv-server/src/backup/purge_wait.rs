@@ -6,8 +6,8 @@
 //! - Another voter has passed the check. A rolling restart therefore does not depend on the backup.
 //! - The node finds no purge in the backup that it lacks. This needs neither a leader nor write access.
 //!
-//! During a rolling upgrade, or while a new backup is turned on, other nodes serve all old values anyway. This node then
-//! serves them too, until it finds a lost purge.
+//! While a new backup is turned on, other nodes serve all old values anyway. This node then serves them too, until it
+//! finds a lost purge.
 
 use std::convert::Infallible;
 use std::future::{pending, ready};
@@ -122,23 +122,20 @@ async fn ask(node: &Node, node_id: NodeId, rpc_addr: String) -> Option<Result<Ba
     node.ask_about_backup(node_id, rpc_addr, BackupRequest::default(), Instant::now() + ANSWER_WITHIN).await
 }
 
-/// Returns whether another voter serves old values without first checking the backup for purges. Voters on an older
-/// release do so. So do voters without `backup-to`, if the cluster has never had a backup.
-async fn predates_purge_lists(node: &Node) -> bool {
+/// Returns whether the cluster has never had a backup, and another voter still runs without `backup-to`. That voter
+/// serves old values without checking the backup for purges.
+async fn is_turning_backup_on(node: &Node) -> bool {
     let never_had_backup = node.store().access().rules().backup().is_none();
-    let answers: Vec<_> = ask_voters(node).collect().await;
-    answers.into_iter().any(|answer| match answer {
-        Ok(answer) => answer.withheld_before.is_none(),
-        Err(status) => {
-            status.code() == Code::Unimplemented || (status.code() == Code::FailedPrecondition && never_had_backup)
-        }
-    })
+    never_had_backup && ask_voters(node).any(|answer| ready(lacks_backup(answer))).await
+}
+
+fn lacks_backup(answer: Result<BackupResponse, Status>) -> bool {
+    answer.is_err_and(|status| status.code() == Code::FailedPrecondition)
 }
 
 async fn leader_lacks_backup(node: &Node) -> bool {
     let Leader::Other(node_id, leader) = node.raft().leader() else { return false };
-    let answer = ask(node, node_id, leader.rpc_addr).await;
-    matches!(answer, Some(Err(status)) if status.code() == Code::FailedPrecondition)
+    ask(node, node_id, leader.rpc_addr).await.is_some_and(lacks_backup)
 }
 
 /// Polls the backup until this node has applied every purge recorded there. Old values are then safe to serve.
@@ -159,7 +156,7 @@ async fn read_backup(backup: &Backup) {
         has_failed |= check == PurgeCheck::Failed;
         if has_failed {
             node.withheld().set_waived(false);
-        } else if predates_purge_lists(node).await
+        } else if is_turning_backup_on(node).await
             || (check == PurgeCheck::NewLocation && leader_lacks_backup(node).await)
         {
             node.withheld().set_waived(true);
@@ -185,7 +182,7 @@ impl Backup {
         let before = node.withheld().overdue_before()?;
         Some(format!(
             "values from before revision {before} are withheld until the backup has been checked for purges. That needs a \
-             working backup-to and this release on all nodes. A node that is restarted without backup-to serves them to all clients"
+             working backup-to on all nodes. A node that is restarted without backup-to serves them to all clients"
         ))
     }
 }

@@ -9,7 +9,6 @@ use mokv_proto::inspect::{BackupHealth, BackupSpan, GetBackupResponse};
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
-use tonic::Code;
 
 use super::format::clock::DAY_MS;
 use super::health::{Facts, judge};
@@ -154,7 +153,6 @@ impl Backup {
         let deadline = Instant::now() + Duration::from_millis(request.check_within_ms) + ANSWER_WITHIN;
         match self.node().ask_about_backup(node_id, leader.rpc_addr, request, deadline).await {
             Some(Ok(answer)) => answer,
-            Some(Err(status)) if status.code() == Code::Unimplemented => self.judge_older_leader().await,
             Some(Err(status)) => self.unknown(format!("cannot query the leader {}: {}", leader.name, status.message())),
             None => self.unknown(format!("the leader {} does not answer", leader.name)),
         }
@@ -186,14 +184,10 @@ impl Backup {
             return self.unknown("the leader is changing".into());
         }
         let ledger = self.inner.ledger.borrow();
-        self.response(&ledger)
-    }
-
-    fn response(&self, ledger: &Ledger) -> BackupResponse {
         let (hashed_index, state_hash) =
             ledger.live_hash.map(|(index, hash)| (index, hash.to_bytes().to_vec().into())).unwrap_or_default();
         BackupResponse {
-            state: Some(self.describe(ledger)),
+            state: Some(self.describe(&ledger)),
             index: ledger.safe.index,
             state_hash,
             hashed_index,
@@ -208,37 +202,13 @@ impl Backup {
         BackupResponse { state: Some(GetBackupResponse { lag_ms: None, ..state }), ..BackupResponse::default() }
     }
 
-    /// Judges the backup from this node's own listing, because a leader of release `15c221b` cannot be asked.
-    async fn judge_older_leader(&self) -> BackupResponse {
-        let ledger = self
-            .own_ledger()
-            .await
-            .unwrap_or_else(|error| Ledger { error: Some(error.to_string()), ..Ledger::default() });
-        self.response(&ledger)
-    }
-
-    /// Builds a ledger from a listing of the newest snapshot and the log after it.
+    /// Lists the newest snapshot and the log after it. The returned ledger says only what can be restored.
     pub(super) async fn own_ledger(&self) -> Result<Ledger, BackupError> {
         let folder = self.folder().ok_or_else(|| BackupError::Empty(self.target().name()))?;
-        let (content, stats) = Content::of(self.node().store());
         let catalog = read_newest(&**self.target(), &folder).await?;
         let base = catalog.newest_base().ok_or_else(|| BackupError::Empty(self.target().name()))?;
-        let (safe, now) = (catalog.end_of(base), Instant::now());
-        // Use the age of the newest stored change as an upper bound for the lag.
-        let age = Duration::from_millis(self.now_ms().saturating_sub(safe.time_ms));
-        Ok(Ledger {
-            base: Some(base),
-            safe,
-            content: Some(if safe.revision >= stats.revision { content } else { Content::OLDER }),
-            behind_since: (safe.revision < stats.revision).then(|| now.checked_sub(age).unwrap_or(now)),
-            checked: Some(now),
-            heard: Some(now),
-            error: catalog
-                .has_gap_after(safe.index)
-                .then(|| format!("the backup has a gap after revision {}", safe.revision)),
-            proven_ms: catalog.proof().map_or(0, |proof| proof.time_ms),
-            ..Ledger::default()
-        })
+        let proven_ms = catalog.proof().map_or(0, |proof| proof.time_ms);
+        Ok(Ledger { base: Some(base), safe: catalog.end_of(base), proven_ms, ..Ledger::default() })
     }
 
     /// Returns the Unix time in milliseconds at which the backup moved to a new folder, if that was within the last day.

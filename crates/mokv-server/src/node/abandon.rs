@@ -31,12 +31,10 @@ impl Abandon {
     /// Returns the ID of this node's last log entry, to prove later that a forwarded write had no effect. The write
     /// carries that entry's term, and the leader may append the write only in that term.
     ///
-    /// Returns `None` if the entry is not from the current term, or if the leader runs an older release that ignores
-    /// the term.
+    /// Returns `None` if the entry is not from the current term.
     pub(super) fn last_entry(&self) -> Option<LogId> {
         let last = log_id_to_proto(&self.log.last()?);
-        let knows_terms = self.raft.links().to(self.leader)?.health.is_some();
-        (knows_terms && last.term == self.raft.term_state().term()).then_some(last)
+        (last.term == self.raft.term_state().term()).then_some(last)
     }
 
     /// Returns whether the term of `entry` has ended without committing any later entry. If so, the writes that were

@@ -103,6 +103,6 @@ mod tests {
         assert_eq!(first_difference([(3, 10), (6, 12)]), Some(6), "a term was reused");
         assert_eq!(first_difference([(3, 10), (5, 12)]), Some(5));
         assert_eq!(first_difference([(6, 11), (12, 13)]), None, "the other log has dropped its oldest epoch");
-        assert!(!differ_at(9, &own, &[]), "an older release sends no epochs");
+        assert!(!differ_at(9, &own, &[]), "the other log has no epochs yet");
     }
 }

@@ -57,7 +57,6 @@ fn a_hand_over_survives_lost_messages() {
     assert!(seldom.iter().all(|span| *span <= SELDOM_MAX), "{spans:?}");
 }
 
-/// Release `17572ca` and older ones ask for the vote without naming the leader that handed over.
 #[test]
 fn a_follower_votes_at_once_only_if_its_own_leader_handed_over() {
     each_seed(scenario::SEEDS, three, |world| async move {
@@ -71,10 +70,9 @@ fn a_follower_votes_at_once_only_if_its_own_leader_handed_over() {
             last_log_id: voter.log().last().as_ref().map(log_id_to_proto),
             ..VoteRequest::default()
         };
-        let from = |leader| VoteRequest { leadership_transfer: true, leadership_transfer_from: leader, ..ordinary };
+        let from = |leader| VoteRequest { leadership_transfer_from: Some(leader), ..ordinary };
         let earlier_leader = Vote { term: own_leader.term - 1, ..own_leader };
-        let valid = from((world.cluster.plan().seed % 2 == 0).then_some(own_leader));
-        for (request, expected) in [(ordinary, false), (from(Some(earlier_leader)), false), (valid, true)] {
+        for (request, expected) in [(ordinary, false), (from(earlier_leader), false), (from(own_leader), true)] {
             let answer = voter.raft().vote(request).await.map_err(|status| status.to_string())?;
             ensure(answer.granted == expected, format_args!("{request:?} got {answer:?}"))?;
         }

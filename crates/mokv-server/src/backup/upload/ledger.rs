@@ -12,10 +12,6 @@ use crate::store::{StateHash, Stats, Store};
 pub(in crate::backup) struct Content([u64; 6]);
 
 impl Content {
-    /// Represents a backup that is behind the store and whose exact content is unknown. This value never equals the
-    /// summary of a real store.
-    pub(in crate::backup) const OLDER: Self = Self([u64::MAX; 6]);
-
     /// Returns a summary of the store's content, and the statistics that the summary is based on.
     pub(in crate::backup) fn of(store: &Store) -> (Self, Stats) {
         let (rules, purges) = (store.access().version(), store.settled_purges());

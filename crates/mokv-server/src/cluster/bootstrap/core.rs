@@ -342,7 +342,7 @@ impl View<'_> {
         let one_that = |restores: bool| candidates.values().find(|candidate| candidate.restores == restores);
         if let (Some(with), Some(without)) = (one_that(true), one_that(false)) {
             return Step::Wait(format!(
-                "{} has the setting restore-from, but {} lacks it or runs an older release. Set it on all nodes or on none",
+                "{} has the setting restore-from, but {} lacks it. Set it on all nodes or on none",
                 with.node.name, without.node.name
             ));
         }

@@ -169,9 +169,6 @@ fn misses_large_pings(link: &Link, timeouts: u32, now: Instant) -> bool {
 }
 
 /// Returns whether a voter's health report shows that it can store entries.
-///
-/// Returns false for a voter on an older release, which sends no report. A large test ping cannot check such a voter
-/// either, because the voter answers before the whole ping has arrived.
 fn can_store(health: Option<Health>, patience: Duration) -> bool {
     health.is_some_and(|health| !health.declines_lead && disk_delay(&health) < patience)
 }
@@ -258,7 +255,7 @@ mod tests {
         assert!(stores(Some(Health::default())));
         assert!(!stores(Some(Health { disk_delay_us: 400_000, ..Health::default() })), "the disk hangs");
         assert!(!stores(Some(Health { declines_lead: true, ..Health::default() })), "the disk is full");
-        assert!(!stores(None), "the voter runs an older release");
+        assert!(!stores(None), "the voter has sent no report yet");
     }
 
     #[test]

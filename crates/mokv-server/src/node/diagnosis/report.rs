@@ -262,40 +262,13 @@ impl Node {
     async fn report_of(&self, member: &Member) -> Option<ReportResponse> {
         let target = Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
         let asked = WallClock::System.now();
-        let answer = timeout(REPORT_TIMEOUT, self.peer(&target).report(ReportRequest {})).await.ok()?;
-        let mut answer = match answer {
-            Err(status) if status.code() == Code::Unimplemented => return self.report_of_older(member).await,
-            answer => answer.ok()?,
-        };
+        let mut answer = timeout(REPORT_TIMEOUT, self.peer(&target).report(ReportRequest {})).await.ok()?.ok()?;
         let answered = WallClock::System.now();
         let midway = i64::try_from((asked + answered).as_millis() / 2).unwrap_or(i64::MAX);
         if let Some(report) = &mut answer.report {
             report.clock_ahead_ms = report.wall_time_ms.cast_signed() - midway;
         }
         Some(answer)
-    }
-
-    /// Builds a partial report for a member that runs release `52e01bc` or earlier. Those releases don't implement the
-    /// `Report` RPC.
-    async fn report_of_older(&self, member: &Member) -> Option<ReportResponse> {
-        let identity = self.identity_of(member, Instant::now() + REACH_TIMEOUT).await?;
-        let leads = self.status().leader_id == Some(member.node_id);
-        let no_space = match (identity.disk_full, identity.memory_quota) {
-            (true, _) => DISK_IS_FULL,
-            (false, 0) => "",
-            (false, _) => "the memory quota is reached",
-        };
-        let report = NodeReport {
-            answers: true,
-            ready: true,
-            state: if leads { "leader" } else { "follower" }.into(),
-            version: identity.version,
-            no_space: no_space.into(),
-            // An older node doesn't report its connectivity. Assume that it reaches all members, to avoid false alarms.
-            reaches: self.raft().members().iter().map(|member| member.node_id).collect(),
-            ..NodeReport::default()
-        };
-        Some(ReportResponse { report: Some(report), ..ReportResponse::default() })
     }
 
     /// Returns the members whose disk is full or whose memory quota is reached.

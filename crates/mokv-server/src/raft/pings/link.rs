@@ -79,7 +79,7 @@ pub struct Link {
     pub called: Instant,
     round_trip: Option<Duration>,
     late_share: f64,
-    /// The voter's latest health report. `None` if it has sent none yet, or runs an older version.
+    /// The voter's latest health report. `None` if it has sent none yet.
     pub health: Option<Health>,
     /// The entries that this node has not acknowledged yet, according to the leader. The `Instant` is when the leader
     /// first reported them.
@@ -134,9 +134,9 @@ impl Link {
     }
 
     /// Records a ping from the voter. Returns `true` if the voter had stopped sending pings before this one.
-    pub(super) fn note_call(&mut self, health: Option<Health>, now: Instant) -> bool {
+    pub(super) fn note_call(&mut self, health: Health, now: Instant) -> bool {
         let was_silent = !self.is_calling(now);
-        (self.called, self.health) = (now, health);
+        (self.called, self.health) = (now, Some(health));
         was_silent
     }
 
@@ -159,11 +159,10 @@ impl Link {
         now - self.called < self.timing.interval + self.patience()
     }
 
-    /// Returns the quality of the link, judged by the pings in both directions. If the voter runs an older version that
-    /// sends no pings, only this node's pings are used.
+    /// Returns the quality of the link, judged by the pings in both directions.
     pub fn quality(&self, now: Instant) -> Quality {
         match self.late_share {
-            _ if self.is_silent(now) || (self.health.is_some() && !self.is_calling(now)) => Quality::Down,
+            _ if self.is_silent(now) || !self.is_calling(now) => Quality::Down,
             share if share > POOR_SHARE => Quality::Poor,
             share if share > DOUBTFUL_SHARE => Quality::Doubtful,
             _ => Quality::Good,
@@ -185,6 +184,7 @@ mod tests {
             let sent = now + TIMING.interval;
             now = sent + Duration::from_millis(time);
             link.note_answer(&PingResponse::default(), sent, sent, now);
+            link.note_call(Health::default(), now);
         }
         (link, now)
     }
@@ -217,11 +217,10 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_down_if_a_voter_that_sends_pings_has_stopped() {
+    fn a_link_is_down_if_the_voter_has_stopped_sending_pings() {
         let (mut link, now) = pinged([1; 5]);
-        assert_eq!(link.quality(now), Quality::Good, "an older release sends none");
-        assert!(link.note_call(Some(Health::default()), now));
         assert_eq!(link.quality(now + TIMING.interval), Quality::Good);
         assert_eq!(link.quality(now + TIMING.interval + TIMING.patience), Quality::Down);
+        assert!(link.note_call(Health::default(), now + TIMING.interval + TIMING.patience));
     }
 }

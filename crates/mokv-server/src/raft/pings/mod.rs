@@ -317,7 +317,7 @@ impl Raft {
                 ..Default::default()
             };
         };
-        let is_back = self.links.update(request.node_id, |link| link.note_call(Some(health), Instant::now()));
+        let is_back = self.links.update(request.node_id, |link| link.note_call(health, Instant::now()));
         if is_back == Some(true) && self.is_leader() {
             // The voter is reachable again. Reset openraft's backoff, which would otherwise delay the next append by up
             // to a second.

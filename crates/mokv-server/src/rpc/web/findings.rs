@@ -36,12 +36,9 @@ fn fault(fault: &Fault) -> Value {
     json!({ "node": node, "to": (!to.is_empty()).then_some(to), "problem": problem })
 }
 
-/// Returns the IDs of the members that the node can reach, or `None` if that is unknown.
-///
-/// It is unknown if the node did not answer, or runs a release too old to send reports. In both cases, `wall_time_ms`
-/// is 0.
+/// Returns the IDs of the members that the node can reach, or `None` if the node did not answer.
 fn reaches(node: &NodeReport) -> Option<Vec<String>> {
-    (node.wall_time_ms > 0).then(|| node.reaches.iter().map(u64::to_string).collect())
+    node.answers.then(|| node.reaches.iter().map(u64::to_string).collect())
 }
 
 fn node(node: &NodeReport) -> Value {

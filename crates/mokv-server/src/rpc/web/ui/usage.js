@@ -64,8 +64,7 @@ function answer(prefix, { items, revision }) {
   ];
 }
 
-// A node of an older release sends no limits.
-function limits({ limits = [] }) {
+function limits({ limits }) {
   if (limits.length === 0) return [];
   const filled = (used, max, format) =>
     max ? bar(Math.min(used / max, 1), `${format(used)} of ${format(max)}`) : format(used);
