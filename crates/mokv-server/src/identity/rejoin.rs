@@ -151,7 +151,7 @@ mod tests {
             assert!(begin_again(&disk, Some("pod-1")).await, "the container was restarted");
         }
         assert!(!begin_again(&disk, Some("pod-2")).await, "the pod was replaced");
-        assert!(!begin_again(&disk, None).await, "a chart of an earlier release names no pod");
+        assert!(!begin_again(&disk, None).await, "the node runs without pod-uid");
         let data_dir = open(&disk).await;
         data_dir.set_cluster_id("c").await.expect("added");
         data_dir.close().await;

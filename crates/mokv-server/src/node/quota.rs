@@ -93,7 +93,7 @@ impl Usage {
 impl Node {
     /// Returns the size of the store at which this node rejects writes that add data.
     ///
-    /// The default quota never makes existing data read-only, whether that data comes from an older release, a backup or
+    /// The default quota never makes existing data read-only, whether that data comes from its directory, a backup or
     /// the other members. It applies once the node is ready, and leaves the store room to grow by a quarter from there.
     pub fn memory_quota(&self) -> Option<u64> {
         let (inner, options) = (&*self.inner, self.options());

@@ -56,8 +56,8 @@ impl HistoryFile {
     /// Returns the number of the node's latest start. The history file stores this number, and is ignored if it
     /// differs.
     ///
-    /// A mismatch means that an older release, which does not delete the file at startup, has run since the file was
-    /// saved. That release may have purged values that the file still contains.
+    /// A mismatch means that the node has run since the file was saved. It may have purged values that the file still
+    /// contains.
     fn start(&self) -> u64 {
         self.data_dir.identity().incarnations.start().number
     }

@@ -56,7 +56,7 @@ impl Bootstrap {
     /// Returns `FAILED_PRECONDITION` with a reason for that cluster's operator.
     pub(crate) async fn check_may_join(&self, request: &AdoptRequest) -> Result<(), Status> {
         let discovered = self.discovered();
-        // Only an operator can add a node that is alone in gossip. Older leaders do not say who asks.
+        // Only an operator can add a node that is alone in gossip. A leader on `fd0b142` does not say who asks.
         let by_operator = self.inner.gossip.is_none() || request.by_operator.unwrap_or(discovered.is_empty());
         if by_operator || self.inner.parts.data_dir.identity().cluster_id.is_some() {
             return Ok(());

@@ -64,8 +64,7 @@ pub(super) fn leader_time(samples: impl Iterator<Item = Sample>, now: Instant) -
     })
 }
 
-/// Returns whether any voter has reported that it has seen cluster time run. An older release shows that only as the
-/// leader.
+/// Returns whether any voter has reported that it has seen cluster time run. `fd0b142` shows that only as the leader.
 pub(super) fn has_seen_time_run(mut samples: impl Iterator<Item = Sample>) -> bool {
     samples.any(|sample| sample.clocks.has_seen_time_run || sample.clocks.leader.is_some())
 }
