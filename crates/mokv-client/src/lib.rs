@@ -145,7 +145,6 @@ mod keeper;
 mod lease;
 mod list;
 mod lock;
-mod old_names;
 mod other_clusters;
 mod own_writes;
 mod pair;
@@ -175,7 +174,6 @@ pub use lock::{Lock, LockGuard};
 pub use mokv_proto::api::{Consistency, Server};
 #[cfg(feature = "tls")]
 pub use mokv_tls::{ClientTls, Files as TlsFiles, TlsError};
-pub use old_names::*;
 pub use other_clusters::OtherCluster;
 pub use pair::{CountResult, DeleteRangeResult, DeleteResult, GetResult, IncrementResult, Pair, SetResult};
 pub use past::{Moment, Past, PastPair, Recalled};

@@ -171,13 +171,11 @@ fn layers_do_not_import_upwards() {
 }
 
 /// The methods of a node that skip a rule. They are public, because the simulator and embedding programs use them.
-const UNGUARDED: [&str; 15] = [
+const UNGUARDED: [&str; 13] = [
     ".store()",
     "budget.reserve(",
     "connection().reserve(",
     ".authorize(",
-    ".let_in(",
-    ".let_read(",
     ".authorize_read(",
     ".read_barrier(",
     ".key_barrier(",

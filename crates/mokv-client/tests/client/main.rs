@@ -1,7 +1,6 @@
 //! Tests the client against a fake server with fault injection.
 
 mod documents;
-mod first_version;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::IntoFuture;
@@ -898,29 +897,6 @@ async fn causal_session_tracks_the_highest_revision() {
     assert_eq!(session.revision(), 9);
     session.saw(12);
     assert_eq!((session.revision(), client.causal_session().revision()), (12, 0));
-}
-
-/// Programs that use the deprecated names from release `ccf250a` must keep working.
-#[tokio::test]
-#[allow(deprecated)]
-async fn old_names_still_work() {
-    use mokv_client::{
-        Compare, Comparing, Counted, Deleted, DeletedRange, Found, Incremented, Leadership, ListKeys, Session,
-        Transact, Txn, WatchKeys, Written,
-    };
-
-    let client = connect(&[&Fake::new().start().await]);
-    let session: Session = client.session();
-    let Written { revision, .. } = session.set("a", "1").await.unwrap();
-    assert_eq!((revision, session.revision()), (9, 9));
-    let Found { pair, .. } = client.get("a").found().await.unwrap();
-    assert_eq!(pair.unwrap().value, "1");
-    let deleted: Deleted = client.delete("a").await.unwrap();
-    assert!(deleted.ok);
-    let requests: (ListKeys, Transact, WatchKeys, Comparing<u64>) =
-        (client.list(KeyRange::all()), client.txn(Txn::new()), client.watch("a"), Compare::version("a"));
-    // Only check that these aliases compile, because the fake server doesn't implement their operations.
-    drop((requests, None::<(Counted, DeletedRange, Incremented, Leadership)>));
 }
 
 /// Creates a single-threaded runtime, which makes progress only during `block_on`.

@@ -32,7 +32,6 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
 use tonic::service::Routes;
-use tonic::transport;
 use tonic_health::pb::health_server::HealthServer;
 
 pub use self::call::audit;
@@ -238,15 +237,7 @@ impl Server {
     /// During shutdown, the server stops accepting connections and calls, closes all watches, and waits for in-flight
     /// calls to finish. Replication streams from the leader stay open until Raft stops, so the caller should wait for
     /// [`Server::clients_gone`] and then stop the node. The caller is responsible for any timeout.
-    ///
-    /// # Errors
-    ///
-    /// Never fails. The `Result` keeps the signature compatible with earlier releases.
-    pub async fn serve(
-        self,
-        listener: impl Listener,
-        shutdown: impl Future<Output = ()>,
-    ) -> Result<(), transport::Error> {
+    pub async fn serve(self, listener: impl Listener, shutdown: impl Future<Output = ()>) {
         let Self {
             node, routes, services, watches, health, metrics, connections, connection_limit, cluster, tls, ..
         } = self;
@@ -267,7 +258,6 @@ impl Server {
         let front = web::Front::new(edge, node, pages);
         let connections = incoming::connections(listener, connections, places, tls);
         protocol::serve(connections, tasks, account, front, is_stopping, stopping).await;
-        Ok(())
     }
 }
 

@@ -105,7 +105,7 @@ impl World {
         // Run the server outside the node's task set, so that in-flight requests still get a response after the node
         // stops.
         let serving = server.serve(listener, async move { drop(stopped.wait_for(|stop| *stop).await) });
-        let serving = tokio::spawn(async move { drop(serving.await) });
+        let serving = tokio::spawn(serving);
         self.nodes.insert(host.into(), Host { node, addr, stop, serving });
         Ok(())
     }

@@ -227,10 +227,7 @@ impl Host {
                     node.shutdown().await;
                     Ok(ExitReason::Dissolved)
                 }
-                served = server.serve(port, std::future::pending()) => {
-                    served?;
-                    Ok(ExitReason::Stopped)
-                }
+                () = server.serve(port, std::future::pending()) => Ok(ExitReason::Stopped),
             }
         };
         tasks.scope(serving).await

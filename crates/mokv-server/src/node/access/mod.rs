@@ -132,18 +132,6 @@ impl Node {
         if *principal == Principal::Node { Ok(self.store().access().version()) } else { Err(self.restoring()) }
     }
 
-    #[doc(hidden)]
-    #[deprecated = "use `authorize`"]
-    pub fn let_in(&self, principal: &Principal, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {
-        self.authorize(principal, needs)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "use `authorize_read`"]
-    pub fn let_read(&self, principal: &Principal, key: &[u8]) -> Result<(), RequestError> {
-        self.authorize_read(principal, key)
-    }
-
     /// Checks that `principal` has the permissions in `needs`, and returns the version of the access rules. Unlike
     /// [`Node::authorize`], this also works while the cluster is waiting to be restored.
     fn check_permissions(&self, principal: &Principal, needs: impl FnOnce() -> Needs) -> Result<u64, RequestError> {

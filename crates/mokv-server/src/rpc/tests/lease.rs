@@ -131,7 +131,7 @@ async fn a_stream_of_keep_alives_ends_with_the_server() {
     server.stop.send(()).expect("running");
     let (code, reason, _) = reason(answers.message().await);
     assert_eq!((code, reason.as_str()), (Code::Unavailable, "UNAVAILABLE"));
-    server.served.await.expect("task").expect("clean shutdown");
+    server.served.await.expect("clean shutdown");
 }
 
 #[tokio::test]

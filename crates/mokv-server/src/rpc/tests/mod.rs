@@ -128,7 +128,7 @@ struct Running {
     metrics: Arc<crate::rpc::metrics::GrpcMetrics>,
     health: super::Health,
     stop: oneshot::Sender<()>,
-    served: JoinHandle<Result<(), tonic::transport::Error>>,
+    served: JoinHandle<()>,
     _dir: TempDir,
 }
 

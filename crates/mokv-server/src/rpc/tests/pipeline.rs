@@ -388,7 +388,7 @@ async fn shutdown_finishes_accepted_operations() {
     let (code, reason, details) = reason::<()>(Err(end));
     assert_eq!((code, reason.as_str()), (Code::Unavailable, "UNAVAILABLE"));
     assert!(details.retry_info().is_some(), "the shutdown error should be retryable");
-    server.served.await.expect("task").expect("clean shutdown");
+    server.served.await.expect("clean shutdown");
 }
 
 /// The server stops reading requests at the in-flight limit, but eventually processes all of them.

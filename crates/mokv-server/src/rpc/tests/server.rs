@@ -101,7 +101,7 @@ async fn health_is_watched_until_the_server_stops() {
     for mut statuses in watches {
         assert!(statuses.message().await.expect("an orderly end").is_none());
     }
-    server.served.await.expect("task").expect("clean shutdown");
+    server.served.await.expect("clean shutdown");
 }
 
 #[tokio::test]
@@ -120,7 +120,7 @@ async fn shutdown_waits_for_in_flight_calls() {
     assert!(!server.served.is_finished());
     let rest: Vec<Result<GetResponse, Status>> = pairs.collect().await;
     assert_eq!(rest.iter().filter(|pair| pair.is_ok()).count(), 7);
-    server.served.await.expect("task").expect("served");
+    server.served.await.expect("served");
 }
 
 #[tokio::test]

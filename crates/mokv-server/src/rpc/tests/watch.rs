@@ -460,7 +460,7 @@ async fn a_node_that_stops_ends_its_watches() {
     let (code, reason, details) = reason::<()>(Err(end(stream).await));
     assert_eq!((code, reason.as_str()), (Code::Unavailable, "UNAVAILABLE"));
     assert!(details.retry_info().is_some());
-    soon(served).await.expect("served").expect("stopped though there were watches");
+    soon(served).await.expect("stopped though there were watches");
     node.shutdown().await;
 }
 
