@@ -33,7 +33,6 @@ tests:
       - {eval_time: 20m, alertname: MokvBackupUnproven, exp_alerts: []}
       - {eval_time: 20m, alertname: MokvNodeDown, exp_alerts: []}
       - {eval_time: 20m, alertname: MokvNoFaultTolerance, exp_alerts: []}
-      - {eval_time: 20m, alertname: MokvNoFaultToSpare, exp_alerts: []}
       - {eval_time: 20m, alertname: MokvNodeNotReady, exp_alerts: []}
       - {eval_time: 20m, alertname: MokvLeaderChangesOften, exp_alerts: []}
       - {eval_time: 20m, alertname: MokvDiskFull, exp_alerts: []}
@@ -145,13 +144,6 @@ tests:
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
               summary: mökv c will stop if one more node fails
-              runbook: docs/monitoring.md#mokvnofaulttolerance
-      - eval_time: 20m
-        alertname: MokvNoFaultToSpare
-        exp_alerts:
-          - exp_labels: {severity: info, cluster: c}
-            exp_annotations:
-              summary: 'deprecated: this alert is now called MokvNoFaultTolerance'
               runbook: docs/monitoring.md#mokvnofaulttolerance
       - eval_time: 20m
         alertname: MokvNodeNotReady

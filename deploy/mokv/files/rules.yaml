@@ -26,7 +26,6 @@ groups:
           summary: 'mökv node {{ $labels.instance }} does not answer'
           runbook: docs/monitoring.md#mokvnodedown
       - alert: MokvNoFaultTolerance
-        # Nodes of earlier releases lack mokv_raft_is_voter, and count as voters.
         expr: |
           sum by (cluster) (mokv_ready{job="mokv"} unless mokv_raft_is_voter{job="mokv"} == 0)
           - floor(max by (cluster) (mokv_raft_voters{job="mokv"}) / 2) - 1 <= 0
@@ -35,17 +34,6 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'mökv {{ $labels.cluster }} will stop if one more node fails'
-          runbook: docs/monitoring.md#mokvnofaulttolerance
-      - alert: MokvNoFaultToSpare
-        expr: |
-          sum by (cluster) (mokv_ready{job="mokv"} unless mokv_raft_is_voter{job="mokv"} == 0)
-          - floor(max by (cluster) (mokv_raft_voters{job="mokv"}) / 2) - 1 <= 0
-          and max by (cluster) (mokv_raft_voters{job="mokv"}) >= 3
-        for: 5m
-        # The old name, for routes that have it.
-        labels: {severity: info}
-        annotations:
-          summary: 'deprecated: this alert is now called MokvNoFaultTolerance'
           runbook: docs/monitoring.md#mokvnofaulttolerance
       - alert: MokvNodeNotReady
         expr: mokv_ready{job="mokv"} == 0

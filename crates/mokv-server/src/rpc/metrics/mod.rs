@@ -46,19 +46,7 @@ pub fn page(status: &NodeStatus, members: &[Member], grpc: &GrpcMetrics, started
     write_account(&mut page, status);
     grpc.write(&mut page);
     write_process(&mut page, &ProcessStats::read(), started);
-    write_old_names(&mut page, status);
     page.into_text()
-}
-
-/// Writes deprecated metric names, so that dashboards and alerts built for releases `ccf250a` and `52e01bc` keep
-/// working.
-fn write_old_names(page: &mut Page, status: &NodeStatus) {
-    let help = "Deprecated: use mokv_raft_commit_duration_seconds.";
-    page.histogram("mokv_raft_commit_seconds", help, &status.consensus.commits);
-    let help = "Deprecated: use mokv_log_fsync_duration_seconds.";
-    page.histogram("mokv_log_fsync_seconds", help, &status.log_syncs);
-    page.gauge("mokv_store_pins", "Deprecated: use mokv_store_read_views.", status.pins);
-    page.gauge("mokv_log_time_seconds", "Deprecated: use mokv_cluster_time_seconds.", cluster_time_seconds(status));
 }
 
 fn write_build(page: &mut Page) {
@@ -177,16 +165,12 @@ fn write_store(page: &mut Page, status: &NodeStatus) {
     let help = "Number of read views held open by running list requests and snapshots.";
     page.gauge("mokv_store_read_views", help, status.pins);
     let help = "The cluster clock, used to expire keys and leases. It pauses while there is no leader.";
-    page.gauge("mokv_cluster_time_seconds", help, cluster_time_seconds(status));
+    page.gauge("mokv_cluster_time_seconds", help, Duration::from_millis(status.cluster_time.as_millis()).as_secs_f64());
     page.gauge("mokv_leases", "Number of active leases.", status.leases);
     let help = "Number of lease keep-alives handled by this node as leader.";
     page.counter("mokv_lease_keep_alives_total", help, status.keep_alives);
     let help = "Number of keys deleted by TTL or lease expiry while this node was the leader.";
     page.counter("mokv_expired_keys_total", help, status.expired_keys);
-}
-
-fn cluster_time_seconds(status: &NodeStatus) -> f64 {
-    Duration::from_millis(status.cluster_time.as_millis()).as_secs_f64()
 }
 
 fn write_prefixes(page: &mut Page, status: &NodeStatus) {

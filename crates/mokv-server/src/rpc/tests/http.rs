@@ -133,7 +133,6 @@ async fn metrics_used_by_dashboards_are_exported() {
         ("mokv_store_revision".into(), 2.0),
         ("mokv_store_memory_quota_bytes".into(), 1000.0),
         ("mokv_store_read_views".into(), 0.0),
-        ("mokv_store_pins".into(), 0.0),
         ("mokv_store_sessions".into(), 0.0),
         (format!("grpc_server_started_total{get}"), 1.0),
         (format!("grpc_server_handling_seconds_count{get}"), 1.0),
@@ -147,9 +146,7 @@ async fn metrics_used_by_dashboards_are_exported() {
         "mokv_raft_applied_index",
         "mokv_store_memory_bytes",
         "mokv_log_fsync_duration_seconds_count",
-        "mokv_log_fsync_seconds_count",
         "mokv_cluster_time_seconds",
-        "mokv_log_time_seconds",
         "mokv_log_oldest_entry_age_seconds",
         "mokv_raft_proposals_total",
         "mokv_snapshot_index",
@@ -158,9 +155,7 @@ async fn metrics_used_by_dashboards_are_exported() {
     ] {
         assert!(samples.contains_key(series), "{series}");
     }
-    for series in
-        ["mokv_raft_commit_duration_seconds_count", "mokv_raft_commit_seconds_count", "mokv_store_apply_seconds_count"]
-    {
+    for series in ["mokv_raft_commit_duration_seconds_count", "mokv_store_apply_seconds_count"] {
         assert!(samples[series] >= 2.0, "{series}");
     }
 }
