@@ -6,11 +6,10 @@ use mokv_proto::cluster::{
     RemoveMemberRequest, RemovePrefixRequest, SetPrefixRequest, StatusRequest, StatusResponse, TransferLeaderRequest,
 };
 use mokv_proto::inspect::{
-    DiagnoseRequest, DiagnoseResponse, GetUsageRequest, LimitedPrefix, ListPrefixesRequest, ListVersionsRequest,
-    PrefixUsage,
+    DiagnoseRequest, DiagnoseResponse, GetUsageRequest, LimitedPrefix, ListPrefixesRequest, PrefixUsage,
 };
+use tonic::Code;
 use tonic::metadata::MetadataValue;
-use tonic::{Code, Status};
 
 use crate::client::Client;
 use crate::error::Error;
@@ -96,17 +95,10 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Refused`] if a member's release cannot keep versions. See [`Client::set_prefix`] for others.
+    /// Same as [`Client::set_prefix`].
     pub async fn set_prefix_rule(&self, prefix: &str, rule: PrefixRule) -> Result<(), Error> {
         let PrefixRule { max_keys, max_bytes, keep_versions } = rule;
         let answer = self.ask(Effect::Write, |attempt| async move {
-            // An older release would ignore `keep_versions`, so first check that this node knows about versions.
-            if keep_versions.is_some_and(|keep| keep > 0) {
-                let probe = attempt.inspect().list_versions(attempt.request(ListVersionsRequest::default())).await;
-                if probe.is_err_and(|status| status.code() == Code::Unimplemented) {
-                    return Err(Status::failed_precondition("this node cannot keep versions: upgrade all members"));
-                }
-            }
             let asked = SetPrefixRequest { prefix: prefix.to_owned().into(), max_keys, max_bytes, keep_versions };
             attempt.cluster().set_prefix(attempt.request(asked)).await
         });

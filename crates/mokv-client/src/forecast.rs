@@ -19,8 +19,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Unexpected`] with the code `Unimplemented` if the node runs an older release, and
-    /// [`Error::Refused`] if it has too little memory for the check. See [`Error`] for other errors.
+    /// Returns [`Error::Refused`] if the node has too little memory for the check. See [`Error`] for other errors.
     pub async fn forecast(
         &self,
         prefix: &str,

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use mokv_proto::cluster::{PurgeVersionsRequest, PurgeVersionsResponse};
 use mokv_proto::inspect::{KeyVersion, ListVersionsRequest};
-use tonic::Code;
 
 use crate::client::Client;
 use crate::error::Error;
@@ -110,11 +109,7 @@ impl Client {
                 let asked = ListVersionsRequest { key: key.to_owned(), before_revision, keys_only: false };
                 async move { attempt.inspect().list_versions(attempt.request(asked)).await }
             });
-            let page = match answer.await {
-                // A release without this call keeps no versions.
-                Err(Error::Unexpected { code: Code::Unimplemented, .. }) => return Ok(History::default()),
-                page => page?.stream.into_inner(),
-            };
+            let page = answer.await?.stream.into_inner();
             history.versions.extend(page.versions.into_iter().map(|kept| Version::of_kept(key, kept)));
             if !page.more {
                 history.versions.reverse();

@@ -150,14 +150,11 @@ impl Client {
         let mut keys: Vec<String> = Vec::new();
         loop {
             let keys_after = keys.last().cloned().unwrap_or_default();
-            let request = GetLeaseRequest { lease_id, keys: true, keys_after: keys_after.clone() };
+            let request = GetLeaseRequest { lease_id, keys: true, keys_after };
             let Some(mut answer) = self.ask_lease(request).await? else { return Ok(None) };
-            // Check that this is a new page, because older servers ignore `keys_after` and return the first page again.
-            let is_next = answer.keys.first().is_some_and(|first| *first > keys_after);
-            if is_next {
-                keys.append(&mut answer.keys);
-            }
-            if !answer.more || !is_next {
+            let is_last = !answer.more || answer.keys.is_empty();
+            keys.append(&mut answer.keys);
+            if is_last {
                 return Ok(Some(LeaseTime { keys, ..answer.into() }));
             }
         }

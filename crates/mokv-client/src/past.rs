@@ -8,11 +8,10 @@ use mokv_proto::etcd::etcdserverpb::request_op::Request as EtcdOp;
 use mokv_proto::inspect::read_past_request::Moment as WireMoment;
 use mokv_proto::inspect::{self, GetBackupRequest, GetBackupResponse, ReadPastRequest, TryBackupRequest};
 use prost::Message;
-use tonic::{Code, Request};
+use tonic::Request;
 
 use crate::client::{Client, check_request_size};
 use crate::error::Error;
-use crate::pair::Pair;
 use crate::range::KeyRange;
 use crate::transport::retry::{Effect, RetryPolicy};
 
@@ -81,12 +80,6 @@ fn request(prefix: &str, single_key: bool, moment: Moment) -> ReadPastRequest {
         Moment::Revision(revision) => WireMoment::Revision(revision),
     };
     ReadPastRequest { prefix: prefix.to_owned(), single_key, moment: Some(moment) }
-}
-
-fn past_pair(pair: Pair) -> inspect::PastPair {
-    let Pair { key, key_bytes, value, create_revision, mod_revision, version, lease_id, ttl, .. } = pair;
-    let (key, ends) = (if key_bytes.is_empty() { key.into() } else { key_bytes }, lease_id.is_some() || ttl.is_some());
-    inspect::PastPair { key, value, mod_revision, ends, purged: false, create_revision, version }
 }
 
 impl Client {
@@ -159,39 +152,8 @@ impl Client {
 
     async fn recall_as(&self, request: &ReadPastRequest) -> Result<Recalled, Error> {
         // Check with a quick read that the cluster is reachable, because the `Recall` RPC has a very long timeout.
-        let newest = self.list(KeyRange::key(&request.prefix)).keys_only().await?.revision().unwrap_or(0);
-        match self.stream_past(request, false).await {
-            Err(Error::Unexpected { code: Code::Unimplemented, .. }) => {
-                self.recall_from_older_node(request, newest).await
-            }
-            recalled => recalled,
-        }
-    }
-
-    /// Reads an earlier state from a node that is too old to support the `Recall` RPC. `newest` is the cluster's
-    /// current revision.
-    async fn recall_from_older_node(&self, request: &ReadPastRequest, newest: u64) -> Result<Recalled, Error> {
-        if let Some(WireMoment::Revision(revision)) = request.moment
-            && (1..=newest).contains(&revision)
-        {
-            let pairs = match request.single_key {
-                true => self.get(&request.prefix).at_revision(revision).await.map(Vec::from_iter),
-                false => {
-                    async { self.list(KeyRange::prefix(&request.prefix)).at_revision(revision).await?.all().await }
-                        .await
-                }
-            };
-            if !matches!(pairs, Err(Error::Compacted { .. })) {
-                return Ok(Recalled {
-                    revision,
-                    pairs: pairs?.into_iter().map(past_pair).collect(),
-                    ..Recalled::default()
-                });
-            }
-        }
-        let mut past = self.stream_past(request, true).await?;
-        past.pairs.retain(|pair| !request.single_key || pair.key == request.prefix);
-        Ok(past)
+        self.list(KeyRange::key(&request.prefix)).keys_only().await?;
+        self.stream_past(request, false).await
     }
 
     async fn stream_past(&self, request: &ReadPastRequest, only_backup: bool) -> Result<Recalled, Error> {

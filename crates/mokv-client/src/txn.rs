@@ -423,9 +423,6 @@ impl Client {
 fn find_omitted<'a>(answer: &'a mut TxnResponse, omitted: &mut Vec<&'a mut GetResponse>) -> bool {
     let mut ended_early = false;
     for result in answer.results.iter_mut().filter_map(|result| result.result.as_mut()) {
-        // Older servers send an omitted value as an empty one, without setting `value_omitted`. To be safe, fetch every
-        // empty value again. In lists, rely on the flag alone, because a keys-only list has empty values on purpose.
-        let may_be_omitted = !matches!(result, Done::List(_));
         let pairs: Vec<_> = match result {
             Done::Set(set) => set.previous.iter_mut().collect(),
             Done::Delete(delete) => delete.previous.iter_mut().collect(),
@@ -440,8 +437,7 @@ fn find_omitted<'a>(answer: &'a mut TxnResponse, omitted: &mut Vec<&'a mut GetRe
                 Vec::new()
             }
         };
-        omitted
-            .extend(pairs.into_iter().filter(|pair| pair.value_omitted || (may_be_omitted && pair.value.is_empty())));
+        omitted.extend(pairs.into_iter().filter(|pair| pair.value_omitted));
     }
     ended_early
 }

@@ -28,7 +28,7 @@ impl Client {
         Set { client: self.clone(), request }
     }
 
-    /// Like [`Client::set`], but accepts any bytes as the key. Nodes of older releases reject keys that are not UTF-8.
+    /// Like [`Client::set`], but accepts any bytes as the key.
     pub fn set_binary(&self, key: impl Into<Vec<u8>>, value: impl Into<Bytes>) -> Set {
         let mut set = self.set("", value);
         match String::from_utf8(key.into()) {
@@ -118,13 +118,8 @@ impl Set {
 
     /// Makes the key expire at the wall-clock time `end`, as seen by a majority of the voters. Unlike a TTL, this
     /// deadline is not postponed while the cluster is stopped.
-    ///
-    /// A node of an older release stores the remaining time as a TTL instead. An upgraded node refuses the write until
-    /// the rolling upgrade is complete.
     pub fn expires_at(mut self, end: SystemTime) -> Self {
-        let millis_since = |start| ttl_millis(end.duration_since(start).unwrap_or_default());
-        self.request.ttl_ms = millis_since(SystemTime::now());
-        self.request.expires_at_ms = millis_since(UNIX_EPOCH);
+        self.request.expires_at_ms = ttl_millis(end.duration_since(UNIX_EPOCH).unwrap_or_default());
         self
     }
 

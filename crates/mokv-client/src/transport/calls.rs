@@ -183,7 +183,7 @@ impl Attempt {
     }
 
     /// Sends an operation to the node over the shared pipeline stream. Falls back to a unary RPC if the operation is
-    /// too large or the node doesn't support pipelining.
+    /// too large.
     async fn operate(self, operation: impl Fn() -> Operation) -> Result<Answer, Failure> {
         let Connection { operations, pipeline, heard, .. } = &*self.connection;
         for _ in 0..REOPENINGS_MAX {
@@ -194,7 +194,7 @@ impl Attempt {
                 Ok(answer) => Ok(answer),
                 Err(Failed::NotSent(None)) => continue,
                 Err(Failed::NotSent(Some(status))) => Err(Failure::Unreachable(describe(&status))),
-                Err(Failed::NotSupported) => {
+                Err(Failed::TooLarge) => {
                     // Box this large, rarely used future so that it doesn't inflate the future of every call.
                     let sent = Box::pin(unary(kv(operations), operation(), self.time_left()));
                     let answered = timeout_at(self.until, sent).await.map_err(|_| Failure::late())?;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mokv_proto::api::kv_client::KvClient;
@@ -32,15 +32,12 @@ const TXN_BYTES: usize = 8 << 10;
 const YIELDS_MAX: usize = 8;
 /// Idle time after which the stream is closed to free server resources.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// Delay before trying pipelining again on a server that didn't support it. The server may have been upgraded in the
-/// meantime.
-const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 /// The reason why a pipelined operation received no response.
 #[derive(Debug)]
 pub(crate) enum Failed {
-    /// The server doesn't support pipelining, or the operation is too large. The operation had no effect.
-    NotSupported,
+    /// The operation is too large for a batch, and was not sent.
+    TooLarge,
     /// The stream could not be opened. The status determines whether the operation may have taken effect.
     NotOpened(Status),
     /// The stream ended before the operation was sent, so the operation had no effect. The status is `None` if the
@@ -57,18 +54,8 @@ pub(crate) enum Failed {
 /// Sends batches of operations to one node over a stream that is opened on demand.
 #[derive(Debug, Default)]
 pub(crate) struct Pipeline {
-    way: Mutex<Way>,
-}
-
-#[derive(Debug, Default)]
-enum Way {
-    /// No stream has been opened yet.
-    #[default]
-    None,
     /// The send queue of the most recently opened stream. The stream may have closed since.
-    Stream(mpsc::UnboundedSender<Job>),
-    /// The server doesn't support pipelining. Contains the time of the last attempt to use it.
-    NotSupported(Instant),
+    queue: Mutex<Option<mpsc::UnboundedSender<Job>>>,
 }
 
 /// Tracks when the last response from a node was received.
@@ -148,17 +135,15 @@ impl Pipeline {
         let stage = Arc::<Stage>::default();
         let bytes = operation.encoded_len();
         let bytes_max = if matches!(operation, Operation::Txn(_)) { TXN_BYTES } else { MESSAGE_BYTES };
-        let job = Job { operation, bytes, deadline, stage: stage.clone(), reply };
-        let is_supported = bytes <= bytes_max && self.hand_over(kv, heard, job);
+        let is_too_large = bytes > bytes_max;
+        if !is_too_large {
+            self.hand_over(kv, heard, Job { operation, bytes, deadline, stage: stage.clone(), reply });
+        }
         async move {
-            if !is_supported {
-                return Err(Failed::NotSupported);
+            if is_too_large {
+                return Err(Failed::TooLarge);
             }
             match timeout_at(deadline, answer).await {
-                Ok(Ok(Err(Failed::NotSupported))) => {
-                    *self.lock() = Way::NotSupported(Instant::now());
-                    Err(Failed::NotSupported)
-                }
                 Ok(Ok(answered)) => answered,
                 // The stream task or its runtime shut down before the operation was sent.
                 Ok(Err(_)) if stage.withdraw() => Err(Failed::NotSent(None)),
@@ -171,29 +156,22 @@ impl Pipeline {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Way> {
-        self.way.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Queues a job on the stream, opening a new stream if necessary. Returns `false` if the server doesn't support
-    /// pipelining.
-    fn hand_over(&self, kv: impl FnOnce() -> KvClient<ClusterChannel>, heard: &Heard, job: Job) -> bool {
-        let mut way = self.lock();
-        let job = match &*way {
-            Way::Stream(queue) => match queue.send(job) {
-                Ok(()) => return true,
+    /// Queues a job on the stream, opening a new stream if necessary.
+    fn hand_over(&self, kv: impl FnOnce() -> KvClient<ClusterChannel>, heard: &Heard, job: Job) {
+        let mut current = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let job = match &*current {
+            Some(queue) => match queue.send(job) {
+                Ok(()) => return,
                 Err(refused) => refused.0,
             },
-            Way::NotSupported(since) if since.elapsed() < ASK_AGAIN_AFTER => return false,
-            Way::None | Way::NotSupported(_) => job,
+            None => job,
         };
         // An unbounded channel is safe here, because each caller queues one operation and then waits for its response.
         let (queue, jobs) = mpsc::unbounded_channel();
         // Sending can't fail, because we still hold the receiver.
         drop(queue.send(job));
         tokio::spawn(Stream::new(jobs, heard.clone()).run(kv()));
-        *way = Way::Stream(queue);
-        true
+        *current = Some(queue);
     }
 }
 
@@ -346,7 +324,6 @@ impl End {
     /// Returns the error for operations that were in flight when the stream ended.
     fn of_sent(&self) -> Failed {
         match self {
-            Self::NotOpened(status) if status.code() == Code::Unimplemented => Failed::NotSupported,
             Self::NotOpened(status) => Failed::NotOpened(status.clone()),
             Self::Broken(status) => Failed::Lost(status.clone()),
             Self::Closed => Failed::NotSent(None),
@@ -356,7 +333,6 @@ impl End {
     /// Returns the error for operations that were still queued when the stream ended.
     fn of_unsent(&self) -> Failed {
         match self {
-            Self::NotOpened(status) if status.code() == Code::Unimplemented => Failed::NotSupported,
             Self::NotOpened(status) | Self::Broken(status) => Failed::NotSent(Some(status.clone())),
             Self::Closed => Failed::NotSent(None),
         }

@@ -34,6 +34,8 @@ use tower::util::MapResponseLayer;
 
 /// The TTL of every lease of the fake server.
 const LEASE_TTL_MS: u64 = 600_000;
+/// Size in bytes of a value that the client sends in a unary call instead of the pipeline.
+const TOO_LARGE_FOR_A_BATCH: usize = 257 << 10;
 
 /// A fault that the fake server injects into an operation.
 enum Trouble {
@@ -72,7 +74,6 @@ struct Fake {
     troubles: Arc<Mutex<VecDeque<Trouble>>>,
     /// While this flag is set, the server doesn't respond to operations or probes.
     hangs: Arc<AtomicBool>,
-    has_pipeline: bool,
     pairs: Arc<Mutex<BTreeMap<String, bytes::Bytes>>>,
     /// All writes received, in order of arrival.
     writes: Arc<Mutex<Vec<Write>>>,
@@ -93,7 +94,7 @@ struct Fake {
 
 impl Fake {
     fn new() -> Self {
-        Self { has_pipeline: true, ..Self::default() }
+        Self::default()
     }
 
     fn with_troubles(troubles: impl IntoIterator<Item = Trouble>) -> Self {
@@ -315,9 +316,6 @@ impl Kv for Fake {
         &self,
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
-        if !self.has_pipeline {
-            return Err(Status::unimplemented("no pipeline"));
-        }
         let (fake, mut requests) = (self.clone(), request.into_inner());
         let (answers, stream) = mpsc::channel(16);
         tokio::spawn(async move {
@@ -447,17 +445,17 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 #[tokio::test]
-async fn reads_and_writes_come_through_with_and_without_a_pipeline() {
-    for has_pipeline in [true, false] {
-        let fake = Fake { has_pipeline, ..Fake::new() };
-        let client = connect(&[&fake.start().await]);
-        assert_eq!(client.get("a").await, Ok(None));
-        assert!(client.set("a", "1").await.unwrap().ok);
-        assert_eq!(&client.get("a").await.unwrap().unwrap().value[..], b"1");
-        assert_eq!(&client.get("a").local().await.unwrap().unwrap().value[..], b"1");
+async fn reads_and_writes_come_through() {
+    for (value, is_pipelined) in [("1".to_owned(), true), ("1".repeat(TOO_LARGE_FOR_A_BATCH), false)] {
+        let fake = Fake::new();
+        let client = connect(&[&fake.start().await]).at_most_once();
+        assert!(client.set("a", value.clone()).await.unwrap().ok);
+        assert_eq!(fake.messages.lock().unwrap().is_empty(), !is_pipelined);
+        assert_eq!(client.get("a").await.unwrap().unwrap().value, value);
+        assert_eq!(client.get("a").local().await.unwrap().unwrap().value, value);
         assert!(client.delete("a").await.unwrap().existed);
         assert!(!client.delete("a").await.unwrap().existed);
-        assert_eq!(fake.messages.lock().unwrap().is_empty(), !has_pipeline);
+        assert_eq!(client.get("a").await, Ok(None));
         fake.lists(&["a:1"]);
         assert_eq!(client.servers().await.unwrap()[0].id, "node-0");
     }
@@ -646,10 +644,10 @@ async fn expired_session_is_reopened_if_the_write_had_no_effect() {
 
 #[tokio::test]
 async fn deadline_is_enforced_and_sent_to_the_server() {
-    for has_pipeline in [true, false] {
-        let fake = Fake { has_pipeline, ..Fake::with_troubles([Trouble::Hang]) };
+    for bytes in [1, TOO_LARGE_FOR_A_BATCH] {
+        let fake = Fake::with_troubles([Trouble::Hang]);
         let client = connect(&[&fake.start().await]).at_most_once().with_timeout(Duration::from_millis(200));
-        assert!(matches!(client.set("a", "1").await, Err(Error::OutcomeUnknown(_))));
+        assert!(matches!(client.set("a", "1".repeat(bytes)).await, Err(Error::OutcomeUnknown(_))));
         let timeout = fake.writes.lock().unwrap()[0].timeout;
         assert!(Duration::from_millis(1) <= timeout && timeout <= Duration::from_millis(200), "{timeout:?}");
         fake.hangs.store(true, Ordering::SeqCst);
