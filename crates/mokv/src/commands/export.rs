@@ -29,9 +29,7 @@ Examples:
 Each line has the form {\"key\": ..., \"value\": ...}. Binary values use \"value_base64\" instead. \"ttl_ms\" is the \
 TTL that remained at \"exported_at_ms\", \"expires_at_ms\" is an absolute end, and \"lease_id\" is set if the key has a \
 lease. Times are in Unix milliseconds. \"line\" marks the first and the last line, so that an import can detect a \
-truncated file. `mokv import` skips the keys that have a lease or have expired.
-
-To import the file with an older release, export it with --plain.";
+truncated file. `mokv import` skips the keys that have a lease or have expired.";
 
 /// Default permissions of an export. Only the owner has access, because the values may be secrets.
 const FILE_MODE: u32 = 0o600;
@@ -69,8 +67,7 @@ pub(crate) struct ExportArgs {
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
 
-    /// Write only keys and values, for compatibility with other tools and older releases. Skips keys that have a lease
-    /// or are not valid UTF-8
+    /// Write only keys and values, for other tools. Skips keys that have a lease or are not valid UTF-8
     #[arg(long)]
     plain: bool,
 

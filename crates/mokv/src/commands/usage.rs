@@ -1,10 +1,8 @@
 //! Implements the `mokv usage` command.
 
 use clap::Args;
-use mokv_client::Error;
 use mokv_client::messages::{LimitedPrefix, PrefixUsage};
 use serde::Serialize;
-use tonic::Code;
 
 use crate::args::cluster::ClusterArgs;
 use crate::commands::prefix;
@@ -75,11 +73,7 @@ impl UsageArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
         let usage = client.usage(&self.prefix, self.limit).await?;
-        let mut limits = match client.prefixes().await {
-            // Older releases have no limits. With permissions on, they refuse calls that they don't know.
-            Err(Error::Unexpected { code: Code::Unimplemented, .. } | Error::PermissionDenied(_)) => Vec::new(),
-            limits => limits?,
-        };
+        let mut limits = client.prefixes().await?;
         let asked = self.prefix.as_bytes();
         limits.retain(|limited| limited.prefix.starts_with(asked) || asked.starts_with(&limited.prefix));
         let rows: Vec<Row> = usage.into_iter().map(|usage| Row::new(usage, &limits)).collect();

@@ -189,7 +189,7 @@ impl Written {
         }
     }
 
-    /// Keeps only the key and the value, so that older releases can import the line.
+    /// Keeps only the key and the value, for tools that know no other fields.
     pub(crate) fn plain(pair: &mokv_client::Pair) -> Self {
         let pair = Pair::new(Key::of(pair), &pair.value);
         Self { pair, ttl_ms: None, exported_at_ms: None, expires_at_ms: None, lease_id: None, edge: None }

@@ -20,9 +20,6 @@ Examples:
   mokv backup status
   mokv backup status -o json | jq .safe.revision";
 
-/// Maximum lag in milliseconds of a backup whose node does not judge its health.
-const BEHIND_MAX_MS: u64 = 60_000;
-
 /// Show whether the backup is healthy and which time ranges can be restored
 #[derive(Debug, Args)]
 #[command(after_help = EXIT)]
@@ -66,7 +63,7 @@ impl From<&BackupSpan> for SpanJson {
 
 impl StatusArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        let found = with_health(self.cluster.client()?.backup().await?);
+        let found = self.cluster.client()?.backup().await?;
         match self.output.format {
             ValueFormat::Plain => output::text(&report(&found, terminal::width()))?,
             ValueFormat::Json => {
@@ -95,26 +92,6 @@ fn in_words(health: BackupHealth) -> &'static str {
         BackupHealth::Failing => "failing",
         BackupHealth::Unknown | BackupHealth::Unspecified => "unknown",
     }
-}
-
-/// Fills in the health for a node of release `15c221b`, which does not report it.
-fn with_health(found: GetBackupResponse) -> GetBackupResponse {
-    if found.health() != BackupHealth::Unspecified {
-        return found;
-    }
-    let last = found.spans.last().copied();
-    let lag_ms =
-        last.filter(|last| last.revision < found.revision).map(|last| found.now_ms.saturating_sub(last.until_ms));
-    let problem = match last {
-        _ if !found.problem.is_empty() => found.problem.clone(),
-        None => "no backup exists yet: the first one should be written within a few seconds".into(),
-        Some(last) if lag_ms > Some(BEHIND_MAX_MS) => {
-            format!("the revisions after {} have not been backed up yet", last.revision)
-        }
-        Some(_) => String::new(),
-    };
-    let health = if problem.is_empty() { BackupHealth::Healthy } else { BackupHealth::Failing };
-    GetBackupResponse { health: health.into(), lag_ms, problem, ..found }
 }
 
 /// Formats a duration in a single unit, e.g. `3 s` or `5 min`.
@@ -189,15 +166,5 @@ mod tests {
         assert!(behind.contains("the changes of the last 3 s are waiting"), "{behind}");
         let unknown = report(&GetBackupResponse { health: BackupHealth::Unknown.into(), ..found }, None);
         assert!(!unknown.contains("safe") && !unknown.contains("until now"), "{unknown}");
-    }
-
-    #[test]
-    fn a_node_of_the_previous_release_is_judged_by_its_newest_range() {
-        let spans = vec![BackupSpan { from_ms: 0, until_ms: 1000, revision: 7 }];
-        let health = |revision, now_ms| {
-            with_health(GetBackupResponse { spans: spans.clone(), revision, now_ms, ..Default::default() }).health()
-        };
-        let expected = [BackupHealth::Healthy, BackupHealth::Healthy, BackupHealth::Failing];
-        assert_eq!([health(7, 999_000), health(8, 5000), health(8, 999_000)], expected);
     }
 }

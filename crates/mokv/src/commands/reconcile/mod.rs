@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use mokv_client::messages::{ExceededLimit, ForecastResponse, PlannedWrite};
-use mokv_client::{Client, Code, Compare, Error, KeyRange, Txn, TxnOp};
+use mokv_client::{Client, Compare, Error, KeyRange, Txn, TxnOp};
 
 pub(super) use self::plan::{Change, Content, count};
 use super::expiry::Expiry;
@@ -171,10 +171,6 @@ impl Goal<'_> {
         let grows = match self.forecast(changes.iter().map(|change| (&change.key, &change.new))).await {
             Ok(ForecastResponse { exceeded: None, grows, .. }) => grows,
             Ok(ForecastResponse { exceeded: Some(limit), .. }) => return Err(too_large(&limit)),
-            Err(Error::Unexpected { code: Code::Unimplemented, .. }) => {
-                note("warning: a node runs an older release, so a limit of the prefix could stop this change halfway");
-                Vec::new()
-            }
             Err(Error::Refused(why)) => {
                 note(format_args!("warning: {why}, so a limit of the prefix could stop this change halfway"));
                 Vec::new()
@@ -195,7 +191,7 @@ impl Goal<'_> {
                 "warning: the undo may be refused, because it would exceed {}: raise it with `mokv prefix set`",
                 in_words(&limit)
             )),
-            Ok(_) | Err(Error::Unexpected { code: Code::Unimplemented, .. }) => {}
+            Ok(_) => {}
             Err(error) => note(format_args!("warning: cannot tell whether the undo fits the prefix's limits: {error}")),
         }
     }
@@ -269,9 +265,8 @@ impl Writer<'_> {
         for _ in 0..ATTEMPTS_MAX {
             match self.attempt(part).await {
                 Ok(false) if self.guard != Guard::Keys && self.renew_guard().await? => {}
-                // The cluster may not accept the condition that the whole prefix is unchanged. The prefix may be too
-                // large to compare, or a member may run an older release. Then require only that the written keys are
-                // unchanged.
+                // The cluster refuses the condition that the whole prefix is unchanged if the prefix is too large to
+                // compare. Then require only that the written keys are unchanged.
                 Err(Error::Invalid(why) | Error::Refused(why))
                     if self.guard != Guard::Keys && self.goal.send(part, Guard::Probe).await.is_ok() =>
                 {
