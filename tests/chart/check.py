@@ -33,7 +33,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"image": {"digest": "latest"}}, "at '/image/digest'"),
     ({"service": {"type": "Headless"}}, "at '/service/type'"),
     ({"volumeRetention": {"whenScaled": "Keep"}}, "at '/volumeRetention/whenScaled'"),
-    ({"config": {"failed_grace": "1m"}}, "'failed_grace' not allowed"),
+    ({"config": {"max_voters": 5}}, "'max_voters' not allowed"),
     ({"config": {"no-such-setting": 1}}, "at '/config': additional properties 'no-such-setting' not allowed"),
     ({"config": {"rpc-port": 9000}}, "Set rpcPort instead"),
     ({"config": {"metrics-port": 9000}}, "Set metricsPort instead"),

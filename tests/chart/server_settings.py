@@ -10,14 +10,14 @@ from helm_python import Chart
 
 ROOT = pathlib.Path(__file__).parent.parent.parent
 SOURCE = ROOT / "crates/mokv-server/src/server/config"
-# Patterns that extract the current and former setting names from settings.rs, and the CLI's environment variables
+# Patterns that extract the settings' names and aliases from settings.rs, and the CLI's environment variables
 # from layer.rs.
-SETTING = re.compile(r'(?:value\(\s*|name: |old_name: Some\(|formerly\()"([a-z-]+)"')
+SETTING = re.compile(r'(?:value\(\s*|alias\()"([a-z-]+)"')
 COMMAND_VARIABLES = re.compile(r"VARIABLES_OF_THE_COMMAND_LINE: &\[&str\] =\s*&\[(.*?)\]", re.DOTALL)
 
 # Values of `config` that the chart must accept, including overrides of settings that the chart sets itself.
 TAKEN: list[dict[str, Any]] = [
-    {"failed-grace": "1m", "voters-max": 5, "snapshot-log-size": "32MiB", "start-join-addrs": "other:8401"},
+    {"remove-failed-after": "1m", "max-voters": 5, "snapshot-threshold": "32MiB", "start-join-addrs": "other:8401"},
     {"log-level": "debug", "memory-quota": "1GiB", "shutdown-delay": "9s", "bootstrap-expect": 2, "tls-mode": "prefer"},
     {"rpc-port": 8400, "metrics-port": "4000", "bind-addr": "[::]:8401", "data-dir": "/var/lib/mokv/other"},
     {"advertise-addr": "$(MOKV_NODE_NAME).example.com"},

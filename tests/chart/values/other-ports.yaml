@@ -5,4 +5,4 @@ metricsPort: 9402
 redisPort: 6379
 networkPolicy: {enabled: true}
 service: {type: LoadBalancer, annotations: {example.com/internal: "true"}}
-config: {failed-grace: 30m, voters-max: 5}
+config: {remove-failed-after: 30m, max-voters: 5}

@@ -58,7 +58,7 @@ fn run_boxed(config: Config, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, Resul
 }
 
 async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Result<(), RunError> {
-    log_warnings(&config);
+    config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let insecure = protection::check(&config).await?;
     insecure.iter().for_each(|how| tracing::warn!("this node is insecure: {how}"));
     let cluster_key_file = config.tls.as_ref().and_then(|tls| tls.cluster_key_file.clone());
@@ -173,15 +173,6 @@ fn port_limits(config: &Config) -> Result<(rpc::ConnectionLimit, rpc::RedisOptio
     };
     let of_files = rpc::ConnectionLimit { max: files - of_redis, cause: "the open file limit (ulimit -n)" };
     Ok((if affordable < of_files.max { rpc::ConnectionLimit { max: affordable, cause } } else { of_files }, redis))
-}
-
-fn log_warnings(config: &Config) {
-    config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    if config.lease_reads {
-        tracing::warn!(
-            "lease-reads has no effect and should be removed; to let the leader serve lease reads, set read-lease"
-        );
-    }
 }
 
 /// Returns the unique name that the node chose in an earlier run, because another node had the same `host_name`.

@@ -60,8 +60,7 @@ const SHARED_WITH_COMMANDS: [&str; 2] = ["tls-dir", "cluster-key-file"];
 /// Minimum Jaro-Winkler similarity for a name to appear in a "did you mean" suggestion.
 const NEAR: f64 = 0.75;
 
-/// Maximum edit distance at which an unknown environment variable is rejected as a misspelled setting. Other unknown
-/// variables only cause a warning, because scripts often define names such as `MOKV_VERSION`.
+/// Maximum edit distance at which an unknown environment variable is rejected as a misspelled setting.
 const MISSPELT: usize = 2;
 
 /// Settings whose names are close to those that scripts define, such as `MOKV_HOME` and `MOKV_SECURE`. A name that is
@@ -163,13 +162,14 @@ impl Layer {
         layer
     }
 
-    /// Creates a layer from the `MOKV_*` environment variables. Unknown variables produce a warning.
+    /// Creates a layer from the `MOKV_*` environment variables. An unknown variable is an error if it
+    /// looks like a setting. Others only cause a warning, because scripts often define names such as `MOKV_VERSION`.
     ///
     /// Ignores the variables that Kubernetes injects for a Service named `mokv`, which have the same prefix.
     ///
     /// # Errors
     ///
-    /// Returns [`ConfigError::Unknown`] if a variable looks like a misspelled setting.
+    /// Returns [`ConfigError::Unknown`] if an unknown variable looks like a setting.
     pub fn from_env(variables: impl IntoIterator<Item = (String, String)>) -> Result<Self, ConfigError> {
         let mut layer = Self::default();
         for (name, text) in variables {
@@ -187,13 +187,13 @@ impl Layer {
                 let is_misspelt = |known: &String| {
                     !CLOSE_TO_COMMON_NAMES.contains(&known.as_str()) && strsim::osa_distance(known, &name) <= MISSPELT
                 };
-                if known.iter().any(is_misspelt) {
+                if known.iter().any(is_misspelt) || has_only_words_of_settings(&name) {
                     return Err(unknown("environment variable", &name, "the environment", known.into_iter()));
                 }
                 layer.warnings.push(format!("the environment variable {name} is not a mokv setting and is ignored"));
                 continue;
             };
-            // If a setting is given under both its current and its old name, the current name wins.
+            // If a setting is given under both its name and its alias, the name wins.
             if setting.variable() == name || layer.get(setting.name).is_none() {
                 layer.insert(setting, text, name);
             }
@@ -228,6 +228,14 @@ pub(super) fn without_variables_of_commands(layers: &[Layer]) -> Vec<Layer> {
             .retain(|name, value| !(SHARED_WITH_COMMANDS.contains(name) && is_variable(value) && is_replaced(name)));
     }
     layers
+}
+
+/// Returns true if the variable's name has several words, all of which occur in the names of settings. An operator who
+/// sets `MOKV_VOTERS_MAX` or `MOKV_LOG_FILE` expects an effect.
+fn has_only_words_of_settings(variable: &str) -> bool {
+    let known = || SETTINGS.iter().flat_map(|setting| setting.name.split('-'));
+    let words: Vec<&str> = variable.split('_').skip(1).collect();
+    words.len() > 1 && words.iter().all(|word| known().any(|known| known.eq_ignore_ascii_case(word)))
 }
 
 /// Returns true if the variable looks like one that Kubernetes injects for a Service (`enableServiceLinks`).

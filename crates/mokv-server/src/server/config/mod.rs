@@ -178,8 +178,6 @@ pub struct Config {
     /// Whether the operator has set the heartbeat interval or an election timeout. If so, followers wait for the full
     /// election timeout. If not, they may replace an unresponsive leader sooner.
     pub has_own_timing: bool,
-    /// Whether the deprecated `lease-reads` setting is enabled. Its only effect is a warning at startup.
-    pub lease_reads: bool,
     /// Length of the leader's read lease. Zero disables leases.
     pub read_lease: Duration,
     /// Whether the read lease also serves the reads that ask for the default consistency level.
@@ -385,7 +383,6 @@ impl Config {
             election_timeout_min: settings.short_duration("election-timeout-min", Duration::ZERO)?,
             election_timeout_max: settings.short_duration("election-timeout-max", Duration::ZERO)?,
             has_own_timing: has_own_timing(&settings),
-            lease_reads: settings.required("lease-reads", parse_bool)?,
             read_lease,
             leases_all_reads: settings.required("read-lease-reads", |text| leases_all_reads(text, read_lease))?,
             snapshot_log_bytes: settings.size("snapshot-threshold", LOG_SEGMENT_BYTES_MIN, u64::MAX)?,

@@ -6,9 +6,8 @@
 pub struct Setting {
     /// Name of the setting, used as both the config file key and the long flag.
     pub name: &'static str,
-    /// The setting's former name, if it was renamed. It is still accepted, so that configurations written for release
-    /// `ccf250a` keep working.
-    pub old_name: Option<&'static str>,
+    /// Another accepted name: the one that the original Go version of mökv uses.
+    pub alias: Option<&'static str>,
     /// Placeholder for the value in the help text, such as `PORT`.
     pub value_name: &'static str,
     /// The default value. `None` if there is no default, or if it is derived from other settings or the host.
@@ -30,20 +29,19 @@ impl Setting {
         variable(self.name)
     }
 
-    /// Returns the environment variables for the setting's current name and its old name, if any.
+    /// Returns the environment variables for the setting's name and its alias, if any.
     pub(super) fn variables(&self) -> impl Iterator<Item = String> {
-        [Some(self.name), self.old_name].into_iter().flatten().map(variable)
+        [Some(self.name), self.alias].into_iter().flatten().map(variable)
     }
 
-    /// Looks up a setting by its current or old name.
+    /// Looks up a setting by its name or alias.
     pub fn named(name: &str) -> Option<&'static Self> {
-        SETTINGS.iter().find(|setting| setting.name == name || setting.old_name == Some(name))
+        SETTINGS.iter().find(|setting| setting.name == name || setting.alias == Some(name))
     }
 
-    /// Looks up a setting by the current or old name of its environment variable.
+    /// Looks up a setting by one of its environment variables.
     pub(super) fn of_variable(name: &str) -> Option<&'static Self> {
-        let is_old = |setting: &Self| setting.old_name.is_some_and(|old| variable(old) == name);
-        SETTINGS.iter().find(|setting| setting.variable() == name || is_old(setting))
+        SETTINGS.iter().find(|setting| setting.variables().any(|variable| variable == name))
     }
 
     const fn path(mut self) -> Self {
@@ -61,8 +59,8 @@ impl Setting {
         self
     }
 
-    const fn formerly(mut self, old_name: &'static str) -> Self {
-        self.old_name = Some(old_name);
+    const fn alias(mut self, alias: &'static str) -> Self {
+        self.alias = Some(alias);
         self
     }
 }
@@ -77,7 +75,7 @@ const fn value(
     default: Option<&'static str>,
     help: &'static str,
 ) -> Setting {
-    Setting { name, old_name: None, value_name, default, help, is_switch: false, is_list: false, is_path: false }
+    Setting { name, alias: None, value_name, default, help, is_switch: false, is_list: false, is_path: false }
 }
 
 /// All server settings, in the order that `--help` lists them.
@@ -135,7 +133,7 @@ pub const SETTINGS: &[Setting] = &[
          responds. One reachable address is enough, and the list may include this node",
     )
     .list()
-    .formerly("start-join-addrs"),
+    .alias("start-join-addrs"),
     value(
         "bootstrap",
         "BOOL",
@@ -179,8 +177,7 @@ pub const SETTINGS: &[Setting] = &[
         "NODES",
         Some("7"),
         "Maximum number of voters. Additional members replicate the data and serve reads but do not vote",
-    )
-    .formerly("voters-max"),
+    ),
     value(
         "voter",
         "BOOL",
@@ -209,8 +206,7 @@ pub const SETTINGS: &[Setting] = &[
         Some("10m"),
         "Remove a member after it has been unreachable for this long, provided that enough members remain. 0s \
          disables automatic removal",
-    )
-    .formerly("failed-grace"),
+    ),
     value(
         "cluster-key-file",
         "FILE",
@@ -382,7 +378,6 @@ pub const SETTINGS: &[Setting] = &[
         Some("1200ms"),
         "Maximum random election delay. See election-timeout-min",
     ),
-    value("lease-reads", "BOOL", Some("false"), "Deprecated and ignored. See read-lease").switch(),
     value(
         "read-lease",
         "DURATION",
@@ -404,8 +399,7 @@ pub const SETTINGS: &[Setting] = &[
         Some("64MiB"),
         "Take a snapshot once the log has grown by this size or by a quarter of the store's size, whichever is \
          larger. With large values, it is half of the store's size",
-    )
-    .formerly("snapshot-log-size"),
+    ),
     value("log-segment-size", "SIZE", Some("16MiB"), "Size of each Raft log segment file"),
     value(
         "backup-to",

@@ -104,19 +104,26 @@ fn example_config_is_valid_and_shows_defaults() {
 }
 
 #[test]
-fn old_names_are_still_read() {
-    let config = |layer| Config::from_layers(&[layer], &host()).expect("config");
-    let file = "voters-max: 5\nfailed-grace: 1m\nsnapshot-log-size: 1MiB\nstart-join-addrs: [\"a:1\"]\n";
-    let old = config(yaml(file).expect("yaml"));
-    assert_eq!((old.max_voters, old.failed_grace), (5, Some(Duration::from_secs(60))));
-    assert_eq!((old.snapshot_log_bytes, old.retry_join), (1 << 20, vec!["a:1".to_owned()]));
-    assert!(complaint(yaml("voters-max: 5\nmax-voters: 3\n")).contains("more than once"));
-    for variables in
-        [[("MOKV_VOTERS_MAX", "5"), ("MOKV_MAX_VOTERS", "3")], [("MOKV_MAX_VOTERS", "3"), ("MOKV_VOTERS_MAX", "5")]]
-    {
-        assert_eq!(config(env(&variables).expect("env")).max_voters, 3, "the current name wins");
+fn start_join_addrs_is_an_alias_of_retry_join() {
+    let joins = |layer| Config::from_layers(&[layer], &host()).expect("config").retry_join;
+    let (name, alias) = (("MOKV_RETRY_JOIN", "b:2"), ("MOKV_START_JOIN_ADDRS", "a:1"));
+    assert_eq!(joins(yaml("start-join-addrs: [\"a:1\"]\n").expect("yaml")), ["a:1"]);
+    assert_eq!(joins(env(&[alias]).expect("env")), ["a:1"]);
+    assert!(complaint(yaml("start-join-addrs: a:1\nretry-join: b:2\n")).contains("more than once"));
+    for variables in [[name, alias], [alias, name]] {
+        assert_eq!(joins(env(&variables).expect("env")), ["b:2"], "the name wins");
     }
-    assert_eq!(config(env(&[("MOKV_VOTERS_MAX", "5")]).expect("env")).max_voters, 5);
+}
+
+#[test]
+fn unknown_variables_that_read_like_settings_fail() {
+    for name in ["MOKV_FAILED_GRACE", "MOKV_VOTERS_MAX", "MOKV_SNAPSHOT_LOG_SIZE", "MOKV_LEASE_READS", "MOKV_LOG_FILE"]
+    {
+        assert!(complaint(env(&[(name, "0")])).starts_with(&format!("unknown environment variable `{name}`")));
+    }
+    for name in ["MOKV_DIR", "MOKV_INSTALL_DIR"] {
+        assert_eq!(env(&[(name, "/opt")]).expect("env").warnings().len(), 1, "{name}");
+    }
 }
 
 #[test]

@@ -104,7 +104,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Backup", &["backup-", "restore-"]),
     ("Memory and disk", &["memory-", "history-size", "snapshot-threshold", "log-segment-size"]),
     ("Limits of requests", &["max-", "request-timeout"]),
-    ("Raft", &["heartbeat-", "election-", "lease-reads", "read-lease"]),
+    ("Raft", &["heartbeat-", "election-", "read-lease"]),
 ];
 
 /// Returns the index of a setting's group in [`GROUPS`].
@@ -124,7 +124,7 @@ impl Args for Flags {
             let default = setting.default.map(|default| format!(" [default: {default}]")).unwrap_or_default();
             let arg = Arg::new(setting.name)
                 .long(setting.name)
-                .aliases(setting.old_name)
+                .aliases(setting.alias)
                 .help_heading(group_of(setting).map(|group| GROUPS[group].0))
                 .value_name(setting.value_name)
                 .help(format!("{}{default}", setting.help));
