@@ -103,3 +103,22 @@ fn config_shows_value_and_source_of_each_setting() {
     assert!(ended.err.contains("MOKV_VERSION is not a mokv setting"), "{}", ended.err);
     assert_eq!(run(&["config", "--rpc-port", "none"]).code, 2);
 }
+
+#[test]
+fn relative_data_dir_is_refused_beside_a_nodes_data_in_the_working_directory() {
+    let dir = tempfile::tempdir().expect("directory");
+    for folder in ["etc", "data"] {
+        fs::create_dir(dir.path().join(folder)).expect("folder");
+    }
+    for file in ["c.yaml", "etc/c.yaml"] {
+        fs::write(dir.path().join(file), "data-dir: data\n").expect("file");
+    }
+    let config = |args: &[&str]| {
+        Ended::from(mokv(&["config", "--config-file"]).args(args).current_dir(dir.path()).output().expect("mokv"))
+    };
+    assert_eq!(config(&["etc/c.yaml"]).code, 0, "a folder without a node's data is unrelated");
+    fs::write(dir.path().join("data").join(mokv_server::identity::FILE), "").expect("file");
+    let refused = config(&["etc/c.yaml"]);
+    assert!(refused.code == 2 && refused.err.contains("use an absolute path"), "{}", refused.err);
+    assert_eq!([config(&["c.yaml"]).code, config(&["etc/c.yaml", "--data-dir", "data"]).code], [0, 0]);
+}

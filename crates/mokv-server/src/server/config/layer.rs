@@ -4,7 +4,7 @@
 //! values.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use saphyr_parser::{Event, Parser, Span, StrInput};
 
@@ -103,18 +103,9 @@ impl Layer {
     }
 
     /// Resolves the settings that contain paths. `~` expands to `home`, and relative paths start at `base`, the config
-    /// file's directory. The `find` callback must return the canonical form of a path, or `None` if the path does not
-    /// exist.
-    ///
-    /// Earlier releases used paths exactly as written. If that interpretation points to a different file that exists,
-    /// it takes precedence for compatibility, and a warning is recorded.
+    /// file's directory.
     #[must_use]
-    pub fn with_paths(
-        mut self,
-        base: &Path,
-        home: Option<&Path>,
-        find: impl Fn(&Setting, &Path) -> Option<PathBuf>,
-    ) -> Self {
+    pub fn with_paths(mut self, base: &Path, home: Option<&Path>) -> Self {
         for setting in SETTINGS.iter().filter(|setting| setting.is_path) {
             // Skip empty values and `-`, which means standard output.
             let is_path = |value: &&mut Value| !["", "-"].contains(&value.text.as_str());
@@ -124,18 +115,14 @@ impl Layer {
                 (Ok(rest), Some(home)) => home.join(rest),
                 _ => base.join(written),
             };
-            match find(setting, written) {
-                Some(found) if find(setting, &meant).as_ref() != Some(&found) => {
-                    let (place, found, meant) = (&value.place, found.display(), meant.display());
-                    self.warnings.push(format!(
-                        "{place}: using {found} for compatibility with earlier releases, although the setting now \
-                         means {meant}. Use an absolute path to choose one"
-                    ));
-                }
-                _ => value.text = meant.to_string_lossy().into_owned(),
-            }
+            value.text = meant.to_string_lossy().into_owned();
         }
         self
+    }
+
+    /// Returns the `data-dir` of this layer, if it sets one.
+    pub fn data_dir(&self) -> Option<&Path> {
+        self.get("data-dir").map(|value| Path::new(&value.text))
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&Value> {

@@ -369,18 +369,13 @@ fn every_setting_can_be_set_from_environment() {
 
 #[test]
 fn paths_are_relative_to_config_file() {
-    let with_paths = |text: &str, existing: &[&str]| {
-        let home = Some(Path::new("/home/ann"));
-        // Resolve paths as if the working directory were `/`.
-        let find = |_: &Setting, path: &Path| existing.contains(&path.to_str()?).then(|| Path::new("/").join(path));
-        let layer = yaml(text).expect("file").with_paths(Path::new("/etc/mokv"), home, find);
-        let config = Config::from_layers(&[layer], &host()).expect("config");
-        (config.data_dir, config.warnings.len())
+    let data_dir = |text: &str| {
+        let layer = yaml(text).expect("file").with_paths(Path::new("/etc/mokv"), Some(Path::new("/home/ann")));
+        Config::from_layers(&[layer], &host()).expect("config").data_dir
     };
-    assert_eq!(with_paths("data-dir: data", &[]), ("/etc/mokv/data".into(), 0));
-    assert_eq!(with_paths("data-dir: ~/data", &[]), ("/home/ann/data".into(), 0));
-    assert_eq!(with_paths("data-dir: /data", &["/data"]), ("/data".into(), 0));
-    assert_eq!(with_paths("data-dir: data", &["data"]), ("data".into(), 1), "an earlier release made it there");
+    assert_eq!(data_dir("data-dir: data"), Path::new("/etc/mokv/data"));
+    assert_eq!(data_dir("data-dir: ~/data"), Path::new("/home/ann/data"));
+    assert_eq!(data_dir("data-dir: /data"), Path::new("/data"));
 }
 
 #[test]

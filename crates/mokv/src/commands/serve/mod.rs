@@ -224,9 +224,8 @@ impl NodeArgs {
 /// Reads the configuration layers in order of precedence: flags, environment variables, then the config file.
 fn read(flags: Flags, config_file: Option<&Path>) -> Result<Vec<Layer>, Failure> {
     let (home, here) = (host().home, Path::new(""));
-    let with_paths = |layer: Layer, base: &Path| layer.with_paths(base, home.as_deref(), find);
-    let mut layers = vec![with_paths(Layer::from_flags(flags.0), here)];
-    layers.push(with_paths(Layer::from_env(variables()).map_err(Failure::usage)?, here));
+    let mut sources = vec![(Layer::from_flags(flags.0), here)];
+    sources.push((Layer::from_env(variables()).map_err(Failure::usage)?, here));
     if let Some(file) = config_file {
         // An unset shell variable must not start a node without the protections of its file.
         if file.as_os_str().is_empty() {
@@ -234,7 +233,12 @@ fn read(flags: Flags, config_file: Option<&Path>) -> Result<Vec<Layer>, Failure>
         }
         let name = file.display().to_string();
         let layer = Layer::from_yaml(&read_yaml(file)?, &name).map_err(Failure::usage)?;
-        layers.push(with_paths(layer, file.parent().unwrap_or(here)));
+        sources.push((layer, file.parent().unwrap_or(here)));
+    }
+    let layers: Vec<_> = sources.iter().map(|(layer, base)| layer.clone().with_paths(base, home.as_deref())).collect();
+    let written = sources.iter().find_map(|(layer, _)| layer.data_dir());
+    if let Some((written, resolved)) = written.zip(layers.iter().find_map(Layer::data_dir)) {
+        check_unambiguous(written, resolved)?;
     }
     Ok(layers)
 }
@@ -256,13 +260,20 @@ pub(super) fn read_yaml(file: &Path) -> Result<String, Failure> {
     }
 }
 
-/// Returns the canonical form of `path`, or `None` if the path does not exist.
-///
-/// For the `data-dir` setting, the directory must also contain the file that stores the node's ID. This rules out
-/// unrelated directories that happen to have the same name.
-fn find(setting: &Setting, path: &Path) -> Option<PathBuf> {
-    let is_there = setting.name != "data-dir" || path.join(identity::FILE).exists();
-    if is_there { path.canonicalize().ok() } else { None }
+/// Fails if `data-dir` resolves to one directory, while the path as written leads from the working directory to a
+/// node's data in another. The node would otherwise start empty beside its data.
+fn check_unambiguous(written: &Path, resolved: &Path) -> Result<(), Failure> {
+    match written.canonicalize() {
+        Ok(found) if found.join(identity::FILE).exists() && resolved.canonicalize().ok().as_ref() != Some(&found) => {
+            Err(Failure::usage(format!(
+                "data-dir `{}` means {}, but {} holds a node's data: use an absolute path to choose one",
+                written.display(),
+                resolved.display(),
+                found.display()
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Returns the signals that trigger a graceful shutdown. SIGHUP is excluded if it was ignored at startup, e.g. under
