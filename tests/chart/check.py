@@ -57,7 +57,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"memoryQuotaPercent": 60, "resources": {"limits": {"memory": "lots"}}}, "memory"),
 ]
 # Values files that deliberately allow volumes to be deleted.
-DELETING_SETS = ["reused-ccf250a.yaml", "seven-expect.yaml"]
+DELETING_SETS = ["seven-expect.yaml"]
 # Manifest changes that risk data loss, as (kind, patch, substring of the expected finding). The patch is applied to
 # the chart's default manifest of that kind, or to an empty manifest if the chart has none.
 DELETING: list[tuple[str, dict[str, Any], str]] = [

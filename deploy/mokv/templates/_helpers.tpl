@@ -1,24 +1,13 @@
 {{/*
-Defaults for values that older versions of this chart did not have. `helm upgrade --reuse-values` only passes the values
-of the installed release, so these may be missing. Every template therefore starts by including "mokv.addValues", which
-adds them to .Values.
+Defaults for values that may be missing: `--set tls=null` removes `tls`, and `helm upgrade --reuse-values` from the chart
+of fd0b142 lacks the others. Every template therefore starts by including "mokv.addValues", which adds them to .Values.
 */}}
 {{- define "mokv.addedValues" -}}
-shutdownDelay: 5s
 tls:
   existingSecret: ""
   certManager:
     issuerRef: {}
   mode: require
-backup:
-  to: ""
-  restore: true
-  existingSecret: ""
-leaderZone: ""
-readReplicas:
-  enabled: false
-  count: 2
-  nodeSelector: {}
 insecure: false
 clusterKey:
   create: true
@@ -149,35 +138,25 @@ can't tolerate a failure.
 
 {{/*
 Desired number of pods. An upgrade keeps the current number unless the `replicas` value has changed, so it doesn't undo
-`kubectl scale` or an autoscaler. Older charts didn't record the previous value. For their releases, the current number
-is kept if managedFields shows that it was last set by scaling.
+`kubectl scale` or an autoscaler.
 */}}
 {{- define "mokv.replicas" -}}
 {{- $value := int .Values.replicas -}}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "mokv.fullname" .) -}}
 {{- if $running -}}
 {{- $noted := dig "metadata" "annotations" "mokv.io/replicas" "" $running -}}
-{{- $isScaled := false -}}
-{{- range dig "metadata" "managedFields" list $running -}}
-{{- if and (eq (dig "subresource" "" .) "scale") (hasKey (dig "fieldsV1" "f:spec" dict .) "f:replicas") -}}
-{{- $isScaled = true -}}
-{{- end -}}
-{{- end -}}
-{{- if or (and $noted (eq (int $noted) $value)) (and (not $noted) $isScaled) -}}
+{{- if and $noted (eq (int $noted) $value) -}}
 {{- $value = int $running.spec.replicas -}}
 {{- end -}}
 {{- end -}}
 {{- $value -}}
 {{- end -}}
 
-{{/*
-Number of pods that the release was first installed with. Older charts didn't record this number, so it falls back to
-the current replica count.
-*/}}
+{{/* Number of pods that the release was first installed with. */}}
 {{- define "mokv.installed" -}}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "mokv.fullname" .) | default dict -}}
 {{- $noted := dig "metadata" "annotations" "mokv.io/installed-replicas" "" $running -}}
-{{- $noted | default (dig "spec" "replicas" 0 $running) | default .Values.replicas | int -}}
+{{- $noted | default .Values.replicas | int -}}
 {{- end -}}
 
 {{/*
@@ -294,10 +273,7 @@ If you did not intend this change, add --reset-then-reuse-values. Without it, He
 {{- end -}}
 {{- end -}}
 
-{{/*
-Server settings derived from the chart's values. The chart uses start-join-addrs, the old name of retry-join, because
-nodes of the previous release also read these settings during a rolling upgrade.
-*/}}
+{{/* Server settings derived from the chart's values. */}}
 {{- define "mokv.ownSettings" -}}
 data-dir: /var/lib/mokv/data
 advertise-addr: "$(MOKV_NODE_NAME).{{ include "mokv.peersDomain" . }}"
