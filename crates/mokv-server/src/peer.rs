@@ -4,6 +4,7 @@
 //! [`PeerService`](crate::node::peer_service::PeerService). In production the transport is gRPC (`rpc::peer`). The
 //! simulator delivers the messages itself and injects delays, loss and partitions.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use std::{io, iter};
 
 use futures_util::Stream;
+use itertools::Itertools;
 use mokv_proto::internal::{
     self, AppendRequest, AppendResponse, ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse,
     IdentifyRequest, IdentifyResponse, SnapshotChunk, SnapshotResponse,
@@ -238,6 +240,14 @@ impl Envelope {
     }
 }
 
+/// Explains why the nodes `names` are refused as peers, and how to upgrade them.
+pub(crate) fn too_old(names: &str) -> String {
+    format!(
+        "the build of {names} is too old, because it predates fd0b142. Save a snapshot, stop all nodes and start all on \
+         this build, or first roll the cluster to fd0b142. docs/upgrading.md has the details"
+    )
+}
+
 /// The local node's identity, used to send and validate RPCs.
 #[derive(Debug, Clone)]
 pub struct Caller {
@@ -248,6 +258,8 @@ pub struct Caller {
     /// Tracks the latest known startup of every node. Used to detect a node that was restarted from an old copy of its
     /// data directory.
     pub starts: Starts,
+    /// The names of the members whose build is too old. Their calls and responses are refused.
+    pub older_members: watch::Sender<BTreeMap<NodeId, String>>,
 }
 
 impl Caller {
@@ -263,10 +275,12 @@ impl Caller {
     /// # Errors
     ///
     /// - Any error from [`Envelope::check`].
+    /// - `FAILED_PRECONDITION` if the sender's build is too old.
     /// - `DATA_LOSS` if the sender's data directory is stale. The sender must shut down.
     /// - `UNAVAILABLE` if this node's data directory is stale. This node must shut down.
     pub fn admit(&self, envelope: &Envelope) -> Result<(), Status> {
         envelope.check(self.cluster_id.borrow().as_deref(), self.node_id)?;
+        self.check_build(envelope.from).map_err(Status::failed_precondition)?;
         if let Some(known) = envelope.known {
             self.starts.hear_of_self(envelope.from, known);
         }
@@ -275,6 +289,16 @@ impl Caller {
             tracing::warn!(node_id = envelope.from, %contradiction, "rejected a request from a node running on an old copy of its data directory");
             Status::data_loss(incarnation::old_copy(self.node_id, contradiction))
         })
+    }
+
+    fn check_build(&self, peer: NodeId) -> Result<(), String> {
+        self.older_members.borrow().get(&peer).map_or(Ok(()), |name| Err(too_old(name)))
+    }
+
+    /// Fails with the names of the members whose build is too old, if there are any.
+    pub(crate) fn check_no_older_member(&self) -> Result<(), String> {
+        let older = self.older_members.borrow();
+        if older.is_empty() { Ok(()) } else { Err(too_old(&older.values().join(", "))) }
     }
 
     /// Checks that no peer has rejected this node for having a stale data directory. RPC handlers should repeat this
@@ -297,9 +321,10 @@ impl Caller {
     ///
     /// # Errors
     ///
-    /// Returns `UNAVAILABLE` if that node is running from a stale copy of its data directory. The response must then be
-    /// ignored.
+    /// Returns `UNAVAILABLE` if that node is running from a stale copy of its data directory, or if its build is too
+    /// old. The response must then be ignored.
     pub fn admit_answer(&self, from: NodeId, start: &IncarnationHistory) -> Result<(), Status> {
+        self.check_build(from).map_err(Status::unavailable)?;
         self.starts.hear(from, start).map_err(|contradiction| {
             tracing::warn!(node_id = from, %contradiction, "ignored a response from a node running on an old copy of its data directory");
             Status::unavailable(format!("node {from} is running on an old copy of its data directory: {contradiction}"))
@@ -409,7 +434,17 @@ pub(crate) mod tests {
     pub(crate) fn caller(node_id: NodeId, numbers: &[u64]) -> Caller {
         let own = numbers.iter().fold(IncarnationHistory::default(), |incarnations, number| incarnations.next(*number));
         let starts = Starts::new(node_id, own, crate::store::Store::new());
-        Caller { node_id, cluster_id: watch::channel(Some("a".into())).1, starts }
+        Caller { node_id, cluster_id: watch::channel(Some("a".into())).1, starts, older_members: Default::default() }
+    }
+
+    #[test]
+    fn calls_and_responses_of_an_older_member_are_refused() {
+        let (own, old) = (caller(1, &[11]), caller(2, &[21]));
+        own.older_members.send_replace([(2, "node-2".into())].into());
+        for refused in [own.admit(&old.envelope(1)), own.admit_answer(2, old.starts.own())] {
+            assert_eq!(refused.expect_err("an older member").message(), too_old("node-2"));
+        }
+        own.admit(&caller(3, &[31]).envelope(1)).expect("another member");
     }
 
     #[test]

@@ -30,7 +30,6 @@ use mokv_server::raft::types::{
     log_id_from_proto, membership_from_proto, stored_membership_to_proto, vote_from_proto,
 };
 use mokv_server::store::command::{Command, Op, Outcome, OutcomeResult};
-use mokv_server::store::features::TIMELY_EXPIRY;
 use mokv_server::store::{ChunkLimit, Cursor, KeyRange, Loaded, Now, Pair, Position, StateHash, Store, named_keys};
 use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, RaftLogReader};
@@ -584,7 +583,7 @@ impl Reference {
         let found = self.store.changes(Cursor::after(revision - 1), &KeyRange::all(), ChunkLimit::default());
         let first = found.ok().and_then(|found| found.changes.into_iter().next());
         let deadline = first.filter(|change| named.contains(&change.key)).and_then(|change| change.old?.deadline);
-        deadline.is_some_and(|deadline| deadline.has_passed(now)) && self.store.feature_level() >= TIMELY_EXPIRY
+        deadline.is_some_and(|deadline| deadline.has_passed(now))
     }
 
     fn next(&self) -> u64 {

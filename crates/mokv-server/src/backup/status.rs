@@ -271,7 +271,7 @@ impl Backup {
             history_unknown: ledger.history.is_none(),
             warning: [
                 ledger.expiry_error.clone(),
-                self.purge_warning().or_else(|| ledger.purge_advice.clone()),
+                self.purge_warning(),
                 ledger.other_purges.clone(),
                 self.revived_warning(),
                 self.fork_warning(ledger),

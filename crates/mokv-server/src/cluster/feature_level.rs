@@ -1,18 +1,21 @@
 //! Raises the cluster's feature level once all members support the new level. See [`features`](crate::store::features).
+//!
+//! New clusters and old data begin below [`BASE_LEVEL`], where no node serves clients. There, a silent member and a
+//! full disk do not hold the level back. A member that reports a lower level does, and is refused as a peer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
-use crate::peer::{ConnectionClass, Target};
+use crate::peer::{Caller, ConnectionClass, Target};
 use crate::raft::{Member, Parts};
-use crate::store::ClusterTime;
 use crate::store::command::{self, Batch};
-use crate::store::features::FEATURE_LEVEL;
+use crate::store::features::{BASE_LEVEL, FEATURE_LEVEL};
+use crate::store::{ClusterTime, Store};
 
-/// Interval at which the leader polls the members for their supported feature level.
+/// Interval at which the members are polled for their supported feature level.
 const TICK: Duration = Duration::from_millis(250);
 
 /// Timeout for querying a member's feature level. A healthy node responds much faster.
@@ -22,8 +25,21 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// older release.
 const ANSWER_VALID: Duration = Duration::from_secs(2);
 
-/// Raises the cluster's feature level while this node is the leader. Returns once the cluster reaches the highest level
-/// that this release supports.
+/// Waits until `store` has reached [`BASE_LEVEL`]. The error says what holds the cluster back.
+pub(crate) async fn await_base(store: &Store, caller: &Caller, until: Instant) -> Result<(), String> {
+    let mut progress = store.progress();
+    if timeout_at(until, progress.wait_for(|_| store.has_base_level())).await.is_ok() {
+        return Ok(());
+    }
+    caller.check_no_older_member()?;
+    Err(format!(
+        "the leader has not raised the cluster to feature level {BASE_LEVEL} yet. If the leader is not upgraded and a \
+         member is down, start or remove that member"
+    ))
+}
+
+/// Raises the cluster's feature level while this node is the leader, and keeps [`Caller::older_members`] current.
+/// Returns once the cluster reaches the highest level that this release supports.
 pub(crate) async fn raise(parts: Parts) {
     let mut leadership = parts.raft.leadership();
     // Cache recent responses, so that the members don't all have to respond in the same round.
@@ -36,9 +52,10 @@ pub(crate) async fn raise(parts: Parts) {
             changed = leadership.changed() => if changed.is_err() { return },
             _ = ticks.tick() => {}
         }
-        // Only the leader can enable new features. Doing so writes a log entry, so postpone it while the disk is full
-        // to avoid using up the reserved space.
-        if !leadership.borrow_and_update().is_leader() || !parts.log.has_room() {
+        // A higher level can wait while the disk is full, so that its entry does not use up the reserved space.
+        let may_raise = leadership.borrow_and_update().is_leader() && parts.log.has_room();
+        if parts.store.has_base_level() && !may_raise {
+            parts.caller.older_members.send_replace(BTreeMap::new());
             continue;
         }
         let members = parts.raft.members();
@@ -47,30 +64,26 @@ pub(crate) async fn raise(parts: Parts) {
         let new = members.iter().zip(&levels).filter_map(|(member, level)| Some((member.node_id, ((*level)?, now))));
         answered.extend(new);
         answered.retain(|_, (_, at)| now - *at < ANSWER_VALID);
-        let levels: Vec<_> = members.iter().map(|member| Some(answered.get(&member.node_id)?.0)).collect();
-        let Some(common) = common_level(&levels) else { continue };
+        let level = |member: &Member| answered.get(&member.node_id).map_or(BASE_LEVEL, |(level, _)| *level);
+        let older = members.iter().filter(|member| level(member) < BASE_LEVEL);
+        parts.caller.older_members.send_replace(older.map(|old| (old.node_id, old.info.name.clone())).collect());
+        let Some(common) = members.iter().map(level).min().filter(|common| *common >= BASE_LEVEL) else { continue };
         // Enable new features only if the membership is unchanged. A member that joined in the meantime has not been
         // queried and may not support them.
         let is_same = ids(&members) == ids(&parts.raft.members());
-        if is_same && common > parts.store.feature_level() {
+        if is_same && parts.raft.is_leader() && common > parts.store.feature_level() {
             let batch = Batch::new(&[command::raise_level(common)], ClusterTime::default());
             match parts.raft.propose(batch, None).await {
-                Ok(_) => {
-                    tracing::info!(level = common, "raised the feature level, because all members now support it")
-                }
+                Ok(_) => tracing::info!(level = common, "raised the feature level"),
                 Err(error) => tracing::debug!(?error, "failed to enable new cluster features; retrying"),
             }
         }
     }
+    parts.caller.older_members.send_replace(BTreeMap::new());
 }
 
 fn ids(members: &[Member]) -> Vec<u64> {
     members.iter().map(|member| member.node_id).collect()
-}
-
-/// Returns the highest feature level that all members support, or `None` if any member's level is unknown.
-fn common_level(levels: &[Option<u32>]) -> Option<u32> {
-    levels.iter().copied().min().flatten()
 }
 
 /// Returns the feature level that `member` supports, or `None` if it does not respond.
@@ -83,16 +96,4 @@ async fn level_of(parts: &Parts, member: &Member) -> Option<u32> {
     let answer = peer.identify_within(ASK_TIMEOUT).await.ok()?;
     // Check the node ID, because a different node may have taken over the member's address.
     (answer.node_id == member.node_id).then_some(answer.feature_level)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn common_level_is_the_minimum_and_requires_all_responses() {
-        assert_eq!(common_level(&[Some(2), Some(1), Some(3)]), Some(1));
-        assert_eq!(common_level(&[Some(2), None, Some(3)]), None);
-        assert_eq!(common_level(&[]), None);
-    }
 }

@@ -8,12 +8,6 @@
 //!
 //! Until all members respond or the check times out, the node does not vote, campaign, confirm reads or accept entries.
 //! The timeout is shorter than an election timeout, so unreachable members don't delay elections.
-//!
-//! Below feature level [`NO_LEASES`], the leader may run release `ccf250a`, which serves lease reads for
-//! `election_timeout_max` after a follower's acknowledgement. A restarted node does not know when it last sent one, so
-//! it waits that long before voting or campaigning. It skips the wait if the leader named in its persisted vote
-//! confirms that it has stepped down. Votes for a leadership transfer don't wait either, because a transferring leader
-//! stops serving lease reads.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mokv_proto::internal::{GreetRequest, GreetResponse, Vote, VoteRequest, VoteResponse};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use crate::environment::mutants::mutant;
@@ -30,8 +24,6 @@ use crate::identity::incarnation::REMEDY;
 use crate::peer::{Caller, ConnectionClass, Target};
 use crate::raft::types::{LogId, NodeId, log_id_from_proto};
 use crate::raft::{Member, Parts, RaftOptions};
-use crate::store::Store;
-use crate::store::features::NO_LEASES;
 
 /// Delay before retrying an unreachable member, which may still be starting.
 const RETRY: Duration = Duration::from_millis(50);
@@ -47,9 +39,6 @@ struct Check {
     last: Option<LogId>,
     /// Maximum time to wait for responses from the other members.
     patience: Duration,
-    /// Duration of the leader's read lease. After followers acknowledge the leader, it may serve reads for this long
-    /// without contacting them again.
-    lease: Duration,
 }
 
 /// Handle to the startup check that verifies this node's disk state with the other members. Cheap to clone.
@@ -67,7 +56,6 @@ struct State {
     /// an earlier start of this node saved.
     newest_vote: Option<Vote>,
     is_over: bool,
-    may_vote: bool,
 }
 
 impl State {
@@ -83,12 +71,7 @@ impl RejoinCheck {
     /// This node cannot start an election until the check calls
     /// [`Raft::allow_elections`](crate::raft::Raft::allow_elections).
     pub fn start(parts: &Parts, last: Option<LogId>, timeouts: &RaftOptions) -> Self {
-        let check = Check {
-            parts: parts.clone(),
-            last,
-            patience: timeouts.election_timeout_min / PATIENCE_PART,
-            lease: timeouts.election_timeout_max,
-        };
+        let check = Check { parts: parts.clone(), last, patience: timeouts.election_timeout_min / PATIENCE_PART };
         let reported_term = parts.data_dir.identity().reported_term.filter(|_| !mutant!(ReportedTermForgotten));
         let newest_vote = reported_term.map(|term| Vote { term, node_id: parts.caller.node_id, committed: false });
         let (publish, state) = watch::channel(State { newest_vote, ..State::default() });
@@ -116,17 +99,6 @@ impl RejoinCheck {
         }
     }
 
-    /// Waits until this node is allowed to vote after startup.
-    ///
-    /// # Errors
-    ///
-    /// Fails under the same conditions as [`RejoinCheck::over`].
-    pub async fn may_vote(&self, request: &VoteRequest) -> Result<(), Status> {
-        let forgets = mutant!(LeaseForgotten) || request.leadership_transfer;
-        drop(self.state.clone().wait_for(|state| state.may_vote || (state.is_over && forgets)).await);
-        self.caller.check_takes_part()
-    }
-
     /// Checks whether `leader` is outdated, which it is if another member reported a higher term when this node
     /// started. If so, returns that member's vote.
     ///
@@ -149,9 +121,7 @@ impl RejoinCheck {
 
 impl Check {
     async fn introduce(self, publish: watch::Sender<State>) {
-        let start = Instant::now();
         let own_term = self.parts.raft.term();
-        let relying = self.parts.raft.acknowledged_leader().filter(|leader| *leader != self.parts.caller.node_id);
         let members = self.parts.raft.members();
         let others: Vec<_> = members.iter().filter(|member| member.node_id != self.parts.caller.node_id).collect();
         if others.iter().any(|member| member.is_voter) && !mutant!(FirstVoteUnasked) {
@@ -164,13 +134,8 @@ impl Check {
                     "some members did not respond to the startup check; continuing without them"
                 );
             }
-            publish.send_modify(|state| state.is_over = true);
-            let leads_no_more = |leader| publish.borrow().answers.get(&leader) == Some(&false);
-            if relying.is_some_and(|leader| !leads_no_more(leader)) && !mutant!(LeaseForgotten) {
-                wait_for_lease(&self.parts.store, start + self.lease).await;
-            }
         }
-        publish.send_modify(|state| (state.is_over, state.may_vote) = (true, true));
+        publish.send_modify(|state| state.is_over = true);
         if self.parts.caller.check_takes_part().is_ok() {
             let reported_term = publish.borrow().reported_term();
             self.parts.raft.term_state().note_reported_term(reported_term);
@@ -223,14 +188,6 @@ async fn save_reported_terms(data_dir: DataDir, mut known: u64, mut state: watch
     }
 }
 
-/// Waits until the leader's read lease has expired, so that this node can vote safely. Returns early if the replayed
-/// log shows that the cluster has been upgraded and no longer uses read leases.
-async fn wait_for_lease(store: &Store, until: Instant) {
-    while Instant::now() < until && store.feature_level() < NO_LEASES {
-        sleep_until(until.min(Instant::now() + RETRY)).await;
-    }
-}
-
 /// Detects lost log entries. If the last entry that this node acknowledged to the leader is missing from disk, returns
 /// that entry's ID.
 ///
@@ -244,13 +201,9 @@ fn lost(answer: &GreetResponse, own_term: u64, last: Option<LogId>) -> Option<Lo
 
 #[cfg(test)]
 mod tests {
-    use mokv_proto::internal::RaiseLevel;
-
     use super::*;
     use crate::peer::tests::caller;
     use crate::raft::types::{log_id, log_id_to_proto};
-    use crate::store::command::{self, Op};
-    use crate::store::{ClusterTime, Position};
 
     fn vote(term: u64) -> Option<Vote> {
         Some(Vote { term, node_id: 2, committed: true })
@@ -285,40 +238,14 @@ mod tests {
         assert_eq!(rejoin_check.higher_vote(vote(4).as_ref()), newest_vote);
     }
 
-    /// A restarted node must delay voting, because the previous leader may still hold a read lease.
     #[tokio::test(start_paused = true)]
-    async fn restarted_node_delays_voting() {
-        let (publish, state) = watch::channel(State { is_over: true, ..State::default() });
+    async fn a_restarted_node_waits_for_the_check() {
+        let (publish, state) = watch::channel(State::default());
         let rejoin_check = RejoinCheck { state, caller: caller(1, &[11]) };
-        let (vote, handed_over) =
-            (VoteRequest::default(), VoteRequest { leadership_transfer: true, ..Default::default() });
-        timeout(Duration::from_secs(60), rejoin_check.may_vote(&vote)).await.expect_err("it waits");
-        rejoin_check.may_vote(&handed_over).await.expect("the node may vote");
-        publish.send_modify(|state| state.may_vote = true);
-        rejoin_check.may_vote(&vote).await.expect("the node may vote");
+        timeout(Duration::from_secs(60), rejoin_check.over()).await.expect_err("it waits");
+        publish.send_modify(|state| state.is_over = true);
+        rejoin_check.over().await.expect("the node may vote");
         rejoin_check.caller.starts.refuse("an old copy");
-        assert!(rejoin_check.may_vote(&vote).await.is_err() && rejoin_check.over().await.is_err());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_vote_waits_only_for_leaders_of_the_first_version() {
-        const LEASE: Duration = Duration::from_secs(1);
-        let (store, began) = (Store::new(), Instant::now());
-        wait_for_lease(&store, began + LEASE).await;
-        assert_eq!(began.elapsed(), LEASE);
-
-        let raise = command::of(Op::RaiseLevel(RaiseLevel { level: NO_LEASES }));
-        store.apply(Position { term: 1, index: 1 }, ClusterTime::default(), &[raise]).expect("a known command");
-        let began = Instant::now();
-        wait_for_lease(&store, began + LEASE).await;
-        assert_eq!(began.elapsed(), Duration::ZERO);
-    }
-
-    #[cfg(mokv_mutants)]
-    #[test]
-    #[should_panic(expected = "it waits")]
-    fn planted_lease_forgotten() {
-        crate::environment::mutants::activate(Some(crate::environment::mutants::Mutant::LeaseForgotten));
-        restarted_node_delays_voting();
+        rejoin_check.over().await.expect_err("the node is refused");
     }
 }

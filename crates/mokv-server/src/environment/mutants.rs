@@ -75,7 +75,6 @@ mod active {
                             | Self::StalledNodeSuspects
                             | Self::LeaseHolderSuspectedEarly
                             | Self::CutOffNodeWaits
-                            | Self::LeaseForgotten
                             | Self::SilentLeaderTakenForGone
                             | Self::LogOfReceiverDropped
                             | Self::ExpiryOfAnotherTerm
@@ -258,8 +257,6 @@ mod active {
         ForgottenUnsearched,
         /// A local read ignores its staleness limit.
         StaleReadServed,
-        /// A restarted node votes without waiting for the previous leader's lease to expire.
-        LeaseForgotten,
         /// A leader that is slow to respond is treated as if its process had exited.
         SilentLeaderTakenForGone,
         /// The leader purges log entries that a follower will need after receiving its snapshot.

@@ -16,7 +16,6 @@ use super::withheld::Withheld;
 use super::{Freshness, Node};
 use crate::peer::Target;
 use crate::raft::Leader;
-use crate::store::features::RECORDED_PURGES;
 use crate::types::NodeId;
 use crate::types::units::millis;
 
@@ -113,11 +112,7 @@ impl Node {
         if !has_backup && self.inner.backup.source().is_none() {
             return Ok(());
         }
-        let uploaded = self.upload_writes(Instant::now() + timeout).await;
-        if self.feature_level() < RECORDED_PURGES {
-            return Err("a member runs an older release, so purge again once all members are upgraded".into());
-        }
-        uploaded
+        self.upload_writes(Instant::now() + timeout).await
     }
 
     /// Asks the leader to upload all acknowledged writes. Returns an error message if that is not done by `deadline`.

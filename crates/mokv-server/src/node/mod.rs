@@ -237,11 +237,6 @@ impl Node {
         self.inner.store.compacted()
     }
 
-    /// Returns the cluster's feature level.
-    pub(crate) fn feature_level(&self) -> u32 {
-        self.inner.store.feature_level()
-    }
-
     /// Returns the memory that the store takes, apart from the sessions.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.inner.store.bytes_without_sessions()

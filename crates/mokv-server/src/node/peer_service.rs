@@ -204,7 +204,7 @@ impl PeerService {
 
     async fn vote(&self, mut request: VoteRequest) -> Result<VoteResponse, Status> {
         let rejoin_check = self.node.rejoin_check();
-        rejoin_check.may_vote(&request).await?;
+        rejoin_check.over().await?;
         if let Some(refusal) = rejoin_check.refusal(&request, self.node.raft().term()) {
             return Ok(refusal);
         }

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use mokv_proto::phrases::DISK_IS_STALLED;
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use crate::cluster::bootstrap::BootstrapStatus;
 use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::failover::CutOff;
+use crate::cluster::feature_level;
 use crate::node::Readiness;
 use crate::node::backup_link::BackupLink;
 use crate::node::reads::index::ReadIndexBatcher;
@@ -72,9 +73,12 @@ impl ReadinessCheck {
     /// Runs the readiness checks in order, and returns the first failure.
     async fn check(&self, was_ready: bool) -> Result<(), Readiness> {
         self.check_member().map_err(Readiness::NotReady)?;
+        let Parts { store, caller, .. } = &self.parts;
+        caller.check_no_older_member().map_err(Readiness::NotReady)?;
         self.check_leader()?;
         self.check_restored()?;
         self.check_progress(was_ready).await?;
+        feature_level::await_base(store, caller, Instant::now() + TICK).await.map_err(Readiness::NotReady)?;
         // Check for a pending restore again, because a new member learns of it only while catching up.
         self.check_restored()?;
         self.check_listed().map_err(Readiness::NotReady)?;

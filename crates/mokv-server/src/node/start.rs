@@ -192,7 +192,7 @@ async fn start_raft(
     // Count this start only after all storage checks have passed, so that a failed start does not create a new
     // incarnation.
     let starts = Starts::new(node_id, data_dir.begin_start().await?, store.clone());
-    let caller = Caller { node_id, cluster_id: data_dir.watch_cluster_id(), starts };
+    let caller = Caller { node_id, cluster_id: data_dir.watch_cluster_id(), starts, older_members: Default::default() };
     let earlier_promise = data_dir.note_promise(options.raft.lease.promise()).await?;
     let raft = Raft::start(
         caller.clone(),

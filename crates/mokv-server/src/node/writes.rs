@@ -21,7 +21,6 @@ use crate::node::proposer::CHEAP_VISITS_MAX;
 use crate::raft::ProposeError;
 use crate::store::access::{Needs, Principal};
 use crate::store::command::{Command, Group, Op, Outcome, OutcomeResult, Rejection};
-use crate::store::features::{CHOSEN_SESSION_IDS, PERMISSIONS};
 use crate::types::error::RequestError;
 
 /// Maximum session or lease ID. Many JSON parsers lose precision on larger integers.
@@ -39,6 +38,7 @@ impl Node {
         command: Command,
         deadline: Instant,
     ) -> Result<Outcome, RequestError> {
+        self.level_barrier(deadline).await?;
         self.write_after(None, principal, command, deadline).await
     }
 
@@ -53,6 +53,9 @@ impl Node {
         commands: Vec<Command>,
         deadline: Instant,
     ) -> Vec<Result<Outcome, RequestError>> {
+        if let Err(error) = self.level_barrier(deadline).await {
+            return commands.iter().map(|_| Err(error.clone())).collect();
+        }
         // Batch the commands only if all of them are cheap and pass the leader's checks. Otherwise, submit them
         // separately so that one rejection does not fail the rest.
         let is_cheap = |command: &Command| self.store().cost(command).is_ok_and(|cost| cost.work() <= CHEAP_VISITS_MAX);
@@ -148,6 +151,10 @@ impl Node {
         command: &Command,
         placed: Option<Placed>,
     ) -> Result<Outcome, ForwardFailure> {
+        // A follower that is not upgraded yet forwards writes at any level. This error makes it retry.
+        if !self.store().has_base_level() {
+            return Err(ForwardFailure::NotLeader);
+        }
         // The leader writes the audit record when it applies the command, which must happen before the acknowledgement.
         let may_tell = || changes_only_keys(command) && !self.options().audits_writes && self.raft().announces_syncs();
         let mut placed = placed.map(|placed| if may_tell() { placed } else { placed.untold() });
@@ -202,21 +209,19 @@ impl Node {
     fn complete(&self, principal: &Principal, command: &Command) -> Result<Option<Command>, RequestError> {
         self.check_takes_data(command)?;
         let access_version = self.authorize(principal, || Needs::of_command(command))?;
-        let has = |level| self.inner.store.feature_level() >= level;
         let draw = || self.inner.tasks.rng().random_range(1..=ID_MAX);
-        let owner = || if has(PERMISSIONS) { principal.as_owner() } else { String::new() };
         let user = if self.adds_versions(principal, command) { principal.to_string() } else { String::new() };
         let has_notes_for_leader = !command.address.is_empty() || command.running_ms > 0;
         let op = match &command.op {
             Some(Op::GrantLease(grant)) => {
                 let lease_id = if grant.lease_id == 0 { draw() } else { grant.lease_id };
-                let grant = GrantLease { lease_id, ttl_ms: grant.ttl_ms, owner: owner() };
+                let grant = GrantLease { lease_id, ttl_ms: grant.ttl_ms, owner: principal.as_owner() };
                 self.store().check_lease_room(&grant, self.options().leases_max).map_err(RequestError::Rejected)?;
                 Some(Op::GrantLease(grant))
             }
             Some(Op::OpenSession(open)) => {
-                let client_id = if open.client_id == 0 && has(CHOSEN_SESSION_IDS) { draw() } else { open.client_id };
-                Some(Op::OpenSession(OpenSession { client_id, owner: owner() }))
+                let client_id = if open.client_id == 0 { draw() } else { open.client_id };
+                Some(Op::OpenSession(OpenSession { client_id, owner: principal.as_owner() }))
             }
             _ if access_version == command.access_version && user == command.user && !has_notes_for_leader => {
                 return Ok(None);

@@ -7,8 +7,8 @@
 //!
 //! - The bytes in flight on each stream never exceed the reserve.
 //! - Once the disk is full, only entries that reads must wait for are admitted: a new leader's first entry, its catch-up
-//!   of cluster time, entries from earlier terms, and entries whose sync the leader has announced. These count against
-//!   a fixed allowance, unless they are already in the log.
+//!   of cluster time, entries from earlier terms, entries whose sync the leader has announced, and the entries up to a
+//!   rise of the feature level. These count against a fixed allowance, unless they are already in the log.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -21,7 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::environment::lock::Locked;
 use crate::raft::log::{ENTRY_OVERHEAD_BYTES, Log};
 use crate::raft::term_state::TermState;
-use crate::store::command::Batch;
+use crate::store::command::{Batch, Op};
 
 /// Admission control for one stream of append requests. Clones are cheap and share the same state.
 #[derive(Clone)]
@@ -65,16 +65,17 @@ impl Admission {
         // Besides its entries, each request also writes a commit record and possibly a truncation record. Account for
         // that space once, by adding it to the size of the first entry.
         let mut first = ENTRY_OVERHEAD_BYTES;
-        let is_affordable = |entry: &&Entry| {
+        let last_raise = request.entries.iter().rposition(raises_level);
+        let is_affordable = |&(number, entry): &(usize, &Entry)| {
             // Entries that are already in the log need no disk space. A new leader resends such entries while probing
             // the follower's log.
             let is_there = entry.log_id.is_some_and(|at| self.log.has(at.term, at.index));
             let is_announced = entry.log_id.is_some_and(|at| self.term_state.is_announced(at));
             is_there
-                || (is_announced || is_needed_to_lead(entry, term))
+                || (is_announced || Some(number) <= last_raise || is_needed_to_lead(entry, term))
                     && self.log.take_allowance(bytes_of(entry) + std::mem::take(&mut first))
         };
-        let affordable = request.entries.iter().take_while(is_affordable).count();
+        let affordable = request.entries.iter().enumerate().take_while(is_affordable).count();
         if affordable < whole {
             tracing::warn!("rejected log entries from the leader because the disk is full");
             request.entries.truncate(affordable);
@@ -94,6 +95,13 @@ fn is_needed_to_lead(entry: &Entry, term: u64) -> bool {
     let is_earlier = entry.log_id.is_some_and(|log_id| log_id.term < term);
     let Some(Payload::Batch(batch)) = &entry.payload else { return true };
     is_earlier || Batch::from_encoded(batch.clone()).decode().is_ok_and(|(time, _)| time.catches_up)
+}
+
+/// Returns whether `entry` raises the feature level. Below the base level, no client is served until it is applied.
+fn raises_level(entry: &Entry) -> bool {
+    let Some(Payload::Batch(batch)) = &entry.payload else { return false };
+    let commands = Batch::from_encoded(batch.clone()).decode().map(|(_, commands)| commands).unwrap_or_default();
+    commands.iter().any(|command| matches!(command.op, Some(Op::RaiseLevel(_))))
 }
 
 #[cfg(test)]

@@ -14,12 +14,11 @@ use super::types::log_id_to_proto;
 use crate::environment::mutants::mutant;
 use crate::store::Position;
 use crate::store::command::{Batch, Outcome};
-use crate::store::features::CONFIRMATION_ROUNDS;
 
 impl Raft {
     /// Returns whether this leader announces its syncs for forwarded writes.
     pub fn announces_syncs(&self) -> bool {
-        self.term_state.allows_early_commit() && self.store.feature_level() >= CONFIRMATION_ROUNDS
+        self.term_state.allows_early_commit()
     }
 
     /// Returns a future for the ID of the entry that holds `batch`. It completes once this leader has synced the entry

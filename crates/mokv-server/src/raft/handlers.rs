@@ -50,13 +50,10 @@ impl Raft {
             .vote
             .as_ref()
             .ok_or_else(|| tonic::Status::invalid_argument("the request is missing the `vote` field"))?;
-        // A vote request from an older release does not say which leader started the leadership transfer. In that case,
-        // assume this node's current leader.
-        let own_vote = || request.leadership_transfer.then(|| self.raft.metrics().borrow_watched().vote);
         let question = VoteRequest {
             vote: vote_from_proto(vote),
             last_log_id: request.last_log_id.as_ref().map(log_id_from_proto),
-            leadership_transfer_from: request.leadership_transfer_from.as_ref().map(vote_from_proto).or_else(own_vote),
+            leadership_transfer_from: request.leadership_transfer_from.as_ref().map(vote_from_proto),
         };
         let answer = if request.pre_vote { self.raft.pre_vote(question).await } else { self.raft.vote(question).await };
         let answer = answer.map_err(stopped)?;

@@ -140,7 +140,6 @@ pub struct Raft {
     /// The last term in which this node started a leadership transfer.
     handed_over: Arc<AtomicU64>,
     log: Log,
-    store: Store,
     /// The store's progress.
     applied: watch::Receiver<crate::store::Progress>,
     awaited: Awaited,
@@ -227,7 +226,6 @@ impl Raft {
             handed_over: Arc::default(),
             log,
             applied: store.progress(),
-            store,
             awaited,
             term_state,
             election_round,

@@ -168,8 +168,6 @@ impl Network {
             Err(Status::deadline_exceeded(format!("no response within {limit:?}")))
         });
         match answer {
-            // An older release does not implement this RPC. Its error still proves that the link works.
-            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(internal::PingResponse::default()),
             Err(_) if is_large => answer,
             answer => answer.inspect_err(|_| client.turn()),
         }
@@ -352,7 +350,6 @@ impl MemberClient {
         let message = internal::VoteRequest {
             vote: Some(vote_to_proto(&request.vote)),
             last_log_id: request.last_log_id.as_ref().map(log_id_to_proto),
-            leadership_transfer: request.leadership_transfer_from.is_some(),
             leadership_transfer_from: request.leadership_transfer_from.as_ref().map(vote_to_proto),
             pre_vote,
         };
@@ -670,13 +667,13 @@ mod tests {
     use super::*;
     use crate::raft::types::{entry_from_proto, log_id};
     use crate::store::command::{self, Op};
-    use crate::store::features::EPOCHS;
+    use crate::store::features::BASE_LEVEL;
     use crate::store::{ClusterTime, Position};
 
     #[test]
     fn an_append_request_carries_the_epochs_of_its_applied_entries() {
         // The entries 1 to 5 are applied, and each begins a new term.
-        let (store, raise) = (Store::new(), [command::of(Op::RaiseLevel(internal::RaiseLevel { level: EPOCHS }))]);
+        let (store, raise) = (Store::new(), [command::of(Op::RaiseLevel(internal::RaiseLevel { level: BASE_LEVEL }))]);
         for index in 1..=5 {
             store.apply(Position { term: index, index }, ClusterTime::default(), &raise).expect("a known command");
         }

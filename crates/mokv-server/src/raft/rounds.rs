@@ -17,7 +17,6 @@ use super::round_links::Answers;
 use super::{Raft, leader_changed};
 use crate::environment::mutants::mutant;
 use crate::store::Position;
-use crate::store::features::CONFIRMATION_ROUNDS;
 use crate::types::NodeId;
 
 /// Once the leader has answered, a follower waits for the other voters as long again, plus this time. The follower may
@@ -87,9 +86,6 @@ impl Raft {
     /// Collects answers until a majority has confirmed the term. To renew the lease, pass a non-zero `promise`. The round
     /// then waits until a majority has promised to respect the lease for that long.
     async fn round(&self, promise: Duration) -> Option<Tally> {
-        if self.store.feature_level() < CONFIRMATION_ROUNDS {
-            return None;
-        }
         let leader = self.leadership.borrow().leader.as_ref()?.0;
         let request = ConfirmRequest {
             term: self.term_state.term(),

@@ -29,12 +29,11 @@ use crate::cluster::members::leave::LastMember;
 use crate::cluster::members::peer_state_to_proto;
 use crate::environment::runtime::WallClock;
 use crate::node::status::NodeStatus;
-use crate::node::{Node, Readiness};
+use crate::node::{Freshness, Node, Readiness};
 use crate::raft::snapshot::SnapshotStream;
 use crate::rpc::call::caller::gate_of;
-use crate::store::access::{Rules, RulesError};
+use crate::store::access::Rules;
 use crate::store::command::{self, OutcomeResult};
-use crate::store::features::{KEPT_VERSIONS, TENANT_LIMITS};
 
 /// Maximum timeout that a client can set for a membership change. The limit is high because a new member must first
 /// copy all data.
@@ -45,10 +44,6 @@ const NAME_BYTES_MAX: usize = 260;
 
 /// A member is considered unreachable if it has not responded for this many milliseconds.
 const HEARD_WITHIN_MS: u64 = 5_000;
-
-/// The feature levels that the rules of prefixes need, each with its name for error messages.
-const LIMITS: (u32, &str) = (TENANT_LIMITS, "prefix limits");
-const VERSIONS: (u32, &str) = (KEPT_VERSIONS, "kept versions");
 
 /// Implementation of the `Cluster` gRPC service.
 pub(super) struct ClusterService {
@@ -66,17 +61,6 @@ impl ClusterService {
     /// Returns a warning about the node's TLS certificate, for example if it expires soon.
     fn certificate_warning(&self) -> Option<String> {
         self.tls.get()?.server().warning(WallClock::System.now().as_secs())
-    }
-
-    async fn change_prefixes<T>(
-        &self,
-        request: &Request<T>,
-        (level, feature): (u32, &str),
-        edit: impl Fn(&mut Rules) -> Result<(), RulesError>,
-    ) -> Result<(), Status> {
-        let gate = gate_of(&self.node, request);
-        self.node.require_level(level, feature, gate.deadline()).await?;
-        Ok(gate.change_rules(edit).await?)
     }
 
     fn deadline(&self, metadata: &MetadataMap) -> Instant {
@@ -179,9 +163,8 @@ impl Cluster for ClusterService {
 
     async fn set_prefix(&self, request: Request<SetPrefixRequest>) -> Result<Response<SetPrefixResponse>, Status> {
         let SetPrefixRequest { prefix, max_keys, max_bytes, keep_versions } = request.get_ref();
-        let feature = if keep_versions.is_some_and(|keep| keep > 0) { VERSIONS } else { LIMITS };
         let edit = |rules: &mut Rules| rules.set_prefix(prefix, *max_keys, *max_bytes, *keep_versions);
-        self.change_prefixes(&request, feature, edit).await?;
+        gate_of(&self.node, &request).change_rules(edit).await?;
         Ok(Response::new(SetPrefixResponse {}))
     }
 
@@ -189,7 +172,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<RemovePrefixRequest>,
     ) -> Result<Response<RemovePrefixResponse>, Status> {
-        self.change_prefixes(&request, LIMITS, |rules| rules.remove_prefix(&request.get_ref().prefix)).await?;
+        gate_of(&self.node, &request).change_rules(|rules| rules.remove_prefix(&request.get_ref().prefix)).await?;
         Ok(Response::new(RemovePrefixResponse {}))
     }
 
@@ -203,7 +186,7 @@ impl Cluster for ClusterService {
         if key.is_empty() || key.len() > key_bytes_max {
             return Err(status::invalid("key", format!("a key must have 1 to {key_bytes_max} bytes")));
         }
-        self.node.require_level(VERSIONS.0, VERSIONS.1, gate.deadline()).await?;
+        self.node.read_barrier(Freshness::LINEARIZABLE, gate.deadline()).await?;
         let purge = if self.node.has_checked_purges() {
             command::purge_versions(key)
         } else {

@@ -10,6 +10,9 @@
 /// a named constant for the feature.
 pub const FEATURE_LEVEL: u32 = 21;
 
+/// The feature level from which a node serves clients and runs its backup. Every supported peer has it.
+pub const BASE_LEVEL: u32 = 20;
+
 /// Minimum feature level at which the leader assigns session IDs.
 pub const CHOSEN_SESSION_IDS: u32 = 1;
 

@@ -460,6 +460,11 @@ impl Store {
         self.shared.read().feature_level
     }
 
+    /// Returns whether the cluster has reached [`features::BASE_LEVEL`].
+    pub fn has_base_level(&self) -> bool {
+        self.feature_level() >= features::BASE_LEVEL
+    }
+
     /// Returns `true` if permissions are checked, whether violations are rejected or only logged.
     pub fn has_permissions(&self) -> bool {
         self.shared.has_permissions.load(Ordering::Acquire)
@@ -599,18 +604,14 @@ impl Store {
         state.memory_bytes() - state.data_bytes()
     }
 
-    /// Fails if `grant` would exceed the limit of `max` leases. Always succeeds below the feature level
-    /// [`features::MANY_LEASES`], where a fixed limit is checked when the grant is applied.
+    /// Fails if `grant` would exceed the limit of `max` leases.
     ///
     /// # Errors
     ///
     /// Returns [`Rejection::TooManyLeases`] or [`Rejection::LeaseShareUsed`].
     pub fn check_lease_room(&self, grant: &GrantLease, max: usize) -> Result<(), Rejection> {
         let state = self.shared.read();
-        match state.feature_level >= features::MANY_LEASES {
-            true => state.pairs.leases.check_room(grant, max, state.has_shares()),
-            false => Ok(()),
-        }
+        state.pairs.leases.check_room(grant, max, state.has_shares())
     }
 
     /// Returns a cheap point-in-time copy of the lease table.

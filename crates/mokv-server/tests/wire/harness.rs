@@ -470,7 +470,12 @@ impl World {
     pub(crate) fn impostor(&self, node_id: NodeId) -> Caller {
         let (_, cluster_id) = watch::channel(self.status(0).cluster_id);
         let own = IncarnationHistory::default();
-        Caller { node_id, cluster_id, starts: Starts::new(node_id, own, Store::new()) }
+        Caller {
+            node_id,
+            cluster_id,
+            starts: Starts::new(node_id, own, Store::new()),
+            older_members: Default::default(),
+        }
     }
 
     /// Waits until `holds` returns `true` and returns the elapsed time. Panics if the `within` timeout expires.

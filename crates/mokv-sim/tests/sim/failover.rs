@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use mokv_proto::phrases::PROCESS_ENDED;
 use mokv_server::node::diagnosis::observer::observe;
-use mokv_server::store::features::NO_LEASES;
 use mokv_sim::run::World;
 use rand::RngExt;
 use tokio::time::{Instant, sleep};
@@ -14,11 +13,9 @@ use crate::scenario::{Expected, SEEDS, all_ready, each_seed, ensure, generator, 
 /// Time limit for a fast failover. It is well below the time that followers wait for an unresponsive leader.
 const AT_ONCE: Duration = Duration::from_millis(300);
 
-/// Waits until all nodes have enabled fast failover, and returns the leader's host.
+/// Waits until all nodes are ready, and returns the leader's host.
 async fn settled(world: &World) -> Expected<usize> {
     all_ready(world).await?;
-    let is_new = |host| world.cluster.running(host).is_some_and(|it| it.node.store().feature_level() >= NO_LEASES);
-    until(world, "all nodes have the feature level", || (0..3).all(is_new)).await?;
     leader(world).await
 }
 

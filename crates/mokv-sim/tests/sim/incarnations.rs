@@ -10,7 +10,6 @@ use mokv_server::environment::runtime::{DiskTasks, Tasks};
 use mokv_server::node::peer_service::PeerService;
 use mokv_server::offline::Survivor;
 use mokv_server::peer::Peer;
-use mokv_server::store::features::EPOCHS;
 use mokv_sim::cluster::Excuse;
 use mokv_sim::run::World;
 use rand::RngExt;
@@ -165,7 +164,7 @@ async fn exits_after(world: &World, send: impl AsyncFnOnce(PeerService, Vote, Lo
     let follower = (leading + 1) % 3;
     all_ready(world).await?;
     let node = cluster.running(follower).ok_or("the follower is down")?.node.clone();
-    until(world, "the follower records epochs", || node.store().feature_level() >= EPOCHS).await?;
+    until(world, "the follower records epochs", || node.store().has_base_level()).await?;
     serves(world, follower).await?;
     let applied = node.store().stats().applied.ok_or("the follower has applied nothing")?;
     let (term, dir) = (node.raft().term() + 1, node.data_dir().path().to_owned());

@@ -101,8 +101,8 @@ pub enum Note {
     },
     /// The object contains the list of purged keys as of this log index.
     Purges(u64),
-    /// The list of purged keys may be incomplete up to this Unix time in milliseconds. This marker is used only during
-    /// an upgrade, while older releases cannot store the time in the replicated state.
+    /// The list of purged keys may be incomplete up to this Unix time in milliseconds. Only stored backups have this
+    /// marker, because a cluster records the time in its replicated state.
     UnknownPurges(u64),
     /// A log object cannot be read.
     DamagedLog(LogName),

@@ -16,7 +16,6 @@ use crate::backup::restore::load::Restoring;
 use crate::backup::target::marker::CHECK_FOLDER;
 use crate::backup::{Backup, BackupError, Moment};
 use crate::store::StateHash;
-use crate::store::features::EPOCHS;
 
 /// Average interval between checks for whether a test restore is due.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
@@ -93,8 +92,7 @@ impl Backup {
         let state = uploaded.state.clone().unwrap_or_default();
         // Fail if the leader has not checked the backup yet. Its check may still detect a disk rollback and move the
         // backup to a new folder.
-        let is_unchecked = state.checked_ago_ms.is_none() && self.node().feature_level() >= EPOCHS;
-        if state.health() == BackupHealth::Failing || is_unchecked {
+        if state.health() == BackupHealth::Failing || state.checked_ago_ms.is_none() {
             return Err(BackupError::Unhealthy(state.problem));
         }
         // Catch up with the leader, which may just have moved the backup to a new folder.
@@ -118,8 +116,7 @@ impl Backup {
         let BackupResponse { state, index: expected, state_hash, hashed_index, .. } = uploaded;
         let live_hash = state_hash.as_ref().try_into().ok().filter(|_| !restoring.begins_after(hashed_index));
         restoring.live_hash = live_hash.map(|hash| (hashed_index, StateHash::from_bytes(hash)));
-        // Require the leader's state hash only from feature level `EPOCHS` on, because older releases do not send it.
-        if live_hash.is_none() && self.node().feature_level() >= EPOCHS {
+        if live_hash.is_none() {
             let problem = state.map(|state| state.problem).filter(|problem| !problem.is_empty());
             return Err(BackupError::Unhealthy(
                 problem.unwrap_or_else(|| "the leader is still uploading: try again".into()),

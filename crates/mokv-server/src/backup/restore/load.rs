@@ -25,7 +25,6 @@ use crate::raft::snapshot::push_block;
 use crate::raft::state_machine::apply_entry;
 use crate::raft::types::Entry;
 use crate::store::command::{Batch, BatchTime, Command, expire_named};
-use crate::store::features::TIMELY_EXPIRY;
 use crate::store::{Loader, Position, StateHash, Store, named_keys};
 
 /// Maximum number and total size of the log objects that are downloaded together as a group. An object of unknown size
@@ -560,7 +559,7 @@ fn apply_until(store: &Store, entry: &Entry, batch: &Batch, revision: u64) -> io
     // A command first deletes the expired keys that it refers to, in a separate revision. Make that deletion its own
     // step, so that the replay can stop at its revision.
     let steps = commands.into_iter().flat_map(|command| {
-        let named = command.op.as_ref().map(named_keys).filter(|_| store.feature_level() >= TIMELY_EXPIRY);
+        let named = command.op.as_ref().map(named_keys).filter(|_| store.has_base_level());
         named.filter(|keys| !keys.is_empty()).map(expire_named).into_iter().chain([command])
     });
     for (index, command) in (entry.log_id.index..).zip(steps) {
@@ -635,12 +634,13 @@ mod tests {
     use crate::raft::types::log_id;
     use crate::store::ClusterTime;
     use crate::store::command::{self, Op};
+    use crate::store::features::BASE_LEVEL;
 
     #[test]
     fn a_restore_can_stop_between_an_expiry_and_the_write_that_caused_it() {
         let store = Store::new();
         let brief = command::of(Op::Set(Set { key: "k".into(), ttl_ms: 1, ..Set::default() }));
-        let commands = [command::raise_level(TIMELY_EXPIRY), brief];
+        let commands = [command::raise_level(BASE_LEVEL), brief];
         store.apply(Position { term: 1, index: 1 }, ClusterTime::default(), &commands).expect("known commands");
         let batch = Batch::new(&[command::set("k", "new")], ClusterTime::from_millis(5));
         let entry = Entry { log_id: log_id(1, 2), payload: EntryPayload::Normal(batch.clone()) };

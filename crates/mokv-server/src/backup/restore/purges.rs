@@ -14,7 +14,6 @@ use crate::backup::target::listing::Outline;
 use crate::backup::target::{Target, TargetError, closed, marker};
 use crate::backup::{Backup, BackupError, Moment};
 use crate::store::command;
-use crate::store::features::RECORDED_PURGES;
 use crate::store::{Purges, Store, purged_by_user_ms};
 
 /// The purges of one backup folder.
@@ -83,7 +82,10 @@ pub(in crate::backup) async fn fetch_list(
     Ok(object.filter(|object| object.is_authentic).and_then(|object| decode_purges(&object.bytes)))
 }
 
-/// Returns whether a backup folder should contain a list of purges. Older releases did not write one.
+/// The feature level from which a stored backup has a list of purges.
+const RECORDED_PURGES: u32 = 15;
+
+/// Returns whether a backup folder should contain a list of purges.
 pub(in crate::backup) fn had_list(outline: &Outline, feature_level: u32) -> bool {
     feature_level >= RECORDED_PURGES
         || outline.notes.iter().any(|note| matches!(note, Note::Epoch { .. } | Note::Purges(_)))

@@ -30,10 +30,7 @@ use crate::peer;
 use crate::raft::Leader;
 use crate::store::access::{Principal, Rules, RulesError};
 use crate::store::command::{self, BatchTime, Group, Op, OutcomeResult};
-use crate::store::features::{
-    DISTINCT_VERSIONS, INSTALL, KEPT_VERSIONS, MANY_LEASES, REVIVED_VALUES, SHARED_VALUES, TIMELY_EXPIRY,
-};
-use crate::store::{ChunkLimit, Deadline, FEW_LEASES_MAX, IDS_SKIPPED, KeyRange, Now, Store};
+use crate::store::{ChunkLimit, Deadline, IDS_SKIPPED, KeyRange, Now, Store};
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 
@@ -104,10 +101,6 @@ async fn restore_if_new(node: &Node, target: &dyn Target, backup_to: Option<&dyn
         }
         if !node.raft().is_leader() {
             repeat_leader(node).await;
-            continue;
-        }
-        if node.store().feature_level() < INSTALL {
-            node.explain_restore(format!("{WAITING}: all members must be running, with this release or a later one"));
             continue;
         }
         if last_error.is_empty() {
@@ -218,30 +211,6 @@ impl Installing<'_> {
         let (mut rules, stats) = (copy.access().rules().clone(), copy.stats());
         if rules.mode() == Mode::On {
             self.node.check_all_require_tls(Instant::now() + REQUEST_MAX).await?;
-        }
-        let versions_level = [SHARED_VALUES, DISTINCT_VERSIONS]
-            .into_iter()
-            .find(|level| copy.feature_level() >= *level)
-            .unwrap_or(KEPT_VERSIONS);
-        if rules.keeps_versions() && self.node.store().feature_level() < versions_level {
-            return Err(ReviveError::Interrupted(
-                "the backup contains old versions of keys: upgrade all members to this release",
-            ));
-        }
-        if copy.purges().revived().next().is_some() && self.node.store().feature_level() < REVIVED_VALUES {
-            return Err(ReviveError::Interrupted(
-                "the backup has unfinished purges: upgrade all members to this release",
-            ));
-        }
-        if stats.leases > FEW_LEASES_MAX as u64 && self.node.store().feature_level() < MANY_LEASES {
-            return Err(ReviveError::Interrupted(
-                "the backup has over 100,000 leases: upgrade all members to this release",
-            ));
-        }
-        if copy.has_absolute_deadlines() && self.node.store().feature_level() < TIMELY_EXPIRY {
-            return Err(ReviveError::Interrupted(
-                "the backup has keys with an absolute end: upgrade all members to this release",
-            ));
         }
         self.node.explain_restore(RESTORING.into());
         advance(self.node, Restore::UnderWay).await?;

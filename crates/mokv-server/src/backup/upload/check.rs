@@ -19,7 +19,6 @@ use crate::backup::upload::ledger::Ledger;
 use crate::backup::{BackupError, Catalog, End};
 use crate::environment::mutants::mutant;
 use crate::store::access::{Principal, Rules};
-use crate::store::features::PERMISSIONS;
 use crate::types::error::RequestError;
 
 /// Timeout for writing the `BackupRecord` through Raft.
@@ -41,7 +40,7 @@ impl Shipper<'_> {
         if target.is_directory() {
             marker::confirm(node.tasks(), &**target, &mut record).await?;
         }
-        if node.store().access().rules().backup() == Some(&record) || node.store().feature_level() < PERMISSIONS {
+        if node.store().access().rules().backup() == Some(&record) {
             return Ok(());
         }
         let edit = |rules: &mut Rules| {

@@ -23,7 +23,6 @@ use crate::identity::fresh_cluster_id;
 use crate::node::Freshness;
 use crate::store::access::{Principal, Rules};
 use crate::store::add_gap;
-use crate::store::features::EPOCHS;
 use crate::types::units::millis;
 
 /// Timeout for each Raft operation while the backup moves to a new folder.
@@ -127,7 +126,6 @@ impl Shipper<'_> {
         // Confirm the leadership first, because a deposed leader would mistake its successor's uploads for a fork.
         node.state_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(failed)?;
         self.check_term()?;
-        node.require_level(EPOCHS, "new backup folders", deadline).await.map_err(failed)?;
         if shared.is_lossless {
             if let Err(error) = self.finish_line().await {
                 tracing::warn!(%error, "the final upload to the old backup folder failed, so a restore to the last minute may be refused");

@@ -96,11 +96,12 @@ pub(in crate::backup) async fn run(backup: Backup, mut requests: mpsc::Receiver<
 /// Runs the leader's backup tasks for the current backup folder. Returns when the cluster switches to a new folder.
 async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>) {
     let node = backup.node();
-    // Wait until the entries of earlier terms are applied. Also wait until any restore has finished, so that partial
-    // data is never backed up.
+    // Wait until the entries of earlier terms are applied and the base level is reached. Also wait until any restore has
+    // finished, so that partial data is never backed up.
     let cluster_id = loop {
         let is_current = node.store().stats().applied.is_some_and(|applied| applied.term == term);
-        match node.data_dir().identity().cluster_id.filter(|_| is_current && !node.awaits_restore()) {
+        let is_ready = is_current && node.store().has_base_level() && !node.awaits_restore();
+        match node.data_dir().identity().cluster_id.filter(|_| is_ready) {
             Some(cluster_id) => break cluster_id,
             None => sleep(POLL).await,
         }

@@ -47,9 +47,6 @@ pub(in crate::backup) struct Ledger {
     pub(in crate::backup) history: Option<Vec<Span>>,
     /// Incremented whenever `history` is invalidated. A listing is discarded if this counter changed while it ran.
     pub(in crate::backup) breaks: u64,
-    /// Advice for the operator about purges that a rollback or restore has undone. Used only during an upgrade, while
-    /// some member is too old to store the advice in the replicated state.
-    pub(in crate::backup) purge_advice: Option<String>,
     /// A warning about another backup folder: it lists purges that this cluster has not applied, or its list of purges
     /// is unreadable.
     pub(in crate::backup) other_purges: Option<String>,

@@ -3,8 +3,6 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use bytes::Bytes;
-use itertools::Itertools;
 use tokio::time::Instant;
 
 use crate::backup::BackupError;
@@ -15,9 +13,7 @@ use crate::backup::restore::purges::LostPurges;
 use crate::backup::target::listing::Outline;
 use crate::backup::upload::lead::Shipper;
 use crate::store::access::{Principal, Rules};
-use crate::store::features::{KEPT_VERSIONS, RECORDED_PURGES, REVIVED_VALUES};
 use crate::store::{KeyRange, command, purged_by_user_ms};
-use crate::types::error::RequestError;
 use crate::types::units::timestamp;
 
 /// Timeout for repeating one purge.
@@ -72,16 +68,14 @@ impl Shipper<'_> {
         // Search for purged values that have come back. Do this before repeating any purge, because a purge compacts
         // the history that the search needs.
         let revived = self.backup.find_revived(&lost, record.ancestors.first().unwrap_or(&self.line)).await;
-        let needs_manual_purge = !revived.is_empty() && !self.reaches(REVIVED_VALUES).await?;
         let is_unchecked = is_after_start && self.had_record && !lost.has_folders && !self.has_list().await?;
         // Record the advice for the operator before repeating the purges. In the opposite order, a leader change
         // between the two steps would lose the advice.
-        self.record_advice(advice(&lost, is_unchecked, needs_manual_purge), lost.unknown_until_ms).await?;
+        self.record_advice(advice(&lost, is_unchecked), lost.unknown_until_ms).await?;
         for (key, purges) in &lost.by_key {
             let original_ms = purges.iter().map(purged_by_user_ms).max();
             let revived = revived.get(key).cloned();
             let deadline = Instant::now() + TIMEOUT;
-            node.require_level(KEPT_VERSIONS, "purges", deadline).await.map_err(failed)?;
             node.write(&Principal::Node, command::repeat_purge(key.clone(), revived.as_deref(), original_ms), deadline)
                 .await
                 .map_err(failed)?;
@@ -95,36 +89,18 @@ impl Shipper<'_> {
     }
 
     /// Copies a [`Note::UnknownPurges`] marker from `notes` into the replicated state. The marker says that the list of
-    /// purges is incomplete. If a member is too old to store that, only shows a warning in the backup's status.
+    /// purges is incomplete.
     pub(super) async fn record_unknown_purges(&self, notes: &[Note]) -> Result<(), BackupError> {
         let unknown_until_ms = self.backup.purges_unknown_until_ms(notes);
         if unknown_until_ms <= self.backup.purges_unknown_until_ms(&[]) {
             return Ok(());
         }
-        if self.backup.node().feature_level() < RECORDED_PURGES {
-            self.show_advice(Some(incomplete_before(unknown_until_ms)));
-            return Ok(());
-        }
-        self.show_advice(None);
         self.record_advice(incomplete_before(unknown_until_ms), unknown_until_ms).await
-    }
-
-    /// Shows `advice` in the backup's status while this node is the leader.
-    fn show_advice(&self, advice: Option<String>) {
-        self.backup.inner.ledger.send_modify(|ledger| ledger.purge_advice = advice);
     }
 
     /// Returns whether this cluster's backup folder contains a list of purged keys.
     async fn has_list(&self) -> Result<bool, BackupError> {
         Ok(Outline::read(&**self.backup.target(), &self.folder, u64::MAX).await?.purges().is_some())
-    }
-
-    /// Waits up to `TIMEOUT` for the cluster to reach the given feature level, and returns whether it did.
-    async fn reaches(&self, level: u32) -> Result<bool, BackupError> {
-        match self.backup.node().require_level(level, "purges", Instant::now() + TIMEOUT).await {
-            Err(RequestError::Refused(_)) => Ok(false),
-            reached => reached.map(|()| true).map_err(failed),
-        }
     }
 
     /// Logs `advice`, and records it for `mokv backup status`. Does nothing if it is empty.
@@ -133,16 +109,6 @@ impl Shipper<'_> {
             return Ok(());
         }
         tracing::warn!("{advice}");
-        // Keep the advice in memory if a member runs an older release that cannot store it, so that the backup does not
-        // have to wait for the upgrade.
-        if !self.reaches(RECORDED_PURGES).await? {
-            self.show_advice(Some(advice));
-            if unknown_until_ms > 0 {
-                let note = Note::UnknownPurges(unknown_until_ms);
-                self.backup.target().put(&note_path(&self.folder, &note), Bytes::new()).await?;
-            }
-            return Ok(());
-        }
         let (record, now_ms) = (self.record(), self.backup.now_ms());
         let edit = |rules: &mut Rules| {
             let mut record = rules.backup().unwrap_or(&record).clone();
@@ -160,8 +126,8 @@ fn failed(error: impl Display) -> BackupError {
 }
 
 /// Returns what the operator still has to do after the `lost` purges were repeated. Empty if nothing is left.
-fn advice(lost: &LostPurges, is_unchecked: bool, needs_manual_purge: bool) -> String {
-    let incomplete = match lost.unknown_until_ms {
+fn advice(lost: &LostPurges, is_unchecked: bool) -> String {
+    let incomplete: Option<String> = match lost.unknown_until_ms {
         0 if is_unchecked => Some("the location had no earlier backup to check for purges. If the cluster was restored or rolled back, repeat any purge that this has undone".into()),
         0 if !lost.missing_lines.is_empty() => Some(format!(
             "the purges of another copy of this cluster are unknown, because its backup folder is gone or damaged ({}). Repeat any purge that was made there, unless it was only a test",
@@ -170,8 +136,7 @@ fn advice(lost: &LostPurges, is_unchecked: bool, needs_manual_purge: bool) -> St
         0 => lost.is_rebuilt.then(|| format!("the old backup has lost its list of purged keys. {REPEAT}")),
         until_ms => Some(incomplete_before(until_ms)),
     };
-    let revived = "a purged value may be current again. The leader's log names the keys: replace their values, and purge them again";
-    incomplete.as_deref().into_iter().chain(needs_manual_purge.then_some(revived)).join("; ")
+    incomplete.unwrap_or_default()
 }
 
 fn incomplete_before(time_ms: u64) -> String {

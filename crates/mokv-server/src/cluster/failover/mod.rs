@@ -41,7 +41,6 @@ use crate::environment::mutants::mutant;
 use crate::peer::{ConnectionClass, Peer, Target, is_refused};
 use crate::raft::types::{LogId, MemberInfo, NodeId, log_id_from_proto, log_id_to_proto};
 use crate::raft::{Parts, Replacement, Role, leader_changed};
-use crate::store::features::NO_LEASES;
 use crate::types::backoff::Backoff;
 use crate::types::{Start, majority};
 
@@ -180,7 +179,7 @@ impl Failover {
     async fn run(self) {
         // Wait for the startup check that detects a rolled-back disk. Until that check finishes, this node must not
         // vote, even for itself.
-        if self.rejoin_check.may_vote(&VoteRequest::default()).await.is_err() {
+        if self.rejoin_check.over().await.is_err() {
             return;
         }
         let mut leadership = self.parts.raft.leadership();
@@ -190,15 +189,10 @@ impl Failover {
         loop {
             let now = leadership.borrow_and_update().clone();
             let other = now.leader.filter(|(node_id, _)| *node_id != self.parts.caller.node_id);
-            // Use fast failover only after all members have been upgraded to stop using read leases (`NO_LEASES`). A
-            // leader running release `ccf250a` assumes that it cannot be replaced before the election timeout, so an
-            // early election could cause stale reads.
-            let watched = other.filter(|_| now.role == Role::Follower && self.parts.store.feature_level() >= NO_LEASES);
+            let watched = other.filter(|_| now.role == Role::Follower);
             let Some((leader, info)) = watched else {
-                tokio::select! {
-                    biased;
-                    changed = leadership.changed() => if changed.is_err() { return },
-                    () = sleep(LOOK_AGAIN_MAX) => {}
+                if leadership.changed().await.is_err() {
+                    return;
                 }
                 continue;
             };
@@ -236,7 +230,7 @@ impl Failover {
         // Stop trying at `end`, because openraft then starts elections itself.
         let end = Instant::now() + *timeouts.end() + *timeouts.start();
         sleep(*timeouts.start()).await;
-        if self.rejoin_check.may_vote(&VoteRequest::default()).await.is_err() {
+        if self.rejoin_check.over().await.is_err() {
             return;
         }
         while let Some(leader) = self.parts.raft.leader_before_restart()
@@ -251,7 +245,7 @@ impl Failover {
     /// Requests pre-votes while this node suspects that its leader has failed. Backs off between attempts, because the
     /// fault may be on this node.
     async fn stand_against_suspects(mut self) {
-        if self.rejoin_check.may_vote(&VoteRequest::default()).await.is_err() {
+        if self.rejoin_check.over().await.is_err() {
             return;
         }
         let first = Backoff::new(ASK_AGAIN, LOOK_AGAIN_MAX);

@@ -12,7 +12,6 @@ use super::suspicion::{Complaint, Signs, Suspicion};
 use crate::environment::mutants::mutant;
 use crate::raft::types::NodeId;
 use crate::raft::{Leadership, Link, Parts, Quality, Role};
-use crate::store::features::NO_LEASES;
 
 /// A node refuses calls once it has not reached a majority for this many times `election-timeout-max`. The delay lets
 /// calls survive a short outage of the whole network.
@@ -136,9 +135,6 @@ impl Monitor {
     /// leading for a while.
     fn follow(&mut self, leadership: &Leadership, now: Instant) {
         let leader = leadership.leader.as_ref().filter(|_| matches!(leadership.role, Role::Follower | Role::Learner));
-        // Below the feature level `NO_LEASES`, the leader serves reads from a leader lease. Replacing it before the
-        // election timeout would be unsafe, so never suspect it of having failed.
-        let leader = leader.filter(|_| self.parts.store.feature_level() >= NO_LEASES);
         let followed = leader.map(|(node_id, _)| Vote { term: leadership.term, node_id: *node_id, committed: true });
         if followed != self.followed {
             if let Some(replaced) = self.suspect.send_replace(None) {

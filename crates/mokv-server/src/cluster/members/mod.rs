@@ -27,7 +27,7 @@ use crate::cluster::discovery::{NodeRole, PeerState};
 use crate::peer::{Target, admin_error, millis};
 use crate::raft::types::{MemberInfo, NodeId};
 use crate::raft::{ChangeError, Leader, Member, Members, MembersChange, MembersState};
-use crate::store::features::MANUAL_REMOVALS;
+use crate::store::features::{BASE_LEVEL, MANUAL_REMOVALS};
 use crate::types::error::RequestError;
 use crate::types::units;
 
@@ -365,6 +365,9 @@ impl Membership {
                 newcomer.name, newcomer.cluster_id
             )));
         }
+        if newcomer.feature_level < BASE_LEVEL {
+            return Err(RequestError::Refused(crate::peer::too_old(&newcomer.name)));
+        }
         let (theirs, used) = (newcomer.feature_level, self.store.feature_level());
         if theirs < used {
             return Err(RequestError::Refused(format!(
@@ -380,19 +383,11 @@ impl Membership {
                 newcomer.name
             )));
         }
-        if self.store.awaits_restore(self.restores) {
-            // The cluster is waiting to be restored, so a new node must not serve its empty store. Admit the node only
-            // if it can learn of the pending restore, either from its own `restore-from` setting or from the Raft log.
-            let reason = match newcomer.restores {
-                None => Some("it runs an older release, so it can join only after the cluster's restore"),
-                Some(false) if self.store.restore() == Restore::None => Some("the cluster is preparing its restore"),
-                Some(_) => None,
-            };
-            if let Some(reason) = reason {
-                return Err(RequestError::Unavailable {
-                    reason: format!("node {} must wait: {reason}", newcomer.name),
-                });
-            }
+        // The cluster is waiting to be restored, so a new node must not serve its empty store. Admit the node only if it
+        // can learn of the pending restore, either from its own `restore-from` setting or from the Raft log.
+        if self.store.awaits_restore(self.restores) && !newcomer.restores() && self.store.restore() == Restore::None {
+            let reason = format!("node {} must wait: the cluster is preparing its restore", newcomer.name);
+            return Err(RequestError::Unavailable { reason });
         }
         match newcomer.leaving {
             true => Err(RequestError::Refused(format!(

@@ -314,8 +314,6 @@ fn hash(password: &str) -> io::Result<String> {
 }
 
 /// Hashes a password with bcrypt, or with Argon2 if it is too long for bcrypt.
-///
-/// No feature level check is needed, because every release that accepts etcd's flags can verify bcrypt hashes.
 fn hash_for_etcd(password: &str, cost: u32) -> io::Result<String> {
     if password.len() > BCRYPT_PASSWORD_BYTES_MAX {
         tracing::warn!(

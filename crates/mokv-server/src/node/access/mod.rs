@@ -24,7 +24,6 @@ use crate::node::Readiness;
 use crate::store::KeyRange;
 use crate::store::access::{AUDIT, Access, BACKUP, Denied, Needs, Principal, Rights, Rules, RulesError, is_of_client};
 use crate::store::command::{self, Command, Op, OutcomeResult, Rejection};
-use crate::store::features::{HIDDEN_FINGERPRINTS, PERMISSIONS};
 use crate::types::error::RequestError;
 
 /// Timeout for one attempt to enable permissions in a new cluster.
@@ -301,9 +300,7 @@ impl Node {
         if self.awaits_restore() {
             return *principal == Principal::Node;
         }
-        // Let every caller see the hash if permissions are off or some members are not upgraded yet. Older releases
-        // don't hide the hash, so hiding it here would not help.
-        if !self.store().has_permissions() || self.store().feature_level() < HIDDEN_FINGERPRINTS {
+        if !self.store().has_permissions() {
             return true;
         }
         let access = self.store().access();
@@ -388,12 +385,6 @@ impl Node {
         token_key: Bytes,
         deadline: Instant,
     ) -> Result<bool, RequestError> {
-        if self.store().feature_level() < PERMISSIONS {
-            return Err(RequestError::Refused(
-                "a member's release does not support permissions: upgrade all members, then retry in a few seconds"
-                    .into(),
-            ));
-        }
         let enforced = rules.mode() == Mode::On;
         let access = internal::Access { version: 0, enforced, rules: rules.encode()?, token_key };
         let outcome = self.write(principal, command::set_access(read.version(), access), deadline).await?;

@@ -16,7 +16,6 @@ use crate::node::leases::cluster_clock::Phase;
 use crate::node::{Consistency, Freshness};
 use crate::store::access::Principal;
 use crate::store::command::{self, OutcomeResult};
-use crate::store::features::TIMELY_EXPIRY;
 use crate::store::{EXPIRED_MAX, KeyRange, named_in_txn};
 use crate::types::error::RequestError;
 use crate::types::units::millis;
@@ -93,7 +92,7 @@ impl Gate {
         }
         let mut earliest = store.next_deadlines().into_iter().flatten().peekable();
         let Some(time) = earliest.peek().map(|_| self.node.time()) else { return Vec::new() };
-        if !earliest.any(|deadline| time.may_have_passed(deadline)) || store.feature_level() < TIMELY_EXPIRY {
+        if !earliest.any(|deadline| time.may_have_passed(deadline)) {
             return Vec::new();
         }
         let mut keys = named.keys();

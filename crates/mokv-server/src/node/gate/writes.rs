@@ -4,24 +4,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use mokv_proto::internal::{Outcome, Txn, compare, txn_op};
-use tokio::time::{Instant, timeout_at};
+use mokv_proto::internal::Outcome;
+use tokio::time::Instant;
 
 use super::{Fresh, Gate};
+use crate::cluster::feature_level;
 use crate::node::Freshness;
 use crate::node::account::SMALL_RESULT_BYTES;
 use crate::node::error::CallError;
 use crate::node::writes::prefix_full;
 use crate::store::access::{Needs, Principal, Rules, RulesError};
-use crate::store::command::{self, Command, Op};
-use crate::store::features::{ETCD, TIMELY_EXPIRY, UNCHANGED_RANGES};
+use crate::store::command::{self, Command};
 use crate::store::{Prefix, SplitChange, VISITS_MAX};
 use crate::types::error::RequestError;
 
 /// A command that visits this many keys is reported as very expensive.
 const EXPENSIVE_VISITS: u64 = VISITS_MAX / 2;
 
-/// How long a call waits for all members of a new cluster to support the etcd API.
+/// How long a call waits for a new cluster to form.
 const ETCD_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Gate {
@@ -34,9 +34,7 @@ impl Gate {
     /// Writes several commands concurrently. Reserves no memory for results, so [`Gate::result_bytes`] must be 0 for
     /// each command.
     pub(crate) async fn write_all(&self, commands: Vec<Command>) -> Vec<Result<Outcome, RequestError>> {
-        let needs_checks =
-            |command: &Command| self.missing_feature(command).is_some() || self.withheld_until(command).is_some();
-        if commands.iter().any(needs_checks) {
+        if commands.iter().any(|command| self.withheld_until(command).is_some()) {
             return join_all(commands.into_iter().map(|command| self.replicate(command))).await;
         }
         let commands = commands.into_iter().map(|command| self.with_address(command)).collect();
@@ -44,23 +42,9 @@ impl Gate {
     }
 
     async fn replicate(&self, command: Command) -> Result<Outcome, RequestError> {
-        if let Some((level, feature)) = self.missing_feature(&command) {
-            Box::pin(self.node.require_level(level, feature, self.deadline)).await?;
-        }
         let withheld_until = self.withheld_until(&command);
         let outcome = self.node.write(&self.principal, self.with_address(command), self.deadline).await?;
         self.unless_withheld(outcome, withheld_until)
-    }
-
-    /// Returns the feature level and feature name that `command` requires, if the cluster has not reached that level
-    /// yet.
-    fn missing_feature(&self, command: &Command) -> Option<(u32, &'static str)> {
-        let (level, feature) = match command.op.as_ref()? {
-            Op::Set(set) if set.deadline_ms > 0 => (TIMELY_EXPIRY, "absolute ends (expires_at_ms)"),
-            Op::Txn(txn) if compares_prefix(txn) => (UNCHANGED_RANGES, "comparing a whole prefix"),
-            _ => return None,
-        };
-        (self.node.feature_level() < level).then_some((level, feature))
     }
 
     /// Runs `command` in the background to undo one of this client's writes. Uses the node's permissions, because the
@@ -132,20 +116,19 @@ impl Gate {
         self.node.change_rules(&self.principal, edit, self.deadline).await
     }
 
-    /// Waits until all members support the etcd API. Then advances a new store to revision 1, where etcd starts.
+    /// Waits until the cluster has formed. Then advances a new store to revision 1, where etcd starts.
     pub(crate) async fn enable_etcd(&self) -> Result<(), RequestError> {
         let store = self.node.store();
-        let mut progress = store.progress();
         let until = self.deadline.min(Instant::now() + ETCD_TIMEOUT);
         // If this node has just started, wait for it to catch up instead of failing, because many etcd clients have no
         // other endpoint to try.
         self.node.await_catch_up(until).await;
-        if timeout_at(until, progress.wait_for(|_| store.feature_level() >= ETCD)).await.is_err() {
+        if let Err(reason) = feature_level::await_base(store, &self.node.inner.caller, until).await {
             let reason = match self.node.is_outside_cluster() {
-                true => "not ready: this node has not joined a cluster yet. Its log says why",
-                false => "not ready: a member of the cluster is not up, or runs a release without etcd's API",
+                true => "this node has not joined a cluster yet. Its log says why",
+                false => &reason,
             };
-            return Err(RequestError::Unavailable { reason: reason.into() });
+            return Err(RequestError::Unavailable { reason: format!("not ready: {reason}") });
         }
         if store.revision() == 0 {
             self.node.read_barrier(Freshness::LINEARIZABLE, self.deadline).await?;
@@ -156,10 +139,4 @@ impl Gate {
         }
         Ok(())
     }
-}
-
-fn compares_prefix(txn: &Txn) -> bool {
-    let mut ops = txn.then.iter().chain(&txn.otherwise);
-    txn.compare.iter().any(|compare| matches!(compare.target, Some(compare::Target::Unchanged(_))))
-        || ops.any(|op| matches!(&op.op, Some(txn_op::Op::Txn(nested)) if compares_prefix(nested)))
 }

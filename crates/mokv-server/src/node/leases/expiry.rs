@@ -154,8 +154,7 @@ impl Expiry {
         let [relative, absolute] = self.node.store().next_deadlines();
         let has_lives = due.next.is_some() || relative.is_some();
         let tick = has_lives.then(|| Deadline::from(self.node.store().cluster_time() + TICK));
-        // Propose `expire_keys` on every tick, even if no key has expired, to record the current time in the log. This
-        // command is used because older releases also support it.
+        // Propose `expire_keys` on every tick, even if no key has expired, to record the current time in the log.
         let reasons = [relative, absolute, tick.filter(|_| !mutant!(TimeUntold))];
         // After an upgrade, record the Unix time at once, so that a stop within the next tick counts too.
         let store = self.node.store();

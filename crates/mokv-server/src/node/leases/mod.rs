@@ -27,7 +27,6 @@ use crate::node::Node;
 use crate::node::forward::ForwardFailure;
 use crate::store::access::Principal;
 use crate::store::command::{self, Group, OutcomeResult};
-use crate::store::features::LOGGED_RENEWALS;
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 
@@ -51,9 +50,9 @@ impl Node {
     pub(super) async fn keep_alive_as_leader(&self, lease_id: u64) -> Result<Option<LeaseTime>, ForwardFailure> {
         self.check_serves().map_err(ForwardFailure::Refused)?;
         let (store, lessor) = (self.store(), self.lessor());
-        let is_logged = || store.feature_level() >= LOGGED_RENEWALS && !mutant!(RenewalInMemory);
+        let is_logged = !mutant!(RenewalInMemory);
         let kept = loop {
-            if is_logged() {
+            if is_logged {
                 match self.log_renewal(lease_id).await {
                     Err(ForwardFailure::Refused(RequestError::DiskFull)) => {
                         self.allow_renewals_in_memory(lease_id).await?
@@ -65,7 +64,7 @@ impl Node {
             // This renewal exists only in memory, so a leader change would lose it. That is safe if the lease is marked
             // `is_renewed_in_memory`, because a new leader resets the TTL of such leases. Otherwise, retry and write
             // the renewal to the log.
-            if !is_logged() || store.lease(lease_id).is_none_or(|lease| lease.is_renewed_in_memory) {
+            if !is_logged || store.lease(lease_id).is_none_or(|lease| lease.is_renewed_in_memory) {
                 break kept;
             }
         };

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::lease::ReadLease;
 use super::{Consistency, Freshness, Node};
+use crate::cluster::feature_level;
 use crate::environment::mutants::mutant;
 use crate::environment::traces;
 use crate::node::forward::ForwardFailure;
@@ -31,7 +32,24 @@ impl Node {
     /// See [`RequestError`].
     pub async fn read_barrier(&self, freshness: Freshness, deadline: Instant) -> Result<Consistency, RequestError> {
         self.check_serves()?;
+        self.level_barrier(deadline).await?;
         self.state_barrier(freshness, deadline).await
+    }
+
+    /// Waits until the cluster has the feature level from which this node serves reads and writes.
+    pub(super) async fn level_barrier(&self, deadline: Instant) -> Result<(), RequestError> {
+        if self.store().has_base_level() {
+            return Ok(());
+        }
+        // Boxed, to keep the future of every call small.
+        Box::pin(async {
+            let unavailable = |reason| RequestError::Unavailable { reason };
+            self.inner.caller.check_no_older_member().map_err(unavailable)?;
+            // Without a leader, report that instead of the level.
+            self.state_barrier(Freshness::LINEARIZABLE, deadline).await?;
+            feature_level::await_base(self.store(), &self.inner.caller, deadline).await.map_err(unavailable)
+        })
+        .await
     }
 
     /// Like [`Node::read_barrier`], for a client that reads keys. With [`leases_all_reads`], the lease may also serve a

@@ -20,9 +20,8 @@
 //!
 //! - The head block comes first and holds one `SnapshotHead` (see `internal/command.proto`). It is followed by
 //!   `Session` blocks sorted by client ID, `Pair` blocks sorted by key, blocks of kept versions, and an empty end block.
-//! - If there are more than 100,000 leases, the rest follow the head in `Lease` blocks. These need feature level 12.
-//! - A kept version is a `Pair` too (see `store/versions/encoding.rs`). Versions are unsorted and may be repeated. They
-//!   need feature level 11, so an older release refuses the file at its head.
+//! - If there are more than 100,000 leases, the rest follow the head in `Lease` blocks.
+//! - A kept version is a `Pair` too (see `store/versions/encoding.rs`). Versions are unsorted and may be repeated.
 //! - Writers close a block at about 256 KiB to keep readers' memory usage low. Readers accept any size up to the limit.
 //! - Each checksum is the CRC-32 (IEEE, as in zlib) of **all** preceding bytes except earlier checksums. This detects
 //!   missing, duplicated and reordered blocks. The final checksum covers the whole file, so no item counts are needed.

@@ -182,8 +182,8 @@ fn rejected(rejection: Rejection) -> Status {
         Rejection::TooManyLeases => plain(
             Code::ResourceExhausted,
             "TOO_MANY_LEASES",
-            "the cluster has reached its limit of leases, which is one for each 256 bytes of memory-quota, or 100,000 \
-             until all members are upgraded: revoke unused leases, or raise the quota",
+            "the cluster has reached its limit of leases, which is one for each 256 bytes of memory-quota: revoke \
+             unused leases, or raise the quota",
         ),
         Rejection::LeaseShareUsed => plain(
             Code::ResourceExhausted,

@@ -76,7 +76,7 @@ impl Etcd {
     pub(in crate::rpc) async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<Large<TxnPiece>>, Status> {
         let gate = self.begin(&request).await?;
         let request = request.into_inner();
-        let command = command::of(Op::Txn(txn::check(&request, self.node.limits(), self.node.feature_level())?));
+        let command = command::of(Op::Txn(txn::check(&request, self.node.limits())?));
         let Some(Op::Txn(txn)) = &command.op else { return Err(unexpected()) };
         let is_read = Needs::of_txn(txn).write.is_empty();
         if is_read && !gate.is_small(&command) {

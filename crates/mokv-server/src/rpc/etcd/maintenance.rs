@@ -13,7 +13,7 @@ use tokio::task::yield_now;
 use tonic::{Request, Response, Status};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Etcd, Release, error, snapshot};
+use super::{CLUSTER_VERSION, ETCD_VERSION, Etcd, error, snapshot};
 use crate::node::{Fresh, Readiness};
 use crate::store::access::{Needs, ROOT};
 use crate::store::{KeyRange, Pair, View};
@@ -27,7 +27,6 @@ impl Maintenance for Etcd {
         let own = self.node.raft().members().into_iter().find(|member| member.node_id == status.node_id);
         // Report at least 1 byte, because some tools divide by the database size.
         let bytes = status.memory_bytes.max(1).cast_signed();
-        let release = Release::of(&self.node);
         // Report no leader when there is no quorum, even if this node still believes that it is the leader.
         let leader = match status.readiness {
             Readiness::NoLeader(_) => 0,
@@ -44,7 +43,7 @@ impl Maintenance for Etcd {
         );
         Ok(Response::new(StatusResponse {
             header: Some(self.header(status.revision)),
-            version: release.server.into(),
+            version: ETCD_VERSION.into(),
             db_size: bytes,
             db_size_in_use: bytes,
             // Report the largest possible quota if none is set, because some tools treat 0 as an error.
@@ -55,7 +54,7 @@ impl Maintenance for Etcd {
             raft_applied_index: status.applied_index,
             errors,
             is_learner: own.is_some_and(|own| own.is_etcd_learner()),
-            storage_version: release.cluster.into(),
+            storage_version: CLUSTER_VERSION.into(),
         }))
     }
 

@@ -38,28 +38,14 @@ use crate::rpc::call::caller::gate_of;
 use crate::rpc::call::deadline;
 use crate::rpc::call::saves::Saves;
 use crate::store::command::{Command, OutcomeResult};
-use crate::store::features::ETCD_3_7;
 use crate::store::{KeyRange, Record};
 use crate::types::error::RequestError;
 
 /// The newest release of etcd whose API mökv serves.
 pub const ETCD_VERSION: &str = "3.7.1";
 
-/// The etcd version that mökv reports. Clients use it to detect features, so every member of the cluster must support
-/// that version's API.
-pub(super) struct Release {
-    pub(super) server: &'static str,
-    pub(super) cluster: &'static str,
-}
-
-impl Release {
-    pub(super) fn of(node: &Node) -> Self {
-        match node.feature_level() >= ETCD_3_7 {
-            true => Self { server: ETCD_VERSION, cluster: "3.7.0" },
-            false => Self { server: "3.6.6", cluster: "3.6.0" },
-        }
-    }
-}
+/// The version that etcd's API reports for the cluster and its storage.
+pub(super) const CLUSTER_VERSION: &str = "3.7.0";
 
 /// Implements all etcd gRPC services. Cheap to clone.
 #[derive(Clone)]
@@ -88,8 +74,8 @@ impl Etcd {
         gate_of(&self.node, request)
     }
 
-    /// Returns the `Gate` through which this request accesses the node. First waits until the etcd API is ready: all
-    /// members must support it, and the store's revision must be at least 1.
+    /// Returns the `Gate` through which this request accesses the node. First waits until the etcd API is ready: the
+    /// store's revision must be at least 1.
     fn begin<T>(&self, request: &Request<T>) -> impl Future<Output = Result<Gate, Status>> + use<'_, T> {
         let gate = self.gate(request);
         async move {

@@ -6,7 +6,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::yield_now;
 use tonic::Status;
 
-use super::{Etcd, Release};
+use super::{CLUSTER_VERSION, Etcd};
 use crate::node::{CallError, Gate, Node};
 use crate::offline::etcd::{EtcdExport, SnapshotMember};
 use crate::raft::snapshot::{Pieces, Sink, SnapshotError, SnapshotStream};
@@ -38,7 +38,7 @@ fn member(Member { id, name, peer_ur_ls, is_learner, .. }: Member) -> SnapshotMe
 }
 
 fn responses(node: &Node, export: EtcdExport, permit: OwnedSemaphorePermit) -> Responses<SnapshotResponse> {
-    let (bytes, version, tasks) = (export.database_bytes(), Release::of(node).cluster, node.tasks().clone());
+    let (bytes, tasks) = (export.database_bytes(), node.tasks().clone());
     let file = SnapshotStream::of_encoder(node.tasks(), |sink| async move {
         let sent = send(&export, sink).await;
         tasks.free(export);
@@ -49,7 +49,7 @@ fn responses(node: &Node, export: EtcdExport, permit: OwnedSemaphorePermit) -> R
         let Some(blob) = file.next().await.map_err(|error| save_failed(&error))? else { return Ok(None) };
         // As in etcd, `remaining_bytes` does not include the checksum.
         let remaining_bytes = bytes.saturating_sub(blob.len() as u64);
-        let response = SnapshotResponse { header: None, remaining_bytes, blob, version: version.into() };
+        let response = SnapshotResponse { header: None, remaining_bytes, blob, version: CLUSTER_VERSION.into() };
         Ok(Some((response, (file, remaining_bytes))))
     });
     responses.boxed()

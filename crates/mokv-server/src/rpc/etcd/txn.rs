@@ -23,15 +23,14 @@ use super::walk::{Filter, looked_at, ranking_of};
 use super::{error, pair_of_outcome, range};
 use crate::node::Limits;
 use crate::store::command::Op;
-use crate::store::features::RANKED_SCANS;
 
 /// Maximum nesting depth of transactions. Protobuf decoders allow only 100 levels of nested messages, and each
 /// transaction uses several levels.
 const DEPTH_MAX: usize = 16;
 
-/// Validates an etcd transaction and converts it to the state machine's format at the feature level `level`.
-pub(super) fn check(request: &TxnRequest, limits: &Limits, level: u32) -> Result<internal::Txn, Status> {
-    let mut txn = translate(request, limits, level, limits.txn_operations_max, DEPTH_MAX)?;
+/// Validates an etcd transaction and converts it to the state machine's format.
+pub(super) fn check(request: &TxnRequest, limits: &Limits) -> Result<internal::Txn, Status> {
+    let mut txn = translate(request, limits, limits.txn_operations_max, DEPTH_MAX)?;
     Writes::of(&request.success)?;
     Writes::of(&request.failure)?;
     txn.planned = true;
@@ -42,13 +41,7 @@ pub(super) fn check(request: &TxnRequest, limits: &Limits, level: u32) -> Result
 ///
 /// The `compare`, `success` and `failure` lists may each have up to `parts` items. For nested transactions, the limit
 /// is reduced by the length of the longest list.
-fn translate(
-    request: &TxnRequest,
-    limits: &Limits,
-    level: u32,
-    parts: usize,
-    depth: usize,
-) -> Result<internal::Txn, Status> {
+fn translate(request: &TxnRequest, limits: &Limits, parts: usize, depth: usize) -> Result<internal::Txn, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(left) = parts.checked_sub(longest).filter(|_| depth > 0) else {
         return Err(error::invalid("too many operations in txn request"));
@@ -57,29 +50,23 @@ fn translate(
         return Err(error::invalid("key is not provided"));
     }
     let translated = |ops: &[RequestOp]| -> Result<Vec<_>, Status> {
-        ops.iter().map(|op| operation(op, limits, level, left, depth - 1)).collect()
+        ops.iter().map(|op| operation(op, limits, left, depth - 1)).collect()
     };
     let compare = request.compare.iter().map(comparison).collect::<Result<_, _>>()?;
     let (then, otherwise) = (translated(&request.success)?, translated(&request.failure)?);
     Ok(internal::Txn { compare, then, otherwise, planned: false, script_time: None })
 }
 
-fn operation(
-    op: &RequestOp,
-    limits: &Limits,
-    level: u32,
-    left: usize,
-    depth: usize,
-) -> Result<internal::TxnOp, Status> {
+fn operation(op: &RequestOp, limits: &Limits, left: usize, depth: usize) -> Result<internal::TxnOp, Status> {
     let op = match &op.request {
-        Some(Asked::RequestRange(range)) => Meant::Scan(scan(range, level)?),
+        Some(Asked::RequestRange(range)) => Meant::Scan(scan(range)?),
         Some(Asked::RequestPut(put)) => Meant::Set(set(put.clone(), limits)?),
         Some(Asked::RequestDeleteRange(range)) => match delete(range)? {
             Op::Delete(delete) => Meant::Delete(delete),
             Op::DeleteRange(delete) => Meant::DeleteRange(delete),
             _ => return Err(super::unexpected()),
         },
-        Some(Asked::RequestTxn(txn)) => Meant::Txn(translate(txn, limits, level, left, depth)?),
+        Some(Asked::RequestTxn(txn)) => Meant::Txn(translate(txn, limits, left, depth)?),
         None => return Err(error::invalid("key not found")),
     };
     Ok(internal::TxnOp { op: Some(op) })
@@ -87,14 +74,13 @@ fn operation(
 
 /// Converts a `Range` request within a transaction to a scan. Reads at past revisions are served separately, outside
 /// the state machine, so they get an empty scan as a placeholder.
-fn scan(request: &RangeRequest, level: u32) -> Result<internal::Scan, Status> {
+fn scan(request: &RangeRequest) -> Result<internal::Scan, Status> {
     super::range::check(request)?;
     let (start, end) = match request.revision {
         ..=0 => range(&request.key, &request.range_end).to_bounds(),
         _ => (request.key.clone(), request.key.clone()),
     };
-    let may_rank = || Filter::of(request) == Filter::default() && level >= RANKED_SCANS;
-    let (ranking, limit) = match ranking_of(request).filter(|_| may_rank()) {
+    let (ranking, limit) = match ranking_of(request).filter(|_| Filter::of(request) == Filter::default()) {
         Some((ranking, count)) => (Some(ranking), count as u64),
         None if request.count_only => (None, 1),
         None => (None, looked_at(request)),
@@ -338,7 +324,7 @@ mod tests {
 
     fn refusal(success: Vec<RequestOp>) -> Option<String> {
         let request = TxnRequest { success, ..Default::default() };
-        check(&request, &Limits::default(), RANKED_SCANS).err().map(|status| status.message().to_owned())
+        check(&request, &Limits::default()).err().map(|status| status.message().to_owned())
     }
 
     #[test]

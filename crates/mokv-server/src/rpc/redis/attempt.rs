@@ -15,7 +15,6 @@ use crate::node::leases::leader_time::TimeEstimate;
 use crate::node::{Fresh, Gate, Pinned, TooLong};
 use crate::store::access::Needs;
 use crate::store::command::{self, Command, Op};
-use crate::store::features::TIMELY_EXPIRY;
 use crate::store::{ClusterTime, Deadline, KeyRange, Lease, Record};
 use crate::types::error::RequestError;
 use crate::types::units::millis;
@@ -147,9 +146,6 @@ pub(super) struct Attempt {
     view: Pinned,
     /// The current time, read once on first use, so that all commands in the transaction see the same time.
     time: OnceCell<TimeEstimate>,
-    /// Whether the cluster supports [`TIMELY_EXPIRY`]: commands first delete their expired keys, and writes can set
-    /// exact deadlines.
-    has_timely_expiry: bool,
     /// The reply to `TIME`, set when the transaction first calls it.
     script_time: Option<ScriptTime>,
     /// Whether the current `Step` has called `TIME`.
@@ -178,7 +174,6 @@ impl Attempt {
         Self {
             view: gate.pin(fresh),
             time: OnceCell::new(),
-            has_timely_expiry: gate.node().feature_level() >= TIMELY_EXPIRY,
             script_time: None,
             step_has_time: false,
             has_read_new_end: false,
@@ -204,8 +199,7 @@ impl Attempt {
     /// Returns the answer to `TIME`. The commit records it, so that no later script sees an earlier time.
     pub(super) fn report_time(&mut self) -> Duration {
         let time = self.script_time.unwrap_or_else(|| self.gate().node().script_time(self.time()));
-        (self.script_time, self.step_has_time) =
-            (Some(time).filter(|_| self.has_timely_expiry), self.has_timely_expiry);
+        (self.script_time, self.step_has_time) = (Some(time), true);
         Duration::from_micros(time.unix_us)
     }
 
@@ -226,7 +220,7 @@ impl Attempt {
             Some(Deadline::Relative(end)) => end,
             _ => time.cluster_time + left,
         };
-        if self.has_timely_expiry && time.is_from_leader {
+        if time.is_from_leader {
             self.reported_ttls.insert(ttl.millis, (end, ttl.deadline));
         }
     }
@@ -282,9 +276,6 @@ impl Attempt {
     pub(super) fn ttl_until(&self, unix_ms: u64) -> Ttl {
         let (deadline, time) = (Deadline::Absolute(unix_ms), self.time());
         let remaining_ms = millis(deadline.remaining(time.now()));
-        if !self.has_timely_expiry {
-            return Ttl { millis: remaining_ms, deadline: None };
-        }
         // If the leader's time is not known, return at least 1 ms. A TTL of 0 deletes the key, and this node's own
         // clock may be wrong.
         let least_ms = u64::from(!time.is_from_leader && unix_ms > 0);
@@ -315,7 +306,6 @@ impl Attempt {
         let of_lease = || self.gate().lease(Fresh::LOCAL, lease_id).map(|lease| self.lease_remaining(lease));
         let left =
             if lease_id == 0 { deadline.map(|deadline| deadline.remaining(self.time().now())) } else { of_lease() };
-        let deadline = deadline.filter(|_| self.has_timely_expiry);
         let ttl = left.map(|left| Ttl { millis: millis(left).max(1), deadline });
         let is_overdue = deadline.is_some_and(|deadline| self.time().may_have_passed(deadline));
         Value { bytes: value, ttl, lease_id, has_stored_bytes: true, has_stored_ttl: true, is_overdue }
@@ -324,7 +314,7 @@ impl Attempt {
     /// Returns the time until `lease` expires. A leader may renew a lease without logging the new deadline. If that may
     /// have happened, returns the lease's full TTL.
     fn lease_remaining(&self, lease: Lease) -> Duration {
-        if lease.is_renewed_in_memory || !self.has_timely_expiry {
+        if lease.is_renewed_in_memory {
             return lease.ttl;
         }
         lease.deadline.saturating_duration_since(self.time().cluster_time)

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::Setup;
 use crate::node::Node;
@@ -14,13 +14,8 @@ use crate::types::error::RequestError;
 async fn with_user(node: &Node) {
     let deadline = Instant::now() + Duration::from_secs(30);
     let hash = node.hash_password("secret".into(), deadline).await.expect("a hash");
-    let add =
-        || node.change_rules(&Principal::Node, |rules| rules.add_user("alice", Some(hash.clone()), &[]), deadline);
-    // Retry, because a new cluster rejects permission changes until it has raised its feature level.
-    while let Err(error) = add().await {
-        assert!(matches!(error, RequestError::Refused(_)) && Instant::now() < deadline, "{error}");
-        sleep(Duration::from_millis(10)).await;
-    }
+    let added = node.change_rules(&Principal::Node, |rules| rules.add_user("alice", Some(hash.clone()), &[]), deadline);
+    added.await.expect("a new user");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

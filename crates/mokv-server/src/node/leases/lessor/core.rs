@@ -4,7 +4,7 @@
 //! that deadline passes, or when it renews the lease in memory. A failover is therefore fast even with a million
 //! leases.
 //!
-//! While any member runs an older release, renewals are kept only in the leader's memory. A new leader cannot see those
+//! While disks are full, renewals are kept only in the leader's memory. A new leader cannot see those
 //! renewals, so it extends every lease that may have had one.
 //!
 //! Invariants within a term:
@@ -35,9 +35,6 @@ pub struct LeaseDeadlines {
     term: u64,
     /// The time at which this leader took over.
     began: ClusterTime,
-    /// Whether all members support recording lease renewals in the log. If so, only the leases marked
-    /// `is_renewed_in_memory` can have renewals that the log lacks. Otherwise any lease can.
-    trusts_log: bool,
     /// How far the scan for expired leases has got: the deadline and ID of the last lease that it visited. All leases
     /// that sort before it are tracked too.
     adopted: (ClusterTime, u64),
@@ -65,8 +62,8 @@ impl Kept {
 
 impl LeaseDeadlines {
     /// Starts a term. The store must have applied all entries of earlier leaders.
-    pub fn begin(term: u64, now: ClusterTime, trusts_log: bool) -> Self {
-        Self { term, began: now, trusts_log, ..Self::default() }
+    pub fn begin(term: u64, now: ClusterTime) -> Self {
+        Self { term, began: now, ..Self::default() }
     }
 
     /// Returns the deadline and ID of the last lease passed to `adopt`.
@@ -94,7 +91,7 @@ impl LeaseDeadlines {
     /// If an earlier leader may have renewed the lease without logging it, the lease gets a full TTL from the start of
     /// this term. This prevents it from expiring early.
     fn first_deadline(&self, lease: &Lease) -> ClusterTime {
-        let is_renewed = lease.is_renewed_in_memory || !self.trusts_log || mutant!(NewLeaderRenewsAll);
+        let is_renewed = lease.is_renewed_in_memory || mutant!(NewLeaderRenewsAll);
         if is_renewed { lease.deadline.max(self.began + lease.ttl) } else { lease.deadline }
     }
 

@@ -1,9 +1,9 @@
 //! Lease management on the leader: handles renewals and decides when to revoke leases.
 //!
-//! A keep-alive is normally written to the log ([`LOGGED_RENEWALS`]), so every future leader sees it. An expiry has no
+//! A keep-alive is normally written to the log, so every future leader sees it. An expiry has no
 //! effect if a renewal of the lease reaches the log first.
 //!
-//! While disks are full or any member runs an older release, keep-alives are recorded only in memory
+//! While disks are full, keep-alives are recorded only in memory
 //! ([`core::LeaseDeadlines`]). The leader records the renewal, confirms its leadership with a quorum, checks that the
 //! lease still exists, and then responds. No leader can expire the lease early:
 //!
@@ -31,7 +31,6 @@ use crate::environment::lock::Locked;
 use crate::node::leases::cluster_clock::{SharedClusterClock, Stamp};
 use crate::node::reads::index::ReadIndexBatcher;
 use crate::raft::ReadIndexError;
-use crate::store::features::LOGGED_RENEWALS;
 use crate::store::{ClusterTime, Lease, Progress, Store};
 
 /// Interval at which a keep-alive rechecks a pending revocation when no entries are being applied.
@@ -226,15 +225,14 @@ impl Lessor {
         let mut kept = self.inner.kept();
         // Read the clock while holding the lock, so that timestamps never decrease from one update to the next.
         let now = self.inner.clock.stamp()?;
-        // Nothing expires while a backup is being installed, because no client can renew anything.
+        // Nothing expires while a backup is being installed or below the base level, because no client can renew anything.
         let restore = self.inner.store.restore();
-        if restore == Restore::UnderWay {
+        if restore == Restore::UnderWay || !self.inner.store.has_base_level() {
             return None;
         }
         if kept.lessor.term() != now.term || kept.restore != restore {
             kept.restore = restore;
-            let is_logged = self.inner.store.feature_level() >= LOGGED_RENEWALS;
-            kept.lessor = LeaseDeadlines::begin(now.term, now.cluster_time, is_logged);
+            kept.lessor = LeaseDeadlines::begin(now.term, now.cluster_time);
             kept.sweep_at = SWEEP_MIN;
         }
         Some((kept, now))

@@ -21,7 +21,7 @@ fn lease(id: u64, granted: u64) -> Lease {
 
 /// Starts a term in which `leases` are tracked.
 fn tracking(term: u64, now: ClusterTime, leases: impl IntoIterator<Item = Lease>) -> LeaseDeadlines {
-    let mut deadlines = LeaseDeadlines::begin(term, now, true);
+    let mut deadlines = LeaseDeadlines::begin(term, now);
     leases.into_iter().for_each(|lease| deadlines.learn(&lease));
     deadlines
 }
@@ -29,9 +29,8 @@ fn tracking(term: u64, now: ClusterTime, leases: impl IntoIterator<Item = Lease>
 #[test]
 fn untracked_lease_is_extended_only_if_a_renewal_may_be_missing_from_the_log() {
     let logged = Lease { is_renewed_in_memory: false, ..lease(7, 0) };
-    for (trusts_log, lease, deadline) in [(true, logged, 10_000), (true, lease(7, 0), 19_000), (false, logged, 19_000)]
-    {
-        let mut deadlines = LeaseDeadlines::begin(2, ms(9_000), trusts_log);
+    for (lease, deadline) in [(logged, 10_000), (lease(7, 0), 19_000)] {
+        let mut deadlines = LeaseDeadlines::begin(2, ms(9_000));
         assert_eq!(deadlines.deadline(&lease), ms(deadline));
         deadlines.adopt(&lease);
         assert_eq!(deadlines.next_due(), Some(ms(deadline)));

@@ -20,7 +20,6 @@ use crate::rpc::redis::reply::Reply;
 use crate::rpc::redis::script::{Budget, Interpreter};
 use crate::rpc::redis::step::Step;
 use crate::store::command::{self, Command, Op, OutcomeResult};
-use crate::store::features::ETCD;
 use crate::types::error::RequestError;
 use crate::types::units::millis;
 
@@ -250,7 +249,7 @@ impl Worker {
     async fn open_session(&mut self) -> Result<(), RequestError> {
         let deadline = self.for_one_try().deadline();
         let unavailable = |error: RequestError| RequestError::Unavailable { reason: error.to_string() };
-        self.gate.node().require_level(ETCD, "Redis' protocol", deadline).await.map_err(unavailable)?;
+        self.gate.node().read_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(unavailable)?;
         match self.write(command::open_session()).await.map(|outcome| outcome.result) {
             Ok(Some(OutcomeResult::OpenSession(opened))) => {
                 self.core.on_session(opened.client_id);

@@ -13,7 +13,6 @@ use crate::rpc::redis::reply::{Answer, Reply};
 use crate::rpc::redis::step::Step;
 use crate::store::KeyRange;
 use crate::store::access::Needs;
-use crate::store::features::KEY_LISTS;
 
 /// Maximum number of keys for which `DEL` and `UNLINK` run as ordinary commands. With more keys, they use
 /// `delete_many`.
@@ -28,7 +27,7 @@ const KEY_OVERHEAD_BYTES: usize = 4;
 impl Session {
     pub(super) fn deletes_many(&self, words: &[Bytes]) -> bool {
         let has_many = words.len() > FEW_KEYS_MAX + 1 && is_delete(&words[0]);
-        has_many && !self.multi.is_open() && self.node().feature_level() >= KEY_LISTS
+        has_many && !self.multi.is_open()
     }
 
     /// Deletes the keys in one commit if they fit, and otherwise in several. Each commit has its own timeout.

@@ -33,7 +33,7 @@ use crate::rpc::call::http::{
 };
 use crate::rpc::call::shape::JsonShape;
 use crate::rpc::call::status::cause;
-use crate::rpc::etcd::{Release, error};
+use crate::rpc::etcd::{CLUSTER_VERSION, ETCD_VERSION, error};
 use crate::rpc::metrics::http::Pages;
 use crate::rpc::routes::audience_of;
 
@@ -125,8 +125,7 @@ where
     let path = request.uri().path().to_owned();
     match (request.method(), &*path) {
         (&Method::GET | &Method::HEAD, "/version") => {
-            let Release { server, cluster } = Release::of(node);
-            return page(StatusCode::OK, &json!({ "etcdserver": server, "etcdcluster": cluster }));
+            return page(StatusCode::OK, &json!({ "etcdserver": ETCD_VERSION, "etcdcluster": CLUSTER_VERSION }));
         }
         (_, "/health") => return pages.probe(request.method(), request.uri()).map(Body::new),
         (&Method::OPTIONS, _) => return text(StatusCode::OK, JSON, ""),
