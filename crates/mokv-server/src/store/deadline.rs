@@ -13,7 +13,7 @@ pub(super) const ABSOLUTE: u64 = 1 << 62;
 pub enum Deadline {
     /// The cluster time at which a TTL expires. Cluster time pauses during an election.
     Relative(ClusterTime),
-    /// A Unix time in milliseconds. Requires the feature level [`TIMELY_EXPIRY`](super::features::TIMELY_EXPIRY).
+    /// A Unix time in milliseconds.
     Absolute(u64),
 }
 

@@ -7,7 +7,7 @@ use mokv_proto::internal::ranking::By;
 use mokv_proto::internal::{Compare, Condition, Txn, compare, txn_op};
 
 use crate::store::command::{Command, Op};
-use crate::store::features::FEATURE_LEVEL;
+use crate::store::features;
 
 /// Returns the command's operation, or `None` if it contains anything that this release does not support.
 pub(super) fn operation(command: &Command) -> Option<&Op> {
@@ -16,7 +16,7 @@ pub(super) fn operation(command: &Command) -> Option<&Op> {
         Op::Set(set) => is_condition(set.condition.as_ref()),
         Op::Delete(delete) => is_condition(delete.condition.as_ref()),
         Op::Txn(txn) => is_txn(txn),
-        Op::RaiseLevel(raise) => raise.level <= FEATURE_LEVEL,
+        Op::RaiseLevel(raise) => features::is_known(raise.level),
         Op::Install(install) => install.step.is_some(),
         _ => true,
     };

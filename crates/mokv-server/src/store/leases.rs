@@ -22,7 +22,7 @@ use super::scan::KeyRange;
 use super::share::is_within_share;
 use crate::store::command::Rejection;
 
-/// Maximum number of leases until the cluster reaches the feature level [`MANY_LEASES`](super::features::MANY_LEASES).
+/// Maximum number of leases in entries from below [`BASE_LEVEL`](super::features::BASE_LEVEL).
 /// Also the maximum number of leases in a snapshot's header.
 pub const FEW_LEASES_MAX: usize = 100_000;
 
@@ -45,7 +45,7 @@ pub struct Lease {
     /// The time at which the lease expires unless it is renewed.
     pub deadline: ClusterTime,
     /// Whether `deadline` may be out of date because a leader renewed the lease only in memory. Leaders do this while
-    /// disks are full, or while some members do not yet support [`LOGGED_RENEWALS`](super::features::LOGGED_RENEWALS).
+    /// disks are full, or in stored data of feature level 0.
     pub is_renewed_in_memory: bool,
     /// Number of keys attached to the lease.
     pub keys: usize,

@@ -9,7 +9,7 @@ use prost::Message;
 use super::Position;
 use super::access::AccessState;
 use super::cluster_time::ClusterTime;
-use super::features::FEATURE_LEVEL;
+use super::features::{self, FEATURE_LEVEL};
 use super::hash::StateHash;
 use super::history::deletions::Deletions;
 use super::leases::Leases;
@@ -154,6 +154,9 @@ impl Loader {
     pub fn new(head: internal::SnapshotHead) -> Result<Self, LoadError> {
         if head.feature_level > FEATURE_LEVEL {
             return Err(LoadError::Newer(head.feature_level));
+        }
+        if !features::is_known(head.feature_level) {
+            return Err(LoadError::Head("a development build wrote it: export the data with that build"));
         }
         let last = internal::LogId::decode(head.last_log_id).map_err(|_| LoadError::Head("no log position"))?;
         let state_hash = head.state_hash.as_ref().try_into().map_err(|_| LoadError::Head("no state hash"))?;

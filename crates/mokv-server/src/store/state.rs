@@ -14,10 +14,7 @@ use super::access::AccessState;
 use super::attached_keys::AttachedKeys;
 use super::cluster_time::ClusterTime;
 use super::deadline::Now;
-use super::features::{
-    DISTINCT_VERSIONS, EPOCHS, LOGGED_RENEWALS, MANY_LEASES, MARKED_DROPS, OMITTED_VALUES_MARKED, ORIGINAL_PURGE_TIMES,
-    PURGED_SESSIONS, REVIVED_VALUES, SHARED_VALUES, TENANT_LIMITS, TIMELY_EXPIRY,
-};
+use super::features::{BASE_LEVEL, LOGGED_RENEWALS, TENANT_LIMITS};
 use super::leases::FEW_LEASES_MAX;
 use super::load::Loaded;
 use super::named_keys::named_keys;
@@ -97,7 +94,7 @@ impl State {
     /// if it fails the access check or the session check.
     fn execute_once(&mut self, command: &Command, op: &Op, term: u64, time: BatchTime) -> Outcome {
         let now = Now { cluster_time: self.cluster_time, unix_ms: time.majority_ms };
-        if self.feature_level >= TIMELY_EXPIRY && self.pairs.has_expired(now) && !mutant!(WriteSeesExpiredKey) {
+        if self.feature_level >= BASE_LEVEL && self.pairs.has_expired(now) && !mutant!(WriteSeesExpiredKey) {
             self.pairs.versions.begin(Author { user: String::new(), time_ms: time.wall_ms, is_expiry: true }, now);
             self.expired_keys += self.pairs.expire_named(&named_keys(op), now).deleted;
         }
@@ -129,14 +126,14 @@ impl State {
         if let Some(full) = self.pairs.full_prefix(op) {
             return Outcome { result: Some(OutcomeResult::PrefixFull(full)) };
         }
-        let (has_shares, has_few_leases) = (self.has_shares(), self.feature_level < MANY_LEASES);
+        let (has_shares, has_few_leases) = (self.has_shares(), self.feature_level < BASE_LEVEL);
         let (pairs, now) = (&mut self.pairs, self.cluster_time);
         let result = match op {
             Op::Set(set) => pairs.set(set, now).map(OutcomeResult::Set),
             Op::Delete(delete) => Ok(OutcomeResult::Delete(pairs.delete(delete))),
             Op::DeleteRange(range) => Ok(OutcomeResult::DeleteRange(pairs.delete_range(range))),
             Op::Increment(increment) => pairs.increment(increment, now).map(OutcomeResult::Increment),
-            Op::Txn(txn) => pairs.txn(txn, now, self.feature_level >= OMITTED_VALUES_MARKED).map(OutcomeResult::Txn),
+            Op::Txn(txn) => pairs.txn(txn, now, self.feature_level >= LOGGED_RENEWALS).map(OutcomeResult::Txn),
             Op::GrantLease(grant)
                 if has_few_leases && pairs.leases.check_room(grant, FEW_LEASES_MAX, has_shares).is_err() =>
             {
@@ -162,8 +159,8 @@ impl State {
             }
             Op::Compact(compact) => Ok(OutcomeResult::Compact(pairs.compact(compact.revision))),
             Op::PurgeVersions(purge) => {
-                let revived_hash = purge.revived_hash.filter(|_| self.feature_level >= REVIVED_VALUES);
-                let original_ms = purge.original_ms.filter(|_| self.feature_level >= ORIGINAL_PURGE_TIMES);
+                let revived_hash = purge.revived_hash.filter(|_| self.feature_level >= BASE_LEVEL);
+                let original_ms = purge.original_ms.filter(|_| self.feature_level >= BASE_LEVEL);
                 let purged = pairs.purge(&PurgeVersions { revived_hash, original_ms, ..purge.clone() });
                 Ok(OutcomeResult::PurgeVersions(PurgeVersionsOutcome { purged }))
             }
@@ -180,7 +177,7 @@ impl State {
                 }
                 // Sessions may still cache values from earlier purges. Nodes may disagree on which values those are, so
                 // evict every session that caches any outdated value.
-                if self.feature_level < PURGED_SESSIONS && raise.level >= PURGED_SESSIONS {
+                if self.feature_level < BASE_LEVEL && raise.level >= BASE_LEVEL {
                     self.sessions.evict_holding(|outcome| pairs.has_old_value(outcome, |_| true));
                 }
                 self.feature_level = self.feature_level.max(raise.level);
@@ -218,16 +215,15 @@ impl State {
     /// would return the value, and every later snapshot would contain it.
     fn purge_sessions(&mut self) {
         let keys = mem::take(&mut self.pairs.purged_keys);
-        if !keys.is_empty() && self.feature_level >= PURGED_SESSIONS {
+        if !keys.is_empty() && self.feature_level >= BASE_LEVEL {
             self.sessions.evict_holding(|outcome| self.pairs.has_old_value(outcome, |key| keys.contains(key)));
         }
     }
 
     /// Puts the prefix rules into force. They are stored with the access rules.
     fn load_prefixes(&mut self) {
-        self.pairs.versions.are_distinct = self.feature_level >= DISTINCT_VERSIONS;
-        self.pairs.versions.share_values = self.feature_level >= SHARED_VALUES;
-        self.pairs.versions.mark_drops = self.feature_level >= MARKED_DROPS;
+        self.pairs.versions.are_distinct = self.feature_level >= BASE_LEVEL;
+        self.pairs.versions.mark_drops = self.feature_level >= BASE_LEVEL;
         if self.feature_level >= TENANT_LIMITS && !self.access.is_restoring() {
             self.pairs.set_prefixes(self.access.prefixes());
         }
@@ -236,7 +232,7 @@ impl State {
     /// Records the position and the timestamp of the log entry that is about to be applied. `wall_ms` is a Unix time,
     /// or 0 if the entry has none.
     pub(super) fn begin_entry(&mut self, at: Position, wall_ms: u64, commands: &[Command]) {
-        if self.feature_level >= EPOCHS {
+        if self.feature_level >= BASE_LEVEL {
             let nonce = epochs::nonce(wall_ms, commands);
             epochs::advance(&mut self.epochs, at, nonce, (self.pairs.revision(), self.pairs.timeline.last_ms));
         }

@@ -18,6 +18,9 @@ use super::*;
 use crate::store::command::{self, OutcomeResult, Rejection, RequestId};
 use mokv_proto::internal;
 
+/// The highest feature level of stored data below the base level.
+const LEVEL_11: u32 = 11;
+
 /// A test store that assigns consecutive log positions to the entries it applies.
 struct Log {
     store: Store,

@@ -458,7 +458,7 @@ async fn snapshots_found_at_startup_survive_later_crash() {
 #[tokio::test]
 async fn snapshot_holds_more_leases_than_its_head() {
     let ((_node, snapshots), store) = (new_node().await, store_of(10));
-    apply(&store, vec![command::raise_level(crate::store::features::MANY_LEASES)]);
+    apply(&store, vec![command::raise_level(crate::store::features::BASE_LEVEL)]);
     apply(&store, vec![command::grant_lease(0, std::time::Duration::from_secs(60)); 150_000]);
     let (checkpoint, leases) = (store.checkpoint().expect("a checkpoint"), store.leases());
     apply(&store, vec![command::revoke_lease(7), command::revoke_lease(149_000)]);

@@ -1,7 +1,7 @@
 //! Tests for conditional writes, key expiry, leases and transactions.
 
 use super::*;
-use crate::store::features::OMITTED_VALUES_MARKED;
+use crate::store::features::LOGGED_RENEWALS;
 use internal::{Compare, Condition, SetOutcome, Txn, TxnOp, compare, condition, txn_op, txn_result};
 
 fn with(key: &str, value: &str, change: impl FnOnce(&mut internal::Set)) -> Command {
@@ -260,8 +260,8 @@ fn oversized_txn_results_are_truncated() {
         _ => panic!("no get"),
     };
     let OutcomeResult::Txn(before) = log.one(command::of(Op::Txn(txn.clone()))) else { panic!("not done") };
-    assert!(!is_marked(&before), "the outcome must match that of older releases");
-    log.one(command::of(Op::RaiseLevel(internal::RaiseLevel { level: OMITTED_VALUES_MARKED })));
+    assert!(!is_marked(&before), "stored entries must keep their outcome");
+    log.one(command::of(Op::RaiseLevel(internal::RaiseLevel { level: LOGGED_RENEWALS })));
     let OutcomeResult::Txn(done) = log.one(command::of(Op::Txn(txn))) else { panic!("not done") };
     assert!(is_marked(&done));
     assert!(done.truncated);

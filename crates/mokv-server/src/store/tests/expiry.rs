@@ -1,7 +1,7 @@
 //! Tests of exact deadlines, and of commands that meet expired keys.
 
 use super::*;
-use crate::store::features::TIMELY_EXPIRY;
+use crate::store::features::BASE_LEVEL;
 
 fn log_at_level(level: u32) -> Log {
     let mut log = Log::new();
@@ -24,7 +24,7 @@ fn has(log: &Log, key: &str) -> bool {
 
 #[test]
 fn an_absolute_deadline_passes_only_by_the_time_of_the_majority() {
-    let mut log = log_at_level(TIMELY_EXPIRY);
+    let mut log = log_at_level(BASE_LEVEL);
     log.apply(&[set_until("token", Deadline::Absolute(5000)), set_until("session", relative(9000))]);
     log.store.replace(reload(&log.checkpoint()).expect("a snapshot"));
     for (cluster_ms, majority_ms, expected) in
@@ -42,7 +42,7 @@ fn an_absolute_deadline_passes_only_by_the_time_of_the_majority() {
 
 #[test]
 fn a_backlog_of_relative_deadlines_does_not_delay_an_absolute_one() {
-    let mut log = log_at_level(TIMELY_EXPIRY);
+    let mut log = log_at_level(BASE_LEVEL);
     let backlog = (0..2 * EXPIRED_MAX).map(|number| set_until(&number.to_string(), relative(1)));
     log.apply(&backlog.chain([set_until("token", Deadline::Absolute(1))]).collect::<Vec<_>>());
     (log.cluster_time, log.majority_ms) = (ClusterTime::from_millis(1), 1);
@@ -70,20 +70,19 @@ fn commands_on_k() -> Vec<Op> {
 
 #[test]
 fn a_command_first_deletes_the_expired_keys_that_it_names() {
-    for (op, level) in commands_on_k().into_iter().flat_map(|op| [(op.clone(), TIMELY_EXPIRY - 1), (op, TIMELY_EXPIRY)])
-    {
+    for (op, level) in commands_on_k().into_iter().flat_map(|op| [(op.clone(), LEVEL_11), (op, BASE_LEVEL)]) {
         let mut log = log_at_level(level);
         log.apply(&[set_until("earlier", relative(1)), set_until("k", relative(2))]);
         log.cluster_time = ClusterTime::from_millis(2);
         log.one(command::of(op.clone()));
-        assert_eq!(log.store.expired_keys(), u64::from(level == TIMELY_EXPIRY), "{op:?} at level {level}");
+        assert_eq!(log.store.expired_keys(), u64::from(level == BASE_LEVEL), "{op:?} at level {level}");
         assert!(has(&log, "earlier"));
     }
 }
 
 #[test]
 fn a_write_to_an_expired_key_creates_it_anew_in_the_next_revision() {
-    let mut log = log_at_level(TIMELY_EXPIRY);
+    let mut log = log_at_level(BASE_LEVEL);
     log.one(set_until("k", Deadline::Absolute(7)));
     log.majority_ms = 7;
     log.one(command::set("k", "new"));
@@ -93,7 +92,7 @@ fn a_write_to_an_expired_key_creates_it_anew_in_the_next_revision() {
 
 #[test]
 fn a_key_that_was_renewed_meanwhile_is_not_expired() {
-    let mut log = log_at_level(TIMELY_EXPIRY);
+    let mut log = log_at_level(BASE_LEVEL);
     log.apply(&[set_until("renewed", relative(5)), set_until("over", relative(5)), set_until("renewed", relative(50))]);
     log.cluster_time = ClusterTime::from_millis(10);
     log.one(command::expire_named(vec!["renewed".into(), "over".into(), "missing".into()]));
@@ -102,7 +101,7 @@ fn a_key_that_was_renewed_meanwhile_is_not_expired() {
 
 #[test]
 fn the_latest_time_of_a_script_is_replicated_state() {
-    let mut log = log_at_level(TIMELY_EXPIRY);
+    let mut log = log_at_level(BASE_LEVEL);
     let time = |unix_us| Some(internal::ScriptTime { unix_us, log_time_ms: 1 });
     let hashes = [9, 8].map(|unix_us| {
         let before = log.store.stats().state_hash;

@@ -4,7 +4,7 @@ use mokv_proto::internal::txn_op::Op as Step;
 
 use super::rules::open;
 use super::*;
-use crate::store::features::PURGED_SESSIONS;
+use crate::store::features::BASE_LEVEL;
 
 fn with_secret(level: u32) -> Log {
     let mut log = Log::new();
@@ -44,11 +44,11 @@ fn a_purge_evicts_sessions_with_the_old_value_only_under_the_new_rules() {
     ];
     let mut ops = vec![Op::Set(replace()), Op::Delete(delete), Op::DeleteRange(range)];
     ops.extend(steps.map(body).map(Op::Txn));
-    for (level, op) in itertools::iproduct!([PURGED_SESSIONS - 1, PURGED_SESSIONS], ops) {
+    for (level, op) in itertools::iproduct!([LEVEL_11, BASE_LEVEL], ops) {
         let mut log = with_secret(level);
         let (retry, first) = in_session(&mut log, op.clone());
         log.apply(&[command::set("key", "newer"), command::purge_versions("key")]);
-        let expected = if level < PURGED_SESSIONS { first } else { rejected(Rejection::SessionExpired) };
+        let expected = if level < BASE_LEVEL { first } else { rejected(Rejection::SessionExpired) };
         assert_eq!(log.one(retry), expected, "{op:?} at level {level}");
         check_counters(&log.store);
     }
@@ -56,7 +56,7 @@ fn a_purge_evicts_sessions_with_the_old_value_only_under_the_new_rules() {
 
 #[test]
 fn a_purge_keeps_sessions_without_a_purged_value() {
-    let mut log = with_secret(PURGED_SESSIONS);
+    let mut log = with_secret(BASE_LEVEL);
     let keys_only = Step::Scan(internal::Scan { keys_only: true, ..Default::default() });
     let plain_write = Step::Set(internal::Set { return_previous: false, ..replace() });
     let sent = [get("other"), keys_only, plain_write, get("key")].map(|step| in_session(&mut log, Op::Txn(body(step))));
@@ -70,7 +70,7 @@ fn a_purge_keeps_sessions_without_a_purged_value() {
 
 #[test]
 fn the_write_that_replaces_a_revived_value_evicts_sessions_with_that_value() {
-    let mut log = with_secret(PURGED_SESSIONS);
+    let mut log = with_secret(BASE_LEVEL);
     log.one(command::repeat_purge("key".into(), Some(b"leaked"), None));
     let sent = [Op::Txn(body(get("key"))), Op::Set(replace())].map(|op| in_session(&mut log, op));
     for (retry, first) in sent {
@@ -81,12 +81,12 @@ fn the_write_that_replaces_a_revived_value_evicts_sessions_with_that_value() {
 
 #[test]
 fn the_upgrade_evicts_sessions_with_a_value_that_was_purged_under_the_old_rules() {
-    let mut log = with_secret(PURGED_SESSIONS - 1);
+    let mut log = with_secret(LEVEL_11);
     let [(purged, _), (current, first)] =
         [Op::Set(replace()), Op::Txn(body(get("other")))].map(|op| in_session(&mut log, op));
-    log.apply(&[command::purge_versions("key"), command::raise_level(PURGED_SESSIONS)]);
+    log.apply(&[command::purge_versions("key"), command::raise_level(BASE_LEVEL)]);
     assert_eq!(log.one(purged), rejected(Rejection::SessionExpired));
     // Only the first entry that reaches the level evicts sessions.
-    log.apply(&[command::set("other", "new"), command::raise_level(PURGED_SESSIONS)]);
+    log.apply(&[command::set("other", "new"), command::raise_level(BASE_LEVEL)]);
     assert_eq!(log.one(current), first);
 }

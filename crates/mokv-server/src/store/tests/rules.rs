@@ -346,6 +346,8 @@ fn a_damaged_snapshot_is_refused() {
     assert!(matches!(load(&head, &nobodys, &pairs), Err(LoadError::Session { client_id: 0, .. })));
     let newer = internal::SnapshotHead { feature_level: FEATURE_LEVEL + 1, ..head.clone() };
     assert_eq!(load(&newer, &sessions, &pairs), Err(LoadError::Newer(FEATURE_LEVEL + 1)));
+    let between = internal::SnapshotHead { feature_level: 15, ..head.clone() };
+    assert!(matches!(load(&between, &sessions, &pairs), Err(LoadError::Head(_))));
 }
 
 #[test]

@@ -221,10 +221,10 @@ fn last_fifth_of_the_leases_is_kept_for_other_users() {
 }
 
 #[test]
-fn leader_limits_leases_once_all_members_are_upgraded() {
+fn leader_limits_leases_from_the_base_level_on() {
     let mut log = Log::with_limits();
     log.set_rules(true, |_| {});
-    log.one(command::raise_level(features::MANY_LEASES));
+    log.one(command::raise_level(features::BASE_LEVEL));
     let grant = |owner: &str| internal::GrantLease { lease_id: 0, ttl_ms: 1000, owner: owner.into() };
     let noisy = Command { access_version: 1, ..command::of(Op::GrantLease(grant("noisy"))) };
     log.apply(&vec![noisy; FEW_LEASES_MAX + 1]);

@@ -7,7 +7,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::store::features::{DISTINCT_VERSIONS, KEPT_VERSIONS, MARKED_DROPS, REVIVED_VALUES, SHARED_VALUES};
+use crate::store::features::BASE_LEVEL;
 use crate::store::versions::DELETED_KEYS_MAX;
 
 const PREFIXES: [&str; 3] = ["a", "a\0", "b"];
@@ -16,7 +16,7 @@ const KEYS: [&str; 6] = ["a", "a\0", "a\0\0", "ab", "b1", "c"];
 impl Log {
     fn keeping(prefix: &'static str, keep: u32) -> Self {
         let mut log = Self::new();
-        log.one(command::raise_level(KEPT_VERSIONS));
+        log.one(command::raise_level(LEVEL_11));
         log.keep(prefix, keep, 0);
         log
     }
@@ -196,7 +196,7 @@ proptest! {
 
     #[test]
     fn shared_values_read_like_copies_and_survive_snapshots(steps in vec(step(), 1..120)) {
-        let mut logs = [SHARED_VALUES - 1, SHARED_VALUES].map(|level| {
+        let mut logs = [LEVEL_11, BASE_LEVEL].map(|level| {
             let mut log = Log::keeping("a", 6);
             log.one(command::raise_level(level));
             log
@@ -228,7 +228,7 @@ proptest! {
     fn a_write_of_a_shared_value_is_refused_only_if_it_exceeds_the_limit(sizes in vec(1..4usize, 1..40), keep in 1..6u32) {
         let [mut limited, mut free] = [900, 0].map(|max_bytes| {
             let mut log = Log::keeping("a", keep);
-            log.one(command::raise_level(SHARED_VALUES));
+            log.one(command::raise_level(BASE_LEVEL));
             log.keep("a", keep, max_bytes);
             log
         });
@@ -244,7 +244,7 @@ proptest! {
     }
 
     #[test]
-    fn no_write_takes_a_prefix_over_its_limit(writes in vec((0..6usize, 0..120usize, any::<bool>()), 1..60), level in DISTINCT_VERSIONS - 1..=SHARED_VALUES) {
+    fn no_write_takes_a_prefix_over_its_limit(writes in vec((0..6usize, 0..120usize, any::<bool>()), 1..60), level in prop::sample::select(vec![LEVEL_11, BASE_LEVEL])) {
         let mut log = Log::keeping("a", 3);
         log.one(command::raise_level(level));
         log.keep("a", 3, 700);
@@ -290,7 +290,7 @@ fn a_version_has_its_time_user_and_ttl_and_is_part_of_the_hash() {
 #[test]
 fn a_record_is_exact_unless_a_dropped_repeat_may_have_replaced_it() {
     let mut log = Log::keeping("a", 5);
-    log.one(command::raise_level(DISTINCT_VERSIONS));
+    log.one(command::raise_level(BASE_LEVEL));
     // Revision 2 is the only write of `a` that is dropped.
     let writes = [("a", "1"), ("a", "1"), ("a", "1"), ("b", ""), ("a", "2"), ("b", ""), ("a", "2"), ("b", "")];
     log.apply(&writes.map(|(key, value)| command::set(key, value)));
@@ -306,22 +306,20 @@ fn a_record_is_exact_unless_a_dropped_repeat_may_have_replaced_it() {
 #[test]
 fn a_transaction_that_changes_a_key_twice_hides_a_dropped_repeat_only_under_the_old_rules() {
     let ends: [&[Option<&str>]; 3] = [&[None], &[Some("2")], &[None, Some("1"), Some("1")]];
-    for (level, end, repeats) in itertools::iproduct!([MARKED_DROPS - 1, MARKED_DROPS], ends, [true, false]) {
+    for (level, end, repeats) in itertools::iproduct!([LEVEL_11, BASE_LEVEL], ends, [true, false]) {
         let mut log = Log::keeping("a", 5);
         log.one(command::raise_level(level));
         log.apply(&[command::set("a", "1"), command::set(if repeats { "a" } else { "b" }, "1")]);
         log.one(txn_of([Some("1")].iter().chain(end).map(|value| ("a", value.map(Bytes::from)))));
         log.store.replace(reload(&log.checkpoint()).expect("a whole snapshot"));
         let is_refused = log.store.exact_record(b"a", 2).is_none();
-        assert_eq!(is_refused, repeats && level == MARKED_DROPS, "level {level}, {end:?}, repeats: {repeats}");
+        assert_eq!(is_refused, repeats && level == BASE_LEVEL, "level {level}, {end:?}, repeats: {repeats}");
     }
 }
 
 #[test]
 fn a_repeated_value_pushes_out_a_version_only_under_the_old_rules() {
-    for (level, expected) in
-        [(DISTINCT_VERSIONS - 1, &["bad", "bad"][..]), (DISTINCT_VERSIONS, &["good", "bad", "bad"])]
-    {
+    for (level, expected) in [(LEVEL_11, &["bad", "bad"][..]), (BASE_LEVEL, &["good", "bad", "bad"])] {
         let mut log = Log::keeping("a", 2);
         log.apply(&[command::raise_level(level), command::set("a", "good")]);
         let renew = internal::Set { key: "a".into(), keep_value: true, ttl_ms: 50, ..Default::default() };
@@ -339,7 +337,7 @@ fn a_repeated_value_pushes_out_a_version_only_under_the_old_rules() {
 
 #[test]
 fn an_undo_needs_room_for_a_second_copy_only_under_the_old_rules() {
-    for (level, fits) in [(SHARED_VALUES - 1, false), (SHARED_VALUES, true)] {
+    for (level, fits) in [(LEVEL_11, false), (BASE_LEVEL, true)] {
         let mut log = Log::keeping("a", 5);
         log.one(command::raise_level(level));
         log.keep("a", 5, 3500);
@@ -376,7 +374,7 @@ fn a_huge_delete_records_a_bounded_number_of_versions() {
 fn a_transaction_that_replaces_a_key_is_accepted_if_the_result_fits() {
     for (keep, bytes, fits) in [(1, 400, true), (1, 500, false), (5, 300, true), (5, 400, false)] {
         let mut log = Log::keeping("a", keep);
-        log.one(command::raise_level(DISTINCT_VERSIONS));
+        log.one(command::raise_level(BASE_LEVEL));
         log.keep("a", keep, 1000);
         log.apply(&[command::set("a1", vec![1; 400]), command::set("a1", vec![2; 200])]);
         let delete = TxnStep::Delete(internal::Delete { key: "a1".into(), ..Default::default() });
@@ -437,7 +435,7 @@ fn planted_versions_never_dropped() {
 #[test]
 fn the_write_that_replaces_a_revived_value_purges_it_only_under_the_new_rules() {
     let writes = [command::set("a", "new"), txn_of([("a", None)].into_iter()), delete_range("a", "b")];
-    for (level, write) in itertools::iproduct!([REVIVED_VALUES - 1, REVIVED_VALUES], writes) {
+    for (level, write) in itertools::iproduct!([LEVEL_11, BASE_LEVEL], writes) {
         let mut log = Log::keeping("a", 5);
         log.one(command::raise_level(level));
         log.one(command::set("a", "leaked"));
@@ -447,7 +445,7 @@ fn the_write_that_replaces_a_revived_value_purges_it_only_under_the_new_rules() 
         (b'a'..=b'z').for_each(|key| drop(log.one(command::purge_versions(vec![key]))));
         log.store.replace(reload(&log.checkpoint()).expect("a whole snapshot"));
         log.one(write);
-        assert_eq!(log.values("a").contains(&Some("leaked".into())), level < REVIVED_VALUES);
+        assert_eq!(log.values("a").contains(&Some("leaked".into())), level < BASE_LEVEL);
         // A mark that arrives after the write does not apply to the new value.
         log.one(command::repeat_purge("a".into(), Some(b"leaked"), None));
         let kept = log.values("a").len();
@@ -486,7 +484,7 @@ proptest! {
             Command { user: "ada".into(), ..command::of(op) }
         };
         let mut log = Log::new();
-        log.one(command::raise_level(SHARED_VALUES));
+        log.one(command::raise_level(BASE_LEVEL));
         log.keep("a", if is_kept_from_start { 4 } else { 0 }, 0);
         earlier.iter().flatten().for_each(|(key, value)| drop(log.one(command(key, value))));
         let used = log.store.prefixes().first().map_or(10_000, Prefix::bytes);

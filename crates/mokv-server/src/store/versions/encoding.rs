@@ -23,17 +23,17 @@ const HEAD_BYTES: usize = 1 + 3 * 8 + 2;
 
 /// Flag: the key was deleted because it expired.
 const EXPIRY: u8 = 1;
-/// Flag: the write repeated the value of the previous record, so the value is left out. Requires feature level 15.
+/// Flag: the write repeated the value of the previous record, so the value is left out.
 const REPEAT: u8 = 2;
 /// Flag: a dropped write just before this version added or removed the key's TTL or lease. See
-/// [`Version::hides_expiry_change`]. Requires feature level 15.
+/// [`Version::hides_expiry_change`].
 const HIDES_EXPIRY_CHANGE: u8 = 4;
-/// Flag: the TTL field holds an absolute deadline. Requires feature level 15.
+/// Flag: the TTL field holds an absolute deadline.
 const ABSOLUTE: u8 = 8;
 /// Flag: the value is left out, because the key was later set back to it. If the key's values were A, B, A, only the
-/// second A is stored. Requires feature level 16.
+/// second A is stored.
 const SHARED: u8 = 16;
-/// Flag: a write just before this version was dropped. See [`Version::hides_write`]. Requires feature level 20.
+/// Flag: a write just before this version was dropped. See [`Version::hides_write`].
 const HIDES_WRITE: u8 = 32;
 
 /// One write or deletion of a key.

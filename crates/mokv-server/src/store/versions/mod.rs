@@ -101,14 +101,15 @@ pub(super) struct Versions {
     deleted: BTreeMap<Bytes, DeletedKeys>,
     command: Applying,
     pub(super) coverage: Coverage,
-    /// Whether writing the same value again leaves the older versions in place, instead of evicting one. True from the
-    /// feature level [`DISTINCT_VERSIONS`](super::features::DISTINCT_VERSIONS) on.
+    /// Whether these rules apply, which they do from [`BASE_LEVEL`](super::features::BASE_LEVEL) on:
+    ///
+    /// - Writing the same value again does not evict an older version.
+    /// - A value is stored only once if a key is set back to it.
+    /// - A version includes the key's absolute deadline.
+    /// - Deleting keys can evict versions. Writes in the same transaction may use the space that this frees.
     pub(super) are_distinct: bool,
-    /// Whether a value is stored only once if a key is set back to it. True from the feature level
-    /// [`SHARED_VALUES`](super::features::SHARED_VALUES) on.
-    pub(super) share_values: bool,
     /// Whether the evidence of dropped writes survives if a transaction changes a key twice (see `inherit_drops`).
-    /// True from the feature level [`MARKED_DROPS`](super::features::MARKED_DROPS) on.
+    /// True from [`BASE_LEVEL`](super::features::BASE_LEVEL) on.
     pub(super) mark_drops: bool,
     /// The keys that the current revision may have set back to their previous values. At the end of the transaction,
     /// `share_reverted` removes the duplicate values from their versions.
