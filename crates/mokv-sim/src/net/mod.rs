@@ -107,6 +107,8 @@ struct State {
     narrow: BTreeSet<(usize, usize)>,
     /// Probability of message loss on each lossy `(from, to)` link. It overrides the network-wide loss rate.
     lossy: BTreeMap<(usize, usize), f64>,
+    /// The feature levels that hosts report instead of their own.
+    reported_levels: BTreeMap<usize, u32>,
     /// Whether the network carries the `confirm` RPC, with which a leader confirms its leadership before a read. If
     /// false, the RPC fails, and reads go through openraft instead.
     carries_rounds: bool,
@@ -154,6 +156,7 @@ impl Net {
             undiallable: BTreeSet::new(),
             narrow: BTreeSet::new(),
             lossy: BTreeMap::new(),
+            reported_levels: BTreeMap::new(),
             carries_rounds: true,
             has_names: true,
             slow: BTreeMap::new(),
@@ -254,6 +257,11 @@ impl Net {
         self.state().refusing.extend(links);
         let between = connections(&self.state(), |key| links.contains(&(key.0, key.1)));
         self.break_all(&between);
+    }
+
+    /// Makes `host` report the feature `level` to its peers, as another build would.
+    pub fn report_level(&self, host: usize, level: u32) {
+        self.state().reported_levels.insert(host, level);
     }
 
     /// Makes all confirmation rounds fail, so that every read takes the path through openraft.

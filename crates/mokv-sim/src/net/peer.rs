@@ -490,7 +490,10 @@ impl Peer for SimPeer {
             }
             Ok(answer)
         };
-        let (answer, to) = self.unary(name, question, is_join, serve).await?;
+        let (mut answer, to) = self.unary(name, question, is_join, serve).await?;
+        if let (Answer::Identify(node), Some(level)) = (&mut answer, self.net.state().reported_levels.get(&to)) {
+            node.feature_level = *level;
+        }
         if let Answer::TransferLeader(answer) = &answer {
             self.net.trace.note(format_args!("{}>{to} transfer of leadership {}", self.from, answer.refused));
         }

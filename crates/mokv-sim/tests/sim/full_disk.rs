@@ -57,7 +57,7 @@ where
 }
 
 /// Shrinks each host's disk to its current usage. Call this repeatedly to take away any space that a node frees.
-fn squeeze(world: &World, hosts: &[usize]) {
+pub(crate) fn squeeze(world: &World, hosts: &[usize]) {
     for host in hosts {
         let disk = world.cluster.disk(*host);
         disk.set_capacity(Some(disk.used()));

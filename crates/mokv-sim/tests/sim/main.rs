@@ -18,6 +18,7 @@ mod hand_over;
 mod incarnations;
 mod joining;
 mod leadership;
+mod levels;
 mod lifecycle;
 mod lives;
 mod only_voter;
