@@ -102,7 +102,7 @@ class Member:
 
     def __post_init__(self) -> None:
         self.name = f"m{self.number}"
-        self.host = self.peer_host = f"127.0.0.{10 + self.number}"
+        self.host = f"127.0.0.{10 + self.number}"
         self.scheme = "https" if self.authority else "http"
         self.client_url = f"{self.scheme}://{self.host}:{CLIENT_PORT}"
         self.directory = self.work.path / self.name
@@ -113,7 +113,7 @@ class Member:
 
     @property
     def peer_url(self) -> str:
-        return f"{self.scheme}://{self.peer_host}:{self.peer_port}"
+        return f"{self.scheme}://{self.host}:{self.peer_port}"
 
     def identity_flags(self, members: Sequence["Member"]) -> list[str]:
         """Returns the flags that the server and `snapshot restore` share."""
