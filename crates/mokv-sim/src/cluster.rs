@@ -19,7 +19,6 @@ use mokv_proto::cluster::{
 use mokv_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use mokv_server::backup::revive;
 use mokv_server::cluster::bootstrap::core::Mode;
-use mokv_server::cluster::etcd_mode::EtcdMode;
 use mokv_server::cluster::gossip::{self, Gossip, GossipOptions, GossipPublisher};
 use mokv_server::cluster::join_addrs::Found;
 use mokv_server::cluster::policy::Policy;
@@ -448,7 +447,7 @@ impl Cluster {
             harness(watch_failure(self.clone(), host, start, node.clone())),
             harness(watch_log(self.clone(), host, node.clone())),
         ];
-        let uses_gossip = node.membership().etcd_mode().is_none_or(EtcdMode::is_upgrading);
+        let uses_gossip = node.membership().etcd_mode().is_none();
         if let Some((options, feed)) = gossip.filter(|_| uses_gossip) {
             let peers = feed.peers();
             let transport = self.inner.net.gossip_of(host);

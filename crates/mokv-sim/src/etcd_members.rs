@@ -55,7 +55,6 @@ impl EtcdFlags {
     pub(crate) fn apply(&self, host: usize, options: &mut NodeOptions) {
         let address = options.rpc_addr.clone();
         options.mode = if self.is_existing { Mode::Join } else { Mode::Expect(self.listed.len()) };
-        options.etcd_peer_port = Some(PEER_PORT);
         options.etcd = Some(EtcdOptions {
             initial_cluster: self.initial_cluster(),
             peer_urls: vec![peer_url(host)],

@@ -23,8 +23,7 @@ const PORT_ATTEMPTS: usize = 32;
 pub struct UdpTcp {
     local_addr: SocketAddr,
     udp: UdpSocket,
-    /// The listener for incoming connections, or `None` if the application accepts them itself.
-    tcp: Option<TcpListener>,
+    tcp: TcpListener,
     /// Reusable receive buffer. Each datagram is copied out into an allocation of its exact size.
     buffer: Mutex<BytesMut>,
 }
@@ -47,19 +46,12 @@ impl UdpTcp {
         // On Unix, tokio sets SO_REUSEADDR on the TCP listener, so a restarted node can bind while old connections are
         // in TIME_WAIT. Do not set the option on the UDP socket, because two nodes could then silently share a port.
         let tcp = TcpListener::bind(addr).await?;
-        let without_tcp = Self::bind_udp(tcp.local_addr()?).await?;
-        Ok(Self { tcp: Some(tcp), ..without_tcp })
-    }
-
-    /// Binds only the UDP socket, for a program that shares the TCP port with another protocol. The transport opens
-    /// connections, but never accepts one.
-    pub async fn bind_udp(addr: SocketAddr) -> io::Result<Self> {
-        let udp = UdpSocket::bind(addr).await?;
+        let udp = UdpSocket::bind(tcp.local_addr()?).await?;
         let local_addr = udp.local_addr()?;
         // Wait for write readiness now, because `try_send_to` fails until tokio has seen the socket become writable.
         udp.writable().await?;
         let buffer = Mutex::new(BytesMut::with_capacity(DATAGRAM_BYTES_MAX));
-        Ok(Self { local_addr, udp, tcp: None, buffer })
+        Ok(Self { local_addr, udp, tcp, buffer })
     }
 
     /// Receives a datagram without blocking. Fails with `WouldBlock` if no datagram is available.
@@ -103,8 +95,7 @@ impl Transport for UdpTcp {
 
     fn accept(&self) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {
         Box::pin(async {
-            let Some(tcp) = &self.tcp else { return std::future::pending().await };
-            let (stream, from) = tcp.accept().await?;
+            let (stream, from) = self.tcp.accept().await?;
             stream.set_nodelay(true)?;
             Ok((Box::new(stream) as BoxStream, canonical(from)))
         })

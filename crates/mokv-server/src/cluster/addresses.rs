@@ -17,6 +17,7 @@ use mokv_proto::internal::{
 use tonic::{Code, Status};
 
 use crate::cluster::discovery::{self, PeerState, Peers};
+use crate::cluster::etcd_mode::EtcdOptions;
 use crate::environment::lock::Locked;
 use crate::peer::{Answer, AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Question, Target};
 use crate::raft::types::NodeId;
@@ -58,14 +59,18 @@ impl Addresses {
         self.known.locked().addresses = addresses;
     }
 
-    /// Stores the members' peer URLs. They take priority over addresses learned from gossip.
-    pub(crate) fn use_peer_urls(&self, members: &Members) {
+    /// Stores the members' peer URLs. A member that has no label yet gets its URLs in `--initial-cluster`.
+    pub(crate) fn use_peer_urls(&self, members: &Members, options: &EtcdOptions) {
         let urls_of = |Member { node_id, info, .. }: &Member| {
             let others = info.peer_urls().iter().filter(|url| **url != info.rpc_addr);
-            (*node_id, [&info.rpc_addr].into_iter().chain(others).cloned().collect())
+            let urls = match info.etcd {
+                Some(_) => [&info.rpc_addr].into_iter().chain(others).cloned().collect(),
+                None => options.listed(&info.name).to_vec(),
+            };
+            (!urls.is_empty()).then_some((*node_id, urls))
         };
-        let labelled = members.members.iter().filter(|member| member.has_started() && member.info.etcd.is_some());
-        self.known.locked().peer_urls = labelled.map(urls_of).collect();
+        let started = members.members.iter().filter(|member| member.has_started());
+        self.known.locked().peer_urls = started.filter_map(urls_of).collect();
     }
 }
 

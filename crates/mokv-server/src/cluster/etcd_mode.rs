@@ -6,11 +6,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mokv_proto::internal::{ClaimRequest, ClientAddresses, EtcdNode};
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::environment::lock::Locked;
-use crate::identity::Identity;
 use crate::types::initial_cluster::InitialCluster;
 
 /// The membership options that come from etcd's flags.
@@ -32,6 +30,13 @@ pub struct EtcdOptions {
     pub has_plain_peer_port: bool,
 }
 
+impl EtcdOptions {
+    /// Returns the peer URLs that `--initial-cluster` has for the member `name`, if any.
+    pub(crate) fn listed(&self, name: &str) -> &[String] {
+        self.initial_cluster.members().get(name).map_or(&[], Vec::as_slice)
+    }
+}
+
 /// Membership state that the node's background tasks share.
 #[derive(Debug, Default)]
 pub(crate) struct Observations {
@@ -44,14 +49,6 @@ pub(crate) struct Observations {
     /// When another cluster last claimed this node as a member and was ignored, and that cluster's peer URLs. Used to
     /// warn that a second cluster exists.
     pub(crate) rival: Option<(Instant, String)>,
-    /// Whether this node received a Raft call on its client port before it had joined a cluster. Such a call suggests
-    /// that the node is a member of a cluster that runs an older release.
-    pub(crate) is_called_on_client_port: bool,
-    /// Whether this node can reach every started member at its peer URL. An upgrade waits for this before it moves Raft
-    /// traffic from the client ports to the peer URLs.
-    pub(crate) reaches_peer_urls: bool,
-    /// The reason why an upgrade has not yet switched Raft traffic to the peer URLs.
-    pub(crate) switch_blocker: Option<String>,
 }
 
 /// The options and shared state of a node that was started with etcd's flags. Cheap to clone.
@@ -63,43 +60,15 @@ pub struct EtcdMode {
     /// Whether the node has `--initial-cluster-state existing`, or is a read replica.
     pub(crate) only_joins: bool,
     observations: Arc<Mutex<Observations>>,
-    is_upgrading: watch::Sender<bool>,
 }
 
 impl EtcdMode {
-    pub(crate) fn new(options: EtcdOptions, name: String, only_joins: bool, is_upgrading: bool) -> Self {
-        let is_upgrading = watch::Sender::new(is_upgrading);
-        Self { options: Arc::new(options), name, only_joins, observations: Arc::default(), is_upgrading }
+    pub(crate) fn new(options: EtcdOptions, name: String, only_joins: bool) -> Self {
+        Self { options: Arc::new(options), name, only_joins, observations: Arc::default() }
     }
 
     pub(crate) fn observations(&self) -> MutexGuard<'_, Observations> {
         self.observations.locked()
-    }
-
-    /// Returns whether the node is still upgrading from release `17572ca`. Until the upgrade ends, the node gossips and
-    /// serves Raft on its client port, as that release does.
-    pub fn is_upgrading(&self) -> bool {
-        *self.is_upgrading.borrow()
-    }
-
-    /// Returns whether any client could act as a node, because the client port serves Raft without TLS.
-    pub(crate) fn has_unprotected_client_port(&self) -> bool {
-        !self.options.has_peer_certificate && self.is_upgrading()
-    }
-
-    /// Returns whether finishing the upgrade would move Raft from a port with TLS to one without.
-    pub(crate) fn would_lose_tls(&self) -> bool {
-        self.options.has_peer_certificate && self.options.has_plain_peer_port && self.is_upgrading()
-    }
-
-    /// Waits until the upgrade from release `17572ca` is finished, which moves Raft off the client port.
-    pub(crate) async fn upgraded(self) {
-        // Waiting cannot fail, because `self` owns the sender.
-        drop(self.is_upgrading.subscribe().wait_for(|is_upgrading| !is_upgrading).await);
-    }
-
-    pub(crate) fn finish_upgrade(&self) {
-        self.is_upgrading.send_replace(false);
     }
 
     /// Returns the peer URLs of the other members in `--initial-cluster`.
@@ -117,12 +86,7 @@ impl EtcdMode {
     }
 
     /// Describes this node to other nodes.
-    pub(crate) fn describe(&self, identity: &Identity) -> EtcdNode {
-        EtcdNode {
-            peer_urls: self.options.peer_urls.clone(),
-            clients: Some(self.options.clients.clone()),
-            reaches_peer_urls: self.observations().reaches_peer_urls,
-            early_changes: identity.early_changes.clone(),
-        }
+    pub(crate) fn describe(&self) -> EtcdNode {
+        EtcdNode { clients: Some(self.options.clients.clone()) }
     }
 }

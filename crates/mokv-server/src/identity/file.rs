@@ -22,15 +22,13 @@
 //! - `left-pod = UID` is the pod in which the previous node left its cluster.
 //! - `promise-ms = 25` is the longest promise for a read lease that this node has ever been set up to make.
 //! - `reported-term = 7` is a term that this node did not know until another member reported it in a startup check.
-//! - `early-change = KIND ID TIME CONFIRMED ADDRESS URL...` is a membership change during an upgrade of `mokv etcd`.
+//! - `early-change = KIND ID TIME CONFIRMED ADDRESS URL...` is a membership change that `fd0b142` had yet to apply.
 //! - `crc32` covers all preceding lines.
 //!
 //! See [`promise`](super::promise) for the fields used while a new cluster is forming.
 
 use std::fmt::Write;
 use std::time::Duration;
-
-use mokv_proto::internal::EarlyChange;
 
 use super::promise::Pledge;
 use crate::types::{IncarnationHistory, NodeId};
@@ -77,10 +75,8 @@ pub struct Identity {
     /// The highest term that other members have reported in a [startup check](crate::cluster::rejoin_check). This node
     /// may have voted in that term, and then lost the vote in a disk rollback.
     pub reported_term: Option<u64>,
-    /// Details of the membership changes made during a rolling upgrade from release `17572ca`. They are kept here
-    /// because that release cannot store them in its log. Used only with etcd's flags, and cleared when the upgrade
-    /// ends.
-    pub early_changes: Vec<EarlyChange>,
+    /// The `early-change` lines. A node under etcd's flags logs them, and deletes them once its log has peer URLs.
+    pub early_changes: Vec<String>,
 }
 
 impl Identity {
@@ -138,11 +134,8 @@ pub(super) fn encode(identity: &Identity) -> String {
     if let Some(term) = identity.reported_term {
         text.push_str(&format!("reported-term = {term}\n"));
     }
-    for EarlyChange { kind, node_id, time_ms, is_confirmed, rpc_addr, peer_urls } in &identity.early_changes {
-        text.push_str(&format!(
-            "early-change = {kind} {node_id} {time_ms} {is_confirmed} {rpc_addr} {}\n",
-            peer_urls.join(" ")
-        ));
+    for change in &identity.early_changes {
+        text.push_str(&format!("early-change = {change}\n"));
     }
     let crc = crc32fast::hash(text.as_bytes());
     // Writing to a `String` cannot fail.
@@ -212,22 +205,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Identity, DecodeError> {
             .map(str::parse)
             .transpose()
             .map_err(|_| damaged("the reported term is invalid"))?,
-        early_changes: fields("early-change")
-            .map(decode_change)
-            .collect::<Option<_>>()
-            .ok_or_else(|| damaged("a membership change is invalid"))?,
-    })
-}
-
-fn decode_change(text: &str) -> Option<EarlyChange> {
-    let mut words = text.split_whitespace();
-    Some(EarlyChange {
-        kind: words.next()?.parse().ok()?,
-        node_id: words.next()?.parse().ok()?,
-        time_ms: words.next()?.parse().ok()?,
-        is_confirmed: words.next()?.parse().ok()?,
-        rpc_addr: words.next().unwrap_or_default().to_owned(),
-        peer_urls: words.map(str::to_owned).collect(),
+        early_changes: fields("early-change").map(str::to_owned).collect(),
     })
 }
 
@@ -259,17 +237,7 @@ mod tests {
         let identity = Identity {
             longest_promise: Duration::from_millis(25),
             reported_term: Some(7),
-            early_changes: vec![
-                EarlyChange { kind: 3, node_id: 8, ..EarlyChange::default() },
-                EarlyChange {
-                    kind: 1,
-                    node_id: 9,
-                    time_ms: 5,
-                    is_confirmed: true,
-                    rpc_addr: "[fd00::9]:2379".into(),
-                    peer_urls: vec!["http://[fd00::9]:2380".into(), "http://m9:2380".into()],
-                },
-            ],
+            early_changes: vec!["3 8 0 true  ".into(), "1 9 5 true m9:2379 http://m9:2380".into()],
             node_id: 7,
             cluster_id: Some("c".into()),
             name: "a = b".into(),

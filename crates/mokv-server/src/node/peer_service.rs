@@ -254,7 +254,7 @@ impl PeerService {
     fn identify(&self) -> IdentifyResponse {
         let identity = self.node.data_dir().identity();
         let (memory_used, memory_quota) = self.node.over_quota().unwrap_or_default();
-        let etcd = self.node.membership().etcd_mode().map(|mode| mode.describe(&identity));
+        let etcd = self.node.membership().etcd_mode().map(|mode| mode.describe());
         IdentifyResponse {
             node_id: identity.node_id,
             name: self.node.options().name.clone(),
@@ -265,7 +265,7 @@ impl PeerService {
             feature_level: FEATURE_LEVEL,
             memory_used,
             memory_quota,
-            requires_tls: self.node.tells_clients_from_nodes(),
+            requires_tls: self.node.options().requires_tls,
             leaving: self.node.membership().leave_state.has_begun(),
             stopping: self.node.is_stopping(),
             never_votes: self.node.options().never_votes,

@@ -108,7 +108,7 @@ impl ReadinessCheck {
     ///
     /// The node must have published its client URLs. A node that was added as a voter must also have been promoted.
     fn check_listed(&self) -> Result<(), String> {
-        if self.etcd.as_ref().is_none_or(EtcdMode::is_upgrading) || self.shortage.borrow().of_disk {
+        if self.etcd.is_none() || self.shortage.borrow().of_disk {
             return Ok(());
         }
         let members = self.parts.raft.membership();

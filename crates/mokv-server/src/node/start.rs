@@ -76,6 +76,9 @@ pub enum NodeError {
     /// The cluster could not be formed.
     #[error("this node could not form a cluster: {0}")]
     Bootstrap(String),
+    /// The log has no peer URLs, and etcd's flags cannot replace them.
+    #[error("this data directory does not store the members' peer URLs yet, and {0}")]
+    NoPeerUrls(String),
 }
 
 impl Node {
@@ -88,7 +91,7 @@ impl Node {
         let Environment { tasks, disk, peers, surroundings } = environment;
         let peers = Arc::new(Addresses::new(peers));
         let (parts, snapshots, last) = start_raft(tasks, disk, peers.clone(), &options).await?;
-        let etcd = etcd_mode(&options, &parts.raft);
+        let etcd = etcd_mode(&options, &parts)?;
         let bootstrap = match etcd.clone() {
             Some(etcd) => Bootstrap::start_listed(local_node(&options), parts.clone(), etcd).await,
             None => Bootstrap::start(local_node(&options), parts.clone(), surroundings).await,
@@ -208,9 +211,10 @@ async fn start_raft(
     Ok((Parts { tasks, caller, data_dir, log, store, raft, peers }, snapshots, last))
 }
 
-fn etcd_mode(options: &NodeOptions, raft: &Raft) -> Option<EtcdMode> {
-    let (only_joins, is_upgrading) = (options.mode == Mode::Join, raft.has_members_without_peer_urls());
-    Some(EtcdMode::new(options.etcd.clone()?, options.name.clone(), only_joins, is_upgrading))
+fn etcd_mode(options: &NodeOptions, parts: &Parts) -> Result<Option<EtcdMode>, NodeError> {
+    let Some(etcd) = &options.etcd else { return Ok(None) };
+    members::etcd::check_flags(&parts.raft.membership(), parts.caller.node_id, etcd).map_err(NodeError::NoPeerUrls)?;
+    Ok(Some(EtcdMode::new(etcd.clone(), options.name.clone(), options.mode == Mode::Join)))
 }
 
 fn local_node(options: &NodeOptions) -> LocalNode {

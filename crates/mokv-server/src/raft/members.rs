@@ -256,16 +256,6 @@ impl Raft {
         }
     }
 
-    /// Returns whether the cluster still has to switch its Raft traffic to etcd-style peer URLs, because at least two
-    /// members have no peer URL yet. Checks both the latest and the committed membership.
-    pub(crate) fn has_members_without_peer_urls(&self) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        [&metrics.membership_config, &metrics.committed_membership_config].into_iter().any(|stored| {
-            stored.membership().nodes().filter(|(_, info)| info.etcd.is_none() && !info.name.is_empty()).count() > 1
-        })
-    }
-
     /// Returns whether this node is in the committed membership.
     pub(crate) fn has_joined(&self) -> bool {
         self.raft.metrics().borrow_watched().committed_membership_config.membership().get_node(&self.node_id).is_some()

@@ -102,13 +102,7 @@ impl Cluster for ClusterService {
     async fn add_member(&self, request: Request<AddMemberRequest>) -> Result<Response<AddMemberResponse>, Status> {
         let deadline = self.deadline(request.metadata());
         let AddMemberRequest { rpc_addr, learner } = request.into_inner();
-        let takes_urls = self.node.membership().has_etcd_rules(&self.node.raft().membership());
-        if !takes_urls && self.node.options().etcd.is_some() && address_of(&rpc_addr).is_some() {
-            return Err(status::invalid(
-                "rpc_addr",
-                "a peer URL works only after the upgrade: until then, use `etcdctl member add`",
-            ));
-        }
+        let takes_urls = self.node.options().etcd.is_some();
         check_address(address_of(&rpc_addr).filter(|_| takes_urls).unwrap_or(&rpc_addr))?;
         self.node.check_takes_peers()?;
         let member = self.node.membership().add_member(rpc_addr, learner, deadline).await?;

@@ -42,14 +42,12 @@ pub use self::health::Health;
 pub use self::kv::{CONSISTENCY, REVISION};
 pub use self::metrics::http;
 pub(crate) use self::peer_port::PeerPort;
-pub(crate) use self::port::incoming::accept_on_any;
 use self::port::incoming::{self, Places};
 pub use self::port::incoming::{ConnectionLimit, Listener, USUAL_CONNECTIONS};
 pub use self::port::joined_writes::JoinedWrites;
 use self::port::open_connections::OpenConnections;
 use self::port::protocol;
 pub use self::port::send_buffer::LimitedTcp;
-pub(crate) use self::port::tls::HANDSHAKE;
 pub use self::port::tls::Tls;
 pub use self::redis::{REDIS_DATABASES, Redis, RedisOptions, USUAL_REDIS_CONNECTIONS};
 #[cfg(all(fuzzing, feature = "lua"))]

@@ -299,7 +299,7 @@ macro_rules! over_grpc {
                 request: Request<Streaming<AppendRequest>>,
             ) -> Result<Response<Self::AppendStream>, Status> {
                 do_not_wait_for(&request);
-                self.0.append(self.until_upgraded(request)).await.map(Response::new)
+                self.0.append(messages(request.into_inner())).await.map(Response::new)
             }
 
             async fn snapshot(
@@ -322,7 +322,7 @@ macro_rules! over_grpc {
                 request: Request<Streaming<ConfirmRequest>>,
             ) -> Result<Response<Self::ConfirmStream>, Status> {
                 do_not_wait_for(&request);
-                self.0.confirm(self.until_upgraded(request)).await.map(Response::new)
+                self.0.confirm(messages(request.into_inner())).await.map(Response::new)
             }
 
             $(async fn $ask(
@@ -351,21 +351,6 @@ questions!(over_grpc);
 
 /// The gRPC handler for calls from other nodes.
 pub struct Answering(PeerService);
-
-/// Marks a request that has arrived at one of etcd's peer URLs.
-#[derive(Clone, Copy)]
-pub(super) struct OnPeerPort;
-
-impl Answering {
-    /// Ends a peer's stream to the client port once the cluster moves its Raft traffic to etcd's peer URLs. The peer
-    /// then reconnects to this node's peer URL.
-    fn until_upgraded<T: Send + 'static>(&self, request: Request<Streaming<T>>) -> MessageStream<T> {
-        match self.0.node().membership().etcd_mode().filter(|_| request.extensions().get::<OnPeerPort>().is_none()) {
-            Some(etcd) => messages(request.into_inner()).take_until(etcd.clone().upgraded()).boxed(),
-            None => messages(request.into_inner()),
-        }
-    }
-}
 
 /// Creates the service that cluster members use to call each other. Calls addressed to a different node are rejected
 /// before their messages are decoded.

@@ -15,13 +15,12 @@ use tonic::codegen::http::{Request, Response, StatusCode, Version};
 use tonic::service::Routes;
 
 use super::call::http::text;
-use super::peer::{OnPeerPort, join_service, peer_service};
+use super::peer::{join_service, peer_service};
 use super::port::incoming::{self, Listener, Places};
 use super::port::open_connections::{ConnectionInfo, OpenConnections, Speaker};
 use super::port::protocol;
 use super::port::tls::Tls;
 use super::refused_nodes;
-use crate::cluster::etcd_mode::EtcdMode;
 use crate::node::Node;
 
 /// Maximum number of connections to one peer URL. Each member opens up to five.
@@ -73,9 +72,6 @@ impl PeerPort {
                 Err(Status::unauthenticated(&**reason))
             }
             Some(_) => Err(Status::unauthenticated("this peer URL requires https and a node's certificate")),
-            None if self.node.membership().etcd_mode().is_some_and(EtcdMode::would_lose_tls) => {
-                Err(Status::unauthenticated("this member uses TLS between nodes: change its peer URL to https"))
-            }
             // Reject Raft calls in a single-node cluster. It has no peers, and such calls would bypass permission
             // checks.
             None if path.starts_with("/mokv.internal.v1.Peer/") && is_alone() => {
@@ -95,7 +91,7 @@ impl Service<Request<Body>> for PeerPort {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
         // Accept only HTTP/2, because a web page could make a browser send HTTP/1.1 requests to this private port.
         if request.version() < Version::HTTP_2 {
             return Either::Left(ready(Ok(text(StatusCode::NOT_FOUND, "text/plain", format!("{ONLY_FOR_MEMBERS}\n")))));
@@ -108,7 +104,6 @@ impl Service<Request<Body>> for PeerPort {
             connection.called_by_known();
             connection.called_by_node();
         }
-        request.extensions_mut().insert(OnPeerPort);
         Either::Right(self.routes.call(request))
     }
 }

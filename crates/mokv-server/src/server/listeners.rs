@@ -7,11 +7,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
 use futures_util::future::select_all;
-use futures_util::{FutureExt, TryFutureExt};
 use mokv_serf::agent::{BoxFuture, BoxStream, Transport, UdpTcp};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Mutex, mpsc};
+use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
 use super::RunError;
@@ -135,31 +133,11 @@ async fn bind_to<L, F: Future<Output = io::Result<L>>>(
 /// A standalone node has no address here, so it neither hears nor reaches anyone.
 pub struct GossipPort {
     sockets: Vec<UdpTcp>,
-    /// Receives the gossip connections that arrive on a peer URL.
-    passed_on: Option<Mutex<mpsc::Receiver<TcpStream>>>,
 }
 
 impl GossipPort {
     fn new(sockets: Vec<UdpTcp>) -> Self {
-        Self { sockets, passed_on: None }
-    }
-
-    /// Binds the gossip address. If a peer URL already listens on the gossip TCP port, binds only UDP. The peer URL's
-    /// listener then forwards gossip's TCP connections through the `connections` channel.
-    pub(super) async fn beside_peer_urls(
-        config: &Config,
-        connections: mpsc::Receiver<TcpStream>,
-    ) -> Result<Self, RunError> {
-        let bind = |address| UdpTcp::bind(address).or_else(move |_| UdpTcp::bind_udp(address));
-        let sockets = open("gossip", &config.gossip_listen_addr(), bind).await?;
-        Ok(Self { sockets, passed_on: Some(Mutex::new(connections)) })
-    }
-
-    async fn accept_passed_on(&self) -> io::Result<(BoxStream, SocketAddr)> {
-        let Some(connections) = &self.passed_on else { return pending().await };
-        let Some(connection) = connections.lock().await.recv().await else { return pending().await };
-        let from = connection.peer_addr()?;
-        Ok((Box::new(connection), from))
+        Self { sockets }
     }
 
     /// Returns the socket with the same IP version as `to`, falling back to the first socket.
@@ -192,7 +170,7 @@ impl Transport for GossipPort {
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<(BoxStream, SocketAddr)>> {
-        first(self.sockets.iter().map(Transport::accept).chain([self.accept_passed_on().boxed()]).collect())
+        first(self.sockets.iter().map(Transport::accept).collect())
     }
 }
 

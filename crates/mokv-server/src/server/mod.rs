@@ -352,7 +352,7 @@ async fn check_data_fits(node: &Node) -> Result<(), RunError> {
             "this node accepts no peers, but its cluster has {members} members. A cluster needs TLS between its nodes: \
              set cluster-key-file, tls-dir or the tls-peer- settings"
         )
-    } else if options.etcd_peer_port.is_some() && !node.tells_clients_from_nodes() && has_permissions {
+    } else if (options.etcd.is_some() || options.etcd_peer_port.is_some()) && !options.requires_tls && has_permissions {
         "permissions are on, so the members must verify each other: set --peer-cert-file, --peer-key-file and \
          --peer-trusted-ca-file. A single member may set MOKV_PLAIN_CLIENTS=all instead"
             .to_owned()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::config::{Config, EtcdMember, memory};
+use super::config::{Config, memory};
 use super::gossip::{gossip_options, policy};
 use super::listeners::{GossipPort, open_ports};
 use super::peer_urls::PeerUrls;
@@ -281,9 +281,7 @@ fn node_options(config: &Config) -> NodeOptions {
         needs_root_user,
         clients: config.clients,
         plain_listen: config.plain_listen.clone(),
-        bcrypt_cost: config
-            .etcd_peer_urls
-            .then(|| config.etcd.as_ref().map_or(EtcdMember::BCRYPT_COST, |etcd| etcd.bcrypt_cost)),
+        bcrypt_cost: config.etcd.as_ref().map(|etcd| etcd.bcrypt_cost),
         has_etcd_metrics: config.etcd_metrics,
         etcd_peer_port: advertised_gossip.filter(|_| config.etcd_peer_urls).map(|address| address.port),
         etcd: config.etcd.as_ref().map(|etcd| etcd.options(config)),

@@ -1,6 +1,5 @@
-//! Tests who becomes a member under etcd's flags, and the upgrade of a cluster that gossips.
+//! Tests who becomes a member under etcd's flags, and how a log without peer URLs opens.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use mokv_sim::etcd_members::{EtcdFlags, peer_url};
@@ -31,17 +30,6 @@ fn member_id(world: &World, host: usize) -> Expected<u64> {
 
 fn voters(world: &World) -> usize {
     world.cluster.observer().voters()[0].len()
-}
-
-/// Restarts the nodes on `hosts` with etcd's flags, one at a time.
-async fn upgrade(world: &World, hosts: Range<usize>) -> Expected {
-    for host in hosts {
-        world.cluster.stop(host).await;
-        world.cluster.set_etcd_flags(host, EtcdFlags::new(0..world.cluster.len()));
-        world.cluster.start(host);
-        all_ready(world).await?;
-    }
-    Ok(())
 }
 
 /// Checks that the node on `host` stays without a cluster, and that it says why.
@@ -138,30 +126,26 @@ fn a_member_moves_to_the_url_of_member_update() {
 }
 
 #[test]
-fn a_cluster_that_gossips_switches_once_all_members_have_peer_urls() {
+fn a_log_without_peer_urls_opens_with_the_same_ids_and_roles() {
     each_seed(0..12, gossiping, |world| async move {
         let (cluster, load, mut rng) = (&world.cluster, world.load(), generator(&world));
-        for host in 0..3 {
-            all_ready(&world).await?;
-            progress(&world, 100).await?;
-            ensure(member_id(&world, 0).is_err(), "the cluster has switched too early")?;
-            cluster.stop(host).await;
-            cluster.set_etcd_flags(host, EtcdFlags::new(0..3));
-            cluster.start(host);
-        }
-        // Hit a member before, during or after the switch.
-        sleep(Duration::from_millis(rng.random_range(0..800))).await;
-        cluster.cut_power(rng.random_range(0..3));
+        let learner = cluster.add_host();
         all_ready(&world).await?;
-        let has_switched = |host| {
-            cluster
-                .running(host)
-                .is_some_and(|it| it.node.membership().etcd_mode().is_some_and(|mode| !mode.is_upgrading()))
-        };
-        until(&world, "all members have switched", || (0..3).all(has_switched)).await?;
-        for host in 0..3 {
+        progress(&world, 100).await?;
+        for host in 0..=learner {
+            cluster.kill(host);
+            cluster.set_etcd_flags(host, EtcdFlags::new(0..=learner));
+        }
+        (0..=learner).for_each(|host| cluster.start(host));
+        // Hit a member before, while or after the leader stores the labels.
+        sleep(Duration::from_millis(rng.random_range(0..1500))).await;
+        cluster.cut_power(rng.random_range(0..=learner));
+        all_ready(&world).await?;
+        sleep(LONG).await;
+        for host in 0..=learner {
             ensure(member_id(&world, host)? == node_id(&world, host)?, "a member keeps its ID")?;
         }
+        ensure(voters(&world) == 3, "the learner stays a learner")?;
         progress(&world, 20).await?;
         load.stop().await;
         Ok(())
@@ -169,82 +153,14 @@ fn a_cluster_that_gossips_switches_once_all_members_have_peer_urls() {
 }
 
 #[test]
-fn a_member_that_is_added_around_the_switch_keeps_its_role() {
-    each_seed(0..24, gossiping, |world| async move {
-        let (cluster, mut rng) = (&world.cluster, generator(&world));
-        all_ready(&world).await?;
-        upgrade(&world, 0..3).await?;
-        let (new, is_learner) = (cluster.add_host(), rng.random_bool(0.5));
-        let leader = leader(&world).await?;
-        cluster.net().slow_down(leader, (leader + 1) % 3, Duration::from_millis(rng.random_range(0..100)));
-        // A host that drops packets delays `member add`, so the switch can happen during the call.
-        cluster.net().down(new, rng.random_bool(0.5));
-        sleep(Duration::from_millis(rng.random_range(0..400))).await;
-        let id = cluster.member_add(new, is_learner).await.map_err(|status| status.to_string())?;
-        cluster.set_etcd_flags(new, EtcdFlags::of_kubeadm(new));
-        all_ready(&world).await?;
-        sleep(LONG).await;
-        ensure(member_id(&world, new)? == id, "the member has the ID of `member add`")?;
-        ensure(voters(&world) == if is_learner { 3 } else { 4 }, "the member has the role of `member add`")
-    });
-}
-
-#[test]
-fn an_upgraded_leader_keeps_four_voters_before_the_switch() {
-    each_seed(SEEDS, gossiping, |world| async move {
-        let (cluster, fourth) = (&world.cluster, world.cluster.add_host());
-        all_ready(&world).await?;
-        upgrade(&world, 0..3).await?;
-        cluster.member_promote(node_id(&world, fourth)?).await.map_err(|status| status.to_string())?;
-        sleep(LONG).await;
-        ensure(voters(&world) == 4, "the promotion lasts")?;
-        // Stop the old member, so that an upgraded member takes the request.
-        cluster.stop(fourth).await;
-        cluster.member_add(cluster.add_host(), true).await.map_err(|status| status.to_string())?;
-        all_ready(&world).await?;
-        sleep(LONG).await;
-        ensure(voters(&world) == 4, "the added learner is not promoted")
-    });
-}
-
-#[test]
-fn an_added_learner_outlives_the_member_that_took_the_request() {
-    each_seed(0..12, gossiping, |world| async move {
-        let (cluster, old) = (&world.cluster, world.cluster.add_host());
-        all_ready(&world).await?;
-        upgrade(&world, 0..3).await?;
-        // While the old member is down, it blocks the switch and takes no request.
-        cluster.kill(old);
-        let new = cluster.add_host();
-        cluster.abandon(new);
-        let id = cluster.member_add(new, true).await.map_err(|status| status.to_string())?;
-        cluster.abandon(0);
-        cluster.abandon(old);
-        sleep(LONG / 2).await;
-        for lost in [0, old] {
-            cluster.member_remove(node_id(&world, lost)?).await.map_err(|status| status.to_string())?;
-        }
-        until(&world, "the cluster switches", || member_id(&world, 1).is_ok()).await?;
-        let members = cluster.member_list().await.map_err(|status| status.to_string())?;
-        ensure(members.iter().any(|member| member.id == id && member.is_learner), "the member is still a learner")
-    });
-}
-
-#[test]
-fn a_dead_learner_is_not_promoted_before_or_during_an_upgrade() {
+fn a_dead_learner_is_not_promoted() {
     each_seed(0..3, gossiping, |world| async move {
         let (cluster, fourth) = (&world.cluster, world.cluster.add_host());
-        for upgraded in [0..0, 0..3] {
-            all_ready(&world).await?;
-            upgrade(&world, upgraded).await?;
-            cluster.kill(fourth);
-            sleep(LONG / 2).await;
-            let promoted = cluster.member_promote(node_id(&world, fourth)?).await;
-            ensure(promoted.is_err() && voters(&world) == 3, "a dead learner was promoted")?;
-        }
-        upgrade(&world, 3..4).await?;
-        sleep(LONG).await;
-        ensure(voters(&world) == 3, "a failed promotion has no effect at the switch")
+        all_ready(&world).await?;
+        cluster.kill(fourth);
+        sleep(LONG / 2).await;
+        let promoted = cluster.member_promote(node_id(&world, fourth)?).await;
+        ensure(promoted.is_err() && voters(&world) == 3, "a dead learner was promoted")
     });
 }
 
@@ -260,12 +176,19 @@ fn the_wiped_first_member_serves_nothing_although_its_cluster_has_no_majority() 
                 (0..3).for_each(|host| cluster.kill(host));
                 let disk = cluster.disk(0);
                 cluster.replace_disk(0);
-                // A cluster that has gossiped is now in the middle of its upgrade.
-                (0..3).for_each(|host| cluster.set_etcd_flags(host, EtcdFlags::of_kubeadm(host)));
+                cluster.set_etcd_flags(0, EtcdFlags::of_kubeadm(0));
+                // The log of a cluster that has gossiped has no peer URLs, so its members must be listed.
+                let listed = || EtcdFlags::new(0..3);
+                if discovery == Discovery::Expect {
+                    (1..3).for_each(|host| cluster.set_etcd_flags(host, listed()));
+                }
                 (0..2).for_each(|host| cluster.start(host));
                 stays_out(&world, 0, "expects node-0 as a member").await?;
                 cluster.kill(0);
                 cluster.set_disk(0, disk);
+                if discovery == Discovery::Expect {
+                    cluster.set_etcd_flags(0, listed());
+                }
                 Ok(())
             },
         );

@@ -114,8 +114,6 @@ impl Reconciler {
         let members = self.membership.raft.membership();
         let policy = following.as_ref().map(|following| following.policy.clone()).unwrap_or_default();
         let peers = following.as_mut().map(|following| following.peers.borrow_and_update().clone());
-        // Ignore gossip once the cluster uses peer URLs. The gossip agent keeps running briefly after the switch.
-        let peers = peers.filter(|_| !self.membership.has_etcd_rules(&members));
         if let Some(peers) = &peers {
             self.last_seen.update(&members, peers, now);
             self.membership.note_addresses(peers);
@@ -145,8 +143,6 @@ impl Reconciler {
             last_seen: &self.last_seen,
             deferred: &deferred,
             unfit: &unfit,
-            requested_learners: &self.membership.requested_learners(&members, peers.as_deref()),
-            keeps_even_voters: self.membership.etcd.is_some(),
         };
         let Plan { mut change, mut waiting } = plan(&view, &policy, now);
         if let Some(Change::Voters { promote, demote, remove }) = &change

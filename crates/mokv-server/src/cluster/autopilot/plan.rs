@@ -13,7 +13,6 @@
 //! 4. The voter count is the largest possible odd number up to [`Policy::max_voters`]. All other members are learners.
 //!    The leader is never demoted, and healthy voters are the last to be demoted. A cluster that shrinks to two voters
 //!    keeps both, because a single voter would acknowledge writes that are on only one disk.
-//!    During an upgrade under etcd's flags, any even number of voters is kept.
 //! 5. A member that has never appeared in gossip, such as one added manually, is never promoted, demoted or removed. It
 //!    counts as healthy while it responds to the leader.
 //! 6. A read replica is never promoted. A voter that restarts as a read replica is demoted, unless fewer than
@@ -58,10 +57,6 @@ pub struct View<'a> {
     /// Voters that should not get the leadership. Each is less healthy than this node, or was recently replaced as an
     /// unhealthy leader.
     pub unfit: &'a BTreeSet<NodeId>,
-    /// Whether to allow an even number of voters, as etcd does, instead of demoting one.
-    pub keeps_even_voters: bool,
-    /// Learners that only an operator may promote.
-    pub requested_learners: &'a BTreeSet<NodeId>,
 }
 
 /// A membership change planned by autopilot.
@@ -332,13 +327,12 @@ impl<'a> Cluster<'a> {
             let is_stable = matches!(presence, Presence::Alive { since } if since + policy.stable_for <= now);
             let role = role_in(peers, member.node_id);
             let never_votes = role.is_some_and(|role| role.never_votes);
-            let may_vote = !never_votes && !view.requested_learners.contains(&member.node_id);
             let standing = Standing {
                 member,
                 presence,
                 is_reachable,
                 is_healthy: is_leader || is_reachable && (is_alive || presence == Presence::Unknown),
-                is_ready: !member.is_voter && may_vote && is_reachable && is_stable && member.has_caught_up(),
+                is_ready: !member.is_voter && !never_votes && is_reachable && is_stable && member.has_caught_up(),
                 going: None,
                 zone: role.and_then(|role| role.zone.as_deref()),
                 never_votes,
@@ -559,8 +553,7 @@ impl<'a> Cluster<'a> {
         let mut ranked: Vec<&Standing<'_>> = stay.into_iter().chain(ready).collect();
         // The number of voters is normally odd, but two existing voters are never reduced to one. A cluster with one
         // voter waits until two learners are ready, and then promotes both.
-        let present = self.voters().count().min(possible);
-        let kept = if self.view.keeps_even_voters { present } else { present.min(2) };
+        let kept = self.voters().count().min(possible).min(2);
         let seats = odd.max(kept).max(fixed).max(1).min(ranked.len());
         spread(&mut ranked, fixed..seats, |of| of.zone, |of| of.is_healthy && !of.never_votes);
         ranked[..seats].iter().map(|of| of.id()).collect()

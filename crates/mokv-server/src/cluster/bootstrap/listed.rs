@@ -98,17 +98,10 @@ impl Bootstrap {
         if let Some(claim) = mode.observations().claim.as_ref().filter(|_| me.mode == Mode::Alone) {
             return Err(why_claimed(claim));
         }
-        if me.mode == Mode::Alone && mode.observations().is_called_on_client_port {
-            return Err(
-                "a cluster of an older release calls this node as its member. Remove this member there, upgrade \
-                        the others, and add it again. If that cluster is gone for good, restart this node"
-                    .into(),
-            );
-        }
         if me.mode == Mode::Join {
             return Err(
                 "no leader answers at the peer URLs in --initial-cluster. Check that a majority of the members \
-                        is up, and that all of them run this release"
+                        is up"
                     .into(),
             );
         }

@@ -33,10 +33,9 @@ pub(crate) async fn run(membership: Membership) {
     let heard_within = MISSED_HEARTBEATS * raft.heartbeat_interval();
     loop {
         sleep(CLAIM_INTERVAL).await;
-        // Normally the leader sends the claims. Followers send them while the leader is missing, and during an upgrade
-        // to peer URLs, because an older leader does not.
+        // Normally the leader sends the claims. Followers send them while the leader is missing.
         let hears_leader = raft.leader_contact().last().is_some_and(|last| last.elapsed() < heard_within);
-        if !raft.is_leader() && hears_leader && !etcd.as_ref().is_some_and(EtcdMode::is_upgrading) {
+        if !raft.is_leader() && hears_leader {
             continue;
         }
         let (members, cluster_id) = (raft.membership(), membership.data_dir.identity().cluster_id.unwrap_or_default());
@@ -101,10 +100,7 @@ fn claims_at_urls<'a>(
 }
 
 fn urls_to_claim(mode: &EtcdMode, member: &Member) -> Vec<String> {
-    let Some(label) = &member.info.etcd else {
-        // During an upgrade, the membership has no peer URLs yet, so use those in `--initial-cluster`.
-        return mode.options.initial_cluster.members().get(&member.info.name).cloned().unwrap_or_default();
-    };
+    let Some(label) = &member.info.etcd else { return mode.options.listed(&member.info.name).to_vec() };
     // A restored cluster takes its member list from the snapshot, and those nodes may still be running in the old
     // cluster. Until such a member has joined, contact it only if `--initial-cluster` lists its URL.
     let is_listed = |url: &String| member.expected_name().is_some() && mode.listed_urls().any(|listed| listed == url);
@@ -124,15 +120,6 @@ impl Membership {
             mode.observations().claim = Some(claim);
         } else if identity.cluster_id.is_some() && !claim.cluster_id.is_empty() {
             mode.observations().rival = Some((Instant::now(), claim.peer_urls.join(",")));
-        }
-    }
-
-    /// Records that a Raft call arrived on the client port. Only an older release sends Raft calls there, so this node
-    /// is probably a member of a cluster on that release. If this node has no data, it then does not form a cluster of
-    /// its own.
-    pub(crate) fn note_call_on_client_port(&self) {
-        if let Some(mode) = self.etcd.as_ref().filter(|_| self.caller.cluster_id.borrow().is_none()) {
-            mode.observations().is_called_on_client_port = true;
         }
     }
 }

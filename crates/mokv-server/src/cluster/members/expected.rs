@@ -53,7 +53,6 @@ impl Membership {
         let node_id = self.tasks.rng().random_range(1..=NodeId::MAX);
         let info = MemberInfo::new(String::new(), rpc_addr);
         let add = |members: &Members| {
-            self.check_takes_addresses(members)?;
             check_free(members, node_id, &info.rpc_addr)?;
             Ok(match members.get(node_id) {
                 Some(_) => Step::Done,
@@ -70,7 +69,6 @@ impl Membership {
             let member = members
                 .get(node_id)
                 .ok_or_else(|| RequestError::NotFound(format!("no member has the id {node_id}")))?;
-            self.check_takes_addresses(members)?;
             check_free(members, node_id, &rpc_addr)?;
             let present = &member.info;
             let stays = !is_there && self.is_reachable(member);

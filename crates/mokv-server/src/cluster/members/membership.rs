@@ -15,8 +15,8 @@ use crate::cluster::policy::{AutopilotConfig, Policy};
 use crate::environment::runtime::Tasks;
 use crate::identity::DataDir;
 use crate::peer::{Caller, ConnectionClass, Peer, PeerNetwork, Target};
+use crate::raft::Raft;
 use crate::raft::types::NodeId;
-use crate::raft::{Members, Raft};
 use crate::store::Store;
 
 /// Handle for inspecting and changing the cluster membership. Cheap to clone.
@@ -59,19 +59,9 @@ impl Membership {
         of_members.cloned().chain(self.etcd.iter().flat_map(|etcd| etcd.contacts(members.is_empty()))).collect()
     }
 
-    /// Disables autopilot, after gossip has stopped.
-    pub(crate) fn forget_peers(&self) {
-        self.following.send_replace(None);
-    }
-
     /// Returns the state for etcd compatibility, or `None` if the node was not started with etcd's flags.
     pub fn etcd_mode(&self) -> Option<&EtcdMode> {
         self.etcd.as_ref()
-    }
-
-    /// Returns whether membership changes must follow etcd's rules.
-    pub(crate) fn has_etcd_rules(&self, members: &Members) -> bool {
-        self.etcd.is_some() && members.uses_peer_urls()
     }
 
     /// Returns the reason why this cluster rejects clients and new nodes, or `None` if it is serving normally. A

@@ -192,7 +192,7 @@ impl Membership {
 
     async fn perform(&self, change: Change, deadline: Instant) -> Result<cluster::Member, RequestError> {
         match change {
-            Change::Add(request) if self.has_etcd_rules(&self.raft.membership()) => self.add_by_url(request).await,
+            Change::Add(request) if self.etcd.is_some() => self.add_by_url(request).await,
             Change::Add(request) => self.add(request).await,
             Change::Promote(request) => {
                 let member = find(&self.settled().await?.members, &request.member)?;
@@ -210,6 +210,7 @@ impl Membership {
                 self.remove(request).await
             }
             Change::Transfer(request) => self.transfer(&request.member, deadline).await,
+            Change::Expect(_) if self.etcd.is_some() => Err(needs_peer_url()),
             Change::Expect(request) => self.expect(request).await,
             Change::Etcd(change) => self.change_by_etcd_rules(change).await.map(|()| cluster::Member::default()),
             Change::Leave(_) | Change::Removed(_) => {
@@ -300,7 +301,6 @@ impl Membership {
         }
         let info = MemberInfo::new(newcomer.name.clone(), rpc_addr.clone());
         let add = |members: &Members| {
-            self.check_takes_addresses(members)?;
             self.check_newcomer(&newcomer, &rpc_addr, members)?;
             match members.get(node_id) {
                 Some(_) => Ok(Step::Done),
@@ -318,11 +318,6 @@ impl Membership {
             },
             error => error,
         })
-    }
-
-    /// Refuses to add or move a member by `host:port` address if the cluster uses etcd's peer URLs.
-    fn check_takes_addresses(&self, members: &Members) -> Result<(), RequestError> {
-        if self.has_etcd_rules(members) { Err(needs_peer_url()) } else { Ok(()) }
     }
 
     /// Fetches the identity of the node at `rpc_addr`.
@@ -639,7 +634,7 @@ fn refusal(members: &Members, leaving: &BTreeSet<NodeId>, no_quorum: &NoQuorum) 
     ))
 }
 
-pub(crate) fn needs_peer_url() -> RequestError {
+fn needs_peer_url() -> RequestError {
     RequestError::Refused(
         "this cluster runs under etcd's flags: give the member's peer URL, such as https://10.0.0.4:2380".into(),
     )

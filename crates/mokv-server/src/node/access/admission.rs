@@ -112,8 +112,7 @@ impl Node {
     pub(crate) fn try_admit_client(&self, link: Link<'_>, proof: Proof<'_>, audience: Audience) -> Admission {
         let is_open = !self.has_permissions() && !self.options().begins_with_permissions;
         let is_unchecked = match (self.membership().etcd_mode(), audience) {
-            (Some(etcd), Audience::Nodes) if !etcd.is_upgrading() => {
-                self.membership().note_call_on_client_port();
+            (Some(_), Audience::Nodes) => {
                 let refusal = Some(RequestError::PermissionDenied(ONLY_FOR_CLIENTS.into()).into());
                 return Admission {
                     principal: Principal::Unknown(ONLY_FOR_CLIENTS.into()),
@@ -121,7 +120,6 @@ impl Node {
                     needs_fresh_rules: false,
                 };
             }
-            (Some(etcd), Audience::Nodes) => etcd.has_unprotected_client_port() && matches!(link, Link::PlainClient),
             // Like etcd, ignore a token while permissions are off.
             (Some(_), _) => matches!(link, Link::PlainClient),
             (None, _) => false,

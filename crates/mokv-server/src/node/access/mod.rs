@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::watches::{TooManyWatchers, Watcher};
 use super::{Freshness, Node};
-use crate::cluster::etcd_mode::EtcdMode;
 use crate::environment::mutants::mutant;
 use crate::node::Readiness;
 use crate::store::KeyRange;
@@ -100,11 +99,6 @@ impl Node {
     pub(crate) fn check_takes_peers(&self) -> Result<(), RequestError> {
         let reason = "this node accepts no peers: a cluster needs TLS between its nodes. See docs/security.md";
         if self.options().is_standalone { Err(RequestError::Refused(reason.into())) } else { Ok(()) }
-    }
-
-    /// Returns whether the client ports prevent clients from impersonating a node.
-    pub(crate) fn tells_clients_from_nodes(&self) -> bool {
-        self.options().requires_tls && !self.membership().etcd_mode().is_some_and(EtcdMode::has_unprotected_client_port)
     }
 
     /// Returns a warning for the operator if the permissions do not fit this node's settings.
@@ -397,7 +391,7 @@ impl Node {
         let members = self.raft().members();
         let asked = members.iter().map(async |member| {
             if member.node_id == self.node_id() {
-                return Some(self.tells_clients_from_nodes());
+                return Some(self.options().requires_tls);
             }
             self.identity_of(member, deadline).await.map(|node| node.requires_tls)
         });
@@ -406,11 +400,6 @@ impl Node {
             let name = &member.info.name;
             match requires_tls {
                 Some(true) => {}
-                Some(false) if self.options().etcd.is_some() => {
-                    return refused(format!(
-                        "{name} still serves Raft on its client port: finish the upgrade of all members first"
-                    ));
-                }
                 Some(false) => {
                     return refused(format!(
                         "{name} accepts connections without TLS, so any client could impersonate a node. Restart it with --tls-dir and \

@@ -25,14 +25,14 @@ const URLS_MAX: usize = 64;
 
 impl Etcd {
     pub(super) fn members(&self) -> Vec<Member> {
-        let members = self.node.raft().membership();
-        if self.node.membership().has_etcd_rules(&members) {
-            return members.members.iter().map(labelled).sorted_by_key(|member| member.id).collect();
+        if self.node.options().etcd.is_some() {
+            let members = self.node.raft().membership().members;
+            return members.iter().map(labelled).sorted_by_key(|member| member.id).collect();
         }
         self.node.membership().members_and_expected().into_iter().map(|member| self.member(member)).collect()
     }
 
-    pub(super) async fn add_by_etcd_rules(
+    async fn add_by_etcd_rules(
         &self,
         urls: &[String],
         is_learner: bool,
@@ -85,7 +85,7 @@ fn labelled(member: &raft::Member) -> Member {
 }
 
 /// Checks the peer URLs of a request, and returns them sorted.
-pub(super) fn peer_urls(given: &[String]) -> Result<Vec<String>, Status> {
+fn peer_urls(given: &[String]) -> Result<Vec<String>, Status> {
     let parse = |url: &String| address_of(url.trim()).and_then(|_| url.trim().parse().ok());
     let urls: Option<Vec<Url>> = given.iter().map(parse).collect();
     urls.filter(|urls| (1..=URLS_MAX).contains(&urls.len())).map(|urls| Url::sorted(&urls)).ok_or_else(invalid_urls)
@@ -161,12 +161,7 @@ impl Cluster for Etcd {
             gate.latest_members().await?;
             self.check_promotable(id)?;
         }
-        let member = id.to_string();
-        let (membership, change) = (self.node.membership(), self.early_change(Kind::Promote, id, "", &[])?);
-        membership
-            .change_early(change, deadline, membership.promote_member(&member, deadline))
-            .await
-            .map_err(failed)?;
+        self.node.membership().promote_member(&id.to_string(), deadline).await.map_err(failed)?;
         Ok(Response::new(MemberPromoteResponse { header: self.member_header(), members: self.members() }))
     }
 

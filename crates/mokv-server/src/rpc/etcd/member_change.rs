@@ -9,9 +9,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::Etcd;
-use crate::cluster::members::needs_peer_url;
 use crate::raft::{Member, Members};
-use crate::types::error::RequestError;
 
 /// How long to wait for a membership change to reach this node.
 const LEARN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -22,19 +20,12 @@ impl Etcd {
     /// Returns whether the cluster manages its members by peer URL, as etcd does. In a new cluster, first waits briefly
     /// for the members to publish their URLs.
     pub(super) async fn await_labels(&self) -> bool {
-        let Some(etcd) = self.node.membership().etcd_mode() else { return false };
-        if etcd.is_upgrading() {
-            return self.node.raft().membership().uses_peer_urls();
+        if self.node.options().etcd.is_none() {
+            return false;
         }
         let has_urls = |member: &Member| member.info.etcd.as_ref().is_some_and(|label| label.clients.is_some());
         self.await_members(|members| members.uses_peer_urls() && members.voters().all(has_urls)).await;
         true
-    }
-
-    /// Returns whether a membership change failed because the cluster switched from gossip to etcd's peer URLs during
-    /// the call. The caller can then retry the change with peer URLs.
-    pub(super) fn failed_by_switch(&self, failure: &RequestError) -> bool {
-        self.node.membership().etcd_mode().is_some() && *failure == needs_peer_url()
     }
 
     /// Submits a membership change, then waits briefly for it to appear in this node's member list.

@@ -122,7 +122,7 @@ impl Listener for Vec<TcpListener> {
 }
 
 /// Accepts the next connection that arrives at one of the `listeners`.
-pub(crate) async fn accept_on_any(listeners: &[TcpListener]) -> io::Result<TcpStream> {
+async fn accept_on_any(listeners: &[TcpListener]) -> io::Result<TcpStream> {
     let accepted = poll_fn(|cx| {
         let mut accepted = listeners.iter().map(|listener| listener.poll_accept(cx));
         accepted.find(Poll::is_ready).unwrap_or(Poll::Pending)

@@ -17,7 +17,7 @@ use super::open_connections::{ConnectionInfo, Speaker};
 use crate::environment::runtime::WallClock;
 
 /// The first byte that a TLS client sends: the record type of a handshake message.
-pub(crate) const HANDSHAKE: u8 = 0x16;
+const HANDSHAKE: u8 = 0x16;
 
 /// TLS configuration for a node's gRPC port. Cheap to clone.
 #[derive(Debug, Clone)]

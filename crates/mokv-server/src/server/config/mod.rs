@@ -475,10 +475,12 @@ impl Config {
         if let Err(reason) = parse_node_name(&self.node_name) {
             return Err(settings.invalid("node-name", reason));
         }
-        if self.standalone && (!self.retry_join.is_empty() || matches!(self.mode, Mode::Expect(_))) {
+        let lists_peers = self.etcd.as_ref().is_some_and(|etcd| etcd.initial_cluster.members().len() > 1);
+        if self.standalone && (lists_peers || !self.retry_join.is_empty() || matches!(self.mode, Mode::Expect(_))) {
             let reason = "this node accepts no peers, because it is standalone or has no certificates for them. A \
                           cluster needs TLS between its nodes: set cluster-key-file, tls-dir or the tls-peer- settings";
             let setting = if self.retry_join.is_empty() { "bootstrap-expect" } else { "retry-join" };
+            let setting = if lists_peers { "standalone" } else { setting };
             return Err(settings.invalid(setting, reason.into()));
         }
         let has_backup = self.backup_to.is_some() || self.restore_from.is_some();

@@ -145,8 +145,6 @@ impl World {
     pub(super) fn plan_with(&mut self, has_gossip: bool) -> Plan {
         self.look();
         let view = View {
-            requested_learners: &BTreeSet::new(),
-            keeps_even_voters: false,
             node_id: self.leader,
             leads_since: self.leads_since,
             cluster_id: OURS,

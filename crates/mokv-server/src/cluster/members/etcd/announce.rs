@@ -4,15 +4,12 @@
 //! leader verifies the request by calling the node back at its peer URL.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::slice;
 
 use futures_util::future::join_all;
-use itertools::Itertools;
 use mokv_proto::internal::{AnnounceRequest, AnnounceResponse, EtcdLabel};
 use tokio::time::timeout;
 
-use super::first_labels::urls_on_same_host;
-use super::rules::{Verdict, at_urls, judge, label_of};
+use super::rules::{Verdict, judge, label_of};
 use super::{CHANGE_TIMEOUT, next_round};
 use crate::cluster::etcd_mode::EtcdMode;
 use crate::cluster::members::membership::Membership;
@@ -58,7 +55,7 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
 
 fn request(membership: &Membership, mode: &EtcdMode, members: &Members) -> AnnounceRequest {
     let (node_id, initial_cluster) = (membership.node_id(), &mode.options.initial_cluster);
-    let listed = initial_cluster.members().get(&mode.name).into_iter().flatten();
+    let listed = mode.options.listed(&mode.name);
     let peer_urls: BTreeSet<&String> = mode.options.peer_urls.iter().chain(listed).collect();
     AnnounceRequest {
         node_id,
@@ -73,8 +70,10 @@ fn request(membership: &Membership, mode: &EtcdMode, members: &Members) -> Annou
 fn known_urls(mode: &EtcdMode, members: &Members, own: &AnnounceRequest) -> BTreeSet<String> {
     let mut urls = mode.contacts(members.members.is_empty());
     urls.extend(members.peer_urls());
-    // Use `--initial-cluster` only while this node is joining or upgrading. After that, the Raft log lists the peers.
-    urls.extend(mode.listed_urls().filter(|_| own.member_id == 0 || mode.is_upgrading()).cloned());
+    // Use `--initial-cluster` only while this node is joining, or for members whose peer URLs the log lacks.
+    urls.extend(mode.listed_urls().filter(|_| own.member_id == 0).cloned());
+    let unlabelled = members.members.iter().filter(|member| member.info.etcd.is_none());
+    urls.extend(unlabelled.flat_map(|member| mode.options.listed(&member.info.name)).cloned());
     urls.retain(|url| !own.peer_urls.contains(url));
     urls
 }
@@ -116,7 +115,7 @@ impl Membership {
             return answer;
         }
         let Ok(members) = self.confirmed_members().await else { return answer };
-        if !self.has_etcd_rules(&members) {
+        if self.etcd.is_none() || !members.uses_peer_urls() {
             return answer;
         }
         match judge(&members, &cluster_id, node) {
@@ -134,24 +133,13 @@ impl Membership {
     /// Accepts the node that sent `request` as `member`, and records the node's name and client URLs.
     async fn accept(&self, members: &Members, member: &Member, request: &AnnounceRequest) -> Result<(), RequestError> {
         let node_id = request.node_id;
-        let is_free =
-            |url: &String| at_urls(members, slice::from_ref(url)).all(|holder| holder.node_id == member.node_id);
-        let mut urls = self.addresses.peer_urls_of(member.node_id).unwrap_or_else(|| member.info.peer_urls().to_vec());
-        urls.extend(urls_on_same_host(member, &request.peer_urls).into_iter().filter(is_free));
-        urls.dedup();
+        let urls = self.addresses.peer_urls_of(member.node_id).unwrap_or_else(|| member.info.peer_urls().to_vec());
         let (url, node) = self.find_node(node_id, &urls).await.map_err(RequestError::Refused)?;
         if members.members.iter().any(|other| other.info.name == node.name && other.node_id != node_id) {
             return Err(RequestError::Refused(format!("another member is named {}: change --name", node.name)));
         }
         let mut label = EtcdLabel { clients: node.etcd.clone().and_then(|node| node.clients), ..label_of(member) };
         label.added_as_learner |= node.never_votes;
-        if label.has_guessed_port {
-            // The member was added during an upgrade, so its peer port had to be guessed. Replace the guess with the
-            // URLs that the node advertises.
-            let advertised = node.etcd.iter().flat_map(|node| node.peer_urls.clone()).filter(is_free);
-            label.peer_urls = advertised.chain([url.clone()]).sorted().dedup().collect();
-            label.has_guessed_port = false;
-        }
         let info = MemberInfo::labelled(node.name.clone(), url.clone(), label);
         if info == member.info {
             return Ok(());

@@ -9,13 +9,9 @@
 //! | `rules.rs` | decides which changes and which nodes are accepted |
 //! | `announce.rs` | lets a node join, record its client URLs, or learn that it was removed |
 //! | `upkeep.rs` | completes `member add` and `member update` on the leader |
-//! | `switch.rs` | moves an upgraded or restored cluster to its peer URLs |
-//! | `early_changes.rs` | saves the membership changes that happen during an upgrade |
-//! | `first_labels.rs` | decides each member's URLs and role at the end of an upgrade |
+//! | `switch.rs` | labels the members of a restored cluster, or of a log without peer URLs |
 
 mod announce;
-mod early_changes;
-mod first_labels;
 mod rules;
 mod switch;
 #[cfg(test)]
@@ -33,9 +29,11 @@ use tokio::time::{Instant, sleep};
 
 use self::rules::Rules;
 pub(crate) use self::rules::not_in_sync;
+pub(crate) use self::switch::check_flags;
 use super::membership::Membership;
 use super::quorum::Quorum;
 use super::{POLL, Step, leadership_changed, needs_peer_url};
+use crate::cluster::etcd_mode::EtcdMode;
 use crate::raft::log::Log;
 use crate::raft::{Member, Members, MembersChange, Raft};
 use crate::types::NodeId;
@@ -57,17 +55,17 @@ pub(crate) fn start(membership: &Membership, log: &Log) {
         }
         return;
     };
-    tasks.spawn(follow_peer_urls(membership.clone()));
+    tasks.spawn(follow_peer_urls(membership.clone(), mode.clone()));
     tasks.spawn(announce::run(membership.clone(), mode.clone(), log.clone()));
     tasks.spawn(upkeep::run(membership.clone(), log.clone()));
     tasks.spawn(switch::run(membership.clone(), mode, log.clone()));
 }
 
 /// Updates the address book whenever the members' peer URLs change.
-async fn follow_peer_urls(membership: Membership) {
+async fn follow_peer_urls(membership: Membership, mode: EtcdMode) {
     let mut changes = membership.raft.membership_changes();
     loop {
-        membership.addresses.use_peer_urls(&membership.raft.membership());
+        membership.addresses.use_peer_urls(&membership.raft.membership(), &mode.options);
         tokio::select! {
             biased;
             Some(()) = changes.next() => {}
@@ -108,8 +106,7 @@ impl Membership {
             Kind::Promote => {
                 let member = rules.promote(&members, change.member_id)?;
                 self.check_may_vote(member).await?;
-                self.promote(member.node_id).await?;
-                self.change_settled(|members| rules::confirm_role(members, change.member_id)).await.map(drop)
+                self.promote(member.node_id).await.map(drop)
             }
             Kind::Remove => self.remove_by_member_id(&rules, members, change.member_id).await,
             Kind::Unspecified => Err(RequestError::Invalid("the leader does not know this membership change".into())),
@@ -214,7 +211,7 @@ impl Membership {
     pub(crate) fn etcd_warnings(&self) -> Vec<String> {
         let Some(mode) = &self.etcd else { return Vec::new() };
         let members = self.raft.membership();
-        let mut warnings = Vec::from_iter(mode.observations().switch_blocker.clone());
+        let mut warnings = Vec::new();
         let rival = mode.observations().rival.clone().filter(|(heard, _)| heard.elapsed() < CHANGE_TIMEOUT);
         warnings.extend(rival.map(|(_, urls)| {
             format!("another cluster at {urls} also lists this member, so clients may see two stores: stop the nodes with the outdated data")
@@ -229,9 +226,8 @@ impl Membership {
                 member.member_id()
             )
         }));
-        let listed = mode.options.initial_cluster.members().get(&mode.name).map(Vec::as_slice);
         let is_known = own.info.peer_urls() == mode.options.peer_urls
-            || (Some(own.info.peer_urls()) == listed && self.has_leader(&members));
+            || (own.info.peer_urls() == mode.options.listed(&mode.name) && self.has_leader(&members));
         if !is_known && members.members.len() > 1 {
             let (recorded, advertised) = (own.info.peer_urls().join(","), mode.options.peer_urls.join(","));
             warnings.push(format!(

@@ -9,7 +9,6 @@ use std::time::Duration;
 use mokv_proto::internal::etcd_change::Kind;
 use mokv_proto::internal::{AnnounceRequest, EtcdChange, EtcdLabel};
 
-use super::first_labels::urls_on_same_host;
 use crate::cluster::etcd_mode::EtcdOptions;
 use crate::cluster::members::Step;
 use crate::cluster::members::quorum::Quorum;
@@ -64,9 +63,7 @@ impl Rules<'_> {
     /// Returns the member with this ID, if it may be promoted.
     pub(super) fn promote<'m>(&self, members: &'m Members, member_id: u64) -> Result<&'m Member, RequestError> {
         let member = find(members, member_id)?;
-        // Also allow the promotion if the member's role is only a guess, because it may really be a learner. Release
-        // `17572ca` did not store whether a member was added as a learner.
-        if !member.is_etcd_learner() && !label_of(member).has_guessed_role {
+        if !member.is_etcd_learner() {
             return Err(refused("can only promote a learner member"));
         }
         if !member.has_caught_up() || !member.was_heard_within(self.heard_within) {
@@ -103,19 +100,9 @@ pub(super) fn update(members: &Members, change: &EtcdChange) -> Result<Step, Req
     if at_urls(members, &change.peer_urls).any(|holder| holder.node_id != member.node_id) {
         return Err(urls_taken());
     }
-    Ok(relabel(member, EtcdLabel { peer_urls: change.peer_urls.clone(), has_guessed_port: false, ..label_of(member) }))
-}
-
-/// Records that a promoted member's role is known and no longer a guess. A second `member promote` then fails, as it
-/// does in etcd.
-pub(super) fn confirm_role(members: &Members, member_id: u64) -> Result<Step, RequestError> {
-    let member = find(members, member_id)?;
-    Ok(relabel(member, EtcdLabel { has_guessed_role: false, ..label_of(member) }))
-}
-
-fn relabel(member: &Member, label: EtcdLabel) -> Step {
+    let label = EtcdLabel { peer_urls: change.peer_urls.clone(), ..label_of(member) };
     let info = MemberInfo { etcd: Some(Arc::new(label)), ..member.info.clone() };
-    if info == member.info { Step::Done } else { Step::Change(MembersChange::SetInfo(member.node_id, info)) }
+    Ok(if info == member.info { Step::Done } else { Step::Change(MembersChange::SetInfo(member.node_id, info)) })
 }
 
 /// The leader's decision about a node that has announced itself.
@@ -145,8 +132,7 @@ pub(super) fn judge<'a>(members: &'a Members, cluster_id: &str, node: &AnnounceR
     // ID. It already has the ID if it joined before and a leader change discarded the log entry of that join.
     let is_free = |place: &Member| !place.has_started() && [0, place.member_id()].contains(&node.member_id);
     let has_token = |place: &Member| node.token.as_ref().is_none_or(|token| *token == label_of(place).token);
-    let on_same_host = || members.members.iter().find(|member| !urls_on_same_host(member, &node.peer_urls).is_empty());
-    match at_urls(members, &node.peer_urls).next().or_else(on_same_host) {
+    match at_urls(members, &node.peer_urls).next() {
         Some(place) if is_free(place) && (has_joined || has_token(place)) => Verdict::Accepted(place),
         _ if has_joined => Verdict::Removed,
         Some(place) if is_free(place) => Verdict::Refused(
@@ -190,7 +176,7 @@ fn voters(members: &Members) -> impl Iterator<Item = &Member> {
 }
 
 /// Returns the members whose peer URLs include any of `urls`.
-pub(super) fn at_urls<'a>(members: &'a Members, urls: &[String]) -> impl Iterator<Item = &'a Member> {
+fn at_urls<'a>(members: &'a Members, urls: &[String]) -> impl Iterator<Item = &'a Member> {
     members.members.iter().filter(|member| member.info.peer_urls().iter().any(|url| urls.contains(url)))
 }
 

@@ -1,170 +1,157 @@
-//! Moves a cluster's Raft traffic from the client ports to the peer URLs. This is needed after an upgrade from release
-//! `17572ca`, and after a restore on a single member.
+//! Gives a label to each member whose log has none: after a restore on a single member, and in a data directory that
+//! `17572ca` wrote or `fd0b142` had not finished converting.
 //!
-//! Every member first checks that it can reach all peer URLs. The leader then stores each member's `EtcdLabel`, which
-//! holds its peer URLs, in one log entry. Shortly after that entry is committed, the members stop gossiping and stop
-//! serving Raft on their client ports.
+//! Such a log has names but no peer URLs, so members find each other through `--initial-cluster`. The leader stores all
+//! labels in one log entry. Each member then announces its client URLs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-use futures_util::future::join_all;
-use mokv_proto::internal::{EtcdLabel, EtcdNode, IdentifyRequest};
-use tokio::time::{sleep, timeout};
+use itertools::Itertools;
+use mokv_proto::internal::EtcdLabel;
+use mokv_proto::internal::etcd_change::Kind;
+use tokio::time::timeout;
 
 use super::rules::label_of;
-use super::{CHANGE_TIMEOUT, first_labels, next_round};
-use crate::cluster::etcd_mode::EtcdMode;
-use crate::cluster::members::IDENTIFY_TIMEOUT;
+use super::{CHANGE_TIMEOUT, next_round};
+use crate::cluster::etcd_mode::{EtcdMode, EtcdOptions};
 use crate::cluster::members::membership::Membership;
-use crate::peer::Target;
 use crate::raft::log::Log;
 use crate::raft::types::MemberInfo;
 use crate::raft::{Member, Members, MembersChange, MembersState};
-use crate::store::features::PEER_URLS;
 use crate::types::NodeId;
 
-/// How long the client port keeps serving Raft after the cluster has switched to peer URLs. This gives slow members
-/// time to learn of the switch.
-const GRACE: Duration = Duration::from_secs(3);
-
-/// A member that has answered at its peer URL.
-pub(super) struct Reached {
-    pub(super) node_id: NodeId,
-    pub(super) name: String,
-    pub(super) url: String,
-    pub(super) node: EtcdNode,
-    pub(super) never_votes: bool,
+/// Returns the members without a label, apart from the node `own`. Returns none while `own` is joining, because it may
+/// be replaying memberships that were replaced long ago.
+fn unlabelled_peers(members: &Members, own: NodeId) -> impl Iterator<Item = &Member> {
+    let is_member = members.get(own).is_some();
+    members.members.iter().filter(move |member| is_member && member.node_id != own && member.info.etcd.is_none())
 }
 
-/// Tries repeatedly to move Raft traffic to the peer URLs. Once that succeeds, stops gossip and returns.
+/// Checks that the flags of the node `own` let it reach every voter that has no label, without giving up TLS.
+pub(crate) fn check_flags(members: &Members, own: NodeId, options: &EtcdOptions) -> Result<(), String> {
+    let peers = || unlabelled_peers(members, own).filter(|member| member.has_started());
+    let unlisted = peers().filter(|member| member.is_voter && options.listed(&member.info.name).is_empty());
+    let names = unlisted.map(|member| &member.info.name).sorted().join(", ");
+    if !names.is_empty() {
+        return Err(format!(
+            "--initial-cluster does not list {names}. List every member with its peer URL, even one that is down"
+        ));
+    }
+    if options.has_peer_certificate && options.has_plain_peer_port && peers().next().is_some() {
+        return Err("an http peer URL would carry Raft without TLS. Change each member's peer URLs to https".into());
+    }
+    Ok(())
+}
+
+/// Stores the missing labels whenever this node leads. Returns once every member has a committed label.
 pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
-    let raft = &membership.raft;
-    // The identity file stores membership changes only during an upgrade. If it still has any, the node stopped before
-    // the upgrade ended.
-    let was_interrupted = !membership.data_dir.identity().early_changes.is_empty();
-    let needs_switch =
-        mode.is_upgrading() || was_interrupted || raft.members().iter().any(|member| member.info.etcd.is_none());
-    while !raft.membership().uses_peer_urls() || raft.has_members_without_peer_urls() {
+    let Membership { raft, data_dir, .. } = &membership;
+    let own = membership.node_id();
+    for step in manual_steps(&raft.membership(), own, &mode.options, &data_dir.identity().early_changes) {
+        tracing::warn!("{step}");
+    }
+    loop {
         let members = raft.membership();
-        if !members.uses_peer_urls() && members.get(membership.node_id()).is_some() {
-            if mode.is_upgrading() {
-                membership.remember_voters(&members).await;
+        if members.state == MembersState::Settled && members.get(own).is_some() {
+            if members.members.iter().all(|member| member.info.etcd.is_some()) {
+                break;
             }
-            try_switch(&membership, &mode, &members, &log).await;
+            if raft.is_leader() && log.has_room() {
+                let is_restored =
+                    raft.members().len() == 1 && data_dir.identity().origin.is_some_and(|origin| !origin.has_grown);
+                let change = plan(&members, own, &mode, is_restored);
+                drop(timeout(CHANGE_TIMEOUT, raft.change_members(&members, change)).await);
+            }
         }
         next_round(raft).await;
     }
-    mode.observations().switch_blocker = None;
-    if mode.is_upgrading() {
-        sleep(GRACE).await;
-        mode.finish_upgrade();
-    }
-    if needs_switch {
-        tracing::info!("members now talk over their peer URLs, without gossip");
-        for learner in raft.membership().members.iter().filter(|member| member.is_etcd_learner()) {
-            tracing::warn!(
-                "member {0:x} stays a learner until you promote it. If it should vote, run \
-                 `etcdctl member promote {0:x}` once it is up",
-                learner.member_id()
-            );
+    // If this fails, the next start logs the changes again.
+    drop(data_dir.amend(|identity| identity.early_changes.clear()).await);
+}
+
+/// Returns what the operator must still do, because the labels cannot be completed from the log and the flags.
+pub(super) fn manual_steps(
+    members: &Members,
+    own: NodeId,
+    options: &EtcdOptions,
+    early_changes: &[String],
+) -> Vec<String> {
+    let of_members = unlabelled_peers(members, own).filter(|member| !member.is_voter).map(|member| {
+        let (id, MemberInfo { name, rpc_addr, .. }) = (member.node_id, &member.info);
+        if !member.has_started() {
+            format!(
+                "dropping the unstarted member {id:x} at {rpc_addr}, because its peer URL is unknown: if you still \
+                 need it, run `etcdctl member add NAME --peer-urls URL`"
+            )
+        } else if options.listed(name).is_empty() {
+            format!(
+                "the learner {name} gets no data, because --initial-cluster does not list it: run \
+                 `etcdctl member update {id:x} --peer-urls URL`, or `etcdctl member remove {id:x}`"
+            )
+        } else {
+            format!("{name} stays a learner: if it should vote, run `etcdctl member promote {id:x}`")
         }
-    }
-    // Delete the membership changes from the identity file, because the Raft log now stores them. If this fails, it is
-    // retried at the next start.
-    drop(membership.data_dir.amend(|identity| identity.early_changes.clear()).await);
+    });
+    // Each voter has a line that promotes it, although no operator asked for that.
+    let needless: Vec<String> = members.voters().map(|voter| format!("member promote {:x}", voter.node_id)).collect();
+    let of_lines = early_changes.iter().filter_map(|line| match etcdctl_arguments(line) {
+        Some(arguments) if needless.contains(&arguments) => None,
+        Some(arguments) => Some(format!(
+            "a membership change was requested during an unfinished upgrade: unless `etcdctl member list` shows it, \
+             run `etcdctl {arguments}`"
+        )),
+        None => Some(format!("dropping the invalid line `early-change = {line}`: check `etcdctl member list`")),
+    });
+    of_members.chain(of_lines).collect()
 }
 
-async fn try_switch(membership: &Membership, mode: &EtcdMode, members: &Members, log: &Log) {
-    let started = members.members.iter().filter(|member| member.has_started());
-    let reached = join_all(started.map(|member| reach(membership, mode, member))).await;
-    let reached: Result<Vec<Reached>, String> = reached.into_iter().collect();
-    note_blocker(mode, reached.as_ref().err());
-    let Ok(reached) = reached else { return };
-    let are_all_ready =
-        reached.iter().all(|member| member.node.reaches_peer_urls || member.node_id == membership.node_id());
-    let may_change = membership.raft.is_leader() && members.state == MembersState::Settled && log.has_room();
-    if are_all_ready && may_change && membership.store.feature_level() >= PEER_URLS {
-        let is_restored =
-            reached.len() == 1 && membership.data_dir.identity().origin.is_some_and(|origin| !origin.has_grown);
-        let change = plan(members, reached, mode, is_restored);
-        drop(timeout(CHANGE_TIMEOUT, membership.raft.change_members(members, change)).await);
+/// Returns the arguments with which etcdctl repeats an `early-change` line of the identity file.
+fn etcdctl_arguments(line: &str) -> Option<String> {
+    let mut words = line.split_whitespace();
+    let kind = Kind::try_from(words.next()?.parse::<i32>().ok()?).ok()?;
+    let id: u64 = words.next()?.parse().ok()?;
+    let urls = words.skip(3).join(",");
+    match kind {
+        Kind::Add => Some(format!("member add NAME --peer-urls {urls}")),
+        Kind::AddLearner => Some(format!("member add NAME --peer-urls {urls} --learner")),
+        Kind::Promote => Some(format!("member promote {id:x}")),
+        Kind::Update => Some(format!("member update {id:x} --peer-urls {urls}")),
+        Kind::Remove | Kind::Unspecified => None,
     }
 }
 
-fn note_blocker(mode: &EtcdMode, why: Option<&String>) {
-    let blocker = why.map(|why| format!("the members still gossip and run Raft on their client ports, because {why}"));
-    let mut observations = mode.observations();
-    if let Some(news) = blocker.as_ref().filter(|_| blocker != observations.switch_blocker) {
-        tracing::warn!("{news}");
-    }
-    (observations.reaches_peer_urls, observations.switch_blocker) = (blocker.is_none(), blocker);
-}
-
-/// Fetches a member's peer URLs and checks that one of them works. The error says why the cluster cannot switch to peer
-/// URLs.
-///
-/// The member also reports the membership changes that were made during the upgrade, and this node saves them.
-async fn reach(membership: &Membership, mode: &EtcdMode, member: &Member) -> Result<Reached, String> {
-    let (node_id, name) = (member.node_id, &member.info.name);
-    if mode.would_lose_tls() {
-        return Err("an http peer URL would carry Raft without TLS: change each member's peer URLs to https".into());
-    }
-    if node_id == membership.node_id() {
-        let url = mode.options.peer_urls.first().cloned().unwrap_or_default();
-        return Ok(Reached {
-            node_id,
-            name: mode.name.clone(),
-            url,
-            node: mode.describe(&membership.data_dir.identity()),
-            never_votes: false,
-        });
-    }
-    let peer = membership.peer(&Target { node_id: Some(node_id), rpc_addr: member.info.rpc_addr.clone() });
-    let answer = timeout(IDENTIFY_TIMEOUT, peer.identify(IdentifyRequest {})).await.ok().and_then(Result::ok);
-    let answer = answer.filter(|answer| answer.node_id == node_id);
-    let answer = answer.ok_or_else(|| format!("{name} does not answer: start it, or remove it"))?;
-    let node =
-        answer.etcd.ok_or_else(|| format!("{name} runs an older release, or without etcd's flags: upgrade it"))?;
-    membership.save_confirmed(node.early_changes.clone()).await;
-    let found = membership.find_node(node_id, &node.peer_urls).await;
-    let (url, _) = found.map_err(|why| format!("the peer URL of {name} does not work: {why}"))?;
-    Ok(Reached { node_id, name: answer.name, url, node, never_votes: answer.never_votes })
-}
-
-/// Builds the membership change that switches the cluster to its peer URLs.
+/// Builds the change with which the leader `own` labels every started member, and drops the unstarted members that have
+/// no label. IDs and roles stay.
 ///
 /// After a restore, the change also adds a placeholder for each member that has yet to join.
-pub(super) fn plan(members: &Members, reached: Vec<Reached>, mode: &EtcdMode, is_restored: bool) -> MembersChange {
-    let (initial_cluster, unstarted) =
-        (&mode.options.initial_cluster, || members.members.iter().filter(|member| !member.has_started()));
-    let changes: Vec<_> = reached.iter().flat_map(|member| member.node.early_changes.clone()).collect();
-    let label = |member: &Member| match member.info.etcd {
-        Some(_) => Some(label_of(member)),
-        None => first_labels::of_unstarted(member, mode.options.peer_urls.first()?, &changes),
-    };
-    let mut expected: Vec<EtcdLabel> = unstarted().filter_map(label).collect();
-    for listed in initial_cluster.labels().into_iter().filter(|listed| is_restored && !listed.expected_name.is_empty())
-    {
+pub(super) fn plan(members: &Members, own: NodeId, mode: &EtcdMode, is_restored: bool) -> MembersChange {
+    let options = &mode.options;
+    let unstarted = || members.members.iter().filter(|member| !member.has_started());
+    let mut expected: Vec<EtcdLabel> = unstarted().filter(|member| member.info.etcd.is_some()).map(label_of).collect();
+    let listed = options.initial_cluster.labels().into_iter();
+    for listed in listed.filter(|listed| is_restored && !listed.expected_name.is_empty()) {
         let known = take(&mut expected, &listed.expected_name, &listed.peer_urls).unwrap_or_else(|| listed.clone());
         expected.push(EtcdLabel { member_id: known.member_id, added_as_learner: known.added_as_learner, ..listed });
     }
-    let token = initial_cluster.token();
+    let token = options.initial_cluster.token();
     let mut set = BTreeMap::new();
-    for Reached { node_id, name, url, node, never_votes } in reached {
-        let known = take(&mut expected, &name, &node.peer_urls)
-            .filter(|known| is_restored && members.get(known.member_id).is_some());
-        let Some(member) = members.get(node_id) else { continue };
-        let votes = member.is_voter || (!never_votes && first_labels::should_vote(member, &node.peer_urls, &changes));
+    for member in members.members.iter().filter(|member| member.has_started() && member.info.etcd.is_none()) {
+        let (name, urls, clients) = match member.node_id == own {
+            true => (&mode.name, &options.peer_urls[..], Some(options.clients.clone())),
+            false => (&member.info.name, options.listed(&member.info.name), None),
+        };
+        let known =
+            take(&mut expected, name, urls).filter(|known| is_restored && members.get(known.member_id).is_some());
         let label = EtcdLabel {
-            member_id: known.map_or(node_id, |known| known.member_id),
-            peer_urls: first_labels::updated_urls(member, &url, &changes).unwrap_or(node.peer_urls),
-            clients: node.clients,
-            added_as_learner: !votes,
+            member_id: known.map_or(member.node_id, |known| known.member_id),
+            peer_urls: urls.to_vec(),
+            clients,
+            added_as_learner: !member.is_voter,
             token: token.to_owned(),
             ..EtcdLabel::default()
         };
-        set.insert(node_id, MemberInfo::labelled(name, url, label));
+        let url = urls.first().unwrap_or(&member.info.rpc_addr);
+        set.insert(member.node_id, MemberInfo::labelled(name.clone(), url.clone(), label));
     }
     set.extend(expected.into_iter().map(|label| MemberInfo::unstarted(EtcdLabel { token: token.to_owned(), ..label })));
     MembersChange::Replace { remove: unstarted().map(|member| member.node_id).collect(), set }

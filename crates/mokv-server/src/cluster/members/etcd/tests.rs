@@ -1,19 +1,13 @@
 use std::time::Duration;
 
-use mokv_proto::cluster;
 use mokv_proto::internal::etcd_change::Kind;
-use mokv_proto::internal::{AnnounceRequest, ClientAddresses, EarlyChange, EtcdChange, EtcdLabel};
+use mokv_proto::internal::{AnnounceRequest, ClientAddresses, EtcdChange, EtcdLabel};
 
-use super::early_changes::settle;
-use super::first_labels::{of_unstarted, should_vote, updated_urls};
-use super::rules::{Rules, Verdict, confirm_role, judge, label_of, update};
-use super::switch::{Reached, plan};
+use super::rules::{Rules, Verdict, judge, label_of};
+use super::switch::{check_flags, manual_steps, plan};
 use crate::cluster::etcd_mode::{EtcdMode, EtcdOptions};
-use crate::cluster::members::Step;
-use crate::identity::Identity;
 use crate::raft::types::MemberInfo;
 use crate::raft::{Member, Members, MembersChange, MembersState};
-use crate::types::error::RequestError;
 use crate::types::initial_cluster::InitialCluster;
 
 fn url(number: u64) -> String {
@@ -106,112 +100,64 @@ fn a_node_with_a_log_takes_only_the_place_that_it_was_given() {
 fn a_restored_member_expects_those_of_its_snapshot_and_of_its_flags() {
     let mut restored = members("eeeV");
     restored.members[3].info = MemberInfo::new("m1".into(), String::new());
-    let mode =
-        EtcdMode::new(options("m1=http://m1:2380,m2=http://moved:2380,m5=http://m5:2380"), "m1".into(), false, false);
-    let own = Reached {
-        node_id: 104,
-        name: "m1".into(),
-        url: url(1),
-        never_votes: false,
-        node: mode.describe(&Identity::new(104, "m1".into())),
-    };
-    let MembersChange::Replace { set, .. } = plan(&restored, vec![own], &mode, true) else { panic!("one entry") };
+    let mode = EtcdMode::new(options("m1=http://m1:2380,m2=http://moved:2380,m5=http://m5:2380"), "m1".into(), false);
+    let MembersChange::Replace { set, .. } = plan(&restored, 104, &mode, true) else { panic!("one entry") };
     let listed: Vec<_> = set.values().map(|info| (info.peer_urls().concat(), info.rpc_addr.is_empty())).collect();
     assert_eq!(listed, [("http://moved:2380".into(), true), (url(3), true), (url(1), false), (url(5), true)]);
     assert_eq!(set[&104].etcd.as_ref().map(|label| label.member_id), Some(1), "the ID that it had in etcd");
 }
 
-/// Returns a learner as release `17572ca` stores it, with node ID 4 on host `m4`.
-fn unlabelled(name: &str) -> Member {
-    Member { node_id: 4, info: MemberInfo::new(name.into(), "m4:2379".into()), ..members("l").members.remove(0) }
-}
-
-/// Returns a change to a peer URL with this host and port. The port doubles as the time of the change.
-fn early(kind: Kind, node_id: u64, host: &str, port: u64) -> EarlyChange {
-    let peer_urls = vec![format!("http://{host}:{port}")];
-    EarlyChange {
-        kind: kind.into(),
-        node_id,
-        rpc_addr: format!("{host}:2379"),
-        peer_urls,
-        time_ms: port,
-        is_confirmed: node_id != 0,
+/// Returns `members(letters)` as a log without peer URLs stores them.
+fn unlabelled(letters: &str) -> Members {
+    let mut members = members(letters);
+    for (member, number) in members.members.iter_mut().zip(1..) {
+        member.info = MemberInfo::new(member.info.name.clone(), format!("m{number}:2379"));
     }
+    members
+}
+
+const THREE: &str = "m1=http://m1:2380,m2=http://m2:2380,m3=http://m3:2380";
+
+#[test]
+fn a_log_without_peer_urls_needs_every_voter_listed_and_keeps_tls() {
+    let check = |members: Members, own, options| check_flags(&members, own, &options).err().unwrap_or_default();
+    assert!(check(unlabelled("VDVLv"), 101, options("m1=http://m1:2380")).contains("does not list m2, m3. "));
+    assert_eq!(check(unlabelled("VDVLv"), 101, options(THREE)), "");
+    assert_eq!(check(members("VVV"), 101, options("")), "", "the log has the peer URLs");
+    assert_eq!(check(unlabelled("VVV"), 109, options("")), "", "a joining node replays an old membership");
+    let with_certificate = || EtcdOptions { has_peer_certificate: true, ..options(THREE) };
+    assert!(check(unlabelled("VVV"), 101, with_certificate()).contains("without TLS"));
+    assert_eq!(check(unlabelled("V"), 101, with_certificate()), "");
 }
 
 #[test]
-fn an_unstarted_member_gets_the_role_and_urls_of_its_own_request() {
-    for (host, node_id, is_learner, port, case) in [
-        ("m4", 4, true, 1, "the leader has answered"),
-        ("m4", 0, true, 1, "the answer was lost"),
-        ("m5", 4, true, 2380, "the member has moved"),
-        ("m4", 5, false, 2380, "an earlier member had this address"),
-        ("m5", 0, false, 2380, "the answer for another member was lost"),
-    ] {
-        let label = of_unstarted(&unlabelled(""), &url(1), &[early(Kind::AddLearner, node_id, host, 1)]).expect(case);
-        assert_eq!((label.added_as_learner, label.has_guessed_role), (is_learner, !is_learner), "{case}");
-        assert_eq!((label.peer_urls.concat(), label.has_guessed_port), (format!("http://m4:{port}"), port == 2380));
-    }
-}
+fn labels_keep_ids_and_roles_and_the_operator_learns_what_is_missing() {
+    let (members, mode) = (unlabelled("VDLLv"), EtcdMode::new(options(THREE), "m1".into(), false));
+    let MembersChange::Replace { remove, set } = plan(&members, 101, &mode, false) else { panic!("one entry") };
+    let labels = set.into_values().map(|info| label_of(&Member { info, ..members.members[0].clone() }));
+    let labels: Vec<_> = labels.map(|it| (it.member_id, it.peer_urls.concat(), it.added_as_learner)).collect();
+    assert_eq!(labels, [(101, url(1), false), (102, url(2), false), (103, url(3), true), (104, String::new(), true)]);
+    assert_eq!(Vec::from_iter(remove), [5]);
 
-#[test]
-fn a_refused_request_leaves_the_saved_changes_as_they_were() {
-    let (accepted, refused) = (early(Kind::AddLearner, 0, "m4", 1), early(Kind::Add, 0, "m4", 2));
-    let mut saved = vec![accepted.clone(), refused.clone()];
-    settle(&mut saved, accepted, &Ok(cluster::Member { node_id: 4, ..cluster::Member::default() }));
-    settle(&mut saved, refused, &Err(RequestError::Refused("taken".into())));
-    assert_eq!(saved, [early(Kind::AddLearner, 4, "m4", 1)]);
-}
-
-#[test]
-fn a_running_member_gets_the_urls_of_its_last_update() {
-    let mut member = unlabelled("m4");
-    let updates = [early(Kind::Update, 4, "m4", 2), early(Kind::Update, 4, "m4", 1)];
-    assert_eq!(updated_urls(&member, &url(4), &[]), None);
-    assert_eq!(updated_urls(&member, &url(4), &updates), Some(vec!["http://m4:2".into()]));
-    member.info.next_rpc_addr = "m5:2379".into();
-    assert_eq!(updated_urls(&member, &url(4), &updates), Some(vec![url(5)]), "an older node took the last update");
-}
-
-#[test]
-fn a_running_learner_votes_only_if_it_was_meant_to() {
-    let votes = |changes: &[EarlyChange]| should_vote(&unlabelled("m4"), &[url(6)], changes);
-    assert!(votes(&[early(Kind::Promote, 4, "", 0)]));
-    assert!(votes(&[early(Kind::Add, 9, "m4", 1)]));
-    assert!(votes(&[early(Kind::Add, 9, "m5", 1), early(Kind::Update, 9, "m4", 2)]), "its URL was corrected");
-    assert!(votes(&[early(Kind::Add, 9, "m6", 2380)]), "its client address is on another network");
-    assert!(!votes(&[early(Kind::Promote, 5, "", 0)]));
-    assert!(!votes(&[early(Kind::AddLearner, 8, "m4", 2), early(Kind::Add, 9, "m4", 1)]));
-}
-
-#[test]
-fn update_and_promote_each_end_one_guess() {
-    let mut members = members("Vv");
-    let label = EtcdLabel { has_guessed_port: true, has_guessed_role: true, ..label_of(&members.members[1]) };
-    (_, members.members[1].info) = MemberInfo::unstarted(label);
-    let guesses = |step| match step {
-        Ok(Step::Change(MembersChange::SetInfo(_, info))) => {
-            info.etcd.map(|new| (new.has_guessed_port, new.has_guessed_role))
-        }
-        _ => None,
-    };
-    let same_url = EtcdChange { kind: Kind::Update.into(), member_id: 2, peer_urls: vec![url(2)] };
-    assert_eq!(guesses(update(&members, &same_url)), Some((false, true)));
-    assert_eq!(guesses(confirm_role(&members, 2)), Some((true, false)));
-}
-
-#[test]
-fn only_a_member_with_a_guessed_port_may_start_on_another_port() {
-    for (has_guessed_port, url, is_accepted) in [
-        (true, "http://m2:2390", true),
-        (true, "https://m2:2390", false),
-        (true, "http://m3:2380", false),
-        (false, "http://m2:2390", false),
-    ] {
-        let mut members = members("Vv");
-        let label = EtcdLabel { has_guessed_port, ..label_of(&members.members[1]) };
-        (_, members.members[1].info) = MemberInfo::unstarted(label);
-        let node = AnnounceRequest { node_id: 7, peer_urls: vec![url.into()], ..AnnounceRequest::default() };
-        assert_eq!(matches!(judge(&members, "ours", &node), Verdict::Accepted(_)), is_accepted, "{url}");
-    }
+    let lines = [
+        "3 102 0 true  ",
+        "3 103 7 true  ",
+        "1 0 8 false m6:2379 http://m6:2380 http://[fd00::6]:2380",
+        "2 5 9 true m5:2379 http://m5:2390",
+        "4 102 10 true m2:2379 http://m2:2390",
+        "what",
+    ];
+    let steps = manual_steps(&members, 101, &mode.options, &lines.map(String::from));
+    let expected = [
+        "`etcdctl member promote 67`",
+        "`etcdctl member update 68 --peer-urls URL`",
+        "unstarted member 5 at m5:2379",
+        "`etcdctl member promote 67`",
+        "`etcdctl member add NAME --peer-urls http://m6:2380,http://[fd00::6]:2380`",
+        "`etcdctl member add NAME --peer-urls http://m5:2390 --learner`",
+        "`etcdctl member update 66 --peer-urls http://m2:2390`",
+        "`early-change = what`",
+    ];
+    assert_eq!(steps.len(), expected.len(), "{steps:#?}");
+    steps.iter().zip(expected).for_each(|(step, expected)| assert!(step.contains(expected), "{step}"));
 }

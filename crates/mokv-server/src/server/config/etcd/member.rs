@@ -34,7 +34,7 @@ pub struct EtcdMember {
 
 impl EtcdMember {
     /// etcd's default for `--bcrypt-cost`.
-    pub(in crate::server) const BCRYPT_COST: u32 = 10;
+    pub(super) const BCRYPT_COST: u32 = 10;
 
     /// Returns whether TLS for clients and nodes is turned on by a mökv setting such as `tls-dir`, rather than by
     /// etcd's flags. If so, every URL uses TLS, even an `http` one.

@@ -41,12 +41,12 @@ pub(super) fn warnings(config: &Config, layers: &[Layer]) -> Vec<String> {
     if config.etcd.is_none() {
         return Vec::new();
     }
-    // Warn only about gossip settings from the operator. The flag translation also sets some, to support upgrades.
+    // Warn only about gossip settings from the operator. The flag translation sets some too, and so do
+    // the files that `mokv etcd --print` has written.
     let of_operator = layers.iter().filter(|layer| layer.get("etcd-flags").is_none());
     let given = of_operator.flat_map(|layer| GOSSIP_SETTINGS.iter().filter_map(|name| layer.get(name)));
-    let unused = given.map(|Value { place, .. }| {
-        format!("{place} needs gossip, which etcd's flags use only during an upgrade: remove it once all members run this release")
-    });
+    let unused =
+        given.map(|Value { place, .. }| format!("{place} needs gossip, which etcd's flags turn off: remove it"));
     unused.collect()
 }
 
@@ -88,11 +88,7 @@ impl EtcdFlags {
         to.security(&member, &name)?;
         to.set("etcd-flags", member, "");
         to.limits(host)?;
-        for setting in ["etcd-metrics", "etcd-peer-urls"] {
-            to.set(setting, true, "");
-        }
-        // etcd never removes a member by itself.
-        to.set("remove-failed-after", "0s", "");
+        to.set("etcd-metrics", true, "");
         for (name, Value { text, place }) in std::mem::take(&mut to.flags) {
             let reason = known::ignore(&name, &text).map_err(|reason| to.invalid(&name, reason))?;
             to.layer.warn(format!("{place} is ignored: {reason}"));
@@ -165,13 +161,13 @@ impl Translation {
     /// Reads the URLs and the rules of the membership.
     fn member(&mut self, name: &str) -> Result<EtcdMember, ConfigError> {
         let listen_peer_urls = self.urls_or("listen-peer-urls", vec![local_url(2380)])?;
-        // Choose the bind address. It is used for the Redis port, and for gossip during an upgrade.
+        // Choose the bind address. It is used for the Redis port.
         let bound = listen_peer_urls.iter().find(|url| !url.is_loopback()).unwrap_or(&listen_peer_urls[0]);
         self.set("bind-addr", &bound.address, "listen-peer-urls");
         let (initial_cluster, peer_urls) = self.cluster(name, bound)?;
         let others = urls_of_others(&initial_cluster, name);
+        // Nothing gossips, but this setting refuses a wildcard as the advertised peer URL.
         self.set("advertise-gossip-addr", &peer_urls[0].address, "initial-advertise-peer-urls");
-        self.set("retry-join", addresses(&others), "initial-cluster");
         let has_remote_peers = others.iter().any(|other| !other.is_loopback());
         let (listen_client_urls, client_urls) = self.clients(&peer_urls[0], has_remote_peers)?;
         let max_learners = self.number("max-learners")?.or(self.number("experimental-max-learners")?);

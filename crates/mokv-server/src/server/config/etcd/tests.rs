@@ -50,7 +50,6 @@ fn members_recognize_each_other_by_the_listed_hosts() {
     let peers = "--peer-cert-file pc --peer-key-file pk --peer-trusted-ca-file pa --peer-client-cert-auth";
     let config = config(&format!("{CLUSTER} {HTTPS} {peers} --trusted-ca-file a")).expect("valid");
     assert_eq!((config.mode, config.advertise_addr), (Mode::Expect(3), "10.0.0.1:2379".into()));
-    assert_eq!(config.retry_join, ["10.0.0.2:2380", "c:2380"]);
     assert_eq!(config.peer_tls.expect("TLS").hosts, ["10.0.0.1", "10.0.0.2", "c"]);
     let expected =
         ClientPolicy { plain: PlainClients::None, certificate: ClientCert::Require, ignores_common_name: true };
@@ -120,4 +119,20 @@ fn urls_and_the_token_pass_through_the_setting_whole() {
     assert_eq!(options.peer_urls, ["http://[::1]:1", "http://a:2"]);
     assert_eq!(options.clients.urls, ["http://a:4", "https://shared:443"]);
     assert_eq!(options.initial_cluster.token(), "a b%20");
+}
+
+#[test]
+fn printed_gossip_settings_still_load_and_a_listed_member_is_not_standalone() {
+    let (host, flags) = (Host::default(), "--name a --initial-cluster a=http://a:2380,b=http://b:2380");
+    let args: Vec<String> = format!("{flags} --initial-cluster-state existing").split(' ').map(String::from).collect();
+    let with = |name: &str, value: &str| {
+        let mut layer = EtcdFlags::new(&args, std::iter::empty()).expect("valid").translate(&host).expect("valid");
+        assert!(layer.get(name).is_none(), "{name} would be printed");
+        layer.insert(Setting::named(name).expect("known"), value.into(), name.into());
+        Config::from_layers(&[layer], &host).map(|config| config.warnings).map_err(|error| error.to_string())
+    };
+    for (name, value) in [("etcd-peer-urls", "true"), ("retry-join", "b:2380"), ("remove-failed-after", "0s")] {
+        assert_eq!(with(name, value), Ok(Vec::new()));
+    }
+    assert!(with("standalone", "true").expect_err("it has a peer").contains("accepts no peers"));
 }
