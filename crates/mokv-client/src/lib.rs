@@ -31,7 +31,7 @@
 //! |---|---|
 //! | `routing=all` | The default. The client discovers all members, sends writes to the leader and balances reads across the nearest nodes. Discovered addresses are only used if they respond, so this also works through a port-forward. |
 //! | `routing=single` | Only the given addresses are used. |
-//! | `timeout=5s` | Timeout for each call, including retries, in `ms`, `s` or `m`. Defaults to 10 s. [`Client::with_timeout`] and each request's `timeout` override it. |
+//! | `timeout=5s` | Timeout for each call, including retries, such as `500ms`, `1.5s` or `2m`. Defaults to 10 s. [`Client::with_timeout`] and each request's `timeout` override it. |
 //!
 //! To connect with TLS, provide a directory of certificates. This requires the `tls` feature, which is enabled by
 //! default:

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mokv_proto::duration::parse_duration;
 use tonic::transport::{Endpoint, Uri};
 
 use crate::error::Error;
@@ -42,7 +43,7 @@ impl Target {
             match (name, value) {
                 ("routing", "all") => target.is_single = false,
                 ("routing", "single") => target.is_single = true,
-                ("timeout", value) => target.timeout = Some(parse_duration(value)?),
+                ("timeout", value) => target.timeout = Some(parse_timeout(value)?),
                 ("routing", _) => {
                     return Err(Error::Invalid(format!("invalid option routing={value}: expected `all` or `single`")));
                 }
@@ -78,21 +79,12 @@ pub(crate) fn with_rare_pings(endpoint: Endpoint) -> Endpoint {
     endpoint.http2_keep_alive_interval(RARE_PING_INTERVAL)
 }
 
-fn parse_duration(text: &str) -> Result<Duration, Error> {
-    let wrong = || {
-        Error::Invalid(format!(
-            "invalid option timeout={text}: expected a positive number with unit ms, s or m, such as 5s"
-        ))
-    };
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let number: u64 = digits.parse().map_err(|_| wrong())?;
-    let millis = match &text[digits.len()..] {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        _ => return Err(wrong()),
-    };
-    number.checked_mul(millis).filter(|millis| *millis > 0).map(Duration::from_millis).ok_or_else(wrong)
+fn parse_timeout(text: &str) -> Result<Duration, Error> {
+    let wrong = |reason: &str| Error::Invalid(format!("invalid option timeout={text}: {reason}"));
+    match parse_duration(text).map_err(|reason| wrong(&reason))? {
+        Duration::ZERO => Err(wrong("the timeout must be greater than 0")),
+        timeout => Ok(timeout),
+    }
 }
 
 #[cfg(test)]
@@ -130,18 +122,12 @@ mod tests {
         let target = Target::parse("mokv://a:1,b:2?routing=single&timeout=1500ms").expect("a target");
         let addresses = vec!["a:1".to_owned(), "b:2".to_owned()];
         assert_eq!(target, Target { addresses, is_single: true, timeout: Some(Duration::from_millis(1500)) });
-        assert_eq!(Target::parse("a:1?timeout=2m").expect("a target").timeout, Some(Duration::from_secs(120)));
-        let bad = [
-            "routing=none",
-            "routing",
-            "timeout=5",
-            "timeout=s",
-            "timeout=0s",
-            "timeout=1h",
-            "timeout",
-            "x=1",
-            "timeout=99999999999999999999s",
-        ];
+        for (text, millis) in [("2m", 120_000), ("1.5s", 1500), ("5", 5000), ("1h", 3_600_000)] {
+            let target = Target::parse(&format!("a:1?timeout={text}")).expect(text);
+            assert_eq!(target.timeout, Some(Duration::from_millis(millis)));
+        }
+        let bad =
+            ["routing=none", "routing", "timeout=s", "timeout=0s", "timeout", "x=1", "timeout=99999999999999999999s"];
         for option in bad {
             assert!(matches!(Target::parse(&format!("a:1?{option}")), Err(Error::Invalid(_))), "{option}");
         }

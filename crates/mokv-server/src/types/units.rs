@@ -4,7 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use chrono::{DateTime, SecondsFormat};
+pub use mokv_proto::duration::{parse_duration, write_duration};
 use mokv_serf::wire::keyring::{Keyring, key_from_text};
 
 /// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
@@ -24,45 +26,6 @@ pub fn timestamp(time_ms: u64) -> String {
     time.to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
-/// Parses a duration such as `150ms`, `1.5s`, `1h30m` or `2 days`. A bare number is interpreted as seconds.
-///
-/// # Errors
-///
-/// Returns a user-facing message if the text is invalid or the duration is too long.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("invalid duration {text:?}: use a number and a unit, such as 150ms, 10s, 5m, 1h30m or 1d");
-    let too_long = || format!("duration {text:?} is too long");
-    let (mut millis, mut rest) = (0_u64, text.trim());
-    loop {
-        let (number, behind) = split_number(rest).ok_or_else(wrong)?;
-        let end = behind.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(behind.len());
-        let unit_ms = match behind[..end].to_ascii_lowercase().as_str() {
-            // A number without a unit means seconds, but only if it is the entire input.
-            "" if rest == text.trim() && behind.is_empty() => 1_000,
-            "ms" | "msec" | "millis" | "milliseconds" => 1,
-            "s" | "sec" | "secs" | "second" | "seconds" => 1_000,
-            "m" | "min" | "mins" | "minute" | "minutes" => 60_000,
-            "h" | "hr" | "hrs" | "hour" | "hours" => 3_600_000,
-            "d" | "day" | "days" => 24 * 3_600_000,
-            _ => return Err(wrong()),
-        };
-        let more = number.times(unit_ms).ok_or_else(too_long)?;
-        millis = millis.checked_add(more).ok_or_else(too_long)?;
-        rest = behind[end..].trim_start();
-        if rest.is_empty() {
-            return Ok(Duration::from_millis(millis));
-        }
-    }
-}
-
-/// Formats a duration in the largest unit that divides it evenly, such as `90s` or `10m`.
-pub(crate) fn write_duration(duration: Duration) -> String {
-    let millis = duration.as_millis();
-    let units = [(24 * 3_600_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
-    let unit = units.into_iter().find(|(unit, _)| millis >= *unit && millis.is_multiple_of(*unit));
-    unit.map_or_else(|| format!("{millis}ms"), |(unit, name)| format!("{}{name}", millis / unit))
-}
-
 /// Parses a size in bytes, with an optional case-insensitive unit.
 ///
 /// As in Kubernetes, units like `Ki` and `KiB` are powers of 1024, and units like `K` and `KB` are powers of 1000.
@@ -71,25 +34,17 @@ pub(crate) fn write_duration(duration: Duration) -> String {
 ///
 /// Returns a message that shows valid sizes.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let wrong =
-        || format!("invalid size {text:?}: use a number of bytes, or one with a unit, such as 512MiB, 512M or 2GiB");
-    let (number, unit) = split_number(text.trim()).ok_or_else(wrong)?;
-    let unit_bytes: u64 = match unit.to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "ki" | "kib" => 1 << 10,
-        "mi" | "mib" => 1 << 20,
-        "gi" | "gib" => 1 << 30,
-        "ti" | "tib" => 1 << 40,
-        "k" | "kb" => 1_000,
-        "m" | "mb" => 1_000_000,
-        "g" | "gb" => 1_000_000_000,
-        "t" | "tb" => 1_000_000_000_000,
-        _ => return Err(wrong()),
-    };
-    match number.times(unit_bytes) {
+    let ByteSize(bytes) = text.trim().parse().map_err(|_| {
+        format!("invalid size {text:?}: use a number of bytes, or one with a unit, such as 512MiB, 512M or 2GiB")
+    })?;
+    match bytes {
         // 0 often means "no limit", which is the opposite of a tiny one.
-        Some(0) if number.digits > 0 => Err(format!("size {text:?} is less than one byte: add a unit, such as MiB")),
-        bytes => bytes.ok_or_else(|| format!("size {text:?} is too large")),
+        0 if text.contains(|c| matches!(c, '1'..='9')) => {
+            Err(format!("size {text:?} is less than one byte: add a unit, such as MiB"))
+        }
+        // bytesize saturates on overflow.
+        u64::MAX => Err(format!("size {text:?} is too large")),
+        _ => Ok(bytes),
     }
 }
 
@@ -116,30 +71,6 @@ pub(crate) fn parse_port(text: &str) -> Result<u16, String> {
         .ok()
         .filter(|port| *port != 0)
         .ok_or_else(|| format!("{text:?} is not a valid port: use a number from 1 to 65535"))
-}
-
-/// A fixed-point decimal number, equal to `digits / 10^decimals`.
-struct Number {
-    digits: u64,
-    /// Number of digits after the decimal point.
-    decimals: u32,
-}
-
-impl Number {
-    /// Multiplies the number by `unit`, rounding down. Returns `None` on overflow.
-    fn times(&self, unit: u64) -> Option<u64> {
-        let scale = 10_u128.checked_pow(self.decimals)?;
-        u64::try_from(u128::from(self.digits) * u128::from(unit) / scale).ok()
-    }
-}
-
-/// Parses the decimal number at the start of `text`, and returns it along with the remaining text.
-fn split_number(text: &str) -> Option<(Number, &str)> {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, rest) = text.split_at(end);
-    let (whole, decimals) = number.split_once('.').unwrap_or((number, ""));
-    let digits = format!("{whole}{decimals}").parse().ok().filter(|_| !whole.is_empty() && !number.ends_with('.'))?;
-    Some((Number { digits, decimals: u32::try_from(decimals.len()).ok()? }, rest.trim_start()))
 }
 
 /// A host name or IP address, and a port. IPv6 addresses are parsed and printed with brackets, but stored without them.
@@ -216,7 +147,7 @@ impl FromStr for EncryptKey {
     /// Parses a base64-encoded key. The error never includes the input, because a mistyped key would reveal most of the
     /// secret.
     fn from_str(text: &str) -> Result<Self, String> {
-        let keyring = key_from_text(text.trim_start_matches('\u{feff}').trim()).and_then(|key| Keyring::new([key]));
+        let keyring = key_from_text(mokv_tls::decode_text(text.as_bytes()).trim()).and_then(|key| Keyring::new([key]));
         keyring
             .map(Self)
             .map_err(|_| "invalid encryption key: expected 16, 24 or 32 bytes encoded as base64".to_owned())
@@ -228,29 +159,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    #[test]
-    fn parses_human_readable_durations() {
-        let seconds =
-            [("10s", 10), ("5m", 300), ("1h", 3600), ("2 s", 2), ("1h30m", 5400), ("1h 30min", 5400), ("1d", 86_400)];
-        let more = [("10min", 600), ("30", 30), ("0", 0), (" 2 Days ", 172_800), ("0.5h", 1800), ("10S", 10)];
-        for (text, seconds) in seconds.into_iter().chain(more) {
-            assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
-        }
-        assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1500)));
-        assert_eq!(parse_duration("150ms"), Ok(Duration::from_millis(150)));
-        for text in ["", "s", "-1s", ".5s", "1.s", "1.2.3s", "10 parsecs", "1s2", "0s2", "99999999999999999h", "1h-2m"]
-        {
-            assert!(parse_duration(text).is_err(), "{text:?} should be rejected");
-        }
-    }
-
-    #[test]
-    fn formats_durations_in_largest_exact_unit() {
-        for text in ["0ms", "150ms", "1500ms", "90s", "10m", "36h", "365d"] {
-            assert_eq!(write_duration(parse_duration(text).expect(text)), text);
-        }
-    }
 
     #[test]
     fn parses_binary_and_decimal_size_units() {

@@ -32,7 +32,8 @@ mod tests {
     #[test]
     fn rejects_zero_ttl_and_timeout() {
         assert_eq!(parse_ttl("1500ms"), Ok(Duration::from_millis(1500)));
-        for zero in ["0", "0s", "0ms", "0.0001ms"] {
+        assert!(parse_ttl("0.0001ms").is_err() && parse_timeout("0.0001ms").is_err());
+        for zero in ["0", "0s", "0ms", "0.0ms"] {
             let error = parse_ttl(zero).expect_err(zero);
             assert!(error.contains("mokv ttl KEY none") && error.contains("mokv delete KEY"), "{error}");
             assert!(parse_timeout(zero).is_err());

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use mokv_client::Client;
+use mokv_proto::duration::write_duration;
 use mokv_server::server::config::parse_duration;
 use serde::Serialize;
 
@@ -166,10 +167,7 @@ async fn keep_alive(id: u64, common: &Common) -> Result<(), Failure> {
 async fn keep(client: &Client, id: u64) -> Result<(), Failure> {
     let ttl = client.renew_lease(id).await?.ok_or_else(|| missing(id))?;
     let lease = client.keep_lease_alive(id).await?;
-    note(format_args!(
-        "keeping lease {id} alive with a TTL of {}; press Ctrl-C to stop",
-        output::duration(millis(ttl))
-    ));
+    note(format_args!("keeping lease {id} alive with a TTL of {}; press Ctrl-C to stop", write_duration(ttl)));
     lease.lost().await;
     Ok(())
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, value_parser};
 use mokv_client::{Client, Error, History, Moment, Pair, Recalled, Version};
+use mokv_proto::duration::write_duration;
 
 use super::expiry::Expiry;
 use super::history::describe;
@@ -12,7 +13,7 @@ use crate::args::cluster::ClusterArgs;
 use crate::args::durations::parse_ttl;
 use crate::args::moment::{moment, parse_moment};
 use crate::exit::Failure;
-use crate::output::pair::{line_key, millis, unix_millis};
+use crate::output::pair::{line_key, unix_millis};
 use crate::output::{self, diff, note};
 
 /// Maximum number of backup snapshots that are searched for an earlier value. A backup has at least one snapshot a day.
@@ -329,7 +330,7 @@ fn in_words(expiry: Expiry, current: Option<&Pair>) -> String {
         (Expiry::Never, Expiry::Never) => String::new(),
         (Expiry::Never, Expiry::After(_) | Expiry::At(_)) => ", and no longer has a TTL".into(),
         (Expiry::Never, Expiry::WithLease(_)) => ", and no longer has a lease".into(),
-        (Expiry::After(ttl), _) => format!(", with a TTL of {}", output::duration(millis(ttl))),
+        (Expiry::After(ttl), _) => format!(", with a TTL of {}", write_duration(ttl)),
         (Expiry::At(time), _) => format!(", and expires at {}", moment(unix_millis(time))),
         (Expiry::WithLease(lease_id), _) => format!(", attached to lease {lease_id}"),
     }

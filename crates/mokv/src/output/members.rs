@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mokv_client::Client;
 use mokv_client::messages::{ListMembersResponse, Member, Peer, PeerState};
+use mokv_proto::duration::write_duration;
 
 use crate::exit::Failure;
 use crate::output::{self, TableFormat};
@@ -92,7 +93,7 @@ impl View {
             role,
             self.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
             if self.is_in_the_clear { format!("{}, not encrypted", self.gossip) } else { self.gossip.to_owned() },
-            self.since_ms.map_or_else(|| "-".to_owned(), |since| duration(Duration::from_millis(since))),
+            self.since_ms.map_or_else(|| "-".to_owned(), |since| write_duration(Duration::from_secs(since / 1000))),
         ]
     }
 }
@@ -157,17 +158,6 @@ fn view_of_non_member(peer: &Peer, cluster_id: &str) -> View {
     }
 }
 
-/// Formats a duration using its two largest units, e.g. `1h 5m`.
-fn duration(time: Duration) -> String {
-    let seconds = time.as_secs();
-    match seconds {
-        0..60 => format!("{seconds}s"),
-        60..3600 => format!("{}m {}s", seconds / 60, seconds % 60),
-        3600..86_400 => format!("{}h {}m", seconds / 3600, seconds % 3600 / 60),
-        _ => format!("{}d {}h", seconds / 86_400, seconds % 86_400 / 3600),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use mokv_client::messages::Role;
@@ -210,12 +200,5 @@ mod tests {
         assert_eq!(views[3].row()[3], "of cluster theirs");
         assert_eq!(role_on_terminal(&views[3].row()[3]), "in other cluster theirs");
         assert_eq!(views[5].row()[1], "-");
-    }
-
-    #[test]
-    fn durations_are_short() {
-        for (seconds, text) in [(0, "0s"), (59, "59s"), (3599, "59m 59s"), (3660, "1h 1m"), (90_000, "1d 1h")] {
-            assert_eq!(duration(Duration::from_secs(seconds)), text);
-        }
     }
 }

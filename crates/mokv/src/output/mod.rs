@@ -15,8 +15,11 @@ pub(crate) mod wrap;
 use std::env;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
+use std::time::Duration;
 
+use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
+use mokv_proto::duration::write_duration;
 use serde::Serialize;
 
 pub(crate) use self::escape::stdout;
@@ -176,14 +179,7 @@ pub(crate) fn use_colour(stream: &impl IsTerminal) -> bool {
 
 /// Formats a byte count with a binary unit, e.g. `12.5 MiB`.
 pub(crate) fn bytes(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut amount = bytes as f64;
-    let mut unit = 0;
-    while amount >= 1024.0 && unit + 1 < UNITS.len() {
-        amount /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{bytes} B") } else { format!("{amount:.1} {}", UNITS[unit]) }
+    ByteSize(bytes).display().iec().to_string()
 }
 
 /// Formats a count with a noun that has a regular plural, e.g. `1 key` or `3 keys`.
@@ -194,20 +190,7 @@ pub(crate) fn counted(count: impl Display, noun: &str) -> String {
 
 /// Formats a TTL for standard output: like `24m 53s` on a terminal, and in milliseconds for scripts.
 pub(crate) fn ttl(millis: u64) -> String {
-    if is_terminal() { duration(millis) } else { format!("{millis}ms") }
-}
-
-/// Formats milliseconds in at most two units, e.g. `1.5s` or `1h 5m`.
-pub(crate) fn duration(millis: u64) -> String {
-    let (seconds, tenths) = (millis / 1000, millis % 1000 / 100);
-    match seconds {
-        0 => format!("{millis}ms"),
-        1..10 if tenths > 0 => format!("{seconds}.{tenths}s"),
-        1..60 => format!("{seconds}s"),
-        60..3600 => format!("{}m {}s", seconds / 60, seconds % 60),
-        3600..86_400 => format!("{}h {}m", seconds / 3600, seconds % 3600 / 60),
-        _ => format!("{}d {}h", seconds / 86_400, seconds % 86_400 / 3600),
-    }
+    if is_terminal() { write_duration(Duration::from_millis(millis)) } else { format!("{millis}ms") }
 }
 
 #[cfg(test)]
@@ -215,16 +198,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_at_most_two_units() {
-        let table = [(250, "250ms"), (1500, "1.5s"), (5000, "5s"), (1_493_419, "24m 53s"), (90_000_000, "1d 1h")];
-        for (millis, text) in table {
-            assert_eq!(duration(millis), text);
-        }
-    }
-
-    #[test]
     fn bytes_have_units() {
-        let table = [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (5 << 30, "5.0 GiB"), (1 << 60, "1048576.0 TiB")];
+        let table = [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (5 << 30, "5.0 GiB"), (1 << 60, "1.0 EiB")];
         for (number, text) in table {
             assert_eq!(bytes(number), text);
         }

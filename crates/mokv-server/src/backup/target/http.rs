@@ -12,6 +12,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::response::CheckedClient;
+use crate::types::units::parse_duration;
 
 const PROXY_VARIABLES: [&str; 4] = ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY"];
 
@@ -50,7 +51,7 @@ impl Connector {
 
     fn client(&self, options: &ClientOptions) -> Result<Client, Box<dyn Error + Send + Sync>> {
         let duration = |key: ClientConfigKey| {
-            let parsed = options.get_config_value(&key).map(|text| humantime::parse_duration(&text)).transpose();
+            let parsed = options.get_config_value(&key).map(|text| parse_duration(&text)).transpose();
             parsed.map_err(|error| format!("invalid {}: {error}", key.as_ref()))
         };
         // Do not follow redirects. A request is signed for one host, and a redirect could turn a PUT into a GET that

@@ -13,7 +13,7 @@ use crate::environment::runtime::WallClock;
 use crate::node::{Node, Readiness};
 use crate::raft::types::NodeId;
 use crate::raft::{Leadership, Replacement};
-use crate::types::units::millis;
+use crate::types::units::{millis, write_duration};
 
 /// Interval at which the observer polls the node.
 const TICK: Duration = Duration::from_millis(100);
@@ -67,11 +67,6 @@ fn event(node: &Node, clock: &WallClock, kind: &str, text: String, duration: Dur
         term: node.raft().term(),
         duration_ms: millis(duration),
     }
-}
-
-/// Formats a duration in seconds, such as `2.8 s`.
-fn seconds(duration: Duration) -> String {
-    format!("{:.1} s", duration.as_secs_f64())
 }
 
 struct Observer {
@@ -148,13 +143,19 @@ impl Observer {
     /// Checks for stalls and lack of space, and samples metrics. `late` is how long this tick is overdue.
     fn tick(&mut self, late: Duration) {
         if late >= STALL_MIN {
-            let text =
-                format!("the process stalled for {}: its machine was busy, paused or out of memory", seconds(late));
+            let text = format!(
+                "the process stalled for {}: its machine was busy, paused or out of memory",
+                write_duration(late)
+            );
             self.note("cpu_stall", text, late);
         }
         let writing = self.node.log().writing_for();
         if writing < self.writing && self.writing >= STALL_MIN {
-            self.note("disk_stall", format!("the disk took {} for one write", seconds(self.writing)), self.writing);
+            self.note(
+                "disk_stall",
+                format!("the disk took {} for one write", write_duration(self.writing)),
+                self.writing,
+            );
         }
         self.writing = writing;
         let no_space = self.node.no_space();

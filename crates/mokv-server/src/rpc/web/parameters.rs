@@ -64,12 +64,12 @@ impl Parameters {
 
     /// Parses a duration such as `30s` into milliseconds. Returns 0 if the parameter is missing.
     ///
-    /// The gRPC API treats 0 as "no limit", so an explicit zero is rejected and values below 1 ms are rounded up.
+    /// The gRPC API treats 0 as "no limit", so an explicit zero is rejected.
     pub(super) fn millis(&self, name: &str) -> Result<u64, Problem> {
         let Some(text) = self.text(name)? else { return Ok(0) };
         match parse_duration(text) {
             Ok(Duration::ZERO) => Err(Problem::invalid(format!("{name} must be a duration greater than zero"))),
-            Ok(duration) => Ok(millis(duration).max(1)),
+            Ok(duration) => Ok(millis(duration)),
             Err(error) => Err(Problem::invalid(format!("{name}: {error}"))),
         }
     }

@@ -357,7 +357,7 @@ impl Config {
             voter,
             zone: settings.optional("zone", zone)?,
             leader_zone: settings.optional("leader-zone", zone)?,
-            failed_grace: Some(settings.period("remove-failed-after", Duration::ZERO, FAILED_GRACE_MAX)?)
+            failed_grace: Some(settings.duration_with_unit("remove-failed-after", Duration::ZERO, FAILED_GRACE_MAX)?)
                 .filter(|grace| !grace.is_zero()),
             encrypt_key: encrypt_key(&settings)?,
             insecure: settings.required("insecure", parse_bool)?,
@@ -379,9 +379,13 @@ impl Config {
             has_default_history: settings.optional("history-size", units::parse_size)?.is_none(),
             has_default_quota: !settings.is_given("memory-quota"),
             memory_budget,
-            heartbeat_interval: settings.short_duration("heartbeat-interval", HEARTBEAT_INTERVAL_MIN)?,
-            election_timeout_min: settings.short_duration("election-timeout-min", Duration::ZERO)?,
-            election_timeout_max: settings.short_duration("election-timeout-max", Duration::ZERO)?,
+            heartbeat_interval: settings.duration_with_unit(
+                "heartbeat-interval",
+                HEARTBEAT_INTERVAL_MIN,
+                DURATION_MAX,
+            )?,
+            election_timeout_min: settings.duration_with_unit("election-timeout-min", Duration::ZERO, DURATION_MAX)?,
+            election_timeout_max: settings.duration_with_unit("election-timeout-max", Duration::ZERO, DURATION_MAX)?,
             has_own_timing: has_own_timing(&settings),
             read_lease,
             leases_all_reads: settings.required("read-lease-reads", |text| leases_all_reads(text, read_lease))?,
@@ -557,7 +561,7 @@ fn memory_warning(memory: &MemoryPlan, budget: Option<u64>) -> Option<String> {
 fn backup_options(settings: &Layers<'_>) -> Result<BackupOptions, ConfigError> {
     Ok(BackupOptions {
         interval: settings.duration("backup-interval", BACKUP_INTERVAL_MIN)?,
-        keep: settings.period("backup-keep", BACKUP_KEEP_MIN, BACKUP_KEEP_MAX)?,
+        keep: settings.duration_with_unit("backup-keep", BACKUP_KEEP_MIN, BACKUP_KEEP_MAX)?,
     })
 }
 
@@ -750,22 +754,12 @@ impl Layers<'_> {
         })
     }
 
-    /// Parses a duration that must include a unit, such as `100ms`. A bare `100` is rejected as ambiguous, because it
-    /// means seconds in our other settings but milliseconds in similar tools.
-    fn short_duration(&self, name: &str, min: Duration) -> Result<Duration, ConfigError> {
-        self.required(name, |text| match text.trim().parse::<f64>() {
-            Ok(_) => Err(format!("{text:?} has no unit: write {0}ms or {0}s", text.trim())),
-            Err(_) => Ok(()),
-        })?;
-        self.duration(name, min)
-    }
-
-    /// Parses a duration that is usually minutes or days long. It must include a unit, unless it is 0, because a bare `30`
-    /// would mean seconds.
-    fn period(&self, name: &str, min: Duration, max: Duration) -> Result<Duration, ConfigError> {
+    /// Parses a duration that must include a unit, unless it is 0. A bare number would mean seconds, but a user would mean
+    /// milliseconds for a heartbeat, and days for a backup.
+    fn duration_with_unit(&self, name: &str, min: Duration, max: Duration) -> Result<Duration, ConfigError> {
         self.required(name, |text| match text.trim().parse::<f64>() {
             Ok(number) if number > 0.0 => {
-                Err(format!("{text:?} has no unit: write {0}d, {0}h, {0}m or {0}s", text.trim()))
+                Err(format!("{text:?} has no unit: write {0}ms, {0}s, {0}m, {0}h or {0}d", text.trim()))
             }
             _ => Ok(()),
         })?;

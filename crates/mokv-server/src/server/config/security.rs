@@ -240,7 +240,7 @@ fn tls(settings: &Layers<'_>) -> Result<TlsConfig, ConfigError> {
                 Err(format!("{text:?} is not a valid hostname"))
             }
         })?,
-        expiry_grace: settings.period("tls-expiry-grace", Duration::ZERO, Duration::MAX)?,
+        expiry_grace: settings.duration_with_unit("tls-expiry-grace", Duration::ZERO, Duration::MAX)?,
     };
     let (cluster_key_file, names) = (path(settings, "cluster-key-file")?, hosts(settings, "tls-names")?);
     let tls = TlsConfig { takes_plain, options, files, cluster_key_file, names };

@@ -225,7 +225,7 @@ fn rejects_invalid_or_conflicting_settings() {
         (&[("max-request-bytes", "1KiB")], "--max-request-bytes: 1KiB is out of range: expected 1026"),
         (&[("max-request-bytes", "9MiB")], "--max-request-bytes: 9MiB is out of range"),
         (&[("heartbeat-interval", "1ms")], "--heartbeat-interval: 1ms is out of range"),
-        (&[("remove-failed-after", "400d")], "--remove-failed-after: 400d is out of range: expected 0ms to 365d"),
+        (&[("remove-failed-after", "400d")], "--remove-failed-after: 400d is out of range: expected 0s to 365d"),
         (&[("bootstrap", "true"), ("bootstrap-expect", "3")], "--bootstrap-expect: conflicts with bootstrap"),
         (&[("bootstrap-expect", "65")], "--bootstrap-expect: \"65\" is not a valid number of nodes: expected 0 to 64"),
         (&[("max-voters", "0")], "--max-voters: \"0\" is not a valid number of nodes: expected 1 to 64"),
@@ -382,7 +382,7 @@ fn paths_are_relative_to_config_file() {
 fn raft_timings_require_a_unit() {
     for name in ["heartbeat-interval", "election-timeout-min", "election-timeout-max"] {
         let message = complaint(with_flags(&[(name, "100")]));
-        assert!(message.contains("write 100ms or 100s"), "{message}");
+        assert!(message.contains("write 100ms, 100s"), "{message}");
     }
     assert_eq!(with_flags(&[("request-timeout", "5")]).expect("seconds").request_timeout, Duration::from_secs(5));
 }

@@ -1,7 +1,10 @@
 //! Implements the `mokv backup status` command.
 
+use std::time::Duration;
+
 use clap::Args;
 use mokv_client::messages::{BackupHealth, BackupSpan, GetBackupResponse};
+use mokv_proto::duration::write_duration;
 use serde::Serialize;
 
 use crate::args::cluster::ClusterArgs;
@@ -94,16 +97,6 @@ fn in_words(health: BackupHealth) -> &'static str {
     }
 }
 
-/// Formats a duration in a single unit, e.g. `3 s` or `5 min`.
-fn span(millis: u64) -> String {
-    match millis / 1000 {
-        seconds @ 0..120 => format!("{seconds} s"),
-        seconds @ 120..7200 => format!("{} min", seconds / 60),
-        seconds @ 7200..172_800 => format!("{} h", seconds / 3600),
-        seconds => format!("{} days", seconds / 86_400),
-    }
-}
-
 /// Formats the status as labelled lines. `width` is the width of the terminal, or `None` for a pipe.
 fn report(found: &GetBackupResponse, width: Option<usize>) -> String {
     let GetBackupResponse { target, spans, proven_ms, now_ms, lag_ms, warning, .. } = found;
@@ -111,7 +104,10 @@ fn report(found: &GetBackupResponse, width: Option<usize>) -> String {
     let health = match (spans.last(), lag_ms) {
         (Some(last), _) if is_whole => format!("healthy: everything is safe, up to revision {}", last.revision),
         (_, Some(lag_ms)) if found.health() == BackupHealth::Healthy => {
-            format!("healthy: the changes of the last {} are waiting for the next upload", span((*lag_ms).max(1000)))
+            format!(
+                "healthy: the changes of the last {} are waiting for the next upload",
+                write_duration(Duration::from_millis((*lag_ms).max(1000)))
+            )
         }
         _ => in_words(found.health()).to_owned(),
     };
@@ -128,7 +124,7 @@ fn report(found: &GetBackupResponse, width: Option<usize>) -> String {
     }
     let tested = match proven_ms {
         0 => "none so far: run one with `mokv backup verify`".to_owned(),
-        _ => format!("last passed {} ago", span(now_ms.saturating_sub(*proven_ms))),
+        _ => format!("last passed {} ago", write_duration(Duration::from_millis(now_ms.saturating_sub(*proven_ms)))),
     };
     lines.push(("test restore", tested));
     lines.extend(Some(("warning", warning.clone())).filter(|_| !warning.is_empty()));
@@ -157,13 +153,13 @@ mod tests {
              health        healthy: everything is safe, up to revision 90\n\
              can restore   from {first} until {second} (revision 40)\n\
              and           from {third} until now (revision 90)\n\
-             test restore  last passed 5 h ago\n"
+             test restore  last passed 5h ago\n"
         );
         assert_eq!(report(&found, None), expected);
         let narrow = report(&found, Some(50));
         assert!(narrow.contains("is safe, up to\n              revision 90\n"), "{narrow}");
         let behind = report(&GetBackupResponse { lag_ms: Some(3000), ..found.clone() }, None);
-        assert!(behind.contains("the changes of the last 3 s are waiting"), "{behind}");
+        assert!(behind.contains("the changes of the last 3s are waiting"), "{behind}");
         let unknown = report(&GetBackupResponse { health: BackupHealth::Unknown.into(), ..found }, None);
         assert!(!unknown.contains("safe") && !unknown.contains("until now"), "{unknown}");
     }
