@@ -2,10 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use chrono::{
-    DateTime, Days, FixedOffset, Local, MappedLocalTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, TimeZone,
-    Utc,
-};
+use chrono::{DateTime, Days, FixedOffset, Local, MappedLocalTime, NaiveDate, NaiveDateTime, NaiveTime, TimeZone};
 use mokv_server::server::config::parse_duration;
 
 /// Example values for `--at`, shown in error messages.
@@ -72,12 +69,6 @@ fn is_yet_to_come(civil: NaiveDateTime, now: DateTime<Local>) -> bool {
 
 fn millis<Z: TimeZone>(moment: DateTime<Z>) -> u64 {
     u64::try_from(moment.timestamp_millis()).unwrap_or(0)
-}
-
-/// Formats a timestamp as in RFC 3339, in UTC.
-pub(crate) fn rfc3339(time_ms: u64) -> String {
-    let time: DateTime<Utc> = (SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms)).into();
-    time.to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
 /// Formats a timestamp in local time, omitting the date if it is today.

@@ -3,11 +3,12 @@
 use clap::Args;
 use mokv_client::{Client, Error, History, Moment, Pair, Version};
 use mokv_proto::phrases::WITHHELD;
+use mokv_server::types::units::timestamp;
 use serde_json::{Map, Value};
 
 use super::restore::recall;
 use crate::args::cluster::ClusterArgs;
-use crate::args::moment::{moment, parse_moment, rfc3339};
+use crate::args::moment::{moment, parse_moment};
 use crate::exit::Failure;
 use crate::input::confirm::require_consent;
 use crate::output::changes::{self, Lines};
@@ -172,7 +173,7 @@ impl HistoryArgs {
             let mut fields: Map<String, Value> =
                 serde_json::from_slice(&self.line(version)?).map_err(Failure::error)?;
             let more: [(&str, Option<Value>); 5] = [
-                ("time", version.time_ms.map(|time_ms| rfc3339(time_ms).into())),
+                ("time", version.time_ms.map(|time_ms| timestamp(time_ms).into())),
                 ("time_ms", version.time_ms.map(Value::from)),
                 ("user", version.user.clone().map(Value::from)),
                 ("expired", version.expired.then_some(true.into())),

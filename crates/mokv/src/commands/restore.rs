@@ -8,11 +8,12 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use mokv_client::{Client, Error, Moment, Recalled};
+use mokv_server::types::units::timestamp;
 
 use super::expiry::Expiry;
 use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
 use crate::args::cluster::ClusterArgs;
-use crate::args::moment::{moment, parse_moment, rfc3339};
+use crate::args::moment::{moment, parse_moment};
 use crate::args::neighbours;
 use crate::args::range::require_all_if_empty;
 use crate::exit::Failure;
@@ -261,7 +262,7 @@ impl RestoreArgs {
         if self.key.is_some() && !expiring.is_empty() {
             let point = self
                 .at
-                .map_or_else(|| format!("--to {}", past.revision), |time_ms| format!("--at {}", rfc3339(time_ms)));
+                .map_or_else(|| format!("--to {}", past.revision), |time_ms| format!("--at {}", timestamp(time_ms)));
             return Err(Failure::refused(format!(
                 "nothing was restored: use `mokv undo KEY {point}` for a key that expires"
             )));
