@@ -99,7 +99,7 @@ async fn receive(
         decoder.push(&piece);
         while let Some(block) = decoder.next_block().map_err(broken)? {
             if let Block::Head(head) = block {
-                let state_hash: String = head.state_hash.iter().map(|byte| format!("{byte:02x}")).collect();
+                let state_hash = const_hex::encode(&head.state_hash);
                 let known = Facts::default().fact("cluster_id", head.cluster_id).number("revision", head.revision);
                 facts = Some(known.number("keys", head.keys).fact("state_hash", state_hash));
             }

@@ -1,7 +1,6 @@
 //! The scripts that a node remembers for `EVALSHA`. Clients send a forgotten script again when they get `NOSCRIPT`.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -60,14 +59,7 @@ impl Script {
 }
 
 pub(super) fn sha1_hex(bytes: &[u8]) -> String {
-    digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref().iter().fold(
-        String::with_capacity(Script::SHA_CHARS),
-        |mut hex, byte| {
-            // Writing to a `String` cannot fail.
-            let _ = write!(hex, "{byte:02x}");
-            hex
-        },
-    )
+    const_hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes))
 }
 
 /// A cache of scripts by their hash, in two generations. When `recent` is full, it replaces `older`. Using a script moves
