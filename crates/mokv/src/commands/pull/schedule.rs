@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mokv_server::types::backoff::Backoff;
 use tokio::time::Instant;
 
 use crate::commands::follow::Keys;
@@ -23,17 +24,18 @@ pub(super) enum Step {
     Install(Arc<Keys>),
 }
 
-/// A delay that doubles with each repetition.
+/// The end of a retry delay, and the backoff that determines the next one.
 #[derive(Default)]
-struct Backoff(Option<(Instant, Duration)>);
+struct Delay(Option<(Instant, Backoff)>);
 
-impl Backoff {
+impl Delay {
     fn is_over(&self) -> bool {
-        self.0.is_none_or(|(since, delay)| since.elapsed() >= delay)
+        self.0.is_none_or(|(end, _)| Instant::now() >= end)
     }
 
     fn extend(&mut self) {
-        self.0 = Some((Instant::now(), self.0.map_or(DELAY_MIN, |(_, delay)| DELAY_MAX.min(2 * delay))));
+        let mut backoff = self.0.map_or(Backoff::new(DELAY_MIN, DELAY_MAX), |(_, backoff)| backoff);
+        self.0 = Some((Instant::now() + backoff.pause(), backoff));
     }
 }
 
@@ -44,10 +46,10 @@ pub(super) struct Schedule {
     /// Whether the files of `accepted` were written and the command succeeded.
     is_installed: bool,
     /// Delay before the files are written again. It prevents a tight loop if the command fails or edits the files.
-    install_backoff: Backoff,
+    install_delay: Delay,
     checks_since_install: u32,
     rejected: Option<Arc<Keys>>,
-    check_backoff: Backoff,
+    check_delay: Delay,
 }
 
 impl Schedule {
@@ -57,17 +59,17 @@ impl Schedule {
             keys.as_ref().is_some_and(|keys| Arc::ptr_eq(keys, newest) || keys.values == newest.values)
         };
         if !is_newest(&self.rejected) {
-            self.check_backoff = Backoff::default();
+            self.check_delay = Delay::default();
         }
-        let is_pending = self.accepted.is_some() && !self.is_installed && self.install_backoff.is_over();
+        let is_pending = self.accepted.is_some() && !self.is_installed && self.install_delay.is_over();
         let is_overdue = is_pending && self.checks_since_install >= CHECKS_MAX;
-        if !is_newest(&self.accepted) && self.check_backoff.is_over() && !is_overdue {
+        if !is_newest(&self.accepted) && self.check_delay.is_over() && !is_overdue {
             self.checks_since_install += 1;
             return Some(Step::Check(newest.clone()));
         }
-        let accepted = self.accepted.as_ref().filter(|_| self.install_backoff.is_over())?;
+        let accepted = self.accepted.as_ref().filter(|_| self.install_delay.is_over())?;
         if self.is_installed && !needs_repair(accepted) {
-            self.install_backoff = Backoff::default();
+            self.install_delay = Delay::default();
             return None;
         }
         Some(Step::Install(accepted.clone()))
@@ -79,11 +81,11 @@ impl Schedule {
 
     pub(super) fn reject(&mut self, keys: Arc<Keys>) {
         self.rejected = Some(keys);
-        self.check_backoff.extend();
+        self.check_delay.extend();
     }
 
     pub(super) fn installed(&mut self, has_succeeded: bool) {
         (self.is_installed, self.checks_since_install) = (has_succeeded, 0);
-        self.install_backoff.extend();
+        self.install_delay.extend();
     }
 }
