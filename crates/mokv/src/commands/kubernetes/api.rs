@@ -1,23 +1,22 @@
 //! A minimal client for the Kubernetes API, which authenticates with the pod's service account.
 
+use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{env, fs};
+use std::{env, fs, iter};
 
+use bytes::Bytes;
 use clap::Args;
-use http_body_util::{BodyExt, Full};
-use hyper::body::Bytes;
-use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST};
-use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::TokioIo;
+use mokv_server::types::units::HostPort;
+use reqwest::header::{ACCEPT, CONTENT_TYPE};
+use reqwest::redirect::Policy;
+use reqwest::{Client, Method, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
-use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 
 use crate::exit::Failure;
@@ -63,10 +62,9 @@ pub(super) enum ApiError {
 }
 
 pub(super) struct Api {
-    host: String,
-    port: u16,
+    address: HostPort,
     token: String,
-    tls: TlsConnector,
+    client: Client,
 }
 
 impl ApiArgs {
@@ -96,7 +94,10 @@ impl ApiArgs {
             .map_err(|error| unusable(&error))?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        Ok(Api { host: variable("KUBERNETES_SERVICE_HOST")?, port, token, tls: TlsConnector::from(Arc::new(config)) })
+        // The token must reach only the API server, whatever proxy the pod has for its backup.
+        let client = Client::builder().tls_backend_preconfigured(config).no_proxy().redirect(Policy::none()).build();
+        let address = HostPort { host: variable("KUBERNETES_SERVICE_HOST")?, port };
+        Ok(Api { address, token, client: client.map_err(Failure::error)? })
     }
 }
 
@@ -124,8 +125,12 @@ impl Api {
                     return Err(ApiError::Refused(status, answer["message"].as_str().unwrap_or(path).to_owned()));
                 }
                 Ok(Ok((status, _))) => format!("the API server returned {status} for {method} {path}"),
-                Ok(Err(error)) => format!("can't reach the API server at {}:{}: {error}", self.host, self.port),
-                Err(_) => format!("the API server at {}:{} did not respond in time", self.host, self.port),
+                Ok(Err(error)) => {
+                    // reqwest's own message names only the URL.
+                    let cause = iter::successors(error.source(), |cause| (*cause).source()).last().unwrap_or(&error);
+                    format!("can't reach the API server at {}: {cause}", self.address)
+                }
+                Err(_) => format!("the API server at {} did not respond in time", self.address),
             };
             if Instant::now() + RETRY >= deadline {
                 return Err(ApiError::Failed(error));
@@ -134,27 +139,10 @@ impl Api {
         }
     }
 
-    async fn send(
-        &self,
-        method: &Method,
-        path: &str,
-        body: Bytes,
-    ) -> Result<(StatusCode, Bytes), Box<dyn std::error::Error + Send + Sync>> {
-        let tcp = TcpStream::connect((self.host.as_str(), self.port)).await?;
-        let tls = self.tls.connect(ServerName::try_from(self.host.clone())?, tcp).await?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(tls)).await?;
-        // Drive the connection in the background. The task exits when `sender` is dropped.
-        tokio::spawn(connection);
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(HOST, &self.host)
-            .header(ACCEPT, "application/json")
-            .header(AUTHORIZATION, format!("Bearer {}", self.token))
-            .header(CONTENT_TYPE, "application/apply-patch+yaml")
-            .body(Full::new(body))?;
-        let response = sender.send_request(request).await?;
-        let status = response.status();
-        Ok((status, response.into_body().collect().await?.to_bytes()))
+    async fn send(&self, method: &Method, path: &str, body: Bytes) -> reqwest::Result<(StatusCode, Bytes)> {
+        let request = self.client.request(method.clone(), format!("https://{}{path}", self.address));
+        let request = request.header(ACCEPT, "application/json").header(CONTENT_TYPE, "application/apply-patch+yaml");
+        let response = request.bearer_auth(&self.token).body(body).send().await?;
+        Ok((response.status(), response.bytes().await?))
     }
 }

@@ -8,9 +8,9 @@ use std::time::SystemTime;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use hyper::StatusCode;
 use mokv_tls::ClusterKey;
 use mokv_tls::create::{Life, gossip_key};
+use reqwest::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
