@@ -15,13 +15,15 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use tempfile::{Builder, TempPath};
+
 use crate::exit::Failure;
 
 /// File name suffix of temporary files.
-const SUFFIX: &[u8] = b".partial";
+const SUFFIX: &str = ".partial";
 
-/// Number of random hex digits in a temporary file's name.
-const RANDOM_DIGITS: usize = 16;
+/// Number of random letters and digits in a temporary file's name.
+const RANDOM_CHARS: usize = 16;
 
 /// A temporary file is considered abandoned if it has not been modified for this long. File locks would detect a dead
 /// writer sooner, but some network file systems do not support them.
@@ -36,8 +38,8 @@ const OPEN_FILES: [&str; 4] = ["/dev/fd", "/dev/stderr", "/dev/stdout", "/proc/s
 pub(crate) struct AtomicFile {
     path: PathBuf,
     file: File,
-    /// Path of the temporary file. `None` after the rename, and for devices and pipes, which are written directly.
-    temporary: Option<PathBuf>,
+    /// Path of the temporary file. `None` for devices and pipes, which are written directly.
+    temporary: Option<TempPath>,
 }
 
 impl AtomicFile {
@@ -47,14 +49,15 @@ impl AtomicFile {
             let file = OpenOptions::new().append(true).open(path)?;
             return Ok(Self { path: path.to_owned(), file, temporary: None });
         }
-        if path.is_dir() {
+        if path.is_dir() || path.as_os_str().as_bytes().ends_with(b"/") {
             return Err(ErrorKind::IsADirectory.into());
         }
-        let mut temporary = path.as_os_str().to_owned();
-        temporary.push(format!(".{:0RANDOM_DIGITS$x}", rand::random::<u64>()));
-        temporary.push(OsStr::from_bytes(SUFFIX));
-        let temporary = PathBuf::from(temporary);
-        let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+        let mut prefix = path.file_name().ok_or(ErrorKind::NotFound)?.to_owned();
+        prefix.push(".");
+        // Unlike `tempfile_in`, `make_in` keeps the temporary name out of error messages.
+        let create = |temporary: &Path| OpenOptions::new().write(true).create_new(true).mode(mode).open(temporary);
+        let made = Builder::new().prefix(&prefix).rand_bytes(RANDOM_CHARS).suffix(SUFFIX).make_in(folder(path), create);
+        let (file, temporary) = made?.into_parts();
         let created = Self { path: path.to_owned(), file, temporary: Some(temporary) };
         // Cleanup is best effort, because abandoned temporary files only waste disk space.
         drop(created.remove_leftovers());
@@ -73,29 +76,24 @@ impl AtomicFile {
 
     /// Syncs the file and renames it to its final path, replacing any existing file.
     pub(crate) fn replace(self) -> io::Result<()> {
-        self.name(|temporary, path| fs::rename(temporary, path))
+        self.name(|temporary, path| Ok(temporary.persist(path)?))
     }
 
     /// Syncs the file and moves it to its final path. Fails with [`ErrorKind::AlreadyExists`] if the path already
     /// exists.
     pub(crate) fn create_new(self) -> io::Result<()> {
-        self.name(|temporary, path| match fs::hard_link(temporary, path) {
-            Ok(()) => {
-                // Ignore errors: at worst, the temporary file remains as an extra hard link.
-                drop(fs::remove_file(temporary));
-                Ok(())
-            }
+        self.name(|temporary, path| match temporary.persist_noclobber(path) {
+            Ok(()) => Ok(()),
             Err(_) if exists(path) => Err(ErrorKind::AlreadyExists.into()),
-            // Fall back to a rename, because some file systems do not support hard links.
-            Err(_) => fs::rename(temporary, path),
+            // Some file systems support neither hard links nor a rename that refuses to overwrite.
+            Err(refused) => Ok(refused.path.persist(path)?),
         })
     }
 
-    fn name(mut self, rename: impl FnOnce(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
-        let Some(temporary) = &self.temporary else { return Ok(()) };
+    fn name(self, rename: impl FnOnce(TempPath, &Path) -> io::Result<()>) -> io::Result<()> {
+        let Some(temporary) = self.temporary else { return Ok(()) };
         self.file.sync_all()?;
         rename(temporary, &self.path)?;
-        self.temporary = None;
         match File::open(folder(&self.path)).and_then(|folder| folder.sync_all()) {
             // If the directory is unreadable or does not support `fsync`, sync the whole file system instead.
             Err(error)
@@ -138,15 +136,6 @@ impl Write for AtomicFile {
 
     fn flush(&mut self) -> io::Result<()> {
         self.file.flush()
-    }
-}
-
-impl Drop for AtomicFile {
-    fn drop(&mut self) {
-        if let Some(temporary) = &self.temporary {
-            // Ignore cleanup errors, so that the caller reports the original write error.
-            drop(fs::remove_file(temporary));
-        }
     }
 }
 
@@ -194,8 +183,8 @@ fn folder(path: &Path) -> &Path {
 
 /// Returns whether `found` has the form `NAME.RANDOM.partial`. A plain `NAME.partial` may be the user's own file.
 fn is_temporary(found: &OsStr, name: &OsStr) -> bool {
-    let middle = found.as_bytes().strip_prefix(name.as_bytes()).and_then(|rest| rest.strip_suffix(SUFFIX));
-    matches!(middle, Some([b'.', random @ ..]) if random.len() == RANDOM_DIGITS && random.iter().all(u8::is_ascii_hexdigit))
+    let middle = found.as_bytes().strip_prefix(name.as_bytes()).and_then(|rest| rest.strip_suffix(SUFFIX.as_bytes()));
+    matches!(middle, Some([b'.', random @ ..]) if random.len() == RANDOM_CHARS && random.iter().all(u8::is_ascii_alphanumeric))
 }
 
 #[cfg(test)]
@@ -250,7 +239,7 @@ mod tests {
     fn only_abandoned_temporary_files_are_removed() {
         let dir = tempfile::tempdir().expect("directory");
         let digits = "0123456789abcdef";
-        let leftovers = [format!("f.{digits}.partial")];
+        let leftovers = [format!("f.{digits}.partial"), "f.0123456789abcXYZ.partial".into()];
         let others = [
             format!("g.{digits}.partial"),
             format!("f.{digits}"),
