@@ -119,17 +119,10 @@ fn read_all<T>(
     if items.is_empty() { Err(holds_no(path, name, &text, &blocks)) } else { Ok(items) }
 }
 
-/// Decodes UTF-8 or UTF-16 text and normalizes line endings to `\n`. Removes all byte order marks, including any left
-/// in the middle by concatenating files.
+/// Decodes UTF-8, or UTF-16 with a byte order mark, and normalizes line endings to `\n`. Also removes the marks that
+/// concatenated files have in the middle.
 pub fn decode_text(bytes: &[u8]) -> String {
-    let units = |decode: fn([u8; 2]) -> u16| -> Vec<u16> {
-        bytes.as_chunks::<2>().0.iter().map(|unit| decode(*unit)).collect()
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => String::from_utf16_lossy(&units(u16::from_le_bytes)),
-        [0xfe, 0xff, ..] => String::from_utf16_lossy(&units(u16::from_be_bytes)),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
+    let (text, ..) = encoding_rs::UTF_8.decode(bytes);
     text.replace('\u{feff}', "").replace("\r\n", "\n").replace('\r', "\n")
 }
 

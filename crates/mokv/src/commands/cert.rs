@@ -239,8 +239,8 @@ pub(crate) fn create_node(dir: &Path, name: &str, hosts: &[String], node_name: &
     let made = authority.node(name, hosts, node_name, now()).map_err(Failure::error)?;
     let own = folder(dir, name, Owner::Node, &made, &authorities)?;
     let gossip = dir.join("gossip.key");
-    if let Ok(key) = fs::read_to_string(gossip) {
-        write(&own.join("gossip.key"), &key, true)?;
+    if let Ok(key) = fs::read(gossip) {
+        write(&own.join("gossip.key"), &mokv_tls::decode_text(&key), true)?;
     }
     Ok(own)
 }

@@ -1,9 +1,8 @@
 //! Reads passwords from a hidden terminal prompt or from standard input.
 
-use std::io::{self, BufRead, IsTerminal};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read};
 
-use mokv_tls::decode_text;
-
+use super::text::decode;
 use crate::exit::Failure;
 
 /// Prompts for a user's login password. Fails if standard input is not a terminal.
@@ -23,7 +22,7 @@ pub(crate) fn choose(user: &str) -> Result<String, Failure> {
         }
         password
     } else {
-        first_line(&mut io::stdin().lock())?
+        first_line(io::stdin())?
     };
     match password.is_empty() {
         true => Err(Failure::usage("the password must not be empty: enter a password or use --no-password")),
@@ -31,19 +30,16 @@ pub(crate) fn choose(user: &str) -> Result<String, Failure> {
     }
 }
 
-/// Reads and decodes the first line of `input` without waiting for EOF. Handles UTF-16, byte order marks and all line
-/// ending styles.
-fn first_line(input: &mut impl BufRead) -> Result<String, Failure> {
+/// Reads and decodes the first line of `input` without waiting for EOF.
+fn first_line(input: impl Read) -> Result<String, Failure> {
     let mut line = Vec::new();
-    input
+    BufReader::new(decode(input))
         .read_until(b'\n', &mut line)
         .map_err(|error| Failure::error(format!("can't read standard input: {error}")))?;
-    let text = decode_text(line.strip_suffix(b"\n").unwrap_or(&line));
+    let text = String::from_utf8_lossy(&line);
     match text.contains(['\0', char::REPLACEMENT_CHARACTER]) {
         true => Err(Failure::usage("the password is not valid UTF-8: save the password file as UTF-8")),
-        // Keep only the first line. `text` can contain several lines if the input uses CR line endings, because
-        // `read_until` stops only at LF.
-        false => Ok(text.lines().next().unwrap_or_default().to_owned()),
+        false => Ok(text.split(['\r', '\n']).next().unwrap_or_default().to_owned()),
     }
 }
 
@@ -70,8 +66,10 @@ mod tests {
             utf16([0xff, 0xfe], u16::to_le_bytes),
             utf16([0xfe, 0xff], u16::to_be_bytes),
         ] {
-            assert_eq!(first_line(&mut &saved[..]).expect("a password"), "größer", "{saved:?}");
+            assert_eq!(first_line(&saved[..]).expect("a password"), "größer", "{saved:?}");
         }
-        assert!(first_line(&mut &b"gr\xfc\n"[..]).is_err() && first_line(&mut &b"a\0b\0\n"[..]).is_err());
+        // In UTF-16, one byte of this letter equals a line feed.
+        assert_eq!(first_line(&b"\xfe\xff\0a\x4e\n\0b\0\n"[..]).expect("a password"), "a上b");
+        assert!(first_line(&b"gr\xfc\n"[..]).is_err() && first_line(&b"a\0b\0\n"[..]).is_err());
     }
 }

@@ -1,34 +1,18 @@
 //! Decodes input files into UTF-8 text.
 //!
-//! Handles gzip, UTF-16, byte order marks and CR-only line endings. Known unsupported formats, such as Excel or PDF,
-//! are rejected with a hint on how to convert them.
+//! The input is UTF-8, or UTF-16 with a byte order mark, and may be compressed with gzip. Nothing is guessed: input
+//! whose first line shows another encoding or other line endings is refused.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-use encoding_rs::{Encoding, UTF_16BE, UTF_16LE};
+use encoding_rs::Encoding;
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
 
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 
-/// Magic bytes of unsupported file types, each with the error message to show.
-const OTHER_FILES: [(&[u8], &str); 9] = [
-    (b"PK\x03\x04", WORKBOOK),
-    (b"\xd0\xcf\x11\xe0", WORKBOOK),
-    (b"{\\rtf", "rich text (RTF) files are not supported: save it as plain text"),
-    (b"%PDF", "PDF files are not supported: save the data as plain text"),
-    (b"BZh", COMPRESSED),
-    (b"\xfd7zXZ", COMPRESSED),
-    (b"\x28\xb5\x2f\xfd", COMPRESSED),
-    (b"```", "the input is wrapped in a Markdown fence: remove the lines that begin with ```"),
-    (b"\xef\xbb\xbf```", "the input is wrapped in a Markdown fence: remove the lines that begin with ```"),
-];
-const WORKBOOK: &str =
-    "Office files and ZIP archives are not supported: save spreadsheets as \"CSV UTF-8\" and documents as plain text";
-const COMPRESSED: &str = "the file uses an unsupported compression format: unpack it first, or use gzip";
-
-/// Number of leading bytes needed to detect a file's type.
-const HEAD_BYTES: u64 = 6;
+/// Maximum number of bytes of the first line that are checked.
+const CHECKED_BYTES_MAX: u64 = 64 << 10;
 
 /// A reader for decoded text. `is_plain` is `false` if the input is compressed or encoded as UTF-16.
 pub(crate) struct Text {
@@ -43,78 +27,41 @@ pub(crate) fn read_to_string(input: impl Read + Send + 'static) -> io::Result<St
     Ok(text)
 }
 
+/// Converts UTF-16 with a byte order mark to UTF-8, and removes the mark. Passes other bytes through, so that the caller
+/// can report invalid UTF-8 with its line.
+pub(super) fn decode(input: impl Read) -> impl Read {
+    DecodeReaderBytesBuilder::new().strip_bom(true).utf8_passthru(true).build(input)
+}
+
 impl Text {
     pub(crate) fn read(mut input: Box<dyn Read + Send>) -> io::Result<Self> {
         let mut head = Vec::new();
-        input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
-        if let Some((_, hint)) = OTHER_FILES.iter().find(|(begin, _)| head.starts_with(begin)) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, *hint));
-        }
-        let encoding = encoding(&head);
-        let is_gzip = head.starts_with(&GZIP);
+        input.by_ref().take(GZIP.len() as u64).read_to_end(&mut head)?;
+        let (is_gzip, is_utf16) = (head == GZIP, Encoding::for_bom(&head).is_some());
         let input = Cursor::new(head).chain(input);
-        if is_gzip {
-            let unpacked = Self::read(Box::new(MultiGzDecoder::new(input)))?;
-            return Ok(Self { is_plain: false, ..unpacked });
+        let input: Box<dyn Read + Send> = if is_gzip { Box::new(MultiGzDecoder::new(input)) } else { Box::new(input) };
+        let (mut reader, mut first) = (BufReader::new(decode(input)), Vec::new());
+        reader.by_ref().take(CHECKED_BYTES_MAX).read_until(b'\n', &mut first)?;
+        if let Some(reason) = refusal(&first) {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
-        // A byte order mark overrides the guessed encoding. If there is neither, the bytes are passed through
-        // unchanged.
-        let decoded = DecodeReaderBytesBuilder::new()
-            .encoding(encoding)
-            .bom_override(true)
-            .strip_bom(true)
-            .utf8_passthru(true)
-            .build(input);
-        Ok(Self { reader: Box::new(BufReader::new(LineEnds::of(decoded))), is_plain: encoding.is_none() })
+        Ok(Self { reader: Box::new(Cursor::new(first).chain(reader)), is_plain: !is_gzip && !is_utf16 })
     }
 }
 
-/// A reader that converts CR line endings to LF if the first line ends in a bare CR. Excel's "CSV (Macintosh)" format
-/// uses such line endings.
-struct LineEnds<R> {
-    input: R,
-    /// Whether lines end in a bare CR. `None` until the first line ending has been read.
-    are_returns: Option<bool>,
-}
-
-impl<R> LineEnds<R> {
-    fn of(input: R) -> Self {
-        Self { input, are_returns: None }
-    }
-}
-
-impl<R: Read> Read for LineEnds<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.are_returns == Some(false) || buffer.len() < 2 {
-            return self.input.read(buffer);
-        }
-        // Reserve one byte of the buffer, to check whether a trailing CR is followed by LF.
-        let last = buffer.len() - 1;
-        let mut read = self.input.read(&mut buffer[..last])?;
-        if self.are_returns.is_none()
-            && let Some(end) = buffer[..read].iter().position(|byte| b"\r\n".contains(byte))
-        {
-            if end + 1 == read && buffer[end] == b'\r' {
-                read += self.input.read(&mut buffer[read..=read])?;
-            }
-            self.are_returns = Some(buffer[end] == b'\r' && buffer[end + 1..read].first() != Some(&b'\n'));
-        }
-        if self.are_returns == Some(true) {
-            buffer[..read].iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
-        }
-        Ok(read)
-    }
-}
-
-/// Detects UTF-16 from a byte order mark, or from a zero byte in the first character. This assumes that the text starts
-/// with an ASCII character.
-fn encoding(head: &[u8]) -> Option<&'static Encoding> {
-    match head {
-        [0xff, 0xfe, ..] => Some(UTF_16LE),
-        [0xfe, 0xff, ..] => Some(UTF_16BE),
-        [letter, 0, ..] if *letter != 0 => Some(UTF_16LE),
-        [0, letter, ..] if *letter != 0 => Some(UTF_16BE),
-        _ => None,
+/// Returns why an input with this first line is refused. A parser would misread it, or report only a symptom.
+fn refusal(line: &[u8]) -> Option<&'static str> {
+    if line.contains(&0) {
+        Some(
+            "it is binary, or UTF-16 without a byte order mark. Save a spreadsheet as \"CSV UTF-8\" and text as UTF-8. \
+             Unpack an archive first, unless it uses gzip",
+        )
+    } else if line.windows(2).any(|pair| pair[0] == b'\r' && !b"\r\n".contains(&pair[1])) {
+        Some("its lines end in CR alone. Save it with LF or CRLF, or a spreadsheet as \"CSV UTF-8\"")
+    } else if line.starts_with(b"```") || line.starts_with(b"{\\rtf") {
+        Some("it is wrapped in a Markdown fence or in rich text (RTF): save only the data, as plain text")
+    } else {
+        None
     }
 }
 
@@ -138,8 +85,6 @@ mod tests {
             [b"\xef\xbb\xbf", text.as_bytes()].concat(),
             [b"\xff\xfe", &utf16(u16::to_le_bytes)[..]].concat(),
             [b"\xfe\xff", &utf16(u16::to_be_bytes)[..]].concat(),
-            utf16(u16::to_le_bytes),
-            utf16(u16::to_be_bytes),
             gzip.finish().expect("memory"),
         ];
         for bytes in saved {
@@ -156,13 +101,18 @@ mod tests {
     #[test]
     fn unsupported_files_are_rejected_with_hint() {
         for (bytes, expected) in [
-            (&b"PK\x03\x04\x14\0\x06\0"[..], "save spreadsheets as \"CSV UTF-8\""),
+            (&b"PK\x03\x04\x14\0\x06\0"[..], "Save a spreadsheet as \"CSV UTF-8\""),
+            (b"\x28\xb5\x2f\xfd\0\0", "Unpack an archive"),
+            (b"A\0=\0b\0\r\0\n\0", "UTF-16 without a byte order mark"),
+            (b"\0A\0=\0b\0\n", "UTF-16 without a byte order mark"),
             (b"{\\rtf1\\ansi", "plain text"),
             (b"```json\n{}\n```\n", "Markdown fence"),
-            (b"\x28\xb5\x2f\xfd\0\0", "unpack it"),
+            (b"# settings\rA=1\r", "CR alone"),
+            (b"\xff\xfea\0\r\0b\0", "CR alone"),
         ] {
-            let error = read_to_string(bytes).expect_err(expected).to_string();
-            assert!(error.contains(expected), "{error}");
+            for error in [read_to_string(bytes), read_to_string(Slow(bytes))].map(|read| read.expect_err(expected)) {
+                assert!(error.to_string().contains(expected), "{error}");
+            }
         }
     }
 
@@ -176,16 +126,10 @@ mod tests {
     }
 
     #[test]
-    fn line_endings_are_detected_from_first_line() {
-        for (text, expected) in [
-            ("a\rb\rc", "a\nb\nc"),
-            ("a\r\n\"b\rc\"\r\n", "a\r\n\"b\rc\"\r\n"),
-            ("a\nb\rc\n", "a\nb\rc\n"),
-            ("a\r", "a\n"),
-            ("", ""),
-        ] {
-            assert_eq!(read_to_string(text.as_bytes()).expect("text"), expected);
-            assert_eq!(read_to_string(Slow(text.as_bytes())).expect("text"), expected);
+    fn carriage_returns_in_values_are_kept() {
+        for text in ["a\r\n\"b\rc\"\r\n", "a\nb\rc\n", "a\r\r\nb\r\r\n", "a\r", ""] {
+            assert_eq!(read_to_string(text.as_bytes()).expect("text"), text);
+            assert_eq!(read_to_string(Slow(text.as_bytes())).expect("text"), text);
         }
     }
 }

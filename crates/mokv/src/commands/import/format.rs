@@ -219,6 +219,7 @@ mod tests {
             (etcd, Json, &["1 a=1", "1 b=2"]),
             (consul, Json, &["6 a=1", "7 b=2"]),
             ("Key;Value;TTL\r\na;\"1;\r\n2\";\r\nb;2;1h\r\n", Csv, &["2 a=1;\r\n2", "4 b=2 3600s"]),
+            ("key,value\r\r\na,1\r\r\nb,\"2\"\r\r\n", Csv, &["2 a=1", "3 b=2"]),
             ("value,other,key\n1,x,a\n", Csv, &["2 a=1"]),
             ("# settings\nexport A=1\nB = 'x y'\nC=\"l\\n\"\nD=\n", Env, &["2 A=1", "3 B=x y", "4 C=l\n", "5 D="]),
         ];

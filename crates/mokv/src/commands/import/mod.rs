@@ -62,7 +62,8 @@ With several endpoints, the import continues even if a node fails.";
 /// Import key-value pairs from a file
 ///
 /// Supports JSON, CSV, KEY=VALUE lines, and the output of `mokv export`, `etcdctl get -w json` and `consul kv export`.
-/// The input may be UTF-16 or gzip-compressed. A file is checked first: if a line is invalid, nothing is imported.
+/// The input is UTF-8, or UTF-16 with a byte order mark, and may be gzip-compressed.
+/// A file is checked first: if a line is invalid, nothing is imported.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ImportArgs {

@@ -164,8 +164,9 @@ fn may_have_thousands(text: &str) -> bool {
 fn cells(mut line: Vec<u8>, delimiter: u8, lines: &mut Lines<impl BufRead>) -> Result<Vec<Vec<u8>>, String> {
     let (mut cells, mut cell, mut state) = (Vec::new(), Vec::new(), State::Start);
     loop {
-        let content = line.strip_suffix(b"\n").unwrap_or(&line);
-        let (content, ending) = line.split_at(content.strip_suffix(b"\r").unwrap_or(content).len());
+        // On Windows, Python's csv module often ends a row in CR CR LF.
+        let end = line.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
+        let (content, ending) = line.split_at(end);
         for &byte in content {
             state = match (state, byte) {
                 (State::Start, b'"') => State::Quoted,

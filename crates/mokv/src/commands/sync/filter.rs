@@ -204,9 +204,9 @@ fn read_rules(folder: &Path, file: &Path) -> Result<Gitignore, Failure> {
 
 fn parse_rules(folder: &Path, bytes: &[u8]) -> Result<Gitignore, String> {
     // Decode lossily, so that a line with invalid UTF-8 does not disable the later patterns. Git also keeps reading.
-    let text = String::from_utf8_lossy(bytes);
+    let (text, _) = encoding_rs::UTF_8.decode_with_bom_removal(bytes);
     let mut rules = GitignoreBuilder::new(folder);
-    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+    for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim_end_matches('\r');
         if line.contains('\0') {
             return Err(format!("line {number} is UTF-16, which git does not read: save the file as UTF-8"));
