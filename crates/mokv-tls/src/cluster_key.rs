@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::certificate::Certificate;
 use crate::create::{Authority, Created, Life, gossip_key, unused_name};
-use crate::files::TlsError;
+use crate::error::TlsError;
 use crate::pem::{self, Block};
 
 const CERTIFICATE: &str = "CERTIFICATE";

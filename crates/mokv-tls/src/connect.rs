@@ -19,7 +19,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tower_service::Service;
 
 use crate::client::ClientTls;
-use crate::files::TlsError;
+use crate::error::TlsError;
 use crate::server::READ_BYTES;
 
 type BoxError = Box<dyn StdError + Send + Sync>;

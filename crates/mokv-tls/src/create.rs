@@ -14,9 +14,9 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::ParsedCertificate;
 
 use crate::certificate::Certificate;
-use crate::files::TlsError;
+use crate::error::TlsError;
 use crate::pem;
-use crate::server::provider;
+use crate::provider::provider;
 
 /// Validity period of a generated CA certificate.
 const AUTHORITY_LIFE: Duration = Duration::from_secs(10 * 365 * 86_400);

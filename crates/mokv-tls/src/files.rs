@@ -6,19 +6,9 @@ use std::{fs, io};
 use tokio_rustls::rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
 use crate::certificate::Certificate;
+use crate::error::TlsError;
 use crate::revocation::RevocationList;
 use crate::{key_pair, pem};
-
-/// A TLS error whose message identifies the offending file or certificate and the problem.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct TlsError(String);
-
-impl TlsError {
-    pub(crate) fn new(reason: impl Into<String>) -> Self {
-        Self(reason.into())
-    }
-}
 
 /// Paths of the TLS files. Each file is either given explicitly or looked up in `dir` under the name used in Kubernetes
 /// TLS Secrets.

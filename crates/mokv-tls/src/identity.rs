@@ -14,7 +14,7 @@ use x509_parser::x509::X509Version;
 
 use crate::audience::{Audience, NodeNames};
 use crate::certificate::Certificate;
-use crate::files::TlsError;
+use crate::error::TlsError;
 use crate::key_pair::unsupported_key;
 use crate::revocation::{RevocationList, Revocations};
 use crate::words::{self, Authorities};
@@ -207,7 +207,7 @@ fn verifier(authorities: &[CertificateDer<'static>]) -> Result<Verifier, TlsErro
     for authority in authorities {
         roots.add(authority.clone()).map_err(|error| wrong(&error))?;
     }
-    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crate::server::provider())
+    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crate::provider::provider())
         .build()
         .map(Some)
         .map_err(|error| wrong(&error))

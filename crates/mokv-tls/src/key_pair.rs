@@ -8,8 +8,8 @@ use x509_parser::parse_x509_certificate;
 use x509_parser::public_key::PublicKey;
 
 use crate::certificate::Certificate;
-use crate::files::TlsError;
-use crate::server::provider;
+use crate::error::TlsError;
+use crate::provider::provider;
 
 /// Minimum size of an RSA key in bits. The `ring` crate rejects smaller keys.
 const RSA_BITS_MIN: usize = 2048;

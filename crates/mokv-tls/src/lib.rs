@@ -15,31 +15,36 @@ mod cluster_key;
 mod connect;
 #[cfg(feature = "create")]
 pub mod create;
+mod error;
 mod files;
 mod identity;
 mod key_pair;
 mod look;
 mod pem;
+mod provider;
 mod revocation;
 mod rotation;
 #[cfg(feature = "create")]
 mod self_issued;
 mod server;
+mod verifier;
 mod words;
 
 pub use audience::Audience;
 pub use certificate::Certificate;
-pub use client::{ClientTls, Expected};
+pub use client::ClientTls;
 #[cfg(feature = "create")]
 pub use cluster_key::{ClusterKey, RotationStep};
 pub use connect::{Connector, Fallback};
-pub use files::{Contents, Files, TlsError};
+pub use error::TlsError;
+pub use files::{Contents, Files};
 pub use identity::Identity;
 pub use look::presented_by;
 pub use pem::decode_text;
 #[cfg(feature = "create")]
 pub use self_issued::SelfIssued;
 pub use server::{Accepted, Accepting, Hello, ServerTls, ServerTlsOptions};
+pub use verifier::Expected;
 
 /// The default DNS name that marks a certificate as a node certificate.
 pub const NODE_NAME: &str = "node.mokv.internal";

@@ -9,8 +9,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 use crate::certificate::Certificate;
-use crate::files::TlsError;
-use crate::server::provider;
+use crate::error::TlsError;
+use crate::provider::provider;
 
 /// Connects to `address` (`host:port`) and returns the server's certificate chain, leaf first. Does not verify the
 /// chain or send any application data.

@@ -8,7 +8,7 @@ use std::path::Path;
 use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, pem};
 
-use crate::files::TlsError;
+use crate::error::{TlsError, Unusable};
 use crate::revocation::RevocationList;
 
 const BEGIN: &str = "-----BEGIN ";
@@ -43,15 +43,6 @@ struct Kind {
     name: &'static str,
     /// PEM labels accepted for this type of object.
     labels: &'static [&'static str],
-}
-
-/// Reason why a certificate, key or revocation list cannot be used.
-#[derive(Debug)]
-pub(crate) enum Unusable {
-    /// The data is malformed or of the wrong type.
-    Damaged,
-    /// The data is well-formed but uses an unsupported feature.
-    Unsupported(String),
 }
 
 /// Parses all certificates in a file. Fails if there are none.

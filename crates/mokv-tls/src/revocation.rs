@@ -18,9 +18,8 @@ use x509_parser::oid_registry::OID_X509_EXT_DELTA_CRL_INDICATOR;
 use x509_parser::revocation_list::CertificateRevocationList;
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
-use crate::files::TlsError;
-use crate::pem::Unusable;
-use crate::server::provider;
+use crate::error::{TlsError, Unusable};
+use crate::provider::provider;
 
 /// Maximum number of intermediate certificates to consider in a chain. Any others are ignored, because the number of
 /// signature checks grows quadratically.

@@ -7,7 +7,8 @@ use tokio_rustls::rustls::pki_types::UnixTime;
 use crate::certificate::Certificate;
 use crate::client::Reread;
 use crate::cluster_key::ClusterKey;
-use crate::files::{Contents, TlsError};
+use crate::error::TlsError;
+use crate::files::Contents;
 use crate::{NODE_NAME, pem};
 
 /// Describes a node certificate that its owner issues for itself. The certificate's private key exists only in memory.

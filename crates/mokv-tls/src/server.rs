@@ -9,7 +9,7 @@ use std::{fmt, io};
 
 use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use tokio_rustls::rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::Acceptor;
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -20,10 +20,12 @@ use tokio_rustls::{Accept, LazyConfigAcceptor, TlsAcceptor, server};
 
 use crate::audience::{Audience, NodeNames, PEER_SERVER_NAME};
 use crate::certificate::Certificate;
-use crate::client::{self, Expected, ServerVerifier};
-use crate::files::{Contents, TlsError};
+use crate::error::TlsError;
+use crate::files::Contents;
 use crate::identity::{Identity, Trust, has_usage, unsupported};
+use crate::provider::provider;
 use crate::rotation::Rotation;
+use crate::verifier::{self, Expected, ServerVerifier};
 
 /// A future for a server-side TLS handshake in progress.
 pub type Accepting<I> = Accept<BufReader<I>>;
@@ -34,10 +36,6 @@ pub type Accepted<I> = server::TlsStream<BufReader<I>>;
 /// Size of the socket read buffer, which matches the maximum TLS record size. Without the buffer, rustls reads only 4
 /// KiB at a time.
 pub(crate) const READ_BYTES: usize = 16 << 10;
-
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
-}
 
 /// Options for verifying node certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,7 +109,7 @@ impl Side {
             let servers =
                 ServerVerifier::new(&of_nodes, &newest.revoked, &nodes.shared, Expected::Node, options.expiry_grace)?;
             let servers = Arc::new(servers.recognizing(nodes.clone()));
-            (client::config(servers.clone(), presented.own.as_ref())?, Some(servers))
+            (verifier::config(servers.clone(), presented.own.as_ref())?, Some(servers))
         };
         Ok(Self { acceptor: TlsAcceptor::from(Arc::new(config)), pages, outgoing, servers, trust, certificate })
     }
