@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Members;
 use super::connection::{self, Question, Room};
-use super::handle::Stopped;
 use super::request::{Reply, Request};
 use super::transport::{BoxFuture, Transport};
 use crate::gossip::DialId;
@@ -324,4 +323,15 @@ fn reply<T>(waiting: Option<oneshot::Sender<T>>, outcome: T) {
     if let Some(waiting) = waiting {
         let _ = waiting.send(outcome);
     }
+}
+
+/// The reason why an agent stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stopped {
+    /// Shutdown was requested, or all handles to the agent were dropped.
+    Shutdown,
+    /// Another node has the same name, and this node lost the vote that resolves the conflict.
+    NameTaken,
+    /// The agent's tasks were aborted externally.
+    Aborted,
 }

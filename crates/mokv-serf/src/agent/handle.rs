@@ -10,7 +10,7 @@ use tokio::sync::{Notify, broadcast, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::Members;
-use super::driver::{Driver, Waiting};
+use super::driver::{Driver, Stopped, Waiting};
 use super::join::JoinError;
 use super::request::{Reply, Request, RequestError};
 use super::transport::{BoxFuture, Transport};
@@ -31,17 +31,6 @@ const JOINS_AT_ONCE: usize = 32;
 /// Capacity of the event channel. A subscriber that falls further behind loses the oldest events and receives a
 /// `Lagged` error.
 pub(super) const EVENTS_MAX: usize = 1024;
-
-/// The reason why an agent stopped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stopped {
-    /// Shutdown was requested, or all handles to the agent were dropped.
-    Shutdown,
-    /// Another node has the same name, and this node lost the vote that resolves the conflict.
-    NameTaken,
-    /// The agent's tasks were aborted externally.
-    Aborted,
-}
 
 /// A handle to a running Serf node. Clones are cheap and refer to the same node.
 ///

@@ -21,7 +21,8 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-pub use handle::{Agent, Stopped};
+pub use driver::Stopped;
+pub use handle::Agent;
 pub use join::JoinError;
 pub use request::RequestError;
 pub use transport::{BoxFuture, BoxStream, Stream, Transport};

@@ -10,7 +10,7 @@ use tracing::{error, info, warn};
 
 use super::Serf;
 use super::internal_queries::CONFLICT;
-use super::members::{Member, Status};
+use super::member::{Member, Status};
 use super::output::{Namesake, Output};
 use super::queries::{AskedBy, QueryOptions};
 use crate::gossip::Node;

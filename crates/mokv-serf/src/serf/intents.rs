@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use super::broadcasts::Kind;
-use super::members::{Heard, Status};
+use super::member::Status;
+use super::members::Heard;
 use super::output::Output;
 use super::{Serf, output};
 use crate::gossip::BroadcastId;

@@ -1,6 +1,5 @@
 //! Serf's built-in queries for reachability checks, name conflict resolution and key management.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -9,15 +8,13 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use tracing::{debug, info, warn};
 
+use super::key_report::KeyReport;
 use super::output::{Output, QueryId};
-use super::queries::{AskedBy, QUERY_BYTES_MAX, QueryOptions};
+use super::queries::{AskedBy, LIST_KEYS, QUERY_BYTES_MAX, QueryOptions};
 use super::{SendError, Serf};
 use crate::wire::Text;
 use crate::wire::keyring::Keyring;
-use crate::wire::serf::{KeyResponse, Message, Query, QueryResponse};
-
-/// Name prefix reserved for Serf's built-in queries.
-pub(super) const INTERNAL_PREFIX: &[u8] = b"_serf_";
+use crate::wire::serf::{KeyResponse, Message, Query};
 
 /// Name of the query that checks reachability. Nodes only send an ack, and only if the query requests one.
 const PING: &str = "_serf_ping";
@@ -28,7 +25,6 @@ pub(super) const CONFLICT: &str = "_serf_conflict";
 const INSTALL_KEY: &str = "_serf_install-key";
 const USE_KEY: &str = "_serf_use-key";
 const REMOVE_KEY: &str = "_serf_remove-key";
-pub(super) const LIST_KEYS: &str = "_serf_list-keys";
 
 /// Maximum number of encryption keys that can be installed. The number is limited because decrypting a message may have
 /// to try every key.
@@ -56,52 +52,6 @@ impl fmt::Debug for KeyCommand {
             Self::Remove(_) => "Remove",
             Self::List => "List",
         })
-    }
-}
-
-/// The aggregated responses of all nodes to a [`KeyCommand`].
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct KeyReport {
-    /// Number of nodes that were expected to respond.
-    pub nodes: usize,
-    /// Number of nodes that responded.
-    pub answered: usize,
-    /// Error messages from the nodes on which the command failed, keyed by node name.
-    pub errors: BTreeMap<Text, String>,
-    /// Maps each base64-encoded key to the number of nodes that have it installed. Only populated by
-    /// [`KeyCommand::List`].
-    pub keys: BTreeMap<Text, usize>,
-    /// Maps each base64-encoded key to the number of nodes that use it as their primary key. Only populated by
-    /// [`KeyCommand::List`].
-    pub primary_keys: BTreeMap<Text, usize>,
-}
-
-impl KeyReport {
-    /// Returns `true` if all nodes responded.
-    pub fn is_complete(&self) -> bool {
-        self.answered >= self.nodes
-    }
-
-    /// Returns `true` if the command succeeded on all nodes.
-    pub fn is_done(&self) -> bool {
-        self.is_complete() && self.errors.is_empty()
-    }
-
-    pub(super) fn add(&mut self, response: &QueryResponse) {
-        self.answered += 1;
-        let Ok(Message::KeyResponse(answer)) = Message::decode(&response.payload) else {
-            self.errors.insert(response.from.clone(), "the node sent a malformed response".to_owned());
-            return;
-        };
-        if !answer.result {
-            self.errors.insert(response.from.clone(), answer.message.to_string());
-        }
-        for key in answer.keys {
-            *self.keys.entry(key).or_default() += 1;
-        }
-        if !answer.primary_key.is_empty() {
-            *self.primary_keys.entry(answer.primary_key).or_default() += 1;
-        }
     }
 }
 

@@ -5,7 +5,8 @@ use bytes::Bytes;
 
 use super::broadcasts::Broadcasts;
 use super::clock::Clock;
-use super::members::{Members, Status};
+use super::member::Status;
+use super::members::Members;
 use super::recent::{Entry, Recent};
 use crate::gossip::{Delegate, sends_max};
 use crate::wire::Text;

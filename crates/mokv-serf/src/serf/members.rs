@@ -10,47 +10,15 @@ use std::time::Duration;
 
 use tracing::warn;
 
+use super::member::{Member, Status};
 use super::output::Event;
 use crate::gossip::Node;
 use crate::wire::Text;
-use crate::wire::memberlist::Versions;
 use crate::wire::serf::{LamportTime, Tags, decode_tags};
 
 /// Maximum number of join and leave announcements buffered for unknown nodes. Without a limit, a peer could exhaust
 /// memory by inventing node names.
 const INTENTS_MAX: usize = 1 << 16;
-
-/// The status of a cluster member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Status {
-    /// The member is considered reachable.
-    Alive,
-    /// The member has announced that it is about to leave.
-    Leaving,
-    /// The member left gracefully or was forced to leave.
-    Left,
-    /// The member stopped responding without announcing a leave.
-    Failed,
-}
-
-/// A member of the Serf cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// The member's unique name.
-    pub name: Text,
-    /// The member's advertised gossip address.
-    pub addr: SocketAddr,
-    /// Key-value tags that the member advertises.
-    pub tags: Tags,
-    /// The member's status, as seen by the local node.
-    pub status: Status,
-    /// Protocol versions that the member supports.
-    pub versions: Versions,
-    /// Lamport time of the latest announcement that the member joined or left.
-    pub time: LamportTime,
-    /// Local time at which the member entered its current status.
-    pub since: Duration,
-}
 
 /// Whether a node intends to join or to leave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -264,6 +232,7 @@ mod tests {
 
     use super::*;
     use crate::wire::memberlist::Liveness;
+    use crate::wire::memberlist::Versions;
     use crate::wire::serf::encode_tags;
 
     const fn secs(secs: u64) -> Duration {

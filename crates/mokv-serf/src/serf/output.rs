@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::internal_queries::KeyReport;
-use super::members::Member;
+use super::key_report::KeyReport;
+use super::member::Member;
 use crate::gossip::DialId;
 use crate::wire::Text;
 use crate::wire::keyring::Keyring;

@@ -14,9 +14,9 @@ use regex_lite::RegexBuilder;
 use tracing::debug;
 
 use super::broadcasts::Kind;
-use super::internal_queries::{INTERNAL_PREFIX, KeyReport, LIST_KEYS};
+use super::key_report::KeyReport;
 use super::layer::QueryNumber;
-use super::members::Status;
+use super::member::Status;
 use super::output::{Event, Output, Query, QueryAnswer, QueryId};
 use super::{SendError, Serf};
 use crate::wire::Text;
@@ -24,6 +24,12 @@ use crate::wire::serf::{self as wire, Filter, Message, QueryResponse, Relay, Tag
 
 /// Maximum encoded size of a query or query response, in bytes. Each must fit in a single packet.
 pub const QUERY_BYTES_MAX: usize = 1024;
+
+/// Name prefix reserved for Serf's built-in queries.
+const INTERNAL_PREFIX: &[u8] = b"_serf_";
+
+/// Name of the built-in query that lists the installed keys.
+pub(super) const LIST_KEYS: &str = "_serf_list-keys";
 
 /// Maximum number of queries that this node can have in flight.
 const ASKED_MAX: usize = 1024;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 
-use super::members::Status;
+use super::member::Status;
 use super::{Purpose, Serf};
 use crate::wire::Text;
 

@@ -1,7 +1,7 @@
 //! Wraps messages for transmission and unwraps received ones, following memberlist's `net.go` and `label.go`.
 //!
 //! From the outside in, the layers of a datagram are label, encryption, checksum, compression and compound message. A
-//! TCP stream only has label, encryption and compression (see [`StreamDecoder`]).
+//! TCP stream only has label, encryption and compression (see [`StreamDecoder`](super::StreamDecoder)).
 //!
 //! Every layer is optional and may appear at most once. Well-behaved nodes never repeat a layer, and rejecting repeats
 //! prevents unbounded nesting.
@@ -11,11 +11,11 @@ use rand::rngs::StdRng;
 
 use super::compression::{compress, decompress};
 use super::encryption::{self, decrypt, encrypt};
+use super::error::OpenError;
 use super::keyring::Keyring;
 use super::memberlist::codec::{CHECKSUM, COMPOUND, COMPRESSED, ENCRYPTED};
 use super::memberlist::{Message, StreamMessage};
 use super::msgpack::DecodeError;
-use super::stream::{Side, StreamDecoder};
 
 /// Marker byte that starts a label header. The value is distinct from all message types.
 pub(super) const LABEL: u8 = 0xf4;
@@ -26,30 +26,13 @@ const LABEL_BYTES_MAX: usize = 255;
 /// Maximum size of a datagram after decompression, in bytes. No uncompressed UDP datagram can be larger.
 const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 
-/// Error returned when data from a peer cannot be verified, decrypted or decoded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum OpenError {
-    /// The message's cluster label is missing, unexpected or different from the local label.
-    #[error("the message's cluster label does not match this node's label")]
-    Label,
-    /// The message is not encrypted, but this node requires encryption.
-    #[error("the message is not encrypted, but this node requires gossip encryption")]
-    Plaintext,
-    /// The message is encrypted, but this node has no keys.
-    #[error("the message is encrypted, but this node has no gossip key")]
-    Encrypted,
-    /// The message was encrypted with an unknown key or was modified in transit.
-    #[error("none of the installed gossip keys can decrypt the message")]
-    Decryption,
-    /// The message's checksum does not match its contents.
-    #[error("the message has an invalid checksum")]
-    Checksum,
-    /// The compressed data is corrupt or uses an unsupported algorithm.
-    #[error("the message cannot be decompressed")]
-    Compression,
-    /// The data is not a valid message.
-    #[error(transparent)]
-    Decode(#[from] DecodeError),
+/// The role of an endpoint in a TCP connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Side {
+    /// The endpoint that opened the connection. Only this endpoint sends the label header.
+    Initiator,
+    /// The endpoint that accepted the connection.
+    Acceptor,
 }
 
 /// Applies labeling, compression and encryption to gossip messages. Cloning a codec is cheap.
@@ -153,23 +136,10 @@ impl Codec {
         bytes.into()
     }
 
-    /// Returns the codec for responding to a TCP request. If plaintext is allowed, a plaintext request gets a plaintext
-    /// response, because the peer may have no keys.
-    #[must_use]
-    pub fn for_answer(&self, question: &StreamDecoder) -> Self {
-        if self.takes_plain && !question.was_encrypted() { self.without_keys() } else { self.clone() }
-    }
-
     /// Returns a copy of this codec with encryption disabled.
     #[must_use]
     pub fn without_keys(&self) -> Self {
         Self { keyring: None, takes_plain: false, ..self.clone() }
-    }
-
-    /// Creates a decoder for incoming TCP data. `side_of_sender` specifies whether the remote peer opened the
-    /// connection or accepted it.
-    pub fn stream(&self, side_of_sender: Side) -> StreamDecoder {
-        StreamDecoder::new(self.clone(), side_of_sender)
     }
 
     /// Returns the AES-GCM associated data for a TCP message: the header followed by the cluster label. Responses don't

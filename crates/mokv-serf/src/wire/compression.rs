@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use weezl::{BitOrder, LzwStatus};
 
-use super::codec::OpenError;
+use super::error::OpenError;
 use super::memberlist::codec::{COMPRESSED, struct_reader};
 use super::msgpack::{DecodeError, Writer};
 

@@ -7,7 +7,7 @@
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
-use super::codec::OpenError;
+use super::error::OpenError;
 use super::keyring::Keyring;
 
 const VERSION_PADDED: u8 = 0;

@@ -9,6 +9,7 @@
 mod codec;
 mod compression;
 mod encryption;
+mod error;
 pub mod keyring;
 pub mod memberlist;
 mod msgpack;
@@ -16,7 +17,8 @@ pub mod serf;
 mod stream;
 mod text;
 
-pub use codec::{Codec, OpenError};
+pub use codec::{Codec, Side};
+pub use error::OpenError;
 pub use msgpack::DecodeError;
-pub use stream::{Side, StreamDecoder};
+pub use stream::StreamDecoder;
 pub use text::Text;

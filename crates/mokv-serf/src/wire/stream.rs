@@ -7,9 +7,10 @@ use std::mem;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 
-use super::codec::{Codec, LABEL, OpenError, STREAM_HEADER_BYTES};
+use super::codec::{Codec, LABEL, STREAM_HEADER_BYTES, Side};
 use super::compression::decompress;
 use super::encryption::decrypt;
+use super::error::OpenError;
 use super::memberlist::codec::{
     ACK, COMPRESSED, ENCRYPTED, ERROR, PING, PUSH_PULL, PushPullHeader, USER, decode_ack, decode_error, decode_node,
     decode_ping, decode_push_pull_header, decode_user_header, struct_reader,
@@ -28,15 +29,6 @@ const BODY_BYTES_MAX: usize = 20 * 1024 * 1024;
 /// million, because each node takes about 200 bytes of memory and many connections can be open at once.
 const NODES_MAX: usize = 64 * 1024;
 
-/// The role of an endpoint in a TCP connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Side {
-    /// The endpoint that opened the connection. Only this endpoint sends the label header.
-    Initiator,
-    /// The endpoint that accepted the connection.
-    Acceptor,
-}
-
 /// An incremental decoder for one direction of a TCP connection. Input may arrive in chunks of any size.
 ///
 /// The decoder buffers incomplete messages of up to 40 MiB and never preallocates based on a declared length. Errors
@@ -52,8 +44,23 @@ pub struct StreamDecoder {
     was_encrypted: bool,
 }
 
+impl Codec {
+    /// Creates a decoder for incoming TCP data. `side_of_sender` specifies whether the remote peer opened the
+    /// connection or accepted it.
+    pub fn stream(&self, side_of_sender: Side) -> StreamDecoder {
+        StreamDecoder::new(self.clone(), side_of_sender)
+    }
+
+    /// Returns the codec for responding to a TCP request. If plaintext is allowed, a plaintext request gets a plaintext
+    /// response, because the peer may have no keys.
+    #[must_use]
+    pub fn for_answer(&self, question: &StreamDecoder) -> Self {
+        if self.takes_plain && !question.was_encrypted() { self.without_keys() } else { self.clone() }
+    }
+}
+
 impl StreamDecoder {
-    pub(super) fn new(codec: Codec, side_of_sender: Side) -> Self {
+    fn new(codec: Codec, side_of_sender: Side) -> Self {
         let label_due = side_of_sender == Side::Initiator;
         Self { codec, label_due, buffer: BytesMut::new(), pending: None, failed: None, was_encrypted: false }
     }
