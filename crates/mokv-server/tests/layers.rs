@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The crates that are checked.
-const CRATES: [&str; 3] = ["mokv", "mokv-client", "mokv-server"];
+const CRATES: [&str; 7] = ["mokv", "mokv-check", "mokv-client", "mokv-serf", "mokv-server", "mokv-sim", "mokv-tls"];
 
 /// The folders that have layers, each with its layers from highest to lowest. Every subfolder must be listed. A file
 /// that is not listed may use all layers.

@@ -83,7 +83,7 @@ pub fn start(cluster: &Cluster, recorder: &Recorder, stop: &watch::Receiver<bool
         if load.whole && !load.redis && number < cluster.len() {
             watcher::start(cluster, recorder, &stop, over.clone(), number);
         }
-        crate::net::harness(async move {
+        crate::task::harness(async move {
             while !*stop.borrow() {
                 tokio::select! {
                     biased;

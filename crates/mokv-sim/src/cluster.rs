@@ -40,12 +40,13 @@ use tonic::{Request, Status};
 use tower::util::BoxCloneSyncService;
 
 use crate::backup::{self, BackupDisk};
-use crate::disk::{Behaviour, Control};
+use crate::disk::{Behaviour, Control, left_behind};
 use crate::etcd_members::EtcdFlags;
-use crate::net::{Net, harness};
+use crate::net::Net;
 use crate::observer::Observer;
 use crate::plan::{Discovery, Plan};
 use crate::seed;
+use crate::task::harness;
 use crate::trace::Trace;
 
 /// Timeout for a graceful shutdown. Matches the server's default.
@@ -270,29 +271,6 @@ impl Cluster {
     /// Returns a copy of the backup disk, or `None` if backups are disabled.
     pub fn backup_disk(&self) -> Option<SimDisk> {
         self.inner.backup.as_ref().map(BackupDisk::copy)
-    }
-
-    /// Deletes the log object that has `newer` objects after it, and checks that the backup mends. Returns `None` if there
-    /// is no such object.
-    pub async fn lose_backup_object(&self, newer: usize) -> Option<()> {
-        let backup = self.backup()?;
-        backup.lose_log_object(newer).await?;
-        backup.check(self).await;
-        Some(())
-    }
-
-    /// Rotates the backup's encryption key, and checks that a restore soon works without the old keys.
-    pub async fn rotate_backup_key(&self) {
-        if let Some(backup) = self.backup() {
-            backup.rotate_key().await;
-        }
-    }
-
-    /// Unmounts the backup's share for `span`, and checks that the backup does not count as healthy by then.
-    pub async fn unmount_backup(&self, span: Duration) {
-        if let Some(backup) = self.backup() {
-            backup.unmount(self, Some(span)).await;
-        }
     }
 
     /// Returns the shared backup disk, or `None` if backups are disabled.
@@ -869,12 +847,6 @@ impl Cluster {
     fn rng(&self) -> MutexGuard<'_, SmallRng> {
         self.inner.rng.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Clears a disk's pending sync failures after its process has exited, so that they don't affect the next process.
-pub(crate) fn left_behind(disk: SimDisk) -> SimDisk {
-    disk.fail_syncs(0);
-    disk
 }
 
 pub(crate) fn with_timeout<T>(message: T) -> Request<T> {

@@ -309,3 +309,9 @@ impl File for TimedFile {
         })
     }
 }
+
+/// Clears a disk's pending sync failures after its process has exited, so that they don't affect the next process.
+pub(crate) fn left_behind(disk: SimDisk) -> SimDisk {
+    disk.fail_syncs(0);
+    disk
+}

@@ -5,65 +5,12 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
+pub use crate::plan::Gray;
 
 /// Sync latency of a slow disk.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
 
-/// A persistent fault that affects one host, the victim. The other hosts are healthy and form a majority.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Gray {
-    /// The victim's process is paused.
-    Paused,
-    /// The victim's machine loses power.
-    Vanished,
-    /// The victim receives nothing.
-    Deaf,
-    /// Nothing that the victim sends arrives.
-    Mute,
-    /// The victim's outgoing connections are blocked, one host at a time. Its incoming connections keep working.
-    CannotDial,
-    /// The victim's incoming connections are blocked. Its outgoing connections keep working.
-    CannotBeDialled,
-    /// The victim's links drop messages that are larger than one packet.
-    LargePacketsLost,
-    /// Like `LargePacketsLost`, but only for messages sent to the victim.
-    LargePacketsLostInbound,
-    /// The victim's links lose one message in five.
-    Lossy,
-    /// The link between the victim and the next host is cut.
-    LinkCut,
-    /// The victim alternates between one second of isolation and one second of connectivity.
-    Flapping,
-    /// The victim's process is paused for 900 ms of every second.
-    Starved,
-    /// The victim's disk is slow.
-    SlowDisk,
-    /// The victim's disk hangs.
-    HungDisk,
-    /// All disks are slow, and the victim is killed.
-    KilledAmidSlowDisks,
-}
-
 impl Gray {
-    /// All gray faults.
-    pub const ALL: [Self; 15] = [
-        Self::Paused,
-        Self::Vanished,
-        Self::Deaf,
-        Self::Mute,
-        Self::CannotDial,
-        Self::CannotBeDialled,
-        Self::LargePacketsLost,
-        Self::LargePacketsLostInbound,
-        Self::Lossy,
-        Self::LinkCut,
-        Self::Flapping,
-        Self::Starved,
-        Self::SlowDisk,
-        Self::HungDisk,
-        Self::KilledAmidSlowDisks,
-    ];
-
     /// Returns the hosts that must keep serving while the fault lasts.
     pub fn healthy(self, cluster: &Cluster, victim: usize) -> Vec<usize> {
         let is_healthy = |host: &usize| *host != victim && (self != Self::LinkCut || *host != next(cluster, victim));

@@ -19,10 +19,12 @@ compile_error!(
 );
 
 mod backup;
+mod backup_faults;
 pub mod client;
 pub mod cluster;
 mod describe;
 pub mod disk;
+mod etcd_calls;
 pub mod etcd_members;
 mod etcd_watch;
 pub mod gray;
@@ -38,5 +40,7 @@ pub mod redis_client;
 pub mod run;
 pub mod seed;
 mod share;
+mod task;
 pub mod trace;
 mod watcher;
+mod world;

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::client::Client;
-use crate::run::World;
+use crate::world::World;
 
 /// Interval between probes. Each probe sends one write and one read to a node.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);

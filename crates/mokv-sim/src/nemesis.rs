@@ -109,7 +109,7 @@ impl Nemesis {
             Fault::Restart => {
                 let after = LASTING_MAX.mul_f64(self.rng.random::<f64>().powi(2));
                 let restarting = cluster.clone();
-                crate::net::harness(async move {
+                crate::task::harness(async move {
                     restarting.stop(host).await;
                     sleep(after).await;
                     restarting.start(host);
@@ -163,7 +163,7 @@ impl Nemesis {
             }
             let after = LASTING_MAX.mul_f64(self.rng.random::<f64>().powi(2));
             let cluster = self.cluster.clone();
-            crate::net::harness(async move {
+            crate::task::harness(async move {
                 sleep(after).await;
                 cluster.start(host);
             });
@@ -174,7 +174,7 @@ impl Nemesis {
     fn later(&mut self, end: impl FnOnce(&Cluster) + Send + 'static) {
         let after = LASTING_MAX.mul_f64(self.rng.random());
         let cluster = self.cluster.clone();
-        crate::net::harness(async move {
+        crate::task::harness(async move {
             sleep(after).await;
             end(&cluster);
         });
@@ -227,7 +227,7 @@ impl Nemesis {
         let pause = Duration::from_millis(500).mul_f64(self.rng.random::<f64>().powi(2));
         let lasting = LASTING_MAX.mul_f64(self.rng.random());
         let net = self.cluster.net().clone();
-        crate::net::harness(async move {
+        crate::task::harness(async move {
             for other in others {
                 net.refuse(host, other);
                 sleep(pause).await;
@@ -241,7 +241,7 @@ impl Nemesis {
         let victim = self.cluster.leader().filter(|_| self.rng.random_bool(0.7)).unwrap_or(host);
         let fault = *Gray::ALL.choose(&mut self.rng).expect("not empty");
         let (cluster, lasting) = (self.cluster.clone(), LASTING_MAX.mul_f64(self.rng.random()));
-        let task = crate::net::harness(async move {
+        let task = crate::task::harness(async move {
             drop(timeout(lasting, fault.last(&cluster, victim)).await);
             gray::heal(&cluster);
         });

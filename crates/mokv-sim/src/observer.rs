@@ -38,9 +38,9 @@ use rand::RngExt;
 use rand::rngs::SmallRng;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::cluster::left_behind;
-use crate::net::harness;
+use crate::disk::left_behind;
 use crate::recorder::Recorder;
+use crate::task::harness;
 use crate::trace::Trace;
 
 /// Fraction of append acknowledgements that are verified against the follower's disk. They are sampled because each

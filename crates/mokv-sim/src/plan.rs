@@ -22,9 +22,7 @@ use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
 use crate::disk;
-use crate::gray::Gray;
 use crate::net::{Weather, gossip_addr};
-use crate::run::OUTAGE_MAX;
 use crate::seed;
 
 /// The seeds in this range always enable the continuous backup. Of the other seeds, one in five enables it.
@@ -36,6 +34,10 @@ const LIVES_MS: Range<u64> = 1000..6000;
 
 /// Maximum number of keys in one page of the store's map. A page splits when it gets more.
 pub(crate) const PAGE_KEYS: usize = 128;
+
+/// Maximum time that a healthy node may stop serving during a lasting fault. A longer outage fails the run. Even the
+/// slowest simulated cluster recovers sooner.
+pub(crate) const OUTAGE_MAX: Duration = Duration::from_secs(9);
 
 /// A type of fault that the simulator can inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,6 +113,62 @@ impl Fault {
         Self::Transfer,
         Self::Reconfigure,
         Self::Gray,
+    ];
+}
+
+/// A persistent fault that affects one host, the victim. The other hosts are healthy and form a majority.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Gray {
+    /// The victim's process is paused.
+    Paused,
+    /// The victim's machine loses power.
+    Vanished,
+    /// The victim receives nothing.
+    Deaf,
+    /// Nothing that the victim sends arrives.
+    Mute,
+    /// The victim's outgoing connections are blocked, one host at a time. Its incoming connections keep working.
+    CannotDial,
+    /// The victim's incoming connections are blocked. Its outgoing connections keep working.
+    CannotBeDialled,
+    /// The victim's links drop messages that are larger than one packet.
+    LargePacketsLost,
+    /// Like `LargePacketsLost`, but only for messages sent to the victim.
+    LargePacketsLostInbound,
+    /// The victim's links lose one message in five.
+    Lossy,
+    /// The link between the victim and the next host is cut.
+    LinkCut,
+    /// The victim alternates between one second of isolation and one second of connectivity.
+    Flapping,
+    /// The victim's process is paused for 900 ms of every second.
+    Starved,
+    /// The victim's disk is slow.
+    SlowDisk,
+    /// The victim's disk hangs.
+    HungDisk,
+    /// All disks are slow, and the victim is killed.
+    KilledAmidSlowDisks,
+}
+
+impl Gray {
+    /// All gray faults.
+    pub const ALL: [Self; 15] = [
+        Self::Paused,
+        Self::Vanished,
+        Self::Deaf,
+        Self::Mute,
+        Self::CannotDial,
+        Self::CannotBeDialled,
+        Self::LargePacketsLost,
+        Self::LargePacketsLostInbound,
+        Self::Lossy,
+        Self::LinkCut,
+        Self::Flapping,
+        Self::Starved,
+        Self::SlowDisk,
+        Self::HungDisk,
+        Self::KilledAmidSlowDisks,
     ];
 }
 

@@ -21,18 +21,15 @@ use crate::liveness::{self, Bounds};
 use crate::nemesis::Nemesis;
 use crate::net::Net;
 use crate::observer::Observer;
-use crate::plan::Plan;
+use crate::plan::{OUTAGE_MAX, Plan};
 use crate::prefix;
 use crate::recorder::Recorder;
 use crate::seed;
 use crate::trace::Trace;
+pub use crate::world::World;
 
 /// Maximum time for the cluster to recover after all faults have been cleared.
 pub const RECOVERY_MAX: Duration = Duration::from_secs(30);
-
-/// Maximum time that a healthy node may stop serving during a lasting fault. A longer outage fails the run. Even the
-/// slowest simulated cluster recovers sooner.
-pub(crate) const OUTAGE_MAX: Duration = Duration::from_secs(9);
 
 /// Timeout for the calls that verify that a node is serving requests.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,17 +46,6 @@ const VALUE_STEPS_MAX: u64 = 20_000;
 
 /// Maximum simulated duration of a run. A longer run is considered stuck.
 const RUN_MAX: Duration = Duration::from_secs(600);
-
-/// Gives a test scenario access to the components of a simulation run.
-#[derive(Clone)]
-pub struct World {
-    /// The simulated cluster.
-    pub cluster: Cluster,
-    /// Records the history of client calls.
-    pub recorder: Recorder,
-    /// The event trace, which also records invariant violations.
-    pub trace: Trace,
-}
 
 /// The result of a simulation run.
 #[derive(Debug, Clone)]

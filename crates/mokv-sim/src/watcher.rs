@@ -40,7 +40,7 @@ pub(crate) fn start(
     let number = 2000 + host as u64;
     let watcher = Watcher { cluster: cluster.clone(), recorder: recorder.clone(), rng, number, next: 0 };
     let stop = stop.clone();
-    crate::net::harness(async move {
+    crate::task::harness(async move {
         watcher.run(stop, host).await;
         drop(over);
     });

@@ -11,7 +11,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex, spli
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::{sleep, timeout};
 
-use super::{CONNECT_TIMEOUT, Connection, DUPLICATE_LAG_MAX, Net, Way, harness};
+use super::{CONNECT_TIMEOUT, Connection, DUPLICATE_LAG_MAX, Net, Way};
+use crate::task::harness;
 
 /// Capacity of a node's receive buffer, in datagrams. As with a UDP socket, any excess is dropped.
 const DATAGRAMS_MAX: usize = 256;

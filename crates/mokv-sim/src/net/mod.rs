@@ -12,7 +12,6 @@
 //! tolerate.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -35,6 +34,7 @@ use crate::trace::Trace;
 mod gossip;
 mod peer;
 
+use crate::task::harness;
 pub use gossip::gossip_addr;
 use peer::NodeNetwork;
 
@@ -388,12 +388,6 @@ fn connections(state: &State, which: impl Fn(&(usize, usize, ConnectionClass)) -
 
 fn random_duration(rng: &mut SmallRng, range: std::ops::Range<Duration>) -> Duration {
     range.start + (range.end - range.start).mul_f64(rng.random())
-}
-
-/// Spawns a task that belongs to the simulator, so that killing or pausing a node doesn't affect it.
-#[allow(clippy::disallowed_methods)]
-pub(crate) fn harness(task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-    tokio::spawn(task).abort_handle()
 }
 
 /// One direction of a simulated connection.

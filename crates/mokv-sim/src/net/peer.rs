@@ -27,9 +27,10 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Status};
 
-use super::{CONNECT_TIMEOUT, Connection, DUPLICATE_LAG_MAX, Net, Way, broken, gossip, harness};
+use super::{CONNECT_TIMEOUT, Connection, DUPLICATE_LAG_MAX, Net, Way, broken, gossip};
 use crate::describe;
 use crate::etcd_members::peer_url;
+use crate::task::harness;
 
 /// One node's `PeerNetwork` implementation, backed by the simulated network.
 pub(super) struct NodeNetwork {
