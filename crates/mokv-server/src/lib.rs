@@ -13,6 +13,10 @@
 //! to [`server::run`]. To read and write keys, connect to the node with `mokv-client`. `examples/embedded.rs` shows
 //! both, and the crate's README lists what a node does to its process.
 
+// The unit tests share a harness with the integration tests, which name this crate from outside.
+#[cfg(test)]
+extern crate self as mokv_server;
+
 pub mod backup;
 #[doc(hidden)]
 pub mod cluster;

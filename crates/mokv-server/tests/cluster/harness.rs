@@ -1,5 +1,8 @@
 //! Test harness that runs a cluster in one process and provides helpers for waiting on conditions.
 
+pub(crate) mod messages;
+pub(crate) mod single;
+
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -7,15 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mokv_proto::api::kv_client::KvClient;
-use mokv_proto::api::{
-    Consistency, DeleteRequest, GetRequest, GetResponse, ListRequest, RequestId, SetRequest, SetResponse,
-};
+use mokv_proto::api::{Consistency, GetRequest, GetResponse, ListRequest, RequestId, SetRequest, SetResponse};
 use mokv_proto::cluster::cluster_client::ClusterClient;
 use mokv_proto::cluster::{AddMemberRequest, StatusRequest, StatusResponse};
 use mokv_server::cluster::bootstrap::core::Mode;
 use mokv_server::environment::disk::{Disk, OsDisk};
-use mokv_server::environment::runtime::Tasks;
-use mokv_server::node::{Environment, NodeOptions};
+use mokv_server::node::NodeOptions;
 use mokv_server::raft::RaftOptions;
 use mokv_server::rpc;
 use mokv_server::rpc::peer::GrpcNetwork;
@@ -141,16 +141,11 @@ impl Cluster {
         options.mode = if index == 0 { Mode::Alone } else { Mode::Join };
         options.requires_tls = tls.is_some();
         change(&mut options);
-        let tasks = Tasks::from_os().expect("seed");
-        let environment = Environment {
-            tasks: tasks.clone(),
-            disk: node.disk.clone(),
-            peers: Arc::new(match connector {
-                Some(connector) => GrpcNetwork::new(move |endpoint| connector.connect(endpoint)),
-                None => GrpcNetwork::default(),
-            }),
-            surroundings: None,
-        };
+        let network = connector.map_or_else(GrpcNetwork::default, |connector| {
+            GrpcNetwork::new(move |endpoint| connector.connect(endpoint))
+        });
+        let environment = single::environment(node.disk.clone(), network);
+        let tasks = environment.tasks.clone();
         let listeners = Listeners {
             rpc: vec![TcpListener::bind(node.addr).await.expect("rpc port")],
             metrics: vec![TcpListener::bind(node.metrics).await.expect("metrics port")],
@@ -295,14 +290,12 @@ impl TestNode {
     }
 
     pub(crate) async fn set_once(&self, key: &str, value: &str, id: Option<RequestId>) -> Result<SetResponse, Status> {
-        let request =
-            SetRequest { key: key.into(), value: value.to_owned().into(), request_id: id, ..Default::default() };
+        let request = SetRequest { request_id: id, ..messages::set(key, value.to_owned()) };
         Ok(self.kv().set(with_timeout(request)).await?.into_inner())
     }
 
     pub(crate) async fn delete(&self, key: &str) -> Result<bool, Status> {
-        let request = DeleteRequest { key: key.into(), request_id: None, ..Default::default() };
-        Ok(self.kv().delete(with_timeout(request)).await?.into_inner().existed)
+        Ok(self.kv().delete(with_timeout(messages::delete(key))).await?.into_inner().existed)
     }
 
     pub(crate) async fn get(&self, key: &str) -> Result<GetResponse, Status> {
@@ -315,8 +308,7 @@ impl TestNode {
         consistency: Consistency,
         min_revision: u64,
     ) -> Result<GetResponse, Status> {
-        let request =
-            GetRequest { key: key.into(), consistency: consistency.into(), min_revision, ..Default::default() };
+        let request = GetRequest { consistency: consistency.into(), min_revision, ..messages::get(key) };
         Ok(self.kv().get(with_timeout(request)).await?.into_inner())
     }
 

@@ -10,8 +10,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 use tonic_types::StatusExt;
 
-use super::pipeline::{Stream, of};
-use super::{Running, Setup};
+use super::pipeline::Stream;
+use super::{Running, Setup, of};
 
 /// The result of an operation, with time-dependent fields normalized.
 #[derive(Debug, Clone, PartialEq)]

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use super::single::start;
 use super::{Running, Setup, reason, set};
 use crate::environment::disk::{Disk, OsDisk};
 use crate::environment::runtime::Tasks;
-use crate::node::{Environment, Node, NodeOptions, Readiness};
+use crate::node::{NodeOptions, Readiness};
 use crate::offline::Survivor;
 use crate::rpc::Server;
-use crate::rpc::peer::GrpcNetwork;
 
 /// The thread that writes a snapshot cannot be aborted, and the next process may already own the directory.
 #[tokio::test]
@@ -31,12 +31,9 @@ async fn a_node_that_has_lost_its_log_neither_starts_nor_recovers() {
     let (tasks, disk) = (Tasks::from_os().expect("seed"), Arc::new(OsDisk));
     let missing = format!("the log in {} is missing", log.display());
 
-    let recovered = Survivor::open(&tasks, disk.clone(), options.data_dir.clone()).await;
+    let recovered = Survivor::open(&tasks, disk, options.data_dir.clone()).await;
     assert!(recovered.is_err_and(|error| error.to_string().contains(&missing)));
-    let peers = Arc::new(GrpcNetwork::default());
-    let environment = Environment { tasks: tasks.clone(), disk, peers, surroundings: None };
-    let started = tasks.scope(Node::start(environment, options)).await;
-    assert!(started.is_err_and(|error| error.to_string().contains(&missing)));
+    assert!(start(options).await.is_err_and(|error| error.to_string().contains(&missing)));
 }
 
 #[tokio::test]
@@ -46,9 +43,7 @@ async fn the_default_quota_leaves_room_above_existing_data() {
     before.node.shutdown().await;
 
     let options = NodeOptions { default_memory_quota: Some(1000), ..before.node.options().clone() };
-    let (tasks, peers) = (Tasks::from_os().expect("seed"), Arc::new(GrpcNetwork::default()));
-    let environment = Environment { tasks: tasks.clone(), disk: Arc::new(OsDisk), peers, surroundings: None };
-    let node = tasks.scope(Node::start(environment, options)).await.expect("start");
+    let node = start(options).await.expect("start");
     node.readiness().wait_for(|now| *now == Readiness::Ready).await.expect("ready");
     let after = Running::serve(node.clone(), tempfile::tempdir().expect("directory"), Server::new(node)).await;
     let mut kv = after.kv().await;

@@ -12,8 +12,7 @@ use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::pipeline::of;
-use super::{Running, Setup, get};
+use super::{Running, Setup, get, of};
 use crate::node::Limits;
 use crate::node::account::{CALL_BYTES, Part, PartStats};
 use crate::rpc::call::incoming::{Incoming, PREFIX_BYTES};
