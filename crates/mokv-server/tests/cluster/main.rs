@@ -22,6 +22,7 @@ mod permissions;
 #[path = "../../../mokv/tests/support/ports.rs"]
 mod ports;
 mod reads;
+mod rpc;
 mod rules;
 mod runtimes;
 mod sessions;

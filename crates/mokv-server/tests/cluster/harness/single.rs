@@ -110,7 +110,7 @@ pub(crate) struct Running {
     pub(crate) metrics: Arc<GrpcMetrics>,
     pub(crate) health: Health,
     pub(crate) stop: oneshot::Sender<()>,
-    pub(crate) served: JoinHandle<Result<(), tonic::transport::Error>>,
+    pub(crate) served: JoinHandle<()>,
     _dir: TempDir,
 }
 

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use super::single::start;
+use mokv_server::environment::disk::{Disk, OsDisk};
+use mokv_server::environment::runtime::Tasks;
+use mokv_server::node::{NodeOptions, Readiness};
+use mokv_server::offline::Survivor;
+use mokv_server::rpc::Server;
+
 use super::{Running, Setup, reason, set};
-use crate::environment::disk::{Disk, OsDisk};
-use crate::environment::runtime::Tasks;
-use crate::node::{NodeOptions, Readiness};
-use crate::offline::Survivor;
-use crate::rpc::Server;
+use crate::harness::single::start;
 
 /// The thread that writes a snapshot cannot be aborted, and the next process may already own the directory.
 #[tokio::test]

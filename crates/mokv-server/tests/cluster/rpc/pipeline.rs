@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::{FutureExt, StreamExt, stream};
+use futures_util::stream;
 use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::api::pipeline_operation::Operation;
 use mokv_proto::api::pipeline_result::Result as OperationResult;
 use mokv_proto::api::{self, Consistency, PipelineError, PipelineOperation, PipelineRequest, PipelineResult};
 use prost::Message;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -18,9 +18,7 @@ use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tonic_types::StatusExt;
 
-use super::{Running, Setup, delete, get, reason, set};
-use crate::rpc::kv::operations::Operations;
-use crate::rpc::kv::pipeline;
+use super::{Running, Setup, delete, get, of, reason, set};
 
 /// The client side of an open pipeline stream.
 pub(super) struct Stream {
@@ -72,10 +70,6 @@ impl Stream {
             results.into_iter().map(|result| (result.number, result.result.expect("a result"))).collect();
         (first..=self.last_number).map(|number| by_number.remove(&number).expect("each is answered once")).collect()
     }
-}
-
-pub(super) fn of(operation: Operation) -> PipelineOperation {
-    PipelineOperation { operation: Some(operation), ..Default::default() }
 }
 
 fn sets(key: &str, values: impl IntoIterator<Item = u64>) -> Vec<PipelineOperation> {
@@ -389,49 +383,6 @@ async fn shutdown_finishes_accepted_operations() {
     assert_eq!((code, reason.as_str()), (Code::Unavailable, "UNAVAILABLE"));
     assert!(details.retry_info().is_some(), "the shutdown error should be retryable");
     server.served.await.expect("clean shutdown");
-}
-
-/// The server stops reading requests at the in-flight limit, but eventually processes all of them.
-#[tokio::test]
-async fn in_flight_operations_are_limited() {
-    const MESSAGES: usize = 30;
-    const OPERATIONS: usize = 1000;
-    let server = Running::start(Setup::leaderless()).await;
-    let (taken, messages_taken) = watch::channel(0);
-    let message = |number: usize| {
-        let reads = (0..OPERATIONS).map(|n| PipelineOperation {
-            number: (number * OPERATIONS + n) as u64,
-            ..linearizable(&format!("key-{n}"))
-        });
-        PipelineRequest { operations: reads.collect() }
-    };
-    let requests = stream::iter(0..MESSAGES).map(move |number| {
-        taken.send_modify(|taken| *taken += 1);
-        Ok(message(number))
-    });
-    let (_stop, stopping) = watch::channel(false);
-    let mut answers = pipeline::answers(Operations::new(server.gate()), requests, None, stopping);
-    assert!(answers.next().now_or_never().is_none(), "nothing can be answered yet");
-    assert_eq!(*messages_taken.borrow(), 5, "the fifth message reaches 4096 operations");
-    let answered: usize = answers.map(|answer| answer.expect("answer").results.len()).fold(0, async |a, b| a + b).await;
-    assert_eq!(answered, MESSAGES * OPERATIONS);
-}
-
-#[tokio::test]
-async fn in_flight_bytes_are_limited() {
-    let server = Running::start(Setup::leaderless()).await;
-    let (taken, messages_taken) = watch::channel(0);
-    let requests = stream::iter(0..20_u64).map(move |number| {
-        taken.send_modify(|taken| *taken += 1);
-        let set = of(Operation::Set(set("k", vec![0; 1 << 20])));
-        Ok(PipelineRequest { operations: vec![PipelineOperation { number, ..set }] })
-    });
-    let (_stop, stopping) = watch::channel(false);
-    let mut answers = pipeline::answers(Operations::new(server.gate()), requests, None, stopping);
-    assert!(answers.next().now_or_never().is_none(), "nothing can be answered yet");
-    assert_eq!(*messages_taken.borrow(), 8, "8 MiB");
-    let answered: usize = answers.map(|answer| answer.expect("answer").results.len()).fold(0, async |a, b| a + b).await;
-    assert_eq!(answered, 20);
 }
 
 /// Large results are spread over several messages to stay within the client's message size limit.

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use mokv_proto::api::{GetResponse, GrantLeaseRequest, ListRequest, OpenSessionRequest};
+use mokv_server::rpc::CLUSTER;
+use mokv_server::store::features::FEATURE_LEVEL;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tonic::body::Body;
@@ -19,8 +21,6 @@ use tonic_health::pb::health_client::HealthClient;
 use tonic_prost::ProstCodec;
 
 use super::{Running, Setup, get, reason, samples, set};
-use crate::rpc::CLUSTER;
-use crate::store::features::FEATURE_LEVEL;
 
 /// A gRPC service whose handler always panics.
 #[derive(Clone)]
@@ -164,7 +164,7 @@ async fn calls_are_counted_by_status_code() {
     kv.set(set("k", vec![0; 3 << 20])).await.expect_err("too large");
     kv.list(ListRequest::default()).await.expect("list").into_inner().collect::<Vec<_>>().await;
 
-    let page = crate::rpc::metrics::page(&server.node.status(), &[], &server.metrics, Duration::ZERO);
+    let page = mokv_server::rpc::metrics::page(&server.node.status(), &[], &server.metrics, Duration::ZERO);
     let samples = samples(&page);
     for (call_type, method, code) in [
         ("unary", "Set", "OK"),

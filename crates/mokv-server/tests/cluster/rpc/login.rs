@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use mokv_server::node::Node;
+use mokv_server::store::access::Principal;
+use mokv_server::types::error::RequestError;
 use tokio::time::{Instant, timeout};
 
 use super::Setup;
-use crate::node::Node;
-use crate::store::access::Principal;
-use crate::types::error::RequestError;
 
 async fn with_user(node: &Node) {
     let deadline = Instant::now() + Duration::from_secs(30);
