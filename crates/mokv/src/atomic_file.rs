@@ -190,7 +190,6 @@ fn is_temporary(found: &OsStr, name: &OsStr) -> bool {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::MetadataExt;
-    use std::process::Command;
     use std::thread;
 
     use super::*;
@@ -264,7 +263,7 @@ mod tests {
     fn pipe_is_written_in_place() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("pipe");
-        assert!(Command::new("mkfifo").arg(&path).status().expect("mkfifo").success());
+        assert!(mokv_test_features::process::Command::new("mkfifo").arg(&path).status().expect("mkfifo").success());
         let reader = thread::spawn({
             let path = path.clone();
             move || fs::read(path).expect("read")

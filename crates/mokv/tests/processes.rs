@@ -5,4 +5,5 @@
 mod cli;
 mod etcd;
 mod faults;
+mod launcher;
 mod support;

@@ -1,9 +1,10 @@
 //! Tests the output and exit codes of the `mokv-check check` command.
 
 use std::fs;
-use std::process::{Command, Output};
+use std::process::Output;
 
 use mokv_check::Event;
+use mokv_test_features::process::Command;
 
 use crate::story::*;
 

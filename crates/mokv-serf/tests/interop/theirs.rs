@@ -5,10 +5,11 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use rustix::process::{Pid, Signal, kill_process};
+use mokv_test_features::process::{Command, Killed};
+use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -63,7 +64,7 @@ pub(crate) struct Theirs {
     pub(crate) name: String,
     pub(crate) addr: SocketAddr,
     rpc_addr: SocketAddr,
-    child: Child,
+    child: Killed,
     log: PathBuf,
     _dir: TempDir,
 }
@@ -88,7 +89,6 @@ impl Theirs {
             .args([format!("-node={name}"), format!("-bind={addr}"), format!("-rpc-addr={rpc_addr}")])
             .arg("-log-level=debug")
             .args(args)
-            .stdin(Stdio::null())
             .stdout(output.try_clone().expect("log"))
             .stderr(output)
             .spawn()
@@ -103,12 +103,8 @@ impl Theirs {
         theirs
     }
 
-    fn pid(&self) -> Pid {
-        Pid::from_raw(i32::try_from(self.child.id()).expect("pid")).expect("pid")
-    }
-
     pub(crate) fn signal(&self, signal: Signal) {
-        kill_process(self.pid(), signal).expect("signal");
+        self.child.signal(signal);
     }
 
     /// Sends SIGKILL and waits for the process to exit.
@@ -129,7 +125,6 @@ impl Theirs {
             .arg(command)
             .arg(format!("-rpc-addr={}", self.rpc_addr))
             .args(args)
-            .stdin(Stdio::null())
             .output()
             .map_err(|error| error.to_string())?;
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -195,9 +190,6 @@ impl Theirs {
 
 impl Drop for Theirs {
     fn drop(&mut self) {
-        // Ignore errors, because the process may already have exited.
-        drop(self.child.kill());
-        drop(self.child.wait());
         if std::thread::panicking() {
             let log = self.log();
             let lines: Vec<&str> = log.lines().filter(|line| !line.contains("agent.ipc")).collect();

@@ -1,6 +1,6 @@
 //! Tests determinism. A seed must produce the same events in every process, regardless of which seeds ran before it.
 
-use std::process::Command;
+use mokv_test_features::process::Command;
 
 const SEEDS: u64 = 20;
 

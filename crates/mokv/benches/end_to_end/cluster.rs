@@ -1,7 +1,6 @@
 //! Starts the processes of the benchmark.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use mokv_client::{Client, ClientTls};
 use mokv_proto::api::Server;
@@ -9,6 +8,7 @@ use tempfile::TempDir;
 
 use crate::support::dev::Dev;
 use crate::support::ports::free_ports;
+use crate::support::wait::eventually;
 
 /// Number of ports that must be free for one cluster.
 const BLOCK: u16 = 200;
@@ -31,13 +31,12 @@ impl Cluster {
         let dev = Dev::start_with(dir.path(), [port, port + BLOCK / 2], nodes as usize, more);
         let (first, tls_dir) = (dev.address(0), dev.tls_dir.clone());
         let client = connect(first, tls_dir.as_ref());
-        let servers = loop {
+        let servers = eventually("all nodes are members and one leads", async || {
             let servers = client.servers().await.expect("servers");
-            if servers.len() as u64 == nodes && servers.iter().any(|server| server.is_leader) {
-                break servers;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        };
+            let is_whole = servers.len() as u64 == nodes && servers.iter().any(|server| server.is_leader);
+            if is_whole { Ok(servers) } else { Err(servers) }
+        })
+        .await;
         let (leader, follower) = roles(&servers);
         Self { _dev: dev, _dir: dir, leader, follower, tls_dir }
     }

@@ -19,12 +19,11 @@ mod secure;
 #[path = "../../tests/support/mod.rs"]
 mod support;
 
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use self::cluster::Cluster;
 use self::load::{Beside, CONNECTIONS, KEYS, Load, Operation};
-use self::support::child::Killed;
+use self::support::child::{Command, Killed};
 use self::support::ports::free_port;
 
 const IN_FLIGHT: [usize; 4] = [1, 16, 64, 256];
@@ -96,11 +95,12 @@ async fn measure_cache(cluster: &Cluster, load: &Load) {
 async fn compare_with_echo(cluster: &Cluster, load: &Load) {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
-    let _echo = Killed::spawn(
-        Command::new(std::env::current_exe().expect("path"))
-            .args(["--echo", &address, "--value-bytes", &load.value.len().to_string()])
-            .stdin(Stdio::null()),
-    );
+    let _echo = Killed::spawn(Command::new(std::env::current_exe().expect("path")).args([
+        "--echo",
+        &address,
+        "--value-bytes",
+        &load.value.len().to_string(),
+    ]));
     println!("{:<22}{:>10}{:>14}{:>14}{:>9}", "", "in flight", "mökv /s", "echo /s", "ratio");
     for (role, target) in [("leader", &cluster.leader), ("follower", &cluster.follower)] {
         for operation in [Operation::Set, Operation::Get] {

@@ -64,6 +64,7 @@ impl Node {
         let tls = ClientConnection::new(config, mokv_tls::NODE_NAME.try_into().expect("a name")).expect("TLS");
         let mut stream = StreamOwned::new(tls, TcpStream::connect(self.server.endpoint()).expect("a connection"));
         stream.sock.set_nodelay(true).expect("no delay");
+        stream.sock.set_read_timeout(Some(crate::cli::WAIT_MAX)).expect("a timeout");
         let head = format!("{call} HTTP/1.1\r\nhost: localhost\r\n{headers}content-length: {}", body.len());
         stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).and_then(|()| stream.flush()).expect("a request");
         stream

@@ -2,12 +2,12 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::cli::{Ended, free_ports, mokv, run, run_with_stdin, wait_until};
+use crate::support::child::Command;
 use crate::support::dev::{Dev, cluster_ports, directory};
 use crate::support::server::Server;
 
@@ -148,7 +148,7 @@ fn failed_or_interrupted_save_keeps_previous_backup() {
         fs::write(&file, "of yesterday").expect("write");
         let mut child = mokv(&args).spawn().expect("mokv");
         while files(&backups).len() == 1 && child.try_wait().expect("mokv").is_none() {}
-        kill_process(Pid::from_child(&child), Signal::TERM).expect("a signal");
+        child.signal(Signal::TERM);
         let ended = child.wait().expect("mokv");
         // Try again if the save finished before the signal arrived.
         !ended.success() && {

@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::cli::tls::Counting;
 use crate::cli::{Ended, free_ports, mokv, run, wait_until};
 use crate::support::dev::directory;
-use crate::support::server::{Server, serve_args};
+use crate::support::server::{Server, serve};
 
 fn path(dir: &Path, name: &str) -> String {
     dir.join(name).to_str().expect("UTF-8").to_owned()
@@ -234,10 +234,9 @@ fn auth_is_refused_for_a_cluster_that_has_data() {
     server.stop();
 
     let port = free_ports(3);
-    let mut command = mokv(&[]);
-    command.args(serve_args("127.0.0.1", [port, port + 1, port + 2], &data_dir));
+    let mut command = serve(&[], "127.0.0.1", [port, port + 1, port + 2], &data_dir);
     command.args(["--node-name", "n", "--cluster-key-file", &key, "--auth"]);
-    let mut node = command.stdin(std::process::Stdio::piped()).spawn().expect("mokv");
+    let mut node = command.spawn().expect("mokv");
     wait_until("the node exits", || node.try_wait().expect("mokv").is_some());
     let ended = Server::end(node);
     assert!(ended.code == 2 && ended.err.contains("mokv auth enable"), "{}", ended.err);

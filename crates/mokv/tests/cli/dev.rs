@@ -3,7 +3,7 @@ use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Signal, kill_process};
 
 use crate::cli::{free_ports, mokv, run};
 use crate::support::dev::Dev;
@@ -69,7 +69,7 @@ fn port_conflict_suggests_working_command() {
     let mut dev = mokv(&offered.split(' ').collect::<Vec<_>>()).args(["-o", "json"]).spawn().expect("mokv");
     let mut line = String::new();
     BufReader::new(dev.stdout.take().expect("stdout")).read_line(&mut line).expect("a line");
-    kill_process(Pid::from_child(&dev), Signal::TERM).unwrap_or_default();
+    kill_process(dev.pid(), Signal::TERM).unwrap_or_default();
     assert!(dev.wait().expect("mokv").success() && line.contains("rpc_addr"), "{line}");
 }
 

@@ -3,12 +3,12 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::Command;
 
 use rustix::process::Signal;
 
 use crate::cli::undo::json;
 use crate::cli::{Ended, free_ports, mokv, run};
+use crate::support::child::Command;
 use crate::support::dev::directory;
 use crate::support::server::Server;
 

@@ -2,14 +2,13 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use rustix::process::Signal;
 
 use crate::cli::backup_repair::{Site, store};
 use crate::cli::terminal::terminal;
 use crate::cli::{free_ports, mokv, run, wait_until};
-use crate::support::child::Killed;
+use crate::support::child::{Command, Killed};
 use crate::support::dev::directory;
 use crate::support::server::Server;
 

@@ -7,13 +7,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::cli::from_etcd::post;
 use crate::cli::{free_ports, run, wait_until};
+use crate::support::child::Command;
 use crate::support::dev::directory;
 use crate::support::server::Server;
 

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use crate::cli::terminal::terminal;
 use crate::cli::{mokv, wait_until};
+use crate::support::child::Command;
 use crate::support::child::runs;
 use crate::support::shell::{Running, Shell};
 
@@ -99,7 +100,7 @@ fn a_command_gets_the_terminal_when_it_asks_and_gives_it_back() {
         env!("CARGO_BIN_EXE_mokv"),
         shell.with_endpoints(&[])[1]
     );
-    let mut session = std::process::Command::new("setsid");
+    let mut session = Command::new("setsid");
     session.args(["--ctty", "--wait", "sh", "-c", &script]);
     let mut session = session.stdin(open()).stdout(open()).stderr(Stdio::inherit()).spawn().expect("setsid");
     typed.write_all(b"one\ntwo\n").expect("somebody reads");

@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::{Ipv4Addr, TcpStream};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::cli::{Ended, free_ports, mokv, wait_until};
@@ -139,7 +139,7 @@ fn rolling_address_change_fails_no_requests() {
         wait_until("the moved node is ready", || moved.is_ready());
         nodes.push(moved);
     }
-    kill_process(Pid::from_child(&bench), Signal::TERM).expect("a signal");
+    bench.signal(Signal::TERM);
     let ended = Ended::from(bench.wait_with_output().expect("mokv"));
     assert_eq!(ended.code, 0, "{}", ended.err);
     let result: Value = serde_json::from_str(&ended.out).expect("JSON");

@@ -419,7 +419,7 @@ fn the_time_at_the_prompt_of_a_restore_does_not_extend_a_ttl() {
     let mut restore = mokv(&["restore", "k", "--revision", "1", "--expiring", "--endpoints", server.endpoint()]);
     let _restore = Killed::spawn(restore.stdin(screen()).stderr(screen()).stdout(screen()));
     drop(restore);
-    BufReader::new(&keyboard).skip_until(b'?').expect("the prompt");
+    BufReader::new(&mut keyboard).skip_until(b'?').expect("the prompt");
     let ttl_ms = |key| json(&server.ask(&["get", key, "-o", "json"]))["ttl_ms"].as_u64().expect("a TTL");
     let at_prompt = ttl_ms("clock");
     wait_until("three seconds have passed at the prompt", || ttl_ms("clock") + 3000 < at_prompt);

@@ -21,13 +21,13 @@ use mokv_client::{Client, Error, KeyRange, Moment};
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
-use rustix::process::{Pid, Signal, WaitOptions, waitpid};
+use rustix::process::Signal;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::formats::copy;
 use crate::cli::from_etcd::post;
 use crate::cli::{WAIT_MAX, free_ports, mokv, run, wait_until};
-use crate::support::child::Killed;
+use crate::support::child::{Killed, Pipe};
 use crate::support::dev::directory;
 use crate::support::server::Server;
 
@@ -305,7 +305,7 @@ impl<'a> World<'a> {
         let value = number.to_string();
         self.steps.push(format!("set {key} {value} over {api}"));
         let send = |port: u16, request: String| {
-            let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("a listener");
+            let mut stream = Pipe::new(TcpStream::connect(("127.0.0.1", port)).expect("a listener"), "the node");
             stream.write_all(request.as_bytes()).and_then(|()| stream.read_exact(&mut [0])).expect("an answer");
         };
         match api {
@@ -419,8 +419,7 @@ impl<'a> World<'a> {
         if how == "stopped" {
             self.stop();
         } else {
-            self.server().signal(Signal::STOP);
-            waitpid(Some(Pid::from_child(&self.server().child)), WaitOptions::UNTRACED).expect("a paused node");
+            self.server().child.pause();
         }
         copy(&self.dir.join("data"), Path::new(&image));
         self.images.insert(image, (self.now.clone(), self.by_revision.clone()));

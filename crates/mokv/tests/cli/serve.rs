@@ -2,11 +2,12 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use crate::cli::{Ended, WAIT_MAX, free_ports, mokv, run, wait_until};
+use crate::support::child::Killed;
 use crate::support::server::Server;
 
 #[test]
@@ -105,7 +106,7 @@ fn probes_are_answered_while_the_node_waits_for_its_own_address() {
 fn broken_log_output_does_not_block_node() {
     // `/dev/full` exists only on Linux, so fall back to `/dev/null` elsewhere.
     let full = || fs::File::options().write(true).open("/dev/full").map_or_else(|_| Stdio::null(), Stdio::from);
-    type Fate = fn(&mut Child);
+    type Fate = fn(&mut Killed);
     let logs: [(&str, Fate, &dyn Fn() -> Stdio); 3] = [
         ("hangs", |_| {}, &Stdio::piped),
         ("is gone", |child| drop(child.stderr.take()), &Stdio::piped),
@@ -125,7 +126,7 @@ fn broken_log_output_does_not_block_node() {
             let written = run(&["set", &format!("k{n}"), "v", "--endpoints", &endpoint]);
             assert_eq!(written.code, 0, "the log {what}: {}", written.err);
         }
-        kill_process(Pid::from_child(&child), Signal::TERM).expect("a signal");
+        child.signal(Signal::TERM);
         wait_until("the node stops", || child.try_wait().expect("mokv").is_some());
         assert_eq!(child.wait().expect("mokv").code(), Some(0), "the log {what}");
     }

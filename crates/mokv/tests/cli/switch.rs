@@ -2,14 +2,14 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::cli::from_etcd::post;
 use crate::cli::{Ended, free_ports, mokv, wait_until};
-use crate::support::child::Killed;
+use crate::support::child::{Command, Killed};
 use crate::support::dev::directory;
 use crate::support::server::Server;
 

@@ -2,24 +2,24 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
 use crate::cli::{mokv, wait_until};
-use crate::support::child::Killed;
+use crate::support::child::{Command, Killed, Pipe};
 use crate::support::shell::Shell;
 
 /// A key that no test writes. With it, a command fails and its error is shown, too.
 const MISSING: &str = "missing\x1b[2J";
 
 /// Opens a pseudo-terminal. Returns the master side and the device path for child processes.
-pub(crate) fn terminal() -> (File, String) {
+pub(crate) fn terminal() -> (Pipe, String) {
     let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a terminal");
     grantpt(&master).and_then(|()| unlockpt(&master)).expect("a terminal");
     let name = ptsname(&master, Vec::new()).expect("a name").into_string().expect("UTF-8");
-    (master.into(), name)
+    (Pipe::new(master, &format!("the command on {name}")), name)
 }
 
 /// Runs a command on an 80-column pseudo-terminal and returns its output.
@@ -109,7 +109,7 @@ fn stored_text_is_escaped_in_every_format() {
 
 /// Starts a command in a new session on a pseudo-terminal, and waits until it has printed `text`.
 #[cfg(target_os = "linux")]
-fn interactive(shell: &Shell, args: &[&str], text: &str) -> (Killed, File) {
+fn interactive(shell: &Shell, args: &[&str], text: &str) -> (Killed, Pipe) {
     let (mut terminal, name) = terminal();
     let screen = || File::options().read(true).write(true).open(&name).expect("the terminal");
     let mut command = Command::new("setsid");

@@ -177,7 +177,8 @@ fn metrics_page(endpoint: &str, tls_dir: &Path, is_user: bool) -> String {
         tls.write_all(request).await.expect("a listener");
         let mut answer = Vec::new();
         // Ignore errors, because the server may close the connection without a TLS `close_notify`.
-        tls.read_to_end(&mut answer).await.unwrap_or_default();
+        let read = tokio::time::timeout(crate::cli::WAIT_MAX, tls.read_to_end(&mut answer)).await;
+        read.expect("timed out waiting for the node to answer").unwrap_or_default();
         String::from_utf8(answer).expect("UTF-8")
     })
 }

@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 
 use crate::cli::tls::Certs;
 use crate::cli::{free_port, free_ports, wait_until};
+use crate::support::child::Pipe;
 use crate::support::dev::directory;
 use crate::support::server::Server;
 
@@ -114,8 +115,13 @@ fn spans_are_posted_over_http_with_the_given_service_name() {
         ("OTEL_RESOURCE_ATTRIBUTES", "service.name=orders-db"),
     ];
     let server = traced(&dir, &variables);
-    let (mut connection, mut request, mut buffer) =
-        (listener.accept().expect("a connection").0, String::new(), [0; 4096]);
+    listener.set_nonblocking(true).expect("a listener");
+    let mut accepted = None;
+    wait_until("the node connects", || listener.accept().map(|(stream, _)| accepted = Some(stream)).is_ok());
+    let stream = accepted.expect("a connection");
+    // On macOS, a connection inherits the listener's mode.
+    stream.set_nonblocking(false).expect("a connection");
+    let (mut connection, mut request, mut buffer) = (Pipe::new(stream, "the node"), String::new(), [0; 4096]);
     while !request.contains("orders-db") {
         let length = connection.read(&mut buffer).expect("a request");
         assert!(length > 0, "{request}");

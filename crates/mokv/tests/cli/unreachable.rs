@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::cli::tls::Certs;
@@ -47,7 +47,7 @@ fn bench_waits_for_unavailable_node() {
     server.stop();
     let server = start(&data_dir);
     wait_for_writes(&server);
-    kill_process(Pid::from_child(&bench), Signal::TERM).expect("a signal");
+    bench.signal(Signal::TERM);
     let ended = Ended::from(bench.wait_with_output().expect("mokv"));
     assert_eq!(ended.code, 0, "{}{}", ended.out, ended.err);
     assert!(ended.out.contains(" 0 failed; checked"), "{}", ended.out);

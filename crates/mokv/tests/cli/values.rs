@@ -13,6 +13,7 @@ use proptest::test_runner::{Config, TestRunner};
 use serde_json::{Value, json};
 
 use crate::cli::{mokv, run_with_stdin, wait_until};
+use crate::support::child::Pipe;
 use crate::support::server::Server;
 
 fn ready() -> Server {
@@ -23,7 +24,7 @@ fn ready() -> Server {
 
 /// Returns the response's body if its status is 200.
 fn http(server: &Server, call: &str, body: &[u8]) -> Option<Vec<u8>> {
-    let mut connection = TcpStream::connect(server.endpoint()).expect("a connection");
+    let mut connection = Pipe::new(TcpStream::connect(server.endpoint()).expect("a connection"), "the node");
     let head = format!("{call} HTTP/1.0\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n", body.len());
     connection.write_all(&[head.as_bytes(), body].concat()).expect("a request");
     let mut answer = Vec::new();

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use mokv_proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -18,9 +18,9 @@ use tonic::{Response, Status};
 
 use crate::etcd::calls::Call;
 use crate::etcd::json::Pages;
-use crate::support::child::Killed;
+use crate::support::child::{Command, Killed};
 use crate::support::ports::free_port;
-use crate::support::server::serve_args;
+use crate::support::server::serve;
 
 /// An etcd API response with server-specific fields removed.
 #[derive(Debug, PartialEq)]
@@ -91,12 +91,8 @@ pub(crate) fn folder() -> TempDir {
 impl Side {
     pub(crate) async fn mokv() -> Self {
         let (dir, ports) = (folder(), [(); 3].map(|()| free_port()));
-        let mut command = Command::new(env!("CARGO_BIN_EXE_mokv"));
-        command.args(serve_args("127.0.0.1", ports, &dir.path().join("data"))).args([
-            "--bootstrap",
-            "--node-name",
-            "node",
-        ]);
+        let mut command = serve(&[], "127.0.0.1", ports, &dir.path().join("data"));
+        command.args(["--bootstrap", "--node-name", "node"]);
         Self::start(command, dir, ports[0]).await
     }
 

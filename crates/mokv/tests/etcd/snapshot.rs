@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,6 +13,7 @@ use tempfile::TempDir;
 use crate::etcd::calls::{Call, Generator};
 use crate::etcd::everything;
 use crate::etcd::sides::{Side, folder};
+use crate::support::child::Command;
 use crate::support::command::{Ended, mokv, run};
 use crate::support::wait::wait_until;
 

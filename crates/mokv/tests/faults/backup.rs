@@ -2,7 +2,7 @@
 //! reported as backed up must be restorable.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use mokv_client::messages::GetBackupResponse;
@@ -13,7 +13,8 @@ use crate::faults::cluster::{Cluster, SMALL_FILES};
 use crate::faults::load::{Load, Reach};
 use crate::faults::node::{Machine, Node};
 use crate::faults::tools::{Tool, has, number, say};
-use crate::support::child::Killed;
+use crate::support::child::{Command, Killed};
+use crate::support::command::mokv;
 use crate::support::ports::free_port;
 use crate::support::wait::eventually;
 
@@ -63,16 +64,13 @@ impl S3 {
     }
 
     /// Spawns `mokv snapshot restore` for the given revision, or for the latest state if `revision` is `None`.
-    fn restore(&self, to: &Path, revision: Option<u64>) -> Child {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_mokv"));
-        command
-            .args(["snapshot", "restore", TARGET, "--name", "restored", "--bump-revision", "0", "--data-dir"])
-            .arg(to);
+    fn restore(&self, to: &Path, revision: Option<u64>) -> Killed {
+        let mut command = mokv(&["snapshot", "restore", TARGET, "--name", "restored", "--bump-revision", "0"]);
+        command.arg("--data-dir").arg(to);
         if let Some(revision) = revision {
             command.args(["--revision", &revision.to_string()]);
         }
-        command.envs(self.variables()).stdin(Stdio::null()).stdout(Stdio::null());
-        command.spawn().expect("mokv")
+        Killed::spawn(command.envs(self.variables()).stdout(Stdio::null()).stderr(Stdio::inherit()))
     }
 }
 

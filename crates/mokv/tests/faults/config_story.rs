@@ -3,19 +3,19 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mokv_client::{Client, ClientTls, Txn, TxnOp};
 use serde_json::Value;
 
 use crate::faults::tools::{Tool, has};
-use crate::support::child::Killed;
+use crate::support::child::{Command, Killed};
 use crate::support::command::{Ended, mokv, run_with_stdin};
 use crate::support::dev::{Dev, PORTS_EACH, cluster_ports, directory};
 use crate::support::ports::free_port;
 use crate::support::shell::Running;
-use crate::support::wait::wait_until;
+use crate::support::wait::{WAIT_MAX, wait_until};
 
 /// The other writes are sent as this many transactions, each of which sets `KEYS_EACH` keys.
 const TRANSACTIONS: usize = 8000;
@@ -34,6 +34,7 @@ impl Drop for Nginx {
 fn page(port: u16) -> String {
     let mut answer = String::new();
     let asked = TcpStream::connect(("127.0.0.1", port)).and_then(|mut connection| {
+        connection.set_read_timeout(Some(WAIT_MAX))?;
         connection.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
         connection.read_to_string(&mut answer)
     });

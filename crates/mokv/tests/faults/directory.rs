@@ -1,11 +1,11 @@
 //! Checks that a data directory can be used by only one process at a time, and that it determines the node's identity.
 
 use std::fs;
-use std::process::Command;
 
 use crate::faults::cluster::{Cluster, SMALL_FILES};
 use crate::faults::load::{Load, Reach};
 use crate::faults::node::{Machine, Node};
+use crate::support::command;
 use crate::support::wait::eventually;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -56,7 +56,6 @@ async fn a_node_that_lost_its_directory_joins_as_a_new_one() {
 /// Runs a CLI command against nodes 0 and 1, which stay healthy in these tests.
 fn mokv(cluster: &Cluster, args: &[&str]) {
     let endpoints = format!("{},{}", cluster.nodes[0].addr(), cluster.nodes[1].addr());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_mokv"));
-    let output = command.args(args).args(["--endpoints", &endpoints]).output().expect("mokv");
-    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    let ended = command::run(&[args, &["--endpoints", &endpoints]].concat());
+    assert_eq!(ended.code, 0, "{args:?}: {}", ended.err);
 }

@@ -4,10 +4,11 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use crate::faults::cluster::Cluster;
+use crate::support::command::mokv;
 
 /// Number of keys to generate if `CRASH_TEST_LINES` is not set.
 const LINES: usize = 20_000;
@@ -26,10 +27,8 @@ async fn an_import_outlives_the_leader_and_loses_nothing() {
     drop(file);
 
     let endpoints: Vec<String> = cluster.nodes.iter().map(|node| node.addr()).collect();
-    let mut import = Command::new(env!("CARGO_BIN_EXE_mokv"))
-        .args(["import", "--endpoints", &endpoints.join(","), "--ack-log"])
+    let mut import = mokv(&["import", "--endpoints", &endpoints.join(","), "--ack-log"])
         .args([&acks, &data])
-        .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::inherit())
         .spawn()

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use mokv_client::messages::StatusResponse;
@@ -12,7 +12,7 @@ use rustix::process::Signal;
 
 use crate::support::child::Killed;
 use crate::support::ports::free_port;
-use crate::support::server::serve_args;
+use crate::support::server::serve;
 use crate::support::wait::eventually;
 
 /// Timeout for status and health checks. Kept short so that a hung node does not stall the test.
@@ -75,23 +75,9 @@ impl Node {
         let output = File::options().create(true).append(true).open(&self.output).expect("output");
         self.output_begin = output.metadata().expect("output").len();
         let Machine { data_dir, host, ports, prefix, env } = &self.place;
-        let mut words = prefix.iter().map(String::as_str).chain([env!("CARGO_BIN_EXE_mokv")]);
-        let mut command = Command::new(words.next().expect("a program"));
-        command
-            .args(words)
-            .args(serve_args(host, *ports, data_dir))
-            .args(["--node-name", &self.name])
-            .args(&self.settings)
-            .args(bootstrap.then_some("--bootstrap"))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(output);
-        // Remove inherited `MOKV_*` variables, which the node would interpret as settings.
-        for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("MOKV_")) {
-            command.env_remove(variable);
-        }
-        command.envs(env.iter().map(|(variable, value)| (variable, value)));
-        self.child = Some(Killed::spawn(&mut command));
+        let mut command = serve(&Vec::from_iter(prefix.iter().map(String::as_str)), host, *ports, data_dir);
+        command.args(["--node-name", &self.name]).args(&self.settings).args(bootstrap.then_some("--bootstrap"));
+        self.child = Some(Killed::spawn(command.envs(env.iter().cloned()).stdout(Stdio::null()).stderr(output)));
     }
 
     pub(crate) fn runs(&self) -> bool {

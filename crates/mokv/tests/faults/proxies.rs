@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 
 use crate::faults::cluster::Cluster;
 use crate::faults::tools::{Tool, has, number, say};
-use crate::support::child::Killed;
+use crate::support::child::{Command, Killed};
 use crate::support::ports::free_port;
 use crate::support::wait::eventually;
 

@@ -1,16 +1,17 @@
 //! Injects system call failures into a running process using `strace`.
 
 use std::fs;
-use std::process::{Child, Command, Stdio};
+use std::process::Stdio;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Signal, kill_process};
 
 use crate::faults::node::Node;
+use crate::support::child::{Command, Killed};
 use crate::support::wait::eventually;
 
 /// An attached `strace` process that injects faults until it is dropped.
 pub(crate) struct Strace {
-    child: Child,
+    child: Killed,
 }
 
 impl Strace {
@@ -51,10 +52,8 @@ fn all_traced(pid: u32) -> Result<(), String> {
 impl Drop for Strace {
     /// Stops strace with SIGTERM, so that it detaches and the node keeps running.
     fn drop(&mut self) {
-        if let Some(pid) = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw) {
-            // Ignore errors, because strace has already exited if the traced process died.
-            let _ = kill_process(pid, Signal::TERM);
-        }
+        // Ignore errors, because strace has already exited if the traced process died.
+        let _ = kill_process(self.child.pid(), Signal::TERM);
         drop(self.child.wait());
     }
 }

@@ -10,8 +10,9 @@ use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::process::Command;
 use std::str::FromStr;
+
+use crate::support::child::Command;
 
 /// An external tool or privilege that a test requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

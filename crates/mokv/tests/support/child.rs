@@ -1,44 +1,7 @@
-//! Owns child processes, and inspects processes with `ps`, which works on both Linux and macOS.
+//! Starts child processes, and inspects processes with `ps`, which works on both Linux and macOS.
 
-use std::ops::{Deref, DerefMut};
-use std::process::{Child, Command};
-
-use rustix::process::{Pid, Signal, kill_process};
-
-/// A child process that is killed on drop.
-pub(crate) struct Killed(Child);
-
-impl Killed {
-    pub(crate) fn spawn(command: &mut Command) -> Self {
-        Self(command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}")))
-    }
-
-    pub(crate) fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(self), signal).expect("a signal");
-    }
-}
-
-impl Deref for Killed {
-    type Target = Child;
-
-    fn deref(&self) -> &Child {
-        &self.0
-    }
-}
-
-impl DerefMut for Killed {
-    fn deref_mut(&mut self) -> &mut Child {
-        &mut self.0
-    }
-}
-
-impl Drop for Killed {
-    fn drop(&mut self) {
-        // Ignore errors, because the process may have already exited.
-        drop(self.kill());
-        drop(self.wait());
-    }
-}
+pub(crate) use mokv_test_features::process::{Command, Killed, Pipe};
+use rustix::process::Pid;
 
 fn ps(args: &[&str]) -> String {
     let output = Command::new("ps").args(args).output().expect("ps");

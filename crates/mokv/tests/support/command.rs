@@ -1,12 +1,20 @@
 //! Runs the `mokv` binary and captures its output.
 
 use std::io::Write;
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
+
+use super::child::Command;
 
 /// Builds a `mokv` command with an empty environment and captured output.
 pub(crate) fn mokv(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_mokv"));
-    command.args(args).env_clear().stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    mokv_under(&[], args)
+}
+
+/// Like [`mokv`], but runs the binary through the command `wrapper`, such as `nsenter`.
+pub(crate) fn mokv_under(wrapper: &[&str], args: &[&str]) -> Command {
+    let words = [wrapper, &[env!("CARGO_BIN_EXE_mokv")], args].concat();
+    let mut command = Command::new(words[0]);
+    command.args(&words[1..]).env_clear().stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 

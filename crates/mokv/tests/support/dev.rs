@@ -4,13 +4,13 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 use std::path::Path;
 use std::path::PathBuf;
-use std::process::{ChildStdout, Stdio};
+use std::process::Stdio;
 
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::child::{Killed, child_of};
+use super::child::{Killed, Pipe, child_of};
 use super::command::{Ended, mokv, run_with_stdin};
 use super::ports::free_ports;
 use super::wait::wait_until;
@@ -22,7 +22,7 @@ pub(crate) const PORTS_EACH: u16 = 30;
 pub(crate) struct Dev {
     pub(crate) child: Killed,
     /// Kept open so that `mokv dev` does not get a broken pipe when it prints.
-    _stdout: BufReader<ChildStdout>,
+    _stdout: BufReader<Pipe>,
     pub(crate) nodes: Vec<Value>,
     /// The folder of a client's certificate, if the cluster uses TLS.
     pub(crate) tls_dir: Option<PathBuf>,

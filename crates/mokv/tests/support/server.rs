@@ -3,32 +3,33 @@
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::command::{Ended, mokv, run};
+use super::child::{Command, Killed};
+use super::command::{Ended, mokv_under, run};
 use super::ports::free_ports;
 use super::shell::Running;
 use super::wait::{WAIT_MAX, wait_until};
 
-/// Returns the arguments of a node that listens on `host`, with the given gRPC, gossip and metrics ports. The node exits
-/// when its standard input is closed, so it cannot outlive the test.
-pub(crate) fn serve_args(host: &str, [rpc, gossip, metrics]: [u16; 3], data_dir: &Path) -> [String; 6] {
-    [
-        "serve".into(),
-        "--exit-with-stdin".into(),
+/// Builds the command of a node that listens on `host`, with the given gRPC, gossip and metrics ports. The node exits
+/// when its standard input is closed, so it cannot outlive the test. See [`mokv_under`] for `wrapper`.
+pub(crate) fn serve(wrapper: &[&str], host: &str, [rpc, gossip, metrics]: [u16; 3], data_dir: &Path) -> Command {
+    let mut command = mokv_under(wrapper, &["serve", "--exit-with-stdin"]);
+    command.stdin(Stdio::piped()).args([
         format!("--bind-addr={host}:{gossip}"),
         format!("--rpc-port={rpc}"),
         format!("--metrics-port={metrics}"),
         format!("--data-dir={}", data_dir.display()),
-    ]
+    ]);
+    command
 }
 
-/// A `mokv serve` process. The process shuts down when this value is dropped.
+/// A `mokv serve` process. The process is killed when this value is dropped.
 pub(crate) struct Server {
-    pub(crate) child: Child,
+    pub(crate) child: Killed,
     pub(crate) endpoint: String,
     _dir: Option<TempDir>,
 }
@@ -64,11 +65,9 @@ impl Server {
         variables: &[(&str, &str)],
     ) -> Self {
         let endpoint = format!("127.0.0.1:{}", port + 1);
-        let mut command = mokv(&[]);
-        command.args(serve_args("127.0.0.1", [port + 1, port, port + 2], data_dir));
+        let mut command = serve(&[], "127.0.0.1", [port + 1, port, port + 2], data_dir);
         command.args(name.into_iter().flat_map(|name| ["--node-name", name])).args(more);
-        command.envs(variables.iter().copied());
-        let mut child = command.stdin(Stdio::piped()).spawn().expect("mokv");
+        let mut child = Killed::spawn(command.envs(variables.iter().copied()));
         // The node opens its ports one after the other, so one open port says nothing about the next.
         let listens = || (port + 1..=port + 2).all(|port| TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok());
         wait_until("the node listens or has ended", || listens() || child.try_wait().expect("mokv").is_some());
@@ -127,10 +126,10 @@ impl Server {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).expect("a signal");
+        self.child.signal(signal);
     }
 
-    pub(crate) fn end(child: Child) -> Ended {
+    pub(crate) fn end(child: Killed) -> Ended {
         child.wait_with_output().expect("mokv").into()
     }
 }

@@ -1,17 +1,14 @@
 //! Runs commands against a local cluster, as a user in a shell would.
 
 use std::io::{BufRead, BufReader, Read};
-use std::process::{Command, Stdio};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread;
+use std::process::Stdio;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 
-use super::child::Killed;
-use super::command::{Ended, run_with_stdin};
+use super::child::{Killed, Pipe};
+use super::command::{Ended, mokv, run_with_stdin};
 use super::dev::{Dev, cluster_ports, directory};
-use super::wait::WAIT_MAX;
 
 /// A test cluster with helpers for running CLI commands against it.
 pub(crate) struct Shell {
@@ -51,22 +48,19 @@ impl Shell {
     pub(crate) fn begin(&self, args: &[&str]) -> Running {
         let mut child = self.spawn(args, Stdio::piped(), Stdio::inherit());
         let lines = child.stdout.take().expect("stdout");
-        Running { child, lines: BufReader::new(Box::new(lines)) }
+        Running { child, lines: BufReader::new(lines) }
     }
 
     /// Starts a command in the background and captures its standard error.
     pub(crate) fn begin_noting(&self, args: &[&str]) -> Running {
         let mut child = self.spawn(args, Stdio::null(), Stdio::piped());
         let lines = child.stderr.take().expect("stderr");
-        Running { child, lines: BufReader::new(Box::new(lines)) }
+        Running { child, lines: BufReader::new(lines) }
     }
 
     pub(crate) fn spawn(&self, args: &[&str], stdout: Stdio, stderr: Stdio) -> Killed {
-        // Reset signal handling to the defaults, because the test runner may ignore some signals (e.g. under `nohup`).
-        let mut command = Command::new("env");
-        command.args(["--default-signal", env!("CARGO_BIN_EXE_mokv")]).args(self.with_endpoints(args));
-        command.env_clear().env("XDG_STATE_HOME", self.dir.path()).stdin(Stdio::null()).stdout(stdout).stderr(stderr);
-        Killed::spawn(&mut command)
+        let mut command = mokv(&self.with_endpoints(args));
+        Killed::spawn(command.env("XDG_STATE_HOME", self.dir.path()).stdout(stdout).stderr(stderr))
     }
 
     /// Adds `--endpoints` to `args`, placing it before any `--` separator.
@@ -79,21 +73,16 @@ impl Shell {
 /// A command running in the background. The process is killed on drop.
 pub(crate) struct Running {
     pub(crate) child: Killed,
-    pub(crate) lines: BufReader<Box<dyn Read>>,
+    pub(crate) lines: BufReader<Pipe>,
 }
 
 impl Running {
     /// Starts `mokv` with only these variables. Its lines are those of standard output and standard error.
     pub(crate) fn start(args: &[&str], variables: &[(&str, &str)]) -> Self {
         let (lines, output) = std::io::pipe().expect("a pipe");
-        let mut command = Command::new("env");
-        command
-            .args(["--default-signal", env!("CARGO_BIN_EXE_mokv")])
-            .args(args)
-            .env_clear()
-            .envs(variables.iter().copied());
-        command.stdin(Stdio::null()).stdout(output.try_clone().expect("a pipe")).stderr(output);
-        Self { child: Killed::spawn(&mut command), lines: BufReader::new(Box::new(lines)) }
+        let mut command = mokv(args);
+        command.envs(variables.iter().copied()).stdout(output.try_clone().expect("a pipe")).stderr(output);
+        Self { child: Killed::spawn(&mut command), lines: BufReader::new(Pipe::new(lines, &format!("{command:?}"))) }
     }
 
     pub(crate) fn line(&mut self) -> String {
@@ -104,17 +93,8 @@ impl Running {
 
     /// Reads the command's output until a line contains `text`. Panics if the output ends first, or on a timeout.
     pub(crate) fn wait_for(&mut self, text: &str) {
-        let (reading, ended) = mpsc::channel::<()>();
-        let pid = Pid::from_child(&self.child);
-        // A read from a pipe has no timeout, so stop the command instead.
-        thread::spawn(move || {
-            if ended.recv_timeout(2 * WAIT_MAX) == Err(RecvTimeoutError::Timeout) {
-                kill_process(pid, Signal::TERM).expect("a signal");
-            }
-        });
         let has_come = self.lines.by_ref().lines().any(|line| line.expect("text").contains(text));
-        drop(reading);
-        assert!(has_come, "the command exited or timed out without printing {text:?}");
+        assert!(has_come, "the command exited without printing {text:?}");
     }
 
     pub(crate) fn signal(&self, signal: Signal) {

@@ -4,20 +4,20 @@
 #![allow(clippy::print_stderr, clippy::print_stdout)]
 
 use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::api::{self, WatchRequest, WatchResponse, watch_event::Kind};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::process::Command;
+use mokv_server::environment::process::ProcessStats;
+use mokv_test_features::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
 use super::{Running, Setup, assert_invalid, delete, reason, set};
-use crate::environment::process::ProcessStats;
 
 type Stream = Streaming<WatchResponse>;
 
@@ -468,10 +468,10 @@ async fn a_node_that_stops_ends_its_watches() {
 async fn a_node_that_is_killed_ends_its_watches() {
     let server = Running::start(Setup::default()).await;
     let watches = server.node.watches().clone();
-    let mut watcher = watches.watch(crate::store::KeyRange::all(), 0);
+    let mut watcher = watches.watch(mokv_server::store::KeyRange::all(), 0);
     server.node.tasks().abort();
     let ended = soon(std::future::poll_fn(|cx| watcher.poll_changes(cx))).await;
-    assert_eq!(ended, Err(crate::node::watches::WatchError::Stopping));
+    assert_eq!(ended, Err(mokv_server::node::watches::WatchError::Stopping));
 }
 
 /// Runs 1,000 watches on the same prefix, spread over 10 connections, during concurrent writes.
@@ -544,31 +544,30 @@ async fn ten_thousand_idle_watches_cost_little() {
     const IDLE: Duration = Duration::from_secs(3);
     let this = std::env::current_exe().expect("this program");
     let mut server = Command::new(this)
-        .args(["--exact", "rpc::tests::watch::serve_idle_watches", "--ignored", "--nocapture"])
+        .args(["--exact", "rpc::watch::serve_idle_watches", "--ignored", "--nocapture"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .kill_on_drop(true)
         .spawn()
         .expect("start");
     let mut ask = server.stdin.take().expect("piped");
     let mut lines = BufReader::new(server.stdout.take().expect("piped")).lines();
-    let mut said = async |what: &str| loop {
-        let line = soon(lines.next_line()).await.expect("read").expect("it runs");
+    let mut said = |what: &str| loop {
+        let line = lines.next().expect("it runs").expect("read");
         if let Some(value) = line.strip_prefix(what) {
             return value.trim().to_owned();
         }
     };
-    let address = said("address").await;
-    let mut usage = async || {
-        ask.write_all(b"\n").await.expect("it runs");
-        let answer = said("usage").await;
+    let address = said("address");
+    let mut usage = || {
+        ask.write_all(b"\n").expect("it runs");
+        let answer = said("usage");
         let (bytes, seconds) = answer.split_once(' ').expect("two numbers");
         (bytes.parse::<u64>().expect("bytes"), seconds.parse::<f64>().expect("seconds"))
     };
 
     let connect = async || KvClient::connect(format!("http://{address}")).await.expect("connect");
     begun(&mut connect().await, watch("")).await;
-    let (bytes_before, _) = usage().await;
+    let (bytes_before, _) = usage();
     let mut keeps = Vec::new();
     for connection in 0..10 {
         let mut kv = connect().await;
@@ -576,10 +575,10 @@ async fn ten_thousand_idle_watches_cost_little() {
             keeps.push(begun(&mut kv, watch(&format!("{connection}/{n}/"))).await.1);
         }
     }
-    let (bytes, seconds_before) = usage().await;
+    let (bytes, seconds_before) = usage();
     let began = Instant::now();
     tokio::time::sleep(IDLE).await;
-    let (_, seconds) = usage().await;
+    let (_, seconds) = usage();
     let (bytes, cpu) = (bytes - bytes_before, (seconds - seconds_before) / began.elapsed().as_secs_f64());
     let report = format!("10,000 idle watches: {bytes} bytes, {:.1} % of a core", cpu * 100.0);
     assert!(bytes < 100_000_000 && cpu < 0.05, "{report}");
@@ -597,7 +596,7 @@ async fn ten_thousand_idle_watches_cost_little() {
 async fn serve_idle_watches() {
     let server = Running::start(Setup::default()).await;
     println!("\naddress {}", server.address);
-    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    let mut lines = tokio::io::AsyncBufReadExt::lines(tokio::io::BufReader::new(tokio::io::stdin()));
     while lines.next_line().await.expect("read").is_some() {
         let stats = ProcessStats::read();
         println!("usage {} {}", stats.resident_bytes.expect("linux"), stats.cpu_seconds.expect("linux"));
@@ -611,7 +610,7 @@ async fn watches_are_on_the_metrics_page() {
     let (_, mut stream) = begun(&mut kv, watch("")).await;
     server.fill([("k", "v"), ("k", "w")]).await;
     events_until(&mut stream, 2).await;
-    let page = crate::rpc::metrics::page(&server.node.status(), &[], &server.metrics, Duration::ZERO);
+    let page = mokv_server::rpc::metrics::page(&server.node.status(), &[], &server.metrics, Duration::ZERO);
     let samples: BTreeMap<String, f64> = super::samples(&page);
     for (series, value) in [
         ("mokv_watch_watchers", 1.0),
