@@ -1,5 +1,6 @@
 //! Authenticates HTTP clients and makes gRPC calls on their behalf.
 
+use std::convert::Infallible;
 use std::task::{Context, Poll};
 
 use base64::Engine;
@@ -20,12 +21,13 @@ use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Request, Response, StatusCode};
 
 use super::problem::Problem;
-use super::{HttpService, Web, respond};
+use super::{Web, respond};
 use crate::node::account::CallBudget;
 use crate::node::{Admission, Gate, Link, Node, Proof};
 use crate::rpc::call::audit::Client;
 use crate::rpc::call::caller::STRANGER_REQUEST_BYTES_MAX;
 use crate::rpc::call::http::{self, BodyError, Content, Reply};
+use crate::rpc::edge::{Answering, Edge};
 use crate::rpc::port::open_connections::ConnectionInfo;
 use crate::rpc::routes::audience_of;
 
@@ -34,8 +36,8 @@ const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// Calls the gRPC services in-process on behalf of an HTTP client, using that client's connection identity and token.
 #[derive(Debug, Clone)]
-pub(super) struct Caller<S> {
-    grpc: S,
+pub(super) struct Caller {
+    grpc: Edge,
     budget: CallBudget,
     connection: Option<ConnectionInfo>,
     authorization: Option<HeaderValue>,
@@ -43,10 +45,10 @@ pub(super) struct Caller<S> {
     traceparent: Option<HeaderValue>,
 }
 
-impl<S: HttpService> Caller<S> {
+impl Caller {
     /// Creates a caller from the request's `Authorization` header or session cookie. Basic credentials, as sent by
     /// `curl -u`, are exchanged for a token.
-    pub(super) async fn of(grpc: S, web: &Web, head: &Parts) -> Result<Self, Problem> {
+    pub(super) async fn of(grpc: Edge, web: &Web, head: &Parts) -> Result<Self, Problem> {
         let mut caller = Self::unknown(grpc, head);
         caller.authorization = match head.headers.get(AUTHORIZATION) {
             None => web.logins.cookie(&head.headers, &web.node).and_then(|token| bearer(token).ok()),
@@ -62,7 +64,7 @@ impl<S: HttpService> Caller<S> {
     }
 
     /// Creates a caller that has no auth token.
-    pub(super) fn unknown(grpc: S, head: &Parts) -> Self {
+    pub(super) fn unknown(grpc: Edge, head: &Parts) -> Self {
         let traceparent = head.headers.get(TRACEPARENT).cloned();
         Self {
             grpc,
@@ -74,7 +76,7 @@ impl<S: HttpService> Caller<S> {
     }
 
     /// Creates a caller for etcd's JSON gateway, which takes only a token in the `Authorization` header.
-    pub(super) fn of_etcd(grpc: S, head: &Parts) -> Self {
+    pub(super) fn of_etcd(grpc: Edge, head: &Parts) -> Self {
         Self { authorization: head.headers.get(AUTHORIZATION).cloned(), ..Self::unknown(grpc, head) }
     }
 
@@ -180,10 +182,10 @@ impl<S: HttpService> Caller<S> {
     }
 }
 
-impl<S: HttpService> Service<Request<Body>> for Caller<S> {
+impl Service<Request<Body>> for Caller {
     type Response = Response<Body>;
-    type Error = S::Error;
-    type Future = S::Future;
+    type Error = Infallible;
+    type Future = Answering;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.grpc.poll_ready(cx)

@@ -3,11 +3,10 @@
 use mokv_proto::inspect::{BackupHealth, DiagnoseRequest, Event, Fault, Finding, LoadSample, NodeReport};
 use serde_json::{Value, json};
 
-use super::HttpService;
 use super::caller::Caller;
 use super::problem::Problem;
 
-pub(super) async fn diagnose<S: HttpService>(caller: &Caller<S>) -> Result<Value, Problem> {
+pub(super) async fn diagnose(caller: &Caller) -> Result<Value, Problem> {
     let answer = caller.inspect().diagnose(DiagnoseRequest {}).await?.into_inner();
     Ok(json!({
         "findings": answer.findings.iter().map(finding).collect::<Vec<_>>(),

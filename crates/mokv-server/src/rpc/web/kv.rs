@@ -14,7 +14,7 @@ use super::caller::Caller;
 use super::headers::{condition, request_id, tags};
 use super::parameters::{self, Parameters, key_of_path};
 use super::problem::Problem;
-use super::{HttpService, Web, json, not_allowed, respond};
+use super::{Web, json, not_allowed, respond};
 use crate::rpc::call::http::Content;
 
 const REVISION: HeaderName = HeaderName::from_static("mokv-revision");
@@ -26,8 +26,8 @@ const CONSISTENCY: HeaderName = HeaderName::from_static("mokv-consistency");
 const TTL: HeaderName = HeaderName::from_static("mokv-ttl-ms");
 const EXPIRES_AT: HeaderName = HeaderName::from_static("mokv-expires-at-ms");
 
-pub(super) async fn answer<S: HttpService>(
-    caller: &Caller<S>,
+pub(super) async fn answer(
+    caller: &Caller,
     web: &Web,
     path: &str,
     head: &Parts,
@@ -45,11 +45,7 @@ pub(super) fn only_key_of(path: &str, head: &Parts) -> Result<String, Problem> {
 }
 
 /// Handles `POST /v1/increment/KEY`. `path` is `None` if the key is in the query.
-pub(super) async fn increment<S: HttpService>(
-    caller: &Caller<S>,
-    path: Option<&str>,
-    head: &Parts,
-) -> Result<Response<Body>, Problem> {
+pub(super) async fn increment(caller: &Caller, path: Option<&str>, head: &Parts) -> Result<Response<Body>, Problem> {
     let parameters = Parameters::parse(head.uri.query(), &["key", "by", "ttl"])?;
     let key = match path {
         Some(path) => only_key_of(path, head)?,
@@ -63,8 +59,8 @@ pub(super) async fn increment<S: HttpService>(
 }
 
 /// Handles a request for a single key, which was given either in the path or in the `key` query parameter.
-pub(super) async fn of_key<S: HttpService>(
-    caller: &Caller<S>,
+pub(super) async fn of_key(
+    caller: &Caller,
     web: &Web,
     key: String,
     head: &Parts,
@@ -88,7 +84,7 @@ pub(super) fn consistency(parameters: &Parameters) -> Result<Consistency, Proble
     }
 }
 
-async fn get<S: HttpService>(caller: &Caller<S>, key: String, head: &Parts) -> Result<Response<Body>, Problem> {
+async fn get(caller: &Caller, key: String, head: &Parts) -> Result<Response<Body>, Problem> {
     let known = ["key", "revision", "consistency", "min_revision", "max_staleness"];
     let parameters = Parameters::parse(head.uri.query(), &known)?;
     let found = GetRequest {
@@ -140,13 +136,7 @@ fn describe(headers: &mut HeaderMap, found: &GetResponse) {
     }
 }
 
-async fn put<S: HttpService>(
-    caller: &Caller<S>,
-    web: &Web,
-    key: String,
-    head: &Parts,
-    body: Body,
-) -> Result<Response<Body>, Problem> {
+async fn put(caller: &Caller, web: &Web, key: String, head: &Parts, body: Body) -> Result<Response<Body>, Problem> {
     let parameters = Parameters::parse(head.uri.query(), &["key", "ttl", "lease", "keep_ttl"])?;
     let condition = condition(&head.headers)?;
     let request_id = request_id(&head.headers)?;
@@ -170,7 +160,7 @@ async fn put<S: HttpService>(
     Ok(response)
 }
 
-async fn delete<S: HttpService>(caller: &Caller<S>, key: String, head: &Parts) -> Result<Response<Body>, Problem> {
+async fn delete(caller: &Caller, key: String, head: &Parts) -> Result<Response<Body>, Problem> {
     Parameters::parse(head.uri.query(), &["key"])?;
     let condition = condition(&head.headers)?;
     let request_id = request_id(&head.headers)?;

@@ -11,13 +11,13 @@ use super::caller::Caller;
 use super::headers::request_id;
 use super::parameters::Parameters;
 use super::problem::Problem;
-use super::{HttpService, not_allowed, respond};
+use super::{not_allowed, respond};
 use crate::node::CallError;
 use crate::store::command::Rejection;
 use crate::types::error::RequestError;
 
 /// Handles `POST /v1/leases`.
-pub(super) async fn grant<S: HttpService>(caller: &Caller<S>, head: &Parts) -> Result<Response<Body>, Problem> {
+pub(super) async fn grant(caller: &Caller, head: &Parts) -> Result<Response<Body>, Problem> {
     let ttl_ms = Parameters::parse(head.uri.query(), &["ttl"])?.millis("ttl")?;
     if ttl_ms == 0 {
         return Err(Problem::invalid("the TTL is missing: use POST /v1/leases?ttl=60s"));
@@ -28,11 +28,7 @@ pub(super) async fn grant<S: HttpService>(caller: &Caller<S>, head: &Parts) -> R
 }
 
 /// Handles `/v1/leases/ID` and `/v1/leases/ID/renew`. `path` begins with the ID.
-pub(super) async fn answer<S: HttpService>(
-    caller: &Caller<S>,
-    path: &str,
-    head: &Parts,
-) -> Result<Response<Body>, Problem> {
+pub(super) async fn answer(caller: &Caller, path: &str, head: &Parts) -> Result<Response<Body>, Problem> {
     let (id, renews) = path.strip_suffix("/renew").map_or((path, false), |id| (id, true));
     let lease_id = || {
         Parameters::parse(head.uri.query(), &[])?;

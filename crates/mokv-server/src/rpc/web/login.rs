@@ -15,10 +15,11 @@ use tonic::codegen::http::{Method, Response};
 
 use super::caller::{Caller, bearer, check_is_json, token_in};
 use super::problem::Problem;
-use super::{HttpService, Web, json, not_allowed, respond};
+use super::{Web, json, not_allowed, respond};
 use crate::environment::lock::Locked;
 use crate::node::{Node, PlainClients};
 use crate::rpc::call::http::Content;
+use crate::rpc::edge::Edge;
 
 /// Time to cache a successful password check. Without the cache, every request would spend tens of milliseconds hashing
 /// the password.
@@ -40,9 +41,9 @@ pub(super) struct Logins(Mutex<BTreeMap<Vec<u8>, (HeaderValue, Instant)>>);
 
 impl Logins {
     /// Exchanges a user name and password for a bearer token, using the cache if possible.
-    pub(super) async fn log_in<S: HttpService>(
+    pub(super) async fn log_in(
         &self,
-        caller: &Caller<S>,
+        caller: &Caller,
         node: &Node,
         user: &str,
         password: &str,
@@ -84,12 +85,7 @@ fn cookie_name(node: &Node) -> String {
 }
 
 /// Handles `POST /v1/login`. Expects `{"user": ..., "password": ...}` and sets the session cookie.
-pub(super) async fn log_in<S: HttpService>(
-    grpc: S,
-    web: &Web,
-    head: &Parts,
-    body: Body,
-) -> Result<Response<Body>, Problem> {
+pub(super) async fn log_in(grpc: Edge, web: &Web, head: &Parts, body: Body) -> Result<Response<Body>, Problem> {
     if head.method != Method::POST {
         return Err(not_allowed("POST"));
     }
@@ -112,11 +108,7 @@ pub(super) async fn log_in<S: HttpService>(
 
 /// Handles `POST /v1/logout`. Ends the login of the request's cookie or token. After an error, the browser keeps the
 /// cookie, because it needs the token to try again.
-pub(super) async fn log_out<S: HttpService>(
-    caller: &Caller<S>,
-    web: &Web,
-    head: &Parts,
-) -> Result<Response<Body>, Problem> {
+pub(super) async fn log_out(caller: &Caller, web: &Web, head: &Parts) -> Result<Response<Body>, Problem> {
     let in_header = token_in(&head.headers);
     for token in [web.logins.cookie(&head.headers, &web.node), in_header.as_deref()].into_iter().flatten() {
         caller.admit(&web.node, LOG_IN).await?.log_out(token).await?;
@@ -138,7 +130,7 @@ fn set_cookie(response: &mut Response<Body>, web: &Web, token: &str, seconds: u6
 }
 
 /// Handles `GET /v1/me`, which returns the caller's user name, roles and permissions.
-pub(super) async fn who_am_i<S: HttpService>(caller: &Caller<S>, web: &Web) -> Result<Response<Body>, Problem> {
+pub(super) async fn who_am_i(caller: &Caller, web: &Web) -> Result<Response<Body>, Problem> {
     let me = match web.node.has_permissions() {
         true => caller.auth().who_am_i(WhoAmIRequest {}).await?.into_inner(),
         // Skip the lookup when permissions are disabled, so that the request also works without a leader.

@@ -62,8 +62,8 @@ use self::problem::Problem;
 use super::call::audit::Client;
 use super::call::deadline::caller_timeout;
 use super::call::http::{exactly, text, without_body};
+use super::edge::{Answering, Edge};
 use super::metrics::http::Pages;
-use super::port::HttpService;
 use super::port::open_connections::ConnectionInfo;
 use crate::environment::runtime::WallClock;
 use crate::node::Node;
@@ -149,22 +149,22 @@ struct Web {
 /// Routes gRPC requests to the gRPC services and all other requests to the HTTP handlers. Cancels a gRPC call that has
 /// no response when the client's timeout expires.
 #[derive(Debug, Clone)]
-pub(super) struct Front<S> {
-    grpc: S,
+pub(super) struct Front {
+    grpc: Edge,
     web: Arc<Web>,
 }
 
-impl<S> Front<S> {
-    pub(super) fn new(grpc: S, node: Node, pages: Pages) -> Self {
+impl Front {
+    pub(super) fn new(grpc: Edge, node: Node, pages: Pages) -> Self {
         let origins = Origins::new(&node.options().http_origins);
         Self { grpc, web: Arc::new(Web { node, pages, origins, logins: Logins::default() }) }
     }
 }
 
-impl<S: HttpService> Service<Request<Body>> for Front<S> {
+impl Service<Request<Body>> for Front {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
+    type Future = Either<Answering, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.grpc.poll_ready(cx)
@@ -213,7 +213,7 @@ enum Route<'a> {
     Etcd,
 }
 
-async fn answer<S: HttpService>(grpc: S, web: Arc<Web>, request: Request<Body>) -> Response<Body> {
+async fn answer(grpc: Edge, web: Arc<Web>, request: Request<Body>) -> Response<Body> {
     let (has_console, (head, body)) = (web.node.options().has_console, request.into_parts());
     let route = match head.uri.path() {
         "/" => return index(&head, has_console),
@@ -252,7 +252,7 @@ async fn answer<S: HttpService>(grpc: S, web: Arc<Web>, request: Request<Body>) 
     response
 }
 
-async fn answer_etcd<S: HttpService>(grpc: S, web: &Web, head: Parts, body: Body) -> Response<Body> {
+async fn answer_etcd(grpc: Edge, web: &Web, head: Parts, body: Body) -> Response<Body> {
     if head.method == Method::POST
         && let Err(refused) = headers::check_write(&head.headers, Honours::Nothing)
     {
@@ -281,7 +281,7 @@ fn index(head: &Parts, has_console: bool) -> Response<Body> {
     response
 }
 
-async fn answer_v1<S: HttpService>(grpc: S, web: &Web, path: &str, head: &Parts, body: Body) -> Response<Body> {
+async fn answer_v1(grpc: Edge, web: &Web, path: &str, head: &Parts, body: Body) -> Response<Body> {
     let method = head.method.clone();
     let mut response = if method == Method::OPTIONS {
         origin::preflight()
@@ -296,13 +296,7 @@ async fn answer_v1<S: HttpService>(grpc: S, web: &Web, path: &str, head: &Parts,
     response
 }
 
-async fn route<S: HttpService>(
-    grpc: S,
-    web: &Web,
-    path: &str,
-    head: &Parts,
-    body: Body,
-) -> Result<Response<Body>, Problem> {
+async fn route(grpc: Edge, web: &Web, path: &str, head: &Parts, body: Body) -> Result<Response<Body>, Problem> {
     let body = check_write(web, path, head, body).await?;
     if path == "login" {
         return login::log_in(grpc, web, head, body).await;
@@ -336,8 +330,8 @@ async fn check_write(web: &Web, path: &str, head: &Parts, body: Body) -> Result<
     }
 }
 
-async fn answer_caller<S: HttpService>(
-    caller: &Caller<S>,
+async fn answer_caller(
+    caller: &Caller,
     web: &Web,
     path: &str,
     head: &Parts,

@@ -11,7 +11,7 @@ use super::caller::Caller;
 use super::headers::request_id;
 use super::parameters::{Parameters, names_key, query};
 use super::problem::Problem;
-use super::{HttpService, Web, json, kv, not_allowed, respond};
+use super::{Web, json, kv, not_allowed, respond};
 
 /// The query parameters accepted when listing keys.
 const LIST: [&str; 12] = [
@@ -29,12 +29,7 @@ const LIST: [&str; 12] = [
     "min_revision",
 ];
 
-pub(super) async fn answer<S: HttpService>(
-    caller: &Caller<S>,
-    web: &Web,
-    head: &Parts,
-    body: Body,
-) -> Result<Response<Body>, Problem> {
+pub(super) async fn answer(caller: &Caller, web: &Web, head: &Parts, body: Body) -> Result<Response<Body>, Problem> {
     let text = head.uri.query().unwrap_or_default();
     if names_key(head.uri.query()) {
         // Accept a single key as a query parameter. Keys like `a/../b` cannot be sent in the path, because HTTP clients
@@ -51,7 +46,7 @@ pub(super) async fn answer<S: HttpService>(
     }
 }
 
-async fn list<S: HttpService>(caller: &Caller<S>, text: &str) -> Result<Response<Body>, Problem> {
+async fn list(caller: &Caller, text: &str) -> Result<Response<Body>, Problem> {
     let parameters = Parameters::parse(Some(text), &LIST)?;
     let with_values = parameters.flag("values")?;
     let (prefix, delimiter) = (parameters.text("prefix")?.unwrap_or_default(), parameters.text("delimiter")?);
@@ -112,7 +107,7 @@ fn next(text: &str, after: &[u8], revision: u64) -> String {
     format!("?{}", parts.join("&"))
 }
 
-async fn delete<S: HttpService>(caller: &Caller<S>, head: &Parts) -> Result<Response<Body>, Problem> {
+async fn delete(caller: &Caller, head: &Parts) -> Result<Response<Body>, Problem> {
     let request_id = request_id(&head.headers)?;
     let parameters = Parameters::parse(head.uri.query(), &["prefix", "start", "end", "all", "dry_run"])?;
     let text = |name| parameters.text(name).map(|text| text.unwrap_or_default().to_owned());

@@ -21,7 +21,7 @@ use super::caller::{Caller, check_is_json};
 use super::headers::request_id;
 use super::parameters::Parameters;
 use super::problem::Problem;
-use super::{HttpService, Web, json, respond};
+use super::{Web, json, respond};
 use crate::node::account::PARSE_SLOWDOWN;
 use crate::rpc::call::http::Content;
 
@@ -30,12 +30,7 @@ static TXN: LazyLock<MessageDescriptor> = LazyLock::new(|| {
     pool.get_message_by_name("api.TxnRequest").expect("kv.proto should define TxnRequest")
 });
 
-pub(super) async fn run<S: HttpService>(
-    caller: &Caller<S>,
-    web: &Web,
-    head: &Parts,
-    body: Body,
-) -> Result<Response<Body>, Problem> {
+pub(super) async fn run(caller: &Caller, web: &Web, head: &Parts, body: Body) -> Result<Response<Body>, Problem> {
     check_is_json(&head.headers)?;
     Parameters::parse(head.uri.query(), &[])?;
     let id = request_id(&head.headers)?;
@@ -51,7 +46,7 @@ pub(super) async fn run<S: HttpService>(
 }
 
 /// Handles `POST /v1/sessions`. Opens a session and returns the client ID to use in the `mokv-request` header.
-pub(super) async fn open_session<S: HttpService>(caller: &Caller<S>) -> Result<Response<Body>, Problem> {
+pub(super) async fn open_session(caller: &Caller) -> Result<Response<Body>, Problem> {
     let opened = caller.kv().open_session(OpenSessionRequest {}).await?.into_inner();
     Ok(respond(&json!({ "client_id": opened.client_id.to_string() })))
 }

@@ -26,7 +26,7 @@ use tonic::codegen::http::{Response, StatusCode};
 use super::caller::Caller;
 use super::parameters::Parameters;
 use super::problem::Problem;
-use super::{HttpService, Web, json};
+use super::{Web, json};
 use crate::node::Node;
 use crate::rpc::call::http::{Reply, exactly};
 
@@ -41,11 +41,7 @@ const WATCH: &str = "/api.KV/Watch";
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-pub(super) async fn follow<S: HttpService>(
-    caller: &Caller<S>,
-    web: &Web,
-    head: &Parts,
-) -> Result<Response<Body>, Problem> {
+pub(super) async fn follow(caller: &Caller, web: &Web, head: &Parts) -> Result<Response<Body>, Problem> {
     let known = ["key", "prefix", "start", "end", "values", "list", "revision"];
     let parameters = Parameters::parse(head.uri.query(), &known)?;
     let text = |name| parameters.text(name).map(|text| text.unwrap_or_default().to_owned());
@@ -98,7 +94,7 @@ fn last_event(head: &Parts) -> Result<Option<u64>, Problem> {
 
 /// Returns whether the cluster has reached `revision`. If this node is behind that revision, waits for it to catch up
 /// with the leader first.
-async fn has_reached<S: HttpService>(caller: &Caller<S>, node: &Node, revision: u64) -> Result<bool, Problem> {
+async fn has_reached(caller: &Caller, node: &Node, revision: u64) -> Result<bool, Problem> {
     if node.revision() < revision {
         caller.admit(node, WATCH).await?.latest().await?;
     }
@@ -113,8 +109,8 @@ fn frame(text: impl Into<Vec<u8>>) -> Frame<Bytes> {
 }
 
 /// The state of an HTTP watch, including the request needed to restart it.
-struct Watch<S> {
-    caller: Caller<S>,
+struct Watch {
+    caller: Caller,
     asked: WatchRequest,
     /// The latest revision sent to the client.
     newest: u64,
@@ -122,7 +118,7 @@ struct Watch<S> {
     needs_list: bool,
 }
 
-impl<S: HttpService> Watch<S> {
+impl Watch {
     async fn open(&self) -> Result<Reply, Problem> {
         self.caller.stream(WATCH, &self.asked).await
     }

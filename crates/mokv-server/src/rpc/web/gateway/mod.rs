@@ -8,7 +8,6 @@ mod json;
 mod lenient;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use bytes::Bytes;
@@ -25,6 +24,7 @@ use tonic::codegen::http::{Method, Request, Response, StatusCode};
 use tonic::{Code, Status};
 
 use self::json::Object;
+use super::caller::Caller;
 use crate::node::account::{CallBudget, PARSE_SLOWDOWN};
 use crate::node::{CallError, Limits, Link, Node};
 use crate::rpc::call::caller::{self};
@@ -117,11 +117,8 @@ const STREAMED_BYTES_MAX: usize = 256 << 10;
 /// encoding.
 const JSON_TIMES: usize = 2;
 
-/// Answers a request. `grpc` must add the client's credentials to each call.
-pub(in crate::rpc) async fn answer<S>(mut grpc: S, node: &Node, pages: &Pages, request: Request<Body>) -> Response<Body>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Send,
-{
+/// Answers a request.
+pub(super) async fn answer(mut grpc: Caller, node: &Node, pages: &Pages, request: Request<Body>) -> Response<Body> {
     let path = request.uri().path().to_owned();
     match (request.method(), &*path) {
         (&Method::GET | &Method::HEAD, "/version") => {
@@ -198,10 +195,7 @@ fn call_of(
 }
 
 /// Serves the Prometheus metrics if the caller is allowed to read the node's status.
-async fn metrics<S>(mut grpc: S, pages: &Pages) -> Response<Body>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Send,
-{
+async fn metrics(mut grpc: Caller, pages: &Pages) -> Response<Body> {
     let call = match grpc_call(STATUS, Body::new(Full::new(framed(&())))) {
         Ok(call) => call,
         Err(refused) => return failed(&refused),
