@@ -325,8 +325,7 @@ impl CallBudget {
         if bytes <= SLOW_BYTES {
             return Ok(job());
         }
-        let done = Box::pin(self.connection().compute(job)).await;
-        done.ok_or(CallError::ThreadFailed)
+        self.connection().compute(job).await.ok_or(CallError::ThreadFailed)
     }
 
     /// Runs a job that formats the latest gRPC response as JSON.

@@ -279,7 +279,15 @@ impl ConnectionBudget {
     /// the connections get in rotation. Returns `None` if the job panicked, no thread could be started, or the node is
     /// stopping.
     pub async fn compute<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let (mut done, result) = oneshot::channel();
+        let (done, result) = oneshot::channel();
+        let _wanted = self.start_job(Box::new(move || drop(done.send(job()))));
+        result.await.ok()
+    }
+
+    /// Runs `job` in the connection's turn, unless the returned receiver is dropped before. The job is boxed so that
+    /// this compiles only once.
+    fn start_job(&self, job: Box<dyn FnOnce() + Send>) -> oneshot::Receiver<()> {
+        let (mut caller, wanted) = oneshot::channel();
         let budget = self.clone();
         // Wait in a task, because a caller that is no longer polled would keep its place for ever.
         self.account().0.tasks.spawn(async move {
@@ -287,11 +295,11 @@ impl ConnectionBudget {
             let turn = async { (budget.0.cpu_use.computing.lock().await, account.turns.threads.acquire().await) };
             let _turn = tokio::select! {
                 biased;
-                () = done.closed() => return,
+                () = caller.closed() => return,
                 turn = turn => turn,
             };
-            drop(account.tasks.compute("client-work", move || drop(done.send(job()))).await);
+            drop(account.tasks.compute("client-work", job).await);
         });
-        result.await.ok()
+        wanted
     }
 }

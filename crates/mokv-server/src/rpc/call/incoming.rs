@@ -104,6 +104,10 @@ impl Incoming {
 
     /// Reads the only message of a request. If `lasts`, the call may stay open for a long time, and keeps the message.
     pub(in crate::rpc) async fn only<Q: Message + Default>(mut self, lasts: bool) -> Result<Q, Status> {
+        decode(self.only_bytes(lasts).await?)
+    }
+
+    async fn only_bytes(&mut self, lasts: bool) -> Result<Bytes, Status> {
         let mut message = self.message().await?.ok_or_else(|| Status::internal("it has no message"))?;
         self.measure(&message).await?;
         self.arguments.iter().for_each(|arguments| arguments.record(&message));
@@ -117,9 +121,9 @@ impl Incoming {
             message = Bytes::copy_from_slice(&message);
             self.budget.release_result();
         } else if self.reserved.is_some() {
-            self.budget.hold_request(self.reserved);
+            self.budget.hold_request(self.reserved.take());
         }
-        decode(message)
+        Ok(message)
     }
 
     /// Returns the messages of a streaming request. A message's memory is released when the next one is asked for.

@@ -13,7 +13,7 @@ use bytes::{BufMut, Bytes};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{self, BoxFuture, Either, Ready};
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -43,6 +43,9 @@ const COMPRESSED_BYTES_MAX: usize = 8 << 20;
 /// The messages of a streaming response.
 pub(in crate::rpc) type Responses<A> = BoxStream<'static, Result<A, Status>>;
 
+/// A frame that waits for memory or for a thread.
+type Encoding = BoxFuture<'static, Result<Bytes, Status>>;
+
 /// A single response that may be too large to hold in memory.
 pub(in crate::rpc) enum Large<A> {
     Whole(A),
@@ -63,17 +66,26 @@ pub(in crate::rpc) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(in crate::rpc) async fn one<A: Message + 'static>(
+    pub(in crate::rpc) fn one<A: Message + 'static>(
         self,
         response: tonic::Response<A>,
-    ) -> Result<Response<Body>, Status> {
+    ) -> impl Future<Output = Result<Response<Body>, Status>> {
         let (metadata, message, _) = response.into_parts();
         let length = message.encoded_len();
         self.budget.report_size(length);
         let data = match self.encode_at_once(slice::from_ref(&message), length, Framing::Each) {
-            Some(data) => data,
-            None => Box::pin(self.encode(vec![message], length, Framing::Each)).await?,
+            Some(data) => Either::Left(future::ok(data)),
+            None => Either::Right(self.encode(vec![message], length, Framing::Each)),
         };
+        self.unary(metadata, data)
+    }
+
+    async fn unary(
+        self,
+        metadata: MetadataMap,
+        data: Either<Ready<Result<Bytes, Status>>, Encoding>,
+    ) -> Result<Response<Body>, Status> {
+        let data = data.await?;
         self.budget.release_result();
         Ok(self.response(metadata, Body::new(UnaryBody { data: Some(data), has_ended: false })))
     }
@@ -143,20 +155,22 @@ impl Outgoing {
     }
 
     /// Encodes `messages`, whose total size is `length`, into one frame.
-    async fn encode<A: Message + 'static>(
-        &self,
-        messages: Vec<A>,
-        length: usize,
-        framing: Framing,
-    ) -> Result<Bytes, Status> {
+    fn encode<A: Message + 'static>(&self, messages: Vec<A>, length: usize, framing: Framing) -> Encoding {
         let (bytes, uses_gzip) = (length + PREFIX_BYTES * messages.len(), self.uses_gzip);
-        self.budget.reserve_response(if uses_gzip { 2 * bytes } else { bytes }).await;
         let encode = move || match &messages[..] {
             [message] if uses_gzip => compress(&message.encode_to_vec()),
             _ => concatenate(&messages, length, framing),
         };
-        let data = self.budget.compute(if uses_gzip { bytes } else { bytes / ENCODE_SPEEDUP }, encode).await??;
-        Ok(self.for_client(data))
+        self.clone().reserve_and_run(bytes, Box::new(encode))
+    }
+
+    /// Reserves memory for a frame of `bytes`, and then runs `encode`. It is boxed so that this compiles only once.
+    fn reserve_and_run(self, bytes: usize, encode: Box<dyn FnOnce() -> Result<Vec<u8>, Status> + Send>) -> Encoding {
+        Box::pin(async move {
+            self.budget.reserve_response(if self.uses_gzip { 2 * bytes } else { bytes }).await;
+            let work = if self.uses_gzip { bytes } else { bytes / ENCODE_SPEEDUP };
+            Ok(self.for_client(self.budget.compute(work, encode).await??))
+        })
     }
 
     /// Ties the reserved memory to a frame. An HTTP request keeps it for the JSON that it makes of the frame.
@@ -192,7 +206,7 @@ enum Waiting {
     /// For memory to read the next messages with.
     Ticket(BoxFuture<'static, ()>),
     /// For messages to be encoded.
-    Frame(BoxFuture<'static, Result<Bytes, Status>>),
+    Frame(Encoding),
 }
 
 impl<A: Message + 'static> Stream for Frames<A> {
@@ -262,9 +276,7 @@ impl<A: Message + 'static> Frames<A> {
             if !has_ticket && let Some(data) = self.outgoing.encode_at_once(&messages, length, self.framing) {
                 return Poll::Ready(Ok(data));
             }
-            let (outgoing, framing) = (self.outgoing.clone(), self.framing);
-            self.waiting =
-                Some(Waiting::Frame(Box::pin(async move { outgoing.encode(messages, length, framing).await })));
+            self.waiting = Some(Waiting::Frame(self.outgoing.encode(messages, length, self.framing)));
         }
     }
 
