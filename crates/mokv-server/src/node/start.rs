@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::access::login::Logins;
@@ -87,90 +88,96 @@ impl Node {
     /// # Errors
     ///
     /// See [`NodeError`].
-    pub async fn start(environment: Environment, options: NodeOptions) -> Result<Self, NodeError> {
-        let Environment { tasks, disk, peers, surroundings } = environment;
-        let peers = Arc::new(Addresses::new(peers));
-        let (parts, snapshots, last) = start_raft(tasks, disk, peers.clone(), &options).await?;
-        let etcd = etcd_mode(&options, &parts)?;
-        let bootstrap = match etcd.clone() {
-            Some(etcd) => Bootstrap::start_listed(local_node(&options), parts.clone(), etcd).await,
-            None => Bootstrap::start(local_node(&options), parts.clone(), surroundings).await,
-        };
-        let bootstrap = bootstrap.map_err(NodeError::Bootstrap)?;
+    pub fn start(environment: Environment, options: NodeOptions) -> BoxFuture<'static, Result<Self, NodeError>> {
+        Box::pin(async move {
+            let Environment { tasks, disk, peers, surroundings } = environment;
+            let peers = Arc::new(Addresses::new(peers));
+            let (parts, snapshots, last) = start_raft(tasks, disk, peers.clone(), &options).await?;
+            let etcd = etcd_mode(&options, &parts)?;
+            let bootstrap = match etcd.clone() {
+                Some(etcd) => Bootstrap::start_listed(local_node(&options), parts.clone(), etcd).await,
+                None => Bootstrap::start(local_node(&options), parts.clone(), surroundings).await,
+            };
+            let bootstrap = bootstrap.map_err(NodeError::Bootstrap)?;
 
-        let rejoin_check = RejoinCheck::start(&parts, last, &options.raft);
-        let (draining, drained) = watch::channel(false);
-        let failover = Failover::start(&parts, rejoin_check.clone(), drained.clone());
-        parts.tasks.spawn(record_starts::record(parts.caller.starts.clone(), parts.raft.clone(), parts.log.clone()));
-        parts.tasks.spawn(feature_level::raise(parts.clone()));
-        let watches = Watches::start(&parts.tasks, parts.store.clone());
-        let RequestPath { leader, rounds, clock, lessor, proposer } =
-            RequestPath::start(&parts, &options, &rejoin_check, &failover);
-        let (backup, shortage) = (BackupLink::default(), room::start(&parts, options.raft.heartbeat_interval));
-        let check = ReadinessCheck {
-            parts: parts.clone(),
-            reads: rounds.any().clone(),
-            bootstrap: bootstrap.outlook(),
-            draining: drained,
-            cut_off: failover.cut_off(),
-            shortage: shortage.clone(),
-            begins_with_backup: options.begins_with_backup,
-            backup: backup.clone(),
-            etcd: etcd.clone(),
-        };
-        let readiness = check.watch();
-        let staleness = staleness::watch(&parts.tasks, readiness.clone(), options.raft.election_timeout_max);
-        let log_hold = watch::Sender::new(None);
-        compaction::start(&parts, snapshots.clone(), options.snapshot_log_bytes, log_hold.subscribe());
-        let membership = start_membership(&parts, &options, peers.clone(), &bootstrap, etcd);
+            let rejoin_check = RejoinCheck::start(&parts, last, &options.raft);
+            let (draining, drained) = watch::channel(false);
+            let failover = Failover::start(&parts, rejoin_check.clone(), drained.clone());
+            parts.tasks.spawn(record_starts::record(
+                parts.caller.starts.clone(),
+                parts.raft.clone(),
+                parts.log.clone(),
+            ));
+            parts.tasks.spawn(feature_level::raise(parts.clone()));
+            let watches = Watches::start(&parts.tasks, parts.store.clone());
+            let RequestPath { leader, rounds, clock, lessor, proposer } =
+                RequestPath::start(&parts, &options, &rejoin_check, &failover);
+            let (backup, shortage) = (BackupLink::default(), room::start(&parts, options.raft.heartbeat_interval));
+            let check = ReadinessCheck {
+                parts: parts.clone(),
+                reads: rounds.any().clone(),
+                bootstrap: bootstrap.outlook(),
+                draining: drained,
+                cut_off: failover.cut_off(),
+                shortage: shortage.clone(),
+                begins_with_backup: options.begins_with_backup,
+                backup: backup.clone(),
+                etcd: etcd.clone(),
+            };
+            let readiness = check.watch();
+            let staleness = staleness::watch(&parts.tasks, readiness.clone(), options.raft.election_timeout_max);
+            let log_hold = watch::Sender::new(None);
+            compaction::start(&parts, snapshots.clone(), options.snapshot_log_bytes, log_hold.subscribe());
+            let membership = start_membership(&parts, &options, peers.clone(), &bootstrap, etcd);
 
-        let Parts { tasks, caller, data_dir, log, store, raft, .. } = parts;
-        let inner = Inner {
-            history_file: HistoryFile::new(tasks.clone(), data_dir.clone()),
-            account: Account::start(&tasks, options.account_bytes),
-            read_lease: ReadLease::start(&tasks, &raft, options.raft.lease.length),
-            options,
-            tasks,
-            data_dir,
-            caller,
-            peers,
-            membership,
-            store,
-            watches,
-            log,
-            snapshots,
-            raft,
-            bootstrap,
-            proposer,
-            clock,
-            lessor,
-            expired: Default::default(),
-            rounds,
-            leader,
-            logins: Logins::default(),
-            claims: Claims::default(),
-            in_flight: InFlight::default(),
-            default_quota: Default::default(),
-            rejoin_check,
-            failover,
-            readiness,
-            staleness,
-            shortage,
-            notes: Notes::default(),
-            backup,
-            redis: Default::default(),
-            read_sample: ReadSample::default(),
-            draining,
-            log_hold,
-        };
-        let node = Self { inner: Arc::new(inner) };
-        expiry::start(&node);
-        node.tasks().spawn(history::expire(node.clone()));
-        node.tasks().spawn(awaited_restore::run(node.clone()));
-        if node.options().begins_with_permissions {
-            node.tasks().spawn(access::begin(node.clone()));
-        }
-        Ok(node)
+            let Parts { tasks, caller, data_dir, log, store, raft, .. } = parts;
+            let inner = Inner {
+                history_file: HistoryFile::new(tasks.clone(), data_dir.clone()),
+                account: Account::start(&tasks, options.account_bytes),
+                read_lease: ReadLease::start(&tasks, &raft, options.raft.lease.length),
+                options,
+                tasks,
+                data_dir,
+                caller,
+                peers,
+                membership,
+                store,
+                watches,
+                log,
+                snapshots,
+                raft,
+                bootstrap,
+                proposer,
+                clock,
+                lessor,
+                expired: Default::default(),
+                rounds,
+                leader,
+                logins: Logins::default(),
+                claims: Claims::default(),
+                in_flight: InFlight::default(),
+                default_quota: Default::default(),
+                rejoin_check,
+                failover,
+                readiness,
+                staleness,
+                shortage,
+                notes: Notes::default(),
+                backup,
+                redis: Default::default(),
+                read_sample: ReadSample::default(),
+                draining,
+                log_hold,
+            };
+            let node = Self { inner: Arc::new(inner) };
+            expiry::start(&node);
+            node.tasks().spawn(history::expire(node.clone()));
+            node.tasks().spawn(awaited_restore::run(node.clone()));
+            if node.options().begins_with_permissions {
+                node.tasks().spawn(access::begin(node.clone()));
+            }
+            Ok(node)
+        })
     }
 }
 

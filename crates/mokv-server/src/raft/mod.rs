@@ -41,6 +41,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mokv_proto::internal;
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
@@ -166,83 +167,86 @@ impl Raft {
     ///
     /// Returns a [`StartError`] if the options are invalid or storage cannot be read. Nothing is left running.
     #[expect(clippy::too_many_arguments, reason = "this is where the parts of Raft are put together")]
-    pub async fn start(
+    pub fn start<'a>(
         caller: Caller,
-        options: &RaftOptions,
+        options: &'a RaftOptions,
         earlier_promise: Duration,
-        tasks: &Tasks,
+        tasks: &'a Tasks,
         mut log: Log,
         snapshots: Snapshots,
         store: Store,
         peers: Arc<dyn PeerNetwork>,
-    ) -> Result<Self, StartError> {
-        let config = Arc::new(options.config()?);
-        drop_overruled(&mut log, &snapshots).await.map_err(|error| StartError::Storage(error.to_string()))?;
-        replay::committed(tasks, &mut log, &store).await.map_err(|error| StartError::Storage(error.to_string()))?;
-        let node_id = caller.node_id;
-        let counters = Arc::<ConsensusMetrics>::default();
-        let vote = log.get_log_reader().await.read_vote().await;
-        let term = vote.map_err(|error| StartError::Storage(error.to_string()))?.map_or(0, |vote| vote.leader_id.term);
-        let term_state = TermState::new(node_id, term, options.lease, earlier_promise);
-        let round_links = Arc::new(RoundLinks::new(tasks.clone(), caller.clone(), peers.clone()));
-        let links = Links::new(options, caller.starts.clone());
-        let state_machine =
-            StateMachine::new(store.clone(), snapshots.clone(), caller.cluster_id.clone(), counters.clone());
-        let awaited = state_machine.awaited();
-        let election_round = ElectionRound::new(options.election_timeout_min);
-        let network = Network::new(
-            caller,
-            peers,
-            snapshots,
-            store.clone(),
-            options.network,
-            counters.clone(),
-            term_state.clone(),
-        );
-        let network = network.respecting(election_round.clone());
-        let reporting_log = log.reporting_to(term_state.clone(), election_round.clone());
-        let raft = openraft::Raft::new(node_id, config, network.clone(), reporting_log, state_machine)
-            .await
-            .map_err(|error| StartError::Storage(error.to_string()))?;
-        // Wait for openraft's task to start, because the metrics do not include the membership until then.
-        raft.is_initialized().await.map_err(|error| StartError::Storage(error.to_string()))?;
-        let is_stop_requested = Arc::<AtomicBool>::default();
-        let (publish, leadership) = watch::channel(leadership(&raft.metrics().borrow_watched(), false));
-        tasks.spawn(publish_leadership(
-            raft.clone(),
-            publish,
-            term_state.clone(),
-            election_round.entered(),
-            is_stop_requested.clone(),
-        ));
-        let contact = LeaderContact::new(CONTACT_TIMEOUTS * options.election_timeout_max);
-        let this = Self {
-            node_id,
-            raft,
-            leadership,
-            contact,
-            changing: Arc::default(),
-            counters,
-            handed_over: Arc::default(),
-            log,
-            applied: store.progress(),
-            awaited,
-            term_state,
-            election_round,
-            network: network.clone(),
-            links,
-            lags: Lags::default(),
-            replacement: watch::Sender::default(),
-            round_links,
-            rounds: Arc::default(),
-            learnt: Arc::default(),
-            is_stop_requested,
-        };
-        tasks.spawn(this.clone().ping_voters(tasks.clone()));
-        tasks.spawn(this.clone().measure_lags());
-        tasks.spawn(this.clone().log_elections());
-        tasks.spawn(this.clone().give_way_without_quorum(network));
-        Ok(this)
+    ) -> BoxFuture<'a, Result<Self, StartError>> {
+        Box::pin(async move {
+            let config = Arc::new(options.config()?);
+            drop_overruled(&mut log, &snapshots).await.map_err(|error| StartError::Storage(error.to_string()))?;
+            replay::committed(tasks, &mut log, &store).await.map_err(|error| StartError::Storage(error.to_string()))?;
+            let node_id = caller.node_id;
+            let counters = Arc::<ConsensusMetrics>::default();
+            let vote = log.get_log_reader().await.read_vote().await;
+            let term =
+                vote.map_err(|error| StartError::Storage(error.to_string()))?.map_or(0, |vote| vote.leader_id.term);
+            let term_state = TermState::new(node_id, term, options.lease, earlier_promise);
+            let round_links = Arc::new(RoundLinks::new(tasks.clone(), caller.clone(), peers.clone()));
+            let links = Links::new(options, caller.starts.clone());
+            let state_machine =
+                StateMachine::new(store.clone(), snapshots.clone(), caller.cluster_id.clone(), counters.clone());
+            let awaited = state_machine.awaited();
+            let election_round = ElectionRound::new(options.election_timeout_min);
+            let network = Network::new(
+                caller,
+                peers,
+                snapshots,
+                store.clone(),
+                options.network,
+                counters.clone(),
+                term_state.clone(),
+            );
+            let network = network.respecting(election_round.clone());
+            let reporting_log = log.reporting_to(term_state.clone(), election_round.clone());
+            let raft = openraft::Raft::new(node_id, config, network.clone(), reporting_log, state_machine)
+                .await
+                .map_err(|error| StartError::Storage(error.to_string()))?;
+            // Wait for openraft's task to start, because the metrics do not include the membership until then.
+            raft.is_initialized().await.map_err(|error| StartError::Storage(error.to_string()))?;
+            let is_stop_requested = Arc::<AtomicBool>::default();
+            let (publish, leadership) = watch::channel(leadership(&raft.metrics().borrow_watched(), false));
+            tasks.spawn(publish_leadership(
+                raft.clone(),
+                publish,
+                term_state.clone(),
+                election_round.entered(),
+                is_stop_requested.clone(),
+            ));
+            let contact = LeaderContact::new(CONTACT_TIMEOUTS * options.election_timeout_max);
+            let this = Self {
+                node_id,
+                raft,
+                leadership,
+                contact,
+                changing: Arc::default(),
+                counters,
+                handed_over: Arc::default(),
+                log,
+                applied: store.progress(),
+                awaited,
+                term_state,
+                election_round,
+                network: network.clone(),
+                links,
+                lags: Lags::default(),
+                replacement: watch::Sender::default(),
+                round_links,
+                rounds: Arc::default(),
+                learnt: Arc::default(),
+                is_stop_requested,
+            };
+            tasks.spawn(this.clone().ping_voters(tasks.clone()));
+            tasks.spawn(this.clone().measure_lags());
+            tasks.spawn(this.clone().log_elections());
+            tasks.spawn(this.clone().give_way_without_quorum(network));
+            Ok(this)
+        })
     }
 
     /// Returns this node's term, mark, promise and read lease.
@@ -408,8 +412,7 @@ mod tests {
     use crate::environment::runtime::DiskTasks;
     use crate::node::{Environment, Node, NodeOptions, Readiness};
     use crate::rpc::peer::GrpcNetwork;
-    use crate::store::ClusterTime;
-    use crate::store::command;
+    use crate::store::{ClusterTime, command};
 
     async fn single_node() -> Node {
         let tasks = Tasks::new(1, DiskTasks::Inline);

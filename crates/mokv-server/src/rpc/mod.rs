@@ -27,7 +27,9 @@ mod tests;
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
+use futures_util::future::BoxFuture;
 use mokv_proto::{ETCD_DESCRIPTORS, PUBLIC_DESCRIPTORS};
+use tokio::net::TcpListener;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
@@ -162,6 +164,13 @@ impl Server {
         self
     }
 
+    /// Adds the services that other nodes call.
+    #[must_use]
+    pub fn with_peers(self) -> Self {
+        let node = self.node.clone();
+        self.with(peer::peer_service(node.clone())).with(peer::join_service(node))
+    }
+
     /// Sets the limit for concurrent client connections.
     #[must_use]
     pub fn with_connection_limit(mut self, limit: ConnectionLimit) -> Self {
@@ -235,7 +244,12 @@ impl Server {
     /// During shutdown, the server stops accepting connections and calls, closes all watches, and waits for in-flight
     /// calls to finish. Replication streams from the leader stay open until Raft stops, so the caller should wait for
     /// [`Server::clients_gone`] and then stop the node. The caller is responsible for any timeout.
-    pub async fn serve(self, listener: impl Listener, shutdown: impl Future<Output = ()>) {
+    pub fn serve(self, listeners: Vec<TcpListener>, shutdown: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(self.serve_on(listeners, shutdown))
+    }
+
+    /// Like [`Server::serve`], on other sockets than the operating system's.
+    pub async fn serve_on(self, listener: impl Listener, shutdown: impl Future<Output = ()>) {
         let Self {
             node, routes, services, watches, health, metrics, connections, connection_limit, cluster, tls, ..
         } = self;

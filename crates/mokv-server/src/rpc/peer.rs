@@ -354,7 +354,7 @@ pub struct Answering(PeerService);
 
 /// Creates the service that cluster members use to call each other. Calls addressed to a different node are rejected
 /// before their messages are decoded.
-pub fn peer_service(node: Node) -> Checked {
+pub(super) fn peer_service(node: Node) -> Checked {
     let inner = PeerServer::new(Answering(PeerService::new(node.clone())))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -405,7 +405,7 @@ impl Service<http::Request<Body>> for Checked {
 }
 
 /// Creates the service that new nodes use to join the cluster.
-pub fn join_service(node: Node) -> JoinServer<Answering> {
+pub(super) fn join_service(node: Node) -> JoinServer<Answering> {
     JoinServer::new(Answering(PeerService::new(node)))
 }
 

@@ -5,8 +5,9 @@
 use std::convert::Infallible;
 use std::task::{Context, Poll};
 
-use futures_util::future::{Either, Ready, ready};
+use futures_util::future::{BoxFuture, Either, Ready, ready};
 use mokv_tls::Identity;
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
@@ -16,7 +17,7 @@ use tonic::service::Routes;
 
 use super::call::http::text;
 use super::peer::{join_service, peer_service};
-use super::port::incoming::{self, Listener, Places};
+use super::port::incoming::{self, Places};
 use super::port::open_connections::{ConnectionInfo, OpenConnections, Speaker};
 use super::port::protocol;
 use super::port::tls::Tls;
@@ -47,16 +48,23 @@ impl PeerPort {
     }
 
     /// Serves one peer URL until `shutdown` completes. `tls` is `None` for an `http` URL.
-    pub(crate) async fn serve(self, listener: impl Listener, tls: Option<Tls>, shutdown: impl Future<Output = ()>) {
-        let (places, tls) = (Places::new(CONNECTIONS_MAX), tls.map(Tls::for_peer_port));
-        let connections = incoming::connections(listener, self.connections.clone(), places, tls);
-        let (tasks, account) = (self.node.tasks().clone(), self.node.account().clone());
-        let (stop, stopping) = watch::channel(false);
-        let shutdown = async {
-            shutdown.await;
-            stop.send_replace(true);
-        };
-        protocol::serve(connections, tasks, account, self, stopping, shutdown).await;
+    pub(crate) fn serve(
+        self,
+        listeners: Vec<TcpListener>,
+        tls: Option<Tls>,
+        shutdown: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (places, tls) = (Places::new(CONNECTIONS_MAX), tls.map(Tls::for_peer_port));
+            let connections = incoming::connections(listeners, self.connections.clone(), places, tls);
+            let (tasks, account) = (self.node.tasks().clone(), self.node.account().clone());
+            let (stop, stopping) = watch::channel(false);
+            let shutdown = async {
+                shutdown.await;
+                stop.send_replace(true);
+            };
+            protocol::serve(connections, tasks, account, self, stopping, shutdown).await;
+        })
     }
 
     fn admit(&self, path: &str, speaker: Option<&Speaker>) -> Result<(), Status> {

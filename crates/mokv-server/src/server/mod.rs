@@ -196,8 +196,7 @@ impl Server {
         }
         let grpc = rpc::Server::new(node.clone())
             .with_backup(backup.clone())
-            .with(rpc::peer::peer_service(node.clone()))
-            .with(rpc::peer::join_service(node.clone()))
+            .with_peers()
             .with_tls(self.tls.clone())
             .with_connection_limit(self.connection_limit);
         let (metrics, clients_gone) = (grpc.metrics(), grpc.clients_gone());
@@ -210,9 +209,11 @@ impl Server {
             peer_urls.serve(&node, &grpc.peer_port(), self.tls.as_ref(), &stopping);
         }
         if !self.listeners.redis.is_empty() {
-            tasks.spawn(grpc.redis(self.redis).serve(self.listeners.redis, reached(stopping.clone(), Stop::Drain)));
+            tasks.spawn(
+                grpc.redis(self.redis).serve(self.listeners.redis, Box::pin(reached(stopping.clone(), Stop::Drain))),
+            );
         }
-        let mut serving = tasks.spawn(grpc.serve(self.listeners.rpc, reached(stopping.clone(), Stop::Drain)));
+        let mut serving = tasks.spawn(grpc.serve(self.listeners.rpc, Box::pin(reached(stopping.clone(), Stop::Drain))));
         let pages = rpc::http::Pages::of_node(node.clone(), metrics, WallClock::System);
         let (listener, tls, page_tasks) = (self.listeners.metrics, self.tls_of_pages, tasks.clone());
         let page = tasks.spawn(async move {

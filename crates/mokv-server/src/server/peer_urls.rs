@@ -39,7 +39,7 @@ impl PeerUrls {
     ) {
         for (listeners, is_tls) in self.listeners {
             let (tls, shutdown) = (tls.filter(|_| is_tls).cloned(), reached(stopping.clone(), Stop::Drain));
-            node.tasks().spawn(port.clone().serve(listeners, tls, shutdown));
+            node.tasks().spawn(port.clone().serve(listeners, tls, Box::pin(shutdown)));
         }
     }
 }

@@ -98,13 +98,11 @@ impl World {
         let node = tasks.scope(Node::start(environment, options)).await?;
         node.membership().follow_peers(self.gossip.subscribe(), self.policy.clone());
         let (stop, mut stopped) = watch::channel(false);
-        let server = rpc::Server::new(node.clone())
-            .with(rpc::peer::peer_service(node.clone()))
-            .with(rpc::peer::join_service(node.clone()));
+        let server = rpc::Server::new(node.clone()).with_peers();
         let listener = TcpListener::bind(addr).await.expect("port");
         // Run the server outside the node's task set, so that in-flight requests still get a response after the node
         // stops.
-        let serving = server.serve(listener, async move { drop(stopped.wait_for(|stop| *stop).await) });
+        let serving = server.serve(vec![listener], Box::pin(async move { drop(stopped.wait_for(|stop| *stop).await) }));
         let serving = tokio::spawn(serving);
         self.nodes.insert(host.into(), Host { node, addr, stop, serving });
         Ok(())

@@ -212,9 +212,7 @@ impl Host {
             Environment { tasks: tasks.clone(), disk: Arc::new(disk), peers, surroundings: self.surroundings() };
         let serving = async {
             let node = Node::start(environment, self.options.clone()).await?;
-            let server = rpc::Server::new(node.clone())
-                .with(rpc::peer::peer_service(node.clone()))
-                .with(rpc::peer::join_service(node.clone()));
+            let server = rpc::Server::new(node.clone()).with_peers();
             self.running.replace(Some(node.clone()));
             let port = Port::open(PORT).await?;
             let mut leadership = node.raft().leadership();
@@ -227,7 +225,7 @@ impl Host {
                     node.shutdown().await;
                     Ok(ExitReason::Dissolved)
                 }
-                () = server.serve(port, std::future::pending()) => Ok(ExitReason::Stopped),
+                () = server.serve_on(port, std::future::pending()) => Ok(ExitReason::Stopped),
             }
         };
         tasks.scope(serving).await

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use mokv_proto::internal::ClaimRequest;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -27,43 +27,52 @@ const LOG_AFTER: Duration = Duration::from_secs(2);
 impl Bootstrap {
     /// Starts forming or joining a cluster from a static member list. Nodes with etcd's flags use this instead of
     /// [`Bootstrap::start`].
-    pub(crate) async fn start_listed(me: LocalNode, parts: Parts, mode: EtcdMode) -> Result<Self, String> {
-        let founders = Arc::new(Founders::of(&parts.raft.membership(), &mode.options.initial_cluster));
-        let identity = parts.data_dir.identity();
-        let me = match founders.place_of(&me) {
-            Some(listed) => listed,
-            None if identity.cluster_id.is_some() => me,
-            None => {
-                return Err(format!("the restore's --initial-cluster has no member named {}: check --name", me.name));
+    pub(crate) fn start_listed(
+        me: LocalNode,
+        parts: Parts,
+        mode: EtcdMode,
+    ) -> BoxFuture<'static, Result<Self, String>> {
+        Box::pin(async move {
+            let founders = Arc::new(Founders::of(&parts.raft.membership(), &mode.options.initial_cluster));
+            let identity = parts.data_dir.identity();
+            let me = match founders.place_of(&me) {
+                Some(listed) => listed,
+                None if identity.cluster_id.is_some() => me,
+                None => {
+                    return Err(format!(
+                        "the restore's --initial-cluster has no member named {}: check --name",
+                        me.name
+                    ));
+                }
+            };
+            let promise = identity.pledge.promise.as_ref().filter(|_| parts.raft.members().is_empty());
+            if promise.is_some_and(|promise| !founders.accepts(&promise.cluster_id)) {
+                return Err(
+                    "it has begun to form one with other flags or another release. Start it as before, or move its \
+                            data directory away"
+                        .into(),
+                );
             }
-        };
-        let promise = identity.pledge.promise.as_ref().filter(|_| parts.raft.members().is_empty());
-        if promise.is_some_and(|promise| !founders.accepts(&promise.cluster_id)) {
-            return Err(
-                "it has begun to form one with other flags or another release. Start it as before, or move its \
-                        data directory away"
-                    .into(),
-            );
-        }
-        // Other machines cannot reach `localhost`, so do not wait for an existing cluster to contact this node.
-        let is_local = host_of(&me.rpc_addr).is_some_and(|host| host == "localhost");
-        let forms_at_once = me.mode == Mode::Alone && (is_local || founders.is_restored);
-        let inner =
-            Inner { me, parts, gossip: None, founders: Some(founders.clone()), outlook: watch::Sender::default() };
-        let bootstrap = Self { inner: Arc::new(inner) };
-        bootstrap.finish_founding().await?;
-        if forms_at_once {
-            bootstrap.form_alone().await?;
-        }
-        if bootstrap.standing().is_restored_alone() && mode.listed_urls().next().is_some() {
-            bootstrap.tell(|outlook| outlook.halted = Some(LOOKING_FOR_COPIES.into()));
-        }
-        let this = bootstrap.clone();
-        bootstrap.inner.parts.tasks.spawn(async move {
-            this.form_listed(&founders, &mode).await;
-            this.watch_other_clusters(&mode).await;
-        });
-        Ok(bootstrap)
+            // Other machines cannot reach `localhost`, so do not wait for an existing cluster to contact this node.
+            let is_local = host_of(&me.rpc_addr).is_some_and(|host| host == "localhost");
+            let forms_at_once = me.mode == Mode::Alone && (is_local || founders.is_restored);
+            let inner =
+                Inner { me, parts, gossip: None, founders: Some(founders.clone()), outlook: watch::Sender::default() };
+            let bootstrap = Self { inner: Arc::new(inner) };
+            bootstrap.finish_founding().await?;
+            if forms_at_once {
+                bootstrap.form_alone().await?;
+            }
+            if bootstrap.standing().is_restored_alone() && mode.listed_urls().next().is_some() {
+                bootstrap.tell(|outlook| outlook.halted = Some(LOOKING_FOR_COPIES.into()));
+            }
+            let this = bootstrap.clone();
+            bootstrap.inner.parts.tasks.spawn(async move {
+                this.form_listed(&founders, &mode).await;
+                this.watch_other_clusters(&mode).await;
+            });
+            Ok(bootstrap)
+        })
     }
 
     /// Runs until this node has formed or joined a cluster.

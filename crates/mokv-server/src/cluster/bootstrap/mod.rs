@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use mokv_proto::internal::form_request::Question as Asked;
 use mokv_proto::internal::{self, Ask, FormRequest, FormResponse, Formed, MemberAddress};
 use rand::RngExt;
@@ -122,27 +122,30 @@ impl Bootstrap {
     /// # Errors
     ///
     /// Returns an error if a disk write or Raft initialization fails.
-    pub async fn start(me: LocalNode, parts: Parts, gossip: Option<GossipView>) -> Result<Self, String> {
-        if parts.raft.membership().awaits_founders() {
-            return Err("it was restored with --initial-cluster, so it must be started with `mokv etcd`".into());
-        }
-        let bootstrap =
-            Self { inner: Arc::new(Inner { me, parts, gossip, founders: None, outlook: watch::Sender::default() }) };
-        bootstrap.finish_founding().await?;
-        match bootstrap.inner.gossip.clone() {
-            Some(gossip) => {
-                // If the backup was restored on every node, as is usual with etcd, each would accept its own writes.
-                let is_restored_alone =
-                    bootstrap.inner.parts.data_dir.identity().origin.is_some_and(|origin| !origin.has_grown);
-                if is_restored_alone && matches!(bootstrap.inner.me.mode, Mode::Expect(_)) {
-                    bootstrap.tell(|outlook| outlook.halted = Some(LOOKING_FOR_COPIES.into()));
-                }
-                bootstrap.inner.parts.tasks.spawn(bootstrap.clone().run(gossip));
+    pub fn start(me: LocalNode, parts: Parts, gossip: Option<GossipView>) -> BoxFuture<'static, Result<Self, String>> {
+        Box::pin(async move {
+            if parts.raft.membership().awaits_founders() {
+                return Err("it was restored with --initial-cluster, so it must be started with `mokv etcd`".into());
             }
-            None if bootstrap.inner.me.mode == Mode::Alone => bootstrap.form_alone().await?,
-            None => {}
-        }
-        Ok(bootstrap)
+            let bootstrap = Self {
+                inner: Arc::new(Inner { me, parts, gossip, founders: None, outlook: watch::Sender::default() }),
+            };
+            bootstrap.finish_founding().await?;
+            match bootstrap.inner.gossip.clone() {
+                Some(gossip) => {
+                    // If the backup was restored on every node, as is usual with etcd, each would accept its own writes.
+                    let is_restored_alone =
+                        bootstrap.inner.parts.data_dir.identity().origin.is_some_and(|origin| !origin.has_grown);
+                    if is_restored_alone && matches!(bootstrap.inner.me.mode, Mode::Expect(_)) {
+                        bootstrap.tell(|outlook| outlook.halted = Some(LOOKING_FOR_COPIES.into()));
+                    }
+                    bootstrap.inner.parts.tasks.spawn(bootstrap.clone().run(gossip));
+                }
+                None if bootstrap.inner.me.mode == Mode::Alone => bootstrap.form_alone().await?,
+                None => {}
+            }
+            Ok(bootstrap)
+        })
     }
 
     /// Returns a channel that tracks the node's bootstrap status.

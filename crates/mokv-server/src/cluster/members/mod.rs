@@ -14,7 +14,7 @@ pub(super) mod quorum;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use mokv_proto::cluster;
 use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::admin_request::Change;
@@ -139,19 +139,23 @@ impl Membership {
     }
 
     /// Performs a membership change on the leader.
-    pub(crate) async fn change_as_leader(
+    pub(crate) fn change_as_leader(
         &self,
         change: Change,
         deadline: Instant,
-    ) -> Result<cluster::Member, RequestError> {
-        let before = self.raft.membership();
-        let result = timeout_at(deadline, self.perform(change.clone(), deadline)).await.unwrap_or_else(|_| {
-            Err(RequestError::OutcomeUnknown { reason: "the membership change timed out: retry to resume it".into() })
-        });
-        if self.needs_confirmation(&change, &before, &result) {
-            self.confirm_leadership(deadline).await?;
-        }
-        result
+    ) -> BoxFuture<'_, Result<cluster::Member, RequestError>> {
+        Box::pin(async move {
+            let before = self.raft.membership();
+            let result = timeout_at(deadline, self.perform(change.clone(), deadline)).await.unwrap_or_else(|_| {
+                Err(RequestError::OutcomeUnknown {
+                    reason: "the membership change timed out: retry to resume it".into(),
+                })
+            });
+            if self.needs_confirmation(&change, &before, &result) {
+                self.confirm_leadership(deadline).await?;
+            }
+            result
+        })
     }
 
     /// Returns whether `result` rests only on this node's own view of the cluster, as "already a voter" and "no such

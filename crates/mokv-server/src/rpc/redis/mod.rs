@@ -40,7 +40,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use tokio::io::{AsyncWriteExt, DuplexStream};
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 pub use self::arguments::REDIS_DATABASES;
@@ -56,7 +58,7 @@ pub use self::shared::{RedisOptions, USUAL_REDIS_CONNECTIONS};
 use self::socket::{Io, READ_BYTES, Socket};
 use super::metrics::GrpcMetrics;
 use super::metrics::redis::RedisMetrics;
-use super::port::incoming::{self, Listener};
+use super::port::incoming::{self};
 use super::port::open_connections::{Addresses, OpenConnections};
 use super::port::strangers::UnauthenticatedConnections;
 use super::port::tls::{Tls, Transport};
@@ -89,22 +91,24 @@ impl Redis {
     }
 
     /// Accepts connections until `shutdown` completes. Each connection is then closed once its commands are answered.
-    pub async fn serve<L: Listener>(self, listener: L, shutdown: impl Future<Output = ()>) {
-        let (_listening, mut shutdown) = (self.open.open(None, None), pin!(shutdown));
-        loop {
-            let mut io = tokio::select! {
-                biased;
-                () = &mut shutdown => return,
-                io = incoming::accept(&listener) => io,
-            };
-            if self.shared.metrics.connections() < self.shared.options.connections_max {
-                self.start(incoming::addresses::<L>(&io), io);
-            } else {
-                self.shared.metrics.count_rejection();
-                // Send the error without waiting, so that a slow client cannot block the accept loop.
-                drop(io.write(b"-ERR max number of clients reached\r\n").now_or_never());
+    pub fn serve(self, listeners: Vec<TcpListener>, mut shutdown: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let _listening = self.open.open(None, None);
+            loop {
+                let mut io = tokio::select! {
+                    biased;
+                    () = &mut shutdown => return,
+                    io = incoming::accept(&listeners) => io,
+                };
+                if self.shared.metrics.connections() < self.shared.options.connections_max {
+                    self.start(incoming::addresses::<Vec<TcpListener>>(&io), io);
+                } else {
+                    self.shared.metrics.count_rejection();
+                    // Send the error without waiting, so that a slow client cannot block the accept loop.
+                    drop(io.write(b"-ERR max number of clients reached\r\n").now_or_never());
+                }
             }
-        }
+        })
     }
 
     /// Opens a connection from inside the process. It is closed when this server is dropped.

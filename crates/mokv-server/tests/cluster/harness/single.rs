@@ -130,7 +130,7 @@ impl Running {
         let address = listener.local_addr().expect("address");
         let (stop, stopped) = oneshot::channel();
         let (metrics, health) = (server.metrics(), server.health());
-        let served = node.tasks().spawn(server.serve(listener, async { drop(stopped.await) }));
+        let served = node.tasks().spawn(server.serve(vec![listener], Box::pin(async { drop(stopped.await) })));
         Self { node, address, metrics, health, stop, served, _dir: dir }
     }
 
