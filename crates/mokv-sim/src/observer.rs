@@ -30,7 +30,8 @@ use mokv_server::raft::types::{
     log_id_from_proto, membership_from_proto, stored_membership_to_proto, vote_from_proto,
 };
 use mokv_server::store::command::{Command, Op, Outcome, OutcomeResult};
-use mokv_server::store::{ChunkLimit, Cursor, KeyRange, Loaded, Now, Pair, Position, StateHash, Store, named_keys};
+use mokv_server::store::named_keys;
+use mokv_server::store::{ChunkLimit, Cursor, KeyRange, Loaded, Now, Pair, Position, StateHash, Store};
 use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, RaftLogReader};
 use prost::Message;

@@ -13,7 +13,7 @@ use mokv_server::cluster::policy::Policy;
 use mokv_server::environment::lease_clock::LeaseClock;
 use mokv_server::node::{Limits, NodeOptions};
 use mokv_server::raft::log::LogOptions;
-use mokv_server::raft::network::NetworkOptions;
+use mokv_server::raft::replication::network::NetworkOptions;
 use mokv_server::raft::{LeaseOptions, RaftOptions};
 use mokv_server::store::RecentHistory;
 use rand::RngExt;
@@ -21,9 +21,8 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
-use crate::disk;
 use crate::net::{Weather, gossip_addr};
-use crate::seed;
+use crate::{disk, seed};
 
 /// The seeds in this range always enable the continuous backup. Of the other seeds, one in five enables it.
 const BACKUP_SEEDS: std::ops::Range<u64> = 1_000_000_000..2_000_000_000;

@@ -3,39 +3,26 @@
 //! Any node accepts any request. Writes are forwarded to the leader in at most one hop. For a linearizable read, the
 //! node gets a read index from the leader, waits until it has applied that index, and responds from its own memory.
 
-mod abandon;
 mod access;
 pub mod account;
-mod audited_write;
-mod awaited_restore;
 pub(crate) mod backup_link;
-mod claims;
-mod compaction;
 pub mod diagnosis;
-mod divergence;
 mod error;
 pub mod forward;
 mod gate;
-mod history;
 mod leader;
 pub mod leases;
 mod limits;
 mod options;
 pub mod peer_service;
-pub mod placed;
-pub mod proposer;
-mod quota;
-mod readiness;
 mod reads;
 pub(crate) mod redis_link;
-mod saved_history;
-mod staleness;
 mod start;
 pub mod status;
 mod stop;
+mod upkeep;
 pub mod watches;
-mod withheld;
-mod writes;
+pub mod writes;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -48,22 +35,22 @@ use tokio::time::{Instant, timeout_at};
 use self::access::login::Logins;
 use self::account::Account;
 use self::backup_link::BackupLink;
-use self::claims::Claims;
 use self::diagnosis::Notes;
 use self::leases::cluster_clock::SharedClusterClock;
 use self::leases::expiry::Expired;
 pub use self::leases::lessor::LeaseTime;
 use self::leases::lessor::Lessor;
-use self::proposer::Proposer;
-use self::quota::InFlight;
 pub use self::reads::freshness::{Consistency, Freshness};
 use self::reads::lease::ReadLease;
 use self::reads::rounds::ReadIndexRounds;
 use self::reads::sample::ReadSample;
 use self::redis_link::RedisSource;
-use self::saved_history::HistoryFile;
 use self::status::NodeStatus;
+use self::upkeep::saved_history::HistoryFile;
 use self::watches::Watches;
+use self::writes::claims::Claims;
+use self::writes::proposer::Proposer;
+use self::writes::quota::InFlight;
 use crate::cluster::addresses::Addresses;
 use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::failover::Failover;
@@ -80,9 +67,7 @@ use crate::raft::types::NodeId;
 use crate::raft::{Member, Raft};
 use crate::store::Store;
 
-#[cfg(test)]
-mod crash_tests;
-
+pub(crate) use self::status::staleness::Staleness;
 pub(crate) use access::admission::{Admission, Audience, Link, Proof};
 pub(crate) use access::login::{is_argon2, is_bcrypt};
 pub use error::{CallError, Missing};
@@ -93,7 +78,6 @@ pub use leader::LeaderClient;
 pub use limits::{Limits, TooLong};
 pub use options::{ClientCert, ClientPolicy, Environment, NodeOptions, PlainClients};
 pub use reads::{freshness, index as read_index, rounds as read_rounds};
-pub(crate) use staleness::Staleness;
 pub use start::NodeError;
 pub(crate) use start::check_no_gap;
 

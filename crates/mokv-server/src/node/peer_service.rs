@@ -22,8 +22,8 @@ use tonic::Status;
 use crate::cluster::members::leave::LastMember;
 use crate::node::{Node, forward};
 use crate::peer::{Answer, AnswerStream, MessageStream, Peer, Question, admin_status};
-use crate::raft::admission::Admission;
-use crate::raft::network::SNAPSHOT_NOT_STORED;
+use crate::raft::replication::admission::Admission;
+use crate::raft::replication::network::SNAPSHOT_NOT_STORED;
 use crate::store::Position;
 use crate::store::features::FEATURE_LEVEL;
 

@@ -7,24 +7,24 @@ use tokio::sync::watch;
 
 use super::access::login::Logins;
 use super::account::Account;
-use super::backup_link::BackupLink;
-use super::claims::Claims;
+use super::backup_link::{BackupLink, awaited_restore};
 use super::diagnosis::Notes;
 use super::forward::Forwarder;
 use super::leases::cluster_clock::SharedClusterClock;
 use super::leases::expiry;
 use super::leases::lessor::Lessor;
-use super::proposer::{Proposer, Proposing};
-use super::quota::InFlight;
-use super::readiness::ReadinessCheck;
 use super::reads::lease::ReadLease;
 use super::reads::rounds::ReadIndexRounds;
 use super::reads::sample::ReadSample;
-use super::saved_history::HistoryFile;
+use super::status::readiness::ReadinessCheck;
+use super::status::staleness;
+use super::upkeep::saved_history::HistoryFile;
+use super::upkeep::{compaction, history};
 use super::watches::Watches;
-use super::{
-    Environment, Inner, LeaderClient, Node, NodeOptions, access, awaited_restore, compaction, history, staleness,
-};
+use super::writes::claims::Claims;
+use super::writes::proposer::{Proposer, Proposing};
+use super::writes::quota::InFlight;
+use super::{Environment, Inner, LeaderClient, Node, NodeOptions, access};
 use crate::cluster::addresses::Addresses;
 use crate::cluster::bootstrap::Bootstrap;
 use crate::cluster::bootstrap::core::{LocalNode, Mode};

@@ -9,33 +9,20 @@
 //! - A successful proposal is durable on a quorum and has been applied on this node.
 //! - The log index that a linearizable read waits for (its read index) covers every write acknowledged before the read.
 
-pub mod admission;
-mod commit_news;
-mod contact;
-mod early_commit;
-mod election_round;
-mod handlers;
-mod lag;
 mod leadership;
 pub mod log;
 mod members;
 pub mod metrics;
-pub mod network;
 mod options;
 mod parts;
 mod pings;
-mod quorum_loss;
-pub(crate) mod replay;
+pub mod replication;
 pub mod room;
-mod round_links;
 mod rounds;
-mod slow_network;
 pub mod snapshot;
 pub mod state_machine;
-mod term_state;
-mod transfer;
+mod term;
 pub mod types;
-mod unanswered;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -51,22 +38,22 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use tokio::sync::watch;
 
-pub use self::contact::LeaderContact;
-use self::election_round::ElectionRound;
-use self::lag::Lags;
-pub use self::lag::{Lag, transfer_time};
+pub use self::leadership::contact::LeaderContact;
 pub use self::leadership::{Leader, Leadership, Replacement, Role, leader_changed};
 use self::leadership::{leadership, publish_leadership};
 use self::log::Log;
 pub use self::members::{ChangeError, Member, Members, MembersChange, MembersState};
 use self::metrics::ConsensusMetrics;
-use self::network::Network;
 pub use self::options::RaftOptions;
 pub use self::parts::Parts;
 pub use self::pings::{Link, Links, Quality, disk_delay, is_much_slower};
-use self::round_links::RoundLinks;
+use self::replication::lag::Lags;
+pub use self::replication::lag::{Lag, transfer_time};
+use self::replication::network::Network;
+use self::rounds::round_links::RoundLinks;
 use self::state_machine::{Awaited, StateMachine};
-pub use self::term_state::{LeaseOptions, TermState};
+use self::term::election_round::ElectionRound;
+pub use self::term::term_state::{LeaseOptions, TermState};
 use self::types::{NodeId, TypeConfig, log_id_from_proto, log_id_to_proto};
 use crate::environment::mutants::mutant;
 use crate::environment::runtime::Tasks;
@@ -180,7 +167,9 @@ impl Raft {
         Box::pin(async move {
             let config = Arc::new(options.config()?);
             drop_overruled(&mut log, &snapshots).await.map_err(|error| StartError::Storage(error.to_string()))?;
-            replay::committed(tasks, &mut log, &store).await.map_err(|error| StartError::Storage(error.to_string()))?;
+            state_machine::replay::committed(tasks, &mut log, &store)
+                .await
+                .map_err(|error| StartError::Storage(error.to_string()))?;
             let node_id = caller.node_id;
             let counters = Arc::<ConsensusMetrics>::default();
             let vote = log.get_log_reader().await.read_vote().await;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
-use super::network::NetworkOptions;
-use super::term_state::LeaseOptions;
+use super::replication::network::NetworkOptions;
+use super::term::term_state::LeaseOptions;
 use crate::environment::mutants::mutant;
 use crate::types::units::millis;
 

@@ -17,7 +17,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::peer::{ConnectionClass, Target};
 use crate::raft::log::Log;
-use crate::raft::slow_network::SlowNetwork;
+use crate::raft::pings::slow_network::SlowNetwork;
 use crate::raft::types::NodeId;
 use crate::raft::{Member, Parts};
 use crate::types::majority;

@@ -183,7 +183,7 @@ impl Service<Request<Body>> for Edge {
         let leader =
             speaks_etcd.then(|| RequiredLeader::of_call(request.uri().path(), request.headers(), &self.node)).flatten();
         let refusal = match (admission.refusal.filter(|_| !admission.needs_fresh_rules), connection) {
-            (Some(refusal), _) => Some(super::refused_nodes::logged(&request, refusal.into())),
+            (Some(refusal), _) => Some(super::peer::refused_nodes::logged(&request, refusal.into())),
             (_, Some(_)) if is_public => Some(status::too_many_connections(self.connection_limit)),
             (_, connection) => {
                 connection.into_iter().for_each(ConnectionInfo::called_by_node);

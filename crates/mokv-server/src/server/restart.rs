@@ -23,7 +23,7 @@ use crate::environment::runtime::Tasks;
 use crate::identity::{DataDir, etcd_data, hostname};
 use crate::node::{Environment, Limits, NodeError, NodeOptions, account};
 use crate::raft::log::LogOptions;
-use crate::raft::network::NetworkOptions;
+use crate::raft::replication::network::NetworkOptions;
 use crate::raft::{LeaseOptions, RaftOptions};
 use crate::rpc;
 use crate::store::RecentHistory;

@@ -41,8 +41,8 @@ use mokv_proto::internal::{DeleteOutcome, ScriptTime, SetOutcome};
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::cluster_time::ClusterTime;
 use super::record::meta::{Ends, Meta};
+use super::time::cluster_time::ClusterTime;
 use crate::store::command::{Outcome, OutcomeResult};
 
 /// A fingerprint of the replicated state. Nodes that have applied the same log must have the same hash. A mismatch

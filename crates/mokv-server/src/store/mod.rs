@@ -20,44 +20,22 @@
 //! A panic under the lock may leave the state inconsistent. All later calls then panic too, and the process must exit.
 
 pub mod access;
-mod attached_keys;
-mod bump;
-mod catch_up;
-mod cluster_time;
 pub mod command;
-mod cost;
-mod deadline;
-mod epochs;
+mod estimate;
 pub mod features;
-mod growth;
 mod hash;
 mod history;
-mod install;
-mod known;
-mod lease_table;
 mod leases;
-mod load;
-mod lost_purges;
 mod map;
-mod named_keys;
-mod old_values;
 mod pairs;
 mod prefixes;
-mod purges;
-mod ranking;
 mod read;
 mod record;
 mod scan;
 mod sessions;
-mod settled;
-mod share;
-mod split_change;
-mod starts;
 mod state;
-mod superseded;
+mod time;
 mod timeline;
-mod tracked;
-mod txn;
 mod versions;
 mod writes;
 
@@ -68,26 +46,36 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use access::{Access, KeySet};
 use bytes::Bytes;
-pub use cluster_time::ClusterTime;
-pub use cost::{Cost, VISITS_MAX};
-pub use deadline::{Deadline, Now};
+use mokv_proto::internal::access_rules::{Mode, Restore};
+use mokv_proto::internal::{Epoch, GrantLease, ScriptTime, Txn, TxnOutcome};
+use tokio::sync::watch;
+
+pub use self::estimate::cost::{Cost, VISITS_MAX};
+pub(crate) use self::estimate::split_change::SplitChange;
+pub use self::leases::lease_table::LeaseTable;
+pub use self::leases::share::is_within_share;
+use self::pairs::superseded::Collected;
+pub(crate) use self::state::load::PairBatch;
+pub use self::state::load::{LoadError, Loaded, Loader};
+pub use self::time::cluster_time::ClusterTime;
+pub use self::time::deadline::{Deadline, Now};
+pub(crate) use self::timeline::purges::{Purges, purged_by_user_ms};
+pub use self::writes::named_keys::{named_in_txn, named_keys};
+pub use self::writes::txn::{PLANNED_RESULT_BYTES_MAX, TXN_RESULT_BYTES_MAX};
+use crate::environment::mutants::mutant;
+use crate::environment::runtime::Tasks;
+use crate::store::command::{BatchTime, Command, Op, Outcome, Rejection};
+use crate::types::{NodeId, Start};
+use access::{Access, KeySet};
 pub use hash::StateHash;
 pub use history::limit::{RECENT_AGE, RecentHistory};
 pub use history::saved::{HistoryCopy, HistoryLoader};
 pub use history::{Change, Changes, Compacted, Cursor, HISTORY_BYTES, HistoryStats};
-pub use lease_table::LeaseTable;
 pub use leases::{FEW_LEASES_MAX, Lease};
-pub(crate) use load::PairBatch;
-pub use load::{LoadError, Loaded, Loader};
 pub use map::key_count::KeyCount;
 pub use map::size::Size;
-use mokv_proto::internal::access_rules::{Mode, Restore};
-use mokv_proto::internal::{Epoch, GrantLease, ScriptTime, Txn, TxnOutcome};
-pub use named_keys::{named_in_txn, named_keys};
 pub use prefixes::Prefix;
-pub(crate) use purges::{Purges, purged_by_user_ms};
 pub(crate) use read::by_revision::PairsByRevision;
 pub use read::forgotten::Search;
 pub(crate) use read::kept::{PastChunk, PastState, TimeSearch};
@@ -97,20 +85,10 @@ pub use record::Record;
 pub use record::pair_ref::PairRef;
 pub use scan::{Chunk, ChunkLimit, KeyRange, Pair};
 pub use sessions::{ANSWERS_BYTES_MAX, ANSWERS_MAX, CACHED_BYTES_MAX, SESSIONS_MAX};
-pub use share::is_within_share;
-pub(crate) use split_change::SplitChange;
 use state::{State, garbage_bytes};
-use superseded::Collected;
 pub(crate) use timeline::{Timeline, add_gap};
-use tokio::sync::watch;
-pub use txn::{PLANNED_RESULT_BYTES_MAX, TXN_RESULT_BYTES_MAX};
 pub use versions::{KeptVersions, Version};
 pub use writes::EXPIRED_MAX;
-
-use crate::environment::mutants::mutant;
-use crate::environment::runtime::Tasks;
-use crate::store::command::{BatchTime, Command, Op, Outcome, Rejection};
-use crate::types::{NodeId, Start};
 
 /// Number of session and lease IDs to skip on restore, so that IDs issued after the backup are not reused. A 64-bit ID
 /// still allows billions of restores.
@@ -567,7 +545,7 @@ impl Store {
     ///
     /// Fails if it would visit more than [`VISITS_MAX`] keys, or if its result would be too large.
     pub fn cost(&self, command: &Command) -> Result<Cost, Rejection> {
-        match command.op.as_ref().filter(|op| cost::varies(op) || self.keeps_versions()) {
+        match command.op.as_ref().filter(|op| estimate::cost::varies(op) || self.keeps_versions()) {
             Some(op) => self.shared.read().pairs.cost(op),
             None => Ok(Cost::default()),
         }
@@ -590,7 +568,7 @@ impl Store {
             let pairs = &state.as_ref().filter(|state| state.pairs.prefixes.versions_to_keep(key) > 0)?.pairs;
             Some(pairs.get(key).map_or(0, |pair| Size::of_record(pair).bytes()))
         };
-        command.op.as_ref().map_or(0, |op| growth::growth_max(op, value_bytes_max, kept_bytes))
+        command.op.as_ref().map_or(0, |op| estimate::growth::growth_max(op, value_bytes_max, kept_bytes))
     }
 
     /// Returns the prefixes that have a rule, in ascending order.
@@ -658,7 +636,7 @@ impl Store {
     ///
     /// Fails if the comparisons would visit more than [`VISITS_MAX`] keys.
     pub fn read_branches(&self, txn: &Txn) -> Result<(TxnOutcome, View), Rejection> {
-        let txn = txn::without_ranges(txn);
+        let txn = writes::txn::without_ranges(txn);
         let mut state = self.shared.write();
         let outcome = state.pairs.read_txn(&txn)?;
         Ok((outcome, View::latest(ReadView::locked(&self.shared, &mut state))))
@@ -877,7 +855,7 @@ impl Shared {
         self.state.write().expect(POISONED)
     }
 
-    /// Removes a batch of old records that no read view needs any more. See [`superseded::Superseded::collect`].
+    /// Removes a batch of old records that no read view needs any more. See [`pairs::superseded::Superseded::collect`].
     fn collect(&self, handles_max: usize) -> Option<Collected> {
         self.write().pairs.collect(handles_max)
     }
@@ -910,7 +888,7 @@ impl Shared {
 type Known<'a> = (&'a Command, &'a Op);
 
 fn known_commands(at: Position, commands: &[Command]) -> Result<Vec<Known<'_>>, ApplyError> {
-    let known = commands.iter().enumerate().map(|(number, command)| match known::operation(command) {
+    let known = commands.iter().enumerate().map(|(number, command)| match writes::known::operation(command) {
         Some(op) => Ok((command, op)),
         None => Err(ApplyError::UnknownCommand { at, number }),
     });

@@ -6,10 +6,10 @@ use std::ops::Bound;
 use bytes::{Bytes, BytesMut};
 use mokv_proto::internal;
 
-use super::deadline::Deadline;
 use super::record::key::Key;
 use super::record::pair_ref::PairRef;
 use super::record::{Record, Stored};
+use super::time::deadline::Deadline;
 
 /// Maximum number of characters of a key to show in a message.
 const SHOWN_CHARS_MAX: usize = 128;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use mokv_client::{Client, Error, KeyRange};
 use mokv_proto::internal;
-use mokv_server::raft::network::{MemberClient, Network, NetworkOptions};
+use mokv_server::raft::replication::network::{MemberClient, Network, NetworkOptions};
 use mokv_server::raft::types::{MemberInfo, Vote, vote_from_proto};
 use mokv_server::raft::{LeaseOptions, TermState};
 use mokv_server::rpc::peer::GrpcNetwork;

@@ -23,7 +23,7 @@ use mokv_server::node::{Environment, Node, NodeOptions};
 use mokv_server::peer::Caller;
 use mokv_server::raft::RaftOptions;
 use mokv_server::raft::log::LogOptions;
-use mokv_server::raft::network::NetworkOptions;
+use mokv_server::raft::replication::network::NetworkOptions;
 use mokv_server::raft::types::NodeId;
 use mokv_server::rpc;
 use mokv_server::rpc::peer::GrpcNetwork;

@@ -25,7 +25,8 @@ use crate::raft::snapshot::push_block;
 use crate::raft::state_machine::apply_entry;
 use crate::raft::types::Entry;
 use crate::store::command::{Batch, BatchTime, Command, expire_named};
-use crate::store::{Loader, Position, StateHash, Store, named_keys};
+use crate::store::named_keys;
+use crate::store::{Loader, Position, StateHash, Store};
 
 /// Maximum number and total size of the log objects that are downloaded together as a group. An object of unknown size
 /// forms its own group.

@@ -21,7 +21,8 @@ use crate::node::leases::lessor::{Due, PendingRevocation};
 use crate::store::access::Principal;
 use crate::store::command::{self, Command, Op};
 use crate::store::features::REAL_TIME_TTLS;
-use crate::store::{Deadline, Now, Progress, named_keys};
+use crate::store::named_keys;
+use crate::store::{Deadline, Now, Progress};
 use crate::types::units::millis;
 
 /// Minimum interval between expiry checks. Without this limit, a check would run after every applied entry, thousands

@@ -16,12 +16,11 @@
 //! One task performs all writes (`writer`), and another reads entries that are no longer cached (`reader`). All
 //! in-memory state is in `tail`, behind a briefly held lock.
 
-use std::fmt;
-use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures_util::{FutureExt, Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
@@ -30,8 +29,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::environment::disk::Disk;
 use crate::environment::runtime::Tasks;
-use crate::raft::election_round::ElectionRound;
-use crate::raft::term_state::TermState;
+use crate::raft::term::election_round::ElectionRound;
+use crate::raft::term::term_state::TermState;
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote, log_id_to_proto};
 use crate::store::ClusterTime;
 use crate::store::command::Batch;
@@ -49,14 +48,13 @@ mod tail;
 mod tests;
 mod writer;
 
+use awaited::AwaitedBatches;
 pub use error::{LogError, LogFailure};
 pub use metrics::LogMetrics;
+use reader::ReadRequest;
 #[cfg(fuzzing)]
 pub use record::fuzz_record;
 pub use tail::ENTRY_OVERHEAD_BYTES;
-
-use awaited::AwaitedBatches;
-use reader::ReadRequest;
 use tail::Tail;
 use writer::{ALLOWANCE_SHARE, FlushDone, Request, Shared, UNDER_WAY_SHARE, Writer};
 

@@ -11,6 +11,7 @@
 
 mod clocks;
 mod link;
+pub(super) mod slow_network;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -24,7 +25,7 @@ use tonic::Status;
 
 use self::link::Timing;
 pub use self::link::{Link, Quality};
-use super::slow_network::is_slow;
+use self::slow_network::is_slow;
 use super::types::{MemberInfo, NodeId};
 use super::{Leader, Raft, RaftOptions};
 use crate::environment::lock::Locked;

@@ -6,12 +6,12 @@ use std::ops::Range;
 
 use super::hints::Hints;
 use super::key_count::KeyCount;
-use crate::store::deadline::ABSOLUTE;
 use crate::store::hash;
 use crate::store::record::pair_ref::PairRef;
 use crate::store::record::prefetch::prefetch;
 use crate::store::record::{RECORD_OVERHEAD_BYTES, Stored};
 use crate::store::scan::KeyRange;
+use crate::store::time::deadline::ABSOLUTE;
 
 /// Maximum number of records in a page. Unit tests use tiny pages, so that a few keys already cause splits and merges.
 const RECORDS_MAX: usize = if cfg!(test) { 4 } else { 128 };

@@ -14,11 +14,11 @@ use super::key_count::KeyCount;
 use super::page::{Page, SharedPage, Totals};
 use super::page_index::{PageIndex, Slot};
 use super::size::Size;
-use crate::store::deadline::{ABSOLUTE, Deadline};
 use crate::store::record::Stored;
 use crate::store::record::key::Key;
 use crate::store::record::meta::Ends;
 use crate::store::scan::KeyRange;
+use crate::store::time::deadline::{ABSOLUTE, Deadline};
 
 /// Minimum number of records for which prefetching pays off. Smaller maps mostly fit in the CPU cache.
 const PREFETCH_RECORDS_MIN: usize = if cfg!(test) { 1 } else { 100_000 };

@@ -10,9 +10,9 @@ use itertools::Itertools;
 use mokv_proto::internal::Gap;
 
 use crate::store::pairs::Pairs;
+use crate::store::pairs::tracked::Tracked;
 use crate::store::record::{Record, Stored};
 use crate::store::scan::{ChunkLimit, KeyRange};
-use crate::store::tracked::Tracked;
 use crate::store::versions::Version;
 use crate::store::{ClusterTime, Store};
 

@@ -9,13 +9,13 @@ use prost::Message;
 
 use crate::environment::lock::Locked;
 use crate::store::access::{Access, AccessState};
-use crate::store::cluster_time::ClusterTime;
-use crate::store::deadline::Now;
 use crate::store::hash::StateHash;
 use crate::store::record::Record;
 use crate::store::scan::{Chunk, ChunkLimit, Found, KeyRange, Order};
 use crate::store::sessions::ByClient;
 use crate::store::state::{State, garbage_bytes};
+use crate::store::time::cluster_time::ClusterTime;
+use crate::store::time::deadline::Now;
 use crate::store::{FEW_LEASES_MAX, LeaseTable, Position, Shared, versions};
 
 /// Maximum number of old records to clean up per lock acquisition when a read view is dropped. One batch takes tens of

@@ -13,12 +13,13 @@ use itertools::Itertools;
 use mokv_proto::internal::Ranking;
 
 use super::pin::ReadView;
+use crate::store::Shared;
 use crate::store::history::Compacted;
 use crate::store::history::past::Past;
+use crate::store::pairs::ranking;
 use crate::store::record::key::Key;
 use crate::store::record::{Record, Stored};
 use crate::store::scan::{Chunk, ChunkLimit, Found, KeyRange, Order, Pair};
-use crate::store::{Shared, ranking};
 
 /// Error returned when the requested revision cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -16,7 +16,7 @@ use self::memory::ALLOCATION_BYTES;
 use self::meta::{Ends, Meta};
 use self::pair_ref::PairRef;
 use self::prefetch::prefetch;
-use super::deadline::Deadline;
+use super::time::deadline::Deadline;
 
 /// A value and its metadata, as returned to readers. Later writes to the key do not affect it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

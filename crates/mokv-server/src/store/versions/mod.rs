@@ -31,14 +31,14 @@ use self::encoding::{is_deletion, is_repeat, key_of, records_before, records_of_
 pub(super) use self::rehearsal::Rehearsal;
 pub(super) use self::table::Cursor;
 use self::table::Table;
-use super::cluster_time::ClusterTime;
-use super::deadline::{Deadline, Now};
 use super::map::page::{SharedPage, Totals};
 use super::map::record_map::RecordMap;
 use super::map::size::Size;
 use super::prefixes::Prefixes;
 use super::record::{Record, Stored};
 use super::scan::{ChunkLimit, KeyRange};
+use super::time::cluster_time::ClusterTime;
+use super::time::deadline::{Deadline, Now};
 use crate::environment::mutants::mutant;
 use crate::types::units::millis;
 

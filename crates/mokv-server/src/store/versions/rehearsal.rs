@@ -8,11 +8,11 @@ use mokv_proto::internal::PrefixRule;
 use super::deleted::DeletedKeys;
 use super::encoding::{key_of, records_of_key};
 use super::{Author, Versions};
-use crate::store::deadline::Now;
 use crate::store::map::size::Size;
 use crate::store::prefixes::Prefixes;
 use crate::store::record::Stored;
 use crate::store::record::meta::Meta;
+use crate::store::time::deadline::Now;
 
 /// Memory overhead of one copied record, in bytes. Excludes the value, which is usually shared with the store.
 const RECORD_BYTES: usize = 64;
