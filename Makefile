@@ -80,7 +80,7 @@ lint: ## Check Rust formatting and lints, treating warnings as errors
 	tests/lint/features
 
 lint-variants: ## Lint the code that other builds leave out: the mutants, the build without Lua, and the fuzz targets
-	$(with_mutants) cargo check --locked -p mokv-server -p mokv-sim --all-targets
+	$(with_mutants) cargo check --locked --workspace --all-targets
 	cargo clippy --locked --no-default-features -- -D warnings
 	fuzz/check
 
@@ -111,9 +111,8 @@ sim: ## Run the simulator on SEEDS=500 seeds, or replay one with SEED=7 and prin
 soak: ## Run the simulator for MINUTES=480, starting at a seed derived from today's date
 	cargo run --locked --profile simulation -p mokv-sim -- run --keep-going --first $$(date +%Y%m%d000000) --seeds 1000000000 --minutes $(MINUTES)
 
-# The tests of planted bugs are short, so optimising the server for them would take longer than it saves.
 mutants: ## Inject deliberate bugs and show which test catches each one, or how many seeds it takes
-	$(with_mutants) cargo test --locked --config profile.dev.package.mokv-server.opt-level=0 -p mokv-server -p mokv-sim --lib --test sim planted
+	$(with_mutants) cargo test --locked --workspace --lib --test sim planted
 	$(with_mutants) cargo run --locked --profile simulation -p mokv-sim -- mutants --seeds 3000
 
 faults: ## Inject faults into real processes, disks, networks and clocks (needs root; run tests/faults/install first)

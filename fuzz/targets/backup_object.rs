@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::backup::fuzz_object(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_backup::fuzz_object(data));

@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::offline::fuzz_etcd_snapshot(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_backup::offline::fuzz_etcd_snapshot(data));

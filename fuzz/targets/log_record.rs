@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::raft::log::fuzz_record(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_raft::log::fuzz_record(data));

@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::rpc::fuzz_lua_json(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_api::fuzz_lua_json(data));

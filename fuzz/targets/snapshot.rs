@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_server::raft::snapshot::fuzz_snapshot(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| mokv_raft::snapshot::fuzz_snapshot(data));

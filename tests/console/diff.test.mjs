@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-const FOLDER = new URL("../../crates/mokv-server/src/rpc/web/ui/", import.meta.url);
+const FOLDER = new URL("../../crates/mokv-api/src/web/ui/", import.meta.url);
 
 // Stub the DOM `Node` class, which the diff module only needs for rendering.
 globalThis.Node = class {};

@@ -8,11 +8,11 @@
 use std::sync::Arc;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use mokv_server::environment::disk::OsDisk;
-use mokv_server::environment::runtime::Tasks;
-use mokv_server::raft::log::{Log, LogOptions};
-use mokv_server::raft::types::{self, Entry, TypeConfig};
-use mokv_server::store::command::Batch;
+use mokv_base::environment::disk::OsDisk;
+use mokv_base::environment::runtime::Tasks;
+use mokv_raft::log::{Log, LogOptions};
+use mokv_raft::types::{self, Entry, TypeConfig};
+use mokv_store::command::Batch;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use tokio::runtime::Runtime;

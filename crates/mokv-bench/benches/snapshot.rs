@@ -17,11 +17,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use mokv_server::environment::disk::OsDisk;
-use mokv_server::environment::runtime::{DiskTasks, Tasks};
-use mokv_server::raft::snapshot::{SnapshotInfo, Snapshots};
-use mokv_server::store::command::{self, Command};
-use mokv_server::store::{ClusterTime, Position, Store};
+use mokv_base::environment::disk::OsDisk;
+use mokv_base::environment::runtime::{DiskTasks, Tasks};
+use mokv_raft::snapshot::{SnapshotInfo, Snapshots};
+use mokv_store::command::{self, Command};
+use mokv_store::{ClusterTime, Position, Store};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::runtime::Runtime;

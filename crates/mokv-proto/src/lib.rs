@@ -11,10 +11,8 @@
 #![allow(missing_docs, unreachable_pub)]
 
 mod codec;
-#[doc(hidden)]
 pub mod duration;
 mod names;
-#[doc(hidden)]
 pub mod phrases;
 
 pub mod pattern;

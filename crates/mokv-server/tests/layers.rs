@@ -1,4 +1,4 @@
-//! Enforces the layering described in `ARCHITECTURE.md`. A layer may only import from lower layers, and the modules of
+//! Enforces the layering inside the crates, as `ARCHITECTURE.md` describes it. A layer may only import from lower layers, and the modules of
 //! a folder may not import each other in a cycle.
 //!
 //! The checks scan the source for module paths, at any depth, so new files and folders are covered automatically. Test
@@ -10,38 +10,41 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The crates that are checked.
-const CRATES: [&str; 7] = ["mokv", "mokv-check", "mokv-client", "mokv-serf", "mokv-server", "mokv-sim", "mokv-tls"];
-
 /// The folders that have layers, each with its layers from highest to lowest. Every subfolder must be listed. A file
 /// that is not listed may use all layers.
-const LAYERS: [(&str, &[&str]); 4] = [
+const LAYERS: [(&str, &[&str]); 5] = [
     (
         "mokv/src",
         &["commands", "transfer", "logging", "args", "input", "output", "process", "host", "atomic_file", "exit"],
     ),
+    ("mokv-api/src", &["web", "peer", "redis", "etcd", "inspect", "kv", "metrics", "call", "port"]),
+    ("mokv-base/src", &["types", "environment"]),
     (
-        "mokv-server/src",
+        "mokv-raft/src",
         &[
-            "server",
-            "rpc",
-            "offline",
-            "backup",
-            "node",
-            "cluster",
-            "raft",
+            "room",
+            "pings",
+            "rounds",
+            "leadership",
+            "replication",
+            "state_machine",
+            "snapshot",
+            "log",
+            "term",
             "peer",
             "identity",
-            "store",
-            "types",
-            "environment",
         ],
     ),
-    ("mokv-server/src/rpc", &["web", "redis", "etcd", "inspect", "kv", "metrics", "call", "port"]),
-    ("mokv-server/src/store", &["read", "versions", "access", "history", "map", "record"]),
+    (
+        "mokv-store/src",
+        &[
+            "estimate", "read", "state", "writes", "pairs", "timeline", "leases", "versions", "access", "history",
+            "map", "record", "time",
+        ],
+    ),
 ];
 
-/// A module or an item, written like a file path without the extension, such as `mokv-server/src/store/txn`.
+/// A module or an item, written like a file path without the extension, such as `mokv-store/src/writes/txn`.
 type Name = PathBuf;
 
 /// A source file.
@@ -63,10 +66,11 @@ fn module_of(file: &Path) -> Name {
     }
 }
 
-/// Reads the source files of all checked crates, except test modules.
+/// Reads the source files of all crates, except test modules.
 fn sources() -> Vec<Source> {
     let crates = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a folder");
-    let (mut left, mut texts) = (Vec::from(CRATES.map(|name| crates.join(name).join("src"))), BTreeMap::new());
+    let folders = fs::read_dir(crates).expect("a folder").map(|entry| entry.expect("an entry").path().join("src"));
+    let (mut left, mut texts) = (Vec::from_iter(folders), BTreeMap::new());
     while let Some(path) = left.pop() {
         if path.is_dir() {
             left.extend(fs::read_dir(&path).expect("a folder").map(|entry| entry.expect("an entry").path()));
@@ -190,7 +194,7 @@ const UNGUARDED: [&str; 13] = [
 #[test]
 fn the_apis_reach_the_data_only_through_the_gate() {
     let mut wrong = Vec::new();
-    for Source { file, code, .. } in sources().iter().filter(|source| source.file.starts_with("mokv-server/src/rpc")) {
+    for Source { file, code, .. } in sources().iter().filter(|source| source.file.starts_with("mokv-api/src")) {
         let calls = UNGUARDED.iter().filter(|call| code.contains(**call));
         wrong.extend(calls.map(|call| format!("{} calls `{call}`", file.display())));
     }

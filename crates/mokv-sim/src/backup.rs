@@ -6,12 +6,12 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mokv_server::backup::place::{Place, PlaceOptions};
-use mokv_server::backup::{Backup, BackupOptions};
-use mokv_server::environment::disk::Disk;
-use mokv_server::environment::disk::sim::SimDisk;
-use mokv_server::environment::runtime::Tasks;
-use mokv_server::node::Node;
+use mokv_backup::place::{Place, PlaceOptions};
+use mokv_backup::{Backup, BackupOptions};
+use mokv_base::environment::disk::Disk;
+use mokv_base::environment::disk::sim::SimDisk;
+use mokv_base::environment::runtime::Tasks;
+use mokv_node::Node;
 
 use crate::disk::{Behaviour, Control};
 use crate::seed;

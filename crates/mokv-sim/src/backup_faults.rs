@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mokv_backup::load::{Restored, load};
+use mokv_backup::names::LogName;
+use mokv_backup::{Backup, BackupError, Moment, find_cluster};
+use mokv_base::environment::disk::{Disk, write_atomically};
+use mokv_base::environment::runtime::{DiskTasks, Tasks};
 use mokv_proto::inspect::{BackupHealth, GetBackupResponse};
-use mokv_server::backup::load::{Restored, load};
-use mokv_server::backup::names::LogName;
-use mokv_server::backup::{Backup, BackupError, Moment, find_cluster};
-use mokv_server::environment::disk::{Disk, write_atomically};
-use mokv_server::environment::runtime::{DiskTasks, Tasks};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::time::{Instant, sleep, timeout};

@@ -605,7 +605,7 @@ impl Client {
         let deadline = Instant::now() + self.load.timeout;
         let list = |running: Running, request| async move {
             let response = running.kv().list(request).await?;
-            let revision = response.metadata().get(mokv_server::rpc::REVISION);
+            let revision = response.metadata().get(mokv_api::REVISION);
             let revision = revision.and_then(|text| text.to_str().ok()?.parse::<u64>().ok());
             let revision = revision.ok_or_else(|| Status::internal("the list response has no revision header"))?;
             let mut stream = response.into_inner();

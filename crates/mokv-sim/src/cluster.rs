@@ -3,13 +3,23 @@
 
 use std::convert::Infallible;
 use std::future::ready;
-use std::io;
 use std::net::SocketAddr;
-use std::panic;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use std::{io, panic};
 
+use mokv_api as rpc;
+use mokv_backup::revive;
+use mokv_base::environment::disk::sim::SimDisk;
+use mokv_base::environment::runtime::{DiskTasks, Tasks, WallClock};
+use mokv_base::types::units::{HostPort, millis};
+use mokv_cluster::bootstrap::core::Mode;
+use mokv_cluster::gossip::{self, Gossip, GossipOptions, GossipPublisher};
+use mokv_cluster::join_addrs::Found;
+use mokv_cluster::policy::Policy;
+use mokv_node::peer_service::PeerService;
+use mokv_node::{Environment, Node, Readiness};
 use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::cluster::cluster_client::ClusterClient;
 use mokv_proto::cluster::{
@@ -17,18 +27,7 @@ use mokv_proto::cluster::{
     TransferLeaderRequest,
 };
 use mokv_proto::etcd::etcdserverpb::watch_client::WatchClient;
-use mokv_server::backup::revive;
-use mokv_server::cluster::bootstrap::core::Mode;
-use mokv_server::cluster::gossip::{self, Gossip, GossipOptions, GossipPublisher};
-use mokv_server::cluster::join_addrs::Found;
-use mokv_server::cluster::policy::Policy;
-use mokv_server::environment::disk::sim::SimDisk;
-use mokv_server::environment::runtime::{DiskTasks, Tasks, WallClock};
-use mokv_server::node::peer_service::PeerService;
-use mokv_server::node::{Environment, Node, Readiness};
-use mokv_server::raft::types::NodeId;
-use mokv_server::rpc;
-use mokv_server::types::units::{HostPort, millis};
+use mokv_raft::types::NodeId;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::sync::watch;
@@ -340,7 +339,7 @@ impl Cluster {
     pub fn leader(&self) -> Option<usize> {
         let leading = self.all_running().into_iter().filter_map(|(host, running)| {
             let leadership = running.node.raft().leadership().borrow().clone();
-            (leadership.role == mokv_server::raft::Role::Leader).then_some((leadership.term, host))
+            (leadership.role == mokv_raft::Role::Leader).then_some((leadership.term, host))
         });
         leading.max().map(|(_, host)| host)
     }

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mokv_server::environment::disk::sim::SimDisk;
-use mokv_server::environment::disk::{Disk, DiskFuture, File, Lock, OpenMode};
+use mokv_base::environment::disk::sim::SimDisk;
+use mokv_base::environment::disk::{Disk, DiskFuture, File, Lock, OpenMode};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::sync::watch;

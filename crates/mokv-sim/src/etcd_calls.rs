@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mokv_backup::Moment;
+use mokv_backup::offline::{Bump, InitialMember, OfflineError, Source, restore_from};
+use mokv_base::environment::disk::sim::SimDisk;
+use mokv_base::environment::runtime::{DiskTasks, Tasks};
+use mokv_node::NodeOptions;
 use mokv_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use mokv_proto::etcd::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
 };
-use mokv_server::backup::Moment;
-use mokv_server::environment::disk::sim::SimDisk;
-use mokv_server::environment::runtime::{DiskTasks, Tasks};
-use mokv_server::node::NodeOptions;
-use mokv_server::offline::{Bump, InitialMember, OfflineError, Source, restore_from};
-use mokv_server::raft::snapshot::Snapshots;
-use mokv_server::raft::types::NodeId;
+use mokv_raft::snapshot::Snapshots;
+use mokv_raft::types::NodeId;
 use tonic::Status;
 
 use crate::cluster::{Cluster, with_timeout};

@@ -1,10 +1,10 @@
 //! The flags with which simulated nodes start as members of an etcd cluster.
 
+use mokv_backup::offline::InitialCluster;
+use mokv_cluster::bootstrap::core::Mode;
+use mokv_cluster::etcd_mode::EtcdOptions;
+use mokv_node::NodeOptions;
 use mokv_proto::internal::ClientAddresses;
-use mokv_server::cluster::bootstrap::core::Mode;
-use mokv_server::cluster::etcd_mode::EtcdOptions;
-use mokv_server::node::NodeOptions;
-use mokv_server::offline::InitialCluster;
 
 const PEER_PORT: u16 = 2380;
 

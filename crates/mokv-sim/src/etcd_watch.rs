@@ -12,7 +12,7 @@ use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use mokv_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use mokv_proto::etcd::mvccpb::event::EventType;
 use mokv_proto::etcd::mvccpb::{Event, KeyValue};
-use mokv_server::store::KeyRange;
+use mokv_store::KeyRange;
 use tokio::time::sleep;
 use tonic::Status;
 

@@ -49,7 +49,7 @@ enum Command {
     Replay {
         /// The seed to replay.
         seed: u64,
-        /// Also print server logs that match this filter, such as `debug` or `mokv_server=trace`.
+        /// Also print server logs that match this filter, such as `debug` or `mokv_raft=trace`.
         #[arg(long)]
         log: Option<String>,
         /// Print only the report, not the individual events.
@@ -101,7 +101,7 @@ mod mutants {
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
     use std::thread;
 
-    use mokv_server::environment::mutants::{Mutant, activate};
+    use mokv_base::environment::mutants::{Mutant, activate};
 
     use super::{ExitCode, NonZeroUsize, run, say};
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use mokv_server::raft::types::NodeId;
+use mokv_raft::types::NodeId;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};

@@ -16,22 +16,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use mokv_base::environment::disk::sim::SimDisk;
+use mokv_base::environment::runtime::{DiskTasks, Tasks};
 use mokv_check::Change;
+use mokv_node::Node;
+use mokv_node::peer_service::PeerService;
 use mokv_proto::internal::{self, AppendRequest, AppendResponse, VoteRequest, VoteResponse, append_response};
-use mokv_server::environment::disk::sim::SimDisk;
-use mokv_server::environment::runtime::{DiskTasks, Tasks};
-use mokv_server::node::Node;
-use mokv_server::node::peer_service::PeerService;
-use mokv_server::raft::Role;
-use mokv_server::raft::log::{Log, LogOptions};
-use mokv_server::raft::snapshot::Snapshots;
-use mokv_server::raft::types::{
+use mokv_raft::Role;
+use mokv_raft::log::{Log, LogOptions};
+use mokv_raft::snapshot::Snapshots;
+use mokv_raft::types::{
     Entry, LogId, Membership, NodeId, StoredMembership, Vote, entry_from_proto, entry_to_proto, log_id,
     log_id_from_proto, membership_from_proto, stored_membership_to_proto, vote_from_proto,
 };
-use mokv_server::store::command::{Command, Op, Outcome, OutcomeResult};
-use mokv_server::store::named_keys;
-use mokv_server::store::{ChunkLimit, Cursor, KeyRange, Loaded, Now, Pair, Position, StateHash, Store};
+use mokv_store::command::{Command, Op, Outcome, OutcomeResult};
+use mokv_store::{ChunkLimit, Cursor, KeyRange, Loaded, Now, Pair, Position, StateHash, Store, named_keys};
 use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, RaftLogReader};
 use prost::Message;

@@ -6,16 +6,16 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use mokv_server::cluster::bootstrap::core::Mode;
-use mokv_server::cluster::discovery::NodeRole;
-use mokv_server::cluster::gossip::GossipOptions;
-use mokv_server::cluster::policy::Policy;
-use mokv_server::environment::lease_clock::LeaseClock;
-use mokv_server::node::{Limits, NodeOptions};
-use mokv_server::raft::log::LogOptions;
-use mokv_server::raft::replication::network::NetworkOptions;
-use mokv_server::raft::{LeaseOptions, RaftOptions};
-use mokv_server::store::RecentHistory;
+use mokv_base::environment::lease_clock::LeaseClock;
+use mokv_cluster::bootstrap::core::Mode;
+use mokv_cluster::discovery::NodeRole;
+use mokv_cluster::gossip::GossipOptions;
+use mokv_cluster::policy::Policy;
+use mokv_node::{Limits, NodeOptions};
+use mokv_raft::log::LogOptions;
+use mokv_raft::replication::network::NetworkOptions;
+use mokv_raft::{LeaseOptions, RaftOptions};
+use mokv_store::RecentHistory;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;

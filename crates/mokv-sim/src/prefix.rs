@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mokv_proto::cluster::SetPrefixRequest;
-use mokv_server::store::{ChunkLimit, KeyRange};
+use mokv_store::{ChunkLimit, KeyRange};
 use tokio::sync::watch;
 use tokio::time::sleep;
 

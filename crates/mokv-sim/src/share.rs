@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mokv_server::environment::disk::{Disk, DiskFuture, File, Lock, OpenMode};
+use mokv_base::environment::disk::{Disk, DiskFuture, File, Lock, OpenMode};
 
 /// The directory on which the share is mounted.
 pub(crate) const MOUNT_POINT: &str = "/backup";

@@ -31,7 +31,7 @@ use std::env;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
-use mokv_server::environment::huge_pages;
+use mokv_base::environment::huge_pages;
 
 use args::command_line;
 use commands::{Command, etcd, serve};

@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mokv_base::environment::runtime::{Tasks, WallClock};
+use mokv_base::types::url::host_of;
 use mokv_serf::agent::Agent;
 use mokv_serf::wire::keyring::{Keyring, key_from_text};
 use mokv_tls::{Certificate, ClusterKey, Contents, SelfIssued, TlsError};
@@ -13,8 +15,6 @@ use nix::ifaddrs::getifaddrs;
 use tokio::time::sleep;
 
 use super::config::{Config, is_wildcard};
-use crate::environment::runtime::{Tasks, WallClock};
-use crate::types::url::host_of;
 
 /// Interval for checking the key file and the certificate files for changes.
 pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(10);

@@ -1,6 +1,7 @@
 //! Default node names. A node uses its hostname, and appends part of its node ID if another node already has that name.
 
-use crate::raft::types::NodeId;
+use mokv_raft::types::NodeId;
+
 use crate::server::config::NODE_NAME_CHARS_MAX;
 
 /// Number of hex digits of the node ID to append to the hostname. Eight are enough to be unique within a cluster.

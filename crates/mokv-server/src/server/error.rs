@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::identity::IdentityError;
-use crate::node::NodeError;
+use mokv_node::NodeError;
+use mokv_raft::identity::IdentityError;
 
 /// An error that prevented the server from starting or forced it to stop.
 #[derive(Debug, thiserror::Error)]

@@ -3,14 +3,14 @@
 use std::io;
 use std::path::Path;
 
+use mokv_base::environment::disk::{self, OsDisk};
+use mokv_cluster::discovery::NodeRole;
+use mokv_cluster::gossip::GossipOptions;
+use mokv_cluster::policy::Policy;
 use mokv_serf::wire::keyring::Keyring;
 
 use super::config::{Config, EncryptKey, KeySource};
 use super::{RunError, cluster_key, own_address};
-use crate::cluster::discovery::NodeRole;
-use crate::cluster::gossip::GossipOptions;
-use crate::cluster::policy::Policy;
-use crate::environment::disk::{self, OsDisk};
 
 /// Name of the file in `tls-dir` that holds the gossip encryption key.
 const GOSSIP_KEY: &str = "gossip.key";

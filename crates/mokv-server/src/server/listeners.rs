@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
 use futures_util::future::select_all;
+use mokv_cluster::join_addrs;
 use mokv_serf::agent::{BoxFuture, BoxStream, Transport, UdpTcp};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpListener;
@@ -14,7 +15,6 @@ use tokio::time::{Instant, sleep};
 
 use super::RunError;
 use super::config::Config;
-use crate::cluster::join_addrs;
 
 /// Interval between attempts to bind a port that is still in use after an in-process restart.
 const CLOSE_POLL: std::time::Duration = std::time::Duration::from_millis(20);

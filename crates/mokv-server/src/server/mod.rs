@@ -39,22 +39,23 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 pub use self::error::RunError;
 use self::listeners::GossipPort;
 #[doc(hidden)]
+use mokv_api as rpc;
+use mokv_backup::target::Target;
+use mokv_backup::{Backup, BackupOptions, revive};
+use mokv_base::environment::runtime::{Tasks, WallClock};
+use mokv_cluster::bootstrap::core::Mode;
+use mokv_cluster::gossip::{Gossip, GossipOptions, GossipPublisher};
+use mokv_cluster::join_addrs::{self, Lookup};
+use mokv_cluster::policy::Policy;
+use mokv_node::diagnosis::observer;
+use mokv_node::{Environment, Node, NodeError, NodeOptions, Readiness};
+use mokv_raft::identity::etcd_data;
+
 pub use self::listeners::Listeners;
 use self::peer_urls::PeerUrls;
 pub use self::protection::check as check_protection;
 pub use self::restart::run;
 pub use self::tls::check_all as check_all_tls;
-use crate::backup::target::Target;
-use crate::backup::{Backup, BackupOptions, revive};
-use crate::cluster::bootstrap::core::Mode;
-use crate::cluster::gossip::{Gossip, GossipOptions, GossipPublisher};
-use crate::cluster::join_addrs::{self, Lookup};
-use crate::cluster::policy::Policy;
-use crate::environment::runtime::{Tasks, WallClock};
-use crate::identity::etcd_data;
-use crate::node::diagnosis::observer;
-use crate::node::{Environment, Node, NodeError, NodeOptions, Readiness};
-use crate::rpc;
 
 /// Limits the leadership transfer during shutdown to a third of the grace period. A transfer that takes longer has no
 /// advantage over a normal election.

@@ -4,11 +4,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use mokv_base::types::backoff::Backoff;
+use mokv_cluster::join_addrs;
 use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
-
-use crate::cluster::join_addrs;
-use crate::types::backoff::Backoff;
 
 /// Minimum and maximum backoff between attempts to resolve the advertised address.
 const LOOK_UP_PAUSE_MIN: Duration = Duration::from_millis(100);

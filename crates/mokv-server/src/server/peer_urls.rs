@@ -1,13 +1,13 @@
 //! Listens on etcd's peer URLs.
 
+use mokv_api as rpc;
+use mokv_node::Node;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use super::config::Config;
 use super::listeners::listen;
 use super::{RunError, Stop, reached};
-use crate::node::Node;
-use crate::rpc;
 
 /// The bound peer URLs of a node.
 pub(super) struct PeerUrls {

@@ -3,17 +3,17 @@
 use std::fmt;
 use std::time::Duration;
 
+use mokv_backup::place;
+use mokv_base::environment::disk::OsDisk;
+use mokv_base::types::units::is_loopback;
+use mokv_base::types::url::host_of;
+use mokv_node::{Node, PlainClients, Readiness};
 use tokio::time::Instant;
 
 use super::RunError;
 use super::config::Config;
 use super::gossip::gossip_key;
 use super::tls::follows_schemes;
-use crate::backup::place;
-use crate::environment::disk::OsDisk;
-use crate::node::{Node, PlainClients, Readiness};
-use crate::types::units::is_loopback;
-use crate::types::url::host_of;
 
 /// Timeout for one attempt to read the cluster's latest access rules.
 const ACCESS_TIMEOUT: Duration = Duration::from_secs(5);

@@ -4,6 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use mokv_api as rpc;
+use mokv_backup::place::{self, Place, PlaceOptions};
+use mokv_backup::target::Target;
+use mokv_base::environment::disk::OsDisk;
+use mokv_base::environment::process::machine_bytes;
+use mokv_base::environment::runtime::Tasks;
+use mokv_base::types::units::HostPort;
+use mokv_cluster::gossip::{self, GossipOptions};
+use mokv_node::{Environment, Limits, NodeError, NodeOptions, account};
+use mokv_raft::identity::{DataDir, etcd_data, hostname};
+use mokv_raft::log::LogOptions;
+use mokv_raft::replication::network::NetworkOptions;
+use mokv_raft::{LeaseOptions, RaftOptions};
+use mokv_store::RecentHistory;
 use tokio::time::Instant;
 
 use super::config::{Config, memory};
@@ -14,20 +28,6 @@ use super::{
     BackupSetup, ExitReason, GossipSetup, RunError, Server, default_name, open_files, own_address, permissions,
     protection, systemd, tls,
 };
-use crate::backup::place::{self, Place, PlaceOptions};
-use crate::backup::target::Target;
-use crate::cluster::gossip::{self, GossipOptions};
-use crate::environment::disk::OsDisk;
-use crate::environment::process::machine_bytes;
-use crate::environment::runtime::Tasks;
-use crate::identity::{DataDir, etcd_data, hostname};
-use crate::node::{Environment, Limits, NodeError, NodeOptions, account};
-use crate::raft::log::LogOptions;
-use crate::raft::replication::network::NetworkOptions;
-use crate::raft::{LeaseOptions, RaftOptions};
-use crate::rpc;
-use crate::store::RecentHistory;
-use crate::types::units::HostPort;
 
 /// Timeout for a follower to persist appended entries, as a multiple of the maximum election timeout.
 const APPEND_TIMEOUT_PART: u32 = 2;

@@ -8,12 +8,11 @@
 
 use std::time::Duration;
 
+use mokv_base::environment::runtime::Tasks;
+use mokv_node::Readiness;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
-
-use crate::environment::runtime::Tasks;
-use crate::node::Readiness;
 
 /// Length of each startup timeout extension requested from systemd. Waiting for other nodes or replaying a large log
 /// can legitimately take a long time.

@@ -6,6 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use mokv_api::Tls;
+use mokv_api::peer::GrpcNetwork;
+use mokv_base::environment::runtime::{Tasks, WallClock};
+use mokv_base::types::url::host_of;
+use mokv_node::Node;
 use mokv_tls::{Audience, ClientTls, Connector, Contents, Fallback, Files, ServerTls, ServerTlsOptions, TlsError};
 use tokio::time::{Instant, sleep};
 use tokio_rustls::rustls::pki_types::UnixTime;
@@ -13,11 +18,6 @@ use tokio_rustls::rustls::pki_types::UnixTime;
 use super::RunError;
 use super::cluster_key::{LOOK_AGAIN, OwnCertificate, expiry_warning};
 use super::config::{Config, PeerTlsConfig, TlsConfig};
-use crate::environment::runtime::{Tasks, WallClock};
-use crate::node::Node;
-use crate::rpc::Tls;
-use crate::rpc::peer::GrpcNetwork;
-use crate::types::url::host_of;
 
 /// Interval at which unresolved certificate problems are logged again.
 const TELL_AGAIN: Duration = Duration::from_secs(3600);

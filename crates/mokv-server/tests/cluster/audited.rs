@@ -4,6 +4,7 @@ use std::fmt::{Debug, Write};
 use std::sync::{Mutex, PoisonError};
 
 use futures_util::stream;
+use mokv_api::audit::TARGET;
 use mokv_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use mokv_proto::etcd::etcdserverpb::kv_client::KvClient;
 use mokv_proto::etcd::etcdserverpb::watch_client::WatchClient;
@@ -11,7 +12,6 @@ use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use mokv_proto::etcd::etcdserverpb::{
     AuthUserGrantRoleRequest, AuthenticateRequest, PutRequest, WatchCreateRequest, WatchRequest,
 };
-use mokv_server::rpc::audit::TARGET;
 use mokv_tls::{ClientTls, Files, NODE_NAME};
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};

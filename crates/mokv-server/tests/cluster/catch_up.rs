@@ -1,7 +1,7 @@
 //! Tests that new and lagging followers catch up from a snapshot during concurrent writes.
 
+use mokv_node::NodeOptions;
 use mokv_proto::api::Consistency;
-use mokv_server::node::NodeOptions;
 use tonic::Status;
 
 use crate::harness::{Cluster, eventually};

@@ -2,11 +2,11 @@
 //! the default 4 MiB response limit.
 
 use futures_util::StreamExt;
+use mokv_node::{Limits, NodeOptions};
 use mokv_proto::api::{
     ListRequest, PipelineOperation, PipelineRequest, SetRequest, TxnOp, TxnRequest, WatchRequest, pipeline_operation,
     pipeline_result, txn_op, txn_result,
 };
-use mokv_server::node::{Limits, NodeOptions};
 use tonic::{Code, Status};
 
 use crate::harness::{Cluster, eventually};

@@ -21,6 +21,7 @@ mod membership;
 mod permissions;
 #[path = "../../../mokv/tests/support/ports.rs"]
 mod ports;
+mod raft_failures;
 mod reads;
 mod rpc;
 mod rules;

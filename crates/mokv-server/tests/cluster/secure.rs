@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mokv_client::messages::{AccessChange, AccessMode, AddUser, Permission, RolePermission};
 use mokv_client::{Client, ClientTls, Error};
-use mokv_server::node::NodeOptions;
+use mokv_node::NodeOptions;
 use mokv_tls::create::{Authority, Created};
 use mokv_tls::{Certificate, Connector, Fallback, Files, NODE_NAME, ServerTls, ServerTlsOptions};
 use rcgen::{CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mokv_server::cluster::bootstrap::core::Mode;
+use mokv_cluster::bootstrap::core::Mode;
 use tokio::time::sleep;
 
 use crate::harness::{PATIENCE, Setup, World, address};
@@ -20,7 +20,7 @@ fn expecting_three(nodes: usize) -> Setup {
 
 /// Returns a setup in which node 0 bootstraps a cluster and the other nodes wait to join.
 fn led_by_the_first(nodes: usize) -> Setup {
-    let options = |options: &mut mokv_server::node::NodeOptions| {
+    let options = |options: &mut mokv_node::NodeOptions| {
         options.mode = if options.name == "node-0" { Mode::Alone } else { Mode::Join };
     };
     Setup { nodes, form: false, gossip: true, options, ..Setup::default() }

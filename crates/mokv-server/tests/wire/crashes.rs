@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures_util::future;
+use mokv_api::peer::GrpcNetwork;
 use mokv_client::Error;
 use mokv_proto::cluster::Role;
 use mokv_proto::internal::{Vote, VoteRequest};
-use mokv_server::peer::{ConnectionClass, PeerNetwork, Target};
-use mokv_server::rpc::peer::GrpcNetwork;
+use mokv_raft::peer::{ConnectionClass, PeerNetwork, Target};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 

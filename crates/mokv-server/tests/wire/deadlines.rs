@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use mokv_api::peer::GrpcNetwork;
 use mokv_client::{Client, Error, KeyRange};
 use mokv_proto::internal;
-use mokv_server::raft::replication::network::{MemberClient, Network, NetworkOptions};
-use mokv_server::raft::types::{MemberInfo, Vote, vote_from_proto};
-use mokv_server::raft::{LeaseOptions, TermState};
-use mokv_server::rpc::peer::GrpcNetwork;
+use mokv_raft::replication::network::{MemberClient, Network, NetworkOptions};
+use mokv_raft::types::{MemberInfo, Vote, vote_from_proto};
+use mokv_raft::{LeaseOptions, TermState};
 use openraft::errors::RPCError;
 use openraft::network::RPCOption;
 use openraft::raft::{AppendEntriesRequest, AppendResult, VoteRequest};

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, future, stream};
+use mokv_api::peer::GrpcNetwork;
 use mokv_proto::internal::{self, SnapshotChunk, snapshot_chunk::Part};
-use mokv_server::peer::{ConnectionClass, PeerNetwork, Target};
-use mokv_server::rpc::peer::GrpcNetwork;
+use mokv_raft::peer::{ConnectionClass, PeerNetwork, Target};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 

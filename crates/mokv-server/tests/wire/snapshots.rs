@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::{StreamExt, future, stream};
+use mokv_api::peer::GrpcNetwork;
+use mokv_node::NodeOptions;
 use mokv_proto::internal::snapshot_chunk::Part;
 use mokv_proto::internal::{LogId, SnapshotChunk, SnapshotHeader, Vote};
-use mokv_server::node::NodeOptions;
-use mokv_server::peer::{ConnectionClass, PeerNetwork, Target};
-use mokv_server::rpc::peer::GrpcNetwork;
+use mokv_raft::peer::{ConnectionClass, PeerNetwork, Target};
 use tokio::time::sleep;
 
 use crate::harness::{PATIENCE, Setup, World, address, name};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future;
 use mokv_client::CausalSession;
-use mokv_server::node::status::NodeStatus;
+use mokv_node::status::NodeStatus;
 use tokio::time::{Instant, sleep};
 
 use crate::harness::{PATIENCE, Setup, World, name};

@@ -17,10 +17,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use mokv_server::environment::runtime::Tasks;
-use mokv_server::node::peer_service::PeerService;
-use mokv_server::peer::MessageStream;
-use mokv_server::peer::{ConnectionClass, PeerNetwork};
+use mokv_base::environment::runtime::Tasks;
+use mokv_node::peer_service::PeerService;
+use mokv_raft::peer::{ConnectionClass, MessageStream, PeerNetwork};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::sync::{mpsc, watch};

@@ -1,26 +1,25 @@
 //! Carries the RPCs between nodes over the simulated links.
 
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
+use std::{fmt, io};
 
 use futures_util::{Stream, StreamExt, stream};
+use mokv_base::environment::runtime::Tasks;
+use mokv_node::peer_service::PeerService;
 use mokv_proto::internal::forward_item::Call;
 use mokv_proto::internal::{
     AppendRequest, AppendResponse, ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse, SnapshotChunk,
     SnapshotResponse, VoteRequest,
 };
-use mokv_server::environment::runtime::Tasks;
-use mokv_server::node::peer_service::PeerService;
-use mokv_server::peer::{
+use mokv_raft::peer::{
     Answer, AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Question, Target,
 };
-use mokv_server::raft::types::NodeId;
+use mokv_raft::types::NodeId;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;

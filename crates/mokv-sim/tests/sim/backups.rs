@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mokv_base::environment::disk::sim::SimDisk;
+use mokv_base::environment::disk::{self, Disk};
 use mokv_proto::cluster::SetPrefixRequest;
-use mokv_server::environment::disk::sim::SimDisk;
-use mokv_server::environment::disk::{self, Disk};
-use mokv_server::store::{ChunkLimit, KeyRange};
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
+use mokv_store::{ChunkLimit, KeyRange};
 use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
@@ -158,7 +158,7 @@ fn s70_restore_from_backup_survives_leader_crashes() {
 #[test]
 #[should_panic(expected = "serves half of the backup")]
 fn planted_half_restore_served() {
-    use mokv_server::environment::mutants::{Mutant, activate};
+    use mokv_base::environment::mutants::{Mutant, activate};
     activate(Some(Mutant::HalfRestoreServed));
     s70_restore_from_backup_survives_leader_crashes();
 }
@@ -178,7 +178,7 @@ fn s72_the_leader_notices_that_the_newest_object_has_vanished() {
 #[test]
 #[should_panic(expected = "the backup is not whole")]
 fn planted_backup_trusts_memory() {
-    use mokv_server::environment::mutants::{Mutant, activate};
+    use mokv_base::environment::mutants::{Mutant, activate};
     activate(Some(Mutant::BackupTrustsMemory));
     s72_the_leader_notices_that_the_newest_object_has_vanished();
 }
@@ -237,7 +237,7 @@ fn s73_restore_from_a_damaged_backup_serves_the_right_state_or_none() {
 #[test]
 #[should_panic(expected = "serves another state")]
 fn planted_restore_stops_silently() {
-    use mokv_server::environment::mutants::{Mutant, activate};
+    use mokv_base::environment::mutants::{Mutant, activate};
     activate(Some(Mutant::RestoreStopsSilently));
     s73_restore_from_a_damaged_backup_serves_the_right_state_or_none();
 }
@@ -258,7 +258,7 @@ fn s74_the_backup_never_becomes_healthy_below_the_mount_point() {
 #[test]
 #[should_panic(expected = "below the mount point")]
 fn planted_backup_on_local_disk() {
-    use mokv_server::environment::mutants::{Mutant, activate};
+    use mokv_base::environment::mutants::{Mutant, activate};
     activate(Some(Mutant::BackupOnLocalDisk));
     s74_the_backup_never_becomes_healthy_below_the_mount_point();
 }

@@ -5,12 +5,11 @@ use std::time::Duration;
 use mokv_check::{Answer, Op, Outcome};
 use mokv_proto::api::{OpenSessionRequest, RequestId, SetRequest, SetResponse};
 use mokv_proto::cluster::TransferLeaderRequest;
-use mokv_server::raft::types::NodeId;
+use mokv_raft::types::NodeId;
+use mokv_sim::cluster::Running;
 use mokv_sim::run::World;
 use tonic::{Request, Response, Status};
 use tonic_types::StatusExt;
-
-use mokv_sim::cluster::Running;
 
 /// Default timeout for the calls that a scenario makes.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);

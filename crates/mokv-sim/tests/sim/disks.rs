@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mokv_base::environment::disk::sim::SimDisk;
+use mokv_base::environment::runtime::{DiskTasks, Tasks};
 use mokv_check::{Op, Outcome};
-use mokv_server::environment::disk::sim::SimDisk;
-use mokv_server::environment::runtime::{DiskTasks, Tasks};
-use mokv_server::raft::log::{Log, LogError, LogOptions};
-use mokv_server::raft::types::LogId;
+use mokv_raft::log::{Log, LogError, LogOptions};
+use mokv_raft::types::LogId;
 use mokv_sim::cluster::Excuse;
 use mokv_sim::disk::{Behaviour, Call, Refusal, Step};
 use mokv_sim::plan::Plan;

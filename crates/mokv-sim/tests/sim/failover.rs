@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use mokv_node::diagnosis::observer::observe;
 use mokv_proto::phrases::PROCESS_ENDED;
-use mokv_server::node::diagnosis::observer::observe;
 use mokv_sim::run::World;
 use rand::RngExt;
 use tokio::time::{Instant, sleep};

@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use mokv_server::environment::disk::sim::SimDisk;
-use mokv_server::environment::disk::{Disk, OpenMode};
+use mokv_base::environment::disk::sim::SimDisk;
+use mokv_base::environment::disk::{Disk, OpenMode};
 
 const RECORDS_AT: usize = 512;
 const RECORD_HEADER_BYTES: usize = 48;

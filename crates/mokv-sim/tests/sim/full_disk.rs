@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use mokv_base::types::units::millis;
 use mokv_check::{Op, Outcome, Read, Set};
-use mokv_server::types::units::millis;
 use mokv_sim::client::Client;
 use mokv_sim::plan::Plan;
 use mokv_sim::run::{self, World};

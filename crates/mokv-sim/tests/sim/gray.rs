@@ -3,22 +3,22 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use mokv_base::types::error::RequestError;
 use mokv_check::{Consistency, Op, Outcome, Read};
+use mokv_cluster::discovery::NodeRole;
+use mokv_cluster::policy::Policy;
+use mokv_node::peer_service::PeerService;
 use mokv_proto::api::WatchRequest;
 use mokv_proto::internal::forward_item::Call;
 use mokv_proto::internal::{ForwardItem, ForwardRequest, ForwardResult, LogId, Vote, VoteRequest, forward_result};
-use mokv_server::cluster::discovery::NodeRole;
-use mokv_server::cluster::policy::Policy;
-use mokv_server::node::peer_service::PeerService;
-use mokv_server::peer::Peer;
-use mokv_server::store::access::Principal;
-use mokv_server::store::command;
-use mokv_server::types::error::RequestError;
+use mokv_raft::peer::Peer;
 use mokv_sim::gray::{self, Gray};
 use mokv_sim::liveness::{self, Bounds};
 use mokv_sim::net::Weather;
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
+use mokv_store::access::Principal;
+use mokv_store::command;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::scenario::{

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use mokv_base::types::error::RequestError;
 use mokv_proto::internal::{Vote, VoteRequest};
-use mokv_server::raft::Leadership;
-use mokv_server::raft::types::log_id_to_proto;
-use mokv_server::types::error::RequestError;
+use mokv_raft::Leadership;
+use mokv_raft::types::log_id_to_proto;
 use mokv_sim::net::Weather;
 use mokv_sim::plan::Plan;
 use mokv_sim::run;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
+use mokv_backup::offline::Survivor;
+use mokv_base::environment::disk::sim::SimDisk;
+use mokv_base::environment::runtime::{DiskTasks, Tasks};
+use mokv_node::peer_service::PeerService;
 use mokv_proto::internal::snapshot_chunk::Part;
 use mokv_proto::internal::{AppendRequest, Epoch, LogId, SnapshotChunk, SnapshotHeader, Vote};
-use mokv_server::environment::disk::sim::SimDisk;
-use mokv_server::environment::runtime::{DiskTasks, Tasks};
-use mokv_server::node::peer_service::PeerService;
-use mokv_server::offline::Survivor;
-use mokv_server::peer::Peer;
+use mokv_raft::peer::Peer;
 use mokv_sim::cluster::Excuse;
 use mokv_sim::run::World;
 use rand::RngExt;
@@ -128,7 +128,7 @@ fn s22_an_old_backup_joins_no_second_majority() {
 #[test]
 #[should_panic(expected = "again: MOKV_SIM_SEED")]
 fn planted_first_vote_unasked() {
-    use mokv_server::environment::mutants::{Mutant, activate};
+    use mokv_base::environment::mutants::{Mutant, activate};
     activate(Some(Mutant::FirstVoteUnasked));
     s22_an_old_backup_joins_no_second_majority();
 }

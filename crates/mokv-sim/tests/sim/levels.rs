@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use mokv_server::node::{Consistency, Freshness, Node};
-use mokv_server::store::ClusterTime;
-use mokv_server::store::access::Principal;
-use mokv_server::store::command::{self, Batch};
-use mokv_server::store::features::{BASE_LEVEL, FEATURE_LEVEL};
+use mokv_node::{Consistency, Freshness, Node};
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
+use mokv_store::ClusterTime;
+use mokv_store::access::Principal;
+use mokv_store::command::{self, Batch};
+use mokv_store::features::{BASE_LEVEL, FEATURE_LEVEL};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::full_disk::squeeze;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mokv_base::environment::disk::Disk;
 use mokv_check::{Event, Op, Outcome};
-use mokv_server::environment::disk::Disk;
 use mokv_sim::plan::Plan;
 use mokv_sim::run::World;
 use rand::RngExt;

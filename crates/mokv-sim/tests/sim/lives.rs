@@ -166,7 +166,7 @@ fn s35_keys_and_leases_expire_despite_frequent_leader_changes() {
 #[test]
 #[should_panic(expected = "is there after")]
 fn planted_time_untold() {
-    use mokv_server::environment::mutants::{Mutant, activate};
+    use mokv_base::environment::mutants::{Mutant, activate};
     activate(Some(Mutant::TimeUntold));
     s35_keys_and_leases_expire_despite_frequent_leader_changes();
 }

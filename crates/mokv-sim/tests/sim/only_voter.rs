@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mokv_server::cluster::discovery::NodeRole;
-use mokv_server::node::Node;
-use mokv_server::types::error::RequestError;
+use mokv_base::types::error::RequestError;
+use mokv_cluster::discovery::NodeRole;
+use mokv_node::Node;
 use mokv_sim::plan::Plan;
 use mokv_sim::run::World;
 use rand::RngExt;

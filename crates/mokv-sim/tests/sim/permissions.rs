@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mokv_proto::api::{GetRequest, SetRequest};
 use mokv_proto::internal::access_rules::Mode;
-use mokv_server::store::access::{Principal, ROOT, Rules, RulesError};
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
+use mokv_store::access::{Principal, ROOT, Rules, RulesError};
 use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -136,7 +136,7 @@ fn s43_new_cluster_with_auth_never_serves_unauthenticated_clients() {
 #[test]
 #[should_panic(expected = "answered a stranger")]
 fn planted_user_opens_new_cluster() {
-    use mokv_server::environment::mutants::{Mutant, activate};
+    use mokv_base::environment::mutants::{Mutant, activate};
     activate(Some(Mutant::UserOpensNewCluster));
     s43_new_cluster_with_auth_never_serves_unauthenticated_clients();
 }

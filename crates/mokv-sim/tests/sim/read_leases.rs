@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use mokv_check::{Outcome, Read};
-use mokv_server::node::{Consistency, Freshness};
+use mokv_node::{Consistency, Freshness};
 use mokv_sim::plan::Plan;
 use mokv_sim::run::World;
 use tokio::time::{Instant, sleep};

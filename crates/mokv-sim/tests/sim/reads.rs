@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mokv_check::{Answer, Op, Outcome, Read};
-use mokv_server::node::{Consistency, Freshness};
+use mokv_node::{Consistency, Freshness};
 use mokv_sim::plan::Plan;
 use mokv_sim::run::World;
 use tokio::sync::watch;

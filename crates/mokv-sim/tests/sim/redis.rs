@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use mokv_server::node::account::Part;
+use mokv_node::account::Part;
 use mokv_sim::plan::{Load, Plan};
 use mokv_sim::redis_client::Connection;
 use mokv_sim::run::{self, World};

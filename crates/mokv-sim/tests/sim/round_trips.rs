@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mokv_server::node::Freshness;
-use mokv_server::store::access::Principal;
-use mokv_server::store::command;
+use mokv_node::Freshness;
 use mokv_sim::net::Weather;
 use mokv_sim::plan::Plan;
 use mokv_sim::run::World;
+use mokv_store::access::Principal;
+use mokv_store::command;
 use tokio::time::{Instant, sleep};
 
 use crate::scenario::{Expected, PATIENCE, SEEDS, all_ready, client_at, each_seed, ensure, leader, planted, set};
@@ -69,7 +69,7 @@ fn a_forwarded_write_takes_one_round_trip_and_every_read_sees_it() {
             let written = follower.write(&Principal::Plain, command::delete("missing"), began + PATIENCE).await;
             ensure(written.is_ok() && began.elapsed() < ONE_TRIP, format_args!("{written:?} {:?}", began.elapsed()))?;
 
-            let applied = |node: &mokv_server::node::Node| node.store().stats().applied.map(|at| at.index);
+            let applied = |node: &mokv_node::Node| node.store().stats().applied.map(|at| at.index);
             let acknowledged = applied(&follower);
             ensure(applied(&leading) < acknowledged, "the follower was not ahead of the leader")?;
             let (raft, other) = (leading.raft(), node(2)?);

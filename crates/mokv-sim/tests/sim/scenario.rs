@@ -6,9 +6,9 @@ use std::ops::Range;
 use std::sync::Once;
 use std::time::Duration;
 
+use mokv_base::environment::disk::sim::SimDisk;
 use mokv_check::{Answer, Op, Outcome, Pair, Read};
-use mokv_server::environment::disk::sim::SimDisk;
-use mokv_server::raft::types::NodeId;
+use mokv_raft::types::NodeId;
 use mokv_sim::client::Client;
 use mokv_sim::cluster::{self, Excuse};
 use mokv_sim::plan::Plan;
@@ -185,7 +185,7 @@ macro_rules! planted {
         #[test]
         #[should_panic(expected = $expected)]
         fn $test() {
-            use mokv_server::environment::mutants::{Mutant, activate};
+            use mokv_base::environment::mutants::{Mutant, activate};
             activate(Some(Mutant::$mutant));
             $scenario();
         }

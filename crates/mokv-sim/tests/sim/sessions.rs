@@ -5,10 +5,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mokv_check::{Op, Outcome};
 use mokv_proto::api::SetResponse;
-use mokv_server::raft::types::LogId;
-use mokv_server::store::SESSIONS_MAX;
+use mokv_raft::types::LogId;
 use mokv_sim::plan::Plan;
 use mokv_sim::run::World;
+use mokv_store::SESSIONS_MAX;
 use tonic::{Code, Status};
 
 use crate::calls::{CALL_TIMEOUT, SessionWrite, open_session, reason};

@@ -1,7 +1,7 @@
 //! Tests resuming a watch from a revision that the nodes have compacted.
 
-use mokv_server::store::KeyRange;
 use mokv_sim::plan::Plan;
+use mokv_store::KeyRange;
 
 use crate::scenario::{SEEDS, all_ready, client_at, each_seed, ensure, set, three, until};
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mokv_server::cluster::discovery::NodeRole;
-use mokv_server::cluster::policy::Policy;
+use mokv_cluster::discovery::NodeRole;
+use mokv_cluster::policy::Policy;
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
 

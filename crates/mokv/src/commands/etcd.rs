@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use clap::Args;
-use mokv_server::rpc::ETCD_VERSION;
+use mokv_api::ETCD_VERSION;
 use mokv_server::server::config::{Config, EtcdFlags, Layer};
 
 use super::serve::{read_yaml, serve, variables};

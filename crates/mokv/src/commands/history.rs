@@ -1,9 +1,9 @@
 //! Implements the `mokv history` command.
 
 use clap::Args;
+use mokv_base::types::units::timestamp;
 use mokv_client::{Client, Error, History, Moment, Pair, Version};
 use mokv_proto::phrases::WITHHELD;
-use mokv_server::types::units::timestamp;
 use serde_json::{Map, Value};
 
 use super::restore::recall;

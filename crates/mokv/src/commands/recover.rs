@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
-use mokv_server::environment::disk::OsDisk;
-use mokv_server::environment::runtime::Tasks;
-use mokv_server::offline::{InitialMember, Survey, Survivor};
+use mokv_backup::offline::{InitialMember, Survey, Survivor};
+use mokv_base::environment::disk::OsDisk;
+use mokv_base::environment::runtime::Tasks;
 use mokv_server::server::config::parse_node_name;
 
 use crate::commands::snapshot::{bump, etcd_way, next_commands};

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt, stream};
+use mokv_base::types::units::timestamp;
 use mokv_client::{Client, Error, Moment, Recalled};
-use mokv_server::types::units::timestamp;
 
 use super::expiry::Expiry;
 use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use mokv_client::Client;
 use mokv_client::messages::{AccessChange, Permission, RolePermission};
-use mokv_server::store::KeyRange;
+use mokv_store::KeyRange;
 use serde::Serialize;
 
 use crate::args::cluster::ClusterArgs;

@@ -8,7 +8,7 @@ pub(crate) mod writer;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::{io, panic};
 
-use mokv_server::rpc::audit::TARGET;
+use mokv_api::audit::TARGET;
 use tracing::Level;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;

@@ -3,7 +3,7 @@
 use std::fmt::{self, Display};
 use std::io;
 
-use mokv_server::offline::Founded;
+use mokv_backup::offline::Founded;
 use serde_json::{Map, Value};
 
 use crate::output::{self, TableFormat};

@@ -117,7 +117,7 @@ fn relative_data_dir_is_refused_beside_a_nodes_data_in_the_working_directory() {
         Ended::from(mokv(&["config", "--config-file"]).args(args).current_dir(dir.path()).output().expect("mokv"))
     };
     assert_eq!(config(&["etc/c.yaml"]).code, 0, "a folder without a node's data is unrelated");
-    fs::write(dir.path().join("data").join(mokv_server::identity::FILE), "").expect("file");
+    fs::write(dir.path().join("data").join(mokv_raft::identity::FILE), "").expect("file");
     let refused = config(&["etc/c.yaml"]);
     assert!(refused.code == 2 && refused.err.contains("use an absolute path"), "{}", refused.err);
     assert_eq!([config(&["c.yaml"]).code, config(&["etc/c.yaml", "--data-dir", "data"]).code], [0, 0]);

@@ -1,7 +1,8 @@
 //! Parses the settings for a node's listen addresses and advertised addresses.
 
+use mokv_base::types::units::{self, HostPort};
+
 use super::{ConfigError, Layers, is_wildcard, layer};
-use crate::types::units::{self, HostPort};
 
 /// The fields of [`Config`](super::Config) that hold addresses and ports.
 pub(super) struct Addresses {

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use mokv_base::types::units;
 use saphyr_parser::{Event, Parser, Span, StrInput};
 
 use super::ConfigError;
 use super::settings::{SETTINGS, Setting};
-use crate::types::units;
 
 /// `MOKV_*` environment variables that are not server settings. They configure the CLI client or select the config
 /// file.

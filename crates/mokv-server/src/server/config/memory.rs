@@ -1,6 +1,6 @@
 //! Divides a node's memory budget among the stored data, the change history, the log cache and the clients.
 
-use crate::store::{FEW_LEASES_MAX, RecentHistory};
+use mokv_store::{FEW_LEASES_MAX, RecentHistory};
 
 /// Bytes of memory that a node needs even with an empty store, for its code, connections and in-flight requests.
 const BASE: u64 = 32 << 20;

@@ -16,21 +16,21 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mokv_backup::{BackupOptions, place};
+use mokv_base::environment::process::machine_bytes;
+use mokv_base::types::units::{self, HostPort, parse_bool};
+pub use mokv_base::types::units::{EncryptKey, parse_duration, parse_size};
+use mokv_cluster::bootstrap::core::Mode;
+use mokv_node::{ClientPolicy, Limits};
+use tonic::codegen::http::Uri;
+
+use self::addresses::Addresses;
+use self::security::Security;
 pub use etcd::{EtcdFlags, EtcdMember};
 pub use layer::Layer;
 pub use memory::MemoryPlan;
 pub use security::{PeerTlsConfig, TlsConfig};
 pub use settings::{SETTINGS, Setting};
-use tonic::codegen::http::Uri;
-
-use self::addresses::Addresses;
-use self::security::Security;
-use crate::backup::{BackupOptions, place};
-use crate::cluster::bootstrap::core::Mode;
-use crate::environment::process::machine_bytes;
-use crate::node::{ClientPolicy, Limits};
-use crate::types::units::{self, HostPort, parse_bool};
-pub use crate::types::units::{EncryptKey, parse_duration, parse_size};
 
 /// Maximum length of a node name. The limit comes from Serf.
 pub(super) const NODE_NAME_CHARS_MAX: usize = 128;
@@ -210,7 +210,7 @@ pub struct Config {
     pub max_request_bytes: usize,
     /// Maximum number of operations in a transaction.
     pub max_txn_ops: usize,
-    /// Web origins that may use the HTTP API. See [`NodeOptions`](crate::node::NodeOptions::http_origins).
+    /// Web origins that may use the HTTP API. See [`NodeOptions`](mokv_node::NodeOptions::http_origins).
     pub http_origins: Vec<String>,
     /// Whether the web console is enabled.
     pub ui: bool,

@@ -6,12 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mokv_base::types::units::{self, parse_bool};
+use mokv_node::{ClientCert, ClientPolicy, PlainClients};
 use mokv_tls::{Files, ServerTlsOptions};
 
 use super::layer::split_list;
 use super::{ConfigError, HostPort, Layers};
-use crate::node::{ClientCert, ClientPolicy, PlainClients};
-use crate::types::units::{self, parse_bool};
 
 const NO_TLS: &str = "no TLS certificates are configured: set cluster-key-file or tls-dir";
 

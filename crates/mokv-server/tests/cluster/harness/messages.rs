@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mokv_api::DOMAIN;
 use mokv_proto::api::pipeline_operation::Operation;
 use mokv_proto::api::{self, PipelineOperation};
-use mokv_server::rpc::DOMAIN;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use mokv_server::environment::disk::{Disk, OsDisk};
-use mokv_server::environment::runtime::Tasks;
-use mokv_server::node::{NodeOptions, Readiness};
-use mokv_server::offline::Survivor;
-use mokv_server::rpc::Server;
+use mokv_api::Server;
+use mokv_backup::offline::Survivor;
+use mokv_base::environment::disk::{Disk, OsDisk};
+use mokv_base::environment::runtime::Tasks;
+use mokv_node::{NodeOptions, Readiness};
 
 use super::{Running, Setup, reason, set};
 use crate::harness::single::start;

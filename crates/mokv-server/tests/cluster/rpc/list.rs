@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
+use mokv_api::REVISION;
 use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::api::{self, GetResponse, ListRequest};
-use mokv_server::rpc::REVISION;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic::{Code, Request};

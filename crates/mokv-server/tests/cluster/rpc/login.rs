@@ -4,9 +4,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use mokv_server::node::Node;
-use mokv_server::store::access::Principal;
-use mokv_server::types::error::RequestError;
+use mokv_base::types::error::RequestError;
+use mokv_node::Node;
+use mokv_store::access::Principal;
 use tokio::time::{Instant, timeout};
 
 use super::Setup;

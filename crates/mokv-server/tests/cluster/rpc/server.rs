@@ -5,9 +5,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use mokv_api::CLUSTER;
 use mokv_proto::api::{GetResponse, GrantLeaseRequest, ListRequest, OpenSessionRequest};
-use mokv_server::rpc::CLUSTER;
-use mokv_server::store::features::FEATURE_LEVEL;
+use mokv_store::features::FEATURE_LEVEL;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tonic::body::Body;
@@ -164,7 +164,7 @@ async fn calls_are_counted_by_status_code() {
     kv.set(set("k", vec![0; 3 << 20])).await.expect_err("too large");
     kv.list(ListRequest::default()).await.expect("list").into_inner().collect::<Vec<_>>().await;
 
-    let page = mokv_server::rpc::metrics::page(&server.node.status(), &[], &server.metrics, Duration::ZERO);
+    let page = mokv_api::metrics::page(&server.node.status(), &[], &server.metrics, Duration::ZERO);
     let samples = samples(&page);
     for (call_type, method, code) in [
         ("unary", "Set", "OK"),

@@ -9,9 +9,9 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mokv_base::environment::process::ProcessStats;
 use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::api::{self, WatchRequest, WatchResponse, watch_event::Kind};
-use mokv_server::environment::process::ProcessStats;
 use mokv_test_features::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
@@ -468,10 +468,10 @@ async fn a_node_that_stops_ends_its_watches() {
 async fn a_node_that_is_killed_ends_its_watches() {
     let server = Running::start(Setup::default()).await;
     let watches = server.node.watches().clone();
-    let mut watcher = watches.watch(mokv_server::store::KeyRange::all(), 0);
+    let mut watcher = watches.watch(mokv_store::KeyRange::all(), 0);
     server.node.tasks().abort();
     let ended = soon(std::future::poll_fn(|cx| watcher.poll_changes(cx))).await;
-    assert_eq!(ended, Err(mokv_server::node::watches::WatchError::Stopping));
+    assert_eq!(ended, Err(mokv_node::watches::WatchError::Stopping));
 }
 
 /// Runs 1,000 watches on the same prefix, spread over 10 connections, during concurrent writes.
@@ -610,7 +610,7 @@ async fn watches_are_on_the_metrics_page() {
     let (_, mut stream) = begun(&mut kv, watch("")).await;
     server.fill([("k", "v"), ("k", "w")]).await;
     events_until(&mut stream, 2).await;
-    let page = mokv_server::rpc::metrics::page(&server.node.status(), &[], &server.metrics, Duration::ZERO);
+    let page = mokv_api::metrics::page(&server.node.status(), &[], &server.metrics, Duration::ZERO);
     let samples: BTreeMap<String, f64> = super::samples(&page);
     for (series, value) in [
         ("mokv_watch_watchers", 1.0),

@@ -4,9 +4,9 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mokv_node::PlainClients;
 use mokv_proto::internal::IdentifyRequest;
 use mokv_proto::internal::join_client::JoinClient;
-use mokv_server::node::PlainClients;
 use mokv_tls::create::Created;
 use mokv_tls::{Audience, ClientTls, Files, NODE_NAME, ServerTls, ServerTlsOptions};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair};

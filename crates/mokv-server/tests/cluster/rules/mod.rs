@@ -17,8 +17,8 @@ use std::collections::BTreeSet;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::{StreamExt, stream};
+use mokv_api::{GATEWAY_PATHS, HTTP_ROUTES};
 use mokv_proto::cluster::{SetPrefixRequest, TransferLeaderRequest};
-use mokv_server::rpc::{GATEWAY_PATHS, HTTP_ROUTES};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 

@@ -1,9 +1,9 @@
 //! The quota and the memory budget hold for many calls at once, and a refused write costs the others nothing.
 
 use futures_util::future::join_all;
+use mokv_node::NodeOptions;
 use mokv_proto::api::SetRequest;
 use mokv_proto::cluster::SetPrefixRequest;
-use mokv_server::node::NodeOptions;
 use tokio::time::timeout;
 use tonic::Code;
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use mokv_base::environment::disk::sim::SimDisk;
 use mokv_client::messages::{AccessChange, AddUser};
+use mokv_node::NodeOptions;
 use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::api::{GrantLeaseRequest, SetRequest};
 use mokv_proto::cluster::{SetPrefixRequest, TransferLeaderRequest};
-use mokv_server::environment::disk::sim::SimDisk;
-use mokv_server::node::NodeOptions;
 use mokv_tls::{ClientTls, Files, NODE_NAME};
 use tonic::Status;
 use tonic::transport::Channel;

@@ -4,9 +4,9 @@ use std::path::{self, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use mokv_server::backup::init;
-use mokv_server::backup::place::{self, Place, PlaceOptions};
-use mokv_server::offline::{OsDisk, Tasks};
+use mokv_backup::init;
+use mokv_backup::offline::{OsDisk, Tasks};
+use mokv_backup::place::{self, Place, PlaceOptions};
 
 use crate::exit::Failure;
 use crate::output;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::client::{Builder, ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
+use mokv_api::JoinedWrites;
 use mokv_client::ClientTls;
 use mokv_proto::etcd::etcdserverpb::request_op::Request as Operation;
 use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
@@ -16,7 +17,6 @@ use mokv_proto::etcd::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use mokv_server::rpc::JoinedWrites;
 use prost::Message;
 use tonic::Status;
 use tonic::codegen::http::header::{CONTENT_TYPE, TE};

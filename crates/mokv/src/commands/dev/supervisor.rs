@@ -3,14 +3,13 @@
 //! The node's standard input is a pipe that is never written to. The node shuts down cleanly when the pipe is closed,
 //! so it also stops if `mokv dev` is killed.
 
-use std::env;
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
-use std::io;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
+use std::{env, io};
 
-use mokv_server::identity;
+use mokv_raft::identity;
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use mokv_api::REDIS_DATABASES;
 use mokv_client::{Client, ClientTls, Error, TlsFiles};
-use mokv_server::rpc::REDIS_DATABASES;
 use percent_encoding::percent_decode_str;
 use tokio::time::timeout;
 

@@ -8,7 +8,7 @@ use std::{env, fs, iter};
 
 use bytes::Bytes;
 use clap::Args;
-use mokv_server::types::units::HostPort;
+use mokv_base::types::units::HostPort;
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use reqwest::redirect::Policy;
 use reqwest::{Client, Method, StatusCode};

@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 
 use clap::Args;
-use mokv_server::identity;
+use mokv_raft::identity;
 
 use crate::args::cluster::ClusterArgs;
 use crate::atomic_file::AtomicFile;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mokv_server::types::backoff::Backoff;
+use mokv_base::types::backoff::Backoff;
 use tokio::time::Instant;
 
 use crate::commands::follow::Keys;

@@ -6,7 +6,7 @@
 use std::env;
 use std::os::unix::process::CommandExt;
 
-use mokv_server::environment::huge_pages;
+use mokv_base::environment::huge_pages;
 
 use crate::process::program::own_command;
 

@@ -3,16 +3,13 @@
 mod allocator;
 mod telemetry;
 
-use std::env;
-use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::process;
-use std::thread;
+use std::{env, fs, process, thread};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use mokv_server::identity;
+use mokv_raft::identity;
 use mokv_server::server::config::{Config, Effective, Layer, SETTINGS, Setting};
 use mokv_server::server::{self, RunError};
 use rustix::process::{Signal, WaitOptions, wait};

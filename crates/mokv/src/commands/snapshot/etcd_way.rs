@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use clap::Args;
-use mokv_server::offline::{InitialCluster, Url};
+use mokv_backup::offline::{InitialCluster, Url};
 use mokv_server::server::config::parse_node_name;
 
 use crate::exit::Failure;

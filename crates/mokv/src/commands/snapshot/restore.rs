@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::{fs, sync::Arc};
 
 use clap::Args;
-use mokv_server::backup::place::{self, Place, PlaceOptions};
-use mokv_server::backup::{Moment, known_until};
-use mokv_server::environment::disk::OsDisk;
-use mokv_server::environment::runtime::{Tasks, WallClock};
-use mokv_server::offline::{Bump, InitialCluster, InitialMember, Restoration, Source, restore_from};
+use mokv_backup::offline::{Bump, InitialCluster, InitialMember, Restoration, Source, restore_from};
+use mokv_backup::place::{self, Place, PlaceOptions};
+use mokv_backup::{Moment, known_until};
+use mokv_base::environment::disk::OsDisk;
+use mokv_base::environment::runtime::{Tasks, WallClock};
 use mokv_server::server::config::parse_node_name;
 use rustix::process::geteuid;
 

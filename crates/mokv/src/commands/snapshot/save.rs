@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use mokv_client::SnapshotStream;
-use mokv_server::raft::snapshot::codec::{Block, Decoder};
+use mokv_raft::snapshot::codec::{Block, Decoder};
 
 use crate::args::cluster::ClusterArgs;
 use crate::atomic_file::{AtomicFile, exists, is_stream, write_failure};

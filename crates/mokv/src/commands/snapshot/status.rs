@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
-use mokv_server::environment::disk::OsDisk;
-use mokv_server::environment::runtime::Tasks;
-use mokv_server::offline::inspect;
+use mokv_backup::offline::inspect;
+use mokv_base::environment::disk::OsDisk;
+use mokv_base::environment::runtime::Tasks;
 
 use crate::exit::Failure;
 use crate::output::facts::Facts;

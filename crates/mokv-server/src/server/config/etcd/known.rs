@@ -1,6 +1,6 @@
 //! The flags of etcd 3.4 to 3.7, and what happens to those that have no equal setting.
 
-use crate::types::units::parse_duration;
+use mokv_base::types::units::parse_duration;
 
 /// The flag name that we give to `ALLOW_NONE_AUTHENTICATION`, a variable of Bitnami's etcd image.
 pub(super) const BITNAMI_IS_OPEN: &str = "allow-none-authentication";

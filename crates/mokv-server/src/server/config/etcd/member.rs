@@ -7,14 +7,14 @@ use std::fmt;
 use std::str::FromStr;
 
 use itertools::Itertools;
+use mokv_base::types::initial_cluster::InitialCluster;
+use mokv_base::types::units::{HostPort, parse_bool};
+use mokv_base::types::url::Url;
+use mokv_cluster::etcd_mode::EtcdOptions;
 use mokv_proto::internal::ClientAddresses;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-use crate::cluster::etcd_mode::EtcdOptions;
 use crate::server::config::{Config, TlsConfig, is_wildcard};
-use crate::types::initial_cluster::InitialCluster;
-use crate::types::units::{HostPort, parse_bool};
-use crate::types::url::Url;
 
 const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 

@@ -11,13 +11,14 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
+use mokv_base::types::initial_cluster::InitialCluster;
+use mokv_base::types::units::HostPort;
+use mokv_base::types::url::Url;
+
 pub use self::flags::EtcdFlags;
 pub use self::member::EtcdMember;
 use super::layer::Value;
 use super::{Config, ConfigError, Host, Layer, MAX_REQUEST_BYTES_MAX, Setting, TXN_OPERATIONS_MAX, is_wildcard};
-use crate::types::initial_cluster::InitialCluster;
-use crate::types::units::HostPort;
-use crate::types::url::Url;
 
 /// etcd's default quota. It applies unless the process has a memory limit, from which a safer quota is derived.
 const QUOTA_BYTES: u64 = 2 << 30;

@@ -1,6 +1,7 @@
+use mokv_cluster::bootstrap::core::Mode;
+use mokv_node::{ClientCert, ClientPolicy, PlainClients};
+
 use super::*;
-use crate::cluster::bootstrap::core::Mode;
-use crate::node::{ClientCert, ClientPolicy, PlainClients};
 use crate::server::config::Config;
 
 fn of_flags(flags: EtcdFlags) -> Result<Config, String> {

@@ -9,7 +9,7 @@ use std::env;
 use std::fmt::Display;
 use std::time::Duration;
 
-use mokv_server::environment::traces;
+use mokv_base::environment::traces;
 use opentelemetry::{KeyValue, global};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;

@@ -1,0 +1,533 @@
+//! The gRPC client and server for [`Peer`] calls between nodes.
+//!
+//! Each request carries an [`Envelope`] in its metadata, which identifies the sender and the recipient. The receiver
+//! checks it before decoding the message. Each response carries the responder's incarnation, a counter that increases
+//! every time that node starts.
+//!
+//! A stream is checked only when it opens, because restarting either node closes the connection. If the peer's
+//! incarnation later turns out to be outdated, the next call to that peer fails. Heartbeats ensure that such a call
+//! happens soon.
+
+pub(crate) mod port;
+pub(crate) mod refused_nodes;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::error::Error;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::{Stream, StreamExt};
+use mokv_base::environment::lock::Locked;
+use mokv_node::Node;
+use mokv_node::peer_service::PeerService;
+use mokv_proto::internal::join_client::JoinClient;
+use mokv_proto::internal::join_server::{Join, JoinServer};
+use mokv_proto::internal::peer_client::PeerClient;
+use mokv_proto::internal::peer_server::{Peer as PeerRpc, PeerServer};
+use mokv_proto::internal::{
+    self, AppendRequest, AppendResponse, ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse,
+    SnapshotChunk, SnapshotResponse,
+};
+use mokv_raft::identity::incarnation::{IncarnationHistory, Start};
+use mokv_raft::peer::{
+    Answer, AnswerStream, Caller, ConnectionClass, Envelope, MessageStream, Peer, PeerNetwork, Question, Target,
+    questions,
+};
+use mokv_raft::types::NodeId;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::codegen::{BoxFuture, Service, http};
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::server::NamedService;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Response, Status, Streaming};
+
+use self::refused_nodes::log_failed_call;
+use crate::port::FRAME_BYTES;
+use crate::port::open_connections::ConnectionInfo;
+
+const CLUSTER: &str = "mokv-cluster";
+const FROM: &str = "mokv-from";
+const TO: &str = "mokv-to";
+/// Metadata key for the sender's restart history ([`IncarnationHistory`]). The value is the number of times the node
+/// has started (decimal), followed by a random ID for each recent start (hexadecimal).
+const START: &str = "mokv-start";
+/// Metadata key that tells the receiving node which of its restarts ([`Start`]) the sender saw last. The value has the
+/// same format as `mokv-start`.
+const KNOWN: &str = "mokv-known";
+
+/// Timeout for connecting to another node. A healthy node accepts connections much faster than this.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// If a call gets a connection error within this time, the error may be left over from an earlier call's attempt to
+/// connect.
+const STALE_ERROR_WITHIN: Duration = Duration::from_millis(100);
+
+/// Timeout for the response to a keep-alive ping. Together with the ping interval, it limits how long a call to a dead
+/// host can hang.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Interval between keep-alive pings on a connection that receives no data.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Maximum size of a message between nodes. This is only a sanity check, because senders already limit their message
+/// sizes.
+const MESSAGE_BYTES_MAX: usize = 64 << 20;
+
+/// HTTP/2 flow control window. Large enough for several maximum-size append requests to be in flight.
+const WINDOW_BYTES: u32 = 8 << 20;
+
+/// Connects to other nodes over gRPC.
+///
+/// There is one shared connection per address for each kind of traffic, such as heartbeats or snapshots. Connections
+/// are opened on first use and reopened after a failure. The host name is resolved again on every connection attempt.
+pub struct GrpcNetwork {
+    connect: Box<Connect>,
+    /// Whether this node has the TLS configuration that `https` peer URLs need. `None` if a URL's scheme has no effect
+    /// on whether TLS is used.
+    has_tls: Option<bool>,
+    channels: Mutex<BTreeMap<(String, ConnectionClass), Channel>>,
+}
+
+/// A function that creates a lazily connected channel for an endpoint. It lets the simulator replace real sockets with
+/// simulated ones.
+pub type Connect = dyn Fn(&Endpoint) -> Channel + Send + Sync;
+
+impl Default for GrpcNetwork {
+    /// Creates a network that uses real TCP sockets.
+    fn default() -> Self {
+        Self::new(Endpoint::connect_lazy)
+    }
+}
+
+impl GrpcNetwork {
+    /// Creates a network that uses `connect` to open its connections.
+    pub fn new(connect: impl Fn(&Endpoint) -> Channel + Send + Sync + 'static) -> Self {
+        Self { connect: Box::new(connect), has_tls: None, channels: Mutex::default() }
+    }
+
+    /// Makes each peer URL's scheme decide whether TLS is used. If `has_tls` is false, dialling an `https` URL fails.
+    pub fn by_scheme(self, has_tls: bool) -> Self {
+        Self { has_tls: Some(has_tls), ..self }
+    }
+
+    fn channel(&self, rpc_addr: &str, class: ConnectionClass) -> Result<Channel, Status> {
+        let mut channels = self.channels.locked();
+        let key = (rpc_addr.to_owned(), class);
+        if let Some(channel) = channels.get(&key) {
+            return Ok(channel.clone());
+        }
+        let (scheme, address) = rpc_addr.split_once("://").unwrap_or(("", rpc_addr));
+        if address.is_empty() {
+            return Err(Status::unavailable("the member has no address yet"));
+        }
+        if scheme == "https" && self.has_tls == Some(false) {
+            return Err(Status::unauthenticated(
+                "an https peer URL needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file on every member",
+            ));
+        }
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+            .map_err(|error| Status::invalid_argument(format!("{rpc_addr} is not a valid address: {error}")))?;
+        let endpoint = endpoint
+            .connect_timeout(CONNECT_TIMEOUT)
+            .tcp_nodelay(true)
+            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .keep_alive_while_idle(true)
+            .max_frame_size(FRAME_BYTES)
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(WINDOW_BYTES);
+        let is_plain = scheme == "http" && self.has_tls.is_some();
+        let channel = if is_plain { endpoint.connect_lazy() } else { (self.connect)(&endpoint) };
+        channels.insert(key, channel.clone());
+        Ok(channel)
+    }
+}
+
+impl PeerNetwork for GrpcNetwork {
+    fn peer(&self, caller: &Caller, target: &Target, class: ConnectionClass) -> Arc<dyn Peer> {
+        let channel = self.channel(&target.rpc_addr, class);
+        let start = incarnations_text(caller.starts.own());
+        Arc::new(GrpcPeer {
+            caller: caller.clone(),
+            start,
+            to: target.node_id,
+            rpc_addr: target.rpc_addr.clone(),
+            channel,
+        })
+    }
+
+    fn reconnect(&self, target: &Target, class: ConnectionClass) {
+        self.channels.locked().remove(&(target.rpc_addr.clone(), class));
+    }
+}
+
+/// A gRPC client for one remote node, using a single connection.
+struct GrpcPeer {
+    caller: Caller,
+    /// This node's restart history, which is sent in the request metadata. It is encoded once and reused.
+    start: String,
+    to: Option<u64>,
+    /// The remote node's address, used in log messages.
+    rpc_addr: String,
+    /// The channel to the remote node, or an error if its address is invalid.
+    channel: Result<Channel, Status>,
+}
+
+impl GrpcPeer {
+    fn peer(&self) -> Result<PeerClient<Channel>, Status> {
+        let client = PeerClient::new(self.channel.clone()?);
+        Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    fn join(&self) -> Result<JoinClient<Channel>, Status> {
+        Ok(JoinClient::new(self.channel.clone()?))
+    }
+
+    fn to(&self) -> Result<NodeId, Status> {
+        self.to.ok_or_else(|| Status::internal("cannot call a peer whose node ID is unknown"))
+    }
+
+    fn request<T>(&self, message: T) -> Result<Request<T>, Status> {
+        let to = self.to()?;
+        let envelope = self.caller.envelope(to);
+        let mut request = Request::new(message);
+        let metadata = request.metadata_mut();
+        let cluster_id = MetadataValue::try_from(envelope.cluster_id)
+            .map_err(|_| Status::internal("the cluster ID is not a valid header value"))?;
+        metadata.insert(CLUSTER, cluster_id);
+        metadata.insert(FROM, envelope.from.into());
+        metadata.insert(TO, envelope.to.into());
+        let text = |text: &str| {
+            MetadataValue::try_from(text)
+                .map_err(|_| Status::internal("the node incarnation is not a valid header value"))
+        };
+        metadata.insert(START, text(&self.start)?);
+        if let Some(known) = envelope.known {
+            metadata.insert(KNOWN, text(&start_text(known.incarnation, &[known.number]))?);
+        }
+        Ok(request)
+    }
+
+    /// Extracts the message from a peer's response. Fails if the peer's restart history is outdated, for example
+    /// because it was started from an old copy of its data directory.
+    fn answer<T>(&self, answered: Result<Response<T>, Status>) -> Result<T, Status> {
+        let response = answered.inspect_err(|status| {
+            log_failed_call(&self.rpc_addr, status);
+            self.caller.note_refusal(status);
+        })?;
+        let start = answering_start(response.metadata())
+            .ok_or_else(|| Status::internal("the peer's response has no valid mokv-start header"))?;
+        self.caller.admit_answer(self.to()?, &start)?;
+        Ok(response.into_inner())
+    }
+}
+
+/// Wraps a request stream in a named type. Passing a boxed stream directly to the generated client does not compile.
+struct Outgoing<T>(MessageStream<T>);
+
+impl<T> Stream for Outgoing<T> {
+    type Item = T;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
+        self.0.as_mut().poll_next(context)
+    }
+}
+
+#[tonic::async_trait]
+impl Peer for GrpcPeer {
+    async fn append(&self, requests: MessageStream<AppendRequest>) -> Result<AnswerStream<AppendResponse>, Status> {
+        Ok(self.answer(self.peer()?.append(self.request(Outgoing(requests))?).await)?.boxed())
+    }
+
+    async fn snapshot(&self, chunks: MessageStream<SnapshotChunk>) -> Result<SnapshotResponse, Status> {
+        self.answer(self.peer()?.snapshot(self.request(Outgoing(chunks))?).await)
+    }
+
+    async fn forward(&self, requests: MessageStream<ForwardRequest>) -> Result<AnswerStream<ForwardResponse>, Status> {
+        Ok(self.answer(self.peer()?.forward(self.request(Outgoing(requests))?).await)?.boxed())
+    }
+
+    async fn confirm(&self, requests: MessageStream<ConfirmRequest>) -> Result<AnswerStream<ConfirmResponse>, Status> {
+        Ok(self.answer(self.peer()?.confirm(self.request(Outgoing(requests))?).await)?.boxed())
+    }
+
+    async fn ask(&self, question: Question) -> Result<Answer, Status> {
+        // Retry once after an immediate connection error, which may be left over from an earlier call. If a call is
+        // cancelled while connecting, tonic gives the result of that attempt to the next call, even much later. Without
+        // the retry, users would see a healthy node as unreachable. The requests listed here are safe to repeat.
+        if matches!(question, Question::Identify(_) | Question::Report(_) | Question::Backup(_) | Question::Redis(_)) {
+            let began = Instant::now();
+            match self.call(question.clone()).await {
+                Err(status) if status.source().is_some() && began.elapsed() < STALE_ERROR_WITHIN => {}
+                answer => return answer,
+            }
+        }
+        self.call(question).await
+    }
+}
+
+/// Generates the gRPC client and server methods for the calls between nodes.
+macro_rules! over_grpc {
+    (
+        members { $($(#[$doc:meta])* $ask:ident: $Kind:ident($Request:ident) -> $Response:ident,)* }
+        anybody { $($(#[$open_doc:meta])* $open_ask:ident: $OpenKind:ident($OpenRequest:ident) -> $OpenResponse:ident,)* }
+    ) => {
+        impl GrpcPeer {
+            async fn call(&self, question: Question) -> Result<Answer, Status> {
+                match question {
+                    $(Question::$Kind(message) => {
+                        self.answer(self.peer()?.$ask(self.request(message)?).await).map(Answer::$Kind)
+                    })*
+                    $(Question::$OpenKind(message) => {
+                        let answered = self.join()?.$open_ask(message).await;
+                        let answered = answered.inspect_err(|status| log_failed_call(&self.rpc_addr, status));
+                        Ok(Answer::$OpenKind(answered?.into_inner()))
+                    })*
+                }
+            }
+        }
+
+        #[tonic::async_trait]
+        impl PeerRpc for Answering {
+            type AppendStream = AnswerStream<AppendResponse>;
+            type ForwardStream = AnswerStream<ForwardResponse>;
+            type ConfirmStream = AnswerStream<ConfirmResponse>;
+
+            async fn append(
+                &self,
+                request: Request<Streaming<AppendRequest>>,
+            ) -> Result<Response<Self::AppendStream>, Status> {
+                do_not_wait_for(&request);
+                self.0.append(messages(request.into_inner())).await.map(Response::new)
+            }
+
+            async fn snapshot(
+                &self,
+                request: Request<Streaming<SnapshotChunk>>,
+            ) -> Result<Response<SnapshotResponse>, Status> {
+                do_not_wait_for(&request);
+                self.0.snapshot(messages(request.into_inner())).await.map(Response::new)
+            }
+
+            async fn forward(
+                &self,
+                request: Request<Streaming<ForwardRequest>>,
+            ) -> Result<Response<Self::ForwardStream>, Status> {
+                self.0.forward(messages(request.into_inner())).await.map(Response::new)
+            }
+
+            async fn confirm(
+                &self,
+                request: Request<Streaming<ConfirmRequest>>,
+            ) -> Result<Response<Self::ConfirmStream>, Status> {
+                do_not_wait_for(&request);
+                self.0.confirm(messages(request.into_inner())).await.map(Response::new)
+            }
+
+            $(async fn $ask(
+                &self,
+                request: Request<internal::$Request>,
+            ) -> Result<Response<internal::$Response>, Status> {
+                let this: &dyn Peer = &self.0;
+                this.$ask(request.into_inner()).await.map(Response::new)
+            })*
+        }
+
+        #[tonic::async_trait]
+        impl Join for Answering {
+            $(async fn $open_ask(
+                &self,
+                request: Request<internal::$OpenRequest>,
+            ) -> Result<Response<internal::$OpenResponse>, Status> {
+                let this: &dyn Peer = &self.0;
+                this.$open_ask(request.into_inner()).await.map(Response::new)
+            })*
+        }
+    };
+}
+
+questions!(over_grpc);
+
+/// The gRPC handler for calls from other nodes.
+pub struct Answering(PeerService);
+
+/// Creates the service that cluster members use to call each other. Calls addressed to a different node are rejected
+/// before their messages are decoded.
+pub(crate) fn peer_service(node: Node) -> Checked {
+    let inner = PeerServer::new(Answering(PeerService::new(node.clone())))
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let start = incarnations_text(node.starts().own());
+    Checked { node, start, inner }
+}
+
+/// Wraps the peer service and verifies the cluster, sender and recipient of every call.
+#[derive(Clone)]
+pub struct Checked {
+    node: Node,
+    /// This node's restart history, encoded as a header value and sent with every response.
+    start: String,
+    inner: PeerServer<Answering>,
+}
+
+impl NamedService for Checked {
+    const NAME: &'static str = PeerServer::<Answering>::NAME;
+}
+
+impl Service<http::Request<Body>> for Checked {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let envelope = envelope(request.headers());
+        let admitted = envelope.and_then(|envelope| {
+            self.node.admit(&envelope)?;
+            http::HeaderValue::from_str(&self.start)
+                .map_err(|_| Status::internal("the node incarnation is not a valid header value"))
+        });
+        let start = match admitted {
+            Ok(start) => start,
+            Err(status) => return Box::pin(std::future::ready(Ok(status.into_http()))),
+        };
+        let answering = self.inner.call(request);
+        Box::pin(async move {
+            let mut response = answering.await?;
+            response.headers_mut().insert(START, start);
+            Ok(response)
+        })
+    }
+}
+
+/// Creates the service that new nodes use to join the cluster.
+pub(crate) fn join_service(node: Node) -> JoinServer<Answering> {
+    JoinServer::new(Answering(PeerService::new(node)))
+}
+
+fn envelope(headers: &http::HeaderMap) -> Result<Envelope, Status> {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let number = |name: &str| text(name).and_then(|value| value.parse().ok());
+    let (cluster_id, start) = (text(CLUSTER).map(str::to_owned), text(START).and_then(incarnations_from_text));
+    let known = text(KNOWN).and_then(start_from_text).and_then(|(incarnation, numbers)| {
+        let number = *numbers.first()?;
+        Some(Start { incarnation, number })
+    });
+    match (cluster_id, number(FROM), number(TO), start) {
+        (Some(cluster_id), Some(from), Some(to), Some(start)) => Ok(Envelope { cluster_id, from, to, start, known }),
+        _ => Err(Status::failed_precondition("this service is for the members of a cluster, not for clients")),
+    }
+}
+
+/// Parses the remote node's restart history from the response metadata.
+fn answering_start(metadata: &MetadataMap) -> Option<IncarnationHistory> {
+    incarnations_from_text(metadata.get(START)?.to_str().ok()?)
+}
+
+fn incarnations_text(incarnations: &IncarnationHistory) -> String {
+    start_text(incarnations.start().incarnation, incarnations.numbers())
+}
+
+fn incarnations_from_text(text: &str) -> Option<IncarnationHistory> {
+    let (incarnation, numbers) = start_from_text(text)?;
+    IncarnationHistory::from_parts(incarnation, numbers)
+}
+
+fn start_text(incarnation: u64, numbers: &[u64]) -> String {
+    numbers.iter().fold(incarnation.to_string(), |text, number| format!("{text} {number:016x}"))
+}
+
+fn start_from_text(text: &str) -> Option<(u64, Vec<u64>)> {
+    let mut parts = text.split(' ');
+    let incarnation = parts.next()?.parse().ok()?;
+    let numbers: Result<_, _> = parts.map(|number| u64::from_str_radix(number, 16)).collect();
+    Some((incarnation, numbers.ok()?))
+}
+
+/// Converts a gRPC stream to a plain message stream that ends at the first error.
+fn messages<T: Send + 'static>(stream: Streaming<T>) -> MessageStream<T> {
+    unbroken(stream).boxed()
+}
+
+fn unbroken<T>(stream: impl Stream<Item = Result<T, Status>>) -> impl Stream<Item = T> {
+    stream
+        .take_while(|message| std::future::ready(message.is_ok()))
+        .filter_map(|message| std::future::ready(message.ok()))
+}
+
+/// Tells graceful shutdown not to wait for this request's connection to close.
+///
+/// The leader keeps its replication streams open until Raft stops on this node. Raft stops last, so waiting for those
+/// streams would stall the shutdown.
+fn do_not_wait_for<T>(request: &Request<T>) {
+    if let Some(connection) = request.extensions().get::<ConnectionInfo>() {
+        connection.do_not_wait();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use hyper_util::rt::TokioIo;
+    use mokv_raft::peer::is_refused;
+    use mokv_raft::peer::test_caller as caller;
+    use tokio::io::DuplexStream;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    /// A connector whose first attempt hangs. All later attempts are refused.
+    #[derive(Default)]
+    struct HangsOnce {
+        has_hung: bool,
+    }
+
+    impl Service<http::Uri> for HangsOnce {
+        type Response = TokioIo<DuplexStream>;
+        type Error = io::Error;
+        type Future = BoxFuture<Self::Response, io::Error>;
+
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn call(&mut self, _: http::Uri) -> Self::Future {
+            match std::mem::replace(&mut self.has_hung, true) {
+                false => Box::pin(std::future::pending()),
+                true => Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) }),
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_does_not_get_the_connection_error_of_an_earlier_call() {
+        let target = Target { node_id: Some(2), rpc_addr: "node-2:8400".into() };
+        let network = GrpcNetwork::new(|endpoint| endpoint.connect_with_connector_lazy(HangsOnce::default()));
+        let peer = network.peer(&caller(1, &[1]), &target, ConnectionClass::Forward);
+        let identify = || peer.identify(internal::IdentifyRequest {});
+        assert!(timeout(CONNECT_TIMEOUT / 2, identify()).await.is_err(), "the first call gives up while connecting");
+        sleep(10 * CONNECT_TIMEOUT).await;
+        let status = identify().await.expect_err("no node listens");
+        assert!(is_refused(&status), "{status:?}");
+    }
+
+    #[test]
+    fn incarnation_history_round_trips() {
+        for numbers in [&[][..], &[7], &[u64::MAX, 0]] {
+            let incarnations =
+                numbers.iter().fold(IncarnationHistory::default(), |incarnations, number| incarnations.next(*number));
+            assert_eq!(incarnations_from_text(&incarnations_text(&incarnations)), Some(incarnations));
+        }
+        for text in ["", "x", "1", "0 7", "1 7 7", "1 z", "1  7"] {
+            assert_eq!(incarnations_from_text(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,513 @@
+//! Accepts connections on the gRPC port.
+//!
+//! This module limits the number of connections and closes those that do not send the HTTP/2 preface in time. After the
+//! preface, HTTP/2 pings detect dead clients.
+//!
+//! Incoming data passes through an [`AuthorityFilter`]. For most clients, the filter is removed after the first
+//! request.
+
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use futures_util::{FutureExt, Stream, stream};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::{Sleep, sleep};
+use tokio_util::io::poll_read_buf;
+
+use super::authority::{AuthorityFilter, PREFACE};
+use super::joined_writes::JoinedWrites;
+use super::open_connections::{Addresses, ConnectionInfo, OpenConnection, OpenConnections};
+use super::send_buffer::LimitedTcp;
+use super::small_frames::SmallFrames;
+use super::strangers::UnauthenticatedConnections;
+use super::tls::{Tls, Transport};
+
+/// A node logs a warning at startup if its open file limit allows fewer client connections than this.
+pub const USUAL_CONNECTIONS: usize = 8192;
+
+/// The maximum number of client connections, and the resource that limits it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConnectionLimit {
+    /// Maximum number of concurrent client connections.
+    pub max: usize,
+    /// Name of the limiting resource, as shown in error messages.
+    pub cause: &'static str,
+}
+
+impl Default for ConnectionLimit {
+    fn default() -> Self {
+        Self { max: USUAL_CONNECTIONS, cause: "the server's options" }
+    }
+}
+
+/// Number of extra connections reserved for other nodes, so that clients cannot cut a node off from its cluster by
+/// using up all connections. Further connections wait in the listen backlog.
+const NODE_CONNECTIONS: usize = 64;
+
+/// A connection slot reserved for nodes is freed if no node sends a request on it within this time.
+const NODE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Timeout for a new client to send the HTTP/2 connection preface.
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The start of the HTTP/2 preface. One byte is not enough to detect HTTP/2, because `PUT` and `POST` also start with
+/// `P`.
+const HTTP2: &[u8] = b"PRI";
+
+/// Size of the read buffer used while the `:authority` filter is active.
+const FILTERED_BYTES: usize = 16 << 10;
+
+/// Delay before retrying a failed `accept`. The usual cause is running out of file descriptors, so an immediate retry
+/// would fail too.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// A source of incoming connections: a TCP listener in production, or a simulated listener in tests.
+pub trait Listener: Send + Sync + 'static {
+    /// The type of an accepted connection.
+    type Io: AsyncRead + AsyncWrite + Unpin + Send + 'static;
+
+    /// Accepts the next connection. Errors are temporary, so the caller may retry.
+    fn accept(&self) -> impl Future<Output = io::Result<Self::Io>> + Send;
+
+    /// Returns the remote address of a connection, if it has one.
+    fn address(_: &Self::Io) -> Option<SocketAddr> {
+        None
+    }
+
+    /// Returns the address that the client has connected to, if there is one.
+    fn local_address(_: &Self::Io) -> Option<SocketAddr> {
+        None
+    }
+}
+
+impl Listener for TcpListener {
+    type Io = LimitedTcp;
+
+    async fn accept(&self) -> io::Result<LimitedTcp> {
+        accept_on_any(std::slice::from_ref(self)).await.map(LimitedTcp::new)
+    }
+
+    fn address(io: &LimitedTcp) -> Option<SocketAddr> {
+        io.tcp().peer_addr().ok()
+    }
+
+    fn local_address(io: &LimitedTcp) -> Option<SocketAddr> {
+        io.tcp().local_addr().ok()
+    }
+}
+
+/// Listens on several addresses at once, for example all addresses that a host name resolves to.
+impl Listener for Vec<TcpListener> {
+    type Io = LimitedTcp;
+
+    async fn accept(&self) -> io::Result<LimitedTcp> {
+        accept_on_any(self).await.map(LimitedTcp::new)
+    }
+
+    fn address(io: &LimitedTcp) -> Option<SocketAddr> {
+        TcpListener::address(io)
+    }
+
+    fn local_address(io: &LimitedTcp) -> Option<SocketAddr> {
+        TcpListener::local_address(io)
+    }
+}
+
+/// Accepts the next connection that arrives at one of the `listeners`.
+async fn accept_on_any(listeners: &[TcpListener]) -> io::Result<TcpStream> {
+    let accepted = poll_fn(|cx| {
+        let mut accepted = listeners.iter().map(|listener| listener.poll_accept(cx));
+        accepted.find(Poll::is_ready).unwrap_or(Poll::Pending)
+    });
+    let (tcp, _) = accepted.await?;
+    // Disable Nagle's algorithm so that small responses are sent immediately. This fails if the connection is already
+    // closed, which the next read will report.
+    drop(tcp.set_nodelay(true));
+    Ok(tcp)
+}
+
+/// Limits the number of concurrent client connections.
+#[derive(Debug, Clone)]
+pub(crate) struct Places {
+    free: Arc<Semaphore>,
+    /// Maximum number of client connections.
+    pub(crate) max: usize,
+    strangers: UnauthenticatedConnections,
+}
+
+impl Places {
+    pub(crate) fn new(max: usize) -> Self {
+        Self { free: Arc::new(Semaphore::new(max)), max, strangers: UnauthenticatedConnections::new((max / 2).max(1)) }
+    }
+
+    /// Returns the number of connection slots in use. This may include one slot acquired in advance for the next
+    /// connection.
+    pub(crate) fn taken(&self) -> usize {
+        self.max.saturating_sub(self.free.available_permits())
+    }
+}
+
+/// Returns an endless stream of accepted connections. The listener and each connection are registered in `open`.
+pub(crate) fn connections<L: Listener>(
+    listener: L,
+    open: OpenConnections,
+    places: Places,
+    tls: Option<Tls>,
+) -> impl Stream<Item = Connection<L::Io>> {
+    let Places { free, strangers, .. } = places;
+    let for_nodes = Arc::new(Semaphore::new(NODE_CONNECTIONS));
+    let listening = open.open(None, None);
+    stream::unfold((listener, listening), move |(listener, listening)| {
+        let (free, for_nodes, open, tls) = (free.clone(), for_nodes.clone(), open.clone(), tls.clone());
+        let strangers = strangers.clone();
+        async move {
+            let (mut permit, mut is_for_nodes) = tokio::select! {
+                biased;
+                permit = free.clone().acquire_owned() => (permit.ok()?, false),
+                permit = for_nodes.acquire_owned() => (permit.ok()?, true),
+            };
+            let io = accept(&listener).await;
+            if let (true, Ok(freed)) = (is_for_nodes, free.try_acquire_owned()) {
+                (permit, is_for_nodes) = (freed, false);
+            }
+            let (stranger, closed) = (!is_for_nodes).then(|| strangers.add()).unzip();
+            let counted = open.open(addresses::<L>(&io), stranger);
+            let connection = Connection::new(io, tls, permit, counted, closed);
+            Some((connection, (listener, listening)))
+        }
+    })
+}
+
+/// Returns the addresses of both ends of a connection.
+pub(crate) fn addresses<L: Listener>(io: &L::Io) -> Option<Addresses> {
+    Some(Addresses { remote: L::address(io)?, local: L::local_address(io) })
+}
+
+/// Accepts the next connection. If `accept` fails, logs the error and retries after a short delay.
+pub(crate) async fn accept<L: Listener>(listener: &L) -> L::Io {
+    loop {
+        match Listener::accept(listener).await {
+            Ok(io) => return io,
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+            Err(error) => {
+                tracing::warn!(%error, "failed to accept a connection");
+                sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+/// An accepted connection. It counts toward the connection limit until it is dropped.
+pub(crate) struct Connection<I> {
+    io: JoinedWrites<Transport<I>>,
+    /// Tracks the arrival of the HTTP/2 preface. `None` once the whole preface has been read.
+    preface: Option<Preface>,
+    /// The `:authority` filter and its buffers. `None` once filtering is no longer needed.
+    filtered: Option<Box<Filtered>>,
+    /// Merges small HTTP/2 frames. `None` for an HTTP/1 connection.
+    small_frames: Option<SmallFrames>,
+    /// Closes a connection that uses a slot reserved for cluster members, unless a member sends a request in time.
+    /// `None` once such a request has arrived.
+    node_timeout: Option<Pin<Box<Sleep>>>,
+    /// Signals that this connection has been evicted because there are too many unauthenticated connections. `None`
+    /// once the client has authenticated (see [`UnauthenticatedConnections`]).
+    closed: Option<oneshot::Receiver<()>>,
+    open: OpenConnection,
+    _permit: OwnedSemaphorePermit,
+}
+
+#[derive(Debug)]
+struct Preface {
+    missing: usize,
+    timeout: Pin<Box<Sleep>>,
+}
+
+/// An `AuthorityFilter` together with its input and output buffers.
+struct Filtered {
+    filter: AuthorityFilter,
+    input: BytesMut,
+    output: BytesMut,
+}
+
+impl Filtered {
+    fn new() -> Box<Self> {
+        let filter = AuthorityFilter::new();
+        Box::new(Self { filter, input: BytesMut::new(), output: BytesMut::new() })
+    }
+
+    fn is_done(&self) -> bool {
+        self.filter.is_done() && self.output.is_empty()
+    }
+
+    /// Reads from `io` and passes the data through the filter. Returns the number of bytes read, or 0 at EOF.
+    fn poll_fill<I: AsyncRead + Unpin>(&mut self, io: &mut I, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        self.input.reserve(FILTERED_BYTES);
+        let read = ready!(poll_read_buf(Pin::new(&mut *io), cx, &mut self.input))?;
+        self.filter.pass(&mut self.input, &mut self.output);
+        Poll::Ready(Ok(read))
+    }
+
+    fn poll_read<I: AsyncRead + Unpin>(
+        &mut self,
+        io: &mut I,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        while self.output.is_empty() {
+            if ready!(self.poll_fill(io, cx))? == 0 {
+                return Poll::Ready(Ok(()));
+            }
+        }
+        buf.put_slice(&self.output.split_to(self.output.len().min(buf.remaining())));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
+    /// Wraps an accepted socket.
+    ///
+    /// `closed` fires if the connection must close to make room for a newer one. Pass `None` if the connection uses one
+    /// of the slots reserved for cluster members.
+    fn new(
+        io: I,
+        tls: Option<Tls>,
+        permit: OwnedSemaphorePermit,
+        open: OpenConnection,
+        closed: Option<oneshot::Receiver<()>>,
+    ) -> Self {
+        let is_for_nodes = closed.is_none();
+        let preface = Preface { missing: PREFACE.len(), timeout: Box::pin(sleep(PREFACE_TIMEOUT)) };
+        if is_for_nodes {
+            open.info().keep_for_nodes();
+        }
+        let node_timeout = is_for_nodes.then(|| Box::pin(sleep(NODE_TIMEOUT)));
+        let io = JoinedWrites::new(Transport::new(io, tls, open.info()));
+        Self {
+            io,
+            preface: Some(preface),
+            filtered: Some(Filtered::new()),
+            small_frames: None,
+            node_timeout,
+            closed,
+            open,
+            _permit: permit,
+        }
+    }
+
+    /// Peeks at the client's first bytes and returns whether the client uses HTTP/2.
+    pub(super) async fn speaks_http2(&mut self) -> io::Result<bool> {
+        poll_fn(|cx| self.poll_speaks_http2(cx)).await
+    }
+
+    fn poll_speaks_http2(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        loop {
+            let Some(filtered) = &mut self.filtered else { return Poll::Ready(Ok(true)) };
+            if filtered.output.len() >= HTTP2.len() {
+                return Poll::Ready(Ok(filtered.output.starts_with(HTTP2)));
+            }
+            match filtered.poll_fill(&mut self.io, cx) {
+                Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
+                Poll::Ready(Ok(_)) => {}
+                Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
+                Poll::Pending if self.poll_is_silent(cx) || self.poll_is_refused(cx) => {
+                    return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+                }
+                Poll::Pending if self.poll_is_closed(cx) => {
+                    return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+                }
+                Poll::Pending => return Poll::Pending,
+            }
+        }
+    }
+
+    /// Returns `true` if the client has failed to send the connection preface before the timeout.
+    fn poll_is_silent(&mut self, cx: &mut Context<'_>) -> bool {
+        self.preface.as_mut().is_some_and(|preface| preface.timeout.as_mut().poll(cx).is_ready())
+    }
+
+    /// Returns `true` if this connection has been evicted because there are too many unauthenticated connections.
+    fn poll_is_closed(&mut self, cx: &mut Context<'_>) -> bool {
+        match self.closed.as_mut().map(|closed| closed.poll_unpin(cx)) {
+            Some(Poll::Ready(told)) => {
+                self.closed = None;
+                told.is_ok()
+            }
+            Some(Poll::Pending) | None => false,
+        }
+    }
+
+    /// Returns `true` if this connection should be closed because it uses a slot reserved for cluster members and no
+    /// member has sent a request in time.
+    fn poll_is_refused(&mut self, cx: &mut Context<'_>) -> bool {
+        if !self.open.info().is_for_nodes() {
+            self.node_timeout = None;
+        }
+        self.node_timeout.as_mut().is_some_and(|timeout| timeout.as_mut().poll(cx).is_ready())
+    }
+}
+
+impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
+    /// Fails a pending write with `TimedOut` if the client has not sent the connection preface in time.
+    fn unless_silent<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        match written {
+            Poll::Pending if self.poll_is_silent(cx) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
+            written => written,
+        }
+    }
+
+    fn poll_read_filtered(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Some(filtered) = &mut self.filtered else { return Pin::new(&mut self.io).poll_read(cx, buf) };
+        let read = filtered.poll_read(&mut self.io, cx, buf);
+        if filtered.is_done() {
+            self.filtered = None;
+        }
+        read
+    }
+}
+
+impl<I> Connection<I> {
+    pub(super) fn info(&self) -> ConnectionInfo {
+        self.open.info()
+    }
+
+    /// Starts merging small HTTP/2 frames. Must be called before the first read.
+    pub(super) fn join_small_frames(&mut self) {
+        self.small_frames = Some(SmallFrames::new());
+    }
+}
+
+impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Connection<I> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.open.connection().is_some_and(|budget| budget.poll_turn(cx).is_pending()) {
+            return Poll::Pending;
+        }
+        let before = buf.filled().len();
+        let read = self.poll_read_filtered(cx, buf);
+        if let Some(small_frames) = &mut self.small_frames {
+            let joined = small_frames.join(&mut buf.filled_mut()[before..]);
+            buf.set_filled(before + joined);
+        }
+        if self.node_timeout.is_some() && read.is_pending() && self.poll_is_refused(cx) {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        if self.closed.is_some() && read.is_pending() && self.poll_is_closed(cx) {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        let Some(preface) = &mut self.preface else { return read };
+        preface.missing = preface.missing.saturating_sub(buf.filled().len() - before);
+        if preface.missing == 0 {
+            self.preface = None;
+        } else if read.is_pending() && preface.timeout.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        read
+    }
+}
+
+impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Connection<I> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.io).poll_write(cx, data);
+        if let (Poll::Ready(Ok(bytes)), Some(budget)) = (&written, self.open.connection()) {
+            budget.note_moved(*bytes);
+        }
+        self.unless_silent(cx, written)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = Pin::new(&mut self.io).poll_flush(cx);
+        self.unless_silent(cx, flushed)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::StreamExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    async fn connected() -> (TcpStream, Connection<LimitedTcp>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+        let client = TcpStream::connect(listener.local_addr().expect("address")).await.expect("connect");
+        let mut incoming = Box::pin(connections(listener, OpenConnections::default(), Places::new(1), None));
+        (client, incoming.next().await.expect("never ends"))
+    }
+
+    #[tokio::test]
+    async fn only_nodes_may_exceed_the_connection_limit() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+        let address = listener.local_addr().expect("address");
+        let mut incoming = Box::pin(connections(listener, OpenConnections::default(), Places::new(1), None));
+        let mut clients = Vec::new();
+        let mut next = async || {
+            let mut client = TcpStream::connect(address).await.expect("connect");
+            client.write_all(&[0; PREFACE.len()]).await.expect("write");
+            clients.push(client);
+            let mut connection = incoming.next().await.expect("never ends");
+            connection.read_exact(&mut [0; PREFACE.len()]).await.expect("read");
+            connection
+        };
+        let first = next().await;
+        let (mut node, mut client) = (next().await, next().await);
+        assert_eq!([&first, &node, &client].map(|of| of.info().is_for_nodes()), [false, true, true]);
+        drop(first);
+        assert!(!next().await.info().is_for_nodes(), "a client slot should be free again");
+        node.info().called_by_node();
+        tokio::time::pause();
+        assert_eq!(client.read_u8().await.expect_err("cut").kind(), io::ErrorKind::TimedOut);
+        let later = tokio::time::timeout(NODE_TIMEOUT * 10, node.read_u8()).await;
+        assert!(later.is_err(), "{later:?}");
+    }
+
+    #[tokio::test]
+    async fn oldest_unauthenticated_connection_is_closed_at_the_limit() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+        let address = listener.local_addr().expect("address");
+        let mut incoming = Box::pin(connections(listener, OpenConnections::default(), Places::new(4), None));
+        let mut clients = Vec::new();
+        let mut next = async || {
+            clients.push(TcpStream::connect(address).await.expect("connect"));
+            incoming.next().await.expect("never ends")
+        };
+        let (mut known, mut oldest) = (next().await, next().await);
+        known.info().called_by_known();
+        let (_second, _third) = (next().await, next().await);
+        assert_eq!(oldest.read_u8().await.expect_err("closed").kind(), io::ErrorKind::ConnectionAborted);
+        clients[0].write_all(b"x").await.expect("write");
+        assert_eq!(known.read_u8().await.expect("open"), b'x');
+    }
+
+    #[tokio::test]
+    async fn incomplete_preface_times_out() {
+        let (mut client, mut connection) = connected().await;
+        client.write_all(&[0; PREFACE.len() - 1]).await.expect("write");
+        let mut first = [0; PREFACE.len() - 1];
+        connection.read_exact(&mut first).await.expect("read the partial preface");
+        tokio::time::pause();
+        let error = connection.read_u8().await.expect_err("cut");
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn connection_may_idle_after_the_preface() {
+        let (mut client, mut connection) = connected().await;
+        client.write_all(&[0; PREFACE.len()]).await.expect("write");
+        let mut first = [0; PREFACE.len()];
+        connection.read_exact(&mut first).await.expect("read");
+        tokio::time::pause();
+        let later = tokio::time::timeout(PREFACE_TIMEOUT * 10, connection.read_u8()).await;
+        assert!(later.is_err(), "{later:?}");
+    }
+}

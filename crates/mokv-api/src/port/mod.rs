@@ -1,0 +1,45 @@
+//! Connection handling for the gRPC port: connection limits, TLS, protocol detection and write buffering.
+
+pub(crate) mod authority;
+mod frame_head;
+mod http1;
+mod http2;
+pub(crate) mod incoming;
+pub(crate) mod joined_writes;
+pub(crate) mod open_connections;
+pub(crate) mod protocol;
+pub(crate) mod send_buffer;
+mod small_frames;
+pub(crate) mod strangers;
+pub(crate) mod tls;
+
+use std::convert::Infallible;
+
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{Request, Response};
+
+/// Maximum HTTP/2 frame size. With the default of 16 KiB, large messages would need many more system calls.
+pub(crate) const FRAME_BYTES: u32 = 256 << 10;
+
+/// Maximum size of a request's headers. Large enough for a query string with two percent-encoded 4 KiB keys.
+pub(crate) const HEADER_BYTES_MAX: u32 = 32 << 10;
+
+/// Trait alias for a service that handles HTTP or gRPC requests. It must always be ready for a call.
+pub(crate) trait HttpService:
+    Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
+    + Clone
+    + Send
+    + Sync
+    + 'static
+{
+}
+
+impl<S> HttpService for S where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send + 'static>
+        + Clone
+        + Send
+        + Sync
+        + 'static
+{
+}

@@ -1,0 +1,162 @@
+//! Starts a task for each connection, which detects the HTTP version and serves the requests.
+
+use std::pin::pin;
+
+use futures_util::stream::{Stream, StreamExt};
+use mokv_base::environment::runtime::Tasks;
+use mokv_node::account::{Account, Windows};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+
+use super::incoming::Connection;
+use super::{HttpService, http1, http2};
+
+/// Serves `connections` until `shutdown` completes. Then closes the listener, and waits for the HTTP/2 connections to
+/// finish their open requests. HTTP/1.1 connections start to close when `stopping` becomes `true`.
+pub(crate) async fn serve<I>(
+    connections: impl Stream<Item = Connection<I>>,
+    tasks: Tasks,
+    account: Account,
+    service: impl HttpService,
+    stopping: watch::Receiver<bool>,
+    shutdown: impl Future<Output = ()>,
+) where
+    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    // Every connection holds a receiver of this channel, unless it turns out to use HTTP/1.1.
+    let draining = watch::Sender::new(false);
+    {
+        let mut connections = pin!(connections.take_until(shutdown));
+        while let Some(connection) = connections.next().await {
+            let budget = connection.info().open_account(&account);
+            let serving =
+                serve_one(connection, account.clone(), service.clone(), stopping.clone(), draining.subscribe());
+            tasks.spawn(async move {
+                tokio::select! {
+                    biased;
+                    () = serving => {}
+                    () = budget.evicted() => {}
+                }
+            });
+        }
+    }
+    draining.send_replace(true);
+    draining.closed().await;
+}
+
+async fn serve_one<I>(
+    mut connection: Connection<I>,
+    account: Account,
+    service: impl HttpService,
+    mut stopping: watch::Receiver<bool>,
+    draining: watch::Receiver<bool>,
+) where
+    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let speaks_http2 = tokio::select! {
+        biased;
+        speaks_http2 = connection.speaks_http2() => speaks_http2,
+        // Stop waiting on shutdown. Browsers open connections in advance and may never send a request.
+        () = http1::lingered(&mut stopping) => return,
+    };
+    match speaks_http2 {
+        Ok(true) => http2::serve(connection, Windows::of(&account), service, draining).await,
+        Ok(false) => {
+            drop(draining);
+            http1::serve(connection, account, service, stopping).await;
+        }
+        // The client disconnected or timed out before sending a request.
+        Err(_) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::future::{Ready, pending, poll_fn, ready};
+    use std::net::SocketAddr;
+    use std::task::{Context, Poll, Waker};
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
+    use tonic::body::Body;
+    use tonic::codegen::Service;
+    use tonic::codegen::http::{Request, Response};
+    use tonic::transport::Endpoint;
+
+    use super::*;
+    use crate::port::incoming::{self, Places};
+    use crate::port::open_connections::{ConnectionInfo, OpenConnections};
+
+    /// Responds with the client's port, and with whether the request must wait for a turn. Panics on the path `/panic`.
+    #[derive(Clone)]
+    struct Probe(Account);
+
+    impl Service<Request<Body>> for Probe {
+        type Response = Response<Body>;
+        type Error = Infallible;
+        type Future = Ready<Result<Response<Body>, Infallible>>;
+
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn call(&mut self, request: Request<Body>) -> Self::Future {
+            assert_ne!(request.uri().path(), "/panic");
+            let client = request.extensions().get().and_then(ConnectionInfo::address).expect("an address");
+            let budget = ConnectionInfo::budget_of(request.extensions(), &self.0);
+            let waits = budget.poll_turn(&mut Context::from_waker(Waker::noop())).is_pending();
+            let response = Response::builder().header("port", client.port()).header("waits", waits.to_string());
+            ready(Ok(response.body(Body::empty()).expect("a response")))
+        }
+    }
+
+    /// Serves a [`Probe`]. Dropping the returned sender closes the HTTP/1.1 connections.
+    async fn start() -> (SocketAddr, watch::Sender<bool>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+        let address = listener.local_addr().expect("address");
+        let connections = incoming::connections(listener, OpenConnections::default(), Places::new(8), None);
+        let (tasks, stopping) = (Tasks::from_os().expect("seed"), watch::Sender::new(false));
+        let account = Account::start(&tasks, 1 << 30);
+        tasks.spawn(serve(
+            connections,
+            tasks.clone(),
+            account.clone(),
+            Probe(account),
+            stopping.subscribe(),
+            pending(),
+        ));
+        (address, stopping)
+    }
+
+    #[tokio::test]
+    async fn only_a_request_that_was_sent_ahead_waits_for_a_turn() {
+        const REQUEST: &str = "GET / HTTP/1.1\r\nHost: test\r\n\r\n";
+        let (address, _serving) = start().await;
+        let mut client = TcpStream::connect(address).await.expect("connect");
+        let mut count_waiting = async |requests: usize| {
+            client.write_all(REQUEST.repeat(requests).as_bytes()).await.expect("write");
+            let mut responses = String::new();
+            while responses.matches("\r\n\r\n").count() < requests {
+                responses.push(client.read_u8().await.expect("a response").into());
+            }
+            responses.matches("waits: true").count()
+        };
+        assert_eq!([count_waiting(1).await, count_waiting(1).await, count_waiting(2).await], [0, 0, 1]);
+    }
+
+    #[tokio::test]
+    async fn panic_while_routing_fails_one_request_and_keeps_the_connection() {
+        let (address, _serving) = start().await;
+        let endpoint = Endpoint::from_shared(format!("http://{address}"));
+        let mut channel = endpoint.expect("a URI").connect().await.expect("connect");
+        let mut port_seen_at = async |path: &str| {
+            poll_fn(|cx| channel.poll_ready(cx)).await.expect("ready");
+            let response = channel.call(Request::post(path).body(Body::empty()).expect("a request")).await;
+            response.ok().map(|response| response.headers()["port"].clone())
+        };
+        let port = port_seen_at("/").await.expect("a response");
+        assert_eq!(port_seen_at("/panic").await, None);
+        assert_eq!(port_seen_at("/").await, Some(port));
+    }
+}

@@ -1,0 +1,131 @@
+//! Subscriptions to Sentinel's events. Only `+switch-master` is ever published.
+//!
+//! Other pub/sub channels are rejected, because a subscription that never delivers a message would look like a fault.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+
+use super::Session;
+use crate::redis::arguments::shown;
+use crate::redis::glob;
+use crate::redis::reply::{Answer, Failure, Protocol, Reply};
+use crate::redis::sentinel::Switch;
+
+const SWITCH_CHANNEL: &str = "+switch-master";
+
+/// StackExchange.Redis subscribes to this channel when it connects. Nothing is ever published there.
+const STACK_EXCHANGE_CHANNEL: &str = "__Booksleeve_MasterChanged";
+
+/// Maximum number of channels that a connection may subscribe to. It is enough for all of Sentinel's events. Patterns
+/// have a separate limit of the same size.
+const SUBSCRIPTIONS_MAX: usize = 64;
+
+/// Maximum length of a channel or a pattern, in bytes.
+const NAME_BYTES_MAX: usize = 64;
+
+/// The channels and patterns that a connection subscribes to. Exists only while there is at least one.
+#[derive(Debug)]
+pub(super) struct Subscriptions {
+    channels: BTreeSet<Bytes>,
+    patterns: BTreeSet<Bytes>,
+    switches: watch::Receiver<Option<Switch>>,
+}
+
+impl Subscriptions {
+    fn len(&self) -> usize {
+        self.channels.len() + self.patterns.len()
+    }
+}
+
+impl Session {
+    /// Answers `SUBSCRIBE`, `PSUBSCRIBE`, `UNSUBSCRIBE` or `PUNSUBSCRIBE`. `command` is its name in lowercase.
+    pub(super) fn change_subscriptions(&mut self, command: &str, names: &[Bytes]) -> Answer {
+        let (is_pattern, adds) = (command.starts_with('p'), !command.ends_with("unsubscribe"));
+        if let Some(refused) = names.iter().find(|name| adds && !is_offered(name, is_pattern)) {
+            let refused = shown(refused);
+            return Err(Failure::error(format_args!(
+                "cannot subscribe to '{refused}': mökv has no pub/sub, apart from Sentinel's {SWITCH_CHANNEL}"
+            )));
+        }
+        let new = || {
+            let switches = self.server.sentinel.switches();
+            Box::new(Subscriptions { channels: BTreeSet::new(), patterns: BTreeSet::new(), switches })
+        };
+        let mut all = self.subscriptions.take().unwrap_or_else(new);
+        let answer = change(&mut all, command, names, is_pattern, adds);
+        self.subscriptions = Some(all).filter(|all| all.len() > 0);
+        answer
+    }
+
+    /// Answers `PING` on a connection that has subscriptions.
+    pub(super) fn subscribed_pong(&self, text: Option<&Bytes>) -> Reply {
+        match self.protocol {
+            Protocol::Resp2 => Reply::Array(vec![Reply::text("pong"), Reply::Bulk(text.cloned().unwrap_or_default())]),
+            Protocol::Resp3 => text.cloned().map_or(Reply::status("PONG"), Reply::Bulk),
+        }
+    }
+
+    /// Returns a future that completes when the master has changed, or `None` if the connection has no subscription.
+    pub(in crate::redis) fn until_switch(&self) -> Option<BoxFuture<'static, ()>> {
+        let mut switches = self.subscriptions.as_ref()?.switches.clone();
+        Some(Box::pin(async move { drop(switches.changed().await) }))
+    }
+
+    /// Returns the `+switch-master` messages for the latest master change, one per master name and subscription.
+    pub(in crate::redis) fn take_messages(&mut self) -> Vec<Reply> {
+        let Some(all) = &mut self.subscriptions else { return Vec::new() };
+        let Some(Switch { from, to }) = all.switches.borrow_and_update().clone() else { return Vec::new() };
+        let by_channel = all.channels.contains(SWITCH_CHANNEL.as_bytes()).then(|| vec![Reply::text("message")]);
+        let by_pattern = all.patterns.iter().map(|pattern| vec![Reply::text("pmessage"), Reply::Bulk(pattern.clone())]);
+        let addresses = format!(" {} {} {} {}", from.host, from.port, to.host, to.port);
+        let names = self.server.sentinel.all_names();
+        let texts: Vec<Bytes> = names.iter().map(|name| [name, addresses.as_bytes()].concat().into()).collect();
+        let mut messages = Vec::new();
+        for head in by_channel.into_iter().chain(by_pattern) {
+            let message =
+                |text: &Bytes| [&head[..], &[Reply::text(SWITCH_CHANNEL), Reply::Bulk(text.clone())]].concat();
+            messages.extend(texts.iter().map(message).map(Reply::Push));
+        }
+        messages
+    }
+}
+
+/// Subscribes to or unsubscribes from `names`, and returns a confirmation for each. An empty list unsubscribes from
+/// all.
+fn change(all: &mut Subscriptions, command: &str, names: &[Bytes], is_pattern: bool, adds: bool) -> Answer {
+    let Subscriptions { channels, patterns, .. } = all;
+    let (changed, others) = if is_pattern { (patterns, channels.len()) } else { (channels, patterns.len()) };
+    let added = names.iter().filter(|name| adds && !changed.contains(*name)).count();
+    if names.len().max(changed.len() + added) > SUBSCRIPTIONS_MAX {
+        return Err(Failure::error(format_args!("a connection may have {SUBSCRIPTIONS_MAX} subscriptions at most")));
+    }
+    let confirm = |name: Option<Bytes>, count: usize| {
+        Reply::Push(vec![Reply::text(command), name.into(), Reply::number(others + count)])
+    };
+    let names = if names.is_empty() { changed.iter().cloned().collect() } else { names.to_vec() };
+    if names.is_empty() {
+        return Ok(confirm(None, 0));
+    }
+    let confirmations = names.into_iter().map(|name| {
+        if adds {
+            changed.insert(name.clone())
+        } else {
+            changed.remove(&name)
+        };
+        confirm(Some(name), changed.len())
+    });
+    Ok(Reply::Several(confirmations.collect()))
+}
+
+/// Returns whether `name` is one of Sentinel's channels, such as `+sdown`, or a pattern that matches `+switch-master`.
+fn is_offered(name: &[u8], is_pattern: bool) -> bool {
+    match name {
+        _ if name.len() > NAME_BYTES_MAX => false,
+        _ if is_pattern => glob::matches(name, SWITCH_CHANNEL.as_bytes()),
+        [b'+' | b'-', event @ ..] => event.iter().all(|byte| byte.is_ascii_lowercase() || *byte == b'-'),
+        _ => name == STACK_EXCHANGE_CHANNEL.as_bytes(),
+    }
+}

@@ -1,0 +1,7 @@
+//! What all layers of the mökv server share. `ARCHITECTURE.md` describes the layers.
+
+#[doc(hidden)]
+pub mod types;
+
+#[doc(hidden)]
+pub mod environment;

@@ -1,0 +1,552 @@
+//! Tests of the account: who gets memory when, who is disconnected, and how connections take turns.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use mokv_base::environment::runtime::DiskTasks;
+use tokio::task::coop::consume_budget;
+use tokio::time::{sleep, timeout};
+
+use super::round::ROUND;
+use super::stalls::{PATIENCE, STALL};
+use super::steps::QUANTUM;
+use super::*;
+
+const MIB: usize = 1 << 20;
+
+/// Returns an account in which requests, results and responses have about 9 MiB each, and a reserve of 5 MiB.
+fn account() -> Account {
+    Account::start(&Tasks::new(1, DiskTasks::Inline), 100 * MIB)
+}
+
+fn used(account: &Account, part: Part) -> usize {
+    account.stats()[part as usize].used
+}
+
+#[tokio::test]
+async fn waiting_requests_leave_room_for_the_buffers_of_many_connections() {
+    let account = account();
+    let one = account.open(None);
+    assert!(one.try_borrow(25 * MIB).is_some());
+    let _many: Vec<_> = (0..2000).map(|_| account.open(None)).collect();
+    assert!(one.try_borrow(10 * MIB).is_none() && one.try_borrow(8 * MIB).is_some());
+}
+
+#[tokio::test]
+async fn leaked_watches_leave_a_pipeline_some_room_to_read_ahead() {
+    let account = account();
+    let _watches = account.open(None).charge(Part::Streams, 36 * MIB);
+    let pipeline = CallBudget::new(account.open(None), false);
+    assert!(pipeline.keep_read_ahead(MIB).is_ok());
+    assert!(pipeline.keep_read_ahead(4 * MIB).is_err());
+}
+
+#[tokio::test]
+async fn small_calls_pass_while_large_ones_wait() {
+    let account = account();
+    let (hog, other) = (account.open(None), account.open(None));
+    let held = hog.reserve(Part::Responses, 100 * MIB).await;
+    assert!(held.bytes() < 12 * MIB, "an oversized amount should count as the whole pool");
+    let mut large = pin!(other.reserve(Part::Responses, 2 * MIB));
+    assert!(large.as_mut().now_or_never().is_none());
+    assert!(other.try_reserve(Part::Responses, MIB).is_some() && hog.try_reserve(Part::Responses, 1000).is_none());
+    drop(held);
+    assert_eq!(large.await.bytes(), 2 * MIB);
+    assert_eq!(used(&account, Part::Responses), 0);
+}
+
+#[tokio::test]
+async fn many_connections_cannot_use_up_the_reserve() {
+    let account = account();
+    let _all = account.open(None).reserve(Part::Responses, 100 * MIB).await;
+    let held: Vec<_> = (0..1000).filter_map(|_| account.open(None).try_reserve(Part::Responses, 32 << 10)).collect();
+    assert!((10..200).contains(&held.len()), "{}", held.len());
+    assert!(account.open(None).try_reserve(Part::Responses, 1000).is_some());
+}
+
+#[tokio::test]
+async fn connection_with_many_waiters_gets_no_more_turns() {
+    let account = account();
+    let (hog, other) = (account.open(None), account.open(None));
+    let first = hog.reserve(Part::Results, 100 * MIB).await;
+    let mut of_hog: Vec<_> = (0..10).map(|_| Box::pin(hog.reserve(Part::Results, 100 * MIB))).collect();
+    of_hog.iter_mut().for_each(|waiting| assert!(waiting.now_or_never().is_none()));
+    let mut of_other = pin!(other.reserve(Part::Results, 100 * MIB));
+    assert!(of_other.as_mut().now_or_never().is_none());
+    drop(first);
+    drop(of_hog.remove(0).await);
+    assert!(of_other.now_or_never().is_some(), "it should not wait for the hog's other nine calls");
+}
+
+#[tokio::test]
+async fn waiter_that_gives_up_lets_the_next_one_in() {
+    let (account, part) = (account(), Part::Requests);
+    let (holder, waiter) = (account.open(None), account.open(None));
+    let _held = holder.reserve(part, 5 * MIB).await;
+    let (mut large, mut medium) = (Box::pin(waiter.reserve(part, 10 * MIB)), pin!(waiter.reserve(part, 2 * MIB)));
+    assert!(large.as_mut().now_or_never().is_none() && medium.as_mut().now_or_never().is_none());
+    drop(large);
+    assert!(medium.now_or_never().is_some());
+    assert_eq!(used(&account, part), 5 * MIB);
+}
+
+#[tokio::test]
+async fn smaller_waiter_passes_large_ones_but_they_do_not_starve() {
+    let (account, part) = (account(), Part::Requests);
+    let mut held = account.open(None).reserve(part, 100 * MIB).await;
+    let wait = |bytes| {
+        let budget = account.open(None);
+        let mut waiting = Box::pin(async move { budget.reserve(part, bytes).await });
+        assert!(waiting.as_mut().now_or_never().is_none());
+        waiting
+    };
+    let mut large = [(); 16].map(|()| wait(100 * MIB));
+    let mut passed = 0;
+    while large[0].as_mut().now_or_never().is_none() {
+        let smaller = wait(5 * MIB);
+        drop(held);
+        let Some(granted) = smaller.now_or_never() else {
+            return assert!(passed > 0 && large[0].as_mut().now_or_never().is_some());
+        };
+        (held, passed) = (granted, passed + 1);
+        assert!(passed < 100);
+    }
+    panic!("a large waiter was served while the pool was in use");
+}
+
+#[tokio::test]
+async fn streams_leaked_on_many_connections_leave_room_for_others() {
+    let account = account();
+    let open = |user: Option<&str>, part| {
+        let budget = account.open(None);
+        user.into_iter().for_each(|user| budget.note_user(&user.into()));
+        std::iter::from_fn(|| budget.try_reserve(part, CALL_BYTES)).collect::<Vec<_>>()
+    };
+    let _of_one_user: Vec<_> = (0..50).map(|_| open(Some("clumsy"), Part::Streams)).collect();
+    assert!(open(Some("other"), Part::Streams).len() > 500);
+    let _of_unknown_clients: Vec<_> = (0..50).map(|_| open(None, Part::Streams)).collect();
+    assert_eq!(open(None, Part::Streams).len(), 4);
+    assert!(open(None, Part::Calls).len() > 2000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_client_is_evicted_before_the_waiting_calls_time_out() {
+    let account = account();
+    let (slow, waiting) = (account.open(None), account.open(None));
+    let _held = [slow.reserve(Part::Results, 100 * MIB).await, slow.reserve(Part::Responses, 1000).await];
+    let mut waiter = pin!(waiting.reserve(Part::Results, 5 * MIB));
+    assert!(waiter.as_mut().now_or_never().is_none());
+    let began = tokio::time::Instant::now();
+    while timeout(STALL / 2, slow.evicted()).await.is_err() {
+        slow.note_moved(MIB);
+        assert!(began.elapsed() < Duration::from_secs(9));
+    }
+    assert!(began.elapsed() >= PATIENCE);
+}
+
+#[tokio::test]
+async fn connection_with_fewer_calls_still_gets_some() {
+    let account = account();
+    let open = |budget: ConnectionBudget| {
+        std::iter::from_fn(|| budget.try_reserve(Part::Streams, CALL_BYTES)).collect::<Vec<_>>()
+    };
+    let (first, second) = (open(account.open(None)), open(account.open(None)));
+    assert!(first.len() > account.watches_max() && second.len() > 500, "{}, {}", first.len(), second.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_stalled_client_is_evicted_and_only_if_others_wait() {
+    let account = account();
+    let [stalled, reading, waiting] = [(); 3].map(|()| account.open(None));
+    stalled.blame(Culprit { user: Some("app".into()), call: "/api.KV/List" });
+    let _held = [stalled.reserve(Part::Responses, 4 * MIB).await, reading.reserve(Part::Responses, 4 * MIB).await];
+    assert!(timeout(10 * STALL, stalled.evicted()).await.is_err(), "nobody waits yet");
+
+    let mut waiter = pin!(waiting.reserve(Part::Responses, 5 * MIB));
+    assert!(waiter.as_mut().now_or_never().is_none());
+    sleep(STALL / 2).await;
+    reading.note_moved(MIB);
+    timeout(STALL, stalled.evicted()).await.expect("the stalled client should be evicted");
+    assert!(reading.evicted().now_or_never().is_none());
+    let offender = &account.offenders().list()[0];
+    assert_eq!((&*offender.user, &*offender.call), ("app", "api.KV/List"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_small_stalled_clients_are_evicted_together() {
+    let account = account();
+    let (stalled, waiting) = ([(); 200].map(|()| account.open(None)), account.open(None));
+    let _held = stalled.each_ref().map(|one| [one.charge(Part::Requests, MIB / 10), one.charge(Part::Responses, 1)]);
+    let mut waiter = pin!(waiting.reserve(Part::Requests, MIB));
+    assert!(waiter.as_mut().now_or_never().is_none());
+    sleep(2 * STALL).await;
+    assert!(stalled.iter().all(|one| one.evicted().now_or_never().is_some()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_small_unread_responses_are_evicted_together_but_not_a_tiny_one() {
+    let account = account();
+    let (tiny, waiting) = (account.open(None), account.open(None));
+    let _tiny_response = tiny.reserve(Part::Responses, 4 << 10).await;
+    let stalled = fill_with_small_responses(&account);
+    let mut waiter = pin!(waiting.reserve(Part::Responses, 5 * MIB));
+    assert!(waiter.as_mut().now_or_never().is_none());
+    sleep(PATIENCE + STALL / 2).await;
+    assert!(stalled.iter().all(|(one, _)| one.evicted().now_or_never().is_some()));
+    assert!(tiny.evicted().now_or_never().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_readers_of_small_responses_are_not_evicted_together() {
+    let account = account();
+    let (readers, waiting) = (fill_with_small_responses(&account), account.open(None));
+    let mut waiter = pin!(waiting.reserve(Part::Responses, 5 * MIB));
+    assert!(waiter.as_mut().now_or_never().is_none());
+    sleep(PATIENCE - STALL).await;
+    readers.iter().for_each(|(one, _)| one.note_moved(1000));
+    sleep(2 * STALL).await;
+    let evicted = readers.iter().filter(|(one, _)| one.evicted().now_or_never().is_some());
+    assert_eq!(evicted.count(), 1, "only the largest holder should make room");
+}
+
+/// Opens connections that each hold a small response, until the memory for responses is full.
+fn fill_with_small_responses(account: &Account) -> Vec<(ConnectionBudget, Reservation)> {
+    let hold = || {
+        let budget = account.open(None);
+        budget.try_reserve(Part::Responses, 200_000).map(|response| (budget, response))
+    };
+    let holders: Vec<_> = std::iter::from_fn(hold).collect();
+    assert!(holders.len() > 50);
+    holders
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_waits_for_the_cluster_is_not_evicted() {
+    let account = account();
+    let (writer, waiting) = (account.open(None), account.open(None));
+    let _write = writer.reserve(Part::Requests, 10 * MIB).await;
+    let mut waiter = pin!(waiting.reserve(Part::Requests, 10 * MIB));
+    assert!(waiter.as_mut().now_or_never().is_none());
+    assert!(timeout(20 * STALL, writer.evicted()).await.is_err());
+    let _incomplete = writer.receiving();
+    timeout(2 * STALL, writer.evicted()).await.expect("a client that stops sending should be evicted");
+}
+
+/// Takes a step of `length` as soon as the connection may.
+async fn step(budget: &ConnectionBudget, length: Duration) {
+    let work = |_: &mut Context<'_>| {
+        // The clock moves as soon as this future is polled.
+        tokio::time::advance(length).now_or_never();
+        Poll::Ready(())
+    };
+    poll_fn(|cx| budget.poll_in_turn(cx, &mut Duration::default(), work)).await;
+}
+
+/// Takes a step of `length`, unless it has to wait. Returns whether it ran.
+fn try_step(budget: &ConnectionBudget, length: Duration) -> bool {
+    step(budget, length).now_or_never().is_some()
+}
+
+/// Spawns one call on each of `budgets`, which takes a step of `length`. A heartbeat runs beside them whenever it can.
+///
+/// Returns the order in which they ran: the index of a call, or `None` for a heartbeat.
+async fn order_of_steps(tasks: &Tasks, budgets: Vec<ConnectionBudget>, length: Duration) -> Vec<Option<usize>> {
+    let order = Arc::new(Mutex::new(Vec::new()));
+    let calls = budgets.into_iter().enumerate().map(|(index, budget)| {
+        let order = order.clone();
+        tasks.spawn(async move {
+            step(&budget, length).await;
+            order.locked().push(Some(index));
+        })
+    });
+    let heartbeats = order.clone();
+    let calls = futures_util::future::try_join_all(calls);
+    tasks.spawn(async move {
+        for _ in 0..10_000 {
+            heartbeats.locked().push(None);
+            tokio::task::yield_now().await;
+        }
+    });
+    timeout(Duration::from_secs(60), calls).await.expect("every call should get to run").expect("calls");
+    order.locked().clone()
+}
+
+/// Returns the most steps that ran between two heartbeats.
+fn longest_run(order: &[Option<usize>]) -> usize {
+    order.split(Option::is_none).map(<[_]>::len).max().unwrap_or_default()
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_tasks_run_between_the_slices_of_a_busy_connection() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let budget = Account::start(&tasks, 100 * MIB).open(None);
+    let order = order_of_steps(&tasks, vec![budget; 20], QUANTUM).await;
+    assert!(longest_run(&order) <= 2, "{order:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_tasks_run_while_a_thousand_quiet_connections_become_busy() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    for length in [QUANTUM, QUANTUM / 10] {
+        let order = order_of_steps(&tasks, (0..1000).map(|_| account.open(None)).collect(), length).await;
+        let delay = length * longest_run(&order) as u32;
+        assert!(delay <= 2 * ROUND, "{delay:?} with steps of {length:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_connection_overtakes_a_wave_of_new_ones() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    let newest_first = (0..1000).map(|_| account.open(None)).collect::<Vec<_>>().into_iter().rev().collect();
+    let order = order_of_steps(&tasks, newest_first, QUANTUM).await;
+    let before_oldest = order.iter().flatten().take_while(|index| **index != 999).count();
+    assert!(QUANTUM * before_oldest as u32 <= 4 * ROUND, "{before_oldest}");
+}
+
+/// Opens a thousand connections that repeat a step of `length`. Returns how many steps each has taken.
+fn keep_busy(tasks: &Tasks, account: &Account, length: Duration) -> Arc<Mutex<Vec<usize>>> {
+    let counts = Arc::new(Mutex::new(vec![0; 1000]));
+    for index in 0..1000 {
+        let (budget, counts) = (account.open(None), counts.clone());
+        tasks.spawn(async move {
+            loop {
+                step(&budget, length).await;
+                counts.locked()[index] += 1;
+                tokio::task::yield_now().await;
+            }
+        });
+    }
+    counts
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_connections_share_the_rounds_equally() {
+    for length in [QUANTUM / 15, QUANTUM / 5, QUANTUM] {
+        let tasks = Tasks::new(1, DiskTasks::Inline);
+        let counts = keep_busy(&tasks, &Account::start(&tasks, 100 * MIB), length);
+        sleep(20_000 * length).await;
+        tasks.abort();
+        let counts = counts.locked();
+        let (least, most) = (counts.iter().min(), counts.iter().max());
+        assert!(least >= Some(&17) && most <= Some(&23), "{least:?} to {most:?} steps of {length:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn light_client_overtakes_older_connections_that_fill_every_round() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    keep_busy(&tasks, &account, QUANTUM / 5);
+    let newest = account.open(None);
+    sleep(Duration::from_secs(1)).await;
+    let served = tasks.spawn(async move {
+        // Fewer steps than a burst, as in one renewal of a lease.
+        for _ in 0..5 {
+            step(&newest, QUANTUM / 15).await;
+            tokio::task::yield_now().await;
+        }
+    });
+    timeout(10 * ROUND, served).await.expect("each step should wait for about one round").expect("steps");
+}
+
+#[tokio::test(start_paused = true)]
+async fn light_client_is_served_beside_steps_that_are_longer_than_a_round() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    keep_busy(&tasks, &account, 2 * ROUND);
+    sleep(Duration::from_secs(60)).await;
+    let light = account.open(None);
+    let served = tasks.spawn(async move { step(&light, Duration::ZERO).await });
+    timeout(10 * ROUND, served).await.expect("the step should wait for about one round").expect("step");
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_needs_a_turn_overtakes_connections_that_gave_way() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    for budget in (0..1000).map(|_| account.open(None)) {
+        tasks.spawn(async move {
+            budget.give_way(QUANTUM).await;
+            step(&budget, 5 * QUANTUM).await;
+        });
+    }
+    sleep(10 * ROUND).await;
+    let newest = account.open(None);
+    newest.end_turn();
+    let served = tasks.spawn(async move { step(&newest, Duration::ZERO).await });
+    timeout(10 * ROUND, served).await.expect("the client should get one of the next turns").expect("step");
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_that_has_paid_in_advance_finishes_before_the_others_begin() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    let begun = Arc::new(Mutex::new(0));
+    let call = |budget: ConnectionBudget| {
+        let begun = begun.clone();
+        tasks.spawn(async move {
+            budget.give_way(2 * QUANTUM).await;
+            step(&budget, QUANTUM / 2).await;
+            *begun.locked() += 1;
+            budget.give_way(QUANTUM).await;
+            step(&budget, QUANTUM).await;
+            *begun.locked()
+        })
+    };
+    let mut calls: Vec<_> = (0..1000).map(|_| account.open(None)).map(call).collect();
+    let begun_before = calls.swap_remove(0).await.expect("call");
+    assert!(begun_before < 10, "{begun_before}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_work_overtakes_longer_work_that_gave_way_earlier() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    let call = |time: Duration| {
+        let budget = account.open(None);
+        tasks.spawn(async move {
+            budget.give_way(time).await;
+            step(&budget, time).await;
+        })
+    };
+    let _long: Vec<_> = (0..1000).map(|_| call(5 * QUANTUM)).collect();
+    timeout(10 * ROUND, call(QUANTUM)).await.expect("the short work should get one of the first turns").expect("call");
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_is_overloaded_only_for_a_while_after_a_full_round() {
+    let account = account();
+    let observer = account.open(None);
+    for (steps, is_overloaded) in [(1, false), (2, true), (1, false)] {
+        sleep(Duration::from_secs(1)).await;
+        assert!((0..steps).all(|_| try_step(&account.open(None), ROUND / 2)));
+        sleep(ROUND).await;
+        assert_eq!(observer.is_overloaded(), is_overloaded);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn light_client_waits_only_for_the_first_steps_of_an_older_wave() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    let (parsing, reading) = (QUANTUM / 3, 5 * QUANTUM);
+    for budget in (0..1000).map(|_| account.open(None)) {
+        tasks.spawn(async move {
+            step(&budget, parsing).await;
+            step(&budget, reading).await;
+        });
+    }
+    let newest = account.open(None);
+    let served = tasks.spawn(async move { step(&newest, Duration::ZERO).await });
+    timeout(1500 * parsing, served).await.expect("the second steps should queue behind the client").expect("step");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_slow_step_delays_its_connection_by_one_rotation_only() {
+    let tasks = Tasks::new(1, DiskTasks::Inline);
+    let account = Account::start(&tasks, 100 * MIB);
+    let (length, unlucky) = (QUANTUM / 5, account.open(None));
+    keep_busy(&tasks, &account, length);
+    sleep(Duration::from_secs(1)).await;
+    let served = tasks.spawn(async move {
+        step(&unlucky, 5 * QUANTUM).await;
+        step(&unlucky, length).await;
+    });
+    timeout(1500 * length, served).await.expect("the second step should follow after 1,000 others").expect("steps");
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_round_stops_calls_but_not_the_reads_of_raft() {
+    let account = account();
+    let steps_that_run = |length| (0..1000).filter(|_| try_step(&account.open(None), length)).count();
+    assert_eq!(steps_that_run(QUANTUM / 25), 1000);
+    assert_eq!(steps_that_run(ROUND / 10), 10);
+    assert!(poll_fn(|cx| account.open(None).poll_turn(cx)).now_or_never().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_steps_that_are_far_apart_fill_no_round() {
+    let account = account();
+    for _ in 0..100 {
+        assert!(try_step(&account.open(None), QUANTUM));
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Repeats steps of these `lengths`, a second apart. Returns how many ran before one had to wait, or `None` after 100.
+async fn steps_before_waiting(lengths: &[Duration]) -> Option<usize> {
+    let budget = account().open(None);
+    for (steps, &length) in lengths.iter().cycle().take(100).enumerate() {
+        if !try_step(&budget, length) {
+            return Some(steps);
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+    None
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_long_steps_add_up_when_they_are_far_apart() {
+    let (long, short) = (QUANTUM / 2, QUANTUM / 10);
+    assert_eq!(steps_before_waiting(&[long]).await, Some(2));
+    assert_eq!(steps_before_waiting(&[long, short]).await, Some(3));
+    assert_eq!(steps_before_waiting(&[short]).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn turn_ends_when_the_runtime_interrupts_a_step() {
+    let budget = account().open(None);
+    let step = |_: &mut Context<'_>| {
+        tokio::time::advance(QUANTUM / 10).now_or_never();
+        while consume_budget().now_or_never().is_some() {}
+        Poll::Ready(())
+    };
+    poll_fn(|cx| budget.poll_in_turn(cx, &mut Duration::default(), step)).await;
+    assert!(poll_fn(|cx| budget.poll_turn(cx)).now_or_never().is_none());
+}
+
+#[tokio::test]
+async fn connection_is_not_charged_while_its_thread_is_suspended() {
+    let budget = Account::start(&Tasks::new(1, DiskTasks::Threads), 100 * MIB).open(None);
+    let (suspension, mut spent) = (100 * QUANTUM, Duration::ZERO);
+    let suspend = |_: &mut Context<'_>| {
+        std::thread::park_timeout(suspension);
+        Poll::Ready(())
+    };
+    poll_fn(|cx| budget.poll_in_turn(cx, &mut spent, suspend)).await;
+    assert!(spent < suspension / 2, "{spent:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn frequent_offender_is_not_pushed_out_by_many_rare_ones() {
+    let account = account();
+    let report =
+        |user: String| account.open(None).report(&Culprit { user: Some(user.into()), call: "/a/B" }, "refused");
+    (0..3).for_each(|_| report("frequent".into()));
+    (0..100).for_each(|number| report(format!("rare-{number}")));
+    let offenders = account.offenders().list();
+    assert_eq!((offenders.len(), &*offenders[0].user, offenders[0].count), (32, "frequent", 3));
+    sleep(Duration::from_secs(3600)).await;
+    assert_eq!(account.offenders().list(), []);
+}
+
+#[cfg(mokv_mutants)]
+#[test]
+#[should_panic(expected = "the hog's other nine calls")]
+fn planted_waiters_in_order_of_arrival() {
+    mokv_base::environment::mutants::activate(Some(mokv_base::environment::mutants::Mutant::WaitersInOrderOfArrival));
+    connection_with_many_waiters_gets_no_more_turns();
+}
+
+#[cfg(mokv_mutants)]
+#[test]
+#[should_panic(expected = "medium.now_or_never().is_some()")]
+fn planted_cancelled_waiter_blocks() {
+    mokv_base::environment::mutants::activate(Some(mokv_base::environment::mutants::Mutant::CancelledWaiterBlocks));
+    waiter_that_gives_up_lets_the_next_one_in();
+}

@@ -1,0 +1,78 @@
+//! Cluster diagnostics.
+//!
+//! On each node, the [`observer`] records notable events in a [`journal`], and `report` describes the node's health.
+//! [`findings`] analyzes the reports of all nodes to detect problems.
+
+pub mod findings;
+pub mod journal;
+pub mod observer;
+mod recent;
+mod report;
+
+use std::sync::Arc;
+
+use mokv_tls::{Certificate, ServerTls};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use self::journal::Journal;
+use self::recent::Recent;
+pub use self::report::Diagnosis;
+use crate::Node;
+
+/// Diagnostic data that a node collects about itself.
+#[derive(Debug)]
+pub(crate) struct Notes {
+    journal: Journal,
+    recent: Recent,
+    started: Instant,
+    tls: watch::Sender<Vec<Arc<ServerTls>>>,
+}
+
+impl Default for Notes {
+    fn default() -> Self {
+        Self {
+            journal: Journal::default(),
+            recent: Recent::default(),
+            started: Instant::now(),
+            tls: watch::Sender::default(),
+        }
+    }
+}
+
+impl Node {
+    /// Returns this node's journal of diagnostic events.
+    pub fn journal(&self) -> &Journal {
+        &self.inner.notes.journal
+    }
+
+    /// Returns the metric samples from the last minute.
+    pub fn recent(&self) -> &Recent {
+        &self.inner.notes.recent
+    }
+
+    /// Registers the node's TLS configuration, so that health reports can include the certificate's expiry time.
+    pub fn show_certificate(&self, tls: Arc<ServerTls>) {
+        self.inner.notes.tls.send_modify(|all| all.push(tls));
+    }
+
+    /// Returns the names of the keys that this node has from its cluster key file, beginning with the one in use.
+    fn cluster_keys(&self) -> Vec<String> {
+        let tls = self.inner.notes.tls.borrow().first().filter(|_| self.options().has_cluster_key).cloned();
+        let authorities = tls.map(|tls| tls.contents().authorities).unwrap_or_default();
+        authorities.iter().filter_map(|der| Certificate::read(der).ok()).map(|key| key.issuer).collect()
+    }
+
+    /// Returns the problems of the last attempt to reload the certificates.
+    fn certificate_problems(&self) -> Vec<String> {
+        let mut problems: Vec<_> = self.inner.notes.tls.borrow().iter().flat_map(|tls| tls.problems()).collect();
+        problems.sort();
+        problems.dedup();
+        problems
+    }
+
+    /// Returns when the first of this node's certificates expires, in seconds since the Unix epoch.
+    fn certificate_expires(&self) -> Option<u64> {
+        self.inner.notes.tls.borrow().iter().map(|tls| tls.certificate().not_after).min()
+    }
+}

@@ -1,0 +1,139 @@
+//! Handles a client's writes to keys and to the access rules.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use mokv_base::types::error::RequestError;
+use mokv_cluster::feature_level;
+use mokv_proto::internal::Outcome;
+use mokv_store::access::{Needs, Principal, Rules, RulesError};
+use mokv_store::command::{self, Command};
+use mokv_store::{Prefix, SplitChange, VISITS_MAX};
+use tokio::time::Instant;
+
+use super::{Fresh, Gate};
+use crate::Freshness;
+use crate::account::SMALL_RESULT_BYTES;
+use crate::error::CallError;
+use crate::writes::prefix_full;
+
+/// A command that visits this many keys is reported as very expensive.
+const EXPENSIVE_VISITS: u64 = VISITS_MAX / 2;
+
+/// How long a call waits for a new cluster to form.
+const ETCD_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Gate {
+    /// Reserves memory for the result of `command`, and then replicates and applies it.
+    pub async fn write(&self, command: Command) -> Result<Outcome, CallError> {
+        self.reserve_result(self.result_bytes(&command)?).await?;
+        Ok(self.replicate(command).await?)
+    }
+
+    /// Writes several commands concurrently. Reserves no memory for results, so [`Gate::result_bytes`] must be 0 for
+    /// each command.
+    pub async fn write_all(&self, commands: Vec<Command>) -> Vec<Result<Outcome, RequestError>> {
+        if commands.iter().any(|command| self.withheld_until(command).is_some()) {
+            return join_all(commands.into_iter().map(|command| self.replicate(command))).await;
+        }
+        let commands = commands.into_iter().map(|command| self.with_address(command)).collect();
+        self.node.write_all(&self.principal, commands, self.deadline).await
+    }
+
+    async fn replicate(&self, command: Command) -> Result<Outcome, RequestError> {
+        let withheld_until = self.withheld_until(&command);
+        let outcome = self.node.write(&self.principal, self.with_address(command), self.deadline).await?;
+        self.unless_withheld(outcome, withheld_until)
+    }
+
+    /// Runs `command` in the background to undo one of this client's writes. Uses the node's permissions, because the
+    /// client's may have been revoked.
+    pub fn clean_up(&self, command: Command) {
+        let Self { node, deadline, .. } = self.renewed();
+        self.node.tasks().spawn(async move { drop(node.write(&Principal::Node, command, deadline).await) });
+    }
+
+    /// Returns the number of bytes to reserve for the result of `command`, or 0 if no reservation is needed.
+    ///
+    /// Fails if the command is too expensive. The leader also checks the cost, but failing here protects it from a
+    /// flood of such commands.
+    pub fn result_bytes(&self, command: &Command) -> Result<usize, RequestError> {
+        self.require_whole_result(command)?;
+        let cost = self.node.store().cost(command);
+        if cost.is_ok_and(|cost| cost.result_bytes() <= SMALL_RESULT_BYTES && cost.visits < EXPENSIVE_VISITS) {
+            return Ok(0);
+        }
+        // Skip the cost check if the caller lacks permission, because an error would leak information about keys that
+        // it may not read. The leader rejects such callers.
+        if !self.node.may(&self.principal, &Needs::of_command(command)) {
+            return Ok(0);
+        }
+        let cost = cost.map_err(RequestError::Rejected)?;
+        if cost.visits >= EXPENSIVE_VISITS {
+            self.budget.report(&format!("expensive: it visits up to {} keys in one step", cost.visits));
+        }
+        Ok(cost.result_bytes().max(1))
+    }
+
+    /// Returns whether `command` would grow the store, based on this node's local state.
+    pub fn grows(&self, command: &Command) -> bool {
+        self.node.store().growth(command) > 0
+    }
+
+    /// Returns the prefixes that have a limit on the number or size of their keys, in ascending order. They must not be
+    /// shown to the client.
+    pub fn limited_prefixes(&self) -> Vec<Bytes> {
+        self.node.store().prefixes().into_iter().filter(Prefix::has_limit).map(|prefix| prefix.rule.prefix).collect()
+    }
+
+    /// Creates a `SplitChange`, which predicts whether a bulk change of several transactions would stay within the
+    /// limits configured for key prefixes. The caller must check the client's permission for each key in that change.
+    pub fn split_change(&self, _: Fresh) -> Result<SplitChange, RequestError> {
+        self.checked(Needs::nothing, |store| SplitChange::new(store, self.principal.to_string()))
+    }
+
+    /// Fails if `command` would exceed a prefix's limit, based on this node's local state.
+    pub fn check_prefixes(&self, command: &Command) -> Result<(), RequestError> {
+        self.node.store().full_prefix(command).map_or(Ok(()), |full| Err(prefix_full(full)))
+    }
+
+    /// Adds the client's address to `command` if the leader needs it for the audit log.
+    fn with_address(&self, command: Command) -> Command {
+        match self.budget.connection().address().filter(|_| self.node.options().audits_writes) {
+            Some(address) => Command { address: address.to_string(), ..command },
+            None => command,
+        }
+    }
+
+    /// Applies `edit` to the access rules. See [`Node::change_rules`](crate::Node::change_rules).
+    pub async fn change_rules(&self, edit: impl Fn(&mut Rules) -> Result<(), RulesError>) -> Result<(), RequestError> {
+        // Reject the change while a restore is pending, because the restore would overwrite all rules.
+        self.node.check_has_data()?;
+        self.node.change_rules(&self.principal, edit, self.deadline).await
+    }
+
+    /// Waits until the cluster has formed. Then advances a new store to revision 1, where etcd starts.
+    pub async fn enable_etcd(&self) -> Result<(), RequestError> {
+        let store = self.node.store();
+        let until = self.deadline.min(Instant::now() + ETCD_TIMEOUT);
+        // If this node has just started, wait for it to catch up instead of failing, because many etcd clients have no
+        // other endpoint to try.
+        self.node.await_catch_up(until).await;
+        if let Err(reason) = feature_level::await_base(store, &self.node.inner.caller, until).await {
+            let reason = match self.node.is_outside_cluster() {
+                true => "this node has not joined a cluster yet. Its log says why",
+                false => &reason,
+            };
+            return Err(RequestError::Unavailable { reason: format!("not ready: {reason}") });
+        }
+        if store.revision() == 0 {
+            self.node.read_barrier(Freshness::LINEARIZABLE, self.deadline).await?;
+        }
+        if store.revision() == 0 {
+            self.node.write(&Principal::Node, command::begin_revisions(), self.deadline).await?;
+            self.node.read_barrier(Freshness::at_least(1), self.deadline).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,7 @@
+//! Keeps the log and the change history within their sizes, and saves the history across a restart.
+
+pub(crate) mod compaction;
+#[cfg(test)]
+mod crash_tests;
+pub(crate) mod history;
+pub(crate) mod saved_history;

@@ -1,0 +1,97 @@
+//! The streams that carry confirmation rounds to the other voters.
+//!
+//! A round never waits for a connection. It uses the streams that are open, and the others open in the background.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use mokv_base::environment::lock::Locked;
+use mokv_base::environment::mutants::mutant;
+use mokv_base::environment::runtime::Tasks;
+use mokv_base::types::NodeId;
+use mokv_proto::internal::{ConfirmRequest, ConfirmResponse};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use crate::peer::{Caller, ConnectionClass, Peer, PeerNetwork, Target};
+
+/// Maximum number of requests that one voter may leave unanswered. It then gets no more until it answers.
+const UNANSWERED_MAX: usize = 256;
+
+/// Timeout for opening a stream.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Pause after a stream has failed, before it may be opened again.
+const REOPEN_AFTER: Duration = Duration::from_millis(250);
+
+/// Receives the answers of one round, each with its sender. A broken stream counts as a refusal.
+pub(crate) type Answers = mpsc::UnboundedSender<(NodeId, ConfirmResponse)>;
+
+/// One stream to each voter that this node asks.
+pub(crate) struct RoundLinks {
+    tasks: Tasks,
+    caller: Caller,
+    peers: Arc<dyn PeerNetwork>,
+    links: Arc<Mutex<BTreeMap<NodeId, Link>>>,
+}
+
+#[derive(Default)]
+struct Link {
+    /// `None` while the stream opens, and during the pause after a failure.
+    requests: Option<mpsc::UnboundedSender<ConfirmRequest>>,
+    /// The rounds that await this voter's answer, in the order in which they were sent.
+    unanswered: VecDeque<(u64, Answers)>,
+}
+
+impl RoundLinks {
+    pub(crate) fn new(tasks: Tasks, caller: Caller, peers: Arc<dyn PeerNetwork>) -> Self {
+        Self { tasks, caller, peers, links: Arc::default() }
+    }
+
+    /// Sends `request` to `voter`. Returns `false` if the stream is not open or is backed up.
+    pub(crate) fn ask(&self, voter: NodeId, rpc_addr: &str, request: ConfirmRequest, answers: &Answers) -> bool {
+        let mut links = self.links.locked();
+        let Some(link) = links.get_mut(&voter) else {
+            links.insert(voter, Link::default());
+            drop(links);
+            let target = Target { node_id: Some(voter), rpc_addr: rpc_addr.to_owned() };
+            let peer = self.peers.peer(&self.caller, &target, ConnectionClass::Heartbeat);
+            self.tasks.spawn(run(self.links.clone(), voter, peer));
+            return false;
+        };
+        let is_sent = link.unanswered.len() < UNANSWERED_MAX
+            && link.requests.as_ref().is_some_and(|requests| requests.send(request).is_ok());
+        if is_sent {
+            link.unanswered.push_back((request.number, answers.clone()));
+        }
+        is_sent
+    }
+}
+
+/// Opens the stream to `voter`, and passes its answers to their rounds until it breaks.
+async fn run(links: Arc<Mutex<BTreeMap<NodeId, Link>>>, voter: NodeId, peer: Arc<dyn Peer>) {
+    let (requests, mut queued) = mpsc::unbounded_channel();
+    let queued = stream::poll_fn(move |context| queued.poll_recv(context));
+    if let Ok(Ok(mut answers)) = timeout(OPEN_TIMEOUT, peer.confirm(queued.boxed())).await {
+        links.locked().entry(voter).or_default().requests = Some(requests);
+        while let Some(Ok(answer)) = answers.next().await {
+            let mut links = links.locked();
+            let unanswered = &mut links.entry(voter).or_default().unanswered;
+            if let Some((_, latest)) = unanswered.back().filter(|_| mutant!(AnswerOfEarlierRound)) {
+                drop(latest.send((voter, answer.clone())));
+            }
+            match unanswered.pop_front().filter(|(number, _)| *number == answer.number) {
+                Some((_, round)) => drop(round.send((voter, answer))),
+                None => break,
+            }
+        }
+    }
+    let broken = links.locked().insert(voter, Link::default());
+    for (_, round) in broken.into_iter().flat_map(|link| link.unanswered) {
+        drop(round.send((voter, ConfirmResponse::default())));
+    }
+    sleep(REOPEN_AFTER).await;
+    links.locked().remove(&voter);
+}
