@@ -1,24 +1,24 @@
-//! Fuzzes the formats of `mokv import`. They belong to the binary, so their files are included by path.
+//! Fuzzes the formats of `mokv import`. They are private, so their files are included by path.
 
 #![no_main]
 #![expect(dead_code, reason = "the included files also serve other commands")]
 
-#[path = "../../crates/mokv/src/input"]
+#[path = "../../crates/mokv-cli/src/input"]
 mod input {
     pub mod text;
     pub mod typography;
 }
-#[path = "../../crates/mokv/src/output"]
+#[path = "../../crates/mokv-cli/src/output"]
 mod output {
     pub mod escape;
     pub mod pair;
 }
-#[path = "../../crates/mokv/src/transfer"]
+#[path = "../../crates/mokv-cli/src/transfer"]
 mod transfer {
     pub mod exported;
 }
 
-#[path = "../../crates/mokv/src/commands/import"]
+#[path = "../../crates/mokv-cli/src/import"]
 mod import {
     mod env;
     mod format;

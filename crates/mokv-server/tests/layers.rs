@@ -14,8 +14,21 @@ use std::path::{Path, PathBuf};
 /// that is not listed may use all layers.
 const LAYERS: [(&str, &[&str]); 5] = [
     (
-        "mokv/src",
-        &["commands", "transfer", "logging", "args", "input", "output", "process", "host", "atomic_file", "exit"],
+        "mokv-cli/src",
+        &[
+            "bench",
+            "import",
+            "export",
+            "transfer",
+            "logging",
+            "args",
+            "input",
+            "output",
+            "process",
+            "host",
+            "atomic_file",
+            "exit",
+        ],
     ),
     ("mokv-api/src", &["web", "peer", "redis", "etcd", "inspect", "kv", "metrics", "call", "port"]),
     ("mokv-base/src", &["types", "environment"]),

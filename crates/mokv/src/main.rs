@@ -13,34 +13,20 @@
 //! | [`process`] | child processes, signals and the terminal |
 //! | [`host`] | properties of this machine |
 
-mod args;
-mod atomic_file;
 mod commands;
-mod exit;
-mod host;
-mod input;
-mod logging;
-mod output;
-mod process;
 #[cfg(test)]
 mod reference;
 mod runtime;
-mod transfer;
 
 use std::env;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
 use mokv_base::environment::huge_pages;
+use mokv_cli::args::command_line;
+use mokv_cli::exit::{EXIT_CODES, Failure};
 
-use args::command_line;
 use commands::{Command, etcd, serve};
-use exit::{EXIT_CODES, Failure};
-
-/// Use mimalloc, because the store makes many small allocations that are shared between threads. The system allocator
-/// is slow for this workload, especially in static builds. See docs/internals.md.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The version string. In release builds, it includes the commit hash provided by build.rs.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("MOKV_BUILT_FROM"));
@@ -89,7 +75,7 @@ fn main() -> ExitCode {
 
 /// Prints the error to standard error and returns the process's exit code.
 fn report(failure: &Failure) -> ExitCode {
-    failure.lines().for_each(output::note);
+    failure.lines().for_each(mokv_cli::output::note);
     failure.exit_code()
 }
 

@@ -4,10 +4,10 @@ use std::fmt::Write;
 use std::{env, fs};
 
 use clap::{Arg, Args, Command, CommandFactory};
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::EXIT_CODES;
 
 use crate::Cli;
-use crate::args::cluster::ClusterArgs;
-use crate::exit::EXIT_CODES;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/commands.md");
 
@@ -83,7 +83,7 @@ fn section(page: &mut String, command: &Command, depth: usize, shared: &Command)
         // Wrap the paragraphs as clap would, and keep the indented examples as they are.
         let width = |line: &str| if line.starts_with(' ') { None } else { Some(120) };
         let more: String =
-            more.to_string().lines().map(|line| crate::output::wrap::wrap("", line, 0, width(line))).collect();
+            more.to_string().lines().map(|line| mokv_cli::output::wrap::wrap("", line, 0, width(line))).collect();
         write!(page, "```text\n{more}```\n\n")?;
     }
     visible(command).try_for_each(|command| section(page, command, depth + 1, shared))

@@ -1,14 +1,14 @@
 //! Implements the `mokv auth` command.
 
 use clap::{Args, Subcommand};
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::{self, TableFormat, TableOutput, note};
 use mokv_client::messages::{AccessChange, AccessMode};
 use mokv_client::{Client, Error};
 use serde::Serialize;
 
-use crate::args::cluster::ClusterArgs;
 use crate::commands::role::Entry;
-use crate::exit::Failure;
-use crate::output::{self, TableFormat, TableOutput, note};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -7,14 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand, ValueEnum};
+use mokv_cli::args::cluster::CLUSTER_KEY_VARIABLE;
+use mokv_cli::atomic_file::{AtomicFile, write_failure};
+use mokv_cli::exit::Failure;
+use mokv_cli::output::{self, TableFormat, TableOutput, note};
 use mokv_tls::create::{Authority, Created, Life, gossip_key, unused_name};
 use mokv_tls::{Certificate, ClusterKey, Files, NODE_NAME, RotationStep};
 use serde::Serialize;
-
-use crate::args::cluster::CLUSTER_KEY_VARIABLE;
-use crate::atomic_file::{AtomicFile, write_failure};
-use crate::exit::Failure;
-use crate::output::{self, TableFormat, TableOutput, note};
 
 const EXAMPLES: &str = "\
 Examples:

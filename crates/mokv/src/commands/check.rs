@@ -3,10 +3,9 @@
 use std::time::Instant;
 
 use clap::Args;
-
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::output;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::output;
 
 const EXAMPLES: &str = "\
 Writes, reads and deletes a temporary key under mokv-check/. `helm test` runs this check against the client Service.
@@ -26,7 +25,7 @@ impl CheckArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
         let began = Instant::now();
-        let key = format!("mokv-check/{}-{}", crate::host::host().hostname, std::process::id());
+        let key = format!("mokv-check/{}-{}", mokv_cli::host::host().hostname, std::process::id());
         let value = format!("{:?}", std::time::SystemTime::now());
         client.set(&key, value.clone()).await?;
         let found = client.get(&key).await?;

@@ -4,8 +4,7 @@ use std::io;
 
 use clap::{Args, Command};
 use clap_complete::Shell;
-
-use crate::exit::Failure;
+use mokv_cli::exit::Failure;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use clap::Args;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::{self, TableFormat, TableOutput, note};
 use mokv_server::server::config::{Config, Effective, KeySource};
 use mokv_server::server::{RunError, check_all_tls, check_protection};
 use serde::Serialize;
 
 use crate::commands::serve::NodeArgs;
-use crate::exit::Failure;
-use crate::output::{self, TableFormat, TableOutput, note};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -45,7 +45,7 @@ impl From<Effective> for Shown {
 impl ConfigArgs {
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let (config, settings) = self.node.load()?;
-        crate::logging::check(&config.log_level)?;
+        mokv_cli::logging::check(&config.log_level)?;
         config.warnings.iter().for_each(|warning| note(format_args!("warning: {warning}")));
         let files = check_files(&config).await;
         let settings: Vec<Shown> = settings.into_iter().map(Shown::from).collect();

@@ -3,14 +3,13 @@
 use std::io::{self, Write};
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::range::DeleteRangeArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::answer::{DeleteAnswer, DeleteRangeAnswer, deleted_keys};
+use mokv_cli::output::pair::{for_stdout, line_key, line_key_of};
+use mokv_cli::output::{self, ResultOutput, TableFormat, note};
 use mokv_client::{Client, DeleteResult, KeyRange, Txn, TxnOp, TxnResult};
-
-use crate::args::cluster::ClusterArgs;
-use crate::args::range::DeleteRangeArgs;
-use crate::exit::Failure;
-use crate::output::answer::{DeleteAnswer, DeleteRangeAnswer, deleted_keys};
-use crate::output::pair::{for_stdout, line_key, line_key_of};
-use crate::output::{self, ResultOutput, TableFormat, note};
 
 const EXAMPLES: &str = "\
 A prefix such as tenants/1 is refused if it would take both tenants/1/ and tenants/10/. End it with a slash, or use --raw-prefix.

@@ -1,14 +1,13 @@
 //! Implements the `mokv doctor` command.
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::wrap::wrap;
+use mokv_cli::output::{self, ValueFormat, ValueOutput};
+use mokv_cli::process::terminal;
 use mokv_client::messages::{DiagnoseResponse, Finding, Severity};
 use serde::Serialize;
-
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::output::wrap::wrap;
-use crate::output::{self, ValueFormat, ValueOutput};
-use crate::process::terminal;
 
 const EXIT: &str = "\
 Exit codes: 0 if the cluster is healthy, 1 if a problem needs attention, 4 if no node is reachable.

@@ -5,17 +5,16 @@ use std::path::Path;
 use std::{env, fs};
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::input::confirm::require_consent;
+use mokv_cli::output::pair::line_key;
+use mokv_cli::output::{self, diff, note};
+use mokv_cli::process::signals::Signals;
 use mokv_client::{Client, Pair};
 use rustix::process::Signal;
 use serde::de::IgnoredAny;
 use tokio::process::Command;
-
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::input::confirm::require_consent;
-use crate::output::pair::line_key;
-use crate::output::{self, diff, note};
-use crate::process::signals::Signals;
 
 /// Maximum number of characters of the key that the file's name keeps.
 const NAME_CHARS_MAX: usize = 60;

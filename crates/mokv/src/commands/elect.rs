@@ -4,18 +4,18 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::input::value;
+use mokv_cli::output::pair::{Key, Pair, readable};
+use mokv_cli::output::{self, ResultOutput, TableFormat};
+use mokv_cli::process::child::ChildSignals;
 use mokv_client::{Election, Error, Leader};
 use mokv_server::server::config::parse_duration;
 use serde::Serialize;
 use tokio::time::timeout;
 
 use super::hold::{Hold, Token};
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::input::value;
-use crate::output::pair::{Key, Pair, readable};
-use crate::output::{self, ResultOutput, TableFormat};
-use crate::process::child::ChildSignals;
 
 const EXAMPLES: &str = "\
 Examples:

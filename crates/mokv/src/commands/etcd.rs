@@ -5,12 +5,12 @@ use std::path::Path;
 
 use clap::Args;
 use mokv_api::ETCD_VERSION;
+use mokv_cli::exit::Failure;
+use mokv_cli::host::host;
+use mokv_cli::output::{self, note};
 use mokv_server::server::config::{Config, EtcdFlags, Layer};
 
 use super::serve::{read_yaml, serve, variables};
-use crate::exit::Failure;
-use crate::host::host;
-use crate::output::{self, note};
 
 const EXAMPLES: &str = "\
 This command takes etcd's flags, its ETCD_* variables and its --config-file. The binary does the same if it is named etcd. \

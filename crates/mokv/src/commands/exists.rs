@@ -1,13 +1,12 @@
 //! Implements the `mokv exists` command.
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::read::{ReadArgs, with_read_args};
+use mokv_cli::exit::Failure;
+use mokv_cli::output::{self, ResultOutput};
 use mokv_client::KeyRange;
 use serde::Serialize;
-
-use crate::args::cluster::ClusterArgs;
-use crate::args::read::{ReadArgs, with_read_args};
-use crate::exit::Failure;
-use crate::output::{self, ResultOutput};
 
 const EXAMPLES: &str = "\
 Examples:

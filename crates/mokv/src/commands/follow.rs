@@ -10,15 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::note;
+use mokv_cli::output::pair::line_key_of;
 use mokv_client::messages::StatusResponse;
 use mokv_client::{Client, Error, KeyRange, OtherCluster, WatchItem};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::exit::Failure;
-use crate::output::note;
-use crate::output::pair::line_key_of;
 
 /// Delay before retrying an unreachable cluster. While no key changes, it is also the minimum interval between two
 /// comparisons of the keys with the files or variables.

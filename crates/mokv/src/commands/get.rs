@@ -5,14 +5,14 @@ use std::time::SystemTime;
 
 use clap::Args;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::read::{ReadArgs, with_read_args};
+use mokv_cli::exit::Failure;
+use mokv_cli::output::pair::{Found, for_stdout, line_key_of};
+use mokv_cli::output::{self, ResultOutput, TableFormat};
 use mokv_client::{Client, Error, Get, GetResult, KeyRange, Pair};
 
-use crate::args::cluster::ClusterArgs;
-use crate::args::read::{ReadArgs, with_read_args};
 use crate::commands::list;
-use crate::exit::Failure;
-use crate::output::pair::{Found, for_stdout, line_key_of};
-use crate::output::{self, ResultOutput, TableFormat};
 
 /// Number of keys that are read at the same time.
 const CONCURRENT_READS: usize = 256;

@@ -2,18 +2,18 @@
 
 use clap::Args;
 use mokv_base::types::units::timestamp;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::moment::{moment, parse_moment};
+use mokv_cli::exit::Failure;
+use mokv_cli::input::confirm::require_consent;
+use mokv_cli::output::changes::{self, Lines};
+use mokv_cli::output::pair::{line_key, readable};
+use mokv_cli::output::{self, ResultOutput, TableFormat, diff, note};
 use mokv_client::{Client, Error, History, Moment, Pair, Version};
 use mokv_proto::phrases::WITHHELD;
 use serde_json::{Map, Value};
 
 use super::restore::recall;
-use crate::args::cluster::ClusterArgs;
-use crate::args::moment::{moment, parse_moment};
-use crate::exit::Failure;
-use crate::input::confirm::require_consent;
-use crate::output::changes::{self, Lines};
-use crate::output::pair::{line_key, readable};
-use crate::output::{self, ResultOutput, TableFormat, diff, note};
 
 /// Maximum number of characters of a value that a table shows.
 const SHOWN_CHARS_MAX: usize = 200;

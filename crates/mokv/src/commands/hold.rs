@@ -3,11 +3,10 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
+use mokv_cli::exit::Failure;
+use mokv_cli::output::{self, TableFormat};
+use mokv_cli::process::child::{ChildSignals, Held, Run};
 use serde::Serialize;
-
-use crate::exit::Failure;
-use crate::output::{self, TableFormat};
-use crate::process::child::{ChildSignals, Held, Run};
 
 /// The key and the fencing token of a lock or leadership.
 #[derive(Debug, Serialize)]

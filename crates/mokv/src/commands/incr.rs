@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
-
-use crate::args::cluster::ClusterArgs;
-use crate::args::durations::parse_ttl;
-use crate::exit::Failure;
-use crate::output::answer::IncrementAnswer;
-use crate::output::{self, ResultOutput};
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::durations::parse_ttl;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::answer::IncrementAnswer;
+use mokv_cli::output::{self, ResultOutput};
 
 const EXAMPLES: &str = "\
 Examples:

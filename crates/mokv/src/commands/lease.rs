@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::answer::deleted_keys;
+use mokv_cli::output::pair::{line_key, millis};
+use mokv_cli::output::{self, ResultOutput, TableFormat, note};
+use mokv_cli::process::signals::Signals;
 use mokv_client::Client;
 use mokv_proto::duration::write_duration;
 use mokv_server::server::config::parse_duration;
 use serde::Serialize;
-
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::output::answer::deleted_keys;
-use crate::output::pair::{line_key, millis};
-use crate::output::{self, ResultOutput, TableFormat, note};
-use crate::process::signals::Signals;
 
 const EXAMPLES: &str = "\
 Examples:

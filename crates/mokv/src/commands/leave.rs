@@ -1,11 +1,11 @@
 //! Implements the `mokv leave` command.
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::output;
 
-use crate::args::cluster::ClusterArgs;
 use crate::commands::member::{confirm_removal, is_last, shown_name, with_members};
-use crate::exit::Failure;
-use crate::output;
 
 const EXAMPLES: &str = "\
 A node stopped with SIGTERM remains a member and can be restarted. Leaving is permanent: the node transfers leadership, is \

@@ -8,17 +8,16 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::range::PrefixArgs;
+use mokv_cli::args::read::{ReadArgs, with_read_args};
+use mokv_cli::exit::Failure;
+use mokv_cli::output::pair::{Found, Key, for_stdout, line_key_of, line_key_of_bytes, readable};
+use mokv_cli::output::{self, ResultOutput, TableFormat};
 use mokv_client::messages::BrowseRequest;
 use mokv_client::{Client, KeyRange, List, Pair};
 use mokv_proto::pattern::KeyPattern;
 use serde_json::json;
-
-use crate::args::cluster::ClusterArgs;
-use crate::args::range::PrefixArgs;
-use crate::args::read::{ReadArgs, with_read_args};
-use crate::exit::Failure;
-use crate::output::pair::{Found, Key, for_stdout, line_key_of, line_key_of_bytes, readable};
-use crate::output::{self, ResultOutput, TableFormat};
 
 /// Number of names to ask for at a time with `--folders`.
 const FOLDER_PAGE: u32 = 1000;

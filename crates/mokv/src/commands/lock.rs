@@ -4,15 +4,15 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::ResultOutput;
+use mokv_cli::process::child::ChildSignals;
 use mokv_client::{Client, Lock, LockGuard};
 use mokv_server::server::config::parse_duration;
 use tokio::time::timeout;
 
 use super::hold::{Hold, Token};
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::output::ResultOutput;
-use crate::process::child::ChildSignals;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -4,8 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use clap::{Args, Command};
-
-use crate::exit::Failure;
+use mokv_cli::exit::Failure;
 
 const EXAMPLES: &str = "\
 Examples:

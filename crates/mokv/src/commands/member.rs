@@ -1,15 +1,14 @@
 //! Implements the `mokv member` command.
 
 use clap::{Args, Subcommand};
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::input::confirm::require_consent;
+use mokv_cli::output::members::{print_nodes, role};
+use mokv_cli::output::{self, TableFormat, TableOutput};
 use mokv_client::Client;
 use mokv_client::messages::{ListMembersResponse, Member, PeerState, Role};
 use serde::Serialize;
-
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::input::confirm::require_consent;
-use crate::output::members::{print_nodes, role};
-use crate::output::{self, TableFormat, TableOutput};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -2,7 +2,6 @@
 
 mod auth;
 mod backup;
-mod bench;
 mod cert;
 mod check;
 mod completion;
@@ -16,12 +15,10 @@ mod elect;
 pub(crate) mod etcd;
 mod exists;
 mod expiry;
-mod export;
 mod follow;
 mod get;
 mod history;
 mod hold;
-mod import;
 mod incr;
 mod kubernetes;
 mod lease;
@@ -52,10 +49,9 @@ mod user;
 mod watch;
 
 use clap::Subcommand;
-
-use crate::exit::Failure;
-use crate::output;
-use crate::process::{guard, launch};
+use mokv_cli::exit::Failure;
+use mokv_cli::output;
+use mokv_cli::process::{guard, launch};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -95,9 +91,9 @@ pub(crate) enum Command {
     Leave(leave::LeaveArgs),
     Snapshot(snapshot::SnapshotArgs),
     Recover(recover::RecoverArgs),
-    Bench(bench::BenchArgs),
-    Import(import::ImportArgs),
-    Export(export::ExportArgs),
+    Bench(mokv_cli::bench::BenchArgs),
+    Import(mokv_cli::import::ImportArgs),
+    Export(mokv_cli::export::ExportArgs),
     Cert(cert::CertArgs),
     User(user::UserArgs),
     Role(role::RoleArgs),

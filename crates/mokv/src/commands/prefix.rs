@@ -1,16 +1,15 @@
 //! Implements the `mokv prefix` command.
 
 use clap::{ArgGroup, Args, Subcommand};
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::input::confirm::require_consent;
+use mokv_cli::output::pair::readable;
+use mokv_cli::output::{self, TableFormat, TableOutput};
 use mokv_client::messages::LimitedPrefix;
 use mokv_client::{Client, PrefixRule};
 use mokv_server::server::config::parse_size;
 use serde::Serialize;
-
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::input::confirm::require_consent;
-use crate::output::pair::readable;
-use crate::output::{self, TableFormat, TableOutput};
 
 const EXAMPLES: &str = "\
 A write that would exceed a limit is refused. Deletes always work, and keys that exist already are kept. Kept \

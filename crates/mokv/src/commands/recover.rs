@@ -7,13 +7,13 @@ use clap::Args;
 use mokv_backup::offline::{InitialMember, Survey, Survivor};
 use mokv_base::environment::disk::OsDisk;
 use mokv_base::environment::runtime::Tasks;
+use mokv_cli::exit::Failure;
+use mokv_cli::input::confirm::require_consent;
+use mokv_cli::output::facts::{Facts, founded};
+use mokv_cli::output::{self, TableOutput};
 use mokv_server::server::config::parse_node_name;
 
 use crate::commands::snapshot::{bump, etcd_way, next_commands};
-use crate::exit::Failure;
-use crate::input::confirm::require_consent;
-use crate::output::facts::{Facts, founded};
-use crate::output::{self, TableOutput};
 
 /// A hint for users of `mokv etcd`, appended to the regular instructions. Other users see it too, because older data
 /// directories do not record whether the node was started with etcd's flags.

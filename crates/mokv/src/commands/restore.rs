@@ -8,19 +8,19 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use mokv_base::types::units::timestamp;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::moment::{moment, parse_moment};
+use mokv_cli::args::neighbours;
+use mokv_cli::args::range::require_all_if_empty;
+use mokv_cli::exit::Failure;
+use mokv_cli::input::confirm::require_consent;
+use mokv_cli::output::pair::line_key_of_bytes;
+use mokv_cli::output::{self, note};
+use mokv_cli::process::signals::until_interrupted;
 use mokv_client::{Client, Error, Moment, Recalled};
 
 use super::expiry::Expiry;
 use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
-use crate::args::cluster::ClusterArgs;
-use crate::args::moment::{moment, parse_moment};
-use crate::args::neighbours;
-use crate::args::range::require_all_if_empty;
-use crate::exit::Failure;
-use crate::input::confirm::require_consent;
-use crate::output::pair::line_key_of_bytes;
-use crate::output::{self, note};
-use crate::process::signals::until_interrupted;
 
 /// Number of skipped keys that are named, except in a dry run, which names all.
 const NAMED_MAX: usize = 20;

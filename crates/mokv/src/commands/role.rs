@@ -2,17 +2,16 @@
 
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::neighbours::is_open;
+use mokv_cli::args::range::require_all_if_empty;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::pair::{line_key, readable};
+use mokv_cli::output::{self, TableFormat, TableOutput};
 use mokv_client::Client;
 use mokv_client::messages::{AccessChange, Permission, RolePermission};
 use mokv_store::KeyRange;
 use serde::Serialize;
-
-use crate::args::cluster::ClusterArgs;
-use crate::args::neighbours::is_open;
-use crate::args::range::require_all_if_empty;
-use crate::exit::Failure;
-use crate::output::pair::{line_key, readable};
-use crate::output::{self, TableFormat, TableOutput};
 
 const EXAMPLES: &str = "\
 Examples:

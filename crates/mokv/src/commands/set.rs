@@ -4,15 +4,14 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::{Args, value_parser};
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::durations::parse_ttl;
+use mokv_cli::exit::Failure;
+use mokv_cli::input::value::ValueArgs;
+use mokv_cli::output::answer::SetAnswer;
+use mokv_cli::output::pair::for_stdout;
+use mokv_cli::output::{self, ResultOutput, TableFormat};
 use mokv_client::{Set, SetResult};
-
-use crate::args::cluster::ClusterArgs;
-use crate::args::durations::parse_ttl;
-use crate::exit::Failure;
-use crate::input::value::ValueArgs;
-use crate::output::answer::SetAnswer;
-use crate::output::pair::for_stdout;
-use crate::output::{self, ResultOutput, TableFormat};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::wrap::wrap;
+use mokv_cli::output::{self, TableFormat, TableOutput};
+use mokv_cli::process::terminal;
 use mokv_client::Error;
 use mokv_client::messages::{Member, StatusResponse};
 use serde::Serialize;
 use tokio::task::JoinSet;
-
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::output::wrap::wrap;
-use crate::output::{self, TableFormat, TableOutput};
-use crate::process::terminal;
 
 /// Number of characters to show in the HASH column, which contains a checksum of each node's data.
 const HASH_CHARS: usize = 12;

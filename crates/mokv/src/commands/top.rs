@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::OptionFuture;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::output;
+use mokv_cli::output::escape::escaped;
+use mokv_cli::output::table::Table;
+use mokv_cli::output::wrap::wrap;
+use mokv_cli::process::child::ChildSignals;
+use mokv_cli::process::terminal::{self, Keyboard};
 use mokv_client::Client;
 use mokv_client::messages::{DiagnoseResponse, NodeReport, Severity};
 use mokv_server::server::config::parse_duration;
 use tokio::time::sleep;
 
-use crate::args::cluster::ClusterArgs;
 use crate::commands::doctor::redundancy;
-use crate::exit::Failure;
-use crate::output;
-use crate::output::escape::escaped;
-use crate::output::table::Table;
-use crate::output::wrap::wrap;
-use crate::process::child::ChildSignals;
-use crate::process::terminal::{self, Keyboard};
 
 /// Maximum number of lines that `mokv top` uses for problems. The same limit applies to recent events.
 const LINES_MAX: usize = 8;

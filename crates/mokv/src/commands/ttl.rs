@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use clap::{Args, value_parser};
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::durations::parse_ttl;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::answer::SetAnswer;
+use mokv_cli::output::pair::millis;
+use mokv_cli::output::{self, ResultOutput};
 use mokv_client::Client;
 use serde::Serialize;
-
-use crate::args::cluster::ClusterArgs;
-use crate::args::durations::parse_ttl;
-use crate::exit::Failure;
-use crate::output::answer::SetAnswer;
-use crate::output::pair::millis;
-use crate::output::{self, ResultOutput};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, value_parser};
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::durations::parse_ttl;
+use mokv_cli::args::moment::{moment, parse_moment};
+use mokv_cli::exit::Failure;
+use mokv_cli::output::pair::{line_key, unix_millis};
+use mokv_cli::output::{self, diff, note};
 use mokv_client::{Client, Error, History, Moment, Pair, Recalled, Version};
 use mokv_proto::duration::write_duration;
 
 use super::expiry::Expiry;
 use super::history::describe;
-use crate::args::cluster::ClusterArgs;
-use crate::args::durations::parse_ttl;
-use crate::args::moment::{moment, parse_moment};
-use crate::exit::Failure;
-use crate::output::pair::{line_key, unix_millis};
-use crate::output::{self, diff, note};
 
 /// Maximum number of backup snapshots that are searched for an earlier value. A backup has at least one snapshot a day.
 const SNAPSHOTS_MAX: usize = 64;

@@ -1,14 +1,14 @@
 //! Implements the `mokv usage` command.
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::pair::readable;
+use mokv_cli::output::{self, TableFormat, TableOutput};
 use mokv_client::messages::{LimitedPrefix, PrefixUsage};
 use serde::Serialize;
 
-use crate::args::cluster::ClusterArgs;
 use crate::commands::prefix;
-use crate::exit::Failure;
-use crate::output::pair::readable;
-use crate::output::{self, TableFormat, TableOutput};
 
 const EXAMPLES: &str = "\
 Read and write rates cover the last minute. The read rate is sampled and includes only reads served by the queried node.

@@ -1,14 +1,13 @@
 //! Implements the `mokv user` command.
 
 use clap::{Args, Subcommand};
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::input::password;
+use mokv_cli::output::{self, TableFormat, TableOutput};
 use mokv_client::Client;
 use mokv_client::messages::{AccessChange, AddUser, SetPassword, User, UserRole};
 use serde::Serialize;
-
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::input::password;
-use crate::output::{self, TableFormat, TableOutput};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -5,15 +5,14 @@ use std::future::IntoFuture;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::range::RangeArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::changes::{self, Lines};
+use mokv_cli::output::pair::line_key;
+use mokv_cli::output::{ResultOutput, TableFormat, note};
+use mokv_cli::process::child::{ChildSignals, Run};
 use mokv_client::{Client, Error, Event, Pair, WatchBuilder, WatchItem};
-
-use crate::args::cluster::ClusterArgs;
-use crate::args::range::RangeArgs;
-use crate::exit::Failure;
-use crate::output::changes::{self, Lines};
-use crate::output::pair::line_key;
-use crate::output::{ResultOutput, TableFormat, note};
-use crate::process::child::{ChildSignals, Run};
 
 /// Maximum size of a value passed in `MOKV_WATCH_VALUE`. Linux limits each environment variable to 128 KiB, including
 /// its name.

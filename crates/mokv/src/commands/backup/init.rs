@@ -7,9 +7,8 @@ use clap::Args;
 use mokv_backup::init;
 use mokv_backup::offline::{OsDisk, Tasks};
 use mokv_backup::place::{self, Place, PlaceOptions};
-
-use crate::exit::Failure;
-use crate::output;
+use mokv_cli::exit::Failure;
+use mokv_cli::output;
 
 /// Confirm that a directory is the right place for backups, even though it is empty
 ///

@@ -5,8 +5,7 @@ mod status;
 mod verify;
 
 use clap::{Args, Subcommand};
-
-use crate::exit::Failure;
+use mokv_cli::exit::Failure;
 
 const EXAMPLES: &str = "\
 To enable continuous backup, start the nodes with --backup-to. For a one-off backup, use `mokv snapshot save`.

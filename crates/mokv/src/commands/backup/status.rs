@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::moment::moment;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::wrap::wrap;
+use mokv_cli::output::{self, ValueFormat, ValueOutput};
+use mokv_cli::process::terminal;
 use mokv_client::messages::{BackupHealth, BackupSpan, GetBackupResponse};
 use mokv_proto::duration::write_duration;
 use serde::Serialize;
-
-use crate::args::cluster::ClusterArgs;
-use crate::args::moment::moment;
-use crate::exit::Failure;
-use crate::output::wrap::wrap;
-use crate::output::{self, ValueFormat, ValueOutput};
-use crate::process::terminal;
 
 const EXIT: &str = "\
 Exits with code 0 if the backup is healthy, and with code 1 if it is failing or its health is unknown. A backup is \

@@ -1,10 +1,9 @@
 //! Implements the `mokv backup verify` command.
 
 use clap::Args;
-
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::output;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::output;
 
 /// Verify the backup by restoring it in a node's memory
 ///

@@ -12,6 +12,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use mokv_cli::exit::Failure;
+use mokv_cli::host::host;
+use mokv_cli::output::{self, ValueFormat, ValueOutput, note};
+use mokv_cli::process::signals::Signals;
 use mokv_client::messages::{AccessChange, AccessMode, AddUser, Member, Role};
 use mokv_client::{Client, ClientTls, Error};
 use mokv_tls::NODE_NAME;
@@ -21,10 +25,6 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::commands::cert;
-use crate::exit::Failure;
-use crate::host::host;
-use crate::output::{self, ValueFormat, ValueOutput, note};
-use crate::process::signals::Signals;
 use plan::NodePlan;
 use supervisor::{Phase, Supervisor};
 

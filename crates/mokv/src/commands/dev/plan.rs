@@ -1,13 +1,11 @@
 //! Assigns names, ports and directories to the nodes of a local cluster.
 
-use std::fs;
-use std::io;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
+use mokv_cli::exit::Failure;
 use serde::{Deserialize, Serialize};
-
-use crate::exit::Failure;
 
 pub(super) const DEFAULT_RPC_PORT: u16 = 8400;
 const USUAL_REDIS_PORT: u16 = 6379;

@@ -9,14 +9,14 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use std::{env, io};
 
+use mokv_cli::exit::Failure;
+use mokv_cli::output::note;
 use mokv_raft::identity;
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::plan::NodePlan;
-use crate::exit::Failure;
-use crate::output::note;
 use crate::runtime::WORKER_THREADS;
 
 /// Delay before restarting a node, to avoid a tight crash loop.
@@ -100,7 +100,7 @@ fn spawn(node: &NodePlan) -> io::Result<(Child, Option<ChildStdin>)> {
 
 fn command(node: &NodePlan, log: File) -> io::Result<Command> {
     let threads = env::var(WORKER_THREADS).unwrap_or_else(|_| workers(node.expect.into()).to_string());
-    let mut command = Command::from(crate::process::program::own_command()?);
+    let mut command = Command::from(mokv_cli::process::program::own_command()?);
     command
         .args(["serve", "--exit-with-stdin", "--node-name", &node.name])
         .arg("--data-dir")

@@ -9,6 +9,7 @@ use std::{env, fs, iter};
 use bytes::Bytes;
 use clap::Args;
 use mokv_base::types::units::HostPort;
+use mokv_cli::exit::Failure;
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use reqwest::redirect::Policy;
 use reqwest::{Client, Method, StatusCode};
@@ -18,8 +19,6 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
-
-use crate::exit::Failure;
 
 /// Directory where Kubernetes mounts the pod's service account credentials.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

@@ -6,8 +6,7 @@ mod secrets;
 mod serve;
 
 use clap::{Args, Subcommand};
-
-use crate::exit::Failure;
+use mokv_cli::exit::Failure;
 
 /// Helper commands for the Helm chart
 #[derive(Debug, Args)]

@@ -11,13 +11,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::output;
 use rustix::fs::OFlags;
 use serde::Deserialize;
 
 use super::api::{ApiArgs, ApiError};
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::output;
 
 /// Standard error of the container's main process. Output written here appears in the container log.
 const CONTAINER_LOG: &str = "/proc/1/fd/2";

@@ -8,6 +8,8 @@ use std::time::SystemTime;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
+use mokv_cli::exit::Failure;
+use mokv_cli::output;
 use mokv_tls::ClusterKey;
 use mokv_tls::create::{Life, gossip_key};
 use reqwest::StatusCode;
@@ -15,8 +17,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::api::{Api, ApiArgs, ApiError};
-use crate::exit::Failure;
-use crate::output;
 
 /// The entry that holds the cluster key.
 const KEY_ENTRY: &str = "cluster.key";

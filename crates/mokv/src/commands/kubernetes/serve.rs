@@ -7,12 +7,11 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::atomic_file::AtomicFile;
+use mokv_cli::exit::Failure;
+use mokv_cli::process::program::own_command;
 use mokv_raft::identity;
-
-use crate::args::cluster::ClusterArgs;
-use crate::atomic_file::AtomicFile;
-use crate::exit::Failure;
-use crate::process::program::own_command;
 
 /// Name of the empty file that marks a volume whose node has been started with the cluster key.
 const MARK: &str = "cluster-key-used";

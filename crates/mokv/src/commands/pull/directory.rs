@@ -10,12 +10,11 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
+use mokv_cli::output::note;
 use rustix::fs::{
     AtFlags, FileType, Gid, Mode, OFlags, Stat, Uid, fchmod, fchown, fstat, mkdirat, openat, renameat, statat, unlinkat,
 };
 use rustix::io::Errno;
-
-use crate::output::note;
 
 /// Why a file was not written or removed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

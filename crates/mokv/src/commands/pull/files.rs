@@ -6,13 +6,13 @@ use std::mem;
 use std::os::unix::fs::PermissionsExt;
 
 use bytes::Bytes;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::pair::line_key;
+use mokv_cli::output::{counted, note};
 use tempfile::TempDir;
 
 use super::directory::{Directory, FileError};
 use crate::commands::follow::Keys;
-use crate::exit::Failure;
-use crate::output::pair::line_key;
-use crate::output::{counted, note};
 
 /// The files that `mokv pull` is responsible for.
 pub(super) struct Files<'a> {

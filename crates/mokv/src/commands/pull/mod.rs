@@ -10,6 +10,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::durations::parse_timeout;
+use mokv_cli::args::mode::parse_mode;
+use mokv_cli::args::range::{parse_folder, require_all_if_empty};
+use mokv_cli::exit::Failure;
+use mokv_cli::output::pair::line_key;
+use mokv_cli::output::{counted, note};
+use mokv_cli::process::child::{ChildSignals, Run};
 use rustix::fs::{Mode, RawMode};
 use tokio::time::timeout;
 
@@ -17,14 +25,6 @@ use self::directory::Directory;
 use self::files::Files;
 use self::schedule::{Schedule, Step};
 use super::follow::{Follower, Keys};
-use crate::args::cluster::ClusterArgs;
-use crate::args::durations::parse_timeout;
-use crate::args::mode::parse_mode;
-use crate::args::range::{parse_folder, require_all_if_empty};
-use crate::exit::Failure;
-use crate::output::pair::line_key;
-use crate::output::{counted, note};
-use crate::process::child::{ChildSignals, Run};
 
 /// A warning is printed if a command runs for this long.
 const SLOW_AFTER: Duration = Duration::from_secs(10);

@@ -8,14 +8,14 @@ mod plan;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::pair::{line_key, line_key_of_bytes};
+use mokv_cli::output::{counted, note};
 use mokv_client::messages::{ExceededLimit, ForecastResponse, PlannedWrite};
 use mokv_client::{Client, Compare, Error, KeyRange, Txn, TxnOp};
 
 pub(super) use self::plan::{Change, Content, count};
 use super::expiry::Expiry;
-use crate::exit::Failure;
-use crate::output::pair::{line_key, line_key_of_bytes};
-use crate::output::{counted, note};
 
 /// Maximum number of attempts for one transaction. A transaction fails if another client changes any key under the
 /// prefix. It is retried if that change does not affect the planned writes.

@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::{env, mem};
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::range::parse_folder;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::note;
+use mokv_cli::output::pair::line_key_of_bytes;
+use mokv_cli::process::child::{ChildSignals, Order, Run};
 use rustix::process::Signal;
 
 use self::variables::{Naming, Variables};
 use super::follow::{Follower, Keys};
-use crate::args::cluster::ClusterArgs;
-use crate::args::range::parse_folder;
-use crate::exit::Failure;
-use crate::output::note;
-use crate::output::pair::line_key_of_bytes;
-use crate::process::child::{ChildSignals, Order, Run};
 
 const SIGNALS: [(&str, Signal); 7] = [
     ("HUP", Signal::HUP),

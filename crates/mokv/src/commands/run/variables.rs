@@ -6,8 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
 use clap::Args;
-
-use crate::output::pair::line_key;
+use mokv_cli::output::pair::line_key;
 
 /// Linux limits each variable to this many bytes, including its name, the `=` and a final NUL.
 const VARIABLE_BYTES_MAX: usize = 128 << 10;

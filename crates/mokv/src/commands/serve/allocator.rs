@@ -7,8 +7,7 @@ use std::env;
 use std::os::unix::process::CommandExt;
 
 use mokv_base::environment::huge_pages;
-
-use crate::process::program::own_command;
+use mokv_cli::process::program::own_command;
 
 const VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
 

@@ -9,20 +9,19 @@ use std::{env, fs, process, thread};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use mokv_cli::exit::Failure;
+use mokv_cli::host::host;
+use mokv_cli::input::text;
+use mokv_cli::input::typography::yaml_hint;
+use mokv_cli::logging;
+use mokv_cli::logging::audit::AuditLog;
+use mokv_cli::logging::text::escaped;
+use mokv_cli::process::signals::{Signals, is_ignored};
 use mokv_raft::identity;
 use mokv_server::server::config::{Config, Effective, Layer, SETTINGS, Setting};
 use mokv_server::server::{self, RunError};
 use rustix::process::{Signal, WaitOptions, wait};
 use tokio::sync::oneshot;
-
-use crate::exit::Failure;
-use crate::host::host;
-use crate::input::text;
-use crate::input::typography::yaml_hint;
-use crate::logging;
-use crate::logging::audit::AuditLog;
-use crate::logging::text::escaped;
-use crate::process::signals::{Signals, is_ignored};
 
 /// The name under which this file logs. Users refer to it in `log-level`.
 const LOG_TARGET: &str = "mokv::serve";

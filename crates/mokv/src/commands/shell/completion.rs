@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use clap::{Command, ValueHint};
+use mokv_cli::input::typography::hint;
+use mokv_cli::input::words::Words;
+use mokv_cli::output::escape::is_unsafe;
 use mokv_client::{Client, KeyRange};
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::highlight::Highlighter;
@@ -10,10 +13,6 @@ use rustyline::hint::Hinter;
 use rustyline::validate::Validator;
 use rustyline::{Context, Helper};
 use tokio::runtime::Handle;
-
-use crate::input::typography::hint;
-use crate::input::words::Words;
-use crate::output::escape::is_unsafe;
 
 /// Maximum number of keys to offer as completions.
 const KEYS_MAX: u64 = 200;

@@ -12,6 +12,14 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 
 use clap::{Args, Command};
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::host::state_dir;
+use mokv_cli::input::text::Text;
+use mokv_cli::input::words::Words;
+use mokv_cli::output;
+use mokv_cli::process::program::own_command;
+use mokv_cli::process::signals::Signals;
 use rustix::process::Signal;
 use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
@@ -19,14 +27,6 @@ use rustyline::{CompletionType, Config, Editor};
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::host::state_dir;
-use crate::input::text::Text;
-use crate::input::words::Words;
-use crate::output;
-use crate::process::program::own_command;
-use crate::process::signals::Signals;
 use completion::Completion;
 
 const PROMPT: &str = "mokv> ";

@@ -5,11 +5,10 @@ use std::path::Path;
 
 use clap::Args;
 use mokv_backup::offline::{InitialCluster, Url};
+use mokv_cli::exit::Failure;
+use mokv_cli::host::host;
+use mokv_cli::output::note;
 use mokv_server::server::config::parse_node_name;
-
-use crate::exit::Failure;
-use crate::host::host;
-use crate::output::note;
 
 /// The flags that `etcdutl snapshot restore` has too.
 #[derive(Debug, Args)]

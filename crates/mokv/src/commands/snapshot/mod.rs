@@ -6,9 +6,9 @@ mod save;
 mod status;
 
 use clap::{Args, Subcommand};
+use mokv_cli::exit::Failure;
 
 pub(crate) use self::restore::{bump, next_commands};
-use crate::exit::Failure;
 
 const EXAMPLES: &str = "\
 Examples:

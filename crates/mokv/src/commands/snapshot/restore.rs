@@ -11,15 +11,15 @@ use mokv_backup::place::{self, Place, PlaceOptions};
 use mokv_backup::{Moment, known_until};
 use mokv_base::environment::disk::OsDisk;
 use mokv_base::environment::runtime::{Tasks, WallClock};
+use mokv_cli::args::moment::{moment, parse_moment};
+use mokv_cli::exit::Failure;
+use mokv_cli::import;
+use mokv_cli::output::facts::{Facts, founded};
+use mokv_cli::output::{self, TableOutput};
 use mokv_server::server::config::parse_node_name;
 use rustix::process::geteuid;
 
 use super::etcd_way::{self, EtcdWayArgs};
-use crate::args::moment::{moment, parse_moment};
-use crate::commands::import;
-use crate::exit::Failure;
-use crate::output::facts::{Facts, founded};
-use crate::output::{self, TableOutput};
 
 const EXAMPLES: &str = "\
 The restored cluster has a new ID and a single member, which becomes the leader on startup. Other nodes must join with empty \
@@ -136,8 +136,8 @@ impl RestoreArgs {
                 output::note(format_args!(
                     "warning: the backup has no record of the cluster running after {}. If clients wrote between then and {}, \
                      those writes are missing",
-                    crate::args::moment::moment(until_ms),
-                    crate::args::moment::moment(time_ms)
+                    mokv_cli::args::moment::moment(until_ms),
+                    mokv_cli::args::moment::moment(time_ms)
                 ));
             }
             return Ok(made);

@@ -4,15 +4,14 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::atomic_file::{AtomicFile, exists, is_stream, write_failure};
+use mokv_cli::exit::Failure;
+use mokv_cli::output::facts::Facts;
+use mokv_cli::output::{self, TableOutput};
+use mokv_cli::process::signals::until_interrupted;
 use mokv_client::SnapshotStream;
 use mokv_raft::snapshot::codec::{Block, Decoder};
-
-use crate::args::cluster::ClusterArgs;
-use crate::atomic_file::{AtomicFile, exists, is_stream, write_failure};
-use crate::exit::Failure;
-use crate::output::facts::Facts;
-use crate::output::{self, TableOutput};
-use crate::process::signals::until_interrupted;
 
 const EXAMPLES: &str = "\
 The backup includes every write acknowledged before the command started. It is downloaded from the first reachable endpoint, \

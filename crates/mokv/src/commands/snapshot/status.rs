@@ -7,10 +7,9 @@ use clap::Args;
 use mokv_backup::offline::inspect;
 use mokv_base::environment::disk::OsDisk;
 use mokv_base::environment::runtime::Tasks;
-
-use crate::exit::Failure;
-use crate::output::facts::Facts;
-use crate::output::{self, TableOutput};
+use mokv_cli::exit::Failure;
+use mokv_cli::output::facts::Facts;
+use mokv_cli::output::{self, TableOutput};
 
 const EXAMPLES: &str = "\
 This command works offline and needs as much memory as a node holding the data. If the file is corrupt, it reports the \

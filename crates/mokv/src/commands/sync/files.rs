@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
+use mokv_cli::exit::Failure;
 
 use super::filter::Filter;
-use crate::exit::Failure;
 
 /// Maximum size of a file that is read. No node accepts a value this large.
 const FILE_BYTES_MAX: u64 = 64 << 20;

@@ -9,8 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder, gitconfig_excludes_path};
-
-use crate::exit::Failure;
+use mokv_cli::exit::Failure;
 
 /// Patterns of the files that editors, merge tools and file managers leave behind.
 const LEFTOVERS: [&str; 11] =

@@ -8,16 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::args::range::parse_folder;
+use mokv_cli::exit::Failure;
+use mokv_cli::output::pair::{line_key, line_key_of_bytes};
+use mokv_cli::output::{self, counted, diff, note};
+use mokv_cli::process::signals::until_interrupted;
 use mokv_client::{Error, KeyRange};
 
 use self::filter::{Filter, Ignore};
 use super::reconcile::{Change, Content, Goal, Plan, Progress, Split, count};
-use crate::args::cluster::ClusterArgs;
-use crate::args::range::parse_folder;
-use crate::exit::Failure;
-use crate::output::pair::{line_key, line_key_of_bytes};
-use crate::output::{self, counted, diff, note};
-use crate::process::signals::until_interrupted;
 
 /// Maximum number of skipped files that are named.
 const NAMED_MAX: usize = 20;

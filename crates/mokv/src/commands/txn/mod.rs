@@ -5,15 +5,14 @@ mod script;
 use std::io::{self, IsTerminal, Write};
 
 use clap::Args;
+use mokv_cli::args::cluster::ClusterArgs;
+use mokv_cli::exit::Failure;
+use mokv_cli::input::text;
+use mokv_cli::output::answer::{DeleteAnswer, DeleteRangeAnswer, SetAnswer, deleted_keys};
+use mokv_cli::output::pair::{Found, for_stdout, line_key_of, readable};
+use mokv_cli::output::{self, ResultOutput, TableFormat, note};
 use mokv_client::{TxnAnswer, TxnResult};
 use serde::Serialize;
-
-use crate::args::cluster::ClusterArgs;
-use crate::exit::Failure;
-use crate::input::text;
-use crate::output::answer::{DeleteAnswer, DeleteRangeAnswer, SetAnswer, deleted_keys};
-use crate::output::pair::{Found, for_stdout, line_key_of, readable};
-use crate::output::{self, ResultOutput, TableFormat, note};
 
 const GRAMMAR: &str = r#"Examples:
   mokv txn --if 'mod("config") = 12' --then 'set config "new"' --else 'get config'

@@ -5,12 +5,11 @@ use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
+use mokv_cli::args::durations::parse_ttl;
+use mokv_cli::args::range::{DeleteRangeArgs, PrefixArgs};
+use mokv_cli::input::value::ValueArgs;
+use mokv_cli::input::words::Words;
 use mokv_client::{Compare, CompareBuilder, Txn, TxnOp};
-
-use crate::args::durations::parse_ttl;
-use crate::args::range::{DeleteRangeArgs, PrefixArgs};
-use crate::input::value::ValueArgs;
-use crate::input::words::Words;
 
 /// Builds a transaction by parsing its comparisons and the operations of both branches.
 pub(super) fn build<S: AsRef<str>>(compare: &[S], then: &[S], otherwise: &[S]) -> Result<Txn, String> {
