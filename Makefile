@@ -146,10 +146,9 @@ interop: ## Test gossip against HashiCorp Serf (apt-get install serf)
 previous: ## Build the commit PREVIOUS from the git history into the cache, and print the binary's path
 	@$(old_binary)
 
-# The other clusters of etcd_flags.py differ only for releases that gossip under etcd's flags.
 upgrade: binary $(if $(OLD),,previous) ## Test a rolling upgrade under load from the commit PREVIOUS, or from OLD=path/to/mokv
 	tests/upgrade/play.py $(old) $(built)/debug/mokv
-	tests/upgrade/etcd_flags.py $(old) $(built)/debug/mokv $(if $(OLD),,plain kubeadm learner single)
+	tests/upgrade/etcd_flags.py $(old) $(built)/debug/mokv
 
 fuzz: ## Fuzz each parser for SECONDS_EACH=600 (needs cargo-fuzz and a C++ compiler)
 	fuzz/run $(or $(SECONDS_EACH),600)

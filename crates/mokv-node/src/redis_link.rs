@@ -1,4 +1,4 @@
-//! Lets a node call its Redis server without depending on the `rpc` module.
+//! Lets a node call its Redis server without depending on `mokv-api`.
 
 use std::sync::{Arc, Weak};
 

@@ -763,7 +763,7 @@ fn reason(status: &Status) -> String {
 }
 
 /// Classifies an error reason by whether the request may have taken effect. This mirrors the table in the server's
-/// `rpc::call::status` module.
+/// `mokv_base::types::status` module.
 fn failure(reason: &str, status: &Status) -> Failure {
     let text = format!("{reason}: {}", status.message());
     match reason {
