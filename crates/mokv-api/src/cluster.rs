@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use mokv_base::environment::runtime::WallClock;
-use mokv_cluster::discovery::Peer;
+use mokv_cluster::discovery::GossipPeer;
 use mokv_cluster::members::leave::LastMember;
 use mokv_cluster::members::peer_state_to_proto;
 use mokv_node::status::NodeStatus;
@@ -259,7 +259,7 @@ fn check_address(rpc_addr: &str) -> Result<(), Status> {
     }
 }
 
-fn peer_to_proto(peer: &Peer) -> proto::Peer {
+fn peer_to_proto(peer: &GossipPeer) -> proto::Peer {
     let tags = peer.tags.clone();
     let (node_id, cluster_id, rpc_addr, version, gossip_encrypted) = tags.map_or_else(Default::default, |tags| {
         (tags.node_id, tags.cluster_id.unwrap_or_default(), tags.rpc_addr, tags.version, tags.has_keys)

@@ -152,13 +152,13 @@ impl Edge {
 impl Service<Request<Body>> for Edge {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answering;
+    type Future = CallFuture;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Service::<Request<Body>>::poll_ready(&mut self.routes, cx)
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> Answering {
+    fn call(&mut self, mut request: Request<Body>) -> CallFuture {
         if request.headers().get(ENCODING).is_none_or(|encoding| encoding == "identity") {
             request.headers_mut().remove(ACCEPT_ENCODING);
         }
@@ -203,7 +203,7 @@ impl Service<Request<Body>> for Edge {
         };
         let cluster = is_public.then(|| self.cluster.clone());
         drop(entered);
-        Answering {
+        CallFuture {
             handler,
             call: Some(call),
             cluster,
@@ -282,7 +282,7 @@ type Handler = Either<Ready<Handled>, BoxFuture<'static, Handled>>;
 type Handled = Result<Response<Body>, Status>;
 
 /// Response future of an in-flight gRPC call.
-pub(crate) struct Answering {
+pub(crate) struct CallFuture {
     handler: Handler,
     /// Records the metrics for this call. `None` once the response is ready.
     call: Option<Call>,
@@ -301,7 +301,7 @@ pub(crate) struct Answering {
     spent: Duration,
 }
 
-impl Future for Answering {
+impl Future for CallFuture {
     type Output = Result<Response<Body>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -343,7 +343,7 @@ impl Future for Answering {
     }
 }
 
-impl Drop for Answering {
+impl Drop for CallFuture {
     /// Finishes an administrative call whose client has hung up or timed out. Its change may already be in the log, so
     /// the audit log must get its result.
     fn drop(&mut self) {

@@ -108,7 +108,7 @@ impl<S> Service for S where
 
 /// The gRPC server of a node.
 #[derive(Debug)]
-pub struct Server {
+pub struct GrpcServer {
     node: Node,
     routes: Routes,
     services: Arc<Services>,
@@ -122,7 +122,7 @@ pub struct Server {
     backup: Arc<OnceLock<Backup>>,
 }
 
-impl Server {
+impl GrpcServer {
     /// Creates a server with the public services: `api.KV`, `mokv.cluster.v1.Cluster`, `mokv.auth.v1.Auth`, the etcd
     /// API, health and reflection.
     ///
@@ -220,7 +220,7 @@ impl Server {
     }
 
     /// Completes when the listener is closed and all clients have disconnected. Other nodes may still be connected (see
-    /// [`Server::serve`]).
+    /// [`GrpcServer::serve`]).
     pub fn clients_gone(&self) -> impl Future<Output = ()> + Send + 'static {
         let connections = self.connections.clone();
         async move { connections.closed().await }
@@ -245,12 +245,12 @@ impl Server {
     ///
     /// During shutdown, the server stops accepting connections and calls, closes all watches, and waits for in-flight
     /// calls to finish. Replication streams from the leader stay open until Raft stops, so the caller should wait for
-    /// [`Server::clients_gone`] and then stop the node. The caller is responsible for any timeout.
+    /// [`GrpcServer::clients_gone`] and then stop the node. The caller is responsible for any timeout.
     pub fn serve(self, listeners: Vec<TcpListener>, shutdown: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         Box::pin(self.serve_on(listeners, shutdown))
     }
 
-    /// Like [`Server::serve`], on other sockets than the operating system's.
+    /// Like [`GrpcServer::serve`], on other sockets than the operating system's.
     pub async fn serve_on(self, listener: impl Listener, shutdown: impl Future<Output = ()>) {
         let Self {
             node, routes, services, watches, health, metrics, connections, connection_limit, cluster, tls, ..

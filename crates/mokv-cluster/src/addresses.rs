@@ -16,7 +16,7 @@ use mokv_proto::internal::{
     SnapshotResponse,
 };
 use mokv_raft::peer::{
-    Answer, AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Question, Target,
+    Answer, AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Question, RpcTarget,
 };
 use mokv_raft::types::NodeId;
 use mokv_raft::{Member, Members};
@@ -26,7 +26,7 @@ use crate::discovery::{self, PeerState, Peers};
 use crate::etcd_mode::EtcdOptions;
 
 /// A `PeerNetwork` wrapper that falls back to the addresses advertised in gossip.
-pub struct Addresses {
+pub struct GossipFallback {
     network: Arc<dyn PeerNetwork>,
     known: Arc<Mutex<Known>>,
 }
@@ -41,7 +41,7 @@ struct Known {
     detours: BTreeMap<NodeId, usize>,
 }
 
-impl Addresses {
+impl GossipFallback {
     /// Wraps `network`, starting with no addresses from gossip.
     pub fn new(network: Arc<dyn PeerNetwork>) -> Self {
         Self { network, known: Arc::default() }
@@ -78,7 +78,7 @@ impl Addresses {
 
 /// Returns the gRPC addresses to try for a peer. If the advertised address uses a host name, the peer's gossip IP is
 /// added as a fallback.
-fn addresses_in(peer: &discovery::Peer) -> Vec<String> {
+fn addresses_in(peer: &discovery::GossipPeer) -> Vec<String> {
     let Some(tags) = &peer.tags else { return Vec::new() };
     let port = tags.rpc_addr.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
     let with_ip = port.map(|port| SocketAddr::new(peer.gossip_addr.ip(), port).to_string());
@@ -86,8 +86,8 @@ fn addresses_in(peer: &discovery::Peer) -> Vec<String> {
     [tags.rpc_addr.clone()].into_iter().chain(with_ip).collect()
 }
 
-impl PeerNetwork for Addresses {
-    fn peer(&self, caller: &Caller, target: &Target, class: ConnectionClass) -> Arc<dyn Peer> {
+impl PeerNetwork for GossipFallback {
+    fn peer(&self, caller: &Caller, target: &RpcTarget, class: ConnectionClass) -> Arc<dyn Peer> {
         // Pass Raft connections through unchanged, because `raft::network` implements its own address fallback.
         let Some(node_id) = target.node_id.filter(|_| class == ConnectionClass::Forward) else {
             return self.network.peer(caller, target, class);
@@ -96,12 +96,12 @@ impl PeerNetwork for Addresses {
         let detour = self.known.locked().detours.get(&node_id).copied().filter(|detour| *detour < addresses.len());
         let detour = detour.unwrap_or(0);
         let rpc_addr = addresses[detour].clone();
-        let peer = self.network.peer(caller, &Target { node_id: Some(node_id), rpc_addr }, class);
+        let peer = self.network.peer(caller, &RpcTarget { node_id: Some(node_id), rpc_addr }, class);
         let next = (detour + 1) % addresses.len();
         Arc::new(PeerWithDetours { peer, node_id, next, known: self.known.clone() })
     }
 
-    fn reconnect(&self, target: &Target, class: ConnectionClass) {
+    fn reconnect(&self, target: &RpcTarget, class: ConnectionClass) {
         self.network.reconnect(target, class);
     }
 
@@ -175,7 +175,7 @@ mod tests {
                 has_keys: false,
                 role: Default::default(),
             };
-            addresses_in(&discovery::Peer {
+            addresses_in(&discovery::GossipPeer {
                 name: "a".into(),
                 gossip_addr: "10.0.0.1:8401".parse().expect("an address"),
                 state: PeerState::Alive,

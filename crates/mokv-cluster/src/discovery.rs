@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// A node in the gossip pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Peer {
+pub struct GossipPeer {
     /// The peer's node name.
     pub name: String,
     /// The address on which the peer receives gossip.
@@ -75,7 +75,7 @@ pub struct Namesake {
 }
 
 /// All nodes in the gossip pool by name, including the local node.
-pub type Peers = BTreeMap<String, Peer>;
+pub type Peers = BTreeMap<String, GossipPeer>;
 
 /// The IDs of the nodes that last answered at each address in `retry-join`.
 pub type Reached = BTreeMap<SocketAddr, BTreeSet<NodeId>>;

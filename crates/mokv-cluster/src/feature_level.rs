@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mokv_raft::peer::{Caller, ConnectionClass, Target};
+use mokv_raft::peer::{Caller, ConnectionClass, RpcTarget};
 use mokv_raft::{Member, Parts};
 use mokv_store::command::{self, Batch};
 use mokv_store::features::{BASE_LEVEL, FEATURE_LEVEL};
@@ -90,7 +90,7 @@ async fn level_of(parts: &Parts, member: &Member) -> Option<u32> {
     if member.node_id == parts.caller.node_id {
         return Some(FEATURE_LEVEL);
     }
-    let target = Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
+    let target = RpcTarget { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
     let peer = parts.peers.peer(&parts.caller, &target, ConnectionClass::Forward);
     let answer = peer.identify_within(ASK_TIMEOUT).await.ok()?;
     // Check the node ID, because a different node may have taken over the member's address.

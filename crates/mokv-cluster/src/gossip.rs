@@ -26,8 +26,8 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::bootstrap::GossipView;
-use crate::discovery::{Namesake, NodeRole, Peer, PeerState, PeerTags, Peers, Reached};
-use crate::join_addrs::{self, Lookup, Tries};
+use crate::discovery::{GossipPeer, Namesake, NodeRole, PeerState, PeerTags, Peers, Reached};
+use crate::join_addrs::{self, DnsLookup, Tries};
 
 /// Interval for retrying join addresses that are missing from the gossip pool.
 ///
@@ -114,7 +114,7 @@ impl Gossip {
         tasks: &Tasks,
         data_dir: &DataDir,
         transport: Arc<dyn Transport>,
-        lookup: Arc<Lookup>,
+        lookup: Arc<DnsLookup>,
         options: GossipOptions,
         feed: GossipPublisher,
     ) -> Result<Self, SendError> {
@@ -222,14 +222,14 @@ fn peers(members: &Members, before: &Peers, now: Instant) -> Peers {
         .collect()
 }
 
-fn peer(name: String, member: &Member, now: Instant) -> Peer {
+fn peer(name: String, member: &Member, now: Instant) -> GossipPeer {
     let state = match member.status {
         Status::Alive => PeerState::Alive,
         Status::Leaving => PeerState::Leaving,
         Status::Left => PeerState::Left,
         Status::Failed => PeerState::Failed,
     };
-    Peer { name, gossip_addr: member.addr, state, since: now, tags: read_tags(&member.tags) }
+    GossipPeer { name, gossip_addr: member.addr, state, since: now, tags: read_tags(&member.tags) }
 }
 
 /// Publishes the gossip agent's state to the rest of the server.
@@ -375,7 +375,7 @@ fn answerers(address: SocketAddr, nodes: &[NodeState]) -> BTreeSet<NodeId> {
 /// Joins the gossip pool, then periodically retries any join addresses that are missing from it.
 async fn join(
     agent: Agent,
-    lookup: Arc<Lookup>,
+    lookup: Arc<DnsLookup>,
     options: GossipOptions,
     has_joined: watch::Sender<bool>,
     seen: Arc<Seen>,
@@ -425,11 +425,11 @@ mod tests {
 
     use super::*;
 
-    fn peer(port: u16, state: PeerState, cluster: &str) -> (String, Peer) {
+    fn peer(port: u16, state: PeerState, cluster: &str) -> (String, GossipPeer) {
         let tags = [("id", "1"), ("rpc_addr", "host:8400"), ("cluster", cluster)];
         let tags = read_tags(&Tags::from(tags.map(|(name, value)| (Text::from(name), Text::from(value)))));
         let (name, gossip_addr) = (port.to_string(), SocketAddr::from(([127, 0, 0, 1], port)));
-        (name.clone(), Peer { name, gossip_addr, state, since: Instant::now(), tags })
+        (name.clone(), GossipPeer { name, gossip_addr, state, since: Instant::now(), tags })
     }
 
     #[test]

@@ -23,7 +23,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// A function that resolves a `host:port` string, like [`tokio::net::lookup_host`].
-pub type Lookup = dyn Fn(String) -> Found + Send + Sync;
+pub type DnsLookup = dyn Fn(String) -> Found + Send + Sync;
 
 /// Future returned by a DNS lookup.
 pub type Found = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;
@@ -52,7 +52,7 @@ impl Resolved {
 }
 
 /// Resolves all `host:port` addresses concurrently, excluding results for which `is_own` returns `true`.
-pub async fn resolve(addresses: &[String], is_own: impl Fn(&SocketAddr) -> bool, lookup: &Lookup) -> Resolved {
+pub async fn resolve(addresses: &[String], is_own: impl Fn(&SocketAddr) -> bool, lookup: &DnsLookup) -> Resolved {
     let lookups = addresses.iter().map(|address| async move {
         let found = timeout(LOOKUP_TIMEOUT, lookup(address.clone())).await;
         found.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no answer from the name server")))

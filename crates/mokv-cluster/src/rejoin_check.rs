@@ -17,7 +17,7 @@ use mokv_base::environment::mutants::mutant;
 use mokv_proto::internal::{GreetRequest, GreetResponse, Vote, VoteRequest, VoteResponse};
 use mokv_raft::identity::DataDir;
 use mokv_raft::identity::incarnation::REMEDY;
-use mokv_raft::peer::{Caller, ConnectionClass, Target};
+use mokv_raft::peer::{Caller, ConnectionClass, RpcTarget};
 use mokv_raft::types::{LogId, NodeId, log_id_from_proto};
 use mokv_raft::{Member, Parts, RaftOptions};
 use tokio::sync::watch;
@@ -144,7 +144,7 @@ impl Check {
 
     /// Sends a `Greet` request to `member`, retrying until it responds, and records the response.
     async fn greet(&self, member: &Member, own_term: u64, publish: &watch::Sender<State>) {
-        let target = Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
+        let target = RpcTarget { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
         let peer = self.parts.peers.peer(&self.parts.caller, &target, ConnectionClass::Forward);
         let answer = loop {
             match peer.greet(GreetRequest { node_id: self.parts.caller.node_id }).await {

@@ -29,7 +29,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use mokv_base::environment::runtime::Tasks;
-use mokv_cluster::addresses::Addresses;
+use mokv_cluster::addresses::GossipFallback;
 use mokv_cluster::bootstrap::Bootstrap;
 use mokv_cluster::failover::Failover;
 use mokv_cluster::members::membership::Membership;
@@ -38,7 +38,7 @@ use mokv_proto::internal::{IdentifyRequest, IdentifyResponse};
 use mokv_raft::identity::DataDir;
 use mokv_raft::identity::incarnation::Starts;
 use mokv_raft::log::Log;
-use mokv_raft::peer::{Caller, ConnectionClass, Envelope, PeerNetwork, Target};
+use mokv_raft::peer::{Caller, ConnectionClass, Envelope, PeerNetwork, RpcTarget};
 use mokv_raft::room::Shortage;
 use mokv_raft::snapshot::Snapshots;
 use mokv_raft::types::NodeId;
@@ -67,7 +67,7 @@ use self::watches::Watches;
 use self::writes::claims::Claims;
 use self::writes::proposer::Proposer;
 use self::writes::quota::InFlight;
-pub use access::admission::{Admission, Audience, Link, Proof};
+pub use access::admission::{Admission, Audience, ClientTransport, Proof};
 pub use access::login::{is_argon2, is_bcrypt};
 pub use error::{CallError, Missing};
 pub use gate::STALL_MAX;
@@ -127,7 +127,7 @@ struct Inner {
     tasks: Tasks,
     data_dir: DataDir,
     caller: Caller,
-    peers: Arc<Addresses>,
+    peers: Arc<GossipFallback>,
     membership: Membership,
     store: Store,
     account: Account,
@@ -294,14 +294,14 @@ impl Node {
     }
 
     /// Returns a client for sending requests to the node at `target`.
-    pub fn peer(&self, target: &Target) -> Arc<dyn mokv_raft::peer::Peer> {
+    pub fn peer(&self, target: &RpcTarget) -> Arc<dyn mokv_raft::peer::Peer> {
         self.inner.peers.peer(&self.inner.caller, target, ConnectionClass::Forward)
     }
 
     /// Sends an `Identify` request to `member`. Returns `None` if the request fails, times out, or reaches a different
     /// node.
     async fn identity_of(&self, member: &Member, deadline: Instant) -> Option<IdentifyResponse> {
-        let target = Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
+        let target = RpcTarget { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
         let answer = timeout_at(deadline, self.peer(&target).identify(IdentifyRequest {})).await;
         answer.ok()?.ok().filter(|node| node.node_id == member.node_id)
     }

@@ -17,7 +17,7 @@ use mokv_proto::internal::{
     SnapshotHeader, SnapshotResponse, Vote, VoteRequest, VoteResponse,
 };
 use mokv_raft::peer::{Answer, AnswerStream, MessageStream, Peer, Question, admin_status};
-use mokv_raft::replication::admission::Admission;
+use mokv_raft::replication::admission::AppendLimiter;
 use mokv_raft::replication::network::SNAPSHOT_NOT_STORED;
 use mokv_store::Position;
 use mokv_store::features::FEATURE_LEVEL;
@@ -74,7 +74,7 @@ impl PeerService {
 /// newer term is sent on `outdated` first.
 fn authorize(
     node: Node,
-    admission: Admission,
+    admission: AppendLimiter,
     requests: MessageStream<AppendRequest>,
     outdated: oneshot::Sender<Vote>,
 ) -> MessageStream<AppendRequest> {
@@ -101,7 +101,7 @@ fn authorize(
 #[tonic::async_trait]
 impl Peer for PeerService {
     async fn append(&self, requests: MessageStream<AppendRequest>) -> Result<AnswerStream<AppendResponse>, Status> {
-        let admission = Admission::new(self.node.log().clone(), self.node.raft().term_state().clone());
+        let admission = AppendLimiter::new(self.node.log().clone(), self.node.raft().term_state().clone());
         let (outdated, mut higher_vote) = oneshot::channel();
         let answers = self.node.raft().append(authorize(self.node.clone(), admission.clone(), requests, outdated));
         // If the leader's term is outdated, reply with the newer term, so that the leader steps down. This node may be

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use mokv_base::environment::disk::Disk;
 use mokv_base::environment::huge_pages;
 use mokv_base::environment::runtime::Tasks;
-use mokv_cluster::addresses::Addresses;
+use mokv_cluster::addresses::GossipFallback;
 use mokv_cluster::bootstrap::Bootstrap;
 use mokv_cluster::bootstrap::core::{LocalNode, Mode};
 use mokv_cluster::etcd_mode::EtcdMode;
@@ -91,7 +91,7 @@ impl Node {
     pub fn start(environment: Environment, options: NodeOptions) -> BoxFuture<'static, Result<Self, NodeError>> {
         Box::pin(async move {
             let Environment { tasks, disk, peers, surroundings } = environment;
-            let peers = Arc::new(Addresses::new(peers));
+            let peers = Arc::new(GossipFallback::new(peers));
             let (parts, snapshots, last) = start_raft(tasks, disk, peers.clone(), &options).await?;
             let etcd = etcd_mode(&options, &parts)?;
             let bootstrap = match etcd.clone() {
@@ -185,7 +185,7 @@ impl Node {
 async fn start_raft(
     tasks: Tasks,
     disk: Arc<dyn Disk>,
-    peers: Arc<Addresses>,
+    peers: Arc<GossipFallback>,
     options: &NodeOptions,
 ) -> Result<(Parts, Snapshots, Option<types::LogId>), NodeError> {
     let data_dir = DataDir::open(&tasks, disk, options.data_dir.clone(), &options.name).await?;
@@ -272,7 +272,7 @@ impl RequestPath {
 fn start_membership(
     parts: &Parts,
     options: &NodeOptions,
-    addresses: Arc<Addresses>,
+    addresses: Arc<GossipFallback>,
     bootstrap: &Bootstrap,
     etcd: Option<EtcdMode>,
 ) -> Membership {

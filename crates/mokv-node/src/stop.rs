@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use mokv_base::environment::mutants::mutant;
 use mokv_cluster::bootstrap::BootstrapStatus;
 use mokv_raft::identity::IdentityError;
-use mokv_raft::peer::Target;
+use mokv_raft::peer::RpcTarget;
 use tokio::time::{Instant, timeout};
 
 use crate::Node;
@@ -83,7 +83,7 @@ impl Node {
             let others = self.inner.raft.members().into_iter();
             let others = others.filter(|member| member.is_voter && member.node_id != self.node_id());
             let asked = others.map(|member| async move {
-                let peer = self.peer(&Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr });
+                let peer = self.peer(&RpcTarget { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr });
                 peer.identify_within(SUCCESSOR_TIMEOUT).await.is_ok_and(|node| !node.stopping)
             });
             if !join_all(asked).await.contains(&true) {

@@ -46,7 +46,7 @@ use openraft::storage::{RaftLogReader, RaftLogStorage};
 use tokio::sync::watch;
 
 pub use self::leadership::contact::LeaderContact;
-pub use self::leadership::{Leader, Leadership, Replacement, Role, leader_changed};
+pub use self::leadership::{Leader, Leadership, RaftRole, Replacement, leader_changed};
 use self::leadership::{leadership, publish_leadership};
 use self::log::Log;
 pub use self::members::{ChangeError, Member, Members, MembersChange, MembersState};
@@ -70,7 +70,7 @@ const CONTACT_TIMEOUTS: u32 = 2;
 
 /// This node's current positions in the Raft log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct LogProgress {
     /// Index of the last entry in the log.
     pub last_log: u64,
     /// Index of the last entry known to be committed.
@@ -344,11 +344,11 @@ impl Raft {
     }
 
     /// Returns this node's current positions in the Raft log.
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> LogProgress {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let index = |log_id: &Option<types::LogId>| log_id.as_ref().map_or(0, |log_id| log_id.index);
-        Progress {
+        LogProgress {
             last_log: metrics.last_log_index.unwrap_or(0),
             committed: index(&metrics.local_committed).max(index(&metrics.cluster_committed)),
             is_told: metrics.cluster_committed.is_some(),

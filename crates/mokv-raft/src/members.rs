@@ -240,7 +240,7 @@ impl Raft {
     ) -> Result<(), ChangeError> {
         let refused = |error: &dyn std::fmt::Display| ChangeError::Refused(error.to_string());
         let term = restored.log_id.map_or(0, |last| last.leader_id.term) + 1;
-        let membership = types::Membership::new(vec![members.keys().copied().collect()], members);
+        let membership = types::RaftMembership::new(vec![members.keys().copied().collect()], members);
         let entry = types::Entry {
             log_id: types::log_id(term, restored.index() + 1),
             payload: EntryPayload::Membership(membership.map_err(|error| refused(&error))?),

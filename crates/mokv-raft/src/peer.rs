@@ -190,7 +190,7 @@ pub enum ConnectionClass {
 
 /// The destination of an RPC.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
+pub struct RpcTarget {
     /// ID of the destination node, or `None` if only its address is known. Use [`Question::Identify`] to look up the
     /// ID.
     pub node_id: Option<NodeId>,
@@ -345,11 +345,11 @@ impl Caller {
 pub trait PeerNetwork: Send + Sync + 'static {
     /// Returns a client for RPCs from `caller` to `target`. The client connects lazily and reconnects on the next call
     /// after a failure.
-    fn peer(&self, caller: &Caller, target: &Target, class: ConnectionClass) -> Arc<dyn Peer>;
+    fn peer(&self, caller: &Caller, target: &RpcTarget, class: ConnectionClass) -> Arc<dyn Peer>;
 
     /// Forces a new connection the next time a client for `target` and `class` is requested. Calls in progress keep
     /// using the old connection.
-    fn reconnect(&self, _target: &Target, _class: ConnectionClass) {}
+    fn reconnect(&self, _target: &RpcTarget, _class: ConnectionClass) {}
 
     /// Returns fallback addresses for a node, in order of preference. These are tried after the address in the
     /// membership.

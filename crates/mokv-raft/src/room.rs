@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::log::Log;
-use crate::peer::{ConnectionClass, Target};
+use crate::peer::{ConnectionClass, RpcTarget};
 use crate::pings::slow_network::SlowNetwork;
 use crate::types::NodeId;
 use crate::{Member, Parts};
@@ -149,7 +149,7 @@ async fn ask_one(parts: &Parts, voter: Member) -> (NodeId, Option<IdentifyRespon
         let own = IdentifyResponse { disk_full: !parts.log.has_room(), ..IdentifyResponse::default() };
         return (node_id, Some(own), Duration::ZERO);
     }
-    let target = Target { node_id: Some(node_id), rpc_addr: voter.info.rpc_addr };
+    let target = RpcTarget { node_id: Some(node_id), rpc_addr: voter.info.rpc_addr };
     let peer = parts.peers.peer(&parts.caller, &target, ConnectionClass::Forward);
     let answer = peer.identify_within(ASK_TIMEOUT).await.ok();
     // Check the node ID in the response, because a different node may have taken over the address.

@@ -70,7 +70,7 @@ pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 /// An entry in the Raft log.
 pub type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
 /// The voters and learners of a cluster.
-pub type Membership = openraft::Membership<NodeId, MemberInfo>;
+pub type RaftMembership = openraft::Membership<NodeId, MemberInfo>;
 /// A membership together with the ID of the log entry that contains it.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 /// Snapshot metadata: the last included log ID and the membership.
@@ -109,7 +109,7 @@ pub fn vote_from_proto(vote: &internal::Vote) -> Vote {
 }
 
 /// Converts a membership to protobuf.
-pub fn membership_to_proto(membership: &Membership) -> internal::Membership {
+pub fn membership_to_proto(membership: &RaftMembership) -> internal::Membership {
     let configs = membership.get_joint_config().iter();
     internal::Membership {
         configs: configs.map(|voters| internal::Voters { node_ids: voters.iter().copied().collect() }).collect(),
@@ -128,7 +128,7 @@ pub fn membership_to_proto(membership: &Membership) -> internal::Membership {
 }
 
 /// Returns the nodes that operators have removed from `membership`.
-pub(crate) fn removed_from(membership: &Membership) -> Arc<[NodeId]> {
+pub(crate) fn removed_from(membership: &RaftMembership) -> Arc<[NodeId]> {
     membership.nodes().next().map(|(_, info)| info.removed.clone()).unwrap_or_default()
 }
 
@@ -137,10 +137,10 @@ pub(crate) fn removed_from(membership: &Membership) -> Arc<[NodeId]> {
 /// # Errors
 ///
 /// Fails if a voter is missing from the node list, or if there are more than two voter sets.
-pub fn membership_from_proto(membership: internal::Membership) -> Result<Membership, Malformed> {
+pub fn membership_from_proto(membership: internal::Membership) -> Result<RaftMembership, Malformed> {
     // The membership is empty until the cluster is initialized.
     if membership.configs.is_empty() && membership.nodes.is_empty() {
-        return Ok(Membership::default());
+        return Ok(RaftMembership::default());
     }
     let removed: Arc<[NodeId]> = membership.removed.into();
     let nodes: BTreeMap<NodeId, MemberInfo> = membership
@@ -155,7 +155,7 @@ pub fn membership_from_proto(membership: internal::Membership) -> Result<Members
     if configs.len() > 2 {
         return Err(Malformed("the membership has more than two voter sets"));
     }
-    Membership::new(configs, nodes).map_err(|_| Malformed("a voter is missing from the membership's node list"))
+    RaftMembership::new(configs, nodes).map_err(|_| Malformed("a voter is missing from the membership's node list"))
 }
 
 /// Converts a membership and its log ID to protobuf.
@@ -225,7 +225,7 @@ mod tests {
     fn entries_round_trip() {
         let nodes: BTreeMap<NodeId, MemberInfo> = (1..=4).map(|n| (n, node(n))).collect();
         let joint = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2, 4])];
-        let membership = Membership::new(joint, nodes).expect("membership");
+        let membership = RaftMembership::new(joint, nodes).expect("membership");
         let payloads = [
             openraft::EntryPayload::Blank,
             openraft::EntryPayload::Normal(Batch::new(&[command::set("k", "v")], ClusterTime::from_millis(3))),

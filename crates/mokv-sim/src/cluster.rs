@@ -339,7 +339,7 @@ impl Cluster {
     pub fn leader(&self) -> Option<usize> {
         let leading = self.all_running().into_iter().filter_map(|(host, running)| {
             let leadership = running.node.raft().leadership().borrow().clone();
-            (leadership.role == mokv_raft::Role::Leader).then_some((leadership.term, host))
+            (leadership.role == mokv_raft::RaftRole::Leader).then_some((leadership.term, host))
         });
         leading.max().map(|(_, host)| host)
     }
@@ -413,7 +413,7 @@ impl Cluster {
         if let Some(disk) = self.begins_with() {
             node.tasks().spawn(revive::run(node.clone(), Arc::new(backup::target(node.tasks(), Arc::new(disk))), None));
         }
-        let server = rpc::Server::new(node.clone());
+        let server = rpc::GrpcServer::new(node.clone());
         let advertised = HostPort { host: "redis".into(), port: REDIS_PORT + host as u16 };
         let (redis, service) = (
             Arc::new(server.redis(rpc::RedisOptions { advertised, ..Default::default() })),

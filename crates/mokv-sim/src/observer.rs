@@ -22,11 +22,11 @@ use mokv_check::Change;
 use mokv_node::Node;
 use mokv_node::peer_service::PeerService;
 use mokv_proto::internal::{self, AppendRequest, AppendResponse, VoteRequest, VoteResponse, append_response};
-use mokv_raft::Role;
+use mokv_raft::RaftRole;
 use mokv_raft::log::{Log, LogOptions};
 use mokv_raft::snapshot::Snapshots;
 use mokv_raft::types::{
-    Entry, LogId, Membership, NodeId, StoredMembership, Vote, entry_from_proto, entry_to_proto, log_id,
+    Entry, LogId, NodeId, RaftMembership, StoredMembership, Vote, entry_from_proto, entry_to_proto, log_id,
     log_id_from_proto, membership_from_proto, stored_membership_to_proto, vote_from_proto,
 };
 use mokv_store::command::{Command, Op, Outcome, OutcomeResult};
@@ -65,7 +65,7 @@ struct State {
     /// Hash of every entry that a leader has sent, keyed by index and term.
     sent: BTreeMap<(u64, u64), u64>,
     /// Membership entries that a leader has sent, keyed by index and term.
-    memberships_sent: BTreeMap<(u64, u64), Membership>,
+    memberships_sent: BTreeMap<(u64, u64), RaftMembership>,
     /// The authoritative disk of each node. Stale or cloned copies are not included.
     disks: BTreeMap<NodeId, Machine>,
     /// The disk of the most recently started node on each host.
@@ -315,7 +315,7 @@ impl Observer {
 
     /// Verifies that an acknowledged addition or removal of a voter is durable on a majority of the voters.
     pub(crate) async fn membership_changed(&self, node_id: NodeId, is_voter: bool) {
-        let says_so = |membership: &Membership| {
+        let says_so = |membership: &RaftMembership| {
             let configs = membership.get_joint_config();
             configs.len() == 1 && configs[0].contains(&node_id) == is_voter
         };
@@ -357,7 +357,7 @@ impl Observer {
     /// Checks the entries that a node has applied since index `seen`, then advances `seen`.
     pub(crate) async fn applied(&self, node: &Node, seen: &mut u64) {
         let leadership = node.raft().leadership().borrow().clone();
-        if leadership.role == Role::Leader {
+        if leadership.role == RaftRole::Leader {
             self.leads(leadership.term, node.node_id());
         }
         let Some(applied) = node.store().stats().applied else { return };

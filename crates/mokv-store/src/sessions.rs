@@ -79,7 +79,7 @@ pub(crate) struct Session {
 pub(crate) type ByClient = BTreeMap<u64, Arc<Session>>;
 
 /// The result of checking a command's request ID against its session.
-pub(crate) enum Admission {
+pub(crate) enum Deduplication {
     /// The command is new. Apply it and cache its outcome with [`Sessions::remember`].
     New,
     /// The command is a retry. Contains the outcome of the original attempt.
@@ -151,11 +151,11 @@ impl Sessions {
     ///
     /// Also marks the session as recently used and discards the outcomes that the client has acknowledged. A request
     /// can only acknowledge sequence numbers lower than its own.
-    pub(crate) fn admit(&mut self, id: &RequestId) -> Admission {
+    pub(crate) fn admit(&mut self, id: &RequestId) -> Deduplication {
         let use_number = self.next_use();
         let sessions = Arc::make_mut(&mut self.by_client);
         let Some(session) = sessions.get_mut(&id.client_id).map(Arc::make_mut) else {
-            return Admission::Refused(Rejection::SessionExpired);
+            return Deduplication::Refused(Rejection::SessionExpired);
         };
         self.by_use.remove(&session.last_used);
         self.by_use.insert(use_number, id.client_id);
@@ -173,13 +173,13 @@ impl Sessions {
         self.hash = self.hash.wrapping_add(session.hash(id.client_id));
 
         if id.sequence < session.first_unanswered {
-            Admission::Refused(Rejection::SequenceForgotten)
+            Deduplication::Refused(Rejection::SequenceForgotten)
         } else if let Ok(place) = session.place_of(id.sequence) {
-            Admission::Repeated(session.answers[place].outcome.clone())
+            Deduplication::Repeated(session.answers[place].outcome.clone())
         } else if session.answers.len() >= ANSWERS_MAX || session.answers_bytes >= ANSWERS_BYTES_MAX {
-            Admission::Refused(Rejection::SessionFull)
+            Deduplication::Refused(Rejection::SessionFull)
         } else {
-            Admission::New
+            Deduplication::New
         }
     }
 

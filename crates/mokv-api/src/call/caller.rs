@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use mokv_node::{Gate, Link, Node, PlainClients, Proof};
+use mokv_node::{ClientTransport, Gate, Node, PlainClients, Proof};
 use tonic::Request;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{Extensions, HeaderMap};
@@ -18,11 +18,11 @@ const ETCD_TOKEN: &str = "token";
 /// Maximum size of a request from an unauthenticated client. Such clients can only log in and run health checks.
 pub(crate) const STRANGER_REQUEST_BYTES_MAX: usize = 8 << 10;
 
-pub(crate) fn link_of<'a>(node: &Node, extensions: &'a Extensions) -> Link<'a> {
+pub(crate) fn link_of<'a>(node: &Node, extensions: &'a Extensions) -> ClientTransport<'a> {
     link_of_connection(node, extensions.get())
 }
 
-pub(crate) fn link_of_connection<'a>(node: &Node, connection: Option<&'a ConnectionInfo>) -> Link<'a> {
+pub(crate) fn link_of_connection<'a>(node: &Node, connection: Option<&'a ConnectionInfo>) -> ClientTransport<'a> {
     let address = connection.and_then(ConnectionInfo::address);
     let (listed, local) = (&node.options().plain_listen, || connection.and_then(ConnectionInfo::local_address));
     let is_listed = || {
@@ -40,12 +40,12 @@ pub(crate) fn link_of_connection<'a>(node: &Node, connection: Option<&'a Connect
     };
     match connection.and_then(ConnectionInfo::speaker) {
         Some(Speaker::Secure { identity, has_certificate }) => {
-            Link::Secure { identity, has_certificate: *has_certificate }
+            ClientTransport::Secure { identity, has_certificate: *has_certificate }
         }
-        Some(Speaker::Peer { identity, .. }) => Link::Peer(identity),
-        _ if may_be_plain() => Link::PlainClient,
-        Some(Speaker::Plain) => Link::PlainRefused,
-        None => Link::Unprotected,
+        Some(Speaker::Peer { identity, .. }) => ClientTransport::Peer(identity),
+        _ if may_be_plain() => ClientTransport::PlainClient,
+        Some(Speaker::Plain) => ClientTransport::PlainRefused,
+        None => ClientTransport::Unprotected,
     }
 }
 

@@ -126,7 +126,7 @@ pub(crate) fn framed(message: &impl prost::Message) -> Bytes {
 ///
 /// This relies on how [`Outgoing`](super::outgoing::Outgoing) writes such a response: a frame holds at most one
 /// message, and a large message is split only between its fields.
-pub(crate) struct Reply {
+pub(crate) struct GrpcReply {
     body: Body,
     /// Number of bytes that are still missing from the current message.
     missing: usize,
@@ -138,7 +138,7 @@ pub(crate) struct Fields {
     pub(crate) end_message: bool,
 }
 
-impl Reply {
+impl GrpcReply {
     /// Fails if the call was refused.
     pub(crate) fn new(response: Response<Body>) -> Result<Self, Status> {
         match response.extensions().get::<Status>().filter(|status| status.code() != Code::Ok) {

@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 
 use super::commands::{delete, set};
 use super::large_txn::TxnPiece;
-use super::past::{self, Past};
+use super::past::{self, PastReads};
 use super::range::{PAIR_WORK, reserve};
 use super::{Etcd, error, fresh_keys, pair_of_outcome, range_stream, txn, unexpected, write};
 use crate::call::outgoing::{Large, Responses};
@@ -80,12 +80,12 @@ impl Etcd {
             return Box::pin(self.read_large_txn(&gate, &request, txn)).await.map(Response::new);
         }
         let result_bytes = gate.result_bytes(&command)?;
-        let past = if Past::is_read_by(&request) {
-            reserve(&gate, Box::pin(Past::bytes(&gate, &request)).await? + result_bytes).await?;
-            Box::pin(Past::read(&gate, &request)).await?
+        let past = if PastReads::is_read_by(&request) {
+            reserve(&gate, Box::pin(PastReads::bytes(&gate, &request)).await? + result_bytes).await?;
+            Box::pin(PastReads::read(&gate, &request)).await?
         } else {
             gate.reserve_result(result_bytes).await?;
-            Past::default()
+            PastReads::default()
         };
         let outcome = if is_read {
             let outcome = match gate.read_txn(fresh_keys(&gate, txn::is_local(&request), Named::Txn(txn)).await?, txn) {
@@ -138,7 +138,7 @@ async fn write_txn(gate: &Gate, txn: command::Command) -> Result<TxnOutcome, Sta
 ///
 /// First evaluates the comparisons without writing, to see which branches are taken. Then commits the transaction on
 /// the condition that the same branches are still taken. Starts over if they are not.
-async fn write_around(gate: &Gate, past: &Past, request: &TxnRequest, txn: &Txn) -> Result<TxnOutcome, Status> {
+async fn write_around(gate: &Gate, past: &PastReads, request: &TxnRequest, txn: &Txn) -> Result<TxnOutcome, Status> {
     gate.require(|| Needs::of_txn(txn))?;
     loop {
         let fresh = fresh_keys(gate, false, Named::Txn(txn)).await?;

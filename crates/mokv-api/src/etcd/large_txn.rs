@@ -17,8 +17,8 @@ use prost::encoding::{DecodeContext, WireType, encode_key, encode_varint, encode
 use prost::{DecodeError, Message};
 use tonic::Status;
 
-use super::past::Past;
-use super::range::{Pieces, Survey, collect, reserve};
+use super::past::PastReads;
+use super::range::{Pieces, RangeSurvey, collect, reserve};
 use super::walk::{Walk, needs_sorting};
 use super::{Etcd, fresh_keys, range, txn};
 use crate::call::outgoing::{Large, Responses};
@@ -137,9 +137,9 @@ impl Etcd {
         request: &TxnRequest,
         txn: &Txn,
     ) -> Result<Large<TxnPiece>, Status> {
-        let mut bytes = Past::bytes(gate, request).await?;
+        let mut bytes = PastReads::bytes(gate, request).await?;
         reserve(gate, bytes).await?;
-        let past = Past::read(gate, request).await?;
+        let past = PastReads::read(gate, request).await?;
 
         let (outcome, view) =
             gate.read_branches(fresh_keys(gate, txn::is_local(request), Named::Txn(txn)).await?, txn)?;
@@ -151,7 +151,8 @@ impl Etcd {
 
         let requests = current_ranges(request, &frame);
         for request in requests.iter().filter(|request| needs_sorting(request)) {
-            bytes += Survey::bytes_to_collect(gate, &view, range(&request.key, &request.range_end), request).await?;
+            bytes +=
+                RangeSurvey::bytes_to_collect(gate, &view, range(&request.key, &request.range_end), request).await?;
             reserve(gate, bytes).await?;
         }
         let mut ranges = VecDeque::new();
@@ -181,5 +182,5 @@ async fn read_range(gate: &Gate, view: &Arc<HeldView>, request: &RangeRequest) -
         return Ok(Pieces::of(collect(gate, view, keys, request).await?));
     }
     let walk = Walk::new(keys, request);
-    Survey::default().respond(gate, view.clone(), (walk.clone(), walk), None).await
+    RangeSurvey::default().respond(gate, view.clone(), (walk.clone(), walk), None).await
 }

@@ -12,14 +12,14 @@ use tokio::task::yield_now;
 use tonic::Status;
 
 use super::range;
-use super::range::{Survey, collect, view};
+use super::range::{RangeSurvey, collect, view};
 
 /// Maximum number of guards. Each nests the transaction one level deeper, and protobuf decoders limit the depth.
 const GUARDS_MAX: usize = 16;
 
 /// The results of the reads in all branches, in request order. An error means that the revision is unavailable.
 #[derive(Default)]
-pub(super) struct Past(Vec<Result<RangeResponse, Status>>);
+pub(super) struct PastReads(Vec<Result<RangeResponse, Status>>);
 
 /// The nested transactions whose comparisons kept a transaction away from an unavailable revision, outermost first.
 /// Each has only its comparisons, and comes with their result.
@@ -46,12 +46,12 @@ impl From<FailedRead> for Status {
     }
 }
 
-impl Past {
+impl PastReads {
     pub(super) fn is_read_by(request: &TxnRequest) -> bool {
         !reads_of_past(&request.success).is_empty() || !reads_of_past(&request.failure).is_empty()
     }
 
-    /// Returns the memory that [`Past::read`] needs. A read of an unavailable revision needs none.
+    /// Returns the memory that [`PastReads::read`] needs. A read of an unavailable revision needs none.
     pub(super) async fn bytes(gate: &Gate, request: &TxnRequest) -> Result<usize, Status> {
         let mut bytes = 0;
         for request in [reads_of_past(&request.success), reads_of_past(&request.failure)].concat() {
@@ -61,7 +61,7 @@ impl Past {
                 view => view?,
             };
             let view = HeldView::new(gate.node().clone(), view, None);
-            bytes += Survey::bytes_to_collect(gate, &view, keys, request).await?;
+            bytes += RangeSurvey::bytes_to_collect(gate, &view, keys, request).await?;
             // Stop measuring, because the response is already too large to be sent.
             if bytes > gate.node().account().single_bytes_max() {
                 break;

@@ -53,7 +53,7 @@ impl From<Pieces> for Large<RangeResponse> {
 
 /// What a first pass over a range has found.
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct RangeSurvey {
     pairs: usize,
     /// The encoded size of the pairs.
     length: usize,
@@ -63,7 +63,7 @@ pub(super) struct Survey {
     value_sizes: [usize; 25],
 }
 
-impl Survey {
+impl RangeSurvey {
     fn add(&mut self, piece: &RangeResponse) {
         self.pairs += piece.kvs.len();
         self.length += piece.encoded_len();
@@ -160,7 +160,7 @@ impl Etcd {
             // Reserve memory for the pairs to sort. Measuring them takes an extra pass over the range, so skip this if
             // the request asks for only one pair, as lock clients do.
             if request.limit != 1 {
-                let bytes = Survey::bytes_to_collect(gate, &view, keys.clone(), &request).await?;
+                let bytes = RangeSurvey::bytes_to_collect(gate, &view, keys.clone(), &request).await?;
                 view.guard();
                 reserve(gate, bytes).await?;
             }
@@ -173,7 +173,7 @@ impl Etcd {
             });
         }
         let start = Walk::new(keys, &request);
-        let (mut survey, mut walk) = (Survey::default(), start.clone());
+        let (mut survey, mut walk) = (RangeSurvey::default(), start.clone());
         let first = piece(view.read(|view| walk.step(view))?);
         // Keep the pairs only if they are all there is, and can be encoded without waiting.
         if walk.is_over() && !gate.budget().connection().is_waiting(Part::Responses) {

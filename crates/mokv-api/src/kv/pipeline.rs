@@ -31,7 +31,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Code, Status};
 
-use self::order::{Access, Order, PendingOperation, Touches};
+use self::order::{AccessKind, OperationOrder, PendingOperation, Touches};
 use super::operations::{Operations, Request, WriteKind};
 use crate::call::audit::Client;
 use crate::call::budget::report_refusal;
@@ -121,7 +121,7 @@ struct Pipeline {
     /// Memory of the operations in flight.
     charged: Reservation,
     requests: BoxStream<'static, Result<api::PipelineRequest, Status>>,
-    order: Order,
+    order: OperationOrder,
     /// A wake-up channel for each operation that is waiting for an earlier, conflicting one. Keyed by the waiting
     /// operation's sequence number.
     turns: BTreeMap<u64, oneshot::Sender<()>>,
@@ -162,7 +162,7 @@ pub(crate) fn answers(
         charged: operations.gate.budget().connection().charge(Part::Requests, 0),
         operations,
         requests: requests.boxed(),
-        order: Order::default(),
+        order: OperationOrder::default(),
         turns: BTreeMap::new(),
         running: FuturesUnordered::new(),
         ready: VecDeque::new(),
@@ -535,10 +535,10 @@ fn parts(txn: &api::TxnRequest) -> usize {
 fn touches(operation: &Operation) -> Option<Touches> {
     let key = |key: &String, access| Some(Touches::Key(Bytes::copy_from_slice(key.as_bytes()), access));
     match operation {
-        Operation::Get(get) => key(&get.key, Access::Read),
-        Operation::Set(set) => Some(Touches::Key(Bytes::copy_from_slice(set.any_key()), Access::Write)),
-        Operation::Delete(delete) => key(&delete.key, Access::Write),
-        Operation::Increment(increment) => key(&increment.key, Access::Write),
+        Operation::Get(get) => key(&get.key, AccessKind::Read),
+        Operation::Set(set) => Some(Touches::Key(Bytes::copy_from_slice(set.any_key()), AccessKind::Write)),
+        Operation::Delete(delete) => key(&delete.key, AccessKind::Write),
+        Operation::Increment(increment) => key(&increment.key, AccessKind::Write),
         // `RevokeLease` is a multi-key operation because it deletes all keys attached to the lease.
         Operation::DeleteRange(_) | Operation::Txn(_) | Operation::Count(_) | Operation::RevokeLease(_) => {
             Some(Touches::Everything)

@@ -4,10 +4,10 @@
 use mokv_node::status::NodeStatus;
 use mokv_proto::cluster::Member;
 
-use super::text::{Kind, Page};
+use super::text::{Kind, MetricsPage};
 
 pub(super) fn page(status: &NodeStatus, members: &[Member]) -> String {
-    let (mut page, consensus) = (Page::default(), &status.consensus);
+    let (mut page, consensus) = (MetricsPage::default(), &status.consensus);
     for (name, help, value) in [
         ("etcd_server_has_leader", "As mokv_raft_has_leader.", status.has_leader().into()),
         ("etcd_server_is_leader", "As mokv_raft_is_leader.", status.is_leader().into()),

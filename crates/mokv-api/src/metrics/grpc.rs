@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::redis::RedisMetrics;
-use super::text::{Kind, Label, Page};
+use super::text::{Kind, Label, MetricsPage};
 use crate::port::incoming::Places;
 use crate::port::tls::Tls;
 
@@ -159,7 +159,7 @@ impl GrpcMetrics {
     }
 
     /// Appends all server metrics to `page`.
-    pub(crate) fn write(&self, page: &mut Page) {
+    pub(crate) fn write(&self, page: &mut MetricsPage) {
         if let Some(tls) = self.tls.get() {
             let help = "Expiry time of this node's TLS certificate, in seconds since the Unix epoch.";
             page.gauge("mokv_tls_cert_expiry_timestamp_seconds", help, tls.expires());
@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     fn text(metrics: &GrpcMetrics) -> String {
-        let mut page = Page::default();
+        let mut page = MetricsPage::default();
         metrics.write(&mut page);
         page.into_text()
     }

@@ -27,13 +27,13 @@ use mokv_store::Prefix;
 
 pub use self::grpc::GrpcMetrics;
 pub use self::text::CONTENT_TYPE;
-use self::text::{Kind, Page};
+use self::text::{Kind, MetricsPage};
 
 /// Renders all metrics in the Prometheus text format.
 ///
 /// `started` is the process start time, measured from the Unix epoch.
 pub fn page(status: &NodeStatus, members: &[Member], grpc: &GrpcMetrics, started: Duration) -> String {
-    let mut page = Page::default();
+    let mut page = MetricsPage::default();
     write_build(&mut page);
     write_raft(&mut page, status);
     write_members(&mut page, status, members);
@@ -49,12 +49,12 @@ pub fn page(status: &NodeStatus, members: &[Member], grpc: &GrpcMetrics, started
     page.into_text()
 }
 
-fn write_build(page: &mut Page) {
+fn write_build(page: &mut MetricsPage) {
     let help = "Always 1. The version label contains the server version.";
     page.family(Kind::Gauge, "mokv_build_info", help).sample(&[("version", env!("CARGO_PKG_VERSION"))], 1);
 }
 
-fn write_raft(page: &mut Page, status: &NodeStatus) {
+fn write_raft(page: &mut MetricsPage, status: &NodeStatus) {
     let ready = status.readiness == Readiness::Ready;
     page.gauge("mokv_ready", "1 if the node has a leader and has caught up, otherwise 0.", u8::from(ready));
     let help = "Time for which the node has been behind without applying any log entry. 0 if it is up to date.";
@@ -94,7 +94,7 @@ fn write_raft(page: &mut Page, status: &NodeStatus) {
     page.histogram("mokv_store_apply_seconds", "Time taken to apply a log entry.", applies);
 }
 
-fn write_members(page: &mut Page, status: &NodeStatus, members: &[Member]) {
+fn write_members(page: &mut MetricsPage, status: &NodeStatus, members: &[Member]) {
     let votes = members.iter().any(|member| member.node_id == status.node_id && member.role() == Role::Voter);
     page.gauge("mokv_raft_is_voter", "1 if this node is a voter, otherwise 0.", u8::from(votes));
     let voters = members.iter().filter(|member| member.role() == Role::Voter).count();
@@ -116,7 +116,7 @@ fn write_members(page: &mut Page, status: &NodeStatus, members: &[Member]) {
     }
 }
 
-fn write_round_trips(page: &mut Page, status: &NodeStatus, members: &[Member]) {
+fn write_round_trips(page: &mut MetricsPage, status: &NodeStatus, members: &[Member]) {
     let help = "Round-trip time of the last heartbeat to a member. Reported only by the leader.";
     let mut round_trips = page.family(Kind::Gauge, "mokv_raft_peer_rtt_seconds", help);
     for member in members.iter().filter(|_| status.is_leader()) {
@@ -126,7 +126,7 @@ fn write_round_trips(page: &mut Page, status: &NodeStatus, members: &[Member]) {
     }
 }
 
-fn write_gossip(page: &mut Page, status: &NodeStatus) {
+fn write_gossip(page: &mut MetricsPage, status: &NodeStatus) {
     let Some(members) = &status.gossip else { return };
     let help = "Number of gossip members by status, including this node.";
     let mut family = page.family(Kind::Gauge, "mokv_gossip_members", help);
@@ -140,7 +140,7 @@ fn write_gossip(page: &mut Page, status: &NodeStatus) {
     }
 }
 
-fn write_log(page: &mut Page, status: &NodeStatus) {
+fn write_log(page: &mut MetricsPage, status: &NodeStatus) {
     page.gauge("mokv_log_size_bytes", "The size of the log on disk.", status.log_bytes);
     if let Some(age) = status.log_age {
         let help = "Age of the oldest log entry, measured by the cluster clock. A member that was offline \
@@ -154,7 +154,7 @@ fn write_log(page: &mut Page, status: &NodeStatus) {
     page.gauge("mokv_log_disk_full", help, u8::from(status.disk_full));
 }
 
-fn write_store(page: &mut Page, status: &NodeStatus) {
+fn write_store(page: &mut MetricsPage, status: &NodeStatus) {
     page.gauge("mokv_store_keys", "Number of keys in the store.", status.keys);
     page.gauge("mokv_store_revision", "Current store revision, which increases with each write.", status.revision);
     let help = "Memory used by keys and values, including storage overhead.";
@@ -173,7 +173,7 @@ fn write_store(page: &mut Page, status: &NodeStatus) {
     page.counter("mokv_expired_keys_total", help, status.expired_keys);
 }
 
-fn write_prefixes(page: &mut Page, status: &NodeStatus) {
+fn write_prefixes(page: &mut MetricsPage, status: &NodeStatus) {
     if status.prefixes.is_empty() {
         return;
     }
@@ -190,7 +190,7 @@ fn write_prefixes(page: &mut Page, status: &NodeStatus) {
     }
 }
 
-fn write_account(page: &mut Page, status: &NodeStatus) {
+fn write_account(page: &mut MetricsPage, status: &NodeStatus) {
     let mut write = |name, help, value: fn(&PartStats) -> usize| {
         let mut family = page.family(Kind::Gauge, name, help);
         status.account.iter().for_each(|stats| family.sample(&[("part", stats.part.name())], value(stats)));
@@ -200,7 +200,7 @@ fn write_account(page: &mut Page, status: &NodeStatus) {
     write("mokv_client_memory_waiters", "Number of calls that wait for memory.", |stats| stats.waiting);
 }
 
-fn write_watches(page: &mut Page, status: &NodeStatus) {
+fn write_watches(page: &mut MetricsPage, status: &NodeStatus) {
     let help = "Size of the change history kept for watches and for reads at past revisions.";
     page.gauge("mokv_history_bytes", help, status.history.bytes);
     let help = "The oldest revision that can still be read. A watch must start at a later revision.";
@@ -216,7 +216,7 @@ fn write_watches(page: &mut Page, status: &NodeStatus) {
     page.counter("mokv_watch_compacted_total", help, status.watches.compacted);
 }
 
-fn write_process(page: &mut Page, stats: &ProcessStats, started: Duration) {
+fn write_process(page: &mut MetricsPage, stats: &ProcessStats, started: Duration) {
     let help = "Start time of the process, in seconds since the Unix epoch.";
     page.gauge("process_start_time_seconds", help, started.as_secs_f64());
     if let Some(bytes) = stats.resident_bytes {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mokv_base::environment::histogram::{Histogram, latencies};
 
-use super::text::{Kind, Page};
+use super::text::{Kind, MetricsPage};
 
 /// The error codes that are counted separately. All others count as the last one.
 const CODES: [&str; 8] = ["LOADING", "OUTCOME_UNKNOWN", "OOM", "MISCONF", "NOAUTH", "WRONGPASS", "NOPERM", "ERR"];
@@ -96,7 +96,7 @@ impl RedisMetrics {
         self.connections.load(Relaxed)
     }
 
-    pub(super) fn write(&self, page: &mut Page) {
+    pub(super) fn write(&self, page: &mut MetricsPage) {
         page.gauge("mokv_redis_connections", "Number of open connections to the Redis port.", self.connections());
         page.gauge(
             "mokv_redis_connections_max",

@@ -36,11 +36,11 @@ pub(crate) type Label<'a> = (&'static str, &'a str);
 
 /// Builder for the text of the metrics page.
 #[derive(Debug, Default)]
-pub(crate) struct Page {
+pub(crate) struct MetricsPage {
     text: String,
 }
 
-impl Page {
+impl MetricsPage {
     /// Writes a gauge without labels.
     pub(crate) fn gauge(&mut self, name: &'static str, help: &str, value: impl Display) {
         self.family(Kind::Gauge, name, help).sample(&[], value);
@@ -77,7 +77,7 @@ impl Page {
 /// Writer for the samples of one metric family.
 #[derive(Debug)]
 pub(crate) struct Family<'a> {
-    page: &'a mut Page,
+    page: &'a mut MetricsPage,
     name: &'static str,
 }
 
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn page_uses_prometheus_text_format() {
         static BOUNDS: [Duration; 2] = [Duration::from_micros(250), Duration::from_secs(1)];
-        let mut page = Page::default();
+        let mut page = MetricsPage::default();
         page.gauge("keys", "Keys.", 3_u64);
         page.family(Kind::Counter, "calls_total", "Calls.").sample(&[("peer", "a\"b\\c\nd"), ("code", "OK")], 7);
         let seconds = Histogram::new(&BOUNDS);

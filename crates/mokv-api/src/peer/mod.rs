@@ -33,7 +33,7 @@ use mokv_proto::internal::{
 };
 use mokv_raft::identity::incarnation::{IncarnationHistory, Start};
 use mokv_raft::peer::{
-    Answer, AnswerStream, Caller, ConnectionClass, Envelope, MessageStream, Peer, PeerNetwork, Question, Target,
+    Answer, AnswerStream, Caller, ConnectionClass, Envelope, MessageStream, Peer, PeerNetwork, Question, RpcTarget,
     questions,
 };
 use mokv_raft::types::NodeId;
@@ -148,7 +148,7 @@ impl GrpcNetwork {
 }
 
 impl PeerNetwork for GrpcNetwork {
-    fn peer(&self, caller: &Caller, target: &Target, class: ConnectionClass) -> Arc<dyn Peer> {
+    fn peer(&self, caller: &Caller, target: &RpcTarget, class: ConnectionClass) -> Arc<dyn Peer> {
         let channel = self.channel(&target.rpc_addr, class);
         let start = incarnations_text(caller.starts.own());
         Arc::new(GrpcPeer {
@@ -160,7 +160,7 @@ impl PeerNetwork for GrpcNetwork {
         })
     }
 
-    fn reconnect(&self, target: &Target, class: ConnectionClass) {
+    fn reconnect(&self, target: &RpcTarget, class: ConnectionClass) {
         self.channels.locked().remove(&(target.rpc_addr.clone(), class));
     }
 }
@@ -509,7 +509,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_call_does_not_get_the_connection_error_of_an_earlier_call() {
-        let target = Target { node_id: Some(2), rpc_addr: "node-2:8400".into() };
+        let target = RpcTarget { node_id: Some(2), rpc_addr: "node-2:8400".into() };
         let network = GrpcNetwork::new(|endpoint| endpoint.connect_with_connector_lazy(HangsOnce::default()));
         let peer = network.peer(&caller(1, &[1]), &target, ConnectionClass::Forward);
         let identify = || peer.identify(internal::IdentifyRequest {});

@@ -24,7 +24,7 @@ use tokio_util::io::poll_read_buf;
 
 use super::authority::{AuthorityFilter, PREFACE};
 use super::joined_writes::JoinedWrites;
-use super::open_connections::{Addresses, ConnectionInfo, OpenConnection, OpenConnections};
+use super::open_connections::{ConnectionAddresses, ConnectionInfo, OpenConnection, OpenConnections};
 use super::send_buffer::LimitedTcp;
 use super::small_frames::SmallFrames;
 use super::strangers::UnauthenticatedConnections;
@@ -187,8 +187,8 @@ pub(crate) fn connections<L: Listener>(
 }
 
 /// Returns the addresses of both ends of a connection.
-pub(crate) fn addresses<L: Listener>(io: &L::Io) -> Option<Addresses> {
-    Some(Addresses { remote: L::address(io)?, local: L::local_address(io) })
+pub(crate) fn addresses<L: Listener>(io: &L::Io) -> Option<ConnectionAddresses> {
+    Some(ConnectionAddresses { remote: L::address(io)?, local: L::local_address(io) })
 }
 
 /// Accepts the next connection. If `accept` fails, logs the error and retries after a short delay.

@@ -23,7 +23,7 @@ impl OpenConnections {
     /// Registers a connection. It counts as open until the returned [`OpenConnection`] is dropped.
     pub(crate) fn open(
         &self,
-        addresses: Option<Addresses>,
+        addresses: Option<ConnectionAddresses>,
         stranger: Option<UnauthenticatedConnection>,
     ) -> OpenConnection {
         self.0.send_modify(|open| *open += 1);
@@ -42,7 +42,7 @@ impl OpenConnections {
 
 /// The addresses of both ends of a connection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Addresses {
+pub(crate) struct ConnectionAddresses {
     pub(super) remote: SocketAddr,
     pub(super) local: Option<SocketAddr>,
 }
@@ -99,7 +99,7 @@ struct State {
     speaker: OnceLock<Speaker>,
     /// Set before the first request is read.
     budget: OnceLock<ConnectionBudget>,
-    addresses: Option<Addresses>,
+    addresses: Option<ConnectionAddresses>,
     /// Entry in the registry of unauthenticated connections. `None` if the connection is reserved for nodes.
     stranger: Option<UnauthenticatedConnection>,
 }

@@ -61,11 +61,11 @@ use self::socket::{Io, READ_BYTES, Socket};
 use crate::metrics::GrpcMetrics;
 use crate::metrics::redis::RedisMetrics;
 use crate::port::incoming;
-use crate::port::open_connections::{Addresses, OpenConnections};
+use crate::port::open_connections::{ConnectionAddresses, OpenConnections};
 use crate::port::strangers::UnauthenticatedConnections;
 use crate::port::tls::{Tls, Transport};
 
-/// The server of the Redis port. See [`Server::redis`](crate::Server::redis).
+/// The server of the Redis port. See [`GrpcServer::redis`](crate::GrpcServer::redis).
 #[derive(Debug)]
 pub struct Redis {
     shared: Arc<Shared>,
@@ -118,7 +118,7 @@ impl Redis {
         client
     }
 
-    fn start(&self, addresses: Option<Addresses>, io: impl Io + 'static) {
+    fn start(&self, addresses: Option<ConnectionAddresses>, io: impl Io + 'static) {
         let Shared { node, metrics, .. } = &*self.shared;
         let (stranger, displaced) = self.strangers.add();
         let (open, counted) = (self.open.open(addresses, Some(stranger)), metrics.count_connection());

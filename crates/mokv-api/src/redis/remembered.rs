@@ -18,7 +18,7 @@ use mokv_node::Node;
 use mokv_proto::internal::redis_request::Action;
 use mokv_proto::internal::{RedisRequest, RedisResponse};
 use mokv_raft::Member;
-use mokv_raft::peer::Target;
+use mokv_raft::peer::RpcTarget;
 use rand::RngExt;
 use tokio::time::{Instant, timeout_at};
 
@@ -149,7 +149,7 @@ impl Remembered {
     }
 
     async fn ask_member(&self, member: Member, request: RedisRequest, deadline: Instant) -> Option<Bytes> {
-        let peer = self.node.peer(&Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr });
+        let peer = self.node.peer(&RpcTarget { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr });
         let began = Instant::now();
         let answer = timeout_at(deadline, peer.redis(request)).await;
         if answer.is_err() && began.elapsed() >= SCRIPT_TIMEOUT / 2 {

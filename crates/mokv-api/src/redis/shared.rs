@@ -12,7 +12,7 @@ use mokv_proto::internal::{RedisPort, RedisRequest, RedisResponse};
 use mokv_store::access::Principal;
 use tokio::time::Instant;
 
-use super::queue::{Queues, Turns};
+use super::queue::{CommitQueues, ScriptPermits};
 use super::remembered::{AllRemembered, Remembered};
 use super::sentinel::Sentinel;
 use crate::metrics::redis::RedisMetrics;
@@ -57,7 +57,7 @@ pub(super) struct Shared {
     users: Mutex<BTreeMap<(String, u64), Arc<User>>>,
     pub(super) sentinel: Arc<Sentinel>,
     remembered: AllRemembered,
-    turns: Turns,
+    turns: ScriptPermits,
     last_client_id: AtomicU64,
     pub(super) started: Instant,
 }
@@ -66,7 +66,7 @@ pub(super) struct Shared {
 /// each request.
 #[derive(Debug)]
 pub(super) struct User {
-    pub(super) queues: Queues,
+    pub(super) queues: CommitQueues,
     pub(super) remembered: Arc<Remembered>,
 }
 
@@ -104,7 +104,7 @@ impl Shared {
             users.retain(|(other, earlier), _| *other != name || [0, password].contains(earlier));
         }
         let start = || User {
-            queues: Queues::start(&self.node, principal, &self.metrics, &self.turns),
+            queues: CommitQueues::start(&self.node, principal, &self.metrics, &self.turns),
             remembered: self.remembered.of_user(principal.as_owner()),
         };
         users.entry((name, password)).or_insert_with(|| Arc::new(start())).clone()

@@ -27,8 +27,8 @@ use super::{Web, respond};
 use crate::call::audit::Client;
 use crate::call::budget::{budget_of, report_refusal};
 use crate::call::caller::{STRANGER_REQUEST_BYTES_MAX, link_of_connection, proof_of};
-use crate::call::http::{self, BodyError, Content, Reply};
-use crate::edge::{Answering, Edge};
+use crate::call::http::{self, BodyError, Content, GrpcReply};
+use crate::edge::{CallFuture, Edge};
 use crate::port::open_connections::ConnectionInfo;
 use crate::routes::audience_of;
 
@@ -37,7 +37,7 @@ const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// Calls the gRPC services in-process on behalf of an HTTP client, using that client's connection identity and token.
 #[derive(Debug, Clone)]
-pub(super) struct Caller {
+pub(super) struct HttpCaller {
     grpc: Edge,
     budget: CallBudget,
     connection: Option<ConnectionInfo>,
@@ -46,7 +46,7 @@ pub(super) struct Caller {
     traceparent: Option<HeaderValue>,
 }
 
-impl Caller {
+impl HttpCaller {
     /// Creates a caller from the request's `Authorization` header or session cookie. Basic credentials, as sent by
     /// `curl -u`, are exchanged for a token.
     pub(super) async fn of(grpc: Edge, web: &Web, head: &Parts) -> Result<Self, Problem> {
@@ -107,10 +107,10 @@ impl Caller {
     }
 
     /// Calls a method that streams its responses. Unlike a generated client, this keeps no buffer between them.
-    pub(super) async fn stream(&self, path: &str, request: &impl prost::Message) -> Result<Reply, Problem> {
+    pub(super) async fn stream(&self, path: &str, request: &impl prost::Message) -> Result<GrpcReply, Problem> {
         let call = http::grpc_call(path, Body::new(Full::new(http::framed(request))))?;
         let Ok(response) = self.clone().call(call).await;
-        Ok(Reply::new(response)?)
+        Ok(GrpcReply::new(response)?)
     }
 
     /// Responds with the JSON form of the latest gRPC response. If that is large, `to_json` runs on another thread.
@@ -183,10 +183,10 @@ impl Caller {
     }
 }
 
-impl Service<Request<Body>> for Caller {
+impl Service<Request<Body>> for HttpCaller {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answering;
+    type Future = CallFuture;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.grpc.poll_ready(cx)

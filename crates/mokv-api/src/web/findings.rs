@@ -3,10 +3,10 @@
 use mokv_proto::inspect::{BackupHealth, DiagnoseRequest, Event, Fault, Finding, LoadSample, NodeReport};
 use serde_json::{Value, json};
 
-use super::caller::Caller;
+use super::caller::HttpCaller;
 use super::problem::Problem;
 
-pub(super) async fn diagnose(caller: &Caller) -> Result<Value, Problem> {
+pub(super) async fn diagnose(caller: &HttpCaller) -> Result<Value, Problem> {
     let answer = caller.inspect().diagnose(DiagnoseRequest {}).await?.into_inner();
     Ok(json!({
         "findings": answer.findings.iter().map(finding).collect::<Vec<_>>(),

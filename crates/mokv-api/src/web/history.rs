@@ -19,7 +19,7 @@ use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Response, StatusCode};
 use tonic::{Code, Status};
 
-use super::caller::Caller;
+use super::caller::HttpCaller;
 use super::parameters::Parameters;
 use super::problem::Problem;
 use super::{Web, json, kv};
@@ -49,7 +49,7 @@ struct Versions {
 
 /// `path` is `None` if the key is in the query.
 pub(super) async fn of_key(
-    caller: &Caller,
+    caller: &HttpCaller,
     web: &Web,
     path: Option<&str>,
     head: &Parts,
@@ -97,7 +97,11 @@ pub(super) async fn of_key(
 
 /// Responds with the key's version at the requested time or revision. The `changes` list is empty if the key did not
 /// exist at that point.
-async fn version_at(caller: &Caller, request: ReadPastRequest, with_value: bool) -> Result<Response<Body>, Problem> {
+async fn version_at(
+    caller: &HttpCaller,
+    request: ReadPastRequest,
+    with_value: bool,
+) -> Result<Response<Body>, Problem> {
     let mut responses = caller.stream("/mokv.inspect.v1.Inspect/Recall", &request).await?;
     let mut past = ReadPastResponse::default();
     while past.pairs.is_empty()
@@ -130,7 +134,7 @@ async fn version_at(caller: &Caller, request: ReadPastRequest, with_value: bool)
 
 impl Versions {
     /// Reads the kept versions, and returns how many the key's prefix keeps.
-    async fn read_kept(&mut self, caller: &Caller) -> Result<u32, Problem> {
+    async fn read_kept(&mut self, caller: &HttpCaller) -> Result<u32, Problem> {
         loop {
             let before_revision = self.newest_first.back().map_or(0, |oldest| oldest.revision);
             let asked = ListVersionsRequest { key: self.key.clone(), before_revision, keys_only: !self.with_values };
@@ -145,7 +149,7 @@ impl Versions {
     }
 
     /// Reads all values of the key that the shared history still has. Returns the revision at which it begins.
-    async fn replay(&mut self, caller: &Caller) -> Result<u64, Problem> {
+    async fn replay(&mut self, caller: &HttpCaller) -> Result<u64, Problem> {
         let (last, current) = self.current(caller).await?;
         let mut from = 1;
         let mut watch = loop {
@@ -190,7 +194,7 @@ impl Versions {
     }
 
     /// Returns the key's pair and the revision of its last write. For a missing key, returns the store's revision.
-    async fn current(&self, caller: &Caller) -> Result<(u64, Option<GetResponse>), Problem> {
+    async fn current(&self, caller: &HttpCaller) -> Result<(u64, Option<GetResponse>), Problem> {
         match caller.kv().get(GetRequest { key: self.key.clone(), ..GetRequest::default() }).await {
             Ok(found) => {
                 let GetResponse { value, mod_revision, .. } = found.get_ref();

@@ -10,7 +10,7 @@ use tonic::codegen::http::header::{
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Response, StatusCode};
 
-use super::caller::Caller;
+use super::caller::HttpCaller;
 use super::headers::{condition, request_id, tags};
 use super::parameters::{self, Parameters, key_of_path};
 use super::problem::Problem;
@@ -27,7 +27,7 @@ const TTL: HeaderName = HeaderName::from_static("mokv-ttl-ms");
 const EXPIRES_AT: HeaderName = HeaderName::from_static("mokv-expires-at-ms");
 
 pub(super) async fn answer(
-    caller: &Caller,
+    caller: &HttpCaller,
     web: &Web,
     path: &str,
     head: &Parts,
@@ -45,7 +45,11 @@ pub(super) fn only_key_of(path: &str, head: &Parts) -> Result<String, Problem> {
 }
 
 /// Handles `POST /v1/increment/KEY`. `path` is `None` if the key is in the query.
-pub(super) async fn increment(caller: &Caller, path: Option<&str>, head: &Parts) -> Result<Response<Body>, Problem> {
+pub(super) async fn increment(
+    caller: &HttpCaller,
+    path: Option<&str>,
+    head: &Parts,
+) -> Result<Response<Body>, Problem> {
     let parameters = Parameters::parse(head.uri.query(), &["key", "by", "ttl"])?;
     let key = match path {
         Some(path) => only_key_of(path, head)?,
@@ -60,7 +64,7 @@ pub(super) async fn increment(caller: &Caller, path: Option<&str>, head: &Parts)
 
 /// Handles a request for a single key, which was given either in the path or in the `key` query parameter.
 pub(super) async fn of_key(
-    caller: &Caller,
+    caller: &HttpCaller,
     web: &Web,
     key: String,
     head: &Parts,
@@ -84,7 +88,7 @@ pub(super) fn consistency(parameters: &Parameters) -> Result<Consistency, Proble
     }
 }
 
-async fn get(caller: &Caller, key: String, head: &Parts) -> Result<Response<Body>, Problem> {
+async fn get(caller: &HttpCaller, key: String, head: &Parts) -> Result<Response<Body>, Problem> {
     let known = ["key", "revision", "consistency", "min_revision", "max_staleness"];
     let parameters = Parameters::parse(head.uri.query(), &known)?;
     let found = GetRequest {
@@ -136,7 +140,7 @@ fn describe(headers: &mut HeaderMap, found: &GetResponse) {
     }
 }
 
-async fn put(caller: &Caller, web: &Web, key: String, head: &Parts, body: Body) -> Result<Response<Body>, Problem> {
+async fn put(caller: &HttpCaller, web: &Web, key: String, head: &Parts, body: Body) -> Result<Response<Body>, Problem> {
     let parameters = Parameters::parse(head.uri.query(), &["key", "ttl", "lease", "keep_ttl"])?;
     let condition = condition(&head.headers)?;
     let request_id = request_id(&head.headers)?;
@@ -160,7 +164,7 @@ async fn put(caller: &Caller, web: &Web, key: String, head: &Parts, body: Body) 
     Ok(response)
 }
 
-async fn delete(caller: &Caller, key: String, head: &Parts) -> Result<Response<Body>, Problem> {
+async fn delete(caller: &HttpCaller, key: String, head: &Parts) -> Result<Response<Body>, Problem> {
     Parameters::parse(head.uri.query(), &["key"])?;
     let condition = condition(&head.headers)?;
     let request_id = request_id(&head.headers)?;

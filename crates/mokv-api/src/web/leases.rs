@@ -10,14 +10,14 @@ use tonic::body::Body;
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Response};
 
-use super::caller::Caller;
+use super::caller::HttpCaller;
 use super::headers::request_id;
 use super::parameters::Parameters;
 use super::problem::Problem;
 use super::{not_allowed, respond};
 
 /// Handles `POST /v1/leases`.
-pub(super) async fn grant(caller: &Caller, head: &Parts) -> Result<Response<Body>, Problem> {
+pub(super) async fn grant(caller: &HttpCaller, head: &Parts) -> Result<Response<Body>, Problem> {
     let ttl_ms = Parameters::parse(head.uri.query(), &["ttl"])?.millis("ttl")?;
     if ttl_ms == 0 {
         return Err(Problem::invalid("the TTL is missing: use POST /v1/leases?ttl=60s"));
@@ -28,7 +28,7 @@ pub(super) async fn grant(caller: &Caller, head: &Parts) -> Result<Response<Body
 }
 
 /// Handles `/v1/leases/ID` and `/v1/leases/ID/renew`. `path` begins with the ID.
-pub(super) async fn answer(caller: &Caller, path: &str, head: &Parts) -> Result<Response<Body>, Problem> {
+pub(super) async fn answer(caller: &HttpCaller, path: &str, head: &Parts) -> Result<Response<Body>, Problem> {
     let (id, renews) = path.strip_suffix("/renew").map_or((path, false), |id| (id, true));
     let lease_id = || {
         Parameters::parse(head.uri.query(), &[])?;

@@ -22,7 +22,7 @@ use tonic::body::Body;
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Response, StatusCode};
 
-use super::caller::Caller;
+use super::caller::HttpCaller;
 use super::headers::request_id;
 use super::parameters::{Parameters, key_of_path};
 use super::problem::Problem;
@@ -38,7 +38,7 @@ struct Claim {
     holder: Bytes,
 }
 
-pub(super) async fn answer(caller: &Caller, path: &str, head: &Parts) -> Result<Response<Body>, Problem> {
+pub(super) async fn answer(caller: &HttpCaller, path: &str, head: &Parts) -> Result<Response<Body>, Problem> {
     let known: &[&str] = match head.method {
         Method::POST => &["lease", "wait", "holder"],
         Method::DELETE => &["lease"],
@@ -110,7 +110,7 @@ impl Claim {
     }
 
     /// Takes the lock if it is free. Also succeeds if this lease already holds it.
-    async fn try_take(&self, caller: &Caller, id: Option<RequestId>) -> Result<Attempt, Problem> {
+    async fn try_take(&self, caller: &HttpCaller, id: Option<RequestId>) -> Result<Attempt, Problem> {
         let only = |op| vec![TxnOp { op: Some(op) }];
         let set =
             SetRequest { key: self.key(), value: self.holder.clone(), lease_id: self.lease_id, ..Default::default() };
@@ -134,7 +134,7 @@ impl Claim {
     }
 
     /// Waits until a key of the queue may have been deleted after `revision`.
-    async fn deletion_after(&self, caller: &Caller, revision: u64) -> Result<(), Problem> {
+    async fn deletion_after(&self, caller: &HttpCaller, revision: u64) -> Result<(), Problem> {
         let (prefix, start_revision) = (format!("{}/", self.name), revision + 1);
         let asked = WatchRequest { prefix, start_revision, keys_only: true, no_puts: true, ..WatchRequest::default() };
         let deletion = async {

@@ -15,7 +15,7 @@ use tonic::codegen::http::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Response};
 
-use super::caller::{Caller, bearer, check_is_json, token_in};
+use super::caller::{HttpCaller, bearer, check_is_json, token_in};
 use super::problem::Problem;
 use super::{Web, json, not_allowed, respond};
 use crate::call::http::Content;
@@ -37,13 +37,13 @@ const LOG_IN: &str = "/mokv.auth.v1.Auth/LogIn";
 /// Cache of recently issued tokens, keyed by a digest of the user name, the password and the version of the access
 /// rules. A change of the rules may have revoked the token.
 #[derive(Debug, Default)]
-pub(super) struct Logins(Mutex<BTreeMap<Vec<u8>, (HeaderValue, Instant)>>);
+pub(super) struct TokenCache(Mutex<BTreeMap<Vec<u8>, (HeaderValue, Instant)>>);
 
-impl Logins {
+impl TokenCache {
     /// Exchanges a user name and password for a bearer token, using the cache if possible.
     pub(super) async fn log_in(
         &self,
-        caller: &Caller,
+        caller: &HttpCaller,
         node: &Node,
         user: &str,
         password: &str,
@@ -90,7 +90,7 @@ pub(super) async fn log_in(grpc: Edge, web: &Web, head: &Parts, body: Body) -> R
         return Err(not_allowed("POST"));
     }
     check_is_json(&head.headers)?;
-    let caller = Caller::unknown(grpc, head);
+    let caller = HttpCaller::unknown(grpc, head);
     let body = caller.body(&web.node, LOG_IN, body, Content::Json).await?;
     let body: Value = serde_json::from_slice(&body).map_err(|error| Problem::invalid(error.to_string()))?;
     let text = |name: &str| body[name].as_str().map(str::to_owned);
@@ -108,7 +108,7 @@ pub(super) async fn log_in(grpc: Edge, web: &Web, head: &Parts, body: Body) -> R
 
 /// Handles `POST /v1/logout`. Ends the login of the request's cookie or token. After an error, the browser keeps the
 /// cookie, because it needs the token to try again.
-pub(super) async fn log_out(caller: &Caller, web: &Web, head: &Parts) -> Result<Response<Body>, Problem> {
+pub(super) async fn log_out(caller: &HttpCaller, web: &Web, head: &Parts) -> Result<Response<Body>, Problem> {
     let in_header = token_in(&head.headers);
     for token in [web.logins.cookie(&head.headers, &web.node), in_header.as_deref()].into_iter().flatten() {
         caller.admit(&web.node, LOG_IN).await?.log_out(token).await?;
@@ -130,7 +130,7 @@ fn set_cookie(response: &mut Response<Body>, web: &Web, token: &str, seconds: u6
 }
 
 /// Handles `GET /v1/me`, which returns the caller's user name, roles and permissions.
-pub(super) async fn who_am_i(caller: &Caller, web: &Web) -> Result<Response<Body>, Problem> {
+pub(super) async fn who_am_i(caller: &HttpCaller, web: &Web) -> Result<Response<Body>, Problem> {
     let me = match web.node.has_permissions() {
         true => caller.auth().who_am_i(WhoAmIRequest {}).await?.into_inner(),
         // Skip the lookup when permissions are disabled, so that the request also works without a leader.

@@ -58,16 +58,16 @@ use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Request, Response, StatusCode, Version};
 use tonic::{Status, TimeoutExpired};
 
-use self::caller::Caller;
+use self::caller::HttpCaller;
 use self::headers::Honours;
-use self::login::Logins;
+use self::login::TokenCache;
 use self::origin::{HostCheck, Origins};
 use self::problem::Problem;
 use crate::call::audit::Client;
 use crate::call::budget::meter;
 use crate::call::deadline::caller_timeout;
 use crate::call::http::{exactly, text, without_body};
-use crate::edge::{Answering, Edge};
+use crate::edge::{CallFuture, Edge};
 use crate::metrics::http::Pages;
 use crate::port::open_connections::ConnectionInfo;
 
@@ -144,7 +144,7 @@ struct Web {
     node: Node,
     pages: Pages,
     origins: Origins,
-    logins: Logins,
+    logins: TokenCache,
 }
 
 /// Routes gRPC requests to the gRPC services and all other requests to the HTTP handlers. Cancels a gRPC call that has
@@ -158,14 +158,14 @@ pub(crate) struct Front {
 impl Front {
     pub(crate) fn new(grpc: Edge, node: Node, pages: Pages) -> Self {
         let origins = Origins::new(&node.options().http_origins);
-        Self { grpc, web: Arc::new(Web { node, pages, origins, logins: Logins::default() }) }
+        Self { grpc, web: Arc::new(Web { node, pages, origins, logins: TokenCache::default() }) }
     }
 }
 
 impl Service<Request<Body>> for Front {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Either<Answering, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
+    type Future = Either<CallFuture, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.grpc.poll_ready(cx)
@@ -261,8 +261,8 @@ async fn answer_etcd(grpc: Edge, web: &Web, head: Parts, body: Body) -> Response
     }
     let caller = match head.uri.path() {
         // Accept passwords and cookies here, because Prometheus and browsers cannot fetch a token.
-        "/metrics" => Caller::of(grpc, web, &head).await,
-        _ => Ok(Caller::of_etcd(grpc, &head)),
+        "/metrics" => HttpCaller::of(grpc, web, &head).await,
+        _ => Ok(HttpCaller::of_etcd(grpc, &head)),
     };
     match caller {
         Ok(caller) => gateway::answer(caller, &web.node, &web.pages, Request::from_parts(head, body)).await,
@@ -302,7 +302,7 @@ async fn route(grpc: Edge, web: &Web, path: &str, head: &Parts, body: Body) -> R
     if path == "login" {
         return login::log_in(grpc, web, head, body).await;
     }
-    let caller = Caller::of(grpc, web, head).await?;
+    let caller = HttpCaller::of(grpc, web, head).await?;
     let answered = answer_caller(&caller, web, path, head, body).await;
     answered.map_err(|problem| if caller.is_stranger() { problem.of_stranger() } else { problem })
 }
@@ -332,7 +332,7 @@ async fn check_write(web: &Web, path: &str, head: &Parts, body: Body) -> Result<
 }
 
 async fn answer_caller(
-    caller: &Caller,
+    caller: &HttpCaller,
     web: &Web,
     path: &str,
     head: &Parts,

@@ -7,7 +7,7 @@ use tonic::body::Body;
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Response};
 
-use super::caller::Caller;
+use super::caller::HttpCaller;
 use super::headers::request_id;
 use super::parameters::{Parameters, names_key, query};
 use super::problem::Problem;
@@ -29,7 +29,12 @@ const LIST: [&str; 12] = [
     "min_revision",
 ];
 
-pub(super) async fn answer(caller: &Caller, web: &Web, head: &Parts, body: Body) -> Result<Response<Body>, Problem> {
+pub(super) async fn answer(
+    caller: &HttpCaller,
+    web: &Web,
+    head: &Parts,
+    body: Body,
+) -> Result<Response<Body>, Problem> {
     let text = head.uri.query().unwrap_or_default();
     if names_key(head.uri.query()) {
         // Accept a single key as a query parameter. Keys like `a/../b` cannot be sent in the path, because HTTP clients
@@ -46,7 +51,7 @@ pub(super) async fn answer(caller: &Caller, web: &Web, head: &Parts, body: Body)
     }
 }
 
-async fn list(caller: &Caller, text: &str) -> Result<Response<Body>, Problem> {
+async fn list(caller: &HttpCaller, text: &str) -> Result<Response<Body>, Problem> {
     let parameters = Parameters::parse(Some(text), &LIST)?;
     let with_values = parameters.flag("values")?;
     let (prefix, delimiter) = (parameters.text("prefix")?.unwrap_or_default(), parameters.text("delimiter")?);
@@ -107,7 +112,7 @@ fn next(text: &str, after: &[u8], revision: u64) -> String {
     format!("?{}", parts.join("&"))
 }
 
-async fn delete(caller: &Caller, head: &Parts) -> Result<Response<Body>, Problem> {
+async fn delete(caller: &HttpCaller, head: &Parts) -> Result<Response<Body>, Problem> {
     let request_id = request_id(&head.headers)?;
     let parameters = Parameters::parse(head.uri.query(), &["prefix", "start", "end", "all", "dry_run"])?;
     let text = |name| parameters.text(name).map(|text| text.unwrap_or_default().to_owned());

@@ -9,12 +9,17 @@ use tonic::body::Body;
 use tonic::codegen::http::Response;
 use tonic::codegen::http::request::Parts;
 
-use super::caller::Caller;
+use super::caller::HttpCaller;
 use super::parameters::Parameters;
 use super::problem::Problem;
 use super::{Web, findings, json, unknown_path};
 
-pub(super) async fn answer(caller: &Caller, web: &Web, path: &str, head: &Parts) -> Result<Response<Body>, Problem> {
+pub(super) async fn answer(
+    caller: &HttpCaller,
+    web: &Web,
+    path: &str,
+    head: &Parts,
+) -> Result<Response<Body>, Problem> {
     let known: &[&str] = match path {
         "locks" => &["prefix"],
         "usage" => &["prefix", "delimiter", "delimiters", "limit"],
@@ -37,7 +42,7 @@ pub(super) async fn answer(caller: &Caller, web: &Web, path: &str, head: &Parts)
     caller.respond(|| answer).await
 }
 
-async fn status(caller: &Caller, web: &Web) -> Result<Value, Problem> {
+async fn status(caller: &HttpCaller, web: &Web) -> Result<Value, Problem> {
     let status = caller.cluster().status(StatusRequest {}).await?.into_inner();
     let limits = web.node.limits();
     Ok(json!({
@@ -67,7 +72,7 @@ async fn status(caller: &Caller, web: &Web) -> Result<Value, Problem> {
     }))
 }
 
-async fn members(caller: &Caller) -> Result<Value, Problem> {
+async fn members(caller: &HttpCaller) -> Result<Value, Problem> {
     let members = caller.cluster().list_members(ListMembersRequest {}).await?.into_inner().members;
     Ok(json!({ "members": members.iter().map(member).collect::<Vec<_>>() }))
 }
@@ -85,7 +90,7 @@ fn member(member: &Member) -> Value {
     })
 }
 
-async fn locks(caller: &Caller, prefix: &str) -> Result<Response<Body>, Problem> {
+async fn locks(caller: &HttpCaller, prefix: &str) -> Result<Response<Body>, Problem> {
     let answer = caller.inspect().list_locks(ListLocksRequest { prefix: prefix.to_owned() }).await?.into_inner();
     let lock =
         |Lock { name, places }: &Lock| json!({ "name": name, "places": places.iter().map(place).collect::<Vec<_>>() });
@@ -94,7 +99,7 @@ async fn locks(caller: &Caller, prefix: &str) -> Result<Response<Body>, Problem>
         .await
 }
 
-async fn usage(caller: &Caller, parameters: &Parameters) -> Result<Value, Problem> {
+async fn usage(caller: &HttpCaller, parameters: &Parameters) -> Result<Value, Problem> {
     let text = |name| parameters.text(name).map(|text| text.unwrap_or_default().to_owned());
     let limit = u32::try_from(parameters.number("limit")?).unwrap_or(u32::MAX);
     let other_delimiters = text("delimiters")?.chars().map(String::from).collect();

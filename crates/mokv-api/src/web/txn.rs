@@ -18,7 +18,7 @@ use tonic::body::Body;
 use tonic::codegen::http::Response;
 use tonic::codegen::http::request::Parts;
 
-use super::caller::{Caller, check_is_json};
+use super::caller::{HttpCaller, check_is_json};
 use super::headers::request_id;
 use super::parameters::Parameters;
 use super::problem::Problem;
@@ -30,7 +30,7 @@ static TXN: LazyLock<MessageDescriptor> = LazyLock::new(|| {
     pool.get_message_by_name("api.TxnRequest").expect("kv.proto should define TxnRequest")
 });
 
-pub(super) async fn run(caller: &Caller, web: &Web, head: &Parts, body: Body) -> Result<Response<Body>, Problem> {
+pub(super) async fn run(caller: &HttpCaller, web: &Web, head: &Parts, body: Body) -> Result<Response<Body>, Problem> {
     check_is_json(&head.headers)?;
     Parameters::parse(head.uri.query(), &[])?;
     let id = request_id(&head.headers)?;
@@ -46,7 +46,7 @@ pub(super) async fn run(caller: &Caller, web: &Web, head: &Parts, body: Body) ->
 }
 
 /// Handles `POST /v1/sessions`. Opens a session and returns the client ID to use in the `mokv-request` header.
-pub(super) async fn open_session(caller: &Caller) -> Result<Response<Body>, Problem> {
+pub(super) async fn open_session(caller: &HttpCaller) -> Result<Response<Body>, Problem> {
     let opened = caller.kv().open_session(OpenSessionRequest {}).await?.into_inner();
     Ok(respond(&json!({ "client_id": opened.client_id.to_string() })))
 }

@@ -24,11 +24,11 @@ use tonic::codegen::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, Head
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Response, StatusCode};
 
-use super::caller::Caller;
+use super::caller::HttpCaller;
 use super::parameters::Parameters;
 use super::problem::Problem;
 use super::{Web, json};
-use crate::call::http::{Reply, exactly};
+use crate::call::http::{GrpcReply, exactly};
 
 /// Interval between progress events. They prevent proxies from closing the connection, which typically happens after a
 /// minute of inactivity.
@@ -41,7 +41,7 @@ const WATCH: &str = "/api.KV/Watch";
 
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-pub(super) async fn follow(caller: &Caller, web: &Web, head: &Parts) -> Result<Response<Body>, Problem> {
+pub(super) async fn follow(caller: &HttpCaller, web: &Web, head: &Parts) -> Result<Response<Body>, Problem> {
     let known = ["key", "prefix", "start", "end", "values", "list", "revision"];
     let parameters = Parameters::parse(head.uri.query(), &known)?;
     let text = |name| parameters.text(name).map(|text| text.unwrap_or_default().to_owned());
@@ -94,7 +94,7 @@ fn last_event(head: &Parts) -> Result<Option<u64>, Problem> {
 
 /// Returns whether the cluster has reached `revision`. If this node is behind that revision, waits for it to catch up
 /// with the leader first.
-async fn has_reached(caller: &Caller, node: &Node, revision: u64) -> Result<bool, Problem> {
+async fn has_reached(caller: &HttpCaller, node: &Node, revision: u64) -> Result<bool, Problem> {
     if node.revision() < revision {
         caller.admit(node, WATCH).await?.latest().await?;
     }
@@ -110,7 +110,7 @@ fn frame(text: impl Into<Vec<u8>>) -> Frame<Bytes> {
 
 /// The state of an HTTP watch, including the request needed to restart it.
 struct Watch {
-    caller: Caller,
+    caller: HttpCaller,
     asked: WatchRequest,
     /// The latest revision sent to the client.
     newest: u64,
@@ -119,17 +119,17 @@ struct Watch {
 }
 
 impl Watch {
-    async fn open(&self) -> Result<Reply, Problem> {
+    async fn open(&self) -> Result<GrpcReply, Problem> {
         self.caller.stream(WATCH, &self.asked).await
     }
 
-    async fn open_anew(&mut self) -> Result<Reply, Problem> {
+    async fn open_anew(&mut self) -> Result<GrpcReply, Problem> {
         self.needs_list = true;
         let asked = WatchRequest { start_revision: 0, list_first: true, ..self.asked.clone() };
         self.caller.stream(WATCH, &asked).await
     }
 
-    fn events(self, answers: Reply) -> BoxStream<'static, Result<Frame<Bytes>, Status>> {
+    fn events(self, answers: GrpcReply) -> BoxStream<'static, Result<Frame<Bytes>, Status>> {
         let events = stream::unfold(Some((self, answers)), |state| async move {
             let (mut watch, mut answers) = state?;
             match answers.next().await.transpose()? {

@@ -12,7 +12,7 @@ use mokv_proto::internal::EtcdLabel;
 use mokv_raft::log::{Log, LogOptions};
 use mokv_raft::snapshot::{SnapshotError, Snapshots};
 use mokv_raft::state_machine::decode_membership;
-use mokv_raft::types::{self, MemberInfo, Membership, NodeId, StoredMembership, Vote};
+use mokv_raft::types::{self, MemberInfo, NodeId, RaftMembership, StoredMembership, Vote};
 use mokv_store::features::REAL_TIME_TTLS;
 use mokv_store::{Position, Store, command};
 use openraft::storage::RaftLogStorage;
@@ -34,7 +34,7 @@ pub(super) enum FirstMembers<'a> {
 impl FirstMembers<'_> {
     /// Returns the initial membership. For `Listed`, also returns a cluster ID. The ID is derived from `data`, a
     /// summary of the restored state, so that all members compute the same ID.
-    fn membership(self, node_id: NodeId, data: &str) -> (Membership, Option<u64>) {
+    fn membership(self, node_id: NodeId, data: &str) -> (RaftMembership, Option<u64>) {
         let (voters, nodes, cluster_id): (_, BTreeMap<_, _>, _) = match self {
             Self::Alone { info, expected } => {
                 let expected = expected.iter().cloned().map(MemberInfo::unstarted);
@@ -47,7 +47,7 @@ impl FirstMembers<'_> {
                 (voters, nodes.collect(), Some(cluster_id))
             }
         };
-        (Membership::new(vec![voters], nodes).expect("the voters are in the node list"), cluster_id)
+        (RaftMembership::new(vec![voters], nodes).expect("the voters are in the node list"), cluster_id)
     }
 }
 

@@ -48,7 +48,7 @@ use mokv_node::NodeError;
 use mokv_raft::identity::IdentityError;
 use mokv_raft::log::LogError;
 use mokv_raft::snapshot::codec::DecodeError;
-use mokv_raft::snapshot::{Backup, SnapshotError};
+use mokv_raft::snapshot::{ExternalSnapshot, SnapshotError};
 use mokv_raft::types::NodeId;
 #[doc(inline)]
 pub use mokv_store::IDS_SKIPPED;
@@ -197,14 +197,14 @@ const ETCD_CLUSTER: &str = "etcd";
 
 /// A snapshot file that has been loaded into memory.
 enum File {
-    Own(Box<Backup>),
+    Own(Box<ExternalSnapshot>),
     /// Also has the file's size.
     Etcd(Box<etcd::Converted>, u64),
 }
 
 /// Loads an entire snapshot file into memory.
 async fn load(tasks: &Tasks, disk: Arc<dyn Disk>, path: &Path) -> Result<File, OfflineError> {
-    match Backup::load(tasks, disk.clone(), path.to_owned()).await {
+    match ExternalSnapshot::load(tasks, disk.clone(), path.to_owned()).await {
         Ok(backup) => Ok(File::Own(Box::new(backup))),
         Err(SnapshotError::Gone(path)) => Err(OfflineError::NoFile(path)),
         Err(SnapshotError::Damaged { path, problem }) => {

@@ -11,7 +11,7 @@ use mokv_base::types::units::timestamp;
 use mokv_proto::internal::Purge;
 use mokv_store::{KeyRange, Purges, Store, command, purged_by_user_ms};
 
-use crate::restore::lineage::{Cluster, Location};
+use crate::restore::lineage::{ClusterSummary, Location};
 use crate::restore::load::{apply_to_copy, load};
 use crate::restore::purges::{fetch_list, had_list};
 use crate::target::listing::Outline;
@@ -33,7 +33,7 @@ impl RecordedPurges {
     /// single cluster's folder. A copy that ran beside `cluster` does not count, because it may be a test.
     pub(crate) async fn read(
         target: &dyn Target,
-        cluster: &Cluster,
+        cluster: &ClusterSummary,
         location: &Location,
         around: &Location,
     ) -> Result<Self, TargetError> {
@@ -57,7 +57,7 @@ impl RecordedPurges {
     }
 
     /// Reads one folder's list of purges. If the list is lost, rebuilds it by restoring the folder's newest state.
-    async fn read_list(&mut self, target: &dyn Target, cluster: &Cluster) -> Result<Purges, TargetError> {
+    async fn read_list(&mut self, target: &dyn Target, cluster: &ClusterSummary) -> Result<Purges, TargetError> {
         let folder = cluster.folder();
         let outline = Outline::read(target, &folder, u64::MAX).await?;
         if let Some(list) = fetch_list(target, &folder, &outline).await? {

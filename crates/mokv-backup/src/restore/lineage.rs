@@ -34,7 +34,7 @@ const CONCURRENT_FOLDERS: usize = 4;
 
 /// Summary of one cluster's backup. Times are Unix times in milliseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Cluster {
+pub(crate) struct ClusterSummary {
     /// The cluster's ID, or an empty string if the location itself is the cluster's folder.
     pub(crate) id: String,
     ancestors: Vec<String>,
@@ -54,7 +54,7 @@ pub(crate) struct Cluster {
     notes_life: bool,
 }
 
-impl Cluster {
+impl ClusterSummary {
     /// Summarizes the backup folder of the cluster `id`. Returns `None` if that cluster never completed a backup.
     pub(crate) async fn read(target: &dyn Target, id: String) -> Result<Option<Self>, TargetError> {
         let mut cluster = Self { id, began_ms: u64::MAX, ..Self::default() };
@@ -153,32 +153,32 @@ pub(crate) struct Location {
     name: String,
     /// Names of all top-level folders, including marker folders (see `target::marker`) and folders of other programs.
     pub(crate) folders: Vec<String>,
-    pub(crate) clusters: Vec<Cluster>,
+    pub(crate) clusters: Vec<ClusterSummary>,
 }
 
 impl Location {
     pub(crate) async fn read(target: &dyn Target) -> Result<Self, TargetError> {
         let folders = target.folders().await?;
         let ids: Vec<String> = folders.iter().filter(|folder| is_cluster_id(folder)).cloned().collect();
-        let clusters = stream::iter(ids).map(|id| Cluster::read(target, id)).buffered(CONCURRENT_FOLDERS);
-        let clusters: Vec<Option<Cluster>> = clusters.try_collect().await?;
-        let mut clusters: Vec<Cluster> = clusters.into_iter().flatten().collect();
+        let clusters = stream::iter(ids).map(|id| ClusterSummary::read(target, id)).buffered(CONCURRENT_FOLDERS);
+        let clusters: Vec<Option<ClusterSummary>> = clusters.try_collect().await?;
+        let mut clusters: Vec<ClusterSummary> = clusters.into_iter().flatten().collect();
         // The location may itself be a single cluster's backup folder. Check this last, because a folder named `base`
         // could also belong to another program.
         if clusters.is_empty() && folders.iter().any(|folder| ["base", "notes"].contains(&folder.as_str())) {
-            clusters.extend(Cluster::read(target, String::new()).await?);
+            clusters.extend(ClusterSummary::read(target, String::new()).await?);
         }
         Ok(Self { name: target.name(), folders, clusters })
     }
 
-    fn path(&self, cluster: &Cluster) -> String {
+    fn path(&self, cluster: &ClusterSummary) -> String {
         format!("{}/{}", self.name.trim_end_matches('/'), cluster.id)
     }
 
     /// Returns the latest cluster, meaning the one that has not been replaced. Fails if there is more than one.
-    pub(crate) fn latest(&self) -> Result<&Cluster, BackupError> {
-        let is_latest = |cluster: &&Cluster| !self.clusters.iter().any(|later| later.succeeds(cluster));
-        let mut latest: Vec<&Cluster> = self.clusters.iter().filter(is_latest).collect();
+    pub(crate) fn latest(&self) -> Result<&ClusterSummary, BackupError> {
+        let is_latest = |cluster: &&ClusterSummary| !self.clusters.iter().any(|later| later.succeeds(cluster));
+        let mut latest: Vec<&ClusterSummary> = self.clusters.iter().filter(is_latest).collect();
         if latest.is_empty() {
             latest.extend(&self.clusters);
         }
@@ -195,7 +195,7 @@ impl Location {
     }
 
     /// Returns the cluster `id`. Fails if a restore from this location would choose another cluster.
-    pub(crate) fn restorable(&self, id: &str) -> Result<&Cluster, BackupError> {
+    pub(crate) fn restorable(&self, id: &str) -> Result<&ClusterSummary, BackupError> {
         let own = self
             .clusters
             .iter()
@@ -212,21 +212,26 @@ impl Location {
     }
 
     /// Returns `cluster` if it had begun by `moment`. Otherwise returns the predecessor that was running then.
-    pub(crate) fn at<'a>(&'a self, cluster: &'a Cluster, moment: Moment) -> Result<&'a Cluster, BackupError> {
+    pub(crate) fn at<'a>(
+        &'a self,
+        cluster: &'a ClusterSummary,
+        moment: Moment,
+    ) -> Result<&'a ClusterSummary, BackupError> {
         if cluster.existed_at(moment) {
             return Ok(cluster);
         }
         let earlier = || self.clusters.iter().filter(|other| cluster.descends_from(other) || cluster.succeeds(other));
-        let rank = |other: &&Cluster| match moment {
+        let rank = |other: &&ClusterSummary| match moment {
             // If several clusters were running at that time, prefer the one that `cluster` was restored from.
             Moment::Time(time_ms) => (cluster.descends_from(other) && time_ms <= other.last_ms, other.began_ms),
             Moment::Newest | Moment::Revision(_) => (false, other.oldest.map_or(0, |(_, revision)| revision)),
         };
         // After a disk rollback, the old and new backup folders use the same revision numbers. Choose the branch that
         // `cluster` descends from.
-        let is_abandoned = |other: &Cluster| {
-            let takes_over =
-                |later: &Cluster| later.forked_from(other) && cluster.descends_from(later) && later.existed_at(moment);
+        let is_abandoned = |other: &ClusterSummary| {
+            let takes_over = |later: &ClusterSummary| {
+                later.forked_from(other) && cluster.descends_from(later) && later.existed_at(moment)
+            };
             let is_side_branch = other.fork.is_some() && !cluster.descends_from(other);
             matches!(moment, Moment::Revision(_)) && (is_side_branch || earlier().any(takes_over))
         };
@@ -262,30 +267,35 @@ impl Location {
     }
 
     /// Returns the backup path of the newest cluster that has replaced `source`. `id` is the cluster ID of `source`.
-    pub(crate) fn successor_of(&self, source: &Cluster, id: &str) -> Option<String> {
-        let source = Cluster { id: id.to_owned(), ..source.clone() };
-        let is_heir = |later: &&Cluster| !later.id.is_empty() && later.succeeds(&source);
+    pub(crate) fn successor_of(&self, source: &ClusterSummary, id: &str) -> Option<String> {
+        let source = ClusterSummary { id: id.to_owned(), ..source.clone() };
+        let is_heir = |later: &&ClusterSummary| !later.id.is_empty() && later.succeeds(&source);
         self.clusters.iter().filter(is_heir).max_by_key(|later| later.began_ms).map(|later| self.path(later))
     }
 
     /// Returns the path of another backup of the cluster `id`, if that backup has later writes than `source`.
-    pub(crate) fn newer_backup_of(&self, source: &Cluster, id: &str) -> Option<String> {
+    pub(crate) fn newer_backup_of(&self, source: &ClusterSummary, id: &str) -> Option<String> {
         let (time_ms, revision) = source.newest;
-        let is_newer = |other: &&Cluster| other.id == id && (other.newest.1, other.newest.0) > (revision, time_ms);
+        let is_newer =
+            |other: &&ClusterSummary| other.id == id && (other.newest.1, other.newest.0) > (revision, time_ms);
         self.clusters.iter().find(is_newer).map(|newer| self.path(newer))
     }
 
     /// Describes each cluster, to help an operator choose.
     pub(crate) fn describe(&self) -> String {
-        let describe = |Cluster { id, ancestors, began_ms, last_ms, newest: (_, revision), .. }: &Cluster| {
-            let origin =
-                if ancestors.is_empty() { String::new() } else { format!(" (restored from {})", ancestors.join(", ")) };
-            format!(
-                "{id}{origin} ran from {} until {}, up to revision {revision}",
-                timestamp(*began_ms),
-                timestamp(*last_ms)
-            )
-        };
+        let describe =
+            |ClusterSummary { id, ancestors, began_ms, last_ms, newest: (_, revision), .. }: &ClusterSummary| {
+                let origin = if ancestors.is_empty() {
+                    String::new()
+                } else {
+                    format!(" (restored from {})", ancestors.join(", "))
+                };
+                format!(
+                    "{id}{origin} ran from {} until {}, up to revision {revision}",
+                    timestamp(*began_ms),
+                    timestamp(*last_ms)
+                )
+            };
         self.clusters.iter().map(describe).collect::<Vec<_>>().join("; ")
     }
 }
@@ -370,8 +380,8 @@ mod tests {
     use super::*;
 
     /// Returns a cluster that ran from `began_ms` to `last_ms`. Its revisions count up from `1000 * began_ms`.
-    fn cluster(id: &str, ancestors: &[&str], began_ms: u64, last_ms: u64) -> Cluster {
-        Cluster {
+    fn cluster(id: &str, ancestors: &[&str], began_ms: u64, last_ms: u64) -> ClusterSummary {
+        ClusterSummary {
             fork: None,
             id: id.into(),
             ancestors: ancestors.iter().map(|id| (*id).to_owned()).collect(),
@@ -384,7 +394,7 @@ mod tests {
         }
     }
 
-    fn latest(clusters: Vec<Cluster>) -> Option<String> {
+    fn latest(clusters: Vec<ClusterSummary>) -> Option<String> {
         Location { clusters, ..Location::default() }.latest().ok().map(|cluster| cluster.id.clone())
     }
 
@@ -396,13 +406,13 @@ mod tests {
         assert_eq!(latest(vec![prod(), cluster("copy", &["prod"], 15, 40)]), None, "prod went on after the copy began");
         let twice = vec![prod(), cluster("wrong", &["prod"], 30, 40), cluster("right", &["prod"], 50, 60)];
         assert_eq!(latest(twice).as_deref(), Some("right"));
-        let lost = Cluster { oldest: None, ..cluster("next", &["prod"], 30, 40) };
+        let lost = ClusterSummary { oldest: None, ..cluster("next", &["prod"], 30, 40) };
         assert_eq!(latest(vec![prod(), lost]), None, "prod lacks the writes of its successor");
     }
 
     #[test]
     fn a_lost_cluster_whose_clock_was_a_little_ahead_is_still_replaced() {
-        let next = |origin_ms| Cluster { origin_ms, ..cluster("next", &["prod"], 30, 40) };
+        let next = |origin_ms| ClusterSummary { origin_ms, ..cluster("next", &["prod"], 30, 40) };
         assert_eq!(latest(vec![cluster("prod", &[], 10, 20_000), next(20_000)]).as_deref(), Some("next"));
         assert_eq!(latest(vec![cluster("prod", &[], 10, 20_001), next(20_000)]), None, "prod went on");
         assert_eq!(latest(vec![cluster("prod", &[], 10, 900_000), next(999_000)]), None, "the note was written again");
@@ -410,8 +420,8 @@ mod tests {
 
     #[test]
     fn a_restore_by_the_previous_release_is_recognized_by_its_revision() {
-        let old = || Cluster { notes_life: false, ..cluster("old", &[], 10, 20) };
-        let restored = Cluster { oldest: Some((30, RESTORED_REVISION_MIN + 5)), ..cluster("next", &[], 30, 40) };
+        let old = || ClusterSummary { notes_life: false, ..cluster("old", &[], 10, 20) };
+        let restored = ClusterSummary { oldest: Some((30, RESTORED_REVISION_MIN + 5)), ..cluster("next", &[], 30, 40) };
         assert_eq!(latest(vec![old(), restored]).as_deref(), Some("next"));
         assert_eq!(latest(vec![old(), cluster("staging", &[], 30, 40)]), None);
     }
@@ -429,7 +439,7 @@ mod tests {
         let at = |moment| location.at(&location.clusters[3], moment).ok().map(|cluster| cluster.id.as_str());
         assert_eq!([5, 22, 35, 55].map(|time| at(Moment::Time(time))), [None, Some("a"), Some("b"), Some("c")]);
         assert_eq!(at(Moment::Revision(30_004)), Some("b"));
-        let repaired = Cluster { oldest: Some((58, 58_000)), ..location.clusters[3].clone() };
+        let repaired = ClusterSummary { oldest: Some((58, 58_000)), ..location.clusters[3].clone() };
         let found = location.at(&repaired, Moment::Time(55)).expect("a cluster");
         assert_eq!(found.id, "c", "c was running, so its predecessor must not stand in for its lost snapshot");
         assert_eq!(location.successor_of(&location.clusters[0], "a").as_deref(), Some("/c"));

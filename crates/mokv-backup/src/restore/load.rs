@@ -22,7 +22,7 @@ use tokio::time::sleep;
 
 use crate::format::names::{BaseName, LogName, log_path, part_path};
 use crate::format::object::{LogObject, decode_log, uncompressed_size, unpack};
-use crate::restore::source::{self, Fetched, Source, fetch};
+use crate::restore::source::{self, ClusterBackup, Fetched, fetch};
 use crate::target::listing::{LogPages, Logs};
 use crate::target::{Target, TargetError};
 use crate::{BackupError, Catalog, Moment};
@@ -251,7 +251,7 @@ pub async fn load(target: &dyn Target, folder: &str, moment: Moment) -> Result<R
 
 /// A restore from one cluster's backup.
 pub(crate) struct Restoring<'a> {
-    source: Source<'a>,
+    source: ClusterBackup<'a>,
     room: Room<'a>,
     /// Size of the restored data when the process's memory was last measured.
     measured_at: u64,
@@ -269,7 +269,7 @@ pub(crate) struct Restoring<'a> {
 impl<'a> Restoring<'a> {
     pub(crate) async fn open(target: &'a dyn Target, folder: &'a str, room: Room<'a>) -> Result<Self, BackupError> {
         Ok(Self {
-            source: Source::open(target, folder).await?,
+            source: ClusterBackup::open(target, folder).await?,
             room,
             measured_at: 0,
             damaged: Vec::new(),
@@ -304,13 +304,13 @@ impl<'a> Restoring<'a> {
                 (base.ok_or_else(|| self.too_early())?.index, Stop::At(revision))
             }
             Moment::Time(time_ms) => match self.source.locate(time_ms).await? {
-                source::Position::End => (u64::MAX, Stop::Never),
-                source::Position::After(index) => (index, Stop::After(index)),
-                source::Position::BeforeGap(index) => {
+                source::EndPosition::End => (u64::MAX, Stop::Never),
+                source::EndPosition::After(index) => (index, Stop::After(index)),
+                source::EndPosition::BeforeGap(index) => {
                     let replay = self.replay_from(index, Stop::Never).await?;
                     return Err(BackupError::Gap(self.discard(replay).await));
                 }
-                source::Position::Either(earlier, later) => {
+                source::EndPosition::Either(earlier, later) => {
                     let (earlier, later) = (self.revision_at(earlier).await?, self.revision_at(later).await?);
                     return Err(BackupError::TimeOccursTwice { earlier, later });
                 }
@@ -459,7 +459,7 @@ impl<'a> Restoring<'a> {
         groups: Vec<Vec<LogName>>,
         stop: Stop,
     ) -> Result<Option<(LogName, BackupError)>, BackupError> {
-        let Source { target, folder, .. } = self.source;
+        let ClusterBackup { target, folder, .. } = self.source;
         let download = |log: LogName| async move {
             let path = log_path(folder, &log);
             Download { fetched: fetch(target, &path).await, log, path }

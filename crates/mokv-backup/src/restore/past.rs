@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::format::clock::SKEW_MS;
 use crate::restore::lineage::Location;
 use crate::restore::load::{Restored, Restoring};
-use crate::restore::source::{Position, Source};
+use crate::restore::source::{ClusterBackup, EndPosition};
 use crate::target::listing::Outline;
 use crate::{Backup, BackupError, End, Moment};
 
@@ -155,10 +155,10 @@ impl Backup {
         // Look for a log entry that was written after `time_ms`. Only such an entry proves that all earlier writes have
         // been uploaded, because `last.time_ms` may be just the time of an upload.
         let folder = self.folder().unwrap_or_default();
-        match Source::open(&**self.target(), &folder).await?.locate(time_ms).await {
+        match ClusterBackup::open(&**self.target(), &folder).await?.locate(time_ms).await {
             // An older folder may hold that time.
             Err(BackupError::TooEarly(_)) => Ok(true),
-            position => Ok(!matches!(position?, Position::End)),
+            position => Ok(!matches!(position?, EndPosition::End)),
         }
     }
 

@@ -8,7 +8,7 @@ use mokv_store::{Purges, Store, command, purged_by_user_ms};
 
 use crate::format::names::{Note, is_cluster_id, note_path};
 use crate::format::purges::decode_purges;
-use crate::restore::lineage::{Cluster, RESTORED_REVISION_MIN, own_record};
+use crate::restore::lineage::{ClusterSummary, RESTORED_REVISION_MIN, own_record};
 use crate::restore::load::{Restored, Restoring, apply_to_copy};
 use crate::restore::source::fetch;
 use crate::target::listing::Outline;
@@ -226,7 +226,7 @@ impl Backup {
                 }
                 Err(error) => {
                     // A folder without a completed backup cannot contain a purge, so skip it.
-                    let Some(cluster) = Cluster::read(target, line.clone()).await? else { continue };
+                    let Some(cluster) = ClusterSummary::read(target, line.clone()).await? else { continue };
                     tracing::warn!(folder, %error, "cannot read the purges in a backup folder");
                     cluster.last_ms
                 }

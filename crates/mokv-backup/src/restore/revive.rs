@@ -135,7 +135,7 @@ async fn restore_if_new(node: &Node, target: &dyn Target, backup_to: Option<&dyn
 /// Fetches the leader's reason for rejecting clients, so that this follower reports the same reason.
 async fn repeat_leader(node: &Node) {
     let Leader::Other(node_id, leader) = node.raft().leader() else { return };
-    let peer = node.peer(&peer::Target { node_id: Some(node_id), rpc_addr: leader.rpc_addr });
+    let peer = node.peer(&peer::RpcTarget { node_id: Some(node_id), rpc_addr: leader.rpc_addr });
     let Ok(Ok(answer)) = timeout(REQUEST_MAX, peer.report(ReportRequest {})).await else { return };
     let reason = answer.report.map(|report| report.not_ready_reason).filter(|reason| reason.starts_with(WAITING));
     node.explain_restore(reason.unwrap_or_else(|| RESTORING.into()));

@@ -36,7 +36,7 @@ pub(crate) async fn fetch(target: &dyn Target, path: &str) -> Result<Result<Fetc
 }
 
 /// One cluster's backup.
-pub(crate) struct Source<'a> {
+pub(crate) struct ClusterBackup<'a> {
     pub(crate) target: &'a dyn Target,
     pub(crate) folder: &'a str,
     pub(crate) outline: Outline,
@@ -44,7 +44,7 @@ pub(crate) struct Source<'a> {
 
 /// The position in the log at which to end a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Position {
+pub(crate) enum EndPosition {
     /// After the entry with this index.
     After(u64),
     /// The requested time may fall into a gap in the log, so the restore fails. Holds the last index before the gap.
@@ -68,7 +68,7 @@ fn needed(path: &[LogName], opened: &Opened, time_ms: u64) -> Vec<LogName> {
     clock::worth_opening(&dated, time_ms).into_iter().filter(|log| !opened.contains_key(log)).collect()
 }
 
-impl<'a> Source<'a> {
+impl<'a> ClusterBackup<'a> {
     pub(crate) async fn open(target: &'a dyn Target, folder: &'a str) -> Result<Self, BackupError> {
         let outline = Outline::read(target, folder, 0).await?;
         match outline.catalog.newest_base() {
@@ -78,7 +78,7 @@ impl<'a> Source<'a> {
     }
 
     /// Finds the last entry that was written at or before `time_ms`.
-    pub(crate) async fn locate(&self, time_ms: u64) -> Result<Position, BackupError> {
+    pub(crate) async fn locate(&self, time_ms: u64) -> Result<EndPosition, BackupError> {
         let bases = self.outline.catalog.bases();
         let Some(last) = bases.iter().rposition(|base| base.time_ms <= time_ms) else {
             return Err(BackupError::TooEarly(bases.iter().map(|base| base.time_ms).min().unwrap_or(0)));
@@ -105,7 +105,7 @@ impl<'a> Source<'a> {
             }
         }
         // Too many log objects are unreadable, so treat them as a gap. The replay then fails and reports the gap.
-        Ok(Position::BeforeGap(bases[last].index))
+        Ok(EndPosition::BeforeGap(bases[last].index))
     }
 
     /// Downloads the log objects in `path` that are needed to locate `time_ms`. If an object is unreadable, stops and
@@ -138,7 +138,7 @@ impl<'a> Source<'a> {
 }
 
 /// Returns the log position for `time_ms`. `path` lists the log objects after the snapshot `start`.
-fn position(start: BaseName, bases: &[BaseName], path: &[LogName], opened: &Opened, time_ms: u64) -> Position {
+fn position(start: BaseName, bases: &[BaseName], path: &[LogName], opened: &Opened, time_ms: u64) -> EndPosition {
     let of_base = |base: &BaseName| Stamp { index: base.index, wall_ms: base.time_ms, cluster_ms: 0 };
     // Entries in a gap of the log have no timestamps to search. Use the timestamps of the snapshots that were taken
     // inside the gap instead.
@@ -167,10 +167,12 @@ fn position(start: BaseName, bases: &[BaseName], path: &[LogName], opened: &Open
         }
     }
     match (next, rival) {
-        (next, Some(rival)) => Position::Either(last_before(rival), next.map_or(reached, |next| reached.min(next - 1))),
-        (Some(next), None) if reached >= next => Position::After(next - 1),
-        (None, None) if reached >= end => Position::End,
-        (_, None) => Position::BeforeGap(reached),
+        (next, Some(rival)) => {
+            EndPosition::Either(last_before(rival), next.map_or(reached, |next| reached.min(next - 1)))
+        }
+        (Some(next), None) if reached >= next => EndPosition::After(next - 1),
+        (None, None) if reached >= end => EndPosition::End,
+        (_, None) => EndPosition::BeforeGap(reached),
     }
 }
 
@@ -182,7 +184,7 @@ mod tests {
     use super::*;
 
     /// Locates `time_ms` in `objects`, which follow a snapshot at index 1. Opens only the objects that are needed.
-    fn search(objects: &Opened, time_ms: u64) -> Position {
+    fn search(objects: &Opened, time_ms: u64) -> EndPosition {
         let (path, mut opened) = (Vec::from_iter(objects.keys().copied()), Opened::new());
         while let Some(log) = needed(&path, &opened, time_ms).pop() {
             opened.insert(log, objects[&log].clone());
@@ -209,7 +211,7 @@ mod tests {
             (log(6, 6, 50), vec![stamp(6, 50)]),
         ]);
         let found = search(&objects, 30);
-        assert!(matches!(found, Position::After(4)), "{found:?}");
+        assert!(matches!(found, EndPosition::After(4)), "{found:?}");
     }
 
     proptest! {
@@ -229,7 +231,7 @@ mod tests {
                 objects.insert(log(first, last, stamps.last().map_or(uploaded_ms, |stamp| stamp.wall_ms)), stamps);
             }
             let next = objects.values().flatten().find(|stamp| stamp.wall_ms > time_ms);
-            let expected = next.map_or(Position::End, |next| Position::After(next.index - 1));
+            let expected = next.map_or(EndPosition::End, |next| EndPosition::After(next.index - 1));
             prop_assert_eq!(search(&objects, time_ms), expected);
         }
     }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::format::clock::DAY_MS;
 use crate::format::names::{BaseName, LogName, Note, log_path, note_path, part_path};
 use crate::format::object::is_intact;
-use crate::restore::lineage::{Cluster, own_record};
+use crate::restore::lineage::{ClusterSummary, own_record};
 use crate::restore::source::fetch;
 use crate::target::listing::{Outline, logs_after};
 use crate::target::{KeyIds, Object, closed, marker};
@@ -254,8 +254,9 @@ impl Shipper<'_> {
                 // A restore compares this marker's time with the last upload to the older folder, to decide whether
                 // this cluster has replaced that folder. So never date the marker before that upload, even if the older
                 // cluster's clock was ahead.
-                let last_ms =
-                    Cluster::read(&**self.backup.target(), id.clone()).await?.map_or(0, |ancestor| ancestor.last_ms);
+                let last_ms = ClusterSummary::read(&**self.backup.target(), id.clone())
+                    .await?
+                    .map_or(0, |ancestor| ancestor.last_ms);
                 let note = Note::Origin { time_ms: self.backup.now_ms().max(last_ms), ancestor: id };
                 self.backup.target().put(&note_path(&self.folder, &note), Bytes::new()).await?;
             }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::format::catalog::{Elapsed, Expired};
 use crate::format::clock::DAY_MS;
 use crate::format::names::{BaseName, LogName, Note, PartName, note_path, part_path, proof_path};
-use crate::restore::lineage::{Cluster, line_of};
+use crate::restore::lineage::{ClusterSummary, line_of};
 use crate::target::listing::{Outline, PAGE};
 use crate::target::{Target, TargetError};
 use crate::{Backup, Catalog};
@@ -195,13 +195,13 @@ impl Retention<'_> {
         if ancestors.is_empty() || line_of(&record) != self.line {
             return Ok(());
         }
-        let Some(this) = Cluster::read(self.target, self.line.to_owned()).await? else { return Ok(()) };
+        let Some(this) = ClusterSummary::read(self.target, self.line.to_owned()).await? else { return Ok(()) };
         // The older backup folders are at least as old as this cluster's oldest snapshot. Use that snapshot's age to
         // decide whether they have expired.
         let age_ms = own.ages(elapsed).first().copied().unwrap_or(0);
         for id in ancestors {
             let folder = format!("{id}/");
-            if Cluster::read(self.target, id.clone()).await?.is_some_and(|ancestor| !this.succeeds(&ancestor)) {
+            if ClusterSummary::read(self.target, id.clone()).await?.is_some_and(|ancestor| !this.succeeds(&ancestor)) {
                 continue;
             }
             if age_ms > self.keep_ms().saturating_add(DAY_MS) {

@@ -24,7 +24,7 @@ use mokv_raft::{ChangeError, Member, Members, MembersChange};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
-pub use self::plan::{BlockedChange, Change, LastSeen, Plan, View, plan};
+pub use self::plan::{AutopilotView, BlockedChange, LastSeen, Plan, PlannedChange, plan};
 use crate::discovery::{PeerState, Peers};
 use crate::members::membership::Membership;
 use crate::members::quorum::NoQuorum;
@@ -133,7 +133,7 @@ impl Reconciler {
             .collect();
         let term = self.membership.raft.term();
         self.leading.take_if(|(led, _)| *led != term);
-        let view = View {
+        let view = AutopilotView {
             leads_since: self.leading.get_or_insert((term, now)).1,
             node_id: self.membership.node_id(),
             cluster_id: &cluster_id,
@@ -145,7 +145,7 @@ impl Reconciler {
             unfit: &unfit,
         };
         let Plan { mut change, mut waiting } = plan(&view, &policy, now);
-        if let Some(Change::Voters { promote, demote, remove }) = &change
+        if let Some(PlannedChange::Voters { promote, demote, remove }) = &change
             && let planned = change_of_voters(promote, demote, remove)
             && let Err(NoQuorum { silent, .. }) = self.membership.check_quorum(&members, &planned).await
         {
@@ -177,7 +177,7 @@ impl Reconciler {
         self.waiting = waiting;
     }
 
-    async fn make(&mut self, members: &Members, change: Change) -> bool {
+    async fn make(&mut self, members: &Members, change: PlannedChange) -> bool {
         tracing::info!(change = describe(&change, members), "changing the membership");
         match timeout(CHANGE_TIMEOUT, self.carry_out(members, &change)).await {
             Ok(Ok(())) => {
@@ -221,12 +221,12 @@ impl Reconciler {
         self.deferred.insert(node_id, Deferred { until: Instant::now() + backoff.pause(), backoff, blocked });
     }
 
-    async fn carry_out(&self, members: &Members, change: &Change) -> Result<(), Failure> {
+    async fn carry_out(&self, members: &Members, change: &PlannedChange) -> Result<(), Failure> {
         let raft = &self.membership.raft;
         let change = match change.clone() {
-            Change::FinishJoint { keep_removed } => MembersChange::Finish { keep_removed },
-            Change::RemoveLearner(node_id) => MembersChange::RemoveLearner(node_id),
-            Change::Voters { promote, demote, remove } => {
+            PlannedChange::FinishJoint { keep_removed } => MembersChange::Finish { keep_removed },
+            PlannedChange::RemoveLearner(node_id) => MembersChange::RemoveLearner(node_id),
+            PlannedChange::Voters { promote, demote, remove } => {
                 // A learner that has just failed still looks healthy, so wait for a fresh heartbeat response.
                 for node_id in &promote {
                     if !raft.is_answering(*node_id).await {
@@ -235,13 +235,13 @@ impl Reconciler {
                 }
                 change_of_voters(&promote, &demote, &remove)
             }
-            Change::UpdateInfo(node_id, info) => {
+            PlannedChange::UpdateInfo(node_id, info) => {
                 if node_id != self.membership.node_id() {
                     self.identify(node_id, &info).await?;
                 }
                 MembersChange::SetInfo(node_id, info)
             }
-            Change::AddLearner(node_id, info) => {
+            PlannedChange::AddLearner(node_id, info) => {
                 let newcomer = self.identify(node_id, &info).await?;
                 if members.removed.contains(&node_id) && !newcomer.rejoins_after_leave {
                     self.membership.tell_removed(node_id, &info, members.index()).await;
@@ -259,12 +259,12 @@ impl Reconciler {
                 })?;
                 MembersChange::AddLearner(node_id, info)
             }
-            Change::HandOver => {
+            PlannedChange::HandOver => {
                 let may_vote = |to: &Member| !self.membership.role_of(to.node_id).never_votes;
                 raft.hand_over(|to| self.membership.is_reachable(to) && may_vote(to), CHANGE_TIMEOUT).await;
                 return Err(Failure::Overtaken("a leadership transfer was attempted first".into()));
             }
-            Change::MoveLeader(node_id) => return self.move_leader(members, node_id).await,
+            PlannedChange::MoveLeader(node_id) => return self.move_leader(members, node_id).await,
         };
         match raft.change_members(members, change).await {
             Ok(_) => Ok(()),
@@ -328,27 +328,34 @@ async fn peers_changed(following: &mut Option<AutopilotConfig>) {
 }
 
 /// Returns the node to back off from if `change` fails, or `None` if the change does not depend on a single node.
-fn subject(change: &Change) -> Option<NodeId> {
+fn subject(change: &PlannedChange) -> Option<NodeId> {
     match change {
-        Change::UpdateInfo(node_id, _) | Change::AddLearner(node_id, _) | Change::MoveLeader(node_id) => Some(*node_id),
-        Change::FinishJoint { .. } | Change::HandOver | Change::Voters { .. } | Change::RemoveLearner(_) => None,
+        PlannedChange::UpdateInfo(node_id, _)
+        | PlannedChange::AddLearner(node_id, _)
+        | PlannedChange::MoveLeader(node_id) => Some(*node_id),
+        PlannedChange::FinishJoint { .. }
+        | PlannedChange::HandOver
+        | PlannedChange::Voters { .. }
+        | PlannedChange::RemoveLearner(_) => None,
     }
 }
 
 /// Formats a membership change for logging.
-fn describe(change: &Change, members: &Members) -> String {
+fn describe(change: &PlannedChange, members: &Members) -> String {
     let name = |id: &NodeId| members.get(*id).map_or_else(|| id.to_string(), |member| member.info.name.clone());
     let names = |ids: &BTreeSet<NodeId>| ids.iter().map(name).collect::<Vec<_>>().join(", ");
     match change {
-        Change::FinishJoint { .. } => "complete an interrupted change".into(),
-        Change::UpdateInfo(id, info) => {
+        PlannedChange::FinishJoint { .. } => "complete an interrupted change".into(),
+        PlannedChange::UpdateInfo(id, info) => {
             format!("update {} to name {} and address {}", name(id), info.name, info.rpc_addr)
         }
-        Change::HandOver => "transfer leadership".into(),
-        Change::MoveLeader(id) => format!("transfer leadership to {}, which is in the leader-zone", name(id)),
-        Change::RemoveLearner(id) => format!("remove {}", name(id)),
-        Change::AddLearner(id, info) => format!("add {} (node {id}, at {}) as a learner", info.name, info.rpc_addr),
-        Change::Voters { promote, demote, remove } => {
+        PlannedChange::HandOver => "transfer leadership".into(),
+        PlannedChange::MoveLeader(id) => format!("transfer leadership to {}, which is in the leader-zone", name(id)),
+        PlannedChange::RemoveLearner(id) => format!("remove {}", name(id)),
+        PlannedChange::AddLearner(id, info) => {
+            format!("add {} (node {id}, at {}) as a learner", info.name, info.rpc_addr)
+        }
+        PlannedChange::Voters { promote, demote, remove } => {
             let parts = [("promote", promote), ("demote", demote), ("remove", remove)];
             let parts = parts.iter().filter(|(_, ids)| !ids.is_empty());
             parts.map(|(what, ids)| format!("{what} {}", names(ids))).collect::<Vec<_>>().join("; ")

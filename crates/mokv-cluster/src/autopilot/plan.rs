@@ -32,12 +32,12 @@ use mokv_raft::{Member, Members, MembersState};
 use tokio::time::Instant;
 
 use super::zones::spread;
-use crate::discovery::{Peer, PeerState, PeerTags, Peers, role_in};
+use crate::discovery::{GossipPeer, PeerState, PeerTags, Peers, role_in};
 use crate::members::quorum::Quorum;
 use crate::policy::Policy;
 
 /// The leader's view of the cluster, used as input for planning.
-pub struct View<'a> {
+pub struct AutopilotView<'a> {
     /// Node ID of the leader.
     pub node_id: NodeId,
     /// The time since which this node has been the leader.
@@ -61,7 +61,7 @@ pub struct View<'a> {
 
 /// A membership change planned by autopilot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum PlannedChange {
     /// Complete a joint consensus change that was interrupted after its first step.
     FinishJoint {
         /// Whether the outgoing voters stay in the cluster as learners.
@@ -182,7 +182,7 @@ impl fmt::Display for BlockedChange {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
     /// The next membership change to apply, if any.
-    pub change: Option<Change>,
+    pub change: Option<PlannedChange>,
     /// Changes that are needed but currently blocked.
     pub waiting: BTreeSet<BlockedChange>,
 }
@@ -217,7 +217,7 @@ impl LastSeen {
 }
 
 /// Plans the next membership change. Must be called on the leader, and `view.peers` must include the leader.
-pub fn plan(view: &View<'_>, policy: &Policy, now: Instant) -> Plan {
+pub fn plan(view: &AutopilotView<'_>, policy: &Policy, now: Instant) -> Plan {
     let mut plan = Plan::default();
     let Some(peers) = view.peers else {
         plan.change = finish(view, |_| false);
@@ -248,10 +248,10 @@ pub fn plan(view: &View<'_>, policy: &Policy, now: Instant) -> Plan {
 ///
 /// Raft does not record whether the outgoing voters were being demoted or removed. If `stays` returns `true` for any of
 /// them, all are kept as learners. They can still be removed later.
-fn finish(view: &View<'_>, stays: impl Fn(NodeId) -> bool) -> Option<Change> {
+fn finish(view: &AutopilotView<'_>, stays: impl Fn(NodeId) -> bool) -> Option<PlannedChange> {
     match &view.members.state {
         MembersState::Joint { leaving } => {
-            Some(Change::FinishJoint { keep_removed: leaving.iter().any(|id| stays(*id)) })
+            Some(PlannedChange::FinishJoint { keep_removed: leaving.iter().any(|id| stays(*id)) })
         }
         _ => None,
     }
@@ -311,14 +311,14 @@ impl Standing<'_> {
 }
 
 struct Cluster<'a> {
-    view: &'a View<'a>,
+    view: &'a AutopilotView<'a>,
     policy: &'a Policy,
     peers: &'a Peers,
     standings: BTreeMap<NodeId, Standing<'a>>,
 }
 
 impl<'a> Cluster<'a> {
-    fn new(view: &'a View<'a>, policy: &'a Policy, peers: &'a Peers, now: Instant) -> Self {
+    fn new(view: &'a AutopilotView<'a>, policy: &'a Policy, peers: &'a Peers, now: Instant) -> Self {
         let standings = view.members.members.iter().map(|member| {
             let presence = presence(view, peers, member.node_id);
             let is_leader = member.node_id == view.node_id;
@@ -387,7 +387,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Returns the peer's tags if the peer is alive and does not belong to a different cluster.
-    fn candidate(&self, peer: &'a Peer) -> Option<&'a PeerTags> {
+    fn candidate(&self, peer: &'a GossipPeer) -> Option<&'a PeerTags> {
         let tags = peer.tags.as_ref().filter(|_| peer.state == PeerState::Alive)?;
         tags.cluster_id.as_ref().is_none_or(|theirs| theirs == self.view.cluster_id).then_some(tags)
     }
@@ -432,10 +432,10 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    fn update_info(&self, waiting: &mut BTreeSet<BlockedChange>) -> Option<Change> {
+    fn update_info(&self, waiting: &mut BTreeSet<BlockedChange>) -> Option<PlannedChange> {
         let mut update = None;
         for of in self.standings.values() {
-            let alive: Vec<(&Peer, &PeerTags)> = self
+            let alive: Vec<(&GossipPeer, &PeerTags)> = self
                 .peers
                 .values()
                 .filter_map(|peer| Some((peer, self.candidate(peer)?)))
@@ -452,7 +452,7 @@ impl<'a> Cluster<'a> {
                     let next_rpc_addr = if is_where_it_was { known.next_rpc_addr.clone() } else { String::new() };
                     let info = MemberInfo { next_rpc_addr, ..MemberInfo::new(name.clone(), tags.rpc_addr.clone()) };
                     if info != *known && !self.view.deferred.contains(&of.id()) {
-                        update = update.or(Some(Change::UpdateInfo(of.id(), info)));
+                        update = update.or(Some(PlannedChange::UpdateInfo(of.id(), info)));
                     }
                 }
                 [..] => {
@@ -464,14 +464,14 @@ impl<'a> Cluster<'a> {
         update
     }
 
-    fn hand_over(&self) -> Option<Change> {
+    fn hand_over(&self) -> Option<PlannedChange> {
         let leader = self.standings.get(&self.view.node_id)?;
         let has_heir = self.voters().any(|of| of.is_healthy && !of.never_votes && of.id() != leader.id());
         let must_go = matches!(leader.presence, Presence::Left { .. }) || leader.never_votes;
-        (must_go && has_heir).then_some(Change::HandOver)
+        (must_go && has_heir).then_some(PlannedChange::HandOver)
     }
 
-    fn move_leader(&self, waiting: &mut BTreeSet<BlockedChange>, now: Instant) -> Option<Change> {
+    fn move_leader(&self, waiting: &mut BTreeSet<BlockedChange>, now: Instant) -> Option<PlannedChange> {
         let zone = self.policy.leader_zone.as_deref()?;
         let is_settled = |since: Instant| since + self.policy.move_leader_after <= now;
         let there = || self.voters().filter(|of| of.zone == Some(zone) && !of.never_votes);
@@ -487,10 +487,10 @@ impl<'a> Cluster<'a> {
         let is_fit = |of: &&Standing<'_>| of.is_healthy && of.member.has_caught_up() && !of.declines_to_lead;
         let is_excluded = |id| self.view.deferred.contains(&id) || self.view.unfit.contains(&id);
         let heir = there().filter(is_stable).filter(is_fit).find(|of| !is_excluded(of.id()))?;
-        Some(Change::MoveLeader(heir.id()))
+        Some(PlannedChange::MoveLeader(heir.id()))
     }
 
-    fn change_voters(&self, waiting: &mut BTreeSet<BlockedChange>) -> Option<Change> {
+    fn change_voters(&self, waiting: &mut BTreeSet<BlockedChange>) -> Option<PlannedChange> {
         let is_ready = |id: &NodeId| self.standings.get(id).is_some_and(|of| of.is_ready);
         let is_replica = |id: &NodeId| self.standings.get(id).is_some_and(|of| of.never_votes);
         let goes = |of: &Standing<'_>| match of.going {
@@ -531,7 +531,7 @@ impl<'a> Cluster<'a> {
             waiting.insert(BlockedChange::NoQuorumWithout(self.names(affected.iter())));
             return None;
         }
-        Some(Change::Voters {
+        Some(PlannedChange::Voters {
             promote: voters.difference(&before).copied().collect(),
             demote: stay.difference(&voters).copied().collect(),
             remove: going,
@@ -568,16 +568,16 @@ impl<'a> Cluster<'a> {
         ids.filter_map(|id| self.standings.get(id)).map(Standing::name).collect()
     }
 
-    fn remove_learner(&self) -> Option<Change> {
+    fn remove_learner(&self) -> Option<PlannedChange> {
         let goes = |of: &&Standing<'_>| match of.going {
             // Keep a replaced member until its successor has joined, because the successor may join only in its place.
             Some(Reason::Replaced(successor)) => self.standings.contains_key(&successor),
             going => going.is_some(),
         };
-        self.learners().find(goes).map(|of| Change::RemoveLearner(of.id()))
+        self.learners().find(goes).map(|of| PlannedChange::RemoveLearner(of.id()))
     }
 
-    fn add_learner(&self, waiting: &mut BTreeSet<BlockedChange>) -> Option<Change> {
+    fn add_learner(&self, waiting: &mut BTreeSet<BlockedChange>) -> Option<PlannedChange> {
         let mut add = None;
         for peer in self.peers.values() {
             let Some(tags) = self.candidate(peer) else { continue };
@@ -589,7 +589,7 @@ impl<'a> Cluster<'a> {
                 waiting.insert(BlockedChange::NameTaken(peer.name.clone()));
             } else if !self.view.deferred.contains(&tags.node_id) {
                 let info = MemberInfo::new(peer.name.clone(), tags.rpc_addr.clone());
-                add = add.or(Some(Change::AddLearner(tags.node_id, info)));
+                add = add.or(Some(PlannedChange::AddLearner(tags.node_id, info)));
             }
         }
         add
@@ -610,13 +610,13 @@ fn foreign_clusters(peers: &Peers, ours: &str) -> BTreeMap<String, Vec<String>> 
 
 /// Returns a node's status in gossip. If several peers have its ID, the healthiest one is used, because a renamed node
 /// leaves a failed entry under its old name.
-fn presence(view: &View<'_>, peers: &Peers, node_id: NodeId) -> Presence {
+fn presence(view: &AutopilotView<'_>, peers: &Peers, node_id: NodeId) -> Presence {
     let claims = peers.values().filter(|peer| {
         peer.tags.as_ref().is_some_and(|tags| {
             tags.node_id == node_id && tags.cluster_id.as_deref().is_none_or(|theirs| theirs == view.cluster_id)
         })
     });
-    let rank = |peer: &&Peer| match peer.state {
+    let rank = |peer: &&GossipPeer| match peer.state {
         PeerState::Alive => 0,
         PeerState::Leaving => 1,
         PeerState::Failed => 2,

@@ -215,7 +215,7 @@ impl Step {
 
 /// The inputs that a node without a cluster uses to choose its next bootstrap step.
 #[derive(Debug)]
-pub struct View<'a> {
+pub struct BootstrapView<'a> {
     /// The local node's bootstrap configuration.
     pub me: &'a LocalNode,
     /// The local node's persisted identity.
@@ -229,7 +229,7 @@ pub struct View<'a> {
     pub is_impatient: bool,
 }
 
-impl View<'_> {
+impl BootstrapView<'_> {
     /// Returns the requests to send before choosing the next step, keyed by peer address.
     pub fn questions(&self) -> BTreeMap<String, BootstrapRequest> {
         let addresses: Vec<(&str, BootstrapRequest)> = match &self.identity.pledge.promise {
@@ -267,7 +267,7 @@ impl View<'_> {
         self.discovered.iter().filter(move |peer| peer.is_alive && peer.cluster_id.is_none() && peer.node.id != id)
     }
 
-    /// Chooses the next step from the responses to [`View::questions`]. `fresh_id` is the cluster ID to use for a new
+    /// Chooses the next step from the responses to [`BootstrapView::questions`]. `fresh_id` is the cluster ID to use for a new
     /// proposal.
     pub fn decide(&self, answers: &[BootstrapState], fresh_id: String) -> Step {
         match &self.identity.pledge.promise {
@@ -454,7 +454,7 @@ mod tests {
     }
 
     fn decide(mode: Mode, identity: &Identity, discovered: &[DiscoveredNode], answers: &[BootstrapState]) -> Step {
-        let view = View { me: &me(mode), identity, discovered, has_looked: false, is_impatient: false };
+        let view = BootstrapView { me: &me(mode), identity, discovered, has_looked: false, is_impatient: false };
         view.decide(answers, P.into())
     }
 
@@ -543,7 +543,8 @@ mod tests {
     fn single_node_searches_for_a_cluster_until_timeout() {
         let identity = empty();
         let step = |discovered: &[DiscoveredNode], answers: &[BootstrapState], has_looked, is_impatient| {
-            let view = View { me: &me(Mode::Alone), identity: &identity, discovered, has_looked, is_impatient };
+            let view =
+                BootstrapView { me: &me(Mode::Alone), identity: &identity, discovered, has_looked, is_impatient };
             view.decide(answers, P.into())
         };
         let proposes = |step: Step| matches!(step, Step::Propose(proposal) if proposal.initial_members.len() == 1);
@@ -575,8 +576,13 @@ mod tests {
 
     #[test]
     fn single_node_proposal_forms_immediately() {
-        let view =
-            View { me: &me(Mode::Alone), identity: &empty(), discovered: &[], has_looked: true, is_impatient: false };
+        let view = BootstrapView {
+            me: &me(Mode::Alone),
+            identity: &empty(),
+            discovered: &[],
+            has_looked: true,
+            is_impatient: false,
+        };
         let mut identity = empty();
         view.decide(&[], P.into()).carry_out(&empty(), &mut identity);
         assert_eq!(identity.cluster_id.as_deref(), Some(P));

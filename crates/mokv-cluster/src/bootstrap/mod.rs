@@ -32,7 +32,7 @@ use mokv_proto::internal::form_request::Question as Asked;
 use mokv_proto::internal::{self, Ask, FormRequest, FormResponse, Formed, MemberAddress};
 use mokv_raft::identity::promise::{InitialMember, Proposal};
 use mokv_raft::identity::{Identity, IdentityError, Origin, fresh_cluster_id};
-use mokv_raft::peer::{ConnectionClass, Target};
+use mokv_raft::peer::{ConnectionClass, RpcTarget};
 use mokv_raft::types::{MemberInfo, NodeId};
 use mokv_raft::{Member, Parts, Raft};
 use rand::RngExt;
@@ -41,7 +41,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use self::core::{
-    BootstrapRequest, BootstrapState, DiscoveredNode, LOOKING_FOR_CLUSTER, LocalNode, Mode, Step, View, take,
+    BootstrapRequest, BootstrapState, BootstrapView, DiscoveredNode, LOOKING_FOR_CLUSTER, LocalNode, Mode, Step, take,
 };
 use self::encounter::Fate;
 use self::founders::Founders;
@@ -251,8 +251,13 @@ impl Bootstrap {
         let identity = self.inner.parts.data_dir.identity();
         let is_free = identity.cluster_id.is_none() && identity.pledge.promise.is_none() && identity.generation == 1;
         if is_free {
-            let view =
-                View { me: &self.inner.me, identity: &identity, discovered: &[], has_looked: true, is_impatient: true };
+            let view = BootstrapView {
+                me: &self.inner.me,
+                identity: &identity,
+                discovered: &[],
+                has_looked: true,
+                is_impatient: true,
+            };
             let step = view.decide(&[], self.fresh_cluster_id());
             self.change(move |now| step.carry_out(&identity, now)).await?;
         }
@@ -341,7 +346,7 @@ impl Bootstrap {
         }
         self.tell(|outlook| outlook.needs_name = false);
         let identity = parts.data_dir.identity();
-        let view = View { me, identity: &identity, discovered, has_looked, is_impatient };
+        let view = BootstrapView { me, identity: &identity, discovered, has_looked, is_impatient };
         let answers = join_all(view.questions().into_iter().map(|(address, question)| self.ask(address, question)));
         let answers: Vec<BootstrapState> = answers.await.into_iter().flatten().collect();
         let step = view.decide(&answers, self.fresh_cluster_id());
@@ -413,7 +418,7 @@ impl Bootstrap {
     async fn ask_at(&self, address: &str, question: BootstrapRequest) -> Option<BootstrapState> {
         let Parts { peers, caller, .. } = &self.inner.parts;
         let peer =
-            peers.peer(caller, &Target { node_id: None, rpc_addr: address.to_owned() }, ConnectionClass::Forward);
+            peers.peer(caller, &RpcTarget { node_id: None, rpc_addr: address.to_owned() }, ConnectionClass::Forward);
         match timeout(ASK_TIMEOUT, peer.form(question_to_proto(question))).await {
             Ok(Ok(response)) => Some(standing_from_proto(response)),
             Ok(Err(status)) => {

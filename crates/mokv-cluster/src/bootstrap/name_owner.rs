@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use mokv_proto::internal::IdentifyResponse;
-use mokv_raft::peer::{ConnectionClass, Target};
+use mokv_raft::peer::{ConnectionClass, RpcTarget};
 use tokio::time::{Instant, sleep};
 
 use super::core::BootstrapRequest;
@@ -80,7 +80,7 @@ impl Bootstrap {
     }
 
     async fn identify(&self, address: &str) -> Option<IdentifyResponse> {
-        let (parts, target) = (&self.inner.parts, Target { node_id: None, rpc_addr: address.to_owned() });
+        let (parts, target) = (&self.inner.parts, RpcTarget { node_id: None, rpc_addr: address.to_owned() });
         let peer = parts.peers.peer(&parts.caller, &target, ConnectionClass::Forward);
         peer.identify_within(ASK_TIMEOUT).await.ok()
     }

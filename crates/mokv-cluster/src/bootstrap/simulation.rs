@@ -21,7 +21,7 @@ use mokv_raft::identity::promise::{InitialMember, Proposal};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::core::{BootstrapRequest, BootstrapState, DiscoveredNode, LocalNode, Mode, Step, View, take};
+use super::core::{BootstrapRequest, BootstrapState, BootstrapView, DiscoveredNode, LocalNode, Mode, Step, take};
 
 /// Simulated time in milliseconds.
 type Time = u64;
@@ -318,9 +318,9 @@ impl World {
         self.at(self.now + ROUND, Event::RoundEnds(index, life, round));
     }
 
-    fn with_view<T>(&self, index: usize, with: impl FnOnce(View<'_>) -> T) -> T {
+    fn with_view<T>(&self, index: usize, with: impl FnOnce(BootstrapView<'_>) -> T) -> T {
         let node = &self.nodes[index];
-        with(View {
+        with(BootstrapView {
             me: &node.me,
             identity: &node.decided_for,
             discovered: &node.seen,

@@ -31,9 +31,9 @@ use mokv_base::environment::mutants::mutant;
 use mokv_base::types::backoff::Backoff;
 use mokv_base::types::{Start, majority};
 use mokv_proto::internal::{GreetRequest, Vote, VoteRequest, VoteResponse};
-use mokv_raft::peer::{ConnectionClass, Peer, Target, is_refused};
+use mokv_raft::peer::{ConnectionClass, Peer, RpcTarget, is_refused};
 use mokv_raft::types::{LogId, MemberInfo, NodeId, log_id_from_proto, log_id_to_proto};
-use mokv_raft::{Parts, Replacement, Role, leader_changed};
+use mokv_raft::{Parts, RaftRole, Replacement, leader_changed};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -189,7 +189,7 @@ impl Failover {
         loop {
             let now = leadership.borrow_and_update().clone();
             let other = now.leader.filter(|(node_id, _)| *node_id != self.parts.caller.node_id);
-            let watched = other.filter(|_| now.role == Role::Follower);
+            let watched = other.filter(|_| now.role == RaftRole::Follower);
             let Some((leader, info)) = watched else {
                 if leadership.changed().await.is_err() {
                     return;
@@ -284,7 +284,7 @@ impl Failover {
     }
 
     fn peer(&self, node_id: NodeId, rpc_addr: String) -> Arc<dyn Peer> {
-        let target = Target { node_id: Some(node_id), rpc_addr };
+        let target = RpcTarget { node_id: Some(node_id), rpc_addr };
         self.parts.peers.peer(&self.parts.caller, &target, ConnectionClass::Heartbeat)
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mokv_base::environment::mutants::mutant;
 use mokv_proto::internal::Vote;
 use mokv_raft::types::NodeId;
-use mokv_raft::{Leadership, Link, Parts, Quality, Role};
+use mokv_raft::{Leadership, Link, Parts, Quality, RaftRole};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -120,7 +120,7 @@ impl Monitor {
         let suspect = self.followed.zip(complaint).map(|(vote, complaint)| self.suspect(vote, complaint));
         if let Some(Suspect { vote, reason }) = suspect.as_ref().filter(|_| self.suspect.borrow().is_none()) {
             match leadership.role {
-                Role::Learner => tracing::info!(term = vote.term, "{reason}"),
+                RaftRole::Learner => tracing::info!(term = vote.term, "{reason}"),
                 _ => tracing::info!(term = vote.term, "{reason}; asking the other voters whether to replace it"),
             }
             self.alarm = Some((vote.node_id, now));
@@ -134,7 +134,8 @@ impl Monitor {
     /// Handles a change of leader. If this node suspected the old leader of failing, the old leader is barred from
     /// leading for a while.
     fn follow(&mut self, leadership: &Leadership, now: Instant) {
-        let leader = leadership.leader.as_ref().filter(|_| matches!(leadership.role, Role::Follower | Role::Learner));
+        let leader =
+            leadership.leader.as_ref().filter(|_| matches!(leadership.role, RaftRole::Follower | RaftRole::Learner));
         let followed = leader.map(|(node_id, _)| Vote { term: leadership.term, node_id: *node_id, committed: true });
         if followed != self.followed {
             if let Some(replaced) = self.suspect.send_replace(None) {

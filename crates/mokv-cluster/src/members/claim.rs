@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mokv_base::types::NodeId;
 use mokv_proto::internal::ClaimRequest;
-use mokv_raft::peer::Target;
+use mokv_raft::peer::RpcTarget;
 use mokv_raft::{Member, Members};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -46,7 +46,7 @@ pub async fn run(membership: Membership) {
             (None, None) => Vec::new(),
         };
         for claim in claims {
-            let peer = membership.peer(&Target { node_id: None, rpc_addr: claim.rpc_addr.clone() });
+            let peer = membership.peer(&RpcTarget { node_id: None, rpc_addr: claim.rpc_addr.clone() });
             let claim = ClaimRequest { cluster_id: cluster_id.clone(), ..claim };
             // Send each claim in its own task, so that an unresponsive member does not delay the claims to other
             // members.

@@ -18,7 +18,7 @@ use mokv_proto::cluster::RemoveMemberRequest;
 use mokv_proto::internal::admin_request::Change;
 use mokv_proto::internal::{AdminRequest, LeaveNotice};
 use mokv_raft::Member;
-use mokv_raft::peer::{Target, admin_error, millis};
+use mokv_raft::peer::{RpcTarget, admin_error, millis};
 use mokv_raft::types::NodeId;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -66,7 +66,7 @@ impl Membership {
             return self.depart(last, deadline).await;
         }
         let limit = deadline.saturating_duration_since(Instant::now()) / ANSWER_PART;
-        let target = Target { node_id: Some(leaving.node_id), rpc_addr: leaving.info.rpc_addr.clone() };
+        let target = RpcTarget { node_id: Some(leaving.node_id), rpc_addr: leaving.info.rpc_addr.clone() };
         let request = AdminRequest { change: Some(Change::Leave(LeaveNotice {})), timeout_ms: millis(limit) };
         let asked = timeout_at(Instant::now() + limit, self.peer(&target).admin(request)).await;
         match asked.map(|answer| answer.map_err(|status| admin_error(&status))) {

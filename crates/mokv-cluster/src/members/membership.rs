@@ -7,12 +7,12 @@ use std::sync::Arc;
 use mokv_base::environment::runtime::Tasks;
 use mokv_raft::Raft;
 use mokv_raft::identity::DataDir;
-use mokv_raft::peer::{Caller, ConnectionClass, Peer, PeerNetwork, Target};
+use mokv_raft::peer::{Caller, ConnectionClass, Peer, PeerNetwork, RpcTarget};
 use mokv_raft::types::NodeId;
 use mokv_store::Store;
 use tokio::sync::watch;
 
-use crate::addresses::Addresses;
+use crate::addresses::GossipFallback;
 use crate::bootstrap::BootstrapStatus;
 use crate::discovery::{NodeRole, PeerState, Peers, role_in};
 use crate::etcd_mode::EtcdMode;
@@ -39,7 +39,7 @@ pub struct Membership {
     /// Whether this node has the setting `restore-from`.
     pub restores: bool,
     /// The network to the other members.
-    pub addresses: Arc<Addresses>,
+    pub addresses: Arc<GossipFallback>,
     /// Set if this node was started with etcd's flags.
     pub etcd: Option<EtcdMode>,
     /// The node's bootstrap status, used to check whether the cluster has halted.
@@ -104,7 +104,7 @@ impl Membership {
     }
 
     /// Returns a client for sending requests to the node at `target`.
-    pub(crate) fn peer(&self, target: &Target) -> Arc<dyn Peer> {
+    pub(crate) fn peer(&self, target: &RpcTarget) -> Arc<dyn Peer> {
         self.addresses.peer(&self.caller, target, ConnectionClass::Forward)
     }
 }

@@ -21,7 +21,7 @@ use mokv_proto::cluster;
 use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::admin_request::Change;
 use mokv_proto::internal::{AdminRequest, AdoptRequest, IdentifyResponse, RemovedNotice};
-use mokv_raft::peer::{Target, admin_error, millis};
+use mokv_raft::peer::{RpcTarget, admin_error, millis};
 use mokv_raft::types::{MemberInfo, NodeId};
 use mokv_raft::{ChangeError, Leader, Member, Members, MembersChange, MembersState};
 use mokv_store::features::{BASE_LEVEL, MANUAL_REMOVALS};
@@ -131,7 +131,7 @@ impl Membership {
             Leader::Other(leader_id, info) => (leader_id, info),
         };
         let timeout_ms = millis(deadline.saturating_duration_since(Instant::now()));
-        let peer = self.peer(&Target { node_id: Some(leader_id), rpc_addr: info.rpc_addr });
+        let peer = self.peer(&RpcTarget { node_id: Some(leader_id), rpc_addr: info.rpc_addr });
         match timeout_at(deadline, peer.admin(AdminRequest { change: Some(change), timeout_ms })).await {
             Ok(Ok(response)) => Ok(response.member.unwrap_or_default()),
             Ok(Err(status)) => Err(admin_error(&status)),
@@ -327,7 +327,7 @@ impl Membership {
 
     /// Fetches the identity of the node at `rpc_addr`.
     pub(crate) async fn identify(&self, rpc_addr: &str) -> Result<IdentifyResponse, RequestError> {
-        let peer = self.peer(&Target { node_id: None, rpc_addr: rpc_addr.to_owned() });
+        let peer = self.peer(&RpcTarget { node_id: None, rpc_addr: rpc_addr.to_owned() });
         peer.identify_within(IDENTIFY_TIMEOUT).await.map_err(|status| RequestError::Unavailable {
             reason: format!("no mökv node answers at {rpc_addr}: {}", status.message()),
         })
@@ -408,7 +408,7 @@ impl Membership {
         by_operator: bool,
     ) -> Result<(), RequestError> {
         let cluster_id = self.data_dir.identity().cluster_id.unwrap_or_default();
-        let peer = self.peer(&Target { node_id: None, rpc_addr: rpc_addr.to_owned() });
+        let peer = self.peer(&RpcTarget { node_id: None, rpc_addr: rpc_addr.to_owned() });
         let request = AdoptRequest { cluster_id, node_id: newcomer.node_id, by_operator: Some(by_operator) };
         peer.adopt(request).await.map(drop).map_err(|status| admin_error(&status))
     }
@@ -522,7 +522,7 @@ impl Membership {
         if node_id == self.node_id() {
             return self.note_left().await;
         }
-        let peer = self.peer(&Target { node_id: Some(node_id), rpc_addr: info.rpc_addr.clone() });
+        let peer = self.peer(&RpcTarget { node_id: Some(node_id), rpc_addr: info.rpc_addr.clone() });
         let notice =
             AdminRequest { change: Some(Change::Removed(RemovedNotice { index })), timeout_ms: millis(TELL_TIMEOUT) };
         drop(timeout(TELL_TIMEOUT, peer.admin(notice)).await);

@@ -1,6 +1,6 @@
 //! Decides who a client is, and whether it may make a call at all. Permissions on keys are checked when the call runs.
 //!
-//! A client's rights come from its [`Link`] and from its own credential. Without TLS, clients cannot be identified, and
+//! A client's rights come from its [`ClientTransport`] and from its own credential. Without TLS, clients cannot be identified, and
 //! all calls are open to them unless permissions are on.
 
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const PASSWORD_NEEDS_TLS: &str = "logging in with a password requires a TLS conn
 
 /// The kind of a client's connection, classified according to this node's TLS settings.
 #[derive(Debug, Clone, Copy)]
-pub enum Link<'a> {
+pub enum ClientTransport<'a> {
     /// A plaintext connection to a node that does not require TLS. The node cannot tell clients from other nodes.
     Unprotected,
     /// A plaintext connection allowed by the `plain-clients` setting. The client may log in, but can never act as a
@@ -97,7 +97,7 @@ impl Node {
     /// Admits or refuses a client, and first fetches the latest access rules if the decision depends on them.
     pub async fn admit_client(
         &self,
-        link: Link<'_>,
+        link: ClientTransport<'_>,
         proof: Proof<'_>,
         audience: Audience,
         deadline: Instant,
@@ -115,7 +115,7 @@ impl Node {
     }
 
     /// Like [`Node::admit_client`], but uses only this node's copy of the access rules, which may be stale.
-    pub fn try_admit_client(&self, link: Link<'_>, proof: Proof<'_>, audience: Audience) -> Admission {
+    pub fn try_admit_client(&self, link: ClientTransport<'_>, proof: Proof<'_>, audience: Audience) -> Admission {
         let is_open = !self.has_permissions() && !self.options().begins_with_permissions;
         let is_unchecked = match (self.membership().etcd_mode(), audience) {
             (Some(_), Audience::Nodes) => {
@@ -127,10 +127,10 @@ impl Node {
                 };
             }
             // Like etcd, ignore a token while permissions are off.
-            (Some(_), _) => matches!(link, Link::PlainClient),
+            (Some(_), _) => matches!(link, ClientTransport::PlainClient),
             (None, _) => false,
         };
-        if (is_unchecked || matches!(link, Link::Unprotected)) && is_open {
+        if (is_unchecked || matches!(link, ClientTransport::Unprotected)) && is_open {
             return Admission { principal: Principal::Plain, refusal: None, needs_fresh_rules: false };
         }
         let is_for_anybody = audience == Audience::Everybody
@@ -172,14 +172,14 @@ impl Node {
     /// Identifies a client. The error says which kind of credential is missing, and has a message for the client.
     fn identify_client(
         &self,
-        link: Link<'_>,
+        link: ClientTransport<'_>,
         proof: Proof<'_>,
         audience: Audience,
     ) -> Result<Principal, (Missing, Arc<str>)> {
         match (link, audience) {
-            (Link::Unprotected, _) => return Ok(Principal::Plain),
-            (Link::Peer(Identity::Node { .. }), Audience::Nodes) => return Ok(Principal::Node),
-            (Link::Peer(Identity::Anonymous(reason)), Audience::Nodes) => {
+            (ClientTransport::Unprotected, _) => return Ok(Principal::Plain),
+            (ClientTransport::Peer(Identity::Node { .. }), Audience::Nodes) => return Ok(Principal::Node),
+            (ClientTransport::Peer(Identity::Anonymous(reason)), Audience::Nodes) => {
                 return Err((Missing::Certificate, reason.clone()));
             }
             _ => {}
@@ -193,19 +193,21 @@ impl Node {
                 self.user_of(&String::from_utf8_lossy(token)).map_err(|reason| (Missing::Token, reason.into()))
             }
             (_, Proof::Login(principal)) if is_of_client => Ok(principal.clone()),
-            (Link::Secure { identity: Identity::User(name), .. }, _) if !self.options().clients.ignores_common_name => {
+            (ClientTransport::Secure { identity: Identity::User(name), .. }, _)
+                if !self.options().clients.ignores_common_name =>
+            {
                 Ok(Principal::User { name: name.clone(), password: 0, login: LoginId::NONE })
             }
-            (Link::Secure { identity: Identity::Node { is_out_of_date: true }, .. }, _) if is_of_client => {
+            (ClientTransport::Secure { identity: Identity::Node { is_out_of_date: true }, .. }, _) if is_of_client => {
                 let reason = "your certificate has expired: the grace period applies only to calls between nodes";
                 Err((Missing::Certificate, reason.into()))
             }
-            (Link::Secure { identity: Identity::Node { .. }, .. }, _) => Ok(Principal::Node),
+            (ClientTransport::Secure { identity: Identity::Node { .. }, .. }, _) => Ok(Principal::Node),
             _ if is_of_client && link.suffices(self) && !self.enforces_permissions() => Ok(Principal::Plain),
-            (Link::Secure { identity: Identity::Anonymous(reason), has_certificate }, _) => {
+            (ClientTransport::Secure { identity: Identity::Anonymous(reason), has_certificate }, _) => {
                 Err((if has_certificate { Missing::Certificate } else { Missing::Login }, reason.clone()))
             }
-            (Link::Secure { identity: Identity::Unnamed, .. }, _) if is_of_client => {
+            (ClientTransport::Secure { identity: Identity::Unnamed, .. }, _) if is_of_client => {
                 let reason = "your certificate has no common name, so it identifies no user: log in with a password";
                 Err((Missing::Login, reason.into()))
             }
@@ -219,7 +221,7 @@ impl Node {
     }
 }
 
-impl Link<'_> {
+impl ClientTransport<'_> {
     /// Returns why a password login is not allowed on this connection, or `None` if it is allowed.
     pub fn refusal_of_password(self, node: &Node) -> Option<(Missing, Arc<str>)> {
         let needs_certificate = node.options().clients.certificate == ClientCert::Require;

@@ -24,10 +24,10 @@ type Key = (Option<IpAddr>, Option<Arc<str>>);
 
 /// The queues of all pending logins. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(super) struct LoginTurns(Arc<Mutex<BTreeMap<Key, Queue>>>);
+pub(super) struct LoginTurns(Arc<Mutex<BTreeMap<Key, LoginQueue>>>);
 
 #[derive(Debug)]
-struct Queue {
+struct LoginQueue {
     /// Semaphore with a single permit, held by the login at the front of the queue.
     turn: Arc<Semaphore>,
     pending: usize,
@@ -67,13 +67,13 @@ impl LoginTurns {
     /// Adds a login to the queue for `key`. Returns its slot and the new queue length.
     fn place(&self, key: Key) -> (QueuedLogin, usize) {
         let mut queues = self.lock();
-        let new = || Queue { turn: Arc::new(Semaphore::new(1)), pending: 0 };
+        let new = || LoginQueue { turn: Arc::new(Semaphore::new(1)), pending: 0 };
         let queue = queues.entry(key.clone()).or_insert_with(new);
         queue.pending += 1;
         (QueuedLogin { turns: self.clone(), key, turn: queue.turn.clone() }, queue.pending)
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Queue>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, LoginQueue>> {
         self.0.locked()
     }
 }

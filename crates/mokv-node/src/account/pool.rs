@@ -46,7 +46,7 @@ const CONNECTION_BYTES: usize = 32 << 10;
 pub(super) struct Pool {
     reserve: Level,
     main: Level,
-    queue: Mutex<Queue>,
+    queue: Mutex<MemoryQueue>,
     /// Number of waiters in `queue`.
     waiting: AtomicUsize,
     /// Number of waiters that have been served.
@@ -68,7 +68,7 @@ impl Level {
 }
 
 #[derive(Default)]
-struct Queue {
+struct MemoryQueue {
     /// The waiters, by position and order of arrival. A waiter's position is its size plus that of the same
     /// connection's previous waiter, or plus `reached` if that is higher.
     waiters: BTreeMap<(u64, u64), Waiter>,
@@ -121,7 +121,7 @@ impl Pool {
 
     /// Removes the next waiter if it fits or has given up. Also returns whether memory was taken for it.
     fn next_waiter(&self) -> Option<(Waiter, bool)> {
-        let Queue { waiters, reached, last, .. } = &mut *self.queue.locked();
+        let MemoryQueue { waiters, reached, last, .. } = &mut *self.queue.locked();
         let (count, first) = (waiters.len(), waiters.first_entry()?);
         let is_wanted = !first.get().grant.is_closed();
         if is_wanted && !self.main.take(first.get().bytes, |_| true) {
@@ -158,7 +158,7 @@ impl ConnectionBudget {
         let _waiting = Waiting::begin(self, part);
         let (grant, granted) = oneshot::channel();
         {
-            let Queue { waiters, arrivals, reached, last } = &mut *pool.queue.locked();
+            let MemoryQueue { waiters, arrivals, reached, last } = &mut *pool.queue.locked();
             let (bytes, own) = (bytes.min(pool.main.capacity), &self.0.positions[part as usize]);
             let position = own.load(Relaxed).max(*reached) + bytes as u64;
             own.store(position, Relaxed);

@@ -52,12 +52,12 @@ pub(super) struct Round {
     has_queue: AtomicBool,
     /// Whether the node was overloaded when the current round began.
     is_overloaded: AtomicBool,
-    queue: Mutex<Queue>,
+    queue: Mutex<PostponedCalls>,
 }
 
 /// The calls that wait for a later round.
 #[derive(Default)]
-struct Queue {
+struct PostponedCalls {
     /// The calls by ticket and order of arrival.
     calls: BTreeMap<(u64, u64), Call>,
     /// The latest number that was given to a ticket or an arrival.
@@ -67,13 +67,13 @@ struct Queue {
 }
 
 struct Call {
-    place: Arc<Mutex<Place>>,
+    place: Arc<Mutex<QueuePosition>>,
     waker: Waker,
 }
 
 /// A connection's place in the queue. If both are locked, the queue is locked first.
 #[derive(Default)]
-pub(super) struct Place {
+pub(super) struct QueuePosition {
     ticket: u64,
     /// What is left of the connection's latest turn.
     turn: Duration,
@@ -96,8 +96,8 @@ impl Round {
     }
 
     /// Returns the place of a new connection.
-    pub(super) fn open(&self) -> Arc<Mutex<Place>> {
-        Arc::new(Mutex::new(Place { ticket: self.queue.locked().draw(), ..Place::default() }))
+    pub(super) fn open(&self) -> Arc<Mutex<QueuePosition>> {
+        Arc::new(Mutex::new(QueuePosition { ticket: self.queue.locked().draw(), ..QueuePosition::default() }))
     }
 
     pub(super) fn is_overloaded(&self) -> bool {
@@ -105,7 +105,7 @@ impl Round {
     }
 
     /// Returns `Pending` if a call must wait for a later round.
-    pub(super) fn poll_step(&self, place: &Arc<Mutex<Place>>, cx: &Context<'_>) -> Poll<()> {
+    pub(super) fn poll_step(&self, place: &Arc<Mutex<QueuePosition>>, cx: &Context<'_>) -> Poll<()> {
         let is_full = self.used_micros.load(Relaxed) >= self.micros_max;
         if !is_full && !self.has_queue.load(Relaxed) {
             return Poll::Ready(());
@@ -123,7 +123,7 @@ impl Round {
     }
 
     /// Adds the time of a step. Returns whether a new round should begin as soon as the other tasks have run.
-    pub(super) fn spend(&self, place: &Mutex<Place>, began: Instant, took: Duration) -> bool {
+    pub(super) fn spend(&self, place: &Mutex<QueuePosition>, began: Instant, took: Duration) -> bool {
         if self.has_queue.load(Relaxed) {
             let half_usual = Duration::from_micros(self.usual_micros.load(Relaxed) / 2);
             let is_expensive = took >= half_usual.clamp(SHORT, LONG_STEP);
@@ -155,12 +155,12 @@ impl Round {
     }
 
     /// Lets a connection go first until it has used a [`QUANTUM`].
-    pub(super) fn give_turn(&self, place: &Mutex<Place>) {
+    pub(super) fn give_turn(&self, place: &Mutex<QueuePosition>) {
         place.locked().turn = if self.has_queue.load(Relaxed) { QUANTUM } else { Duration::ZERO };
     }
 }
 
-impl Queue {
+impl PostponedCalls {
     fn draw(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -171,7 +171,7 @@ impl Queue {
     }
 
     /// Sends a connection to the back if this step shows that it is busy.
-    fn charge(&mut self, place: &mut Place, began: Instant, took: Duration, is_expensive: bool) {
+    fn charge(&mut self, place: &mut QueuePosition, began: Instant, took: Duration, is_expensive: bool) {
         if !place.turn.is_zero() {
             place.turn = place.turn.saturating_sub(took);
             return;
@@ -197,7 +197,7 @@ impl Queue {
     }
 }
 
-impl Place {
+impl QueuePosition {
     fn take_pass(&mut self) -> bool {
         let has_pass = self.passes > 0;
         self.passes = self.passes.saturating_sub(1);
@@ -209,7 +209,7 @@ impl Place {
 mod tests {
     use super::*;
 
-    fn fill(round: &Round, place: &Mutex<Place>) {
+    fn fill(round: &Round, place: &Mutex<QueuePosition>) {
         for _ in 0..2 {
             round.spend(place, Instant::now(), ROUND / 2);
         }
@@ -245,7 +245,7 @@ mod tests {
 
     /// Takes 20 cheap steps, `gap` apart, after a round that was full `ago`. Returns how many tickets they drew.
     fn tickets_drawn(gap: Duration, ago: Duration) -> u64 {
-        let (mut queue, mut place, start) = (Queue::default(), Place::default(), Instant::now());
+        let (mut queue, mut place, start) = (PostponedCalls::default(), QueuePosition::default(), Instant::now());
         for step in 0..20 {
             queue.was_full_at = Some(start + gap * step);
             queue.charge(&mut place, start + gap * step + ago, Duration::ZERO, false);

@@ -18,7 +18,7 @@ use tokio::task::coop::has_budget_remaining;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use super::round::{Place, Round};
+use super::round::{QueuePosition, Round};
 use super::steps::{LONG_STEP, QUANTUM, SHORT};
 use super::{Account, CALL_BYTES, ConnectionBudget, Part};
 
@@ -44,7 +44,7 @@ const HEAD_START: Duration = Duration::from_millis(5);
 const WOKEN_MAX: usize = 96;
 
 pub(super) struct Turns {
-    queue: Mutex<Queue>,
+    queue: Mutex<TurnQueue>,
     round: Round,
     /// Notified when a connection waits for a turn, or the round must end.
     is_needed: Notify,
@@ -52,7 +52,7 @@ pub(super) struct Turns {
     threads: Semaphore,
 }
 
-struct Queue {
+struct TurnQueue {
     /// The connections that wait for a turn, by position and ID. The one that has used the least time goes first.
     waiting: BTreeMap<(Duration, u64), ConnectionBudget>,
     /// The highest position that has had its turn.
@@ -64,7 +64,7 @@ pub(super) struct CpuUse {
     /// Whether the connection must wait for a turn.
     is_due: AtomicBool,
     state: Mutex<DebtState>,
-    place: Arc<Mutex<Place>>,
+    place: Arc<Mutex<QueuePosition>>,
     /// Held while a job of the connection waits for a thread or runs on one.
     computing: tokio::sync::Mutex<()>,
 }
@@ -104,7 +104,7 @@ fn workers() -> usize {
 impl Turns {
     pub(super) fn new() -> Self {
         let threads = Semaphore::new(workers().div_ceil(2));
-        let queue = Mutex::new(Queue { waiting: BTreeMap::new(), reached: HEAD_START });
+        let queue = Mutex::new(TurnQueue { waiting: BTreeMap::new(), reached: HEAD_START });
         Self { queue, round: Round::new(workers()), is_needed: Notify::new(), threads }
     }
 

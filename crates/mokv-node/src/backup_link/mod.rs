@@ -14,7 +14,7 @@ use mokv_proto::inspect::GetBackupResponse;
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use mokv_proto::phrases::NEW_CLUSTER;
 use mokv_raft::Leader;
-use mokv_raft::peer::Target;
+use mokv_raft::peer::RpcTarget;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
@@ -151,7 +151,7 @@ impl Node {
         request: BackupRequest,
         deadline: Instant,
     ) -> Option<Result<BackupResponse, Status>> {
-        timeout_at(deadline, self.peer(&Target { node_id: Some(node_id), rpc_addr }).backup(request)).await.ok()
+        timeout_at(deadline, self.peer(&RpcTarget { node_id: Some(node_id), rpc_addr }).backup(request)).await.ok()
     }
 
     /// Answers another node's question about the backup.

@@ -48,7 +48,7 @@ const CLOCK_SLACK_MS: u64 = 1_000;
 
 /// A point-in-time view of the cluster.
 #[derive(Debug, Clone, Copy)]
-pub struct View<'a> {
+pub struct ClusterReports<'a> {
     /// One report per member. The report of an unreachable member contains little more than its name.
     pub nodes: &'a [NodeReport],
     /// Journal events from all nodes, newest first.
@@ -57,7 +57,7 @@ pub struct View<'a> {
     pub now_ms: u64,
 }
 
-impl<'a> View<'a> {
+impl<'a> ClusterReports<'a> {
     pub(super) fn voters(&self) -> impl Iterator<Item = &'a NodeReport> {
         self.nodes.iter().filter(|node| node.votes)
     }
@@ -113,7 +113,7 @@ fn has_stalled_disk(node: &NodeReport) -> bool {
 }
 
 /// Returns all problems detected in the cluster, most severe first.
-pub fn findings(view: &View<'_>) -> Vec<Finding> {
+pub fn findings(view: &ClusterReports<'_>) -> Vec<Finding> {
     let mut found: Vec<Finding> = Vec::new();
     found.extend(no_leader(view));
     found.extend(no_progress(view));
@@ -192,7 +192,7 @@ fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeReport>) -> String {
     nodes.into_iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-fn no_leader(view: &View<'_>) -> Option<Finding> {
+fn no_leader(view: &ClusterReports<'_>) -> Option<Finding> {
     if view.leader().is_some() || view.nodes.is_empty() {
         return None;
     }
@@ -238,7 +238,7 @@ fn no_leader(view: &View<'_>) -> Option<Finding> {
     Some(if up < needed { found.helped_by("mokv recover --help    # if those nodes are lost for good") } else { found })
 }
 
-fn no_progress(view: &View<'_>) -> Option<Finding> {
+fn no_progress(view: &ClusterReports<'_>) -> Option<Finding> {
     let leader = view.leader().filter(|leader| leader.behind_ms > 0)?;
     let summary =
         format!("Writes are stuck: an entry has waited {} s on the leader {}", leader.behind_ms / 1000, leader.name);
@@ -253,7 +253,7 @@ fn no_progress(view: &View<'_>) -> Option<Finding> {
 
 /// Reports the backup's health as the leader sees it. The other nodes only repeat the leader's answer, so they count
 /// only if the leader has none.
-fn backup(view: &View<'_>) -> Option<Finding> {
+fn backup(view: &ClusterReports<'_>) -> Option<Finding> {
     let knows = |node: &&NodeReport| node.backup_health() != BackupHealth::Unspecified;
     let node = view.leader().filter(knows).or_else(|| view.answering().find(knows))?;
     let (severity, verdict) = match node.backup_health() {
@@ -265,7 +265,7 @@ fn backup(view: &View<'_>) -> Option<Finding> {
 }
 
 /// Reports the prefixes that are nearly full. All nodes hold the same data, so one node's report is enough.
-fn full_prefixes(view: &View<'_>) -> Vec<Finding> {
+fn full_prefixes(view: &ClusterReports<'_>) -> Vec<Finding> {
     let prefixes = view.leader().or_else(|| view.answering().next()).into_iter().flat_map(|node| &node.full_prefixes);
     let findings = prefixes.map(|full| {
         let name = String::from_utf8_lossy(&full.prefix);
@@ -282,13 +282,13 @@ fn full_prefixes(view: &View<'_>) -> Vec<Finding> {
 
 /// Names the clients behind refused and very expensive requests. The limits have protected the cluster, so this is only
 /// information.
-fn offenders(view: &View<'_>) -> Option<Finding> {
+fn offenders(view: &ClusterReports<'_>) -> Option<Finding> {
     let is_meant = |offender: &Offender| !offender.what.starts_with(COMPACTED);
     of_calls(view, "expensive_requests", "refused or very expensive in the last hour", is_meant)
 }
 
 /// Lists the clients whose requests failed because a revision had been compacted.
-fn compacted_clients(view: &View<'_>) -> Option<Finding> {
+fn compacted_clients(view: &ClusterReports<'_>) -> Option<Finding> {
     let summary = "for a compacted revision in the last hour, so the client had to start over";
     let advice = "either a client has called Compact, or the history is too short: see the metric \
                   mokv_history_age_seconds, and raise memory-budget or history-size";
@@ -300,7 +300,12 @@ fn compacted_clients(view: &View<'_>) -> Option<Finding> {
 
 /// Builds a finding from the reported client calls that match the predicate `is_meant`. `summary` completes a sentence
 /// that begins like "3 requests were".
-fn of_calls(view: &View<'_>, kind: &str, summary: &str, is_meant: impl Fn(&Offender) -> bool) -> Option<Finding> {
+fn of_calls(
+    view: &ClusterReports<'_>,
+    kind: &str,
+    summary: &str,
+    is_meant: impl Fn(&Offender) -> bool,
+) -> Option<Finding> {
     let all = view.nodes.iter().flat_map(|node| node.offenders.iter().map(move |one| (node, one)));
     let mut all: Vec<_> = all.filter(|(_, offender)| is_meant(offender)).collect();
     all.sort_by_key(|(_, offender)| std::cmp::Reverse(offender.count));
@@ -317,7 +322,7 @@ fn of_calls(view: &View<'_>, kind: &str, summary: &str, is_meant: impl Fn(&Offen
     Some(finding(kind, Severity::Info, format!("{requests} {summary}")).because(evidence).on(nodes))
 }
 
-fn no_redundancy(view: &View<'_>) -> Option<Finding> {
+fn no_redundancy(view: &ClusterReports<'_>) -> Option<Finding> {
     let voters = view.voters().count();
     // A cluster of one node has no redundancy by choice. With a second node, the operator may believe that it has.
     if voters == 1 && view.nodes.len() > 1 && view.leader().is_some() {
@@ -344,7 +349,7 @@ fn no_redundancy(view: &View<'_>) -> Option<Finding> {
 }
 
 /// Reports a zone whose loss would leave the other voters without a majority.
-fn crowded_zone(view: &View<'_>) -> Option<Finding> {
+fn crowded_zone(view: &ClusterReports<'_>) -> Option<Finding> {
     let voters = view.voters().count();
     let voters_in = |zone: &str| view.voters().filter(|node| node.zone == zone).collect::<Vec<_>>();
     let zones = view.voters().map(|node| node.zone.as_str()).filter(|zone| !zone.is_empty());
@@ -361,7 +366,7 @@ fn crowded_zone(view: &View<'_>) -> Option<Finding> {
 }
 
 /// Reports voters without a zone, if other nodes have one.
-fn missing_zones(view: &View<'_>) -> Option<Finding> {
+fn missing_zones(view: &ClusterReports<'_>) -> Option<Finding> {
     let without: Vec<_> = view.voters().filter(|node| node.answers && node.zone.is_empty()).collect();
     if without.is_empty() || view.nodes.iter().all(|node| node.zone.is_empty()) {
         return None;
@@ -374,7 +379,7 @@ fn missing_zones(view: &View<'_>) -> Option<Finding> {
 }
 
 /// Reports the nodes that are open to other machines. An operator has chosen that, so this is only information.
-fn insecure(view: &View<'_>) -> Option<Finding> {
+fn insecure(view: &ClusterReports<'_>) -> Option<Finding> {
     let open: Vec<_> = view.answering().filter(|node| !node.insecure.is_empty()).collect();
     let ways: BTreeSet<_> = open.iter().flat_map(|node| node.insecure.split("; ")).map(str::to_owned).collect();
     let summary = format!("The cluster is insecure, because of the settings of {}", names(open.clone()));
@@ -384,7 +389,7 @@ fn insecure(view: &View<'_>) -> Option<Finding> {
 }
 
 /// Reports nodes that are at different steps in the replacement of the cluster key.
-fn different_keys(view: &View<'_>) -> Option<Finding> {
+fn different_keys(view: &ClusterReports<'_>) -> Option<Finding> {
     let nodes = || view.answering().filter(|node| !node.cluster_keys.is_empty());
     let first = nodes().next()?;
     if nodes().all(|node| node.cluster_keys == first.cluster_keys) {
@@ -396,7 +401,7 @@ fn different_keys(view: &View<'_>) -> Option<Finding> {
 }
 
 /// Reports voters whose `read-lease` settings differ. A voter does not support a lease that is longer than its own.
-fn different_leases(view: &View<'_>) -> Option<Finding> {
+fn different_leases(view: &ClusterReports<'_>) -> Option<Finding> {
     let voters = || view.voters().filter(|node| node.answers);
     let first = voters().next()?;
     if voters().all(|node| node.read_lease_ms == first.read_lease_ms) {
@@ -410,7 +415,7 @@ fn different_leases(view: &View<'_>) -> Option<Finding> {
     Some(finding("read_leases_differ", Severity::Warning, summary.into()).because(lengths).on(voters()))
 }
 
-fn redis_time_ahead(view: &View<'_>) -> Option<Finding> {
+fn redis_time_ahead(view: &ClusterReports<'_>) -> Option<Finding> {
     let ahead_ms = view.answering().map(|node| node.redis_time_ahead_ms).max()?;
     if ahead_ms <= CLOCK_MS.unsigned_abs() {
         return None;
@@ -428,7 +433,7 @@ fn redis_time_ahead(view: &View<'_>) -> Option<Finding> {
     Some(finding("redis_time_ahead", Severity::Warning, summary).because(advice.map(String::from)))
 }
 
-fn silent(view: &View<'_>, node: &NodeReport) -> Finding {
+fn silent(view: &ClusterReports<'_>, node: &NodeReport) -> Finding {
     let heard = node.heard_ms.map(|ago| format!("last contact with the leader was {} s ago", ago / 1000));
     let reached_by: Vec<&NodeReport> = view.answering().filter(|other| other.reaches.contains(&node.node_id)).collect();
     if !reached_by.is_empty() {
@@ -471,7 +476,7 @@ fn no_space(node: &NodeReport) -> Option<Finding> {
     Some(finding("no_space", Severity::Critical, summary).node_fault(node, problem).on([node]))
 }
 
-fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
+fn of_node(view: &ClusterReports<'_>, node: &NodeReport) -> Vec<Finding> {
     let name = &node.name;
     let mut found = Vec::new();
     let mut add = |kind: &str, severity, summary| found.push(finding(kind, severity, summary).on([node]));
@@ -521,7 +526,7 @@ fn of_node(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
 }
 
 /// Reports a node that is not ready, lags behind or has a slow disk.
-fn delays(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
+fn delays(view: &ClusterReports<'_>, node: &NodeReport) -> Vec<Finding> {
     let name = &node.name;
     let mut found = Vec::new();
     let warning = |kind: &str, summary: String, problem: &str| {
@@ -549,7 +554,7 @@ fn delays(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
 }
 
 /// Reports the slow links between voters. Ignores read replicas, because writes do not wait for them.
-fn slow_links(view: &View<'_>, node: &NodeReport) -> Option<Finding> {
+fn slow_links(view: &ClusterReports<'_>, node: &NodeReport) -> Option<Finding> {
     let is_slow = |other: &&NodeReport| node.slow_links_to.contains(&other.node_id) && passes(node, other);
     let far: Vec<&NodeReport> = view.voters().filter(is_slow).collect();
     if far.is_empty() || !node.votes {
@@ -566,7 +571,7 @@ fn slow_links(view: &View<'_>, node: &NodeReport) -> Option<Finding> {
 }
 
 /// Reports the nodes that `node` cannot reach, or can reach only with small messages.
-fn broken_links(view: &View<'_>, node: &NodeReport) -> Vec<Finding> {
+fn broken_links(view: &ClusterReports<'_>, node: &NodeReport) -> Vec<Finding> {
     let name = &node.name;
     let mut found = Vec::new();
     let missed = |other: &&NodeReport| other.node_id != node.node_id && !node.reaches.contains(&other.node_id);
@@ -611,7 +616,7 @@ fn median(mut values: Vec<i64>) -> i64 {
 
 /// Reports nodes that have different state hashes at the same applied index. A mismatch means that one of the nodes is
 /// faulty.
-fn different_states(view: &View<'_>) -> Option<Finding> {
+fn different_states(view: &ClusterReports<'_>) -> Option<Finding> {
     let mut states = BTreeMap::<u64, Vec<&NodeReport>>::new();
     for node in view.answering().filter(|node| !node.state_hash.is_empty()) {
         states.entry(node.applied_index).or_default().push(node);
@@ -633,7 +638,7 @@ fn different_states(view: &View<'_>) -> Option<Finding> {
     )
 }
 
-fn versions(view: &View<'_>) -> Option<Finding> {
+fn versions(view: &ClusterReports<'_>) -> Option<Finding> {
     let first = view.answering().next()?;
     if view.answering().all(|node| node.version == first.version) {
         return None;
@@ -644,7 +649,7 @@ fn versions(view: &View<'_>) -> Option<Finding> {
 }
 
 /// Reports unplanned leader changes in the last hour.
-fn elections(view: &View<'_>) -> Vec<Finding> {
+fn elections(view: &ClusterReports<'_>) -> Vec<Finding> {
     // For each term, find the earliest event that names its leader.
     let mut leaders = BTreeMap::<u64, &Event>::new();
     for event in view.events.iter().filter(|event| event.kind == "leader") {
@@ -682,7 +687,7 @@ fn precedes(event: &Event, election: &Event) -> bool {
 
 /// Returns the longest disk or CPU stall shortly before `election`. Returns `None` if all those stalls together were
 /// too short to cause an election.
-fn stall_before<'a>(view: &View<'_>, events: &[&'a Event], election: &Event) -> Option<&'a Event> {
+fn stall_before<'a>(view: &ClusterReports<'_>, events: &[&'a Event], election: &Event) -> Option<&'a Event> {
     let timeouts = view.answering().filter(|node| node.votes).map(|node| match node.patience_ms {
         0 => node.election_timeout_ms,
         patience => patience.min(node.election_timeout_ms),
@@ -694,7 +699,7 @@ fn stall_before<'a>(view: &View<'_>, events: &[&'a Event], election: &Event) -> 
     stalls.copied().max_by_key(|stall| stall.duration_ms).filter(|_| is_enough)
 }
 
-fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
+fn election(view: &ClusterReports<'_>, before: &Event, after: &Event) -> Finding {
     let [old, new] = [before, after].map(|event| event.text.trim_end_matches(" leads"));
     // Ignore events from before the old leader was elected, because they cannot explain why it was replaced.
     let mut events: Vec<&Event> = view.events.iter().filter(|event| event.time_ms > before.time_ms).collect();
@@ -710,7 +715,7 @@ fn election(view: &View<'_>, before: &Event, after: &Event) -> Finding {
 }
 
 /// Returns the likely cause of the `election` that replaced the leader `old`, based on `events`.
-fn cause(view: &View<'_>, old: &str, events: &[&Event], election: &Event) -> String {
+fn cause(view: &ClusterReports<'_>, old: &str, events: &[&Event], election: &Event) -> String {
     let report = view.answering().find(|node| node.name == old);
     let kept_running = report.is_some_and(|node| view.now_ms.saturating_sub(node.uptime_ms) < election.time_ms);
     let has_ended = format!("leader {old} {PROCESS_ENDED}");
@@ -778,8 +783,8 @@ mod tests {
         Event { time_ms: NOW - ago_ms, node: node.into(), kind: kind.into(), text: text.into(), term, duration_ms: 0 }
     }
 
-    fn view<'a>(nodes: &'a [NodeReport], events: &'a [Event]) -> View<'a> {
-        View { nodes, events, now_ms: NOW }
+    fn view<'a>(nodes: &'a [NodeReport], events: &'a [Event]) -> ClusterReports<'a> {
+        ClusterReports { nodes, events, now_ms: NOW }
     }
 
     fn kinds(nodes: &[NodeReport], events: &[Event]) -> Vec<String> {

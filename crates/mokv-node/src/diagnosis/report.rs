@@ -13,7 +13,7 @@ use mokv_base::types::units::{micros, millis};
 use mokv_proto::inspect::{Event, Finding, NodeReport};
 use mokv_proto::internal::{Progress, ReportRequest, ReportResponse};
 use mokv_proto::phrases::DISK_IS_FULL;
-use mokv_raft::peer::Target;
+use mokv_raft::peer::RpcTarget;
 use mokv_raft::types::NodeId;
 use mokv_raft::{Lag, Member};
 use mokv_store::KeyRange;
@@ -22,7 +22,7 @@ use rustix::fs::statvfs;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Code;
 
-use super::findings::{NEARLY_FULL, REACH_TIMEOUT, View, findings};
+use super::findings::{ClusterReports, NEARLY_FULL, REACH_TIMEOUT, findings};
 use super::recent::Sample;
 use crate::{Node, Readiness};
 
@@ -253,14 +253,14 @@ impl Node {
             node.full_prefixes.retain(|full| self.may(principal, &Needs::read(KeyRange::prefix(full.prefix.clone()))));
             node.offenders.retain(|_| sees_clients);
         }
-        let view = View { nodes: &nodes, events: &events, now_ms: own_time(&nodes, self.node_id()) };
+        let view = ClusterReports { nodes: &nodes, events: &events, now_ms: own_time(&nodes, self.node_id()) };
         let (findings, voters, tolerates) = (findings(&view), view.voters().count(), view.tolerates());
         Diagnosis { findings, nodes, events, voters, tolerates }
     }
 
     /// Fetches another member's health report and estimates its clock offset from this node.
     async fn report_of(&self, member: &Member) -> Option<ReportResponse> {
-        let target = Target { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
+        let target = RpcTarget { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
         let asked = WallClock::System.now();
         let mut answer = timeout(REPORT_TIMEOUT, self.peer(&target).report(ReportRequest {})).await.ok()?.ok()?;
         let answered = WallClock::System.now();

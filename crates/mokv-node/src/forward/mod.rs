@@ -27,7 +27,7 @@ use mokv_proto::internal::{
     ForwardError, ForwardItem, ForwardRequest, ForwardResponse, ForwardResult, LeaderMark, LogId, Placement,
 };
 use mokv_raft::log::Log;
-use mokv_raft::peer::{Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Target, millis};
+use mokv_raft::peer::{Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, RpcTarget, millis};
 use mokv_raft::types::{MemberInfo, NodeId};
 use mokv_raft::{Raft, leader_changed};
 use mokv_store::Progress;
@@ -78,17 +78,17 @@ pub struct Forwarder {
     log: Log,
     progress: watch::Receiver<Progress>,
     cut_off: watch::Receiver<Option<CutOff>>,
-    link: Arc<Mutex<Option<Link>>>,
+    link: Arc<Mutex<Option<ForwardHandle>>>,
 }
 
 /// Handle to the forwarding stream to a specific leader.
-struct Link {
+struct ForwardHandle {
     leader: (NodeId, MemberInfo),
     jobs: mpsc::Sender<Job>,
     pending: Pending,
 }
 
-impl Link {
+impl ForwardHandle {
     /// Returns whether the stream can still send requests and receive responses.
     fn is_open(&self) -> bool {
         !self.jobs.is_closed() && !self.pending.lock().has_failed
@@ -147,7 +147,7 @@ impl Forwarder {
             return link.jobs.clone();
         }
         let (jobs, queue) = mpsc::channel(QUEUE_MAX);
-        let target = Target { node_id: Some(leader.0), rpc_addr: leader.1.rpc_addr.clone() };
+        let target = RpcTarget { node_id: Some(leader.0), rpc_addr: leader.1.rpc_addr.clone() };
         let peer = self.peers.peer(&self.caller, &target, ConnectionClass::Forward);
         let replaced = leader_changed(self.raft.leadership(), leader.0);
         let raft = self.raft.clone();
@@ -173,7 +173,7 @@ impl Forwarder {
                 current.locked().take_if(|link| !link.is_open());
             }
         });
-        *link = Some(Link { leader: leader.clone(), jobs: jobs.clone(), pending });
+        *link = Some(ForwardHandle { leader: leader.clone(), jobs: jobs.clone(), pending });
         jobs
     }
 }
@@ -590,7 +590,7 @@ mod tests {
     fn link_closes_when_either_direction_ends() {
         let open = || {
             let (jobs, queue) = mpsc::channel(1);
-            (Link { leader: Default::default(), jobs, pending: Pending::default() }, queue)
+            (ForwardHandle { leader: Default::default(), jobs, pending: Pending::default() }, queue)
         };
         let (link, queue) = open();
         assert!(link.is_open());

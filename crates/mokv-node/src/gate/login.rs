@@ -6,7 +6,7 @@ use mokv_base::types::error::RequestError;
 use mokv_store::access::{LoginId, Principal};
 
 use super::{Gate, audit};
-use crate::access::admission::Link;
+use crate::access::admission::ClientTransport;
 use crate::error::CallError;
 use crate::limits::TooLong;
 
@@ -18,7 +18,12 @@ const PASSWORD_BYTES_MAX: usize = 1024;
 
 impl Gate {
     /// Verifies a password, and returns a token and its lifetime.
-    pub async fn log_in(&self, link: Link<'_>, name: &[u8], password: &[u8]) -> Result<(String, Duration), CallError> {
+    pub async fn log_in(
+        &self,
+        link: ClientTransport<'_>,
+        name: &[u8],
+        password: &[u8],
+    ) -> Result<(String, Duration), CallError> {
         let login = async {
             let (name, password) = self.check_login(link, name, password)?;
             Ok(self.node.log_in(name, password, self.ip(), self.deadline).await?)
@@ -29,7 +34,7 @@ impl Gate {
     /// Verifies a password, and returns the user that the connection is now logged in as.
     pub async fn log_in_connection(
         &self,
-        link: Link<'_>,
+        link: ClientTransport<'_>,
         name: &[u8],
         password: &[u8],
     ) -> Result<Principal, CallError> {
@@ -71,7 +76,12 @@ impl Gate {
 
     /// Checks that the connection allows a password login and that the name and password are well-formed. Returns both
     /// as strings.
-    fn check_login<'a>(&self, link: Link<'_>, name: &'a [u8], password: &[u8]) -> Result<(&'a str, String), CallError> {
+    fn check_login<'a>(
+        &self,
+        link: ClientTransport<'_>,
+        name: &'a [u8],
+        password: &[u8],
+    ) -> Result<(&'a str, String), CallError> {
         if let Some((_, reason)) = link.refusal_of_password(&self.node) {
             return Err(RequestError::Refused(reason.to_string()).into());
         }

@@ -4,7 +4,7 @@
 //! time pauses while there is no leader, so a leader change cannot make a TTL expire early. Wall clocks count only after
 //! a full stop or a restore, before the clock starts (see `catch_up.rs`).
 //!
-//! A timestamp is only valid in the term in which it was taken ([`Stamp::term`]), because an old leader's clock keeps
+//! A timestamp is only valid in the term in which it was taken ([`LeaderStamp::term`]), because an old leader's clock keeps
 //! running during an election. [`Raft::propose`](mokv_raft::Raft::propose) enforces this rule.
 
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 /// A cluster timestamp taken by the leader of a given term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stamp {
+pub struct LeaderStamp {
     /// The leader's term. The timestamp is not valid in any other term.
     pub term: u64,
     /// The cluster time on the leader's clock.
@@ -54,7 +54,7 @@ impl ClusterClock {
         applied_term: u64,
         cluster_time: impl FnOnce() -> ClusterTime,
         now: Instant,
-    ) -> Option<Stamp> {
+    ) -> Option<LeaderStamp> {
         let term = leads?;
         let base = match self.base.filter(|base| base.term == term) {
             Some(base) => base,
@@ -63,7 +63,7 @@ impl ClusterClock {
         };
         let passed = now.saturating_duration_since(base.since);
         let passed = if mutant!(LogTimeRunsFast) { 2 * passed } else { passed };
-        Some(Stamp { term, cluster_time: base.cluster_time + passed })
+        Some(LeaderStamp { term, cluster_time: base.cluster_time + passed })
     }
 
     /// Records the cluster time of the most recently applied entry.
@@ -135,7 +135,7 @@ impl SharedClusterClock {
 
     /// Returns the current cluster time if the clock has started, and this node is the leader and has applied an entry
     /// from its own term.
-    pub fn stamp(&self) -> Option<Stamp> {
+    pub fn stamp(&self) -> Option<LeaderStamp> {
         if self.phase() == Phase::Stopped {
             return None;
         }
@@ -168,7 +168,7 @@ impl SharedClusterClock {
 mod tests {
     use std::time::Duration;
 
-    use mokv_raft::Role;
+    use mokv_raft::RaftRole;
     use mokv_store::{Position, command};
     use proptest::prelude::*;
 
@@ -235,7 +235,7 @@ mod tests {
 
     #[test]
     fn remaining_time_never_exceeds_ttl() {
-        let follower = Leadership { role: Role::Follower, leader: None, term: 1, leader_changes: 0, failure: None };
+        let follower = Leadership { role: RaftRole::Follower, leader: None, term: 1, leader_changes: 0, failure: None };
         let (_leadership, leadership) = watch::channel(follower);
         let store = Store::new();
         let clock = SharedClusterClock::new(leadership, store.clone());

@@ -8,7 +8,7 @@ use mokv_cluster::failover::CutOff;
 use mokv_cluster::feature_level;
 use mokv_proto::phrases::DISK_IS_STALLED;
 use mokv_raft::room::Shortage;
-use mokv_raft::{Parts, Role};
+use mokv_raft::{Parts, RaftRole};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
@@ -96,7 +96,7 @@ impl ReadinessCheck {
         let BootstrapStatus { waits_for, halted, .. } = self.bootstrap.borrow().clone();
         let leadership = self.parts.raft.leadership().borrow().clone();
         let stopping = self.draining.borrow().then(|| "the node is stopping".into());
-        let stopped = (leadership.role == Role::Stopped).then(|| "consensus has stopped".into());
+        let stopped = (leadership.role == RaftRole::Stopped).then(|| "consensus has stopped".into());
         let outside = self.parts.raft.members().is_empty().then(|| {
             let waits_for = waits_for.unwrap_or_else(|| "add it with `mokv member add`".into());
             format!("the node has not joined a cluster: {waits_for}")

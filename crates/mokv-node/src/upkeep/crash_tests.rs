@@ -14,7 +14,7 @@ use mokv_base::environment::disk::sim::SimDisk;
 use mokv_base::environment::runtime::DiskTasks;
 use mokv_raft::log::LogOptions;
 use mokv_raft::state_machine::StateMachine;
-use mokv_raft::types::{self, Entry, MemberInfo, Membership, SnapshotMeta, TypeConfig, Vote};
+use mokv_raft::types::{self, Entry, MemberInfo, RaftMembership, SnapshotMeta, TypeConfig, Vote};
 use mokv_raft::{StartError, drop_overruled};
 use mokv_store::StateHash;
 use mokv_store::command::{self, Batch, RequestId};
@@ -143,7 +143,7 @@ impl Workload {
             leader_disk,
         };
         let nodes = BTreeMap::from([(1, MemberInfo::new("node".into(), "node:1".into()))]);
-        let membership = Membership::new(vec![BTreeSet::from([1])], nodes).expect("membership");
+        let membership = RaftMembership::new(vec![BTreeSet::from([1])], nodes).expect("membership");
         workload.vote().await;
         let first = Entry { log_id: types::log_id(1, 0), payload: openraft::EntryPayload::Membership(membership) };
         workload.append(vec![first]).await;

@@ -16,13 +16,13 @@ pub(super) struct RangeMap<V> {
     rng: SmallRng,
 }
 
-type Tree<V> = Option<Box<Node<V>>>;
+type Tree<V> = Option<Box<TreapNode<V>>>;
 
 /// A treap node. Invariants:
 /// - Ranges in `left` sort before `range`, and ranges in `right` sort after it.
 /// - No child has a higher priority than its parent.
 /// - `reach` is the maximum range end in the subtree.
-struct Node<V> {
+struct TreapNode<V> {
     range: KeyRange,
     value: V,
     priority: u64,
@@ -76,7 +76,7 @@ impl<V> RangeMap<V> {
     pub(super) fn insert(&mut self, range: KeyRange, value: V) {
         let (left, right) = split(self.root.take(), &range);
         let (reach, priority) = (End::of(&range), self.rng.next_u64());
-        let node = Box::new(Node { range, value, priority, reach, left: None, right: None });
+        let node = Box::new(TreapNode { range, value, priority, reach, left: None, right: None });
         self.root = join(join(left, Some(node)), right);
     }
 
@@ -95,7 +95,7 @@ impl<V> RangeMap<V> {
     }
 }
 
-impl<V> Node<V> {
+impl<V> TreapNode<V> {
     /// Recomputes `reach`, the maximum range end in this subtree.
     fn measure(mut self: Box<Self>) -> Tree<V> {
         let below = [&self.left, &self.right].into_iter().flatten().map(|node| node.reach.clone());

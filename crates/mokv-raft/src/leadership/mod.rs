@@ -22,7 +22,7 @@ use crate::types::{MemberInfo, NodeId, TypeConfig, vote_to_proto};
 
 /// The Raft role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
+pub enum RaftRole {
     /// The node is a non-voting member, or has not joined a cluster.
     Learner,
     /// The node is a voting member that follows a leader.
@@ -35,7 +35,7 @@ pub enum Role {
     Stopped,
 }
 
-impl Role {
+impl RaftRole {
     /// Returns the name of the role as shown in status output.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -52,7 +52,7 @@ impl Role {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leadership {
     /// This node's current role.
-    pub role: Role,
+    pub role: RaftRole,
     /// ID and address of the current leader, if known.
     pub leader: Option<(NodeId, MemberInfo)>,
     /// The latest term that this node has seen.
@@ -89,7 +89,7 @@ pub enum Leader {
 impl Leadership {
     /// Returns `true` if this node is the leader.
     pub fn is_leader(&self) -> bool {
-        self.role == Role::Leader
+        self.role == RaftRole::Leader
     }
 }
 
@@ -279,7 +279,7 @@ pub(crate) async fn publish_leadership(
         // hung disk, openraft would never report it.
         let term = *entered.borrow_and_update();
         if now.is_leader() && term > now.term {
-            (now.role, now.leader, now.term) = (Role::Follower, None, term);
+            (now.role, now.leader, now.term) = (RaftRole::Follower, None, term);
         }
         publish.send_if_modified(|last| {
             let another = now.leader.is_some() && Some(now.term) > last_led;
@@ -322,11 +322,11 @@ pub(crate) fn leadership(metrics: &RaftMetrics<TypeConfig>, is_stop_requested: b
         Err(fatal) => Some(fatal.to_string()),
     };
     let role = match (&metrics.running_state, metrics.state) {
-        (Err(_), _) | (_, ServerState::Shutdown) => Role::Stopped,
-        (_, ServerState::Learner) => Role::Learner,
-        (_, ServerState::Follower) => Role::Follower,
-        (_, ServerState::Candidate) => Role::Candidate,
-        (_, ServerState::Leader) => Role::Leader,
+        (Err(_), _) | (_, ServerState::Shutdown) => RaftRole::Stopped,
+        (_, ServerState::Learner) => RaftRole::Learner,
+        (_, ServerState::Follower) => RaftRole::Follower,
+        (_, ServerState::Candidate) => RaftRole::Candidate,
+        (_, ServerState::Leader) => RaftRole::Leader,
     };
     let leader = metrics.current_leader.and_then(info);
     Leadership { role, leader, term: metrics.current_term, leader_changes: 0, failure }

@@ -8,7 +8,7 @@ use openraft::type_config::TypeConfigExt;
 use tokio::time::{Instant, timeout_at};
 
 use crate::types::{NodeId, TypeConfig, log_id_to_proto};
-use crate::{Member, Raft, Role};
+use crate::{Member, Raft, RaftRole};
 
 /// Maximum lag, in entries, for the target of a leadership transfer. The target can close a gap of this size during the
 /// transfer.
@@ -46,7 +46,7 @@ impl Raft {
             // Wait until another node leads, or until this node becomes a learner. A leader that was removed from the
             // cluster becomes a learner, and never hears from the new leader.
             let taken = leadership.wait_for(|now| {
-                now.role == Role::Learner || now.leader.as_ref().is_some_and(|(id, _)| *id != self.node_id)
+                now.role == RaftRole::Learner || now.leader.as_ref().is_some_and(|(id, _)| *id != self.node_id)
             });
             match timeout_at(deadline.min(Instant::now() + retry), taken).await {
                 Ok(_) => return tracing::info!(to, "leadership handed over"),

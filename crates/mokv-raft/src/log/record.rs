@@ -73,7 +73,7 @@ pub(super) struct State {
 
 /// A record to be written to a log segment.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Record {
+pub(super) enum LogRecord {
     Entry {
         log_id: LogId,
         payload: internal::Entry,
@@ -83,7 +83,7 @@ pub(super) enum Record {
     State(State),
 }
 
-impl Record {
+impl LogRecord {
     pub(super) fn entry(entry: &Entry) -> Self {
         Self::Entry { log_id: entry.log_id, payload: types::entry_to_proto(entry) }
     }
@@ -228,16 +228,16 @@ fn record_bytes(payload_bytes: usize) -> usize {
 }
 
 /// Encodes `record` and appends it to `buffer`.
-pub(super) fn encode(buffer: &mut Vec<u8>, salt: &Salt, number: u64, synced: u64, record: &Record) {
+pub(super) fn encode(buffer: &mut Vec<u8>, salt: &Salt, number: u64, synced: u64, record: &LogRecord) {
     let begin = buffer.len();
     buffer.resize(begin + RECORD_HEADER_BYTES, 0);
     let (kind, index, term) = match record {
-        Record::Entry { log_id, payload } => {
+        LogRecord::Entry { log_id, payload } => {
             payload.encode_raw(buffer);
             (KIND_ENTRY, log_id.index, log_id.leader_id.term)
         }
-        Record::Truncation(from) => (KIND_TRUNCATION, *from, 0),
-        Record::State(state) => {
+        LogRecord::Truncation(from) => (KIND_TRUNCATION, *from, 0),
+        LogRecord::State(state) => {
             encode_state(buffer, state);
             (KIND_STATE, 0, 0)
         }
@@ -388,17 +388,17 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::{MemberInfo, Membership};
+    use crate::types::{MemberInfo, RaftMembership};
 
     fn log_ids() -> impl Strategy<Value = LogId> {
         any::<(u64, u64)>().prop_map(|(term, index)| types::log_id(term, index))
     }
 
-    fn memberships() -> impl Strategy<Value = Membership> {
+    fn memberships() -> impl Strategy<Value = RaftMembership> {
         proptest::collection::btree_map(any::<u64>(), ("[a-z]{0,9}", "[a-z]{0,9}:1"), 1..4).prop_map(|nodes| {
             let voters = BTreeSet::from_iter(nodes.keys().copied());
             let nodes = nodes.into_iter().map(|(id, (name, rpc_addr))| (id, MemberInfo::new(name, rpc_addr)));
-            Membership::new(vec![voters], nodes.collect::<BTreeMap<_, _>>()).expect("every voter is a node")
+            RaftMembership::new(vec![voters], nodes.collect::<BTreeMap<_, _>>()).expect("every voter is a node")
         })
     }
 
@@ -424,11 +424,11 @@ mod tests {
         ]
     }
 
-    fn record(content: &Content) -> Record {
+    fn record(content: &Content) -> LogRecord {
         match content {
-            Content::Entry(entry) => Record::entry(entry),
-            Content::Truncation(from) => Record::Truncation(*from),
-            Content::State(state) => Record::State(*state),
+            Content::Entry(entry) => LogRecord::entry(entry),
+            Content::Truncation(from) => LogRecord::Truncation(*from),
+            Content::State(state) => LogRecord::State(*state),
         }
     }
 

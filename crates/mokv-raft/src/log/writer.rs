@@ -34,7 +34,7 @@ use super::awaited::Synced;
 use super::error::{LogFailure, is_full};
 use super::mark::{Mark, MarkFile};
 use super::metrics::LogMetrics;
-use super::record::{self, RECORDS_AT, Record, State};
+use super::record::{self, LogRecord, RECORDS_AT, State};
 use super::recovery::{Recovered, Written};
 use super::segment::{Allocation, PIECE_BYTES, RecordLocation, Segment};
 use super::tail::Tail;
@@ -382,7 +382,7 @@ impl Writer {
     async fn append(&mut self, entries: Vec<Entry>) -> Result<(), LogFailure> {
         for entry in entries {
             let index = entry.log_id.index;
-            let place = self.put(&Record::entry(&entry)).await?;
+            let place = self.put(&LogRecord::entry(&entry)).await?;
             let written = self.segments.back_mut().expect("the log always has at least one segment");
             written.index_max = written.index_max.max(Some(index));
             if self.group.places.is_empty() {
@@ -413,7 +413,7 @@ impl Writer {
         if mutant!(TruncationForgotten) {
             return Ok(());
         }
-        self.put(&Record::Truncation(from)).await.map(drop)
+        self.put(&LogRecord::Truncation(from)).await.map(drop)
     }
 
     /// Persists the purge position and deletes segments that contain only purged entries.
@@ -483,13 +483,13 @@ impl Writer {
     async fn put_state(&mut self, state: State) -> Result<(), LogFailure> {
         if state != self.state {
             self.state = state;
-            self.put(&Record::State(state)).await?;
+            self.put(&LogRecord::State(state)).await?;
         }
         Ok(())
     }
 
     /// Adds `record` to the current write batch, switching to a new segment if necessary.
-    async fn put(&mut self, record: &Record) -> Result<RecordLocation, LogFailure> {
+    async fn put(&mut self, record: &LogRecord) -> Result<RecordLocation, LogFailure> {
         let bytes = record.bytes() as u64;
         let current = self.current();
         let left = current.size.saturating_sub(self.offset + self.group.buffer.len() as u64);
@@ -503,7 +503,7 @@ impl Writer {
         Ok(self.encode(record))
     }
 
-    fn encode(&mut self, record: &Record) -> RecordLocation {
+    fn encode(&mut self, record: &LogRecord) -> RecordLocation {
         self.last_record += 1;
         let (begin, segment) = (self.group.buffer.len(), self.current().clone());
         record::encode(&mut self.group.buffer, &segment.salt, self.last_record, self.synced_record, record);
@@ -523,7 +523,7 @@ impl Writer {
                 io::Error::new(io::ErrorKind::StorageFull, "the disk is full and the log's reserved space is used up");
             return Err(LogFailure::io("extend", &self.dir)(full));
         };
-        let state = Record::State(self.state);
+        let state = LogRecord::State(self.state);
         let needed = RECORDS_AT + state.bytes() as u64 + bytes;
         if segment.size < needed {
             segment.file.set_size(needed).await.map_err(LogFailure::io("extend", &segment.path))?;

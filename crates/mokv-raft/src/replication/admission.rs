@@ -25,7 +25,7 @@ use crate::term::term_state::TermState;
 
 /// Admission control for one stream of append requests. Clones are cheap and share the same state.
 #[derive(Clone)]
-pub struct Admission {
+pub struct AppendLimiter {
     log: Log,
     term_state: TermState,
     free: Arc<Semaphore>,
@@ -34,7 +34,7 @@ pub struct Admission {
     under_way: Arc<Mutex<VecDeque<OwnedSemaphorePermit>>>,
 }
 
-impl Admission {
+impl AppendLimiter {
     /// Creates the admission state for a new stream of append requests to `log`.
     pub fn new(log: Log, term_state: TermState) -> Self {
         let bytes_max = u32::try_from(log.reserve_bytes()).unwrap_or(u32::MAX);

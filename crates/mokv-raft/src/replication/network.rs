@@ -41,7 +41,7 @@ use tonic::{Code, Status};
 use super::commit_news;
 use super::unanswered::{AppendTimedOut, Unanswered};
 use crate::metrics::ConsensusMetrics;
-use crate::peer::{AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Target};
+use crate::peer::{AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, RpcTarget};
 use crate::snapshot::{SnapshotInfo, SnapshotReader, Snapshots};
 use crate::term::election_round::{ElectionRound, ROUND_MAX};
 use crate::term::term_state::TermState;
@@ -279,12 +279,12 @@ impl MemberClient {
         self.peers.peer(&self.caller, &self.current_target(), self.class)
     }
 
-    fn current_target(&self) -> Target {
+    fn current_target(&self) -> RpcTarget {
         let detour = self.detours.lock().get(&self.target).copied().unwrap_or(0);
         self.detour.store(detour, Ordering::Relaxed);
         let addresses = self.peers.all_addresses_of(self.target, &self.address);
         let rpc_addr = addresses.get(detour).unwrap_or(&addresses[0]).clone();
-        Target { node_id: Some(self.target), rpc_addr }
+        RpcTarget { node_id: Some(self.target), rpc_addr }
     }
 
     /// Switches to the member's next address after a failed RPC, wrapping around after the last one.

@@ -15,7 +15,7 @@ use mokv_proto::internal::{ConfirmRequest, ConfirmResponse};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::peer::{Caller, ConnectionClass, Peer, PeerNetwork, Target};
+use crate::peer::{Caller, ConnectionClass, Peer, PeerNetwork, RpcTarget};
 
 /// Maximum number of requests that one voter may leave unanswered. It then gets no more until it answers.
 const UNANSWERED_MAX: usize = 256;
@@ -34,11 +34,11 @@ pub(crate) struct RoundLinks {
     tasks: Tasks,
     caller: Caller,
     peers: Arc<dyn PeerNetwork>,
-    links: Arc<Mutex<BTreeMap<NodeId, Link>>>,
+    links: Arc<Mutex<BTreeMap<NodeId, VoterStream>>>,
 }
 
 #[derive(Default)]
-struct Link {
+struct VoterStream {
     /// `None` while the stream opens, and during the pause after a failure.
     requests: Option<mpsc::UnboundedSender<ConfirmRequest>>,
     /// The rounds that await this voter's answer, in the order in which they were sent.
@@ -54,9 +54,9 @@ impl RoundLinks {
     pub(crate) fn ask(&self, voter: NodeId, rpc_addr: &str, request: ConfirmRequest, answers: &Answers) -> bool {
         let mut links = self.links.locked();
         let Some(link) = links.get_mut(&voter) else {
-            links.insert(voter, Link::default());
+            links.insert(voter, VoterStream::default());
             drop(links);
-            let target = Target { node_id: Some(voter), rpc_addr: rpc_addr.to_owned() };
+            let target = RpcTarget { node_id: Some(voter), rpc_addr: rpc_addr.to_owned() };
             let peer = self.peers.peer(&self.caller, &target, ConnectionClass::Heartbeat);
             self.tasks.spawn(run(self.links.clone(), voter, peer));
             return false;
@@ -71,7 +71,7 @@ impl RoundLinks {
 }
 
 /// Opens the stream to `voter`, and passes its answers to their rounds until it breaks.
-async fn run(links: Arc<Mutex<BTreeMap<NodeId, Link>>>, voter: NodeId, peer: Arc<dyn Peer>) {
+async fn run(links: Arc<Mutex<BTreeMap<NodeId, VoterStream>>>, voter: NodeId, peer: Arc<dyn Peer>) {
     let (requests, mut queued) = mpsc::unbounded_channel();
     let queued = stream::poll_fn(move |context| queued.poll_recv(context));
     if let Ok(Ok(mut answers)) = timeout(OPEN_TIMEOUT, peer.confirm(queued.boxed())).await {
@@ -88,7 +88,7 @@ async fn run(links: Arc<Mutex<BTreeMap<NodeId, Link>>>, voter: NodeId, peer: Arc
             }
         }
     }
-    let broken = links.locked().insert(voter, Link::default());
+    let broken = links.locked().insert(voter, VoterStream::default());
     for (_, round) in broken.into_iter().flat_map(|link| link.unanswered) {
         drop(round.send((voter, ConfirmResponse::default())));
     }

@@ -67,7 +67,7 @@ impl SnapshotInfo {
 
 /// A fully loaded and verified snapshot from outside the node's data directory. The file may have any name.
 #[derive(Debug)]
-pub struct Backup {
+pub struct ExternalSnapshot {
     /// The snapshot's metadata.
     pub head: SnapshotHead,
     /// The store contents loaded from the file.
@@ -76,7 +76,7 @@ pub struct Backup {
     pub size: u64,
 }
 
-impl Backup {
+impl ExternalSnapshot {
     /// Loads and verifies the snapshot file at `path`.
     ///
     /// # Errors

@@ -27,7 +27,7 @@ use mokv_base::environment::runtime::Tasks;
 use mokv_store::LoadError;
 
 use codec::{DecodeError, ItemTooLarge};
-pub use files::{Backup, Sink, SnapshotInfo, Snapshots};
+pub use files::{ExternalSnapshot, Sink, SnapshotInfo, Snapshots};
 #[cfg(fuzzing)]
 pub use load::fuzz_snapshot;
 pub use load::push_block;

@@ -13,13 +13,13 @@ use mokv_base::environment::disk::OsDisk;
 use mokv_base::environment::runtime::Tasks;
 use mokv_client::Client;
 use mokv_cluster::bootstrap::core::Mode;
-use mokv_cluster::discovery::{Peer, PeerState, PeerTags, Peers};
+use mokv_cluster::discovery::{GossipPeer, PeerState, PeerTags, Peers};
 use mokv_cluster::policy::Policy;
 use mokv_node::{Environment, Node, NodeError, NodeOptions};
 use mokv_proto::cluster::{LeaveRequest, ListMembersRequest, PeerState as Gossip, RemoveMemberRequest, Role as Vote};
 use mokv_raft::identity::IdentityError;
 use mokv_raft::types::NodeId;
-use mokv_raft::{MembersState, Role};
+use mokv_raft::{MembersState, RaftRole};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -97,7 +97,7 @@ impl World {
         let node = tasks.scope(Node::start(environment, options)).await?;
         node.membership().follow_peers(self.gossip.subscribe(), self.policy.clone());
         let (stop, mut stopped) = watch::channel(false);
-        let server = rpc::Server::new(node.clone()).with_peers();
+        let server = rpc::GrpcServer::new(node.clone()).with_peers();
         let listener = TcpListener::bind(addr).await.expect("port");
         // Run the server outside the node's task set, so that in-flight requests still get a response after the node
         // stops.
@@ -128,8 +128,13 @@ impl World {
             has_keys: false,
             role: Default::default(),
         };
-        let peer =
-            Peer { name: name.to_owned(), gossip_addr: host.addr, state, since: Instant::now(), tags: Some(tags) };
+        let peer = GossipPeer {
+            name: name.to_owned(),
+            gossip_addr: host.addr,
+            state,
+            since: Instant::now(),
+            tags: Some(tags),
+        };
         self.gossip.send_modify(|peers| drop(Arc::make_mut(peers).insert(name.to_owned(), peer)));
     }
 
@@ -143,7 +148,7 @@ impl World {
     }
 
     fn leader(&self) -> Option<String> {
-        let leads = |host: &&Host| host.node.raft().leadership().borrow().role == Role::Leader;
+        let leads = |host: &&Host| host.node.raft().leadership().borrow().role == RaftRole::Leader;
         self.nodes.values().find(leads).map(|host| host.node.options().name.clone())
     }
 

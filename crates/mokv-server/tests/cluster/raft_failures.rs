@@ -8,7 +8,7 @@ use mokv_base::environment::disk::sim::SimDisk;
 use mokv_base::environment::runtime::{DiskTasks, Tasks};
 use mokv_cluster::bootstrap::core::Mode;
 use mokv_node::{Environment, Node, NodeOptions, Readiness};
-use mokv_raft::{ProposeError, Role};
+use mokv_raft::{ProposeError, RaftRole};
 use mokv_store::command::Batch;
 use mokv_store::{ClusterTime, command};
 
@@ -35,7 +35,7 @@ async fn a_stop_is_a_failure_unless_it_was_requested() {
             false => node.raft().openraft().try_shutdown().await.expect("stopped"),
         }
         let mut leadership = node.raft().leadership();
-        let stopped = leadership.wait_for(|now| now.role == Role::Stopped).await.expect("stopped");
+        let stopped = leadership.wait_for(|now| now.role == RaftRole::Stopped).await.expect("stopped");
         assert_eq!(stopped.failure.is_none(), is_requested, "{:?}", stopped.failure);
     }
 }

@@ -7,7 +7,7 @@ use mokv_api::peer::GrpcNetwork;
 use mokv_client::Error;
 use mokv_proto::cluster::Role;
 use mokv_proto::internal::{Vote, VoteRequest};
-use mokv_raft::peer::{ConnectionClass, PeerNetwork, Target};
+use mokv_raft::peer::{ConnectionClass, PeerNetwork, RpcTarget};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
@@ -46,7 +46,7 @@ async fn call_as_member(world: &World, node_id: u64, index: usize) -> Result<(),
     let network = GrpcNetwork::new(sockets::connect);
     let vote = Some(Vote { term: 0, node_id: 4711, committed: false });
     let question = VoteRequest { vote, ..VoteRequest::default() };
-    let target = Target { node_id: Some(node_id), rpc_addr: address(index) };
+    let target = RpcTarget { node_id: Some(node_id), rpc_addr: address(index) };
     network.peer(&world.impostor(4711), &target, ConnectionClass::Heartbeat).vote(question).await.map(drop)
 }
 

@@ -18,7 +18,7 @@ use mokv_base::environment::runtime::{DiskTasks, Tasks, WallClock};
 use mokv_client::Client;
 use mokv_cluster::bootstrap::GossipView;
 use mokv_cluster::bootstrap::core::Mode;
-use mokv_cluster::discovery::{Namesake, Peer, PeerState, PeerTags, Peers};
+use mokv_cluster::discovery::{GossipPeer, Namesake, PeerState, PeerTags, Peers};
 use mokv_node::status::NodeStatus;
 use mokv_node::{Environment, Node, NodeOptions};
 use mokv_raft::RaftOptions;
@@ -212,7 +212,7 @@ impl Host {
             Environment { tasks: tasks.clone(), disk: Arc::new(disk), peers, surroundings: self.surroundings() };
         let serving = async {
             let node = Node::start(environment, self.options.clone()).await?;
-            let server = rpc::Server::new(node.clone()).with_peers();
+            let server = rpc::GrpcServer::new(node.clone()).with_peers();
             self.running.replace(Some(node.clone()));
             let port = Port::open(PORT).await?;
             let mut leadership = node.raft().leadership();
@@ -239,7 +239,7 @@ impl Host {
     }
 
     /// Returns the gossip entry for this host's node, or `None` if the node is not running.
-    fn peer(&self) -> Option<Peer> {
+    fn peer(&self) -> Option<GossipPeer> {
         let node = self.running.borrow().clone()?;
         let identity = node.data_dir().identity();
         let tags = PeerTags {
@@ -250,7 +250,7 @@ impl Host {
             has_keys: false,
             role: Default::default(),
         };
-        Some(Peer {
+        Some(GossipPeer {
             name: self.options.name.clone(),
             gossip_addr: SocketAddr::from(([127, 0, 0, 1], 8401)),
             state: PeerState::Alive,
@@ -309,7 +309,7 @@ impl World {
         for Gossip { peers, has_joined, .. } in hosts.iter().filter_map(|host| host.gossip.as_ref()) {
             let mut now = seen.clone();
             for (name, peer) in peers.borrow().iter() {
-                now.entry(name.clone()).or_insert_with(|| Peer { state: PeerState::Failed, ..peer.clone() });
+                now.entry(name.clone()).or_insert_with(|| GossipPeer { state: PeerState::Failed, ..peer.clone() });
             }
             peers.send_replace(Arc::new(now));
             has_joined.send_replace(hosts.len() > 1);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, future, stream};
 use mokv_api::peer::GrpcNetwork;
 use mokv_proto::internal::{self, SnapshotChunk, snapshot_chunk::Part};
-use mokv_raft::peer::{ConnectionClass, PeerNetwork, Target};
+use mokv_raft::peer::{ConnectionClass, PeerNetwork, RpcTarget};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
@@ -23,7 +23,7 @@ const BREAK_MIN: Duration = Duration::from_secs(3);
 /// Opens an idle stream of the given connection class and waits until it fails.
 async fn open_stream(network: &GrpcNetwork, world: &World, class: ConnectionClass) -> Result<(), Status> {
     let node_id = Some(world.node(0).node_id());
-    let peer = network.peer(&world.impostor(4711), &Target { node_id, rpc_addr: address(0) }, class);
+    let peer = network.peer(&world.impostor(4711), &RpcTarget { node_id, rpc_addr: address(0) }, class);
     match class {
         ConnectionClass::Log | ConnectionClass::Heartbeat | ConnectionClass::Echo => {
             let mut answers = peer.append(stream::pending().boxed()).await?;

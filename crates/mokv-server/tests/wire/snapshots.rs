@@ -8,7 +8,7 @@ use mokv_api::peer::GrpcNetwork;
 use mokv_node::NodeOptions;
 use mokv_proto::internal::snapshot_chunk::Part;
 use mokv_proto::internal::{LogId, SnapshotChunk, SnapshotHeader, Vote};
-use mokv_raft::peer::{ConnectionClass, PeerNetwork, Target};
+use mokv_raft::peer::{ConnectionClass, PeerNetwork, RpcTarget};
 use tokio::time::sleep;
 
 use crate::harness::{PATIENCE, Setup, World, address, name};
@@ -87,7 +87,7 @@ fn redundant_snapshot_is_acknowledged_without_reading_it() {
         let status = world.status(follower);
         let leader_id = world.status(leader).node_id;
         let peers = GrpcNetwork::new(sockets::connect);
-        let target = Target { node_id: Some(status.node_id), rpc_addr: address(follower) };
+        let target = RpcTarget { node_id: Some(status.node_id), rpc_addr: address(follower) };
         let peer = peers.peer(&world.impostor(STRANGER), &target, ConnectionClass::Snapshot);
         let vote = Vote { term: status.term, node_id: leader_id, committed: true };
         // Send only the snapshot header, without any data.

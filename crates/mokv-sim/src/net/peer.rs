@@ -17,7 +17,7 @@ use mokv_proto::internal::{
     SnapshotResponse, VoteRequest,
 };
 use mokv_raft::peer::{
-    Answer, AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Question, Target,
+    Answer, AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, Question, RpcTarget,
 };
 use mokv_raft::types::NodeId;
 use prost::Message;
@@ -39,7 +39,7 @@ pub(super) struct NodeNetwork {
 }
 
 impl PeerNetwork for NodeNetwork {
-    fn peer(&self, caller: &Caller, target: &Target, class: ConnectionClass) -> Arc<dyn Peer> {
+    fn peer(&self, caller: &Caller, target: &RpcTarget, class: ConnectionClass) -> Arc<dyn Peer> {
         Arc::new(SimPeer {
             net: self.net.clone(),
             from: self.host,
@@ -57,7 +57,7 @@ struct SimPeer {
     from: usize,
     tasks: Tasks,
     caller: Caller,
-    target: Target,
+    target: RpcTarget,
     class: ConnectionClass,
 }
 

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use itertools::Itertools;
 
-use super::segment::{Entry, KeyIndex, Place, Segment};
+use super::segment::{ChangeOffset, HistoryEntry, HistorySegment, KeyIndex};
 use crate::record::Stored;
 use crate::scan::KeyRange;
 
@@ -18,20 +18,20 @@ pub(super) const GROUP_SEGMENTS: usize = 16;
 /// Number of changes that a reader indexes before it lets other tasks run.
 pub(super) const SORTED_AT_ONCE: usize = 4096;
 
-/// Number of `Place` values reserved for each segment of a group. It must be at least the number of changes in a
+/// Number of `ChangeOffset` values reserved for each segment of a group. It must be at least the number of changes in a
 /// segment, counting one change for each key that a range delete removed.
 const PLACES_PER_SEGMENT: usize = (1 << u16::BITS) / GROUP_SEGMENTS;
 
 /// One segment or one group of segments, together with its index.
 #[derive(Clone, Copy)]
 pub(crate) struct Span<'a> {
-    segments: &'a [Arc<Segment>],
+    segments: &'a [Arc<HistorySegment>],
     index: &'a OnceLock<KeyIndex>,
 }
 
 /// Splits consecutive segments into [`Span`]s, in order. Each complete group of segments becomes one span. Every other
 /// segment becomes a span of its own.
-pub(super) fn spans(mut segments: &[Arc<Segment>]) -> impl Iterator<Item = Span<'_>> {
+pub(super) fn spans(mut segments: &[Arc<HistorySegment>]) -> impl Iterator<Item = Span<'_>> {
     std::iter::from_fn(move || {
         let first = segments.first()?;
         let is_aligned = first.number.is_some_and(|number| number.is_multiple_of(GROUP_SEGMENTS as u64));
@@ -43,7 +43,7 @@ pub(super) fn spans(mut segments: &[Arc<Segment>]) -> impl Iterator<Item = Span<
 
 /// Returns the revision up to which a watcher of `range` can skip `segments`, because none of its keys changed. Returns
 /// 0 if nothing can be skipped. The search limits its work, so it may stop well before the first change in `range`.
-pub(crate) fn unchanged_until(segments: &[Arc<Segment>], range: &KeyRange) -> u64 {
+pub(crate) fn unchanged_until(segments: &[Arc<HistorySegment>], range: &KeyRange) -> u64 {
     let (mut revision, mut sorted) = (0, 0);
     for span in spans(segments) {
         if sorted >= SORTED_AT_ONCE {
@@ -73,7 +73,7 @@ impl<'a> Span<'a> {
     pub(crate) fn first_changes(
         self,
         range: &KeyRange,
-    ) -> impl DoubleEndedIterator<Item = Entry<&'a Stored>> + use<'a> {
+    ) -> impl DoubleEndedIterator<Item = HistoryEntry<&'a Stored>> + use<'a> {
         self.within(&self.index().first, range).iter().map(move |place| self.get(*place))
     }
 
@@ -87,7 +87,9 @@ impl<'a> Span<'a> {
         self.index.get_or_init(|| {
             let mut changes = Vec::with_capacity(self.segments.iter().map(|segment| segment.len()).sum());
             for (start, segment) in (0..).step_by(PLACES_PER_SEGMENT).zip(self.segments) {
-                changes.extend((start..).zip(segment.iter()).map(|(place, entry)| (entry.key(), Place(place as u16))));
+                changes.extend(
+                    (start..).zip(segment.iter()).map(|(place, entry)| (entry.key(), ChangeOffset(place as u16))),
+                );
             }
             // The sort is stable, so the changes of a key stay in their order.
             changes.sort_by_key(|(key, _)| *key);
@@ -100,15 +102,15 @@ impl<'a> Span<'a> {
         })
     }
 
-    fn get(self, place: Place) -> Entry<&'a Stored> {
+    fn get(self, place: ChangeOffset) -> HistoryEntry<&'a Stored> {
         let place = usize::from(place.0);
         self.segments[place / PLACES_PER_SEGMENT].get(place % PLACES_PER_SEGMENT)
     }
 
     /// Returns the entries of `places` whose keys are in `range`. `places` must be sorted by key.
-    fn within(self, places: &'a [Place], range: &KeyRange) -> &'a [Place] {
-        let is_before_start = |place: &Place| self.get(*place).key() < &range.start()[..];
-        let is_before_end = |place: &Place| range.end().is_none_or(|end| self.get(*place).key() < &end[..]);
+    fn within(self, places: &'a [ChangeOffset], range: &KeyRange) -> &'a [ChangeOffset] {
+        let is_before_start = |place: &ChangeOffset| self.get(*place).key() < &range.start()[..];
+        let is_before_end = |place: &ChangeOffset| range.end().is_none_or(|end| self.get(*place).key() < &end[..]);
         // Check both ends first, because many spans hold only keys of other prefixes.
         if places.last().is_none_or(is_before_start) || !places.first().is_some_and(is_before_end) {
             return &[];

@@ -28,8 +28,8 @@ use bytes::Bytes;
 use self::deletions::Deletions;
 use self::index::GROUP_SEGMENTS;
 use self::limit::{RECENT_AGE, RecentHistory};
-use self::past::Past;
-use self::segment::{Entry, Segment};
+use self::past::LaterChanges;
+use self::segment::{HistoryEntry, HistorySegment};
 use crate::ClusterTime;
 use crate::map::page::SharedPage;
 use crate::record::{Record, Stored};
@@ -134,8 +134,8 @@ pub struct HistoryStats {
     pub large: Option<u64>,
 }
 
-impl From<Entry> for Change {
-    fn from(entry: Entry) -> Self {
+impl From<HistoryEntry> for Change {
+    fn from(entry: HistoryEntry) -> Self {
         Self {
             key: Bytes::copy_from_slice(entry.as_ref().key()),
             revision: entry.revision,
@@ -147,7 +147,7 @@ impl From<Entry> for Change {
 
 /// Evicted history segments. They are returned to the caller so that they can be freed outside the store lock.
 pub(crate) struct Forgotten {
-    segments: Vec<Arc<Segment>>,
+    segments: Vec<Arc<HistorySegment>>,
 }
 
 impl Drop for Forgotten {
@@ -167,8 +167,8 @@ impl Drop for Forgotten {
 /// - Every change after revision `oldest` is present.
 /// - Only the open segment may be empty.
 pub(crate) struct History {
-    full: VecDeque<Arc<Segment>>,
-    open: Segment,
+    full: VecDeque<Arc<HistorySegment>>,
+    open: HistorySegment,
     bytes: usize,
     /// The configured size in bytes. Changes that fit within it are kept regardless of their age.
     size: usize,
@@ -205,7 +205,7 @@ impl History {
         let deletions = Deletions::unknown_until(revision);
         Self {
             full: VecDeque::new(),
-            open: Segment::default(),
+            open: HistorySegment::default(),
             bytes: 0,
             size,
             recent: RecentHistory::Off,
@@ -263,20 +263,20 @@ impl History {
 
     /// Returns the changes made by `revision`, which must be the newest revision. Returns `None` if they were evicted
     /// or exceed `bytes_max`.
-    pub(crate) fn of_revision(&self, revision: u64, bytes_max: usize) -> Option<Vec<Entry>> {
+    pub(crate) fn of_revision(&self, revision: u64, bytes_max: usize) -> Option<Vec<HistoryEntry>> {
         if revision <= self.oldest || (self.newest.0 == revision && self.newest.1 > bytes_max) {
             return None;
         }
         let segments = self.full.iter().rev().map(|segment| &**segment);
         let entries = [&self.open].into_iter().chain(segments).flat_map(|segment| segment.iter().rev());
         let entries = entries.take_while(|entry| entry.revision == revision);
-        let mut changes: Vec<_> = entries.map(Entry::cloned).collect();
+        let mut changes: Vec<_> = entries.map(HistoryEntry::cloned).collect();
         changes.reverse();
         Some(changes)
     }
 
     /// Initializes an empty history with `changes`, which were all made at `revision`.
-    pub(crate) fn begin_with(&mut self, revision: u64, changes: Vec<Entry>) {
+    pub(crate) fn begin_with(&mut self, revision: u64, changes: Vec<HistoryEntry>) {
         (self.oldest, self.newest) = (revision - 1, (revision - 1, 0));
         changes.into_iter().for_each(|entry| self.record(entry));
     }
@@ -324,7 +324,7 @@ impl History {
     }
 
     /// Appends a change to the history. The records are reference-counted, so no values are copied.
-    pub(crate) fn record(&mut self, entry: Entry) {
+    pub(crate) fn record(&mut self, entry: HistoryEntry) {
         let revision = entry.revision;
         if entry.new.is_none() {
             self.deletions.note(entry.as_ref().key(), revision);
@@ -399,14 +399,14 @@ impl History {
     fn seal(&mut self) {
         let next = self.open.first + self.open.len() as u64;
         let number = self.full.back().and_then(|last| last.number).map_or(0, |last| last + 1);
-        let full = mem::replace(&mut self.open, Segment { first: next, ..Segment::default() });
-        self.full.push_back(Arc::new(Segment { number: Some(number), ..full }));
+        let full = mem::replace(&mut self.open, HistorySegment { first: next, ..HistorySegment::default() });
+        self.full.push_back(Arc::new(HistorySegment { number: Some(number), ..full }));
     }
 
     /// Evicts the oldest segment from the history.
     ///
     /// A revision can span several segments. Once any of its changes is evicted, the whole revision becomes unreadable.
-    fn forget(&mut self) -> Option<Arc<Segment>> {
+    fn forget(&mut self) -> Option<Arc<HistorySegment>> {
         if self.full.is_empty() {
             self.seal();
         }
@@ -466,7 +466,7 @@ impl History {
     }
 
     /// Returns all changes after `revision`. Full segments are shared instead of being copied.
-    pub(crate) fn past(&self, revision: u64) -> Result<Past, Compacted> {
+    pub(crate) fn past(&self, revision: u64) -> Result<LaterChanges, Compacted> {
         self.check(revision)?;
         let mut segments: Vec<_> = self.full_after(revision).cloned().collect();
         if let Some(first) = segments.first_mut().filter(|first| first.first_revision() <= Some(revision)) {
@@ -475,23 +475,23 @@ impl History {
         if self.open.last_revision() > Some(revision) {
             segments.push(Arc::new(self.open.copy_after(revision)));
         }
-        Ok(Past { segments, after: revision })
+        Ok(LaterChanges { segments, after: revision })
     }
 
     /// Returns up to `SKIPPED_SEGMENTS_MAX` segments that hold changes after `revision`, oldest first. Leaves out the
     /// segment that is still being filled. Returns no segments if `revision` was evicted.
-    pub(crate) fn segments_after(&self, revision: u64) -> Vec<Arc<Segment>> {
+    pub(crate) fn segments_after(&self, revision: u64) -> Vec<Arc<HistorySegment>> {
         let count = if revision >= self.oldest { SKIPPED_SEGMENTS_MAX } else { 0 };
         self.full_after(revision).take(count).cloned().collect()
     }
 
-    fn full_after(&self, revision: u64) -> impl Iterator<Item = &Arc<Segment>> {
+    fn full_after(&self, revision: u64) -> impl Iterator<Item = &Arc<HistorySegment>> {
         self.full.range(self.full.partition_point(|segment| segment.last_revision() <= Some(revision))..)
     }
 
     /// Returns the first change that `revision` made to `key`. Searches at most `SEGMENT_CHANGES_MAX` changes, so it
     /// can miss the key in a larger revision.
-    pub(crate) fn change_at(&self, revision: u64, key: &[u8]) -> Option<Entry<&Stored>> {
+    pub(crate) fn change_at(&self, revision: u64, key: &[u8]) -> Option<HistoryEntry<&Stored>> {
         let changes = self.unseen(Cursor::after(revision - 1)).map(|(_, entry)| entry).take(SEGMENT_CHANGES_MAX);
         changes.take_while(|entry| entry.revision == revision).find(|entry| entry.key() == key)
     }
@@ -510,12 +510,12 @@ impl History {
     }
 
     /// Iterates over the changes after `cursor`, together with their sequence numbers.
-    fn unseen(&self, cursor: Cursor) -> impl Iterator<Item = (u64, Entry<&Stored>)> {
-        let seen = move |number: u64, entry: Entry<&Stored>| match cursor.within {
+    fn unseen(&self, cursor: Cursor) -> impl Iterator<Item = (u64, HistoryEntry<&Stored>)> {
+        let seen = move |number: u64, entry: HistoryEntry<&Stored>| match cursor.within {
             Some(next) => number < next,
             None => entry.revision <= cursor.after,
         };
-        let is_seen = |segment: &Segment| {
+        let is_seen = |segment: &HistorySegment| {
             let last = segment.iter().next_back();
             last.is_none_or(|last| seen(segment.first + segment.len() as u64 - 1, last))
         };
@@ -532,7 +532,7 @@ impl History {
     /// Recomputes [`History::stats`] from scratch and checks the invariants.
     #[cfg(test)]
     pub(crate) fn recount(&self) -> HistoryStats {
-        let segments: Vec<&Segment> = self.full.iter().map(|segment| &**segment).chain([&self.open]).collect();
+        let segments: Vec<&HistorySegment> = self.full.iter().map(|segment| &**segment).chain([&self.open]).collect();
         for pair in segments.windows(2) {
             assert!(pair[0].len() > 0);
             assert_eq!(pair[0].first + pair[0].len() as u64, pair[1].first);
@@ -541,7 +541,8 @@ impl History {
         assert!(self.bytes - self.large_bytes <= self.bytes_max);
         assert_eq!(self.large_bytes, self.large.iter().map(|(_, bytes)| bytes).sum::<usize>());
         let pages = segments.iter().flat_map(|segment| &segment.deleted).map(|(_, page)| page.totals().bytes);
-        let bytes = segments.iter().flat_map(|segment| &segment.entries).map(Entry::bytes).chain(pages).sum::<usize>();
+        let bytes =
+            segments.iter().flat_map(|segment| &segment.entries).map(HistoryEntry::bytes).chain(pages).sum::<usize>();
         HistoryStats { bytes: bytes as u64, ..self.stats() }
     }
 }
@@ -564,7 +565,7 @@ fn partition_point(len: usize, before: impl Fn(usize) -> bool) -> usize {
 
 /// Changes collected while holding the store lock. They are converted to [`Changes`] after the lock is released.
 pub(crate) struct Found {
-    entries: Vec<Entry>,
+    entries: Vec<HistoryEntry>,
     next: Cursor,
     is_end: bool,
 }

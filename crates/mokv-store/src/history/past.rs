@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use super::deletions::Deletions;
 use super::index::{SORTED_AT_ONCE, Span, spans};
-use super::segment::Segment;
+use super::segment::HistorySegment;
 use crate::scan::KeyRange;
 
 /// All changes made after a given revision. Whole segments are shared with the history instead of being copied.
-pub(crate) struct Past {
+pub(crate) struct LaterChanges {
     /// Oldest first.
-    pub(super) segments: Vec<Arc<Segment>>,
+    pub(super) segments: Vec<Arc<HistorySegment>>,
     pub(super) after: u64,
 }
 
-impl Past {
+impl LaterChanges {
     /// Iterates over the changes in spans, oldest first. A `Span` is one segment or a group of segments.
     pub(crate) fn spans(&self) -> impl Iterator<Item = Span<'_>> {
         spans(&self.segments)

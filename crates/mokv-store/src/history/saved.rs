@@ -12,8 +12,8 @@ use mokv_proto::internal::saved_change::Before;
 use mokv_proto::internal::{SavedChange, SavedChanges, SavedHistory};
 
 use super::History;
-use super::past::Past;
-use super::segment::Entry;
+use super::past::LaterChanges;
+use super::segment::HistoryEntry;
 use crate::record::Stored;
 use crate::record::key::Key;
 use crate::{ClusterTime, Shared, Store};
@@ -23,7 +23,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// A point-in-time copy of the history. It is cheap, because it shares its segments with the store.
 pub struct HistoryCopy {
-    past: Past,
+    past: LaterChanges,
     revision: u64,
     since: ClusterTime,
     now: ClusterTime,
@@ -52,7 +52,7 @@ impl HistoryCopy {
     }
 }
 
-fn export(entry: Entry<&Stored>) -> SavedChange {
+fn export(entry: HistoryEntry<&Stored>) -> SavedChange {
     let created = || Before::CreatedKey(Bytes::copy_from_slice(entry.key()));
     let before = entry.old.map_or_else(created, |old| Before::Previous(old.export(true)));
     SavedChange { revision: entry.revision, before: Some(before) }
@@ -75,7 +75,7 @@ pub struct HistoryLoader {
     /// The oldest record of each key that the import has seen so far. `None` if the key did not exist at that point.
     before: BTreeMap<Key, Option<Stored>>,
     /// Newest first.
-    changes: Vec<(Entry, ClusterTime)>,
+    changes: Vec<(HistoryEntry, ClusterTime)>,
     bytes_left: usize,
     is_complete: bool,
 }
@@ -100,7 +100,7 @@ impl HistoryLoader {
             if !is_in_order || !new.as_ref().map_or(old.is_some(), |new| new.mod_revision() == revision) {
                 return Err(mismatch);
             }
-            let entry = Entry { revision, new, old };
+            let entry = HistoryEntry { revision, new, old };
             self.bytes_left = self.bytes_left.saturating_sub(entry.bytes());
             self.changes.push((entry, ClusterTime::from_millis(chunk.time_ms)));
         }

@@ -11,31 +11,31 @@ use crate::record::memory::vec_entry_bytes;
 
 /// Maximum index memory per change, in bytes. A change is in two indexes: one for its segment, and one for its group of
 /// segments. Each index lists the change at most twice.
-const INDEX_BYTES: usize = 4 * size_of::<Place>();
+const INDEX_BYTES: usize = 4 * size_of::<ChangeOffset>();
 
 /// The position of a change in a segment or a group of segments. The high bits select the segment, and the low bits the change.
 #[derive(Clone, Copy)]
-pub(super) struct Place(pub(super) u16);
+pub(super) struct ChangeOffset(pub(super) u16);
 
 /// An index of the changes in a segment or group of segments. Each list is sorted by key.
 pub(super) struct KeyIndex {
     /// The first change of each key.
-    pub(super) first: Box<[Place]>,
-    pub(super) creations: Box<[Place]>,
-    pub(super) deletions: Box<[Place]>,
+    pub(super) first: Box<[ChangeOffset]>,
+    pub(super) creations: Box<[ChangeOffset]>,
+    pub(super) deletions: Box<[ChangeOffset]>,
 }
 
 /// A change to one key. `R` is an owned or a borrowed record. At least one of `new` and `old` is set.
 #[derive(Clone, Copy)]
-pub(crate) struct Entry<R = Stored> {
+pub(crate) struct HistoryEntry<R = Stored> {
     pub(crate) revision: u64,
     pub(crate) new: Option<R>,
     pub(crate) old: Option<R>,
 }
 
-impl Entry {
-    pub(crate) fn as_ref(&self) -> Entry<&Stored> {
-        Entry { revision: self.revision, new: self.new.as_ref(), old: self.old.as_ref() }
+impl HistoryEntry {
+    pub(crate) fn as_ref(&self) -> HistoryEntry<&Stored> {
+        HistoryEntry { revision: self.revision, new: self.new.as_ref(), old: self.old.as_ref() }
     }
 
     /// Returns the memory used by this history entry, its indexes and its old record, in bytes.
@@ -47,13 +47,13 @@ impl Entry {
     }
 }
 
-impl<'a> Entry<&'a Stored> {
+impl<'a> HistoryEntry<&'a Stored> {
     pub(crate) fn key(self) -> &'a [u8] {
         self.new.or(self.old).expect("a change has a new or an old record").key()
     }
 
-    pub(crate) fn cloned(self) -> Entry {
-        Entry { revision: self.revision, new: self.new.cloned(), old: self.old.cloned() }
+    pub(crate) fn cloned(self) -> HistoryEntry {
+        HistoryEntry { revision: self.revision, new: self.new.cloned(), old: self.old.cloned() }
     }
 
     /// Returns the combined size of the key and both values, which counts towards the chunk limit.
@@ -68,10 +68,10 @@ impl<'a> Entry<&'a Stored> {
 /// The individual changes in `entries` come first. They may be followed by `deleted`, a whole page of keys that a range
 /// delete removed.
 #[derive(Default)]
-pub(crate) struct Segment {
+pub(crate) struct HistorySegment {
     /// Sequence number of the first change in this segment.
     pub(crate) first: u64,
-    pub(crate) entries: Vec<Entry>,
+    pub(crate) entries: Vec<HistoryEntry>,
     /// The revision of a large range delete, and one of the pages that it removed.
     pub(crate) deleted: Option<(u64, SharedPage)>,
     pub(crate) bytes: usize,
@@ -84,7 +84,7 @@ pub(crate) struct Segment {
     pub(super) group_index: OnceLock<KeyIndex>,
 }
 
-impl Segment {
+impl HistorySegment {
     /// Copies the changes after `revision`.
     pub(super) fn copy_after(&self, revision: u64) -> Self {
         let begin = self.entries.partition_point(|entry| entry.revision <= revision);
@@ -109,16 +109,16 @@ impl Segment {
     }
 
     /// Returns the change at `index`. Panics if the index is out of bounds.
-    pub(crate) fn get(&self, index: usize) -> Entry<&Stored> {
+    pub(crate) fn get(&self, index: usize) -> HistoryEntry<&Stored> {
         match (&self.deleted, index.checked_sub(self.entries.len())) {
             (Some((revision, page)), Some(index)) => {
-                Entry { revision: *revision, new: None, old: Some(&page.records()[index]) }
+                HistoryEntry { revision: *revision, new: None, old: Some(&page.records()[index]) }
             }
             _ => self.entries[index].as_ref(),
         }
     }
 
-    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = Entry<&Stored>> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = HistoryEntry<&Stored>> {
         (0..self.len()).map(|index| self.get(index))
     }
 

@@ -17,11 +17,11 @@ use itertools::Itertools;
 use mokv_base::environment::mutants::mutant;
 use mokv_proto::internal::{self, CompactOutcome, PurgeVersions};
 
-use self::superseded::{Collected, Superseded, Version};
+use self::superseded::{Collected, Superseded, SupersededRecord};
 use self::tracked::Tracked;
 use crate::history::deletions::Deletions;
-use crate::history::past::Past;
-use crate::history::segment::Entry;
+use crate::history::past::LaterChanges;
+use crate::history::segment::HistoryEntry;
 use crate::history::{Compacted, Cursor, Forgotten, Found as FoundChanges, History, HistoryStats};
 use crate::leases::Leases;
 use crate::leases::attached_keys::AttachedKeys;
@@ -156,9 +156,9 @@ impl Pairs {
         let Some(last) = last_changes.filter(|_| self.revision > 0) else { return };
         let changes = last.changes.iter().map(|change| {
             let new = self.get(&change.key).filter(|new| new.mod_revision() == self.revision).cloned();
-            Entry { revision: self.revision, new, old: change.previous.as_ref().map(Stored::from) }
+            HistoryEntry { revision: self.revision, new, old: change.previous.as_ref().map(Stored::from) }
         });
-        let changes: Vec<Entry> = changes.collect();
+        let changes: Vec<HistoryEntry> = changes.collect();
         // If a transaction created a key and deleted it again, the snapshot lacks the created record. Treat that
         // revision as compacted, because its changes can't be reproduced.
         if changes.iter().any(|entry| entry.new.is_none() && entry.old.is_none()) {
@@ -394,7 +394,7 @@ impl Pairs {
             self.superseded.keep_pages(pages, revision);
         } else {
             for old in pages.iter().flat_map(|page| page.records()) {
-                self.record_change(Entry { revision, new: None, old: Some(old.clone()) });
+                self.record_change(HistoryEntry { revision, new: None, old: Some(old.clone()) });
             }
         }
         count
@@ -416,7 +416,7 @@ impl Pairs {
 
     /// Updates the prefixes, versions, leases, read views and history after a key was written or deleted.
     fn changed(&mut self, new: Option<Stored>, old: Option<Stored>) {
-        let entry = Entry { revision: self.revision + 1, new, old };
+        let entry = HistoryEntry { revision: self.revision + 1, new, old };
         self.touched_revived.extend(self.timeline.purges.revived_key(entry.as_ref().key()));
         self.prefixes.note_change(entry.new.as_ref(), entry.old.as_ref());
         if self.prefixes.keeps_versions() {
@@ -434,7 +434,7 @@ impl Pairs {
     }
 
     /// Adds a change to the history, and keeps the old record for read views.
-    fn record_change(&mut self, entry: Entry) {
+    fn record_change(&mut self, entry: HistoryEntry) {
         self.is_changed = true;
         if let Some(old) = &entry.old {
             self.superseded.keep(old.clone(), entry.revision);
@@ -463,7 +463,7 @@ impl Pairs {
     pub(crate) fn get_at(&self, revision: u64, key: &[u8]) -> Option<&Stored> {
         let removed = self.superseded.removed_after(revision).filter_map(|removed| removed.get(key));
         let present = self.get(key).into_iter().chain(removed).find(|record| record.mod_revision() <= revision);
-        present.or_else(|| Version::at(self.superseded.of(key), revision))
+        present.or_else(|| SupersededRecord::at(self.superseded.of(key), revision))
     }
 
     /// Returns the record that `key` had at `revision`, by undoing the key's changes one by one.
@@ -539,7 +539,7 @@ impl Pairs {
         let visible = move |record: &'a Stored| (record.key(), (record.mod_revision() <= revision).then_some(record));
         let is_before = move |a: &KeyAtRevision<'a>, b: &KeyAtRevision<'a>| order.is_before(a.0, b.0);
         let versions = order.apply(self.superseded.range(range.bounds()));
-        let versions = versions.map(move |(key, versions)| (key.as_slice(), Version::at(versions, revision)));
+        let versions = versions.map(move |(key, versions)| (key.as_slice(), SupersededRecord::at(versions, revision)));
         let removed =
             self.superseded.removed_after(revision).map(move |pages| order.apply(pages.range(range)).map(visible));
         let past = versions.merge_by(removed.kmerge_by(is_before), is_before);
@@ -553,7 +553,7 @@ impl Pairs {
     }
 
     /// Returns all changes made after `revision`.
-    pub(crate) fn past(&self, revision: u64) -> Result<Past, Compacted> {
+    pub(crate) fn past(&self, revision: u64) -> Result<LaterChanges, Compacted> {
         self.history.past(revision)
     }
 

@@ -20,12 +20,12 @@ use crate::record::memory::{map_entry_bytes, vec_entry_bytes};
 pub(crate) type Collected = (Vec<Stored>, Vec<SharedPage>);
 
 /// An old record and the revision that overwrote or deleted it.
-pub(crate) struct Version {
+pub(crate) struct SupersededRecord {
     superseded_at: u64,
     record: Stored,
 }
 
-impl Version {
+impl SupersededRecord {
     /// Returns the record that was current at `revision`, if any. `versions` must be sorted by revision.
     pub(crate) fn at(versions: &[Self], revision: u64) -> Option<&Stored> {
         let next = versions.partition_point(|version| version.superseded_at <= revision);
@@ -40,9 +40,9 @@ struct Handle {
     superseded_at: u64,
 }
 
-/// Estimated bookkeeping overhead per old version, in bytes. It covers the `Version`, its `Handle` and a map entry.
-const VERSION_BYTES: usize = vec_entry_bytes(size_of::<Version>() + size_of::<Handle>())
-    + map_entry_bytes(size_of::<Key>() + size_of::<Vec<Version>>());
+/// Estimated bookkeeping overhead per old version, in bytes. It covers the `SupersededRecord`, its `Handle` and a map entry.
+const VERSION_BYTES: usize = vec_entry_bytes(size_of::<SupersededRecord>() + size_of::<Handle>())
+    + map_entry_bytes(size_of::<Key>() + size_of::<Vec<SupersededRecord>>());
 
 #[derive(Default)]
 struct PinnedRevision {
@@ -59,7 +59,7 @@ struct PinnedRevision {
 /// - Each old version is referenced exactly once, from either `pinned` or `released`.
 #[derive(Default)]
 pub(crate) struct Superseded {
-    versions: BTreeMap<Key, Vec<Version>>,
+    versions: BTreeMap<Key, Vec<SupersededRecord>>,
     pinned: BTreeMap<u64, PinnedRevision>,
     /// Old records whose read views have been closed. [`Superseded::collect`] frees each record, unless another view
     /// still needs it.
@@ -104,7 +104,7 @@ impl Superseded {
         let key = Key::new(record.key());
         newest.get_mut().kept.push(Handle { key: key.clone(), superseded_at: revision });
         self.memory_bytes += version_bytes(&key, &record);
-        self.versions.entry(key).or_default().push(Version { superseded_at: revision, record });
+        self.versions.entry(key).or_default().push(SupersededRecord { superseded_at: revision, record });
     }
 
     /// Keeps the pages that a range delete removed at `revision`, if a read view may need them.
@@ -161,12 +161,15 @@ impl Superseded {
     }
 
     /// Returns the retained old versions of `key`, oldest first.
-    pub(crate) fn of(&self, key: &[u8]) -> &[Version] {
+    pub(crate) fn of(&self, key: &[u8]) -> &[SupersededRecord] {
         self.versions.get(key).map_or(&[], Vec::as_slice)
     }
 
     /// Iterates over the retained old versions of each key within `bounds`.
-    pub(crate) fn range(&self, bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> btree_map::Range<'_, Key, Vec<Version>> {
+    pub(crate) fn range(
+        &self,
+        bounds: (Bound<&[u8]>, Bound<&[u8]>),
+    ) -> btree_map::Range<'_, Key, Vec<SupersededRecord>> {
         self.versions.range::<[u8], _>(bounds)
     }
 

@@ -114,7 +114,7 @@ impl Drop for ReadView {
 /// A consistent view of the entire state between two log entries, used to write a snapshot.
 pub struct Checkpoint {
     pub(crate) pin: ReadView,
-    pub(crate) version_cursor: Mutex<versions::Cursor>,
+    pub(crate) version_cursor: Mutex<versions::VersionCursor>,
     pub(crate) versions: u64,
     pub(crate) applied: Position,
     pub(crate) membership: Bytes,

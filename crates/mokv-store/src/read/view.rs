@@ -15,7 +15,7 @@ use mokv_proto::internal::Ranking;
 use super::pin::ReadView;
 use crate::Shared;
 use crate::history::Compacted;
-use crate::history::past::Past;
+use crate::history::past::LaterChanges;
 use crate::pairs::ranking;
 use crate::record::key::Key;
 use crate::record::{Record, Stored};
@@ -46,7 +46,7 @@ pub struct View {
     scope: KeyRange,
     /// The changes made between `revision` and the creation of this view, or `None` if there are none. Reads undo these
     /// changes to recover the older values.
-    past: Option<Past>,
+    past: Option<LaterChanges>,
 }
 
 impl View {
@@ -91,7 +91,7 @@ impl View {
     ///
     /// Call this before reading. Otherwise the first read builds all indexes at once, which can take seconds.
     pub fn sort_some(&self) -> bool {
-        self.past.as_ref().is_some_and(Past::sort_some)
+        self.past.as_ref().is_some_and(LaterChanges::sort_some)
     }
 
     /// Returns the record for `key` as of the view's revision.
@@ -100,7 +100,7 @@ impl View {
             return None;
         }
         let range = KeyRange::key(Bytes::copy_from_slice(key));
-        match self.past.iter().flat_map(Past::spans).find_map(|span| span.first_changes(&range).next()) {
+        match self.past.iter().flat_map(LaterChanges::spans).find_map(|span| span.first_changes(&range).next()) {
             Some(entry) => entry.old.cloned().map(Record::from),
             None => self.pin.get(key),
         }
@@ -198,7 +198,7 @@ type Undone<'a> = BTreeMap<&'a [u8], Option<&'a Stored>>;
 impl Part {
     /// Returns the old records of the keys that have changed since the view's revision. If there are more such keys
     /// than `limit` allows, the key range is shortened.
-    fn undo<'a>(&mut self, past: &'a Past, limit: ChunkLimit) -> Undone<'a> {
+    fn undo<'a>(&mut self, past: &'a LaterChanges, limit: ChunkLimit) -> Undone<'a> {
         let mut undone = Undone::new();
         for span in past.spans() {
             for change in self.order.apply(span.first_changes(&self.range)) {

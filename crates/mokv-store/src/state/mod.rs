@@ -30,7 +30,7 @@ use crate::leases::FEW_LEASES_MAX;
 use crate::leases::attached_keys::AttachedKeys;
 use crate::pairs::Pairs;
 use crate::pairs::superseded::Superseded;
-use crate::sessions::{Admission, Sessions};
+use crate::sessions::{Deduplication, Sessions};
 use crate::time::cluster_time::ClusterTime;
 use crate::time::deadline::Now;
 use crate::versions::Author;
@@ -117,7 +117,7 @@ impl State {
         }
         let Some(id) = &command.id else { return self.perform(op, term, now) };
         match self.sessions.admit(id) {
-            Admission::New => {
+            Deduplication::New => {
                 let outcome = self.perform(op, term, now);
                 if !mutant!(SessionForgets) {
                     self.sessions.remember(id, outcome.clone());
@@ -125,8 +125,8 @@ impl State {
                 self.trim_sessions();
                 outcome
             }
-            Admission::Repeated(outcome) => outcome,
-            Admission::Refused(reason) => refused(reason),
+            Deduplication::Repeated(outcome) => outcome,
+            Deduplication::Refused(reason) => refused(reason),
         }
     }
 

@@ -9,7 +9,7 @@ use proptest::sample::Index;
 
 use super::*;
 use crate::history::History;
-use crate::history::segment::Entry;
+use crate::history::segment::HistoryEntry;
 use crate::record::Stored;
 use crate::record::meta::Meta;
 
@@ -316,7 +316,7 @@ proptest! {
         for (revision, keys) in (1..).zip(&revisions) {
             for key in keys {
                 let old = Stored::new(key, b"value", Meta { create_revision: 1, mod_revision: 1, version: 1, ..Meta::default() });
-                history.record(Entry { revision, new: None, old: Some(old) });
+                history.record(HistoryEntry { revision, new: None, old: Some(old) });
                 list.push((revision, key.clone()));
             }
             prop_assert_eq!(history.recount(), history.stats());

@@ -31,8 +31,8 @@ use self::deleted::DeletedKeys;
 pub use self::encoding::Version;
 use self::encoding::{is_deletion, is_repeat, key_of, records_before, records_of_key, records_of_range, revision_of};
 pub(crate) use self::rehearsal::Rehearsal;
-pub(crate) use self::table::Cursor;
 use self::table::Table;
+pub(crate) use self::table::VersionCursor;
 use crate::map::page::{SharedPage, Totals};
 use crate::map::record_map::RecordMap;
 use crate::map::size::Size;
@@ -281,12 +281,12 @@ impl Versions {
     }
 
     /// Begins to read all records for a snapshot. `revision` must be the store's current revision.
-    pub(crate) fn open(&mut self, revision: u64) -> Cursor {
+    pub(crate) fn open(&mut self, revision: u64) -> VersionCursor {
         self.table.open(revision)
     }
 
     /// Returns the cursor's next records, or `None` after the last ones.
-    pub(crate) fn read(&self, cursor: &mut Cursor, limit: ChunkLimit) -> Option<Vec<Stored>> {
+    pub(crate) fn read(&self, cursor: &mut VersionCursor, limit: ChunkLimit) -> Option<Vec<Stored>> {
         self.table.read(cursor, limit)
     }
 

@@ -18,7 +18,7 @@ type Dropped = Mutex<Vec<SharedPage>>;
 #[derive(Default)]
 pub(super) struct Table {
     pub(super) map: RecordMap,
-    /// The revision of each open [`Cursor`], and the list of the records that were dropped since it was opened.
+    /// The revision of each open [`VersionCursor`], and the list of the records that were dropped since it was opened.
     cursors: Vec<(u64, Weak<Dropped>)>,
     /// Dropped records that wait to be freed outside the store lock.
     discarded: Vec<SharedPage>,
@@ -28,7 +28,7 @@ pub(super) struct Table {
 ///
 /// It first reads the records that are still there, and then those that were dropped meanwhile. So the records come in
 /// no particular order, and some may come twice.
-pub(crate) struct Cursor {
+pub(crate) struct VersionCursor {
     revision: u64,
     /// The part of the table that has not been read yet.
     rest: Option<KeyRange>,
@@ -63,18 +63,18 @@ impl Table {
     }
 
     /// Opens a cursor. `revision` must be the store's current revision.
-    pub(super) fn open(&mut self, revision: u64) -> Cursor {
+    pub(super) fn open(&mut self, revision: u64) -> VersionCursor {
         // End at the last record, because a restore goes on to append records that have old revisions.
         let all = KeyRange::all();
         let rest = self.map.range(&all).next_back().map(|last| KeyRange::spanning(&[], last.key()));
         let dropped = Arc::default();
         self.cursors.retain(|(_, dropped)| dropped.strong_count() > 0);
         self.cursors.push((revision, Arc::downgrade(&dropped)));
-        Cursor { revision, rest, dropped, last_pages: Vec::new() }
+        VersionCursor { revision, rest, dropped, last_pages: Vec::new() }
     }
 
     /// Returns the cursor's next records, or `None` after the last ones.
-    pub(super) fn read(&self, cursor: &mut Cursor, limit: ChunkLimit) -> Option<Vec<Stored>> {
+    pub(super) fn read(&self, cursor: &mut VersionCursor, limit: ChunkLimit) -> Option<Vec<Stored>> {
         let mut records = Vec::new();
         match cursor.rest.take() {
             Some(rest) => {

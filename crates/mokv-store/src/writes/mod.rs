@@ -15,7 +15,7 @@ use mokv_proto::internal::{
     RenewLeases, RenewLeasesOutcome, RevokeLeaseOutcome, SetOutcome, condition,
 };
 
-use self::txn::Budget;
+use self::txn::ResultBudget;
 use crate::command::Rejection;
 use crate::pairs::Pairs;
 use crate::record::Stored;
@@ -34,13 +34,18 @@ impl Pairs {
         if set.lease_id != 0 && !self.leases.contains(set.lease_id) {
             return Err(Rejection::LeaseNotFound);
         }
-        let outcome = self.set_uncommitted(set, now, &mut Budget::of_one());
+        let outcome = self.set_uncommitted(set, now, &mut ResultBudget::of_one());
         let revision = self.commit();
         Ok(SetOutcome { revision, ..outcome })
     }
 
     /// Applies a set without committing it. The caller must commit and fill in the outcome's revision.
-    pub(crate) fn set_uncommitted(&mut self, set: &internal::Set, now: ClusterTime, budget: &mut Budget) -> SetOutcome {
+    pub(crate) fn set_uncommitted(
+        &mut self,
+        set: &internal::Set,
+        now: ClusterTime,
+        budget: &mut ResultBudget,
+    ) -> SetOutcome {
         let key = &set.key[..];
         // Look up the current record only if an option needs it. Most sets can skip the lookup.
         let cares = set.condition.is_some() || set.return_previous || set.keep_ttl || set.keep_value;
@@ -65,12 +70,12 @@ impl Pairs {
     }
 
     pub(crate) fn delete(&mut self, delete: &internal::Delete) -> DeleteOutcome {
-        let outcome = self.delete_uncommitted(delete, &mut Budget::of_one());
+        let outcome = self.delete_uncommitted(delete, &mut ResultBudget::of_one());
         let revision = self.commit();
         DeleteOutcome { revision, ..outcome }
     }
 
-    pub(crate) fn delete_uncommitted(&mut self, delete: &internal::Delete, budget: &mut Budget) -> DeleteOutcome {
+    pub(crate) fn delete_uncommitted(&mut self, delete: &internal::Delete, budget: &mut ResultBudget) -> DeleteOutcome {
         let key = &delete.key[..];
         if delete.condition.is_none() && !delete.return_previous {
             return DeleteOutcome { existed: self.remove(key), ..DeleteOutcome::default() };

@@ -30,14 +30,14 @@ use crate::time::cluster_time::ClusterTime;
 pub const TXN_RESULT_BYTES_MAX: usize = 1 << 20;
 
 /// Tracks how many more bytes a transaction's results may use.
-pub(crate) struct Budget {
+pub(crate) struct ResultBudget {
     bytes_left: usize,
     is_exceeded: bool,
     /// Whether to set `value_omitted` on pairs whose value is dropped because of the size limit.
     marks_omitted: bool,
 }
 
-impl Budget {
+impl ResultBudget {
     fn new(bytes: usize, marks_omitted: bool) -> Self {
         Self { bytes_left: bytes, is_exceeded: false, marks_omitted }
     }
@@ -94,9 +94,9 @@ impl Pairs {
         let plan = self.plan(txn, rules);
         let mut budget = match rules {
             Rules::Kv if !self.has_leases_of(operations(txn, plan.succeeded)) => return Err(Rejection::LeaseNotFound),
-            Rules::Kv => Budget::new(TXN_RESULT_BYTES_MAX, marks_omitted),
+            Rules::Kv => ResultBudget::new(TXN_RESULT_BYTES_MAX, marks_omitted),
             Rules::Etcd if self.check(&plan)? > PLANNED_RESULT_BYTES_MAX => return Err(Rejection::AnswerTooLarge),
-            Rules::Etcd => Budget::of_one(),
+            Rules::Etcd => ResultBudget::of_one(),
         };
         self.script_time =
             std::cmp::max_by_key(txn.script_time, self.script_time, |time| time.map(|time| time.unix_us));
@@ -122,8 +122,8 @@ impl Pairs {
         let results = plan.steps.iter().map(|step| {
             let result = match step {
                 Step::Within(plan) => Some(txn_result::Result::Txn(self.read_planned(plan))),
-                Step::Do(txn_op::Op::Get(get)) => Some(self.get_in_txn(get, &mut Budget::of_one())),
-                Step::Do(txn_op::Op::Scan(scan)) => Some(self.scan_in_txn(scan, &mut Budget::of_one())),
+                Step::Do(txn_op::Op::Get(get)) => Some(self.get_in_txn(get, &mut ResultBudget::of_one())),
+                Step::Do(txn_op::Op::Scan(scan)) => Some(self.scan_in_txn(scan, &mut ResultBudget::of_one())),
                 Step::Do(_) | Step::Nothing => None,
             };
             TxnResult { result }
@@ -233,7 +233,7 @@ impl Pairs {
         })
     }
 
-    fn carry_out(&mut self, plan: &Plan<'_>, now: ClusterTime, budget: &mut Budget) -> TxnOutcome {
+    fn carry_out(&mut self, plan: &Plan<'_>, now: ClusterTime, budget: &mut ResultBudget) -> TxnOutcome {
         let results = plan.steps.iter().map(|step| {
             let result = match step {
                 Step::Within(plan) => Some(txn_result::Result::Txn(self.carry_out(plan, now, budget))),
@@ -246,7 +246,7 @@ impl Pairs {
         TxnOutcome { succeeded: plan.succeeded, revision: 0, results, truncated: false }
     }
 
-    fn do_one(&mut self, op: &txn_op::Op, now: ClusterTime, budget: &mut Budget) -> txn_result::Result {
+    fn do_one(&mut self, op: &txn_op::Op, now: ClusterTime, budget: &mut ResultBudget) -> txn_result::Result {
         match op {
             txn_op::Op::Set(set) => txn_result::Result::Set(self.set_uncommitted(set, now, budget)),
             txn_op::Op::Delete(delete) => txn_result::Result::Delete(self.delete_uncommitted(delete, budget)),
@@ -264,12 +264,12 @@ impl Pairs {
         }
     }
 
-    fn get_in_txn(&self, get: &internal::Get, budget: &mut Budget) -> txn_result::Result {
+    fn get_in_txn(&self, get: &internal::Get, budget: &mut ResultBudget) -> txn_result::Result {
         let pair = self.get(&get.key).map(|stored| budget.pair(stored, true));
         txn_result::Result::Get(GetOutcome { pair })
     }
 
-    fn scan_in_txn(&self, scan: &internal::Scan, budget: &mut Budget) -> txn_result::Result {
+    fn scan_in_txn(&self, scan: &internal::Scan, budget: &mut ResultBudget) -> txn_result::Result {
         let range = KeyRange::of_bounds(&scan.start, &scan.end);
         let limit = if scan.limit == 0 { u64::MAX } else { scan.limit };
         let count = if scan.count { self.count_live(&range) } else { 0 };

@@ -98,7 +98,7 @@ struct Watches {
     unfinished: Option<i64>,
     /// Responses waiting to be sent to the client.
     ready: VecDeque<WatchResponse>,
-    progress: Option<Progress>,
+    progress: Option<PendingProgress>,
     /// The highest revision in the header of any response so far.
     newest_sent: u64,
     /// The error that ends the stream.
@@ -107,7 +107,7 @@ struct Watches {
 }
 
 /// A client's progress request that is waiting for all watches to report their revision.
-struct Progress {
+struct PendingProgress {
     /// IDs of the watches that have not reported their progress yet.
     missing: BTreeSet<i64>,
     /// The lowest revision that any watch has reported so far.
@@ -321,13 +321,14 @@ impl Watches {
             one.asked = Some(wanted);
             missing.insert(id);
         }
-        self.progress = (!missing.is_empty()).then_some(Progress { missing, seen: u64::MAX, round });
+        self.progress = (!missing.is_empty()).then_some(PendingProgress { missing, seen: u64::MAX, round });
     }
 
     /// Queues the progress notification once all watches have reported. All events up to the reported revision are sent
     /// before the notification.
     fn tell_progress(&mut self) {
-        let Some(Progress { seen, round, .. }) = self.progress.take_if(|progress| progress.missing.is_empty()) else {
+        let Some(PendingProgress { seen, round, .. }) = self.progress.take_if(|progress| progress.missing.is_empty())
+        else {
             return;
         };
         // Never announce a revision older than an earlier response. After a reconnect, etcd's client resumes all its

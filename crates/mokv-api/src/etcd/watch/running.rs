@@ -14,7 +14,7 @@ use mokv_base::environment::lock::Locked;
 /// The watches of one stream, by ID. Tracks which of them have been woken, and polls only those.
 pub(super) struct Running<T> {
     entries: BTreeMap<i64, Box<Entry<T>>>,
-    queue: Arc<Queue>,
+    queue: Arc<WokenIds>,
 }
 
 struct Entry<T> {
@@ -25,7 +25,7 @@ struct Entry<T> {
 
 /// The IDs of the woken values, in order. It may still contain the IDs of removed values.
 #[derive(Default)]
-struct Queue {
+struct WokenIds {
     ids: Mutex<VecDeque<i64>>,
     stream: AtomicWaker,
 }
@@ -34,7 +34,7 @@ struct Queue {
 struct Bell {
     id: i64,
     is_queued: AtomicBool,
-    queue: Arc<Queue>,
+    queue: Arc<WokenIds>,
 }
 
 impl Bell {

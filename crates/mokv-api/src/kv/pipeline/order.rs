@@ -12,14 +12,14 @@ use bytes::Bytes;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Touches {
     /// The operation accesses a single key.
-    Key(Bytes, Access),
+    Key(Bytes, AccessKind),
     /// The operation may access any key, so it must run exclusively.
     Everything,
 }
 
 /// Whether an operation reads or writes its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Access {
+pub(super) enum AccessKind {
     Read,
     Write,
 }
@@ -45,9 +45,9 @@ impl PendingOperation {
 /// - No per-key queue is empty.
 /// - If `held` is not empty, a multi-key operation is either running or at the front of `held`.
 #[derive(Debug, Default)]
-pub(super) struct Order {
+pub(super) struct OperationOrder {
     last_ticket: u64,
-    queues: BTreeMap<Bytes, Queue>,
+    queues: BTreeMap<Bytes, KeyQueue>,
     /// Sequence number of the running multi-key operation, if any. No other operation can run at the same time.
     everything: Option<u64>,
     /// Multi-key operations that cannot start yet, and all operations waiting behind a multi-key operation.
@@ -56,15 +56,15 @@ pub(super) struct Order {
 
 /// The waiting and running operations for one key.
 #[derive(Debug, Default)]
-struct Queue {
+struct KeyQueue {
     readers: usize,
     is_written: bool,
-    waiting: VecDeque<(u64, Access)>,
+    waiting: VecDeque<(u64, AccessKind)>,
 }
 
-impl Order {
+impl OperationOrder {
     /// Registers an operation and returns whether it can start immediately. If it has to wait, a later call to
-    /// [`Order::leave`] reports when it is ready.
+    /// [`OperationOrder::leave`] reports when it is ready.
     pub(super) fn arrive(&mut self, touches: Touches) -> (PendingOperation, bool) {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
@@ -122,13 +122,13 @@ impl Order {
         }
     }
 
-    fn leave_queue(&mut self, key: &Bytes, ticket: u64, access: Access, started: &mut Vec<u64>) {
+    fn leave_queue(&mut self, key: &Bytes, ticket: u64, access: AccessKind, started: &mut Vec<u64>) {
         let Some(queue) = self.queues.get_mut(key) else { return };
         match queue.waiting.binary_search_by_key(&ticket, |(ticket, _)| *ticket) {
             Ok(at) => drop(queue.waiting.remove(at)),
             Err(_) => match access {
-                Access::Read => queue.readers -= 1,
-                Access::Write => queue.is_written = false,
+                AccessKind::Read => queue.readers -= 1,
+                AccessKind::Write => queue.is_written = false,
             },
         }
         while let Some(ticket) = queue.start_next() {
@@ -151,14 +151,14 @@ impl Order {
     }
 }
 
-impl Queue {
+impl KeyQueue {
     /// Starts the first waiting operation and returns its sequence number. Returns `None` if the queue is empty or that
     /// operation conflicts with a running one.
     fn start_next(&mut self) -> Option<u64> {
         let (ticket, access) = *self.waiting.front()?;
         match access {
-            Access::Read if !self.is_written => self.readers += 1,
-            Access::Write if !self.is_written && self.readers == 0 => self.is_written = true,
+            AccessKind::Read if !self.is_written => self.readers += 1,
+            AccessKind::Write if !self.is_written && self.readers == 0 => self.is_written = true,
             _ => return None,
         }
         self.waiting.pop_front();
@@ -178,7 +178,7 @@ mod tests {
     fn conflict(one: &Touches, other: &Touches) -> bool {
         match (one, other) {
             (Touches::Everything, _) | (_, Touches::Everything) => true,
-            (Touches::Key(one, Access::Read), Touches::Key(other, Access::Read)) if one == other => false,
+            (Touches::Key(one, AccessKind::Read), Touches::Key(other, AccessKind::Read)) if one == other => false,
             (Touches::Key(one, _), Touches::Key(other, _)) => one == other,
         }
     }
@@ -201,7 +201,7 @@ mod tests {
     }
 
     fn step() -> impl Strategy<Value = Step> {
-        let access = prop_oneof![Just(Access::Read), Just(Access::Write)];
+        let access = prop_oneof![Just(AccessKind::Read), Just(AccessKind::Write)];
         let key = (0..3_u8, access).prop_map(|(key, access)| Touches::Key(vec![key].into(), access));
         let touches = prop_oneof![6 => key, 1 => Just(Touches::Everything)];
         prop_oneof![
@@ -214,7 +214,7 @@ mod tests {
     proptest! {
         #[test]
         fn operation_runs_unless_an_earlier_one_conflicts(steps in prop::collection::vec(step(), 1..200)) {
-            let mut order = Order::default();
+            let mut order = OperationOrder::default();
             let mut unfinished: Vec<PendingOperation> = Vec::new();
             let mut running = BTreeSet::new();
             for step in steps {

@@ -26,7 +26,7 @@ use self::job::{Done, Job, Obstacle, Ticket};
 use self::worker::Worker;
 use super::commands::Effect;
 use super::reply::{Failure, OK, Reply};
-use super::script::Budget;
+use super::script::ScriptBudget;
 use super::step::Step;
 use crate::metrics::redis::RedisMetrics;
 
@@ -36,12 +36,12 @@ pub(super) const REPLY_TIMEOUT: Duration = Duration::from_millis(1800);
 
 /// Semaphores that all users of a node share. They let one slow script and one runaway script run at a time.
 #[derive(Debug)]
-pub(super) struct Turns {
+pub(super) struct ScriptPermits {
     slow: Arc<Semaphore>,
     runaway: Arc<Semaphore>,
 }
 
-impl Default for Turns {
+impl Default for ScriptPermits {
     fn default() -> Self {
         Self { slow: Arc::new(Semaphore::new(1)), runaway: Arc::new(Semaphore::new(1)) }
     }
@@ -49,11 +49,16 @@ impl Default for Turns {
 
 /// The queues of one user, from the quickest to the slowest.
 #[derive(Debug)]
-pub(super) struct Queues([Queue; 3]);
+pub(super) struct CommitQueues([CommitQueue; 3]);
 
-impl Queues {
+impl CommitQueues {
     /// Starts the queues' tasks, which end when this value is dropped.
-    pub(super) fn start(node: &Node, principal: &Principal, metrics: &Arc<RedisMetrics>, turns: &Turns) -> Self {
+    pub(super) fn start(
+        node: &Node,
+        principal: &Principal,
+        metrics: &Arc<RedisMetrics>,
+        turns: &ScriptPermits,
+    ) -> Self {
         // The commit queues serve all connections of one user. So give them their own memory budget instead of one
         // connection's.
         let gate = Gate::new(
@@ -66,18 +71,18 @@ impl Queues {
             let (obstacle, (jobs, submitted)) = (Arc::<Obstacle>::default(), mpsc::unbounded_channel());
             let worker = Worker::new(gate.clone(), obstacle.clone(), metrics.clone(), budget, slow_turns);
             node.tasks().spawn(worker.run(submitted));
-            Queue { jobs, obstacle }
+            CommitQueue { jobs, obstacle }
         };
         Self([
-            start(Budget::QUICK, None),
-            start(Budget::SLOW, Some(turns.slow.clone())),
-            start(Budget::RUNAWAY, Some(turns.runaway.clone())),
+            start(ScriptBudget::QUICK, None),
+            start(ScriptBudget::SLOW, Some(turns.slow.clone())),
+            start(ScriptBudget::RUNAWAY, Some(turns.runaway.clone())),
         ])
     }
 
     /// Runs one or more steps, starting at index `first`, and returns their replies. Call it again for the remaining steps.
     ///
-    /// If a write has an unknown outcome, also returns its queue. The connection must then call [`Queue::settle`] before
+    /// If a write has an unknown outcome, also returns its queue. The connection must then call [`CommitQueue::settle`] before
     /// its next command.
     pub(super) async fn run(
         &self,
@@ -85,7 +90,7 @@ impl Queues {
         first: usize,
         address: Option<SocketAddr>,
         deadline: Instant,
-    ) -> (Vec<Reply>, Option<Queue>) {
+    ) -> (Vec<Reply>, Option<CommitQueue>) {
         let mut range = first..steps.len();
         for queue in &self.0 {
             let done = queue.submit(Ticket::new(steps.clone(), range.clone(), address), deadline).await;
@@ -100,7 +105,7 @@ impl Queues {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Queue {
+pub(super) struct CommitQueue {
     /// The channel needs no size limit, because each connection submits only one job at a time.
     jobs: mpsc::UnboundedSender<Job>,
     obstacle: Arc<Obstacle>,
@@ -115,7 +120,7 @@ impl Drop for Waiting {
     }
 }
 
-impl Queue {
+impl CommitQueue {
     /// Waits until all earlier writes of this queue have either taken effect or failed for good.
     pub(super) async fn settle(&self, deadline: Instant) -> Result<(), RequestError> {
         match self.submit(Ticket::new(Arc::new(vec![Step::Known(OK)]), 0..1, None), deadline).await {

@@ -20,7 +20,7 @@ use super::job::{Done, Job, Obstacle, Ticket};
 use crate::metrics::redis::RedisMetrics;
 use crate::redis::attempt::Attempt;
 use crate::redis::reply::Reply;
-use crate::redis::script::{Budget, Interpreter};
+use crate::redis::script::{Interpreter, ScriptBudget};
 use crate::redis::step::Step;
 
 /// Timeout for one request to the leader. The request is then retried, because the leader may have been replaced.
@@ -43,7 +43,7 @@ pub(super) struct Worker {
     gate: Gate,
     obstacle: Arc<Obstacle>,
     metrics: Arc<RedisMetrics>,
-    budget: Budget,
+    budget: ScriptBudget,
     /// Lets only one slow script run on the node at a time. It is `None` if this worker serves quick commands.
     slow_turns: Option<Arc<Semaphore>>,
     jobs: VecDeque<Job>,
@@ -61,7 +61,7 @@ impl Worker {
         gate: Gate,
         obstacle: Arc<Obstacle>,
         metrics: Arc<RedisMetrics>,
-        budget: Budget,
+        budget: ScriptBudget,
         slow_turns: Option<Arc<Semaphore>>,
     ) -> Self {
         Self {

@@ -37,15 +37,15 @@ pub(super) struct Eval {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Pace {
     Quick,
-    /// The script exceeds [`Budget::QUICK`].
+    /// The script exceeds [`ScriptBudget::QUICK`].
     Slow,
-    /// The script exceeded [`Budget::SLOW`] and was stopped.
+    /// The script exceeded [`ScriptBudget::SLOW`] and was stopped.
     Runaway,
 }
 
 /// The limits on time and memory for one script, or for all scripts of one transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Budget {
+pub(super) struct ScriptBudget {
     pace: Pace,
     /// Maximum number of Lua instructions. The work of library functions is estimated in the same unit.
     steps: u64,
@@ -56,7 +56,7 @@ pub(super) struct Budget {
     steps_per_check: u32,
 }
 
-impl Budget {
+impl ScriptBudget {
     /// The limits for the first try of a script, while other commands wait. A script that exceeds them is undone, and
     /// runs again with [`Self::SLOW`].
     pub(super) const QUICK: Self = Self {

@@ -2,14 +2,14 @@
 
 use rand::rngs::SmallRng;
 
-use super::{Budget, Eval, Script};
+use super::{Eval, Script, ScriptBudget};
 use crate::redis::attempt::Attempt;
 use crate::redis::reply::{Answer, Failure};
 
 pub(in crate::redis) struct Interpreter;
 
 impl Interpreter {
-    pub(in crate::redis) fn new(_: Budget, _: SmallRng) -> Self {
+    pub(in crate::redis) fn new(_: ScriptBudget, _: SmallRng) -> Self {
         Self
     }
 

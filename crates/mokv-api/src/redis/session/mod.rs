@@ -27,7 +27,7 @@ use super::arguments::{Database, integer, keyword};
 use super::attempt::{Attempt, Bulk};
 use super::commands::{self, COMMANDS, Call, Control, Effect, Kind, Pipelined};
 use super::decode::{self, ARGUMENT_BYTES, DELETE_TIMES_LARGER, Discard, Request};
-use super::queue::{Queue, REPLY_TIMEOUT};
+use super::queue::{CommitQueue, REPLY_TIMEOUT};
 use super::reply::{Answer, Failure, OK, Protocol, Reply};
 use super::shared::{Shared, User};
 use super::step::{Step, long_step};
@@ -74,7 +74,7 @@ pub(super) struct Session {
     /// State shared by all connections of this user. It is looked up on first use.
     user: Option<Arc<User>>,
     /// Set after a write with an unknown outcome. Holds the write's commit queue and the time of the failure.
-    unsettled: Option<(Queue, Instant)>,
+    unsettled: Option<(CommitQueue, Instant)>,
     protocol: Protocol,
     database: Database,
     name: Bytes,

@@ -26,12 +26,12 @@ use tonic::codegen::http::{Method, Request, Response, StatusCode};
 use tonic::{Code, Status};
 
 use self::json::Object;
-use super::caller::Caller;
+use super::caller::HttpCaller;
 use crate::call::budget::budget_of;
 use crate::call::caller;
 use crate::call::caller::link_of;
 use crate::call::http::{
-    BodyError, Content, Fields, Reply, exactly, framed, grpc_call, has_too_many_values, read_body, text,
+    BodyError, Content, Fields, GrpcReply, exactly, framed, grpc_call, has_too_many_values, read_body, text,
 };
 use crate::call::shape::JsonShape;
 use crate::call::status::cause;
@@ -120,7 +120,7 @@ const STREAMED_BYTES_MAX: usize = 256 << 10;
 const JSON_TIMES: usize = 2;
 
 /// Answers a request.
-pub(super) async fn answer(mut grpc: Caller, node: &Node, pages: &Pages, request: Request<Body>) -> Response<Body> {
+pub(super) async fn answer(mut grpc: HttpCaller, node: &Node, pages: &Pages, request: Request<Body>) -> Response<Body> {
     let path = request.uri().path().to_owned();
     match (request.method(), &*path) {
         (&Method::GET | &Method::HEAD, "/version") => {
@@ -156,7 +156,7 @@ pub(super) async fn answer(mut grpc: Caller, node: &Node, pages: &Pages, request
     if let Some(wrong) = body_error.get() {
         return failed(wrong);
     }
-    let reply = match Reply::new(response) {
+    let reply = match GrpcReply::new(response) {
         Ok(reply) => reply,
         Err(refused) => return failed(&refused),
     };
@@ -197,7 +197,7 @@ fn call_of(
 }
 
 /// Serves the Prometheus metrics if the caller is allowed to read the node's status.
-async fn metrics(mut grpc: Caller, pages: &Pages) -> Response<Body> {
+async fn metrics(mut grpc: HttpCaller, pages: &Pages) -> Response<Body> {
     let call = match grpc_call(STATUS, Body::new(Full::new(framed(&())))) {
         Ok(call) => call,
         Err(refused) => return failed(&refused),
@@ -283,7 +283,7 @@ fn messages(
 
 /// Reads the messages of a gRPC response and converts them to JSON.
 struct Answers {
-    reply: Reply,
+    reply: GrpcReply,
     budget: CallBudget,
     kind: MessageDescriptor,
     /// The JSON object being written, while the rest of its message has not arrived yet.

@@ -13,7 +13,7 @@ use mokv_store::access::{Access, BACKUP, ROOT, Rules, role_for_etcd, role_from_e
 use prost::Message;
 
 use super::bolt::Bolt;
-use super::bolt_writer::Entry;
+use super::bolt_writer::NewEntry;
 
 #[derive(Message)]
 struct User {
@@ -113,7 +113,7 @@ fn role_name(old: &str, all: &[Role], rules: &Rules) -> String {
 }
 
 /// Encodes whether authentication is on, for etcd's `auth` bucket.
-pub(super) fn write_status(access: &Access) -> Vec<Entry> {
+pub(super) fn write_status(access: &Access) -> Vec<NewEntry> {
     vec![
         ("authEnabled".into(), vec![u8::from(access.rules().mode() == Mode::On)]),
         // Add 1, because etcd rejects every user while the auth revision is 0.
@@ -123,7 +123,7 @@ pub(super) fn write_status(access: &Access) -> Vec<Entry> {
 
 /// Encodes the users for etcd's `authUsers` bucket. etcd cannot verify Argon2 hashes, but they are included so that
 /// mökv can restore them.
-pub(super) fn write_users(rules: &Rules) -> Vec<Entry> {
+pub(super) fn write_users(rules: &Rules) -> Vec<NewEntry> {
     let users = rules.users().iter().map(|(name, user)| User {
         name: name.clone().into(),
         password: user.password.clone().unwrap_or_default().into(),
@@ -142,7 +142,7 @@ pub(super) fn write_users(rules: &Rules) -> Vec<Entry> {
 }
 
 /// Encodes the roles for etcd's `authRoles` bucket.
-pub(super) fn write_roles(rules: &Rules) -> Vec<Entry> {
+pub(super) fn write_roles(rules: &Rules) -> Vec<NewEntry> {
     let roles = rules.roles().iter().map(|(name, role)| {
         let permissions = role.grants().filter_map(|(keys, read, write)| {
             // etcd ignores a permission with an empty start key, so start at the smallest valid key, a zero byte.

@@ -17,12 +17,12 @@ pub(super) const BRANCH: u16 = 1;
 pub(super) const LEAF: u16 = 2;
 
 /// A key and its value.
-pub(super) type Entry<'a> = (&'a [u8], &'a [u8]);
+pub(super) type BoltEntry<'a> = (&'a [u8], &'a [u8]);
 
 pub(super) struct Bolt<'a> {
     file: &'a [u8],
     page_bytes: usize,
-    buckets: Vec<Entry<'a>>,
+    buckets: Vec<BoltEntry<'a>>,
 }
 
 fn bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
@@ -64,7 +64,7 @@ impl<'a> Bolt<'a> {
     }
 
     /// Returns the entries of a bucket in key order. A missing bucket has none.
-    pub(super) fn bucket(&self, name: &str) -> Option<Vec<Entry<'a>>> {
+    pub(super) fn bucket(&self, name: &str) -> Option<Vec<BoltEntry<'a>>> {
         let Some((_, header)) = self.buckets.iter().find(|(key, _)| *key == name.as_bytes()) else {
             return Some(Vec::new());
         };
@@ -80,7 +80,7 @@ impl<'a> Bolt<'a> {
         self.file.get(usize::try_from(id).ok()?.checked_mul(self.page_bytes)?..)
     }
 
-    fn entries(&self, root: &'a [u8]) -> Option<Vec<Entry<'a>>> {
+    fn entries(&self, root: &'a [u8]) -> Option<Vec<BoltEntry<'a>>> {
         let (mut entries, mut left, mut seen) = (Vec::new(), vec![root], BTreeSet::new());
         while let Some(page) = left.pop() {
             let (kind, count) = (u16::from_le_bytes(bytes_at(page, 8)?), u16::from_le_bytes(bytes_at(page, 10)?));

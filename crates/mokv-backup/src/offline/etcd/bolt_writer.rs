@@ -24,10 +24,10 @@ const FREELIST: u16 = 16;
 const FREELIST_PAGE: u64 = 2;
 
 /// A key and its value.
-pub(super) type Entry = (Vec<u8>, Vec<u8>);
+pub(super) type NewEntry = (Vec<u8>, Vec<u8>);
 
 /// The entries of a bucket, in ascending key order.
-pub(super) type Entries<'a> = Box<dyn Iterator<Item = Entry> + Send + 'a>;
+pub(super) type Entries<'a> = Box<dyn Iterator<Item = NewEntry> + Send + 'a>;
 
 /// The root page ID and the total page count of a bbolt file.
 #[derive(Debug, Clone, Copy, Default)]

@@ -13,7 +13,7 @@ use mokv_store::{Checkpoint, Deadline, Now, Pair, PairsByRevision};
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
-use super::bolt_writer::{Entries, Entry, Layout, Nodes, head};
+use super::bolt_writer::{Entries, Layout, NewEntry, Nodes, head};
 use super::leases::{self, TtlLeases};
 use super::members::{self, SnapshotMember};
 use super::{access, ends};
@@ -92,7 +92,7 @@ impl EtcdExport {
     }
 
     fn nodes(&self) -> Nodes<'_> {
-        let listed = |entries: Vec<Entry>| -> Entries<'_> { Box::new(entries.into_iter()) };
+        let listed = |entries: Vec<NewEntry>| -> Entries<'_> { Box::new(entries.into_iter()) };
         let compaction = ["finishedCompactRev", "scheduledCompactRev"];
         let mut buckets = BTreeMap::from([
             ("alarm", listed(Vec::new())),

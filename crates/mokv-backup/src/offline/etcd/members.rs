@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::bolt::Bolt;
-use super::bolt_writer::Entry;
+use super::bolt_writer::NewEntry;
 
 /// A member of the cluster in which a snapshot was taken.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ fn decode(json: &[u8]) -> Option<SnapshotMember> {
 }
 
 /// Encodes the members for etcd's `members` bucket.
-pub(super) fn write(members: &[SnapshotMember]) -> Vec<Entry> {
+pub(super) fn write(members: &[SnapshotMember]) -> Vec<NewEntry> {
     let entries = members.iter().map(|SnapshotMember { id, name, peer_urls, is_learner }| {
         let member = json!({ "id": id, "name": name, "peerURLs": peer_urls, "isLearner": is_learner });
         (format!("{id:x}").into_bytes(), member.to_string().into_bytes())

@@ -6,7 +6,7 @@ use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
-use super::bolt_writer::{Entries, Entry, Nodes, head};
+use super::bolt_writer::{Entries, NewEntry, Nodes, head};
 use super::leases::TTL_IDS_START;
 use super::*;
 
@@ -38,7 +38,7 @@ fn file(export: &EtcdExport) -> Vec<u8> {
     export.pieces().collect::<Vec<_>>().concat()
 }
 
-fn database(bucket: &'static str, entries: &[Entry]) -> Vec<u8> {
+fn database(bucket: &'static str, entries: &[NewEntry]) -> Vec<u8> {
     let nodes = || Nodes::new(BTreeMap::from([(bucket, Box::new(entries.iter().cloned()) as Entries<'_>)]));
     [head(nodes().measure())].into_iter().chain(nodes()).collect::<Vec<_>>().concat()
 }
@@ -236,7 +236,7 @@ fn a_snapshot_names_the_cluster_that_wrote_it() {
 
 #[test]
 fn a_snapshot_that_etcd_has_continued_names_no_cluster() {
-    let entries: [Entry; 2] = [("cluster_id".into(), "abc".into()), ("revision".into(), "5".into())];
+    let entries: [NewEntry; 2] = [("cluster_id".into(), "abc".into()), ("revision".into(), "5".into())];
     let database = database(export::SOURCE_BUCKET, &entries);
     assert_eq!([5, 6].map(|revision| read_source(&database, revision).is_some()), [true, false]);
 }

@@ -8,7 +8,7 @@ use mokv_raft::types::NodeId;
 use proptest::prelude::*;
 
 use super::model::{World, name};
-use crate::autopilot::Change;
+use crate::autopilot::PlannedChange;
 use crate::discovery::PeerState;
 
 /// Number of simulated machines. Large enough to exercise the voter limit and even cluster sizes.
@@ -162,10 +162,10 @@ impl History {
         }
     }
 
-    fn check(&self, change: &Change) {
+    fn check(&self, change: &PlannedChange) {
         let world = &self.world;
         match change {
-            Change::Voters { promote, remove, demote } => {
+            PlannedChange::Voters { promote, remove, demote } => {
                 for id in promote {
                     assert!(self.is_up(*id) && !world.behind.contains(id), "{id} can't vote yet");
                 }
@@ -174,10 +174,10 @@ impl History {
                 let remaining = world.voters().len() + promote.len() - demote.len() - remove.len();
                 assert!(remaining >= 2, "{change:?} leaves writes on one disk");
             }
-            Change::RemoveLearner(id) => self.check_removal(*id),
-            Change::AddLearner(id, _) => assert!(self.is_up(*id)),
-            Change::UpdateInfo(..) => {}
-            Change::FinishJoint { .. } | Change::HandOver | Change::MoveLeader(_) => {
+            PlannedChange::RemoveLearner(id) => self.check_removal(*id),
+            PlannedChange::AddLearner(id, _) => assert!(self.is_up(*id)),
+            PlannedChange::UpdateInfo(..) => {}
+            PlannedChange::FinishJoint { .. } | PlannedChange::HandOver | PlannedChange::MoveLeader(_) => {
                 panic!("nothing was interrupted: {change:?}")
             }
         }

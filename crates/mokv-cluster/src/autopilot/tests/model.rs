@@ -7,8 +7,8 @@ use mokv_raft::types::{MemberInfo, NodeId};
 use mokv_raft::{Member, Members, MembersState};
 use tokio::time::Instant;
 
-use crate::autopilot::{Change, LastSeen, Plan, View, plan};
-use crate::discovery::{Peer, PeerState, PeerTags, Peers};
+use crate::autopilot::{AutopilotView, LastSeen, Plan, PlannedChange, plan};
+use crate::discovery::{GossipPeer, PeerState, PeerTags, Peers};
 use crate::policy::Policy;
 
 pub(super) const OURS: &str = "ours";
@@ -88,7 +88,7 @@ impl World {
             has_keys: false,
             role: Default::default(),
         };
-        let peer = Peer {
+        let peer = GossipPeer {
             name: name.to_owned(),
             gossip_addr: ([127, 0, 0, 1], 1).into(),
             state: PeerState::Alive,
@@ -144,7 +144,7 @@ impl World {
 
     pub(super) fn plan_with(&mut self, has_gossip: bool) -> Plan {
         self.look();
-        let view = View {
+        let view = AutopilotView {
             node_id: self.leader,
             leads_since: self.leads_since,
             cluster_id: OURS,
@@ -162,12 +162,12 @@ impl World {
         self.plan_with(true)
     }
 
-    pub(super) fn change(&mut self) -> Option<Change> {
+    pub(super) fn change(&mut self) -> Option<PlannedChange> {
         self.plan().change
     }
 
     /// Applies planned changes until none remain, and returns the applied changes.
-    pub(super) fn settle(&mut self) -> Vec<Change> {
+    pub(super) fn settle(&mut self) -> Vec<PlannedChange> {
         let mut done = Vec::new();
         let mut seen = vec![self.members.clone()];
         while let Some(change) = self.change() {
@@ -180,22 +180,22 @@ impl World {
     }
 
     /// Applies a change to the membership. Added nodes catch up instantly unless they are listed in `behind`.
-    pub(super) fn apply(&mut self, change: &Change) {
+    pub(super) fn apply(&mut self, change: &PlannedChange) {
         match change {
-            Change::FinishJoint { .. } | Change::HandOver | Change::MoveLeader(_) => {
+            PlannedChange::FinishJoint { .. } | PlannedChange::HandOver | PlannedChange::MoveLeader(_) => {
                 panic!("change not supported by the model: {change:?}")
             }
-            Change::UpdateInfo(id, info) => self.members.get_mut(id).expect("a member").info = info.clone(),
-            Change::RemoveLearner(id) => {
+            PlannedChange::UpdateInfo(id, info) => self.members.get_mut(id).expect("a member").info = info.clone(),
+            PlannedChange::RemoveLearner(id) => {
                 let removed = self.members.remove(id).expect("a member");
                 assert!(!removed.is_voter);
             }
-            Change::AddLearner(id, info) => {
+            PlannedChange::AddLearner(id, info) => {
                 let replaced = self.members.insert(*id, Record { info: info.clone(), is_voter: false });
                 assert_eq!(replaced, None, "the node was already a member");
                 self.tags(*id).cluster_id = Some(OURS.into());
             }
-            Change::Voters { promote, demote, remove } => {
+            PlannedChange::Voters { promote, demote, remove } => {
                 assert!(!promote.is_empty() || !demote.is_empty() || !remove.is_empty());
                 for id in promote {
                     let member = self.members.get_mut(id).expect("a member");
@@ -224,7 +224,7 @@ impl World {
 
     /// Returns whether a node responds to the leader and is alive in gossip.
     pub(super) fn is_healthy(&self, id: NodeId) -> bool {
-        let says = |peer: &Peer| peer.tags.as_ref().is_some_and(|tags| tags.node_id == id);
+        let says = |peer: &GossipPeer| peer.tags.as_ref().is_some_and(|tags| tags.node_id == id);
         let peer = self.peers.values().find(|peer| says(peer));
         !self.silent.contains_key(&id) && peer.is_some_and(|peer| peer.state == PeerState::Alive)
     }

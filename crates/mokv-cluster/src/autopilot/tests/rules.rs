@@ -7,7 +7,7 @@ use mokv_raft::MembersState;
 use mokv_raft::types::{MemberInfo, NodeId};
 
 use super::model::{OURS, World, addr, name};
-use crate::autopilot::{BlockedChange, Change};
+use crate::autopilot::{BlockedChange, PlannedChange};
 use crate::discovery::PeerState;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -18,8 +18,8 @@ fn ids(ids: &[NodeId]) -> BTreeSet<NodeId> {
     ids.iter().copied().collect()
 }
 
-fn voters(promote: &[NodeId], demote: &[NodeId], remove: &[NodeId]) -> Option<Change> {
-    Some(Change::Voters { promote: ids(promote), demote: ids(demote), remove: ids(remove) })
+fn voters(promote: &[NodeId], demote: &[NodeId], remove: &[NodeId]) -> Option<PlannedChange> {
+    Some(PlannedChange::Voters { promote: ids(promote), demote: ids(demote), remove: ids(remove) })
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn a_cluster_grows_by_odd_numbers_of_voters_up_to_the_cap() {
 fn stable_caught_up_learners_are_promoted_together() {
     let mut world = World::new(&[1]);
     (2..=3).for_each(|node| world.up(node));
-    assert_eq!(world.change(), Some(Change::AddLearner(2, MemberInfo::new(name(2), addr(2)))));
+    assert_eq!(world.change(), Some(PlannedChange::AddLearner(2, MemberInfo::new(name(2), addr(2)))));
     world.settle();
     assert_eq!(world.learners(), [2, 3], "new nodes are not stable yet");
     world.pass(SECOND);
@@ -106,7 +106,7 @@ fn deferred_node_does_not_block_other_joins() {
     let mut world = World::new(&[1]);
     (2..=3).for_each(|node| world.up(node));
     world.deferred.insert(2);
-    assert_eq!(world.change(), Some(Change::AddLearner(3, MemberInfo::new(name(3), addr(3)))));
+    assert_eq!(world.change(), Some(PlannedChange::AddLearner(3, MemberInfo::new(name(3), addr(3)))));
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn placeholder_is_replaced_when_its_node_starts() {
     world.silent.insert(50, world.now - MINUTE);
     assert_eq!(world.change(), None, "the placeholder stays until its node starts");
     world.up(4);
-    assert!(matches!(world.settle()[..], [Change::AddLearner(4, _), Change::RemoveLearner(50)]));
+    assert!(matches!(world.settle()[..], [PlannedChange::AddLearner(4, _), PlannedChange::RemoveLearner(50)]));
     assert_eq!((world.voters(), world.learners()), (vec![1, 2, 3], vec![4]));
 }
 
@@ -213,7 +213,7 @@ fn a_node_that_lost_its_disk_replaces_its_former_self_in_one_step() {
     world.up_as(30, &name(3));
     world.behind.insert(30);
     let info = MemberInfo::new(name(3), addr(30));
-    assert_eq!(world.change(), Some(Change::AddLearner(30, info)));
+    assert_eq!(world.change(), Some(PlannedChange::AddLearner(30, info)));
     world.settle();
     assert_eq!((world.voters(), world.learners()), (vec![1, 2, 3], vec![30]), "first it has to catch up");
     world.behind.clear();
@@ -242,7 +242,7 @@ fn a_node_that_lost_its_disk_replaces_its_former_self_in_one_step() {
     world.settle();
     world.silent.insert(4, world.now - MINUTE);
     world.up_as(40, &name(4));
-    assert!(matches!(world.settle()[..], [Change::AddLearner(40, _), Change::RemoveLearner(4)]));
+    assert!(matches!(world.settle()[..], [PlannedChange::AddLearner(40, _), PlannedChange::RemoveLearner(4)]));
     assert_eq!(world.learners(), [40]);
 }
 
@@ -260,7 +260,7 @@ fn member_address_is_updated_from_gossip() {
     let mut world = World::new(&[1, 2, 3]);
     world.tags(2).rpc_addr = "elsewhere:8400".into();
     let info = MemberInfo::new(name(2), "elsewhere:8400".into());
-    assert_eq!(world.change(), Some(Change::UpdateInfo(2, info)));
+    assert_eq!(world.change(), Some(PlannedChange::UpdateInfo(2, info)));
     world.deferred.insert(2);
     assert_eq!(world.change(), None, "node 2 did not respond at its new address");
     world.deferred.clear();
@@ -274,7 +274,7 @@ fn member_address_is_updated_from_gossip() {
     // Once the original peer has failed, the copy is treated as a renamed node.
     world.peers.get_mut(&name(2)).expect("peer").state = PeerState::Failed;
     let info = MemberInfo::new("copy".into(), "elsewhere:8400".into());
-    assert_eq!(world.change(), Some(Change::UpdateInfo(2, info)));
+    assert_eq!(world.change(), Some(PlannedChange::UpdateInfo(2, info)));
     world.settle();
     assert_eq!(world.change(), None);
 }
@@ -312,7 +312,7 @@ fn an_interrupted_change_is_finished_first() {
     let mut world = World::new(&[1, 2, 3]);
     world.up(4);
     world.state = MembersState::Joint { leaving: ids(&[3]) };
-    let finish = |keep_removed| Some(Change::FinishJoint { keep_removed });
+    let finish = |keep_removed| Some(PlannedChange::FinishJoint { keep_removed });
     assert_eq!(world.change(), finish(true), "a live node is kept as a learner");
     assert_eq!(world.plan_with(false).change, finish(false), "without gossip, the removal was manual");
     world.set_state(3, PeerState::Left);
@@ -326,7 +326,7 @@ fn a_leader_that_has_left_hands_over_first() {
     let mut world = World::new(&[1, 2, 3]);
     world.set_state(1, PeerState::Left);
     world.silent.clear();
-    assert_eq!(world.change(), Some(Change::HandOver));
+    assert_eq!(world.change(), Some(PlannedChange::HandOver));
     world.leader = 2;
     assert_eq!(world.change(), voters(&[], &[], &[1]));
 }
@@ -429,7 +429,7 @@ fn a_voter_that_becomes_a_read_replica_votes_until_it_is_replaced() {
     world.settle();
     assert_eq!((world.voters(), world.learners()), (vec![1, 2, 4], vec![3]));
     world.tags(1).role.never_votes = true;
-    assert_eq!(world.change(), Some(Change::HandOver));
+    assert_eq!(world.change(), Some(PlannedChange::HandOver));
 }
 
 #[test]
@@ -448,7 +448,7 @@ fn the_leader_moves_to_its_zone_after_a_stable_minute() {
         world.pass(MINUTE - SECOND);
         assert_eq!(world.change(), None);
         world.pass(SECOND);
-        assert_eq!(world.change(), Some(Change::MoveLeader(3)));
+        assert_eq!(world.change(), Some(PlannedChange::MoveLeader(3)));
     }
     world.behind.insert(3);
     assert_eq!(world.change(), None);

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use mokv_base::types::error::RequestError;
 use mokv_proto::internal::{AnnounceRequest, AnnounceResponse, EtcdLabel};
 use mokv_raft::log::Log;
-use mokv_raft::peer::{PeerNetwork, Target};
+use mokv_raft::peer::{PeerNetwork, RpcTarget};
 use mokv_raft::types::MemberInfo;
 use mokv_raft::{Leader, Member, Members, MembersChange};
 use tokio::time::timeout;
@@ -86,7 +86,7 @@ async fn announce(
     request: &AnnounceRequest,
 ) -> bool {
     let calls = recipients.iter().map(async |url| {
-        let peer = membership.peer(&Target { node_id: None, rpc_addr: url.clone() });
+        let peer = membership.peer(&RpcTarget { node_id: None, rpc_addr: url.clone() });
         Some((url, timeout(CHANGE_TIMEOUT, peer.announce(request.clone())).await.ok()?.ok()?))
     });
     let answers: Vec<_> = join_all(calls).await.into_iter().flatten().collect();

@@ -32,7 +32,7 @@ use mokv_raft::{Member, Members, MembersChange, Raft};
 use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
-use self::rules::Rules;
+use self::rules::ChangeValidator;
 pub use self::rules::not_in_sync;
 pub use self::switch::check_flags;
 use super::membership::Membership;
@@ -94,10 +94,10 @@ impl Membership {
                 reason: "the leader does not use peer URLs yet: try again".into(),
             });
         };
-        let rules = Rules { options: &mode.options, heard_within: self.reachable_within() };
+        let rules = ChangeValidator { options: &mode.options, heard_within: self.reachable_within() };
         match change.kind() {
             Kind::Add | Kind::AddLearner => {
-                let rules = Rules { heard_within: self.await_voters().await, ..rules };
+                let rules = ChangeValidator { heard_within: self.await_voters().await, ..rules };
                 let heard = self.raft.membership();
                 rules.check_health_for_add(&heard, &change)?;
                 self.change_settled(|members| rules.add(members, &change)).await.map(drop)
@@ -142,7 +142,12 @@ impl Membership {
         self.tasks.rng().random_range(1..=u64::MAX)
     }
 
-    async fn remove_by_member_id(&self, rules: &Rules<'_>, mut members: Members, id: u64) -> Result<(), RequestError> {
+    async fn remove_by_member_id(
+        &self,
+        rules: &ChangeValidator<'_>,
+        mut members: Members,
+        id: u64,
+    ) -> Result<(), RequestError> {
         loop {
             let member = rules.remove(&members, id)?.node_id.to_string();
             match self.remove(RemoveMemberRequest { member, force: false }).await {

@@ -17,13 +17,13 @@ use crate::members::Step;
 use crate::members::quorum::Quorum;
 
 /// Validates the membership changes that depend on the leader's flags or on the health of the members.
-pub(super) struct Rules<'a> {
+pub(super) struct ChangeValidator<'a> {
     pub(super) options: &'a EtcdOptions,
     /// A member counts as up if it has answered within this time.
     pub(super) heard_within: Duration,
 }
 
-impl Rules<'_> {
+impl ChangeValidator<'_> {
     /// Refuses to add a member while a voter is down or has not started.
     pub(super) fn check_health_for_add(&self, members: &Members, change: &EtcdChange) -> Result<(), RequestError> {
         // Skip the health check if there is only one voter, as etcd does.

@@ -6,7 +6,7 @@ use mokv_proto::internal::{AnnounceRequest, ClientAddresses, EtcdChange, EtcdLab
 use mokv_raft::types::MemberInfo;
 use mokv_raft::{Member, Members, MembersChange, MembersState};
 
-use super::rules::{Rules, Verdict, judge, label_of};
+use super::rules::{ChangeValidator, Verdict, judge, label_of};
 use super::switch::{check_flags, manual_steps, plan};
 use crate::etcd_mode::{EtcdMode, EtcdOptions};
 
@@ -51,7 +51,7 @@ fn options(list: &str) -> EtcdOptions {
 
 #[test]
 fn changes_are_refused_as_in_etcd() {
-    let rules = Rules { options: &options(""), heard_within: Duration::from_secs(1) };
+    let rules = ChangeValidator { options: &options(""), heard_within: Duration::from_secs(1) };
     for (letters, kind, number, expected) in [
         ("V", Kind::Add, 2, "accepted"),
         ("VVV", Kind::Add, 4, "accepted"),

@@ -12,7 +12,7 @@
 //! - Any later leader is elected after the quorum check started, and extends all such leases when it takes over.
 //!
 //! If a revocation has already been proposed, a keep-alive waits for its outcome. Deadlines are valid for one term
-//! ([`Stamp::term`]), so a revocation has no effect if it is logged in a different term.
+//! ([`LeaderStamp::term`]), so a revocation has no effect if it is logged in a different term.
 
 pub mod core;
 #[cfg(test)]
@@ -30,7 +30,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use self::core::{LeaseDeadlines, Renewal};
-use crate::leases::cluster_clock::{SharedClusterClock, Stamp};
+use crate::leases::cluster_clock::{LeaderStamp, SharedClusterClock};
 use crate::reads::index::ReadIndexBatcher;
 
 /// Interval at which a keep-alive rechecks a pending revocation when no entries are being applied.
@@ -85,7 +85,7 @@ pub struct PendingRevocation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Due {
     /// The cluster time of the check.
-    pub now: Stamp,
+    pub now: LeaderStamp,
     /// The expired leases to revoke, if any.
     pub doomed: Option<PendingRevocation>,
     /// The time at which the next lease expires.
@@ -221,7 +221,7 @@ impl Lessor {
 
     /// Locks the lease deadlines and returns them with the current cluster time. The deadlines are reset on the first
     /// call in each term and after a restore. Returns `None` during a restore, or if [`SharedClusterClock::stamp`] has no timestamp.
-    fn begun(&self) -> Option<(MutexGuard<'_, Kept>, Stamp)> {
+    fn begun(&self) -> Option<(MutexGuard<'_, Kept>, LeaderStamp)> {
         let mut kept = self.inner.kept();
         // Read the clock while holding the lock, so that timestamps never decrease from one update to the next.
         let now = self.inner.clock.stamp()?;

@@ -168,7 +168,7 @@ async fn recovery_ignores_records_forged_in_values() {
     let log = open(&disk).await.expect("open");
     // Forge a record that claims 4999 records were synced. Recovery must ignore it because it has the wrong salt.
     let mut forged = Vec::new();
-    let state = record::Record::State(record::State::default());
+    let state = record::LogRecord::State(record::State::default());
     record::encode(&mut forged, &record::Salt::new(0), 5000, 4999, &state);
     let payload = openraft::EntryPayload::Normal(Batch::from_encoded(forged.repeat(20).into()));
     append(&log, vec![entry(1, 0, 10)]).await;

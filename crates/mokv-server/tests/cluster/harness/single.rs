@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mokv_api::metrics::GrpcMetrics;
 use mokv_api::peer::GrpcNetwork;
-use mokv_api::{Health, Server, Service};
+use mokv_api::{GrpcServer, Health, Service};
 use mokv_base::environment::disk::{Disk, OsDisk};
 use mokv_base::environment::runtime::Tasks;
 use mokv_cluster::bootstrap::core::Mode;
@@ -117,15 +117,15 @@ pub(crate) struct Running {
 impl Running {
     pub(crate) async fn start(setup: Setup) -> Self {
         let (node, dir) = setup.node().await;
-        Self::serve(node.clone(), dir, Server::new(node)).await
+        Self::serve(node.clone(), dir, GrpcServer::new(node)).await
     }
 
     pub(crate) async fn start_with(setup: Setup, service: impl Service) -> Self {
         let (node, dir) = setup.node().await;
-        Self::serve(node.clone(), dir, Server::new(node).with(service)).await
+        Self::serve(node.clone(), dir, GrpcServer::new(node).with(service)).await
     }
 
-    pub(crate) async fn serve(node: Node, dir: TempDir, server: Server) -> Self {
+    pub(crate) async fn serve(node: Node, dir: TempDir, server: GrpcServer) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("address");
         let (stop, stopped) = oneshot::channel();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mokv_api::Server;
+use mokv_api::GrpcServer;
 use mokv_backup::offline::Survivor;
 use mokv_base::environment::disk::{Disk, OsDisk};
 use mokv_base::environment::runtime::Tasks;
@@ -46,7 +46,7 @@ async fn the_default_quota_leaves_room_above_existing_data() {
     let options = NodeOptions { default_memory_quota: Some(1000), ..before.node.options().clone() };
     let node = start(options).await.expect("start");
     node.readiness().wait_for(|now| *now == Readiness::Ready).await.expect("ready");
-    let after = Running::serve(node.clone(), tempfile::tempdir().expect("directory"), Server::new(node)).await;
+    let after = Running::serve(node.clone(), tempfile::tempdir().expect("directory"), GrpcServer::new(node)).await;
     let mut kv = after.kv().await;
     for key in ["a", "b"] {
         kv.set(set(key, vec![0; 8000])).await.expect("less than a quarter has been added");

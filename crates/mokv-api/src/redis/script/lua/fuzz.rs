@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mlua::{MultiValue, Result, Value};
 
-use super::{Budget, Meter, Sandbox, Script, compile, values};
+use super::{Meter, Sandbox, Script, ScriptBudget, compile, values};
 
 /// Fuzzes the translation of a script from Lua 5.1 to Lua 5.4, and runs the translated script.
 pub fn fuzz_lua_source(source: &[u8]) {
@@ -25,8 +25,8 @@ pub fn fuzz_lua_json(text: &[u8]) {
 }
 
 fn run(source: &[u8], arguments: &[&[u8]]) -> Result<()> {
-    let Sandbox { lua, run, .. } = Sandbox::new(Budget::QUICK).expect("the sandbox should start");
-    lua.set_app_data(Meter::new(Budget::QUICK));
+    let Sandbox { lua, run, .. } = Sandbox::new(ScriptBudget::QUICK).expect("the sandbox should start");
+    lua.set_app_data(Meter::new(ScriptBudget::QUICK));
     let compiled = Script::new(&Bytes::copy_from_slice(source)).and_then(|script| compile(&lua, &script));
     let Ok((function, _)) = compiled else { return Ok(()) };
     let arguments = arguments.iter().map(|argument| lua.create_string(argument)).collect::<Result<Vec<_>>>()?;

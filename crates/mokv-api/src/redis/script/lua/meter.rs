@@ -4,7 +4,7 @@ use mlua::{Error, Lua, Result};
 use tokio::time::Instant;
 
 use crate::redis::reply::Failure;
-use crate::redis::script::{Budget, Pace};
+use crate::redis::script::{Pace, ScriptBudget};
 
 /// Copying this many bytes costs as much as one Lua instruction.
 const BYTES_PER_STEP: usize = 32;
@@ -15,7 +15,7 @@ const SHORTENED_BY: u32 = 20;
 /// Tracks the remaining budget of a script. It is stored in the Lua state as application data.
 #[derive(Debug)]
 pub(super) struct Meter {
-    budget: Budget,
+    budget: ScriptBudget,
     steps: u64,
     deadline: Instant,
     /// Number of bytes still allowed for the reply. The reply is built outside of Lua, so it needs a separate limit.
@@ -26,7 +26,7 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    pub(super) fn new(budget: Budget) -> Self {
+    pub(super) fn new(budget: ScriptBudget) -> Self {
         Self {
             budget,
             steps: budget.steps,
@@ -51,7 +51,7 @@ impl Meter {
             // Keep treating the script as a runaway, because it may still loop forever with other arguments.
             (Pace::Quick, false) if earlier == Pace::Runaway => Pace::Runaway,
             (Pace::Quick, false) => Pace::Quick,
-            (_, false) if self.budget.steps - self.steps < Budget::QUICK.steps => Pace::Quick,
+            (_, false) if self.budget.steps - self.steps < ScriptBudget::QUICK.steps => Pace::Quick,
             (_, false) => Pace::Slow,
         }
     }
@@ -61,7 +61,7 @@ impl Meter {
         if self.budget.pace == Pace::Quick {
             return Failure::Slow;
         }
-        let Budget { steps, time, bytes, .. } = self.budget;
+        let ScriptBudget { steps, time, bytes, .. } = self.budget;
         Failure::abort(format_args!(
             "the script was stopped, and nothing was written: it may use {time:?}, {steps} steps and {} MiB",
             bytes >> 20

@@ -21,7 +21,7 @@ use rand::rngs::SmallRng;
 
 use self::meter::Meter;
 use super::cache::sha1_hex;
-use super::{Budget, Eval, Pace, Script};
+use super::{Eval, Pace, Script, ScriptBudget};
 use crate::redis::arguments::shown;
 use crate::redis::attempt::Attempt;
 use crate::redis::commands::{self, COMMANDS, Call, Effect, Kind, REDIS_VERSION};
@@ -40,7 +40,7 @@ const MISSING_FEATURES: [&str; 4] =
 
 /// A Lua interpreter that runs scripts one at a time. Each commit queue has its own interpreter.
 pub(in crate::redis) struct Interpreter {
-    budget: Budget,
+    budget: ScriptBudget,
     rng: SmallRng,
     /// The Lua state. It is created on first use, and discarded when it holds too much memory.
     sandbox: Option<Sandbox>,
@@ -56,7 +56,7 @@ struct Sandbox {
 }
 
 impl Interpreter {
-    pub(in crate::redis) fn new(budget: Budget, rng: SmallRng) -> Self {
+    pub(in crate::redis) fn new(budget: ScriptBudget, rng: SmallRng) -> Self {
         Self { budget, rng, sandbox: None, meter: None }
     }
 
@@ -96,7 +96,7 @@ impl Interpreter {
 }
 
 impl Sandbox {
-    fn new(budget: Budget) -> Result<Self> {
+    fn new(budget: ScriptBudget) -> Result<Self> {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::default())?;
         let run = lua.load(include_str!("sandbox.lua")).set_name("=sandbox").call(host(&lua)?)?;
         lua.set_memory_limit(budget.bytes)?;
@@ -107,7 +107,7 @@ impl Sandbox {
     }
 
     /// Returns `true` if at least half of the memory limit is free for the next script.
-    fn has_room(&self, budget: Budget) -> bool {
+    fn has_room(&self, budget: ScriptBudget) -> bool {
         let is_small = || self.lua.used_memory() < budget.bytes / 2;
         is_small() || (self.lua.gc_collect().is_ok() && is_small())
     }
