@@ -208,7 +208,7 @@ impl PeerService {
         if let Some(refusal) = rejoin_check.refusal(&request, self.node.raft().term()) {
             return Ok(refusal);
         }
-        if request.pre_vote && self.node.raft().is_round_open() {
+        if request.pre_vote && self.node.raft().is_election_open() {
             return Ok(VoteResponse { vote: self.node.raft().greeting(0).vote, granted: false, last_log_id: None });
         }
         // If the leader seems absent (see `absent_leader`), vote without delay. Raft normally refuses to vote shortly

@@ -57,10 +57,10 @@ pub use self::pings::{Link, Links, Quality, disk_delay, is_much_slower};
 use self::replication::lag::Lags;
 pub use self::replication::lag::{Lag, transfer_time};
 use self::replication::network::Network;
-use self::rounds::round_links::RoundLinks;
+use self::rounds::streams::RoundStreams;
 use self::snapshot::Snapshots;
 use self::state_machine::{Awaited, StateMachine};
-use self::term::election_round::ElectionRound;
+use self::term::election_window::ElectionWindow;
 pub use self::term::term_state::{LeaseOptions, TermState};
 use self::types::{NodeId, TypeConfig, log_id_from_proto, log_id_to_proto};
 use crate::peer::{Caller, PeerNetwork};
@@ -135,12 +135,12 @@ pub struct Raft {
     applied: watch::Receiver<mokv_store::Progress>,
     awaited: Awaited,
     term_state: TermState,
-    election_round: ElectionRound,
+    election_window: ElectionWindow,
     network: Network,
     links: Links,
     lags: Lags,
     replacement: watch::Sender<Option<Replacement>>,
-    round_links: Arc<RoundLinks>,
+    round_streams: Arc<RoundStreams>,
     /// Number of the next confirmation round.
     rounds: Arc<AtomicU64>,
     /// The highest commit index that [`Raft::learn_commit`] has passed to openraft.
@@ -179,12 +179,12 @@ impl Raft {
             let term =
                 vote.map_err(|error| StartError::Storage(error.to_string()))?.map_or(0, |vote| vote.leader_id.term);
             let term_state = TermState::new(node_id, term, options.lease, earlier_promise);
-            let round_links = Arc::new(RoundLinks::new(tasks.clone(), caller.clone(), peers.clone()));
+            let round_streams = Arc::new(RoundStreams::new(tasks.clone(), caller.clone(), peers.clone()));
             let links = Links::new(options, caller.starts.clone());
             let state_machine =
                 StateMachine::new(store.clone(), snapshots.clone(), caller.cluster_id.clone(), counters.clone());
             let awaited = state_machine.awaited();
-            let election_round = ElectionRound::new(options.election_timeout_min);
+            let election_window = ElectionWindow::new(options.election_timeout_min);
             let network = Network::new(
                 caller,
                 peers,
@@ -194,8 +194,8 @@ impl Raft {
                 counters.clone(),
                 term_state.clone(),
             );
-            let network = network.respecting(election_round.clone());
-            let reporting_log = log.reporting_to(term_state.clone(), election_round.clone());
+            let network = network.respecting(election_window.clone());
+            let reporting_log = log.reporting_to(term_state.clone(), election_window.clone());
             let raft = openraft::Raft::new(node_id, config, network.clone(), reporting_log, state_machine)
                 .await
                 .map_err(|error| StartError::Storage(error.to_string()))?;
@@ -207,7 +207,7 @@ impl Raft {
                 raft.clone(),
                 publish,
                 term_state.clone(),
-                election_round.entered(),
+                election_window.entered(),
                 is_stop_requested.clone(),
             ));
             let contact = LeaderContact::new(CONTACT_TIMEOUTS * options.election_timeout_max);
@@ -223,12 +223,12 @@ impl Raft {
                 applied: store.progress(),
                 awaited,
                 term_state,
-                election_round,
+                election_window,
                 network: network.clone(),
                 links,
                 lags: Lags::default(),
                 replacement: watch::Sender::default(),
-                round_links,
+                round_streams,
                 rounds: Arc::default(),
                 learnt: Arc::default(),
                 is_stop_requested,

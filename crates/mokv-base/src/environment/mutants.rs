@@ -54,7 +54,7 @@ mod active {
                             | Self::LeaderNeverQuiet
                             | Self::OldNewsRenewsTimer
                             | Self::LateVoteDropped
-                            | Self::RoundCutShort
+                            | Self::ElectionCutShort
                             | Self::BarOutlastsCut
                             | Self::ReplicaDoesNotPing
                             | Self::HastyHandOver
@@ -152,7 +152,7 @@ mod active {
         /// A candidate's vote request times out while the voter is still writing its vote to a slow disk.
         LateVoteDropped,
         /// A node starts a new election before the previous one has had time to finish.
-        RoundCutShort,
+        ElectionCutShort,
         /// A leader with a broken link never transfers the leadership to a voter that is temporarily barred from
         /// leading.
         BarOutlastsCut,

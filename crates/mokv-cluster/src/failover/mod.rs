@@ -342,7 +342,7 @@ impl Failover {
         sleep(HEAD_START * u32::try_from(rank).unwrap_or(u32::MAX)).await;
         voters.remove(rank);
         for _ in 0..attempts {
-            if self.absent_leader().is_none() || raft.is_round_open() {
+            if self.absent_leader().is_none() || raft.is_election_open() {
                 return;
             }
             if !self.favourite().may_ask(Instant::now()) {

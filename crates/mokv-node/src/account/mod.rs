@@ -9,14 +9,14 @@
 //! | `pool.rs` | grants memory, and queues the connections that wait for it |
 //! | `stalls.rs` | closes connections that hold memory which others wait for |
 //! | `turns.rs` | shares the threads between busy connections and everything else |
-//! | `round.rs` | postpones calls while many connections become busy at once |
+//! | `cycle.rs` | postpones calls while many connections become busy at once |
 //! | `steps.rs` | defines how long a turn, a short step and a long step are |
 //! | `offenders.rs` | remembers who was refused, for `mokv doctor` |
 
 mod call;
+mod cycle;
 mod offenders;
 mod pool;
-mod round;
 mod stalls;
 mod steps;
 #[cfg(test)]

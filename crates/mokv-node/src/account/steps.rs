@@ -1,4 +1,4 @@
-//! The times by which turns and rounds judge a step, which is one poll of a call.
+//! The times by which turns and cycles judge a step, which is one poll of a call.
 
 use std::time::Duration;
 
@@ -11,5 +11,5 @@ pub const QUANTUM: Duration = Duration::from_millis(1);
 pub(super) const LONG_STEP: Duration = Duration::from_micros(250);
 
 /// A connection is paused when it has used up its CPU time slice. Polls shorter than this do not count against the
-/// slice or the round, so ordinary calls are rarely paused.
+/// slice or the cycle, so ordinary calls are rarely paused.
 pub(super) const SHORT: Duration = Duration::from_micros(50);

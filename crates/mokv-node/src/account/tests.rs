@@ -10,7 +10,7 @@ use mokv_base::environment::runtime::DiskTasks;
 use tokio::task::coop::consume_budget;
 use tokio::time::{sleep, timeout};
 
-use super::round::ROUND;
+use super::cycle::CYCLE;
 use super::stalls::{PATIENCE, STALL};
 use super::steps::QUANTUM;
 use super::*;
@@ -294,7 +294,7 @@ async fn other_tasks_run_while_a_thousand_quiet_connections_become_busy() {
     for length in [QUANTUM, QUANTUM / 10] {
         let order = order_of_steps(&tasks, (0..1000).map(|_| account.open(None)).collect(), length).await;
         let delay = length * longest_run(&order) as u32;
-        assert!(delay <= 2 * ROUND, "{delay:?} with steps of {length:?}");
+        assert!(delay <= 2 * CYCLE, "{delay:?} with steps of {length:?}");
     }
 }
 
@@ -305,7 +305,7 @@ async fn old_connection_overtakes_a_wave_of_new_ones() {
     let newest_first = (0..1000).map(|_| account.open(None)).collect::<Vec<_>>().into_iter().rev().collect();
     let order = order_of_steps(&tasks, newest_first, QUANTUM).await;
     let before_oldest = order.iter().flatten().take_while(|index| **index != 999).count();
-    assert!(QUANTUM * before_oldest as u32 <= 4 * ROUND, "{before_oldest}");
+    assert!(QUANTUM * before_oldest as u32 <= 4 * CYCLE, "{before_oldest}");
 }
 
 /// Opens a thousand connections that repeat a step of `length`. Returns how many steps each has taken.
@@ -325,7 +325,7 @@ fn keep_busy(tasks: &Tasks, account: &Account, length: Duration) -> Arc<Mutex<Ve
 }
 
 #[tokio::test(start_paused = true)]
-async fn busy_connections_share_the_rounds_equally() {
+async fn busy_connections_share_the_cycles_equally() {
     for length in [QUANTUM / 15, QUANTUM / 5, QUANTUM] {
         let tasks = Tasks::new(1, DiskTasks::Inline);
         let counts = keep_busy(&tasks, &Account::start(&tasks, 100 * MIB), length);
@@ -338,7 +338,7 @@ async fn busy_connections_share_the_rounds_equally() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn light_client_overtakes_older_connections_that_fill_every_round() {
+async fn light_client_overtakes_older_connections_that_fill_every_cycle() {
     let tasks = Tasks::new(1, DiskTasks::Inline);
     let account = Account::start(&tasks, 100 * MIB);
     keep_busy(&tasks, &account, QUANTUM / 5);
@@ -351,18 +351,18 @@ async fn light_client_overtakes_older_connections_that_fill_every_round() {
             tokio::task::yield_now().await;
         }
     });
-    timeout(10 * ROUND, served).await.expect("each step should wait for about one round").expect("steps");
+    timeout(10 * CYCLE, served).await.expect("each step should wait for about one cycle").expect("steps");
 }
 
 #[tokio::test(start_paused = true)]
-async fn light_client_is_served_beside_steps_that_are_longer_than_a_round() {
+async fn light_client_is_served_beside_steps_that_are_longer_than_a_cycle() {
     let tasks = Tasks::new(1, DiskTasks::Inline);
     let account = Account::start(&tasks, 100 * MIB);
-    keep_busy(&tasks, &account, 2 * ROUND);
+    keep_busy(&tasks, &account, 2 * CYCLE);
     sleep(Duration::from_secs(60)).await;
     let light = account.open(None);
     let served = tasks.spawn(async move { step(&light, Duration::ZERO).await });
-    timeout(10 * ROUND, served).await.expect("the step should wait for about one round").expect("step");
+    timeout(10 * CYCLE, served).await.expect("the step should wait for about one cycle").expect("step");
 }
 
 #[tokio::test(start_paused = true)]
@@ -375,11 +375,11 @@ async fn client_that_needs_a_turn_overtakes_connections_that_gave_way() {
             step(&budget, 5 * QUANTUM).await;
         });
     }
-    sleep(10 * ROUND).await;
+    sleep(10 * CYCLE).await;
     let newest = account.open(None);
     newest.end_turn();
     let served = tasks.spawn(async move { step(&newest, Duration::ZERO).await });
-    timeout(10 * ROUND, served).await.expect("the client should get one of the next turns").expect("step");
+    timeout(10 * CYCLE, served).await.expect("the client should get one of the next turns").expect("step");
 }
 
 #[tokio::test(start_paused = true)]
@@ -415,17 +415,17 @@ async fn short_work_overtakes_longer_work_that_gave_way_earlier() {
         })
     };
     let _long: Vec<_> = (0..1000).map(|_| call(5 * QUANTUM)).collect();
-    timeout(10 * ROUND, call(QUANTUM)).await.expect("the short work should get one of the first turns").expect("call");
+    timeout(10 * CYCLE, call(QUANTUM)).await.expect("the short work should get one of the first turns").expect("call");
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_is_overloaded_only_for_a_while_after_a_full_round() {
+async fn node_is_overloaded_only_for_a_while_after_a_full_cycle() {
     let account = account();
     let observer = account.open(None);
     for (steps, is_overloaded) in [(1, false), (2, true), (1, false)] {
         sleep(Duration::from_secs(1)).await;
-        assert!((0..steps).all(|_| try_step(&account.open(None), ROUND / 2)));
-        sleep(ROUND).await;
+        assert!((0..steps).all(|_| try_step(&account.open(None), CYCLE / 2)));
+        sleep(CYCLE).await;
         assert_eq!(observer.is_overloaded(), is_overloaded);
     }
 }
@@ -461,16 +461,16 @@ async fn one_slow_step_delays_its_connection_by_one_rotation_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_round_stops_calls_but_not_the_reads_of_raft() {
+async fn full_cycle_stops_calls_but_not_the_reads_of_raft() {
     let account = account();
     let steps_that_run = |length| (0..1000).filter(|_| try_step(&account.open(None), length)).count();
     assert_eq!(steps_that_run(QUANTUM / 25), 1000);
-    assert_eq!(steps_that_run(ROUND / 10), 10);
+    assert_eq!(steps_that_run(CYCLE / 10), 10);
     assert!(poll_fn(|cx| account.open(None).poll_turn(cx)).now_or_never().is_some());
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_steps_that_are_far_apart_fill_no_round() {
+async fn long_steps_that_are_far_apart_fill_no_cycle() {
     let account = account();
     for _ in 0..100 {
         assert!(try_step(&account.open(None), QUANTUM));

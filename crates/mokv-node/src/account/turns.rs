@@ -18,7 +18,7 @@ use tokio::task::coop::has_budget_remaining;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use super::round::{QueuePosition, Round};
+use super::cycle::{Cycle, QueuePosition};
 use super::steps::{LONG_STEP, QUANTUM, SHORT};
 use super::{Account, CALL_BYTES, ConnectionBudget, Part};
 
@@ -45,8 +45,8 @@ const WOKEN_MAX: usize = 96;
 
 pub(super) struct Turns {
     queue: Mutex<TurnQueue>,
-    round: Round,
-    /// Notified when a connection waits for a turn, or the round must end.
+    cycle: Cycle,
+    /// Notified when a connection waits for a turn, or the cycle must end.
     is_needed: Notify,
     /// One permit for each job that may run on its own thread.
     threads: Semaphore,
@@ -64,7 +64,7 @@ pub(super) struct CpuUse {
     /// Whether the connection must wait for a turn.
     is_due: AtomicBool,
     state: Mutex<DebtState>,
-    place: Arc<Mutex<QueuePosition>>,
+    queue_position: Arc<Mutex<QueuePosition>>,
     /// Held while a job of the connection waits for a thread or runs on one.
     computing: tokio::sync::Mutex<()>,
 }
@@ -105,7 +105,7 @@ impl Turns {
     pub(super) fn new() -> Self {
         let threads = Semaphore::new(workers().div_ceil(2));
         let queue = Mutex::new(TurnQueue { waiting: BTreeMap::new(), reached: HEAD_START });
-        Self { queue, round: Round::new(workers()), is_needed: Notify::new(), threads }
+        Self { queue, cycle: Cycle::new(workers()), is_needed: Notify::new(), threads }
     }
 
     /// Returns the record of a new connection.
@@ -113,7 +113,7 @@ impl Turns {
         CpuUse {
             is_due: AtomicBool::new(false),
             state: Mutex::default(),
-            place: self.round.open(),
+            queue_position: self.cycle.open(),
             computing: tokio::sync::Mutex::default(),
         }
     }
@@ -148,7 +148,7 @@ async fn give_turns(account: Account) {
         // The runtime resumes this task only after it has run the other tasks and checked the sockets and timers.
         yield_now().await;
         yield_while_crowded().await;
-        let has_postponed_calls = turns.round.begin(WOKEN_MAX);
+        let has_postponed_calls = turns.cycle.begin(WOKEN_MAX);
         let Some(budget) = turns.pop() else {
             if !has_postponed_calls {
                 turns.is_needed.notified().await;
@@ -163,7 +163,7 @@ async fn give_turns(account: Account) {
             let count = state.wakers.len().min(fitting).min(WOKEN_MAX);
             (state.spent, state.spent_in_long_steps, state.steps) = (Duration::ZERO, Duration::ZERO, 0);
             budget.0.cpu_use.is_due.store(false, Ordering::Relaxed);
-            turns.round.give_turn(&budget.0.cpu_use.place);
+            turns.cycle.give_turn(&budget.0.cpu_use.queue_position);
             if state.wakers.len() > count {
                 turns.push(&budget, &mut state);
             }
@@ -174,7 +174,7 @@ async fn give_turns(account: Account) {
 }
 
 impl ConnectionBudget {
-    /// Runs one step of a call, unless it must first wait for a turn or a round. Adds the step's time to `spent`.
+    /// Runs one step of a call, unless it must first wait for a turn or a cycle. Adds the step's time to `spent`.
     pub fn poll_in_turn<T>(
         &self,
         cx: &mut Context<'_>,
@@ -182,13 +182,13 @@ impl ConnectionBudget {
         step: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
         ready!(self.poll_turn(cx));
-        ready!(self.poll_round(cx));
+        ready!(self.poll_cycle(cx));
         let stopwatch = self.account().0.tasks.stopwatch();
         let polled = step(cx);
         let took = stopwatch.used();
         *spent += took;
         let turns = &self.account().0.turns;
-        if turns.round.spend(&self.0.cpu_use.place, stopwatch.began, took) {
+        if turns.cycle.spend(&self.0.cpu_use.queue_position, stopwatch.began, took) {
             turns.is_needed.notify_one();
         }
         if took >= SHORT || *spent >= LONG_CALL || self.has_many_calls() {
@@ -210,11 +210,11 @@ impl ConnectionBudget {
         Poll::Pending
     }
 
-    /// Returns `Pending` if the call must wait for a later round. Raft's connections call only [`Self::poll_turn`], so
+    /// Returns `Pending` if the call must wait for a later cycle. Raft's connections call only [`Self::poll_turn`], so
     /// they are never postponed.
-    fn poll_round(&self, cx: &Context<'_>) -> Poll<()> {
+    fn poll_cycle(&self, cx: &Context<'_>) -> Poll<()> {
         let turns = &self.account().0.turns;
-        let polled = turns.round.poll_step(&self.0.cpu_use.place, cx);
+        let polled = turns.cycle.poll_step(&self.0.cpu_use.queue_position, cx);
         if polled.is_pending() {
             turns.is_needed.notify_one();
         }
@@ -241,9 +241,9 @@ impl ConnectionBudget {
         yield_now().await;
     }
 
-    /// Returns whether clients have recently filled a round.
+    /// Returns whether clients have recently filled a cycle.
     pub fn is_overloaded(&self) -> bool {
-        self.account().0.turns.round.is_overloaded()
+        self.account().0.turns.cycle.is_overloaded()
     }
 
     /// Records that a call has arrived, so that a flood of calls is read in turns, too.

@@ -125,13 +125,13 @@ impl Raft {
 
     /// Returns whether this node has voted in an election that is still running. If so, it must not start or support
     /// another.
-    pub fn is_round_open(&self) -> bool {
-        self.election_round.is_open()
+    pub fn is_election_open(&self) -> bool {
+        self.election_window.is_open()
     }
 
     /// Returns whether a vote is being written to disk. openraft is blocked during that write.
     pub fn is_saving_vote(&self) -> bool {
-        self.election_round.is_saving()
+        self.election_window.is_saving()
     }
 
     /// Returns the latest term that this node has seen.

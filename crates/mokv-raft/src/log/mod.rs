@@ -31,7 +31,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::term::election_round::ElectionRound;
+use crate::term::election_window::ElectionWindow;
 use crate::term::term_state::TermState;
 use crate::types::{Entry, LogId, TypeConfig, Vote, log_id_to_proto};
 
@@ -114,7 +114,7 @@ pub struct Log {
     /// Learns of each vote and membership entry before it takes effect. Only openraft's handle has it.
     term_state: Option<TermState>,
     /// Notified when a vote is written. Set only in the handle that openraft uses.
-    election_round: Option<ElectionRound>,
+    election_window: Option<ElectionWindow>,
 }
 
 /// Read-only handle to the Raft log. Cheap to clone.
@@ -185,13 +185,13 @@ impl Log {
             allowance_bytes,
             awaited: AwaitedBatches::default(),
             term_state: None,
-            election_round: None,
+            election_window: None,
         })
     }
 
     /// Returns a handle that reports each vote and membership entry that it writes.
-    pub(crate) fn reporting_to(&self, term_state: TermState, election_round: ElectionRound) -> Self {
-        Self { term_state: Some(term_state), election_round: Some(election_round), ..self.clone() }
+    pub(crate) fn reporting_to(&self, term_state: TermState, election_window: ElectionWindow) -> Self {
+        Self { term_state: Some(term_state), election_window: Some(election_window), ..self.clone() }
     }
 
     /// Returns a channel that receives the ID of the entry with `batch` once it is synced. Call this before the entry is
@@ -351,8 +351,8 @@ impl RaftLogStorage<TypeConfig> for Log {
             let tail = self.tail();
             (tail.vote, tail.committed.as_ref().map(log_id_to_proto))
         };
-        let Some(round) = &self.election_round else { return self.write_vote(vote).await };
-        round.begin_save(&vote, committed.map_or(0, |entry| entry.term));
+        let Some(window) = &self.election_window else { return self.write_vote(vote).await };
+        window.begin_save(&vote, committed.map_or(0, |entry| entry.term));
         // This write only marks an already saved vote as the winning one. Losing that mark in a crash is harmless, so
         // do not wait for the sync. The mark still reaches the disk before the new leader's entries.
         if saved.is_some_and(|saved| saved.leader_id == vote.leader_id) {
@@ -361,7 +361,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         } else {
             self.write_vote(vote).await?;
         }
-        round.end_save(&vote);
+        window.end_save(&vote);
         Ok(())
     }
 

@@ -8,7 +8,7 @@
 //! - An append stream fails when a request takes [`NetworkOptions::append_timeout`] longer than its size allows.
 //! - A snapshot transfer fails when it stalls for [`NetworkOptions::snapshot_idle_timeout`].
 //! - A heartbeat fails after a few heartbeat intervals.
-//! - A vote may take as long as a round of an election, because it waits for the disk.
+//! - A vote may take as long as the longest election window, because it waits for the disk.
 //! - All other RPCs use the timeout supplied by openraft.
 
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ use super::unanswered::{AppendTimedOut, Unanswered};
 use crate::metrics::ConsensusMetrics;
 use crate::peer::{AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, RpcTarget};
 use crate::snapshot::{SnapshotInfo, SnapshotReader, Snapshots};
-use crate::term::election_round::{ElectionRound, ROUND_MAX};
+use crate::term::election_window::{ELECTION_WINDOW_MAX, ElectionWindow};
 use crate::term::term_state::TermState;
 use crate::types::{
     self, MemberInfo, NodeId, TypeConfig, Vote, entry_to_proto, log_id_from_proto, log_id_to_proto,
@@ -90,7 +90,7 @@ pub struct Network {
     quiet: Quiet,
     counters: Arc<ConsensusMetrics>,
     term_state: TermState,
-    election_round: ElectionRound,
+    election_window: ElectionWindow,
 }
 
 /// A switch that pauses the leader's outgoing heartbeats, entries and snapshots.
@@ -128,14 +128,14 @@ impl Network {
         counters: Arc<ConsensusMetrics>,
         term_state: TermState,
     ) -> Self {
-        let election_round = ElectionRound::new(Duration::ZERO);
+        let election_window = ElectionWindow::new(Duration::ZERO);
         let (detours, quiet) = (Detours::default(), Quiet::default());
-        Self { caller, peers, snapshots, store, options, detours, quiet, counters, term_state, election_round }
+        Self { caller, peers, snapshots, store, options, detours, quiet, counters, term_state, election_window }
     }
 
-    /// Suppresses pre-vote requests while `election_round` reports a running election.
-    pub(crate) fn respecting(self, election_round: ElectionRound) -> Self {
-        Self { election_round, ..self }
+    /// Suppresses pre-vote requests while `election_window` reports a running election.
+    pub(crate) fn respecting(self, election_window: ElectionWindow) -> Self {
+        Self { election_window, ..self }
     }
 
     /// Pauses or resumes sending heartbeats, entries and snapshots. Pausing lets the followers vote for another node.
@@ -191,7 +191,7 @@ impl Network {
             options: self.options,
             counters: self.counters.clone(),
             term_state: self.term_state.clone(),
-            election_round: self.election_round.clone(),
+            election_window: self.election_window.clone(),
         }
     }
 }
@@ -235,7 +235,7 @@ pub struct MemberClient {
     options: NetworkOptions,
     counters: Arc<ConsensusMetrics>,
     term_state: TermState,
-    election_round: ElectionRound,
+    election_window: ElectionWindow,
 }
 
 /// A reusable stream for sending heartbeats, one at a time.
@@ -353,7 +353,7 @@ impl MemberClient {
             leadership_transfer_from: request.leadership_transfer_from.as_ref().map(vote_to_proto),
             pre_vote,
         };
-        let ttl = if pre_vote || mutant!(LateVoteDropped) { option.soft_ttl() } else { ROUND_MAX };
+        let ttl = if pre_vote || mutant!(LateVoteDropped) { option.soft_ttl() } else { ELECTION_WINDOW_MAX };
         let answer = self.call(RPCTypes::Vote, ttl, self.peer().vote(message)).await?;
         let vote = answer
             .vote
@@ -548,7 +548,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        if self.election_round.is_open() {
+        if self.election_window.is_open() {
             return Err(unreachable(Status::unavailable("the current election is still running")));
         }
         self.ask_for_vote(request, true, &option).await

@@ -4,7 +4,7 @@
 //! still theirs. If a majority confirms, no later leader had been elected when the round began. The mark then covers
 //! every write that was acknowledged before.
 
-pub(crate) mod round_links;
+pub(crate) mod streams;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -18,7 +18,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use self::round_links::Answers;
+use self::streams::Answers;
 use crate::{Raft, leader_changed};
 
 /// Once the leader has answered, a follower waits for the other voters as long again, plus this time. The follower may
@@ -136,7 +136,7 @@ impl Raft {
         let is_heard = |voter: &&NodeId| !self.links.is_silent(**voter);
         let needed = voters.iter().filter(|voter| **voter != self.node_id && (**voter == leader || !leader_suffices));
         for voter in needed.filter(is_heard) {
-            if self.round_links.ask(*voter, &membership.get_node(voter)?.rpc_addr, request, &answers) {
+            if self.round_streams.ask(*voter, &membership.get_node(voter)?.rpc_addr, request, &answers) {
                 reached += 1;
                 has_leader |= *voter == leader;
             }

@@ -827,7 +827,7 @@ planted! {
     planted_hasty_hand_over: HastyHandOver by a_new_leader_on_slow_disks_gets_time_to_commit, "was replaced";
     planted_replica_does_not_ping: ReplicaDoesNotPing by a_replica_that_the_leader_cannot_dial_ends_its_watches, "stayed open";
     planted_replica_stays_ready: ReplicaDoesNotPing by a_replica_whose_large_writes_are_lost_turns_unready, "stayed ready";
-    planted_round_cut_short: RoundCutShort by an_election_on_slow_disks_finishes, "KilledAmidSlowDisks";
+    planted_election_cut_short: ElectionCutShort by an_election_on_slow_disks_finishes, "KilledAmidSlowDisks";
     planted_unanswered_ping_ignored: UnansweredPingIgnored by a_leader_that_cannot_be_dialled_is_replaced, "served no write";
     planted_missing_heartbeat_ignored: MissingHeartbeatIgnored by an_idle_leader_that_cannot_dial_is_replaced, "was not replaced";
     planted_stuck_forward_ignored: StuckForwardIgnored by a_leader_that_gets_no_large_packets_is_replaced, "served no write";

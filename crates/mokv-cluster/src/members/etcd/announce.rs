@@ -15,7 +15,7 @@ use mokv_raft::{Leader, Member, Members, MembersChange};
 use tokio::time::timeout;
 
 use super::rules::{Verdict, judge, label_of};
-use super::{CHANGE_TIMEOUT, next_round};
+use super::{CHANGE_TIMEOUT, next_check};
 use crate::etcd_mode::EtcdMode;
 use crate::members::membership::Membership;
 
@@ -49,7 +49,7 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
         if announce(&membership, &mode, &recipients, &request).await {
             return membership.note_left().await;
         }
-        next_round(&membership.raft).await;
+        next_check(&membership.raft).await;
     }
 }
 

@@ -40,10 +40,10 @@ use super::quorum::Quorum;
 use super::{POLL, Step, leadership_changed, needs_peer_url};
 use crate::etcd_mode::EtcdMode;
 
-/// Interval between the rounds of each background task.
+/// Interval between the checks of each background task.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Timeout for a membership change that a background task makes. A later round tries again.
+/// Timeout for a membership change that a background task makes. A later check tries again.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Spawns the background tasks.
@@ -74,8 +74,8 @@ async fn follow_peer_urls(membership: Membership, mode: EtcdMode) {
     }
 }
 
-/// Waits for the next round of a background task, which begins early if the leader changes.
-async fn next_round(raft: &Raft) {
+/// Waits for the next check of a background task, which begins early if the leader changes.
+async fn next_check(raft: &Raft) {
     let mut leadership = raft.leadership();
     leadership.mark_unchanged();
     tokio::select! {

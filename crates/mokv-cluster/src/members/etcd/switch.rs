@@ -16,7 +16,7 @@ use mokv_raft::{Member, Members, MembersChange, MembersState};
 use tokio::time::timeout;
 
 use super::rules::label_of;
-use super::{CHANGE_TIMEOUT, next_round};
+use super::{CHANGE_TIMEOUT, next_check};
 use crate::etcd_mode::{EtcdMode, EtcdOptions};
 use crate::members::membership::Membership;
 
@@ -63,7 +63,7 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
                 drop(timeout(CHANGE_TIMEOUT, raft.change_members(&members, change)).await);
             }
         }
-        next_round(raft).await;
+        next_check(raft).await;
     }
     // If this fails, the next start logs the changes again.
     drop(data_dir.amend(|identity| identity.early_changes.clear()).await);
@@ -182,6 +182,6 @@ pub(super) async fn drop_unstarted(membership: Membership, log: Log) {
             let change = MembersChange::Replace { remove, set: BTreeMap::new() };
             drop(timeout(CHANGE_TIMEOUT, membership.raft.change_members(&members, change)).await);
         }
-        next_round(&membership.raft).await;
+        next_check(&membership.raft).await;
     }
 }

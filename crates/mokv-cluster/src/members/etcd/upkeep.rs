@@ -8,12 +8,12 @@ use mokv_raft::types::MemberInfo;
 use mokv_raft::{Member, MembersChange};
 use tokio::time::timeout;
 
-use super::{CHANGE_TIMEOUT, next_round};
+use super::{CHANGE_TIMEOUT, next_check};
 use crate::members::membership::Membership;
 
 pub(super) async fn run(membership: Membership, log: Log) {
     loop {
-        next_round(&membership.raft).await;
+        next_check(&membership.raft).await;
         if !membership.raft.is_leader() || !log.has_room() {
             continue;
         }

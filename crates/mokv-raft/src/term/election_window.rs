@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use crate::types::Vote;
 
 /// Maximum time that a node waits for an election to finish after saving its vote. Also the timeout for a vote request.
-pub(crate) const ROUND_MAX: Duration = Duration::from_secs(10);
+pub(crate) const ELECTION_WINDOW_MAX: Duration = Duration::from_secs(10);
 
 /// Tracks whether the last election in which this node voted is still running. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct ElectionRound {
+pub(crate) struct ElectionWindow {
     /// The initial value of `State::backoff`, which gives elections more time after each failure. The backoff is reset
     /// to this value after a successful election.
     first_backoff: Backoff,
@@ -38,9 +38,9 @@ struct State {
     backoff: Backoff,
 }
 
-impl ElectionRound {
+impl ElectionWindow {
     pub(crate) fn new(election_timeout: Duration) -> Self {
-        let backoff = Backoff::new(election_timeout, ROUND_MAX);
+        let backoff = Backoff::new(election_timeout, ELECTION_WINDOW_MAX);
         let state = State { saving_since: None, open_until: None, extra: Duration::ZERO, backoff };
         Self { first_backoff: backoff, state: Arc::new(Mutex::new(state)), entered: watch::Sender::default() }
     }
@@ -70,7 +70,7 @@ impl ElectionRound {
     pub(crate) fn end_save(&self, vote: &Vote) {
         let mut state = self.lock();
         let took = state.saving_since.take().map(|since| since.elapsed()).unwrap_or_default();
-        state.open_until = (!vote.committed).then(|| Instant::now() + ROUND_MAX.min(2 * took + state.extra));
+        state.open_until = (!vote.committed).then(|| Instant::now() + ELECTION_WINDOW_MAX.min(2 * took + state.extra));
     }
 
     /// Returns a channel with the term of the latest vote, even if that vote is still being written.
@@ -86,7 +86,7 @@ impl ElectionRound {
     pub(crate) fn is_open(&self) -> bool {
         let state = self.lock();
         let is_open = state.saving_since.is_some() || state.open_until.is_some_and(|until| Instant::now() < until);
-        is_open && !mutant!(RoundCutShort)
+        is_open && !mutant!(ElectionCutShort)
     }
 }
 
@@ -98,27 +98,27 @@ mod tests {
 
     const STEP: Duration = Duration::from_millis(100);
 
-    /// Saves a vote, which takes `STEP`, and returns the milliseconds for which the round then stays open.
-    async fn open_for(round: &ElectionRound, vote: Vote, committed_term: u64) -> u128 {
-        round.begin_save(&vote, committed_term);
+    /// Saves a vote, which takes `STEP`, and returns the milliseconds for which the window then stays open.
+    async fn open_for(window: &ElectionWindow, vote: Vote, committed_term: u64) -> u128 {
+        window.begin_save(&vote, committed_term);
         advance(STEP).await;
-        assert!(round.is_open());
-        round.end_save(&vote);
+        assert!(window.is_open());
+        window.end_save(&vote);
         let saved = Instant::now();
-        while round.is_open() {
+        while window.is_open() {
             advance(STEP).await;
         }
         saved.elapsed().as_millis()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn rounds_get_longer_until_an_entry_commits() {
-        let round = ElectionRound::new(Duration::from_secs(2));
+    async fn windows_get_longer_until_an_entry_commits() {
+        let window = ElectionWindow::new(Duration::from_secs(2));
         let mut lengths = Vec::new();
         for (term, committed_term) in [(2, 1), (3, 1), (4, 1), (5, 1), (6, 1), (7, 6), (8, 6)] {
-            lengths.push(open_for(&round, Vote::new(term, 1), committed_term).await);
+            lengths.push(open_for(&window, Vote::new(term, 1), committed_term).await);
         }
         assert_eq!(lengths, [200, 2200, 4200, 8200, 10_000, 200, 2200]);
-        assert_eq!(open_for(&round, Vote::new_committed(8, 1), 6).await, 0, "a winner ends the round");
+        assert_eq!(open_for(&window, Vote::new_committed(8, 1), 6).await, 0, "a winner ends the window");
     }
 }

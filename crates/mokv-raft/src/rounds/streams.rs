@@ -30,11 +30,11 @@ const REOPEN_AFTER: Duration = Duration::from_millis(250);
 pub(crate) type Answers = mpsc::UnboundedSender<(NodeId, ConfirmResponse)>;
 
 /// One stream to each voter that this node asks.
-pub(crate) struct RoundLinks {
+pub(crate) struct RoundStreams {
     tasks: Tasks,
     caller: Caller,
     peers: Arc<dyn PeerNetwork>,
-    links: Arc<Mutex<BTreeMap<NodeId, VoterStream>>>,
+    streams: Arc<Mutex<BTreeMap<NodeId, VoterStream>>>,
 }
 
 #[derive(Default)]
@@ -45,40 +45,40 @@ struct VoterStream {
     unanswered: VecDeque<(u64, Answers)>,
 }
 
-impl RoundLinks {
+impl RoundStreams {
     pub(crate) fn new(tasks: Tasks, caller: Caller, peers: Arc<dyn PeerNetwork>) -> Self {
-        Self { tasks, caller, peers, links: Arc::default() }
+        Self { tasks, caller, peers, streams: Arc::default() }
     }
 
     /// Sends `request` to `voter`. Returns `false` if the stream is not open or is backed up.
     pub(crate) fn ask(&self, voter: NodeId, rpc_addr: &str, request: ConfirmRequest, answers: &Answers) -> bool {
-        let mut links = self.links.locked();
-        let Some(link) = links.get_mut(&voter) else {
-            links.insert(voter, VoterStream::default());
-            drop(links);
+        let mut streams = self.streams.locked();
+        let Some(stream) = streams.get_mut(&voter) else {
+            streams.insert(voter, VoterStream::default());
+            drop(streams);
             let target = RpcTarget { node_id: Some(voter), rpc_addr: rpc_addr.to_owned() };
             let peer = self.peers.peer(&self.caller, &target, ConnectionClass::Heartbeat);
-            self.tasks.spawn(run(self.links.clone(), voter, peer));
+            self.tasks.spawn(run(self.streams.clone(), voter, peer));
             return false;
         };
-        let is_sent = link.unanswered.len() < UNANSWERED_MAX
-            && link.requests.as_ref().is_some_and(|requests| requests.send(request).is_ok());
+        let is_sent = stream.unanswered.len() < UNANSWERED_MAX
+            && stream.requests.as_ref().is_some_and(|requests| requests.send(request).is_ok());
         if is_sent {
-            link.unanswered.push_back((request.number, answers.clone()));
+            stream.unanswered.push_back((request.number, answers.clone()));
         }
         is_sent
     }
 }
 
 /// Opens the stream to `voter`, and passes its answers to their rounds until it breaks.
-async fn run(links: Arc<Mutex<BTreeMap<NodeId, VoterStream>>>, voter: NodeId, peer: Arc<dyn Peer>) {
+async fn run(streams: Arc<Mutex<BTreeMap<NodeId, VoterStream>>>, voter: NodeId, peer: Arc<dyn Peer>) {
     let (requests, mut queued) = mpsc::unbounded_channel();
     let queued = stream::poll_fn(move |context| queued.poll_recv(context));
     if let Ok(Ok(mut answers)) = timeout(OPEN_TIMEOUT, peer.confirm(queued.boxed())).await {
-        links.locked().entry(voter).or_default().requests = Some(requests);
+        streams.locked().entry(voter).or_default().requests = Some(requests);
         while let Some(Ok(answer)) = answers.next().await {
-            let mut links = links.locked();
-            let unanswered = &mut links.entry(voter).or_default().unanswered;
+            let mut streams = streams.locked();
+            let unanswered = &mut streams.entry(voter).or_default().unanswered;
             if let Some((_, latest)) = unanswered.back().filter(|_| mutant!(AnswerOfEarlierRound)) {
                 drop(latest.send((voter, answer.clone())));
             }
@@ -88,10 +88,10 @@ async fn run(links: Arc<Mutex<BTreeMap<NodeId, VoterStream>>>, voter: NodeId, pe
             }
         }
     }
-    let broken = links.locked().insert(voter, VoterStream::default());
-    for (_, round) in broken.into_iter().flat_map(|link| link.unanswered) {
+    let broken = streams.locked().insert(voter, VoterStream::default());
+    for (_, round) in broken.into_iter().flat_map(|stream| stream.unanswered) {
         drop(round.send((voter, ConfirmResponse::default())));
     }
     sleep(REOPEN_AFTER).await;
-    links.locked().remove(&voter);
+    streams.locked().remove(&voter);
 }
