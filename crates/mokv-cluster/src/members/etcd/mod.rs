@@ -9,11 +9,11 @@
 //! | `rules.rs` | decides which changes and which nodes are accepted |
 //! | `announce.rs` | lets a node join, record its client URLs, or learn that it was removed |
 //! | `upkeep.rs` | completes `member add` and `member update` on the leader |
-//! | `switch.rs` | labels the members of a restored cluster, or of a log without peer URLs |
+//! | `labelling.rs` | labels the members of a restored cluster, or of a log without peer URLs |
 
 mod announce;
+mod labelling;
 mod rules;
-mod switch;
 #[cfg(test)]
 mod tests;
 mod upkeep;
@@ -32,9 +32,9 @@ use mokv_raft::{Member, Members, MembersChange, Raft};
 use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
+pub use self::labelling::check_flags;
 use self::rules::ChangeValidator;
 pub use self::rules::not_in_sync;
-pub use self::switch::check_flags;
 use super::membership::Membership;
 use super::quorum::Quorum;
 use super::{POLL, Step, leadership_changed, needs_peer_url};
@@ -50,15 +50,15 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 pub fn start(membership: &Membership, log: &Log) {
     let (tasks, members) = (&membership.tasks, membership.raft.membership());
     let Some(mode) = membership.etcd.clone() else {
-        if members.members.iter().any(switch::is_unstarted_with_label) {
-            tasks.spawn(switch::drop_unstarted(membership.clone(), log.clone()));
+        if members.members.iter().any(labelling::is_unstarted_with_label) {
+            tasks.spawn(labelling::drop_unstarted(membership.clone(), log.clone()));
         }
         return;
     };
     tasks.spawn(follow_peer_urls(membership.clone(), mode.clone()));
     tasks.spawn(announce::run(membership.clone(), mode.clone(), log.clone()));
     tasks.spawn(upkeep::run(membership.clone(), log.clone()));
-    tasks.spawn(switch::run(membership.clone(), mode, log.clone()));
+    tasks.spawn(labelling::run(membership.clone(), mode, log.clone()));
 }
 
 /// Updates the address book whenever the members' peer URLs change.

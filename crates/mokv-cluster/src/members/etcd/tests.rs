@@ -6,8 +6,8 @@ use mokv_proto::internal::{AnnounceRequest, ClientAddresses, EtcdChange, EtcdLab
 use mokv_raft::types::MemberInfo;
 use mokv_raft::{Member, Members, MembersChange, MembersState};
 
+use super::labelling::{check_flags, manual_steps, plan};
 use super::rules::{ChangeValidator, Verdict, judge, label_of};
-use super::switch::{check_flags, manual_steps, plan};
 use crate::etcd_mode::{EtcdMode, EtcdOptions};
 
 fn url(number: u64) -> String {
