@@ -51,8 +51,8 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "mokv-store/src",
         &[
-            "estimate", "read", "state", "writes", "pairs", "timeline", "leases", "versions", "access", "history",
-            "map", "record", "time",
+            "handle", "estimate", "read", "state", "writes", "pairs", "timeline", "leases", "versions", "access",
+            "history", "map", "record", "time",
         ],
     ),
 ];

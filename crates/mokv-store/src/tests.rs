@@ -17,6 +17,12 @@ pub(crate) mod visits;
 use mokv_proto::internal;
 
 use crate::command::{self, OutcomeResult, Rejection, RequestId};
+use bytes::Bytes;
+use mokv_proto::internal::Txn;
+
+use super::access::KeySet;
+use super::command::{BatchTime, Command, Op, Outcome};
+use super::handle::apply::{LOCKED_BYTES_MAX, LOCKED_COMMANDS_MAX, known_commands, locked_together};
 use crate::*;
 
 /// The highest feature level of stored data below the base level.
