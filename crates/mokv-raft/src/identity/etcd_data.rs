@@ -9,16 +9,11 @@ use std::path::{Path, PathBuf};
 
 use mokv_base::environment::disk::{self, Disk, OpenMode};
 
-use super::{DataDir, FILE, IdentityError, RESTORING, file};
+use super::error::{HOW_TO_MOVE, IdentityError};
+use super::{DataDir, FILE, RESTORING, file};
 
 /// Name of the subdirectory in which etcd keeps all of its files.
 pub(super) const MEMBER: &str = "member";
-
-/// Explains how to move etcd's keys to mökv.
-pub(super) const HOW_TO_MOVE: &str = "To move the data, start etcd on it again and run `etcdctl snapshot save etcd.db`. \
-                                      Then, on every member, stop etcd, move its data directory away, and run `mokv snapshot \
-                                      restore etcd.db --data-dir DIR --node-name NAME --initial-cluster LIST`. To copy the keys \
-                                      while etcd runs, use `mokv import --from-etcd`. See docs/replace-etcd.md";
 
 /// Checks that a new node would not start on etcd's data, or beside restored data. Writes nothing.
 ///

@@ -8,7 +8,8 @@ use std::path::Path;
 
 use mokv_base::environment::disk::{self, Disk};
 
-use super::{FILE, Identity, IdentityError, file};
+use super::error::IdentityError;
+use super::{FILE, Identity, file};
 
 /// Checks the data directory of a node that has no other name than `hostname`. Writes nothing.
 ///

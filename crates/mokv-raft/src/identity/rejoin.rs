@@ -10,7 +10,10 @@ use std::sync::Arc;
 use mokv_base::environment::disk::{self, Disk};
 use mokv_base::environment::runtime::Tasks;
 
-use super::{DataDir, IdentityError, LEFT, POD_UID, Use};
+use super::error::IdentityError;
+use super::opening::Use;
+use super::updates::POD_UID;
+use super::{DataDir, LEFT};
 
 impl DataDir {
     /// Deletes the node's data and creates a new identity if the node has left its cluster. Otherwise leaves the
