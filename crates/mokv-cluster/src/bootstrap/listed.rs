@@ -15,7 +15,8 @@ use tokio::time::{Instant, sleep};
 use super::core::{BootstrapRequest, BootstrapState, DiscoveredNode, LocalNode, Mode};
 use super::encounter::Fate;
 use super::founders::Founders;
-use super::{Bootstrap, Inner, LOOKING_FOR_COPIES, TICK_MIN, why_copy};
+use super::other_clusters::why_copy;
+use super::{Bootstrap, Inner, LOOKING_FOR_COPIES, TICK_MIN};
 use crate::etcd_mode::EtcdMode;
 
 /// Interval at which a single-member cluster checks whether it conflicts with another cluster and must stop serving.

@@ -15,12 +15,13 @@ mod founders;
 mod joining;
 mod listed;
 mod name_owner;
+mod other_clusters;
 #[cfg(test)]
 mod simulation;
+mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,10 +29,9 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use mokv_base::types::NodeAddress;
 use mokv_base::types::backoff::Backoff;
-use mokv_proto::internal::form_request::Question as Asked;
-use mokv_proto::internal::{self, Ask, FormRequest, FormResponse, Formed, MemberAddress};
+use mokv_proto::internal::{FormRequest, FormResponse};
 use mokv_raft::identity::promise::{InitialMember, Proposal};
-use mokv_raft::identity::{Identity, IdentityError, Origin, fresh_cluster_id};
+use mokv_raft::identity::{Identity, IdentityError, fresh_cluster_id};
 use mokv_raft::peer::{ConnectionClass, RpcTarget};
 use mokv_raft::types::{MemberInfo, NodeId};
 use mokv_raft::{Member, Parts, Raft};
@@ -43,8 +43,8 @@ use tonic::Status;
 use self::core::{
     BootstrapRequest, BootstrapState, BootstrapView, DiscoveredNode, LOOKING_FOR_CLUSTER, LocalNode, Mode, Step, take,
 };
-use self::encounter::Fate;
 use self::founders::Founders;
+use self::wire::{question_from_proto, question_to_proto, standing_from_proto, standing_to_proto};
 use crate::discovery::{Namesake, PeerState, Peers, Reached};
 
 /// Initial interval between bootstrap attempts. The interval grows while no progress is made.
@@ -429,90 +429,6 @@ impl Bootstrap {
         }
     }
 
-    /// Checks gossip for other clusters, and decides whether this cluster should keep running, halt or dissolve.
-    async fn check_other_clusters(&self) {
-        let Inner { me, parts, .. } = &*self.inner;
-        let Some(ours) = parts.data_dir.identity().cluster_id else { return };
-        self.note_growth().await;
-        let here = BootstrapState {
-            cluster_id: Some(ours.clone()),
-            members: parts.raft.members().len(),
-            is_taken: parts.store.stats().is_taken(),
-            addresses: self.running_members(),
-            origin: parts.data_dir.identity().origin,
-            ..BootstrapState::default()
-        };
-        // Querying one node per cluster is normally enough. A restored node queries all of them, because only a
-        // cluster's first member knows its restore source.
-        let asks_all = here.is_restored_alone();
-        let foreign = self.discovered().into_iter().filter_map(|peer| {
-            let theirs = peer.cluster_id.clone().filter(|theirs| *theirs != ours)?;
-            Some(((theirs, asks_all.then_some(peer.node.id)), peer))
-        });
-        let foreign: Vec<_> = foreign.collect();
-        let known: BTreeSet<_> = foreign.iter().map(|(answerer, _)| answerer.clone()).collect();
-        let alive: BTreeMap<_, _> = foreign.into_iter().filter(|(_, peer)| peer.is_alive).collect();
-        self.warn(match alive.first_key_value() {
-            Some(((theirs, _), peer)) => Some(format!(
-                "two clusters share one gossip: this node is in {ours}, {} at {} in {theirs}. They stay apart; give them \
-                 different encrypt-keys, or move the data of one of them away and let its nodes join the other",
-                peer.node.name, peer.node.rpc_addr
-            )),
-            None => self.namesake().map(|namesake| {
-                format!("{}. Restart that node with a different --node-name", named_like(&me.name, &namesake))
-            }),
-        });
-        let running = alive.len();
-        let asked = alive.into_values().map(|peer| self.ask(peer.node.rpc_addr, BootstrapRequest::Ask));
-        let answers: Vec<BootstrapState> = join_all(asked).await.into_iter().flatten().collect();
-        let fates: Vec<(Fate, &BootstrapState)> = answers.iter().map(|there| (Fate::of(&here, there), there)).collect();
-        if let Some((_, there)) = fates.iter().find(|(fate, _)| *fate == Fate::Dissolves) {
-            return self.dissolve(there);
-        }
-        let halted = fates.iter().find_map(|(fate, there)| match fate {
-            Fate::StopsServing(lost) => Some(why_halted(lost, there.cluster_id.as_deref().unwrap_or_default())),
-            Fate::StopsAsCopy => Some(why_copy(&me.name, parts.data_dir.path(), there, "--retry-join")),
-            Fate::Stays | Fate::Dissolves => None,
-        });
-        // Resume serving only if every node responded, because an unresponsive node may be the one that caused the
-        // halt.
-        if halted.is_some()
-            || answers.len() == known.len()
-            || (self.is_looking_for_copies() && answers.len() == running)
-        {
-            self.halt(halted);
-        }
-    }
-
-    fn is_looking_for_copies(&self) -> bool {
-        self.inner.outlook.borrow().halted.as_deref() == Some(LOOKING_FOR_COPIES)
-    }
-
-    /// Records on disk that a restored cluster has grown beyond its first member.
-    async fn note_growth(&self) {
-        let Parts { data_dir, raft, .. } = &self.inner.parts;
-        let is_news = data_dir.identity().origin.is_some_and(|origin| !origin.has_grown) && raft.members().len() > 1;
-        if !is_news {
-            return;
-        }
-        let rule = |identity: &mut Identity| {
-            if let Some(origin) = &mut identity.origin {
-                origin.has_grown = true;
-            }
-        };
-        if let Err(error) = data_dir.amend(rule).await {
-            tracing::error!(%error, "failed to write the identity file");
-        }
-    }
-
-    fn dissolve(&self, there: &BootstrapState) {
-        if !self.inner.outlook.borrow().must_dissolve {
-            let theirs = there.cluster_id.as_deref();
-            tracing::warn!(theirs, "dissolving this empty single-node cluster; its node will join the other cluster");
-            self.inner.outlook.send_modify(|outlook| outlook.must_dissolve = true);
-        }
-    }
-
     /// Stops serving clients for the given reason, or resumes serving if `why` is `None`.
     fn halt(&self, why: Option<String>) {
         if self.tell(|outlook| outlook.halted.clone_from(&why)) {
@@ -546,28 +462,6 @@ impl Bootstrap {
             is_news
         })
     }
-}
-
-fn why_halted(lost: &str, theirs: &str) -> String {
-    format!(
-        "{lost} lost its disk or was recovered, and is now in a new cluster. A node of its original cluster {theirs} has \
-         answered, so this cluster keeps its data but has stopped serving. If {theirs} has lost its majority for good, stop \
-         its nodes and then restart this cluster's nodes. To rejoin {theirs}, stop {lost}, move its data directory away and \
-         restart it. If you need the data written here, first save it with `mokv snapshot save`. To keep both clusters, \
-         remove {lost} from the other one (`mokv member remove {lost}`)"
-    )
-}
-
-/// Builds the error message for a node that was restored from the same source as another cluster. It explains how to
-/// choose which data to keep.
-fn why_copy(name: &str, data_dir: &Path, other: &BootstrapState, join_flag: &str) -> String {
-    let (dir, NodeAddress { name: other, rpc_addr, .. }) = (data_dir.display(), &other.node);
-    format!(
-        "{name} and {other} at {rpc_addr} were restored from the same cluster, each as a cluster of its own, so {name} refuses clients. \
-         Choose the node whose data you keep. On each other one, stop mokv, move its data directory away (on {name}: \
-         `mv {dir} {dir}.old`), and start it again with {join_flag}: it joins the node that you keep. `mokv snapshot save` still saves \
-         the data of {name}"
-    )
 }
 
 fn named_like(name: &str, namesake: &Namesake) -> String {
@@ -611,85 +505,5 @@ fn log_step(step: &Step, identity: &Identity) {
             cluster_id = promised,
             "abandoning the proposed cluster because an initial member rejected it"
         ),
-    }
-}
-
-fn question_to_proto(question: BootstrapRequest) -> FormRequest {
-    let question = match question {
-        BootstrapRequest::Ask => Asked::Ask(Ask {}),
-        BootstrapRequest::Promise(proposal) => Asked::Promise(proposal_to_proto(proposal)),
-        BootstrapRequest::Formed { cluster_id, by } => Asked::Formed(Formed { cluster_id, by }),
-    };
-    FormRequest { question: Some(question) }
-}
-
-fn question_from_proto(request: FormRequest) -> Option<BootstrapRequest> {
-    Some(match request.question? {
-        Asked::Ask(Ask {}) => BootstrapRequest::Ask,
-        Asked::Promise(proposal) => BootstrapRequest::Promise(proposal_from_proto(proposal)),
-        Asked::Formed(Formed { cluster_id, by }) => BootstrapRequest::Formed { cluster_id, by },
-    })
-}
-
-fn proposal_to_proto(Proposal { cluster_id, initial_members }: Proposal) -> internal::Proposal {
-    let initial_member = |InitialMember { node: NodeAddress { id: node_id, name, rpc_addr }, turn }| {
-        internal::Founder { node_id, name, rpc_addr, turn }
-    };
-    internal::Proposal { cluster_id, founders: initial_members.into_iter().map(initial_member).collect() }
-}
-
-fn proposal_from_proto(internal::Proposal { cluster_id, founders }: internal::Proposal) -> Proposal {
-    let initial_member = |internal::Founder { node_id: id, name, rpc_addr, turn }| InitialMember {
-        node: NodeAddress { id, name, rpc_addr },
-        turn,
-    };
-    Proposal { cluster_id, initial_members: founders.into_iter().map(initial_member).collect() }
-}
-
-fn address_to_proto(NodeAddress { id: node_id, name, rpc_addr }: NodeAddress) -> MemberAddress {
-    MemberAddress { node_id, name, rpc_addr }
-}
-
-fn address_from_proto(MemberAddress { node_id: id, name, rpc_addr }: MemberAddress) -> NodeAddress {
-    NodeAddress { id, name, rpc_addr }
-}
-
-fn standing_to_proto(standing: BootstrapState) -> FormResponse {
-    let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-    FormResponse {
-        node_id: standing.node.id,
-        name: standing.node.name,
-        rpc_addr: standing.node.rpc_addr,
-        cluster_id: standing.cluster_id.unwrap_or_default(),
-        turn: standing.turn,
-        promised: standing.promised.unwrap_or_default(),
-        expects: count(standing.expects),
-        restores: standing.restores,
-        fingerprint: standing.fingerprint,
-        members: count(standing.members),
-        taken: standing.is_taken,
-        member_addresses: standing.addresses.into_iter().map(address_to_proto).collect(),
-        origin: standing
-            .origin
-            .map(|Origin { source_cluster_id, has_grown }| internal::Origin { source_cluster_id, grown: has_grown }),
-    }
-}
-
-fn standing_from_proto(response: FormResponse) -> BootstrapState {
-    let text = |text: String| Some(text).filter(|text| !text.is_empty());
-    BootstrapState {
-        node: NodeAddress { id: response.node_id, name: response.name, rpc_addr: response.rpc_addr },
-        cluster_id: text(response.cluster_id),
-        turn: response.turn,
-        promised: text(response.promised),
-        expects: response.expects as usize,
-        restores: response.restores,
-        fingerprint: response.fingerprint,
-        members: response.members as usize,
-        is_taken: response.taken,
-        addresses: response.member_addresses.into_iter().map(address_from_proto).collect(),
-        origin: response
-            .origin
-            .map(|internal::Origin { source_cluster_id, grown }| Origin { source_cluster_id, has_grown: grown }),
     }
 }

@@ -2,46 +2,44 @@
 //!
 //! A new node joins as a learner and is promoted only after catching up, so quorum never depends on an empty node.
 //! Every step is idempotent, so an interrupted request can simply be retried.
+//!
+//! This file runs a change step by step. `add.rs`, `remove.rs` and `transfer.rs` decide what the steps are.
 
+mod add;
 pub mod claim;
 pub mod etcd;
 mod expected;
 pub mod leave;
 pub mod leave_state;
+mod listing;
 pub mod membership;
 pub(crate) mod quorum;
+mod remove;
+mod transfer;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use mokv_base::types::error::RequestError;
-use mokv_base::types::units;
 use mokv_proto::cluster;
-use mokv_proto::internal::access_rules::{Mode, Restore};
+use mokv_proto::internal::AdminRequest;
 use mokv_proto::internal::admin_request::Change;
-use mokv_proto::internal::{AdminRequest, AdoptRequest, IdentifyResponse, RemovedNotice};
 use mokv_raft::peer::{RpcTarget, admin_error, millis};
-use mokv_raft::types::{MemberInfo, NodeId};
+use mokv_raft::types::NodeId;
 use mokv_raft::{ChangeError, Leader, Member, Members, MembersChange, MembersState};
-use mokv_store::features::{BASE_LEVEL, MANUAL_REMOVALS};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use mokv_store::features::MANUAL_REMOVALS;
+use tokio::time::{Instant, sleep, timeout_at};
 
+pub use self::listing::peer_state_to_proto;
 use self::membership::Membership;
-use self::quorum::{NoQuorum, Quorum};
-use crate::discovery::{NodeRole, PeerState};
+use self::quorum::NoQuorum;
 
 /// Polling interval while waiting for a membership change to become possible.
 const POLL: Duration = Duration::from_millis(20);
 
 /// A voter counts as reachable if it has responded to the leader within this many election timeouts.
 const REACHABLE_TIMEOUTS: u32 = 2;
-
-/// Timeout for an `Identify` request. A healthy node responds much faster.
-const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Timeout for notifying a member that it has been removed.
-const TELL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The next step of a membership operation.
 pub(crate) enum Step {
@@ -56,22 +54,6 @@ pub(crate) enum Step {
 }
 
 impl Membership {
-    /// Returns the cluster members, sorted by name.
-    pub fn members(&self) -> Vec<cluster::Member> {
-        self.views_of(self.raft.members())
-    }
-
-    /// Returns all members, including unnamed placeholders for nodes that have not started yet.
-    pub fn members_and_expected(&self) -> Vec<cluster::Member> {
-        self.views_of(self.raft.membership().members)
-    }
-
-    fn views_of(&self, members: Vec<Member>) -> Vec<cluster::Member> {
-        let mut members: Vec<cluster::Member> = members.iter().map(|member| self.view_of(member)).collect();
-        members.sort_by(|a, b| (&a.name, a.node_id).cmp(&(&b.name, b.node_id)));
-        members
-    }
-
     /// Adds the node at `rpc_addr` to the cluster. Unless `learner` is set or the node is a read replica, it is
     /// promoted to voter once it has caught up.
     ///
@@ -295,215 +277,6 @@ impl Membership {
         self.store.feature_level() >= MANUAL_REMOVALS || !join_all(others.map(supports)).await.contains(&false)
     }
 
-    async fn add(&self, request: cluster::AddMemberRequest) -> Result<cluster::Member, RequestError> {
-        let rpc_addr = request.rpc_addr;
-        let newcomer = self.identify(&rpc_addr).await?;
-        let node_id = newcomer.node_id;
-        let known = self.settled().await?;
-        self.check_newcomer(&newcomer, &rpc_addr, &known)?;
-        if known.get(node_id).is_none() {
-            self.adopt(&newcomer, &rpc_addr, true).await?;
-        }
-        let info = MemberInfo::new(newcomer.name.clone(), rpc_addr.clone());
-        let add = |members: &Members| {
-            self.check_newcomer(&newcomer, &rpc_addr, members)?;
-            match members.get(node_id) {
-                Some(_) => Ok(Step::Done),
-                None => Ok(Step::Change(MembersChange::AddLearner(node_id, info.clone()))),
-            }
-        };
-        let is_new = self.change_settled(add).await?.is_some();
-        self.forget_expected(&rpc_addr).await?;
-        if request.learner || newcomer.never_votes {
-            return self.view(node_id);
-        }
-        self.promote(node_id).await.map_err(|error| match error {
-            RequestError::Unavailable { reason } if is_new => RequestError::OutcomeUnknown {
-                reason: format!("the node was added, but may not be a voter yet: {reason}"),
-            },
-            error => error,
-        })
-    }
-
-    /// Fetches the identity of the node at `rpc_addr`.
-    pub(crate) async fn identify(&self, rpc_addr: &str) -> Result<IdentifyResponse, RequestError> {
-        let peer = self.peer(&RpcTarget { node_id: None, rpc_addr: rpc_addr.to_owned() });
-        peer.identify_within(IDENTIFY_TIMEOUT).await.map_err(|status| RequestError::Unavailable {
-            reason: format!("no mökv node answers at {rpc_addr}: {}", status.message()),
-        })
-    }
-
-    fn check_newcomer(&self, newcomer: &IdentifyResponse, rpc_addr: &str, known: &Members) -> Result<(), RequestError> {
-        if let Some(member) = known.get(newcomer.node_id) {
-            return match member.info.rpc_addr == rpc_addr {
-                true => Ok(()),
-                false => Err(RequestError::Refused(format!(
-                    "node {} is already a member at {}",
-                    newcomer.name, member.info.rpc_addr
-                ))),
-            };
-        }
-        self.check_welcome(newcomer)?;
-        match known.members.iter().find(|member| member.info.name == newcomer.name) {
-            Some(namesake) => Err(RequestError::Refused(format!(
-                "a member named {} already exists (node {}, at {}): remove it first if this node replaces it",
-                newcomer.name, namesake.node_id, namesake.info.rpc_addr
-            ))),
-            None => Ok(()),
-        }
-    }
-
-    /// Checks that a node is eligible to join this cluster. Conflicts with existing members are checked separately.
-    pub(crate) fn check_welcome(&self, newcomer: &IdentifyResponse) -> Result<(), RequestError> {
-        if let Some(reason) = self.halted() {
-            return Err(RequestError::Refused(format!("this cluster is not accepting new nodes: {reason}")));
-        }
-        let ours = self.data_dir.identity().cluster_id.unwrap_or_default();
-        if !newcomer.cluster_id.is_empty() && newcomer.cluster_id != ours {
-            return Err(RequestError::Refused(format!(
-                "node {} belongs to another cluster ({}): it needs an empty data directory to join",
-                newcomer.name, newcomer.cluster_id
-            )));
-        }
-        if newcomer.feature_level < BASE_LEVEL {
-            return Err(RequestError::Refused(mokv_raft::peer::too_old(&newcomer.name)));
-        }
-        let (theirs, used) = (newcomer.feature_level, self.store.feature_level());
-        if theirs < used {
-            return Err(RequestError::Refused(format!(
-                "node {} runs release {}, which is too old for this cluster: it has feature level {theirs}, and the cluster uses \
-                 {used}. Upgrade it to the release that the members run",
-                newcomer.name, newcomer.version
-            )));
-        }
-        if self.store.access().rules().mode() == Mode::On && !newcomer.requires_tls {
-            return Err(RequestError::Refused(format!(
-                "node {} accepts connections without TLS, so a client could impersonate a node and bypass permissions: restart it with \
-                 --tls-dir and without tls-mode prefer",
-                newcomer.name
-            )));
-        }
-        // The cluster is waiting to be restored, so a new node must not serve its empty store. Admit the node only if it
-        // can learn of the pending restore, either from its own `restore-from` setting or from the Raft log.
-        if self.store.awaits_restore(self.restores) && !newcomer.restores() && self.store.restore() == Restore::None {
-            let reason = format!("node {} must wait: the cluster is preparing its restore", newcomer.name);
-            return Err(RequestError::Unavailable { reason });
-        }
-        match newcomer.leaving {
-            true => Err(RequestError::Refused(format!(
-                "node {} is leaving, or was removed: it needs an empty data directory to join",
-                newcomer.name
-            ))),
-            false => Ok(()),
-        }
-    }
-
-    /// Assigns this cluster's ID to a new node. Does nothing if the node already has that cluster ID.
-    ///
-    /// Unless an operator has added it, the node refuses a cluster that it was not meant to join.
-    pub(crate) async fn adopt(
-        &self,
-        newcomer: &IdentifyResponse,
-        rpc_addr: &str,
-        by_operator: bool,
-    ) -> Result<(), RequestError> {
-        let cluster_id = self.data_dir.identity().cluster_id.unwrap_or_default();
-        let peer = self.peer(&RpcTarget { node_id: None, rpc_addr: rpc_addr.to_owned() });
-        let request = AdoptRequest { cluster_id, node_id: newcomer.node_id, by_operator: Some(by_operator) };
-        peer.adopt(request).await.map(drop).map_err(|status| admin_error(&status))
-    }
-
-    /// Asks a member directly whether it is a read replica, because gossip may lack that information. Returns `None` if
-    /// the member does not answer.
-    async fn ask_is_replica(&self, member: &Member) -> Option<bool> {
-        let node = self.identify(&member.info.rpc_addr).await.ok()?;
-        (node.node_id == member.node_id).then_some(node.never_votes)
-    }
-
-    /// Refuses to promote a read replica. Relies on gossip if the member does not answer.
-    async fn check_may_vote(&self, member: &Member) -> Result<(), RequestError> {
-        let by_gossip = || self.role_of(member.node_id).never_votes;
-        match !member.is_voter && self.ask_is_replica(member).await.unwrap_or_else(by_gossip) {
-            true => Err(RequestError::Refused(format!(
-                "{} is a read replica: to let it vote, restart it without the setting `voter: false`",
-                member.info.name
-            ))),
-            false => Ok(()),
-        }
-    }
-
-    pub(crate) async fn promote(&self, node_id: NodeId) -> Result<cluster::Member, RequestError> {
-        let promote = |members: &Members| {
-            let member = members.get(node_id).ok_or_else(|| no_member_any_more(node_id))?;
-            Ok(match (member.is_voter, member.has_caught_up() && self.is_reachable(member)) {
-                (true, _) => Step::Done,
-                (false, false) => Step::Wait,
-                (false, true) => Step::Change(MembersChange::Voters {
-                    add: BTreeSet::from([node_id]),
-                    remove: BTreeSet::new(),
-                    keep_removed: true,
-                }),
-            })
-        };
-        self.change_settled(promote).await?;
-        self.view(node_id)
-    }
-
-    async fn remove(&self, request: cluster::RemoveMemberRequest) -> Result<cluster::Member, RequestError> {
-        let known = self.settled().await?;
-        let leaving = find(&known.members, &request.member)?;
-        let heir = if leaving.is_voter && known.voters().count() == 1 { self.heir().await } else { None };
-        let view = self.view_of(&leaving);
-        let node_id = leaving.node_id;
-        let step = |change| Ok(Step::Remove { node_id, change, is_forced: request.force });
-        let remove = |members: &Members| {
-            let Some(member) = members.get(node_id) else { return Ok(Step::Done) };
-            if !member.is_voter {
-                return step(MembersChange::RemoveLearner(node_id));
-            }
-            let mut add = BTreeSet::new();
-            if members.voters().count() == 1 {
-                // The only voter is being removed, so promote an up-to-date learner to replace it.
-                add.extend(heir.filter(|heir| members.get(*heir).is_some()));
-                if add.is_empty() {
-                    return Err(RequestError::Refused(format!(
-                        "{} is the only member that has the data and may vote: add another node first",
-                        member.info.name
-                    )));
-                }
-            }
-            step(MembersChange::Voters { add, remove: BTreeSet::from([node_id]), keep_removed: false })
-        };
-        if let Some(index) = self.change_settled(remove).await?.filter(|_| leaving.has_started()) {
-            self.tell_removed(node_id, &leaving.info, index).await;
-        }
-        Ok(view)
-    }
-
-    /// Returns a learner that is ready to be promoted.
-    ///
-    /// Waits briefly for a learner to catch up, because a new learner can be serving clients before its first
-    /// acknowledgement reaches the leader.
-    async fn heir(&self) -> Option<NodeId> {
-        let end = Instant::now() + self.reachable_within();
-        let mut replicas = Vec::new();
-        loop {
-            let mut learners = self.raft.members();
-            learners.retain(|member| !member.is_voter && !replicas.contains(&member.node_id));
-            if learners.is_empty() || Instant::now() >= end {
-                return None;
-            }
-            for member in learners.iter().filter(|member| self.is_reachable(member) && member.has_caught_up()) {
-                match self.ask_is_replica(member).await {
-                    Some(false) => return Some(member.node_id),
-                    Some(true) => replicas.push(member.node_id),
-                    None => {}
-                }
-            }
-            sleep(POLL).await;
-        }
-    }
-
     /// Returns how recently a member must have responded to count as reachable.
     pub(crate) fn reachable_within(&self) -> Duration {
         REACHABLE_TIMEOUTS * self.raft.answer_timeout()
@@ -512,106 +285,6 @@ impl Membership {
     /// Returns whether `member` has responded recently. Only meaningful on the leader.
     pub(crate) fn is_reachable(&self, member: &Member) -> bool {
         member.was_heard_within(self.reachable_within())
-    }
-
-    /// Notifies a node that it is missing from the membership at log index `index`, so that it shuts down.
-    ///
-    /// This is best effort. A removed node is harmless even if it keeps running, because its vote no longer counts and
-    /// it gets no votes while there is a leader. Autopilot notifies it again when it appears in gossip.
-    pub(crate) async fn tell_removed(&self, node_id: NodeId, info: &MemberInfo, index: u64) {
-        if node_id == self.node_id() {
-            return self.note_left().await;
-        }
-        let peer = self.peer(&RpcTarget { node_id: Some(node_id), rpc_addr: info.rpc_addr.clone() });
-        let notice =
-            AdminRequest { change: Some(Change::Removed(RemovedNotice { index })), timeout_ms: millis(TELL_TIMEOUT) };
-        drop(timeout(TELL_TIMEOUT, peer.admin(notice)).await);
-    }
-
-    async fn transfer(&self, to: &str, deadline: Instant) -> Result<cluster::Member, RequestError> {
-        let grace = deadline.saturating_duration_since(Instant::now());
-        if to.is_empty() {
-            self.raft.hand_over(|to| !self.role_of(to.node_id).never_votes, grace).await;
-        } else {
-            let to = find(&self.raft.members(), to)?;
-            if !to.is_voter {
-                return Err(RequestError::Refused(format!("{} is a learner and can't lead", to.info.name)));
-            }
-            if self.role_of(to.node_id).never_votes {
-                return Err(RequestError::Refused(format!("{} is a read replica and can't lead", to.info.name)));
-            }
-            if to.node_id != self.node_id() {
-                let term = self.raft.term();
-                let is_answering = self.raft.is_answering(to.node_id).await;
-                if !self.raft.is_leader() || self.raft.term() != term {
-                    return Err(leadership_changed());
-                }
-                if !is_answering {
-                    let name = &to.info.name;
-                    return Err(RequestError::Refused(format!(
-                        "{name} does not answer and can't lead: start it, or name another voter"
-                    )));
-                }
-                self.raft.transfer_leader(to.node_id).await;
-                let mut leadership = self.raft.leadership();
-                // Wait for any leader in a later term, because this node may be re-elected if the transfer fails.
-                let taken = leadership.wait_for(|now| now.leader.is_some() && now.term > term);
-                let taken =
-                    taken.await.map_err(|_| RequestError::Unavailable { reason: "the node is stopping".into() })?;
-                if let Some((_, other)) = taken.leader.as_ref().filter(|(id, _)| *id != to.node_id) {
-                    let (wanted, other) = (&to.info.name, &other.name);
-                    return Err(RequestError::Refused(format!(
-                        "{wanted} did not take over, and {other} was elected instead"
-                    )));
-                }
-            }
-        }
-        let leader = self.raft.leadership().borrow().leader.as_ref().map(|(id, _)| *id);
-        match leader {
-            Some(id) if to.is_empty() && id == self.node_id() => {
-                Err(self.no_successor("no other voter has caught up enough to lead", "mokv member transfer-leader"))
-            }
-            Some(id) => self.view(id),
-            None => Err(RequestError::NoLeader { waited: grace }),
-        }
-    }
-
-    /// Builds the refusal of a leader that has found no successor. It gives `reason` only if this node reaches a
-    /// majority, because the others may otherwise be healthy and have a new leader. It then recommends `command`.
-    fn no_successor(&self, reason: &str, command: &str) -> RequestError {
-        let answers = |voter: &Member| voter.node_id == self.node_id() || self.is_reachable(voter);
-        let quorum = Quorum::of(self.raft.membership().voters().map(answers));
-        if quorum.can_commit() {
-            return RequestError::Refused(reason.into());
-        }
-        RequestError::Refused(format!(
-            "this node reaches only {} of {} voters, fewer than a majority: start the others, or run `{command}` on one of them",
-            quorum.healthy, quorum.voters
-        ))
-    }
-
-    fn view_of(&self, member: &Member) -> cluster::Member {
-        let leader = self.raft.leadership().borrow().leader.as_ref().map(|(id, _)| *id);
-        let role = if member.is_voter { cluster::Role::Voter } else { cluster::Role::Learner };
-        let NodeRole { zone, never_votes, .. } = self.role_of(member.node_id);
-        cluster::Member {
-            zone: zone.unwrap_or_default(),
-            never_votes,
-            node_id: member.node_id,
-            name: member.info.name.clone(),
-            rpc_addr: self.raft.membership().client_addr_of(member),
-            role: role.into(),
-            is_leader: leader == Some(member.node_id),
-            lag: member.lag,
-            last_heard_ms: member.last_heard.map(units::millis),
-            gossip: peer_state_to_proto(self.gossip_of(member.node_id)).into(),
-            next_rpc_addr: member.info.next_rpc_addr.clone(),
-        }
-    }
-
-    pub(crate) fn view(&self, node_id: NodeId) -> Result<cluster::Member, RequestError> {
-        let found = self.members_and_expected().into_iter().find(|member| member.node_id == node_id);
-        found.ok_or_else(|| no_member_any_more(node_id))
     }
 }
 
@@ -651,15 +324,4 @@ fn leadership_changed() -> RequestError {
 
 fn no_member_any_more(node_id: NodeId) -> RequestError {
     RequestError::NotFound(format!("node {node_id} is no longer a member"))
-}
-
-/// Converts a peer's gossip state to its protobuf representation.
-pub fn peer_state_to_proto(state: Option<PeerState>) -> cluster::PeerState {
-    match state {
-        None => cluster::PeerState::Unknown,
-        Some(PeerState::Alive) => cluster::PeerState::Alive,
-        Some(PeerState::Leaving) => cluster::PeerState::Leaving,
-        Some(PeerState::Left) => cluster::PeerState::Left,
-        Some(PeerState::Failed) => cluster::PeerState::Failed,
-    }
 }
