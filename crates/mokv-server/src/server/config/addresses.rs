@@ -2,7 +2,10 @@
 
 use mokv_base::types::units::{self, HostPort};
 
-use super::{ConfigError, Layers, is_wildcard, layer};
+use super::error::ConfigError;
+use super::layer;
+use super::merged::Layers;
+use super::values::is_wildcard;
 
 /// The fields of [`Config`](super::Config) that hold addresses and ports.
 pub(super) struct Addresses {

@@ -9,7 +9,7 @@ use std::path::Path;
 use mokv_base::types::units;
 use saphyr_parser::{Event, Parser, Span, StrInput};
 
-use super::ConfigError;
+use super::error::ConfigError;
 use super::settings::{SETTINGS, Setting};
 
 /// `MOKV_*` environment variables that are not server settings. They configure the CLI client or select the config

@@ -10,8 +10,10 @@ use mokv_base::types::units::{self, parse_bool};
 use mokv_node::{ClientCert, ClientPolicy, PlainClients};
 use mokv_tls::{Files, ServerTlsOptions};
 
+use super::HostPort;
+use super::error::ConfigError;
 use super::layer::split_list;
-use super::{ConfigError, HostPort, Layers};
+use super::merged::Layers;
 
 const NO_TLS: &str = "no TLS certificates are configured: set cluster-key-file or tls-dir";
 
@@ -268,7 +270,7 @@ fn tls(settings: &Layers<'_>) -> Result<TlsConfig, ConfigError> {
 
 /// Reads a list of host names and IP addresses. A name may begin with `*.`.
 fn hosts(settings: &Layers<'_>, name: &str) -> Result<Vec<String>, ConfigError> {
-    let host = |item: &str| match units::parse_host(item).filter(|host| !super::is_wildcard(host)) {
+    let host = |item: &str| match units::parse_host(item).filter(|host| !super::values::is_wildcard(host)) {
         Some(host) => Ok(host.to_owned()),
         None if item.strip_prefix("*.").and_then(units::parse_host).is_some() => Ok(item.to_owned()),
         None if item.parse::<Ipv6Addr>().is_ok_and(|address| !address.is_unspecified()) => Ok(item.to_owned()),

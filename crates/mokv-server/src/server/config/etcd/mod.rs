@@ -17,8 +17,12 @@ use mokv_base::types::url::Url;
 
 pub use self::flags::EtcdFlags;
 pub use self::member::EtcdMember;
+use super::error::ConfigError;
+use super::host::Host;
 use super::layer::Value;
-use super::{Config, ConfigError, Host, Layer, MAX_REQUEST_BYTES_MAX, Setting, TXN_OPERATIONS_MAX, is_wildcard};
+use super::values::MAX_REQUEST_BYTES_MAX;
+use super::values::{TXN_OPERATIONS_MAX, is_wildcard};
+use super::{Config, Layer, Setting};
 
 /// etcd's default quota. It applies unless the process has a memory limit, from which a safer quota is derived.
 const QUOTA_BYTES: u64 = 2 << 30;
