@@ -34,6 +34,8 @@ async fn a_node_that_lost_its_directory_joins_as_a_new_one() {
     let before = cluster.nodes[lost].status().await.expect("status").node_id;
     cluster.nodes[lost].kill();
     fs::rename(&cluster.nodes[lost].place.data_dir, cluster.dir.path().join("moved-away")).expect("move");
+    // Keep the new node out of the others' gossip, or the autopilot would replace the member at some point.
+    cluster.nodes[lost].place.env.push(("MOKV_ENCRYPT_KEY".into(), format!("{}=", "A".repeat(43))));
     cluster.nodes[lost].start(false);
 
     let status = eventually("it starts", async || cluster.nodes[lost].status().await).await;
