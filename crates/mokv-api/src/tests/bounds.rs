@@ -36,7 +36,10 @@ const ACCOUNT_BYTES: usize = 16 << 20;
 
 /// Starts a node with a small account and `keys` keys under `k/`, whose values have `value_bytes`.
 async fn filled(keys: usize, value_bytes: usize) -> Running {
-    let server = Running::start(Setup { account_bytes: ACCOUNT_BYTES, ..Setup::default() }).await;
+    let mut setup = Setup { account_bytes: ACCOUNT_BYTES, ..Setup::default() };
+    // Reading everything through so small an account takes seconds, and longer on a busy machine.
+    setup.limits.request_timeout = Duration::from_secs(300);
+    let server = Running::start(setup).await;
     // The keys are written in descending order, so sorting them by revision reverses them.
     let sets: Vec<_> = (0..keys).rev().map(|n| command::set(format!("k/{n:06}"), vec![b'v'; value_bytes])).collect();
     for sets in sets.chunks(((1 << 20) / value_bytes).clamp(1, 5000)) {
