@@ -13,7 +13,7 @@ use mokv_cluster::discovery::GossipPeer;
 use mokv_cluster::members::leave::LastMember;
 use mokv_cluster::members::peer_state_to_proto;
 use mokv_node::status::NodeStatus;
-use mokv_node::{Freshness, Node, Readiness};
+use mokv_node::{Node, Readiness};
 use mokv_proto::LINEARIZABLE;
 use mokv_proto::cluster::cluster_server::Cluster;
 use mokv_proto::cluster::{
@@ -180,7 +180,7 @@ impl Cluster for ClusterService {
         if key.is_empty() || key.len() > key_bytes_max {
             return Err(status::invalid("key", format!("a key must have 1 to {key_bytes_max} bytes")));
         }
-        self.node.read_barrier(Freshness::LINEARIZABLE, gate.deadline()).await?;
+        gate.latest().await?;
         let purge = if self.node.has_checked_purges() {
             command::purge_versions(key)
         } else {

@@ -247,9 +247,8 @@ impl Worker {
     }
 
     async fn open_session(&mut self) -> Result<(), RequestError> {
-        let deadline = self.for_one_try().deadline();
         let unavailable = |error: RequestError| RequestError::Unavailable { reason: error.to_string() };
-        self.gate.node().read_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(unavailable)?;
+        self.for_one_try().latest().await.map_err(unavailable)?;
         match self.write(command::open_session()).await.map(|outcome| outcome.result) {
             Ok(Some(OutcomeResult::OpenSession(opened))) => {
                 self.core.on_session(opened.client_id);
