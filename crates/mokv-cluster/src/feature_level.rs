@@ -17,6 +17,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 /// Interval at which the members are polled for their supported feature level.
 const TICK: Duration = Duration::from_millis(250);
 
+/// Delay before proposing a level again. Raft refuses a new leader's proposals until a majority has answered it.
+const RETRY: Duration = Duration::from_millis(20);
+
 /// Timeout for querying a member's feature level. A healthy node responds much faster.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -74,7 +77,10 @@ pub async fn raise(parts: Parts) {
             let batch = Batch::new(&[command::raise_level(common)], ClusterTime::default());
             match parts.raft.propose(batch, None).await {
                 Ok(_) => tracing::info!(level = common, "raised the feature level"),
-                Err(error) => tracing::debug!(?error, "failed to enable new cluster features; retrying"),
+                Err(error) => {
+                    tracing::debug!(?error, "failed to raise the feature level; retrying");
+                    ticks.reset_after(RETRY);
+                }
             }
         }
     }

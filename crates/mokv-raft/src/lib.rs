@@ -318,7 +318,7 @@ impl Raft {
     }
 
     /// Confirms leadership with openraft's heartbeats, and returns the read index for a linearizable read. This is
-    /// slower than [`Raft::confirmed_mark`] and works only on the leader, but in every membership and with older nodes.
+    /// slower than [`Raft::confirmed_mark`] and works only on the leader, but in every membership.
     ///
     /// Once the store [covers](mokv_store::Progress::covers) the index, it reflects every write acknowledged before this call.
     ///

@@ -20,6 +20,9 @@ const OLD_LEVEL: u32 = 11;
 /// Time in which a leader would have raised the level, if it were going to.
 const LONG: Duration = Duration::from_secs(5);
 
+/// Time limit for a new leader to raise the level. It is well below the interval at which members are polled.
+const AT_ONCE: Duration = Duration::from_millis(100);
+
 fn founders(seed: u64) -> Plan {
     Plan { discovery: Discovery::Expect, ..Plan::quiet(seed, 3) }
 }
@@ -65,6 +68,17 @@ async fn upgrade_last_member(world: &World) -> Expected {
     world.cluster.net().report_level(2, FEATURE_LEVEL);
     all_ready(world).await?;
     until(world, "the newest level", || has_level(world, &[0, 1, 2], FEATURE_LEVEL)).await
+}
+
+#[test]
+fn a_new_cluster_reaches_the_level_at_once() {
+    from_nothing(0..20, founders, |world| async move {
+        (0..3).for_each(|host| world.cluster.start(host));
+        let (leader, elected) = (leader(&world).await?, Instant::now());
+        until(&world, "the newest level", || has_level(&world, &[leader], FEATURE_LEVEL)).await?;
+        ensure(elected.elapsed() < AT_ONCE, format_args!("it took {:?}", elected.elapsed()))?;
+        all_ready(&world).await
+    });
 }
 
 #[test]
@@ -127,6 +141,7 @@ fn the_base_level_is_reached_on_full_disks_and_at_the_quota() {
             while !is_full() {
                 squeeze(&world, &full);
                 propose().await;
+                sleep(Duration::from_millis(10)).await;
             }
             ensure(full.len() == 2 || !propose().await, "the follower's disk took another entry")?;
             world.cluster.kill(2);
