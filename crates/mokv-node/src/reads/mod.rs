@@ -44,10 +44,18 @@ impl Node {
         // Boxed, to keep the future of every call small.
         Box::pin(async {
             let unavailable = |reason| RequestError::Unavailable { reason };
-            self.inner.caller.check_no_older_member().map_err(unavailable)?;
-            // Without a leader, report that instead of the level.
-            self.state_barrier(Freshness::LINEARIZABLE, deadline).await?;
-            feature_level::await_base(self.store(), &self.inner.caller, deadline).await.map_err(unavailable)
+            let (store, caller) = (self.store(), &self.inner.caller);
+            let attempt = async || {
+                caller.check_no_older_member().map_err(|reason| ForwardFailure::Refused(unavailable(reason)))?;
+                store.has_base_level().then_some(()).ok_or(ForwardFailure::NotLeader)
+            };
+            // Wait as for a leader, so that a node that has none, or is cut off, fails with the usual errors.
+            match self.inner.leader.retry(deadline, |waited| RequestError::NoLeader { waited }, attempt).await {
+                Err(RequestError::NoLeader { .. }) if self.raft().leadership().borrow().leader.is_some() => {
+                    feature_level::await_base(store, caller, deadline).await.map_err(unavailable)
+                }
+                waited => waited,
+            }
         })
         .await
     }
