@@ -1,7 +1,7 @@
 //! Raises the cluster's feature level once all members support the new level. See [`features`](mokv_store::features).
 //!
-//! New clusters and old data begin below [`BASE_LEVEL`], where no node serves clients. There, a silent member and a
-//! full disk do not hold the level back. A member that reports a lower level does, and is refused as a peer.
+//! New clusters and old data begin below [`BASE_LEVEL`], where nodes serve only local reads. There, a silent member
+//! and a full disk do not hold the level back. A member that reports a lower level does, and is refused as a peer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

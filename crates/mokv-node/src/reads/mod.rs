@@ -32,7 +32,10 @@ impl Node {
     /// See [`RequestError`].
     pub async fn read_barrier(&self, freshness: Freshness, deadline: Instant) -> Result<Consistency, RequestError> {
         self.check_serves()?;
-        self.level_barrier(deadline).await?;
+        // A local read must work without a leader, and its result does not depend on the level.
+        if freshness.consistency != Consistency::Local {
+            self.level_barrier(deadline).await?;
+        }
         self.state_barrier(freshness, deadline).await
     }
 

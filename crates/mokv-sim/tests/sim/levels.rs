@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mokv_node::{Consistency, Freshness, Node};
+use mokv_node::{Freshness, Node};
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
 use mokv_store::ClusterTime;
@@ -107,10 +107,9 @@ fn an_older_member_is_named_and_refused_until_it_is_upgraded() {
         let expected = format!("the build of {} is too old", older.options().name);
         for host in 0..2 {
             let (node, deadline) = (node(&world, host)?, Instant::now() + PATIENCE);
-            let local = Freshness { consistency: Consistency::Local, ..Freshness::LINEARIZABLE };
             let reasons = [
                 node.readiness().borrow().reason().map(str::to_owned),
-                node.read_barrier(local, deadline).await.err().map(|error| error.to_string()),
+                node.read_barrier(Freshness::LINEARIZABLE, deadline).await.err().map(|error| error.to_string()),
                 node.write(&Principal::Node, command::set("k", "v"), deadline).await.err().map(|e| e.to_string()),
             ];
             let is_explained = |reason: &Option<String>| reason.as_ref().is_some_and(|text| text.contains(&expected));
