@@ -231,6 +231,7 @@ impl State {
     /// Puts the prefix rules into force. They are stored with the access rules.
     fn load_prefixes(&mut self) {
         self.pairs.versions.are_distinct = self.feature_level >= BASE_LEVEL;
+        self.pairs.versions.share_values = self.feature_level >= BASE_LEVEL;
         self.pairs.versions.mark_drops = self.feature_level >= BASE_LEVEL;
         if self.feature_level >= TENANT_LIMITS && !self.access.is_restoring() {
             self.pairs.set_prefixes(self.access.prefixes());

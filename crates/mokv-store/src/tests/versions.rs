@@ -196,13 +196,15 @@ proptest! {
 
     #[test]
     fn shared_values_read_like_copies_and_survive_snapshots(steps in vec(step(), 1..120)) {
-        let mut logs = [LEVEL_11, BASE_LEVEL].map(|level| {
+        let mut logs = [(); 2].map(|()| {
             let mut log = Log::keeping("a", 6);
-            log.one(command::raise_level(level));
+            log.one(command::raise_level(BASE_LEVEL));
             log
         });
         let mut saving = None;
         for step in steps {
+            // The first store keeps copies. Loading the rules resets this.
+            logs[0].store.shared.write().pairs.versions.share_values = false;
             for log in &mut logs {
                 match step.clone() {
                     // Two values are enough to make many writes put an earlier one back.

@@ -104,10 +104,11 @@ pub(crate) struct Versions {
     /// Whether these rules apply, which they do from [`BASE_LEVEL`](crate::features::BASE_LEVEL) on:
     ///
     /// - Writing the same value again does not evict an older version.
-    /// - A value is stored only once if a key is set back to it.
     /// - A version includes the key's absolute deadline.
     /// - Deleting keys can evict versions. Writes in the same transaction may use the space that this frees.
     pub(crate) are_distinct: bool,
+    /// Whether a value is stored only once if a key is set back to it. True from the same level on.
+    pub(crate) share_values: bool,
     /// Whether the evidence of dropped writes survives if a transaction changes a key twice (see `inherit_drops`).
     /// True from [`BASE_LEVEL`](crate::features::BASE_LEVEL) on.
     pub(crate) mark_drops: bool,

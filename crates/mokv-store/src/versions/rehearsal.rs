@@ -39,7 +39,11 @@ impl Rehearsal {
         let mut prefixes = Prefixes::default();
         prefixes.replace(rules, |_| Default::default());
         Self {
-            versions: Versions { are_distinct: real.are_distinct, ..Versions::default() },
+            versions: Versions {
+                are_distinct: real.are_distinct,
+                share_values: real.share_values,
+                ..Versions::default()
+            },
             prefixes,
             author: Author { user, ..Author::default() },
             revision: 0,

@@ -45,7 +45,7 @@ impl Versions {
     /// Returns the version record of `key` from `age` changes ago, if that record stores `value`. Returns `None` if
     /// `value` is empty or value sharing is disabled. See [`Versions::change`] for how changes are counted.
     pub(super) fn change_with(&self, key: &[u8], age: usize, value: &[u8]) -> Option<&Stored> {
-        if !self.are_distinct || value.is_empty() {
+        if !self.share_values || value.is_empty() {
             return None;
         }
         self.change(key, age).filter(|record| Version::decode(record).is_some_and(|version| version.value == value))
