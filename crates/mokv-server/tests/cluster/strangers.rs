@@ -9,7 +9,7 @@ use futures_util::stream;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use mokv_client::messages::{AccessChange, AccessMode, AddUser, Permission, RolePermission};
-use mokv_client::{Client, ClientTls, Error};
+use mokv_client::{Client, ClientTls};
 use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::api::{GetLeaseRequest, RequestId, SetRequest};
 use mokv_proto::cluster::StatusRequest;
@@ -26,7 +26,7 @@ use prost_types::FileDescriptorSet;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request as HttpRequest, Response as HttpResponse, StatusCode};
@@ -44,29 +44,16 @@ fn first_user() -> AccessChange {
     AccessChange::AddUser(AddUser { name: "alice".into(), password: String::new(), roles: vec!["root".into()] })
 }
 
-/// Applies an access control change, retrying until all nodes are known to support permissions. Returns any other
-/// error.
-async fn change_when_ready(client: &Client, change: AccessChange) -> Result<(), Error> {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        match client.change_access(change.clone()).await {
-            Err(error) if error.to_string().contains("does not support permissions") && Instant::now() < deadline => {
-                sleep(Duration::from_millis(20)).await;
-            }
-            changed => return changed,
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_user_alone_does_not_open_a_new_cluster() {
     let secure = Secure::start_with(now(), |options| {
         options.begins_with_permissions = true;
-        options.requires_tls = options.name != "node-2";
+        // The first node, or the cluster could enable permissions before the node without TLS has joined.
+        options.requires_tls = options.name != "node-0";
     });
     let secure = secure.await;
-    let refused = change_when_ready(&secure.node(), first_user()).await.expect_err("refused").to_string();
-    assert!(refused.contains("node-2 accepts connections without TLS"), "{refused}");
+    let refused = secure.node().change_access(first_user()).await.expect_err("refused").to_string();
+    assert!(refused.contains("node-0 accepts connections without TLS"), "{refused}");
     // The client retries these writes until its timeout, so keep that short.
     let stranger = secure.user("stranger").with_timeout(Duration::from_secs(2));
     stranger.set("k", "v").await.expect_err("no permissions yet");
@@ -95,7 +82,7 @@ async fn the_first_user_of_a_new_cluster_switches_permissions_on() {
     };
     let node = secure.node();
     let adding = async {
-        change_when_ready(&node, first_user()).await.expect("added");
+        node.change_access(first_user()).await.expect("added");
         assert_eq!(node.who_am_i().await.expect("an answer").mode(), AccessMode::On);
         // Unknown users must stay locked out after a further access control change.
         secure.change(&node, AccessChange::AddRole("app".into())).await;
