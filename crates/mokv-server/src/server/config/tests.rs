@@ -121,7 +121,7 @@ fn unknown_variables_that_read_like_settings_fail() {
     {
         assert!(complaint(env(&[(name, "0")])).starts_with(&format!("unknown environment variable `{name}`")));
     }
-    for name in ["MOKV_DIR", "MOKV_INSTALL_DIR"] {
+    for name in ["MOKV_DATA", "MOKV_INSTALL_DIR"] {
         assert_eq!(env(&[(name, "/opt")]).expect("env").warnings().len(), 1, "{name}");
     }
 }
