@@ -8,11 +8,10 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use mokv_cli::args::cluster::ClusterArgs;
 use mokv_cli::args::read::{ReadArgs, with_read_args};
 use mokv_cli::exit::Failure;
+use mokv_cli::list;
 use mokv_cli::output::pair::{Found, for_stdout, line_key_of};
 use mokv_cli::output::{self, ResultOutput, TableFormat};
 use mokv_client::{Client, Error, Get, GetResult, KeyRange, Pair};
-
-use crate::commands::list;
 
 /// Number of keys that are read at the same time.
 const CONCURRENT_READS: usize = 256;

@@ -23,7 +23,6 @@ mod incr;
 mod kubernetes;
 mod lease;
 mod leave;
-mod list;
 mod lock;
 mod man;
 mod member;
@@ -46,7 +45,6 @@ mod txn;
 mod undo;
 mod usage;
 mod user;
-mod watch;
 
 use clap::Subcommand;
 use mokv_cli::exit::Failure;
@@ -63,7 +61,7 @@ pub(crate) enum Command {
     Set(set::SetArgs),
     #[command(visible_alias = "del")]
     Delete(delete::DeleteArgs),
-    List(list::ListArgs),
+    List(mokv_cli::list::ListArgs),
     Count(count::CountArgs),
     Exists(exists::ExistsArgs),
     History(history::HistoryArgs),
@@ -76,7 +74,7 @@ pub(crate) enum Command {
     #[command(visible_alias = "touch")]
     Ttl(ttl::TtlArgs),
     Txn(txn::TxnArgs),
-    Watch(watch::WatchArgs),
+    Watch(mokv_cli::watch::WatchArgs),
     Lease(lease::LeaseArgs),
     Lock(lock::LockArgs),
     Elect(elect::ElectArgs),

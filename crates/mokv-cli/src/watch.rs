@@ -5,14 +5,16 @@ use std::future::IntoFuture;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
-use mokv_cli::args::cluster::ClusterArgs;
-use mokv_cli::args::range::RangeArgs;
-use mokv_cli::exit::Failure;
-use mokv_cli::output::changes::{self, Lines};
-use mokv_cli::output::pair::line_key;
-use mokv_cli::output::{ResultOutput, TableFormat, note};
-use mokv_cli::process::child::{ChildSignals, Run};
+use futures_util::future::LocalBoxFuture;
 use mokv_client::{Client, Error, Event, Pair, WatchBuilder, WatchItem};
+
+use crate::args::cluster::ClusterArgs;
+use crate::args::range::RangeArgs;
+use crate::exit::Failure;
+use crate::output::changes::{self, Lines};
+use crate::output::pair::line_key;
+use crate::output::{ResultOutput, TableFormat, note};
+use crate::process::child::{ChildSignals, Run};
 
 /// Maximum size of a value passed in `MOKV_WATCH_VALUE`. Linux limits each environment variable to 128 KiB, including
 /// its name.
@@ -39,7 +41,7 @@ contains NUL is passed as a JSON string. If the command fails, mokv exits with t
 /// already been compacted, the exit code is 3.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct WatchArgs {
+pub struct WatchArgs {
     /// Key to watch. Use --prefix to watch multiple keys
     #[arg(conflicts_with_all = ["prefix", "start", "end", "all"])]
     key: Option<String>,
@@ -91,7 +93,12 @@ pub(crate) struct WatchArgs {
 }
 
 impl WatchArgs {
-    pub(crate) async fn run(self) -> Result<(), Failure> {
+    /// Runs the command.
+    pub fn run(self) -> LocalBoxFuture<'static, Result<(), Failure>> {
+        Box::pin(self.execute())
+    }
+
+    async fn execute(self) -> Result<(), Failure> {
         let mut signals = ChildSignals::new()?;
         let client = self.cluster.lasting_client().await?;
         let mut watch = tokio::select! {

@@ -8,16 +8,18 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use clap::Args;
-use mokv_cli::args::cluster::ClusterArgs;
-use mokv_cli::args::range::PrefixArgs;
-use mokv_cli::args::read::{ReadArgs, with_read_args};
-use mokv_cli::exit::Failure;
-use mokv_cli::output::pair::{Found, Key, for_stdout, line_key_of, line_key_of_bytes, readable};
-use mokv_cli::output::{self, ResultOutput, TableFormat};
+use futures_util::future::LocalBoxFuture;
 use mokv_client::messages::BrowseRequest;
 use mokv_client::{Client, KeyRange, List, Pair};
 use mokv_proto::pattern::KeyPattern;
 use serde_json::json;
+
+use crate::args::cluster::ClusterArgs;
+use crate::args::range::PrefixArgs;
+use crate::args::read::{ReadArgs, with_read_args};
+use crate::exit::Failure;
+use crate::output::pair::{Found, Key, for_stdout, line_key_of, line_key_of_bytes, readable};
+use crate::output::{self, ResultOutput, TableFormat};
 
 /// Number of names to ask for at a time with `--folders`.
 const FOLDER_PAGE: u32 = 1000;
@@ -38,7 +40,7 @@ The json format prints one object per line and can represent any value.";
 /// List key-value pairs in key order, from a consistent snapshot
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct ListArgs {
+pub struct ListArgs {
     #[command(flatten)]
     keys: PrefixArgs,
 
@@ -73,7 +75,12 @@ pub(crate) struct ListArgs {
 }
 
 impl ListArgs {
-    pub(crate) async fn run(self) -> Result<(), Failure> {
+    /// Runs the command.
+    pub fn run(self) -> LocalBoxFuture<'static, Result<(), Failure>> {
+        Box::pin(self.execute())
+    }
+
+    async fn execute(self) -> Result<(), Failure> {
         let client = self.cluster.client()?;
         if self.shown.null && self.output.format == TableFormat::Table {
             return Err(Failure::usage("-0 can't be used with -o table: use -o plain or -o json"));
@@ -147,7 +154,7 @@ fn narrowed(range: KeyRange, pattern: &KeyPattern) -> KeyRange {
 }
 
 /// The first pairs of a list whose keys match a pattern.
-pub(crate) struct Matching {
+pub struct Matching {
     list: List,
     pattern: Option<KeyPattern>,
     /// Number of pairs that may still be returned.
@@ -205,7 +212,7 @@ fn print_folders(names: &[(Bytes, Option<(u64, bool)>)], format: TableFormat, nu
 
 /// Output options for listing key-value pairs.
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub(crate) struct Shown {
+pub struct Shown {
     /// Print only the keys
     #[arg(long)]
     keys_only: bool,
@@ -215,7 +222,8 @@ pub(crate) struct Shown {
     null: bool,
 }
 
-pub(crate) async fn print(list: impl Into<Matching>, format: TableFormat, shown: Shown) -> Result<(), Failure> {
+/// Prints the pairs of `list`.
+pub async fn print(list: impl Into<Matching>, format: TableFormat, shown: Shown) -> Result<(), Failure> {
     let list = list.into();
     match format {
         TableFormat::Plain => print_lines(list, shown).await,
