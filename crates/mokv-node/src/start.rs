@@ -195,7 +195,7 @@ async fn start_raft(
     store.free_on(tasks.clone());
     let snapshots = Snapshots::open(&tasks, data_dir.disk(), data_dir.snapshot_dir()).await?;
     let is_large = snapshots.latest().is_some_and(|latest| latest.size >= HUGE_PAGES_SNAPSHOT_BYTES_MIN);
-    let _huge_pages = is_large.then(huge_pages::Allowed::new);
+    let _huge_pages = is_large.then(huge_pages::Allowed::begin);
     let log = open_storage(&tasks, &data_dir, options.log.clone(), &snapshots, &store).await?;
     HistoryFile::new(tasks.clone(), data_dir.clone()).load(&store).await;
     let last = last_entry(&log, &snapshots);

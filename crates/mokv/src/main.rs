@@ -1,17 +1,6 @@
 //! The `mokv` binary, which contains the server, the command-line client and a local development cluster.
 //!
-//! A folder may import only from those below it:
-//!
-//! | folder | job |
-//! |---|---|
-//! | [`commands`] | one file or folder for each command |
-//! | [`transfer`] | what import and export share |
-//! | [`logging`] | the server log and the audit log |
-//! | [`args`] | options that several commands share |
-//! | [`input`] | text, values and passwords from the user |
-//! | [`output`] | lines, tables and JSON |
-//! | [`process`] | child processes, signals and the terminal |
-//! | [`host`] | properties of this machine |
+//! [`commands`] has one file or folder for each command. What they share is in [`mokv_cli`].
 
 mod commands;
 #[cfg(test)]

@@ -27,7 +27,8 @@ pub fn restore() {
 pub struct Allowed(());
 
 impl Allowed {
-    pub fn new() -> Self {
+    /// Allows huge pages.
+    pub fn begin() -> Self {
         set_allowed(true);
         Self(())
     }

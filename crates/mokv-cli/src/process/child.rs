@@ -4,7 +4,7 @@
 //! `mokv`.
 //!
 //! The command runs in its own process group, so that it can be killed together with its children before another client
-//! acquires the lock. Signals are forwarded to the group, and the group is given the [`Terminal`] on demand. If `mokv`
+//! acquires the lock. Signals are forwarded to the group, and the group is given the `Terminal` on demand. If `mokv`
 //! itself is killed or suspended, a separate [`guard`](crate::process::guard) process kills the group.
 
 use std::ffi::OsString;

@@ -40,7 +40,7 @@ impl Bootstrap {
         }
     }
 
-    /// Waits until `owner` has been renamed or removed, has been silent for [`RESERVED_MINUTES`], or has lost its
+    /// Waits until `owner` has been renamed or removed, has been silent for `RESERVED_MINUTES`, or has lost its
     /// address to this node.
     ///
     /// Gossip must be stopped first. That ends the bootstrap rounds, so this method reports why the node waits.

@@ -273,7 +273,7 @@ impl Node {
         Ok(watcher)
     }
 
-    /// Returns the next chunk of a lease's keys, if the caller may read all of its keys. See [`Store::lease_keys`].
+    /// Returns the next chunk of a lease's keys, if the caller may read all of its keys. See [`Store::lease_keys`](mokv_store::Store::lease_keys).
     ///
     /// # Errors
     ///

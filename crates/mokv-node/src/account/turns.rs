@@ -226,7 +226,7 @@ impl ConnectionBudget {
         self.0.cpu_use.is_due.store(true, Ordering::Relaxed);
     }
 
-    /// Waits for a turn with only half the [`HEAD_START`], so that light clients go first. Call it before a long step.
+    /// Waits for a turn with only half the `HEAD_START`, so that light clients go first. Call it before a long step.
     ///
     /// The `expected` time is paid in advance. So shorter work goes first, and the connection keeps its position until it
     /// has used that time.

@@ -25,7 +25,7 @@ impl Gate {
         self.node.keep_alive(&self.principal, lease_id, self.deadline).await
     }
 
-    /// Like [`Gate::keep_alive`], but may delay the renewal briefly, so that several renewals share one log entry.
+    /// Like `Gate::keep_alive`, but may delay the renewal briefly, so that several renewals share one log entry.
     pub async fn keep_alive_at(&self, pace: &Pace, lease_id: u64) -> Result<Option<Duration>, RequestError> {
         let has_time = |lease: Lease| self.node.remaining(lease.deadline) >= REMAINING_MIN;
         if let Some(tick) = pace.request(Instant::now(), || self.node.options().wall_clock.now())
