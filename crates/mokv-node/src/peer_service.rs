@@ -215,7 +215,7 @@ impl PeerService {
         // after a heartbeat. Marking the request as a leadership transfer bypasses that rule.
         if let Some(leader) = self.node.failover().absent_leader() {
             if request.pre_vote {
-                return Ok(self.node.failover().would_vote(&request));
+                return self.node.failover().would_vote(&request).await;
             }
             request.leadership_transfer_from = Some(leader);
         }

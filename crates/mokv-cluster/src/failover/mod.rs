@@ -149,11 +149,17 @@ impl Failover {
 
     /// Answers a pre-vote request while the leader seems absent. Unlike in a normal pre-vote, this node may grant the
     /// request even if it has had a recent heartbeat from the leader.
-    pub fn would_vote(&self, request: &VoteRequest) -> VoteResponse {
+    ///
+    /// # Errors
+    ///
+    /// Returns `UNAVAILABLE` if Raft has stopped.
+    pub async fn would_vote(&self, request: &VoteRequest) -> Result<VoteResponse, Status> {
         let until = Instant::now() + self.parts.raft.links().patience();
         let held_back = self.suspect.borrow().as_ref().map(|suspect| (suspect.vote, until));
         *self.held_back.locked() = held_back;
-        let (vote, last) = (self.parts.raft.greeting(0).vote, self.parts.log.last());
+        // Count the entries that were on their way into the log, because they would cost the candidate the real vote.
+        let last = self.parts.raft.last_accepted().await?;
+        let vote = self.parts.raft.greeting(0).vote;
         let candidate = request.vote.map_or(0, |vote| vote.node_id);
         let is_ahead = request.last_log_id.as_ref().map(log_id_from_proto) > last;
         if request.last_log_id.as_ref().map(log_id_from_proto) < last {
@@ -161,7 +167,7 @@ impl Failover {
         }
         let granted =
             is_better(request, vote.as_ref(), last) && self.favourite().is(candidate, is_ahead, Instant::now());
-        VoteResponse { vote, granted, last_log_id: last.as_ref().map(log_id_to_proto) }
+        Ok(VoteResponse { vote, granted, last_log_id: last.as_ref().map(log_id_to_proto) })
     }
 
     /// Returns when this node will stop delaying append requests from `leader`, or `None` if it is not delaying them.

@@ -10,7 +10,7 @@ use super::network;
 use crate::peer::{AnswerStream, MessageStream};
 use crate::snapshot::SnapshotInfo;
 use crate::types::{
-    NodeId, SnapshotMeta, log_id_from_proto, log_id_to_proto, stored_membership_from_proto, vote_from_proto,
+    LogId, NodeId, SnapshotMeta, log_id_from_proto, log_id_to_proto, stored_membership_from_proto, vote_from_proto,
     vote_to_proto,
 };
 use crate::{Raft, Replacement};
@@ -62,6 +62,15 @@ impl Raft {
             granted: answer.vote_granted,
             last_log_id: answer.last_log_id.as_ref().map(log_id_to_proto),
         })
+    }
+
+    /// Returns the ID of the last log entry, once Raft has handled the append requests that it has already taken.
+    ///
+    /// # Errors
+    ///
+    /// Returns `UNAVAILABLE` if Raft has stopped.
+    pub async fn last_accepted(&self) -> Result<Option<LogId>, tonic::Status> {
+        self.raft.with_raft_state(|state| state.log_ids.last().copied()).await.map_err(stopped)
     }
 
     /// Builds the response for a restarted member that is checking whether it has lost data. The response contains this
