@@ -10,28 +10,35 @@ use std::time::Duration;
 /// Returns a user-facing message if the text is invalid, or the duration is too long or below 1 ms.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let wrong = || format!("invalid duration {text:?}: use a number and a unit, such as 150ms, 10s, 5m, 1h30m or 1d");
-    let too_long = || format!("duration {text:?} is too long, or has too many decimals");
+    let too_long = || format!("duration {text:?} is too long");
     let mut spelled = text.trim().to_ascii_lowercase();
     if !spelled.contains(char::is_alphabetic) {
         spelled.push('s');
     }
-    // humantime gets one number at a time, because it reads `1 30m` as 130 minutes, and panics if a sum overflows.
-    let mut sum = Duration::ZERO;
+    // humantime gets only the units. It refuses a fraction that is not a whole number of nanoseconds, or of seconds
+    // for hours and days, and it reads `1 30m` as 130 minutes.
+    let mut nanos = 0_u128;
     for term in spelled.as_bytes().chunk_by(|a, b| !a.is_ascii_alphabetic() || b.is_ascii_alphabetic()) {
         let term = String::from_utf8_lossy(term);
-        if term.trim_end_matches(char::is_alphabetic).trim().contains(char::is_whitespace) {
-            return Err(wrong());
-        }
-        sum = sum.saturating_add(humantime::parse_duration(&term).map_err(|error| match error {
-            humantime::DurationError::NumberOverflow => too_long(),
-            _ => wrong(),
-        })?);
+        let (number, unit) = term.split_at(term.trim_end_matches(char::is_alphabetic).len());
+        let unit = humantime::parse_duration(&format!("1{unit}")).map_err(|_| wrong())?;
+        nanos = nanos.saturating_add(times(number.trim(), unit.as_nanos()).ok_or_else(wrong)?);
     }
-    match u64::try_from(sum.as_millis()).map_err(|_| too_long())? {
+    match u64::try_from(nanos / 1_000_000).map_err(|_| too_long())? {
         // 0 often means "never" or "off".
-        0 if !sum.is_zero() => Err(format!("duration {text:?} is too short: use at least 1ms")),
+        0 if nanos > 0 => Err(format!("duration {text:?} is too short: use at least 1ms")),
         millis => Ok(Duration::from_millis(millis)),
     }
+}
+
+/// Multiplies `unit` by a decimal `number`, rounding down and saturating. Returns `None` if it is not a number.
+fn times(number: &str, unit: u128) -> Option<u128> {
+    let digits = |text: &str| {
+        text.chars().map(|c| c.to_digit(10).map(u128::from)).collect::<Option<Vec<_>>>().filter(|_| !text.is_empty())
+    };
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let whole = digits(whole)?.iter().fold(0_u128, |sum, digit| sum.saturating_mul(10).saturating_add(digit * unit));
+    Some(whole.saturating_add(digits(fraction)?.iter().rfold(0, |sum, digit| (sum + digit * unit) / 10)))
 }
 
 /// Formats a duration in at most two units, rounded down, such as `1.5s`, `10m` or `1h 5m`.
@@ -66,6 +73,14 @@ mod tests {
             assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
         }
         for (text, millis) in [("1.5s", 1500), ("1.5", 1500), ("150ms", 150), ("1.9ms", 1)] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)), "{text}");
+        }
+    }
+
+    #[test]
+    fn computed_fractions_are_rounded_down() {
+        let computed = [("899.7341232299805", 899_734), ("0.30000000000000004s", 300), ("0.29", 290)];
+        for (text, millis) in computed.into_iter().chain([("0.333h", 1_198_800), ("0.0417d", 3_602_880)]) {
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)), "{text}");
         }
     }
