@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use mokv_base::environment::disk::{self, Disk, File, OpenMode};
 
-use super::error::LogError;
+use super::error::{LogError, LogFailure};
 use super::record::Damage;
 use crate::types::{self, LogId};
 
@@ -123,10 +123,10 @@ impl MarkFile {
 
     /// Overwrites and syncs both copies of the log's metadata. Once this returns, the segments before
     /// `mark.first_segment` are no longer referenced and can be deleted.
-    pub(super) async fn replace(&mut self, mark: Mark) -> io::Result<()> {
+    pub(super) async fn replace(&mut self, mark: Mark) -> Result<(), LogFailure> {
         for _ in SLOTS_AT {
-            self.write(mark).await?;
-            self.sync().await?;
+            self.write(mark).await.map_err(LogFailure::io("write", &self.path))?;
+            self.sync().await.map_err(LogFailure::io("sync", &self.path))?;
         }
         Ok(())
     }

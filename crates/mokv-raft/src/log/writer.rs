@@ -427,7 +427,7 @@ impl Writer {
             dropped.extend(self.segments.pop_front());
         }
         let mark = self.mark_now();
-        self.mark.replace(mark).await.map_err(LogFailure::io("write", self.mark.path()))?;
+        self.mark.replace(mark).await?;
         if dropped.is_empty() {
             return Ok(());
         }
@@ -658,11 +658,11 @@ impl Writer {
 
     async fn write_mark(&mut self, durably: bool) -> Result<(), LogFailure> {
         let mark = self.mark_now();
-        let mut written = self.mark.write(mark).await;
-        if durably && written.is_ok() {
-            written = self.mark.sync().await;
+        self.mark.write(mark).await.map_err(LogFailure::io("write", self.mark.path()))?;
+        if durably {
+            self.mark.sync().await.map_err(LogFailure::io("sync", self.mark.path()))?;
         }
-        written.map_err(LogFailure::io("write", self.mark.path()))
+        Ok(())
     }
 
     fn current(&self) -> &Arc<Segment> {
