@@ -4,7 +4,7 @@
 //! addition to the commands is therefore assigned a feature level.
 //!
 //! Members advertise the level they support. Once all members support a level, a log entry raises the cluster's level
-//! (see `cluster/feature_level.rs`). Only then do leaders use the new features.
+//! (see `mokv_cluster::feature_level`). Only then do leaders use the new features.
 //!
 //! Logs and backups hold commands, not results, so stored entries must replay under the rules of their level. Stored
 //! data has the levels 0, 5, 7, 11, 20 and later ones, which three thresholds tell apart.
@@ -29,9 +29,6 @@ pub(crate) const TENANT_LIMITS: u32 = 9;
 
 /// From this feature level on, the log has the renewals of leases, and transaction results mark omitted values.
 pub(crate) const LOGGED_RENEWALS: u32 = 3;
-
-/// Minimum feature level at which a running cluster can move Raft to etcd's peer URLs.
-pub const PEER_URLS: u32 = 13;
 
 /// From this feature level on, the time of keys catches up with real time after a full stop or a restore.
 pub const REAL_TIME_TTLS: u32 = 21;
