@@ -86,9 +86,13 @@ impl Outgoing {
         metadata: MetadataMap,
         data: Either<Ready<Result<Bytes, Status>>, Encoding>,
     ) -> Result<Response<Body>, Status> {
-        let data = data.await?;
+        Ok(self.finish(metadata, data.await?))
+    }
+
+    /// Returns the response of a unary call whose message is encoded in `data`.
+    fn finish(&self, metadata: MetadataMap, data: Bytes) -> Response<Body> {
         self.budget.release_result();
-        Ok(self.response(metadata, Body::new(UnaryBody { data: Some(data), has_ended: false })))
+        self.response(metadata, Body::new(UnaryBody { data: Some(data), has_ended: false }))
     }
 
     pub(crate) async fn large<A: Message + 'static>(
@@ -133,9 +137,7 @@ impl Outgoing {
             tokio::task::yield_now().await;
         }
         let data = self.budget.compute(length, move || compress(&plain)).await??;
-        let data = self.for_client(data);
-        self.budget.release_result();
-        Ok(self.response(metadata, Body::new(UnaryBody { data: Some(data), has_ended: false })))
+        Ok(self.finish(metadata, self.for_client(data)))
     }
 
     fn response(&self, metadata: MetadataMap, body: Body) -> Response<Body> {
