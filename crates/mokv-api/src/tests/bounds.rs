@@ -36,10 +36,11 @@ const ACCOUNT_BYTES: usize = 16 << 20;
 
 /// Starts a node with a small account and `keys` keys under `k/`, whose values have `value_bytes`.
 async fn filled(keys: usize, value_bytes: usize) -> Running {
-    let mut setup = Setup { account_bytes: ACCOUNT_BYTES, ..Setup::default() };
-    // Reading everything through so small an account takes seconds, and longer on a busy machine.
-    setup.limits.request_timeout = Duration::from_secs(300);
-    let server = Running::start(setup).await;
+    filled_with(Setup::default(), keys, value_bytes).await
+}
+
+async fn filled_with(setup: Setup, keys: usize, value_bytes: usize) -> Running {
+    let server = Running::start(Setup { account_bytes: ACCOUNT_BYTES, ..setup }).await;
     // The keys are written in descending order, so sorting them by revision reverses them.
     let sets: Vec<_> = (0..keys).rev().map(|n| command::set(format!("k/{n:06}"), vec![b'v'; value_bytes])).collect();
     for sets in sets.chunks(((1 << 20) / value_bytes).clamp(1, 5000)) {
@@ -123,7 +124,10 @@ fn ranges_of(txn: TxnResponse) -> Vec<RangeResponse> {
 #[tokio::test]
 async fn read_only_txn_larger_than_the_account_is_sent_in_pieces() {
     for (keys, value_bytes) in [(3000, 8000), (110_000, 1)] {
-        let server = filled(keys, value_bytes).await;
+        // Reading so many keys through a small account takes seconds, and longer on a busy machine.
+        let mut setup = Setup::default();
+        setup.limits.request_timeout = Duration::from_secs(300);
+        let server = filled_with(setup, keys, value_bytes).await;
         let mut etcd = server.etcd().await;
         let ranges = [
             RangeRequest { limit: 3, revision: 100, ..all() },
