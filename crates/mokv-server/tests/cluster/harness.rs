@@ -134,13 +134,14 @@ impl Cluster {
     /// Starts node `index`. Panics if it is already running.
     pub(crate) async fn start_node(&mut self, index: usize) {
         let (change, connector) = (self.options, self.connector());
-        let tls = self.tls.clone().map(|tls| rpc::Tls::new(tls, false).with_nodes(self.nodes[index].peer_tls.clone()));
         let node = &mut self.nodes[index];
         assert!(node.running.is_none(), "{} runs already", node.name);
         let mut options = options(&node.name, node.data_dir.clone(), node.addr);
         options.mode = if index == 0 { Mode::Alone } else { Mode::Join };
-        options.requires_tls = tls.is_some();
+        options.requires_tls = self.tls.is_some();
         change(&mut options);
+        let tls =
+            self.tls.clone().map(|tls| rpc::Tls::new(tls, !options.requires_tls).with_nodes(node.peer_tls.clone()));
         let network = connector.map_or_else(GrpcNetwork::default, |connector| {
             GrpcNetwork::new(move |endpoint| connector.connect(endpoint))
         });
@@ -188,6 +189,16 @@ impl Cluster {
         let running = self.nodes[index].running.take().expect("running");
         drop(running.stop);
         running.ended.await.expect("no panic").expect("a clean stop");
+    }
+
+    /// Restarts the nodes one at a time, with `options` in place of the cluster's.
+    pub(crate) async fn restart_with(&mut self, options: fn(&mut NodeOptions)) {
+        self.options = options;
+        for index in 0..self.nodes.len() {
+            self.stop_node(index).await;
+            self.start_node(index).await;
+        }
+        self.wait_until_serving().await;
     }
 
     /// Tells a node to stop, and does not wait for it.

@@ -266,15 +266,7 @@ async fn enabling_permissions_requires_tls_on_all_nodes() {
     let secure = Secure::start_with(now(), |options| options.requires_tls = options.name != "node-2").await;
     let node = secure.node();
     let on = AccessChange::SetMode(AccessMode::On.into());
-    let deadline = Instant::now() + PATIENCE;
-    let refused = loop {
-        let refused = node.change_access(on.clone()).await.expect_err("refused").to_string();
-        if !refused.contains("does not support permissions") {
-            break refused;
-        }
-        assert!(Instant::now() < deadline, "{refused}");
-        sleep(Duration::from_millis(50)).await;
-    };
+    let refused = node.change_access(on).await.expect_err("refused").to_string();
     assert!(refused.contains("node-2 accepts connections without TLS"), "{refused}");
     secure.user("app").set("anything", "1").await.expect("permissions are off");
 }
@@ -369,6 +361,24 @@ async fn plaintext_node_cannot_join_with_permissions_on() {
     let refused = secure.node().add_member(&secure.cluster.nodes[index].addr.to_string(), false).await;
     let refused = refused.expect_err("refused").to_string();
     assert!(refused.contains("node-3 accepts connections without TLS"), "{refused}");
+}
+
+/// The checks before a join and before enabling permissions can both pass at the same moment, and neither sees a restart.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_accepts_plaintext_admits_nobody_through_it_with_permissions_on() {
+    let mut secure = Secure::start().await;
+    secure.cluster.restart_with(|options| options.requires_tls = false).await;
+    let member = Endpoint::from_shared(format!("http://{}", secure.cluster.nodes[2].addr)).expect("an address");
+    let set = || SetRequest { key: "app/a".into(), ..SetRequest::default() };
+    KvClient::new(member.connect_lazy()).set(set()).await.expect("permissions are off");
+
+    secure.cluster.restart_with(|_| {}).await;
+    let mut secure = secure.permit_app().await;
+    secure.cluster.restart_with(|options| options.requires_tls = false).await;
+    let plain = member.connect_lazy();
+    let as_client = KvClient::new(plain.clone()).set(set()).await.expect_err("refused");
+    let as_node = PeerClient::new(plain).vote(VoteRequest::default()).await.expect_err("refused");
+    assert_eq!([as_client.code(), as_node.code()], [Code::Unauthenticated; 2], "{as_client}, {as_node}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -12,12 +12,11 @@ use mokv_tls::create::{Authority, Created};
 use mokv_tls::{Certificate, Connector, Fallback, Files, NODE_NAME, ServerTls, ServerTlsOptions};
 use rcgen::{CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams};
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::harness::{Cluster, PATIENCE};
+use crate::harness::Cluster;
 
 /// A three-node TLS cluster and the CA that signs its certificates.
 pub(crate) struct Secure {
@@ -81,14 +80,9 @@ impl Secure {
         secure
     }
 
-    /// Applies an access control change, retrying until the cluster has confirmed that all nodes support permissions.
+    /// Applies an access control change, which must succeed.
     pub(crate) async fn change(&self, client: &Client, change: AccessChange) {
-        let deadline = Instant::now() + PATIENCE;
-        while let Err(error) = client.change_access(change.clone()).await {
-            let is_early = error.to_string().contains("does not support permissions");
-            assert!(is_early && Instant::now() < deadline, "{change:?}: {error}");
-            sleep(Duration::from_millis(50)).await;
-        }
+        client.change_access(change.clone()).await.unwrap_or_else(|error| panic!("{change:?}: {error}"));
     }
 
     pub(crate) fn endpoints(&self) -> String {

@@ -10,6 +10,7 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use mokv_client::messages::{AccessChange, AccessMode, AddUser, Permission, RolePermission};
 use mokv_client::{Client, ClientTls};
+use mokv_node::NodeOptions;
 use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::api::{GetLeaseRequest, RequestId, SetRequest};
 use mokv_proto::cluster::StatusRequest;
@@ -46,14 +47,15 @@ fn first_user() -> AccessChange {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_user_alone_does_not_open_a_new_cluster() {
-    let secure = Secure::start_with(now(), |options| {
+    // Join first, or the founder could enable permissions while it is still alone.
+    let mut secure = Secure::start().await;
+    let options = |options: &mut NodeOptions| {
         options.begins_with_permissions = true;
-        // The first node, or the cluster could enable permissions before the node without TLS has joined.
-        options.requires_tls = options.name != "node-0";
-    });
-    let secure = secure.await;
+        options.requires_tls = options.name != "node-2";
+    };
+    secure.cluster.restart_with(options).await;
     let refused = secure.node().change_access(first_user()).await.expect_err("refused").to_string();
-    assert!(refused.contains("node-0 accepts connections without TLS"), "{refused}");
+    assert!(refused.contains("node-2 accepts connections without TLS"), "{refused}");
     // The client retries these writes until its timeout, so keep that short.
     let stranger = secure.user("stranger").with_timeout(Duration::from_secs(2));
     stranger.set("k", "v").await.expect_err("no permissions yet");
