@@ -38,11 +38,8 @@ impl Secured {
         for change in ["user add boss --role root", "user add weak", "auth enable", "set k v"] {
             let args: Vec<_> =
                 change.split(' ').chain(["--tls-dir", &node_dir, "--endpoints", server.endpoint()]).collect();
-            wait_until(change, || {
-                let ended = run_with_stdin(&args, b"pw");
-                assert!(ended.code == 0 || ended.err.contains("does not support permissions"), "{}", ended.err);
-                ended.code == 0
-            });
+            let ended = run_with_stdin(&args, b"pw");
+            assert_eq!(ended.code, 0, "{change}: {}", ended.err);
         }
         Self { server, port, certs, ca: format!("{node_dir}/ca.crt"), node_dir, dir }
     }

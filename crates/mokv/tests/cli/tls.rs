@@ -222,11 +222,8 @@ fn users_survive_restore_and_passwords_are_not_logged() {
     let as_node = |server: &Server, args: &[&str]| server.ask(&[args, &["--tls-dir", &node_dir]].concat());
     let done = |args: &[&str], stdin: &[u8]| {
         let args = [args, &["--tls-dir", &node_dir, "--endpoints", server.endpoint()]].concat();
-        wait_until("it is done", || {
-            let ended = run_with_stdin(&args, stdin);
-            assert!(ended.code == 0 || ended.err.contains("does not support permissions"), "{}", ended.err);
-            ended.code == 0
-        });
+        let ended = run_with_stdin(&args, stdin);
+        assert_eq!(ended.code, 0, "{}", ended.err);
     };
     done(&["user", "add", "alice", "--role", "root"], PASSWORD.as_bytes());
     done(&["auth", "enable", "--report-only"], b"");
