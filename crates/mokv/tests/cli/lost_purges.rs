@@ -94,11 +94,21 @@ fn no_read_gets_the_purged_value_before_the_purge_is_repeated() {
     (0..3000).for_each(|id| fs::create_dir(site.path(&format!("backups/{id:032}"))).expect("created"));
     let server = site.start("a", &[]);
     let reads = ["history secret", "history secret --revision 1", "get secret --revision 1", "list s --revision 1"];
-    let read = |line: &str| server.ask(&line.split(' ').chain(["--timeout", "60s"]).collect::<Vec<_>>());
+    let read = |line: &str| {
+        let mut code = 0;
+        // If the search takes long, a read fails as unavailable instead of waiting.
+        wait_until(line, || {
+            let ended = server.ask(&line.split(' ').chain(["--timeout", "60s"]).collect::<Vec<_>>());
+            assert!(!ended.out.contains("leaked"), "{line}: {}", ended.out);
+            code = ended.code;
+            code != 4
+        });
+        code
+    };
     let ended = thread::scope(|scope| {
         reads.map(|line| scope.spawn(move || read(line))).map(|reader| reader.join().expect("a result"))
     });
-    assert_eq!(ended.map(|read| (read.code, read.out.contains("leaked"))), [0, 3, 3, 3].map(|code| (code, false)));
+    assert_eq!(ended, [0, 3, 3, 3]);
     server.stop();
 }
 
