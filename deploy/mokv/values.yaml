@@ -1,9 +1,8 @@
 # Number of nodes. Use an odd number: 3 nodes tolerate one failure, and 5 tolerate two. If you resize the cluster with
 # `kubectl scale`, upgrades keep that size until you change this value.
 replicas: 3
-# Number of empty nodes required to bootstrap a new cluster. Nodes that already have data ignore this value. The
-# default is a majority of the replicas, so that only one cluster can form. With 3 or more replicas, the default is at
-# least 3.
+# Number of pods that form a new cluster, counted from pod 0. The other pods join it. The default is 3, or `replicas`
+# if that is less. Nodes that already have data ignore this value.
 bootstrapExpect: ""
 
 # The zone in which the leader should run, such as eu-west-1a. Each node takes its own zone from its pod's label

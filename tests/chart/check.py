@@ -12,6 +12,7 @@ import helm_python
 import kept_values
 import keys
 import kubernetes_validate
+import platforms
 import server_settings
 import upgrades
 import yaml
@@ -224,6 +225,7 @@ def main() -> None:
     passed += check_protocols(chart)
     passed += server_settings.check(chart)
     passed += keys.check(chart)
+    passed += platforms.check(chart)
     passed += check_refused(chart)
     passed += upgrades.check(chart)
     passed += kept_values.check()

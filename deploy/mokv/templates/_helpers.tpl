@@ -119,11 +119,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | 
 {{- end -}}
 {{- end -}}
 
-{{/*
-Number of empty nodes required to form a new cluster. The default is a majority of the initial replicas, so that they
-can't form two separate clusters. If there are enough replicas, the default is at least three, because a smaller cluster
-can't tolerate a failure.
-*/}}
+{{/* Number of empty nodes required to form a new cluster. The default is three, so that it can tolerate a failure. */}}
 {{- define "mokv.bootstrapExpect" -}}
 {{- $replicas := int (include "mokv.installed" .) -}}
 {{- if .Values.bootstrapExpect -}}
@@ -132,7 +128,7 @@ can't tolerate a failure.
 {{- end -}}
 {{- min (int .Values.bootstrapExpect) $replicas -}}
 {{- else -}}
-{{- max (min 3 $replicas) (add (div $replicas 2) 1) -}}
+{{- min 3 $replicas -}}
 {{- end -}}
 {{- end -}}
 
@@ -152,7 +148,7 @@ Desired number of pods. An upgrade keeps the current number unless the `replicas
 {{- $value -}}
 {{- end -}}
 
-{{/* Number of pods that the release was first installed with. */}}
+{{/* Number of pods that the release was installed with. The settings use it, so that scaling restarts no pod. */}}
 {{- define "mokv.installed" -}}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "mokv.fullname" .) | default dict -}}
 {{- $noted := dig "metadata" "annotations" "mokv.io/installed-replicas" "" $running -}}
@@ -160,12 +156,13 @@ Desired number of pods. An upgrade keeps the current number unless the `replicas
 {{- end -}}
 
 {{/*
-Names of the pods that may form a new cluster. Only the initially installed pods qualify. Pods added by any later
-scaling join the existing cluster.
+Names of the pods that may form a new cluster. It takes all of them, so pods that are added later can never form a second
+one. That also holds under `helm template`, which can't tell a scale-up from an install.
 */}}
 {{- define "mokv.bootstrapNodes" -}}
 {{- $names := list -}}
-{{- range $ordinal := until (int (include "mokv.installed" .)) -}}
+{{- $count := get (.Values.config | default dict) "bootstrap-expect" | int | default (include "mokv.bootstrapExpect" .) -}}
+{{- range $ordinal := until (int $count) -}}
 {{- $names = append $names (printf "%s-%d" (include "mokv.fullname" $) $ordinal) -}}
 {{- end -}}
 {{- join "," $names -}}

@@ -11,7 +11,7 @@ metadata:
   annotations:
     # The value, to see whether it was changed.
     mokv.io/replicas: {{ .Values.replicas | toString | quote }}
-    # Only these may form a cluster.
+    # Limits the number of pods that form a cluster.
     mokv.io/installed-replicas: {{ include "mokv.installed" . | quote }}
     # The TLS modes that pods may have until an upgrade is finished.
     mokv.io/tls-modes: {{ include "mokv.tlsModes" . | quote }}

@@ -249,7 +249,7 @@ metadata:
   annotations:
     # The value, to see whether it was changed.
     mokv.io/replicas: "3"
-    # Only these may form a cluster.
+    # Limits the number of pods that form a cluster.
     mokv.io/installed-replicas: "3"
     # The TLS modes that pods may have until an upgrade is finished.
     mokv.io/tls-modes: "require"
