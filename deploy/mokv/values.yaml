@@ -152,6 +152,9 @@ priorityClassName: ""
 
 podAnnotations: {}
 podLabels: {}
+# The pods run with 65532 as runAsUser, runAsGroup and fsGroup, except on OpenShift, which assigns the IDs. If set, this
+# value replaces all three. The nodes need an fsGroup to read their keys.
+podSecurityContext: {}
 
 # Time for which a terminating pod keeps serving, so that Services and load balancers can stop routing to it.
 shutdownDelay: 5s

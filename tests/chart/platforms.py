@@ -1,19 +1,27 @@
 """Checks what the chart renders for the tools and platforms that install it."""
 
 import pathlib
+import shutil
+import tempfile
 from typing import Any
 
 import yaml
+from data_loss import pod_spec
 from helm_python import Chart
 from keys import render, variables
 
 HERE = pathlib.Path(__file__).parent
+CHART = HERE.parent.parent / "deploy" / "mokv"
 
 
 def of_kind(kind: str, manifests: list[dict[str, Any]]) -> list[dict[str, Any]]:
     found = [manifest for manifest in manifests if manifest["kind"] == kind]
     assert found, f"there is no {kind}"
     return found
+
+
+def pods(manifests: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [pod_spec(manifest["spec"]) for manifest in manifests if manifest["kind"] in ("StatefulSet", "Job", "Pod")]
 
 
 def check_equal_renderings(chart: Chart) -> int:
@@ -39,10 +47,38 @@ def check_scaling_without_lookup(chart: Chart) -> int:
     return 2
 
 
+def load_on_openshift() -> Chart:
+    """Returns a copy of the chart that looks for an API of every cluster, because Helm's SDK can't add OpenShift's."""
+    with tempfile.TemporaryDirectory() as work:
+        helpers = shutil.copytree(CHART, pathlib.Path(work, "mokv")) / "templates" / "_helpers.tpl"
+        helpers.write_text(helpers.read_text().replace('"security.openshift.io/v1"', '"apps/v1"'))
+        return Chart.load(f"{work}/mokv")
+
+
+def check_user_ids(chart: Chart) -> int:
+    names = ("runAsUser", "runAsGroup", "fsGroup")
+    own = {"runAsUser": 1000680000, "fsGroup": 1000680000}
+    openshift = load_on_openshift()
+    cases: list[tuple[Chart, dict[str, Any], dict[str, int]]] = [
+        (chart, {}, dict.fromkeys(names, 65532)),
+        (openshift, {}, {}),
+        (openshift, own, own),
+        (chart, {"runAsNonRoot": True}, {}),
+    ]
+    for platform, context, expected in cases:
+        values = {"podSecurityContext": context, "readReplicas": {"enabled": True}}
+        for pod in pods(render(platform, values)):
+            found = pod["securityContext"]
+            assert {name: found[name] for name in names if name in found} == expected, f"{context}: {found}"
+            assert found["runAsNonRoot"] and found["seccompProfile"] == {"type": "RuntimeDefault"}, found
+    return len(cases)
+
+
 def check(chart: Chart) -> int:
     checks = [
         check_equal_renderings,
         check_scaling_without_lookup,
+        check_user_ids,
     ]
     passed = sum(one(chart) for one in checks)
     print(f"{passed} renderings fit their platforms")

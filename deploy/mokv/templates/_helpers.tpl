@@ -70,6 +70,19 @@ Copies missing keys from the second map into the first. Sprig's `merge` is unsui
 {{- printf "%s.%s.svc.%s" (include "mokv.peers" .) .Release.Namespace .Values.clusterDomain -}}
 {{- end -}}
 
+{{/* Security context of every pod. OpenShift assigns the IDs from the namespace's range, and refuses others. */}}
+{{- define "mokv.podSecurity" -}}
+{{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") -}}
+{{- $ids := dict "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532 -}}
+{{- if .Capabilities.APIVersions.Has "security.openshift.io/v1" -}}
+{{- $ids = dict -}}
+{{- end -}}
+{{- range $name, $value := .Values.podSecurityContext | default $ids -}}
+{{- $_ := set $context $name $value -}}
+{{- end -}}
+{{- toYaml $context -}}
+{{- end -}}
+
 {{/* Security context of every container. */}}
 {{- define "mokv.containerSecurity" -}}
 allowPrivilegeEscalation: false

@@ -93,11 +93,7 @@ enableServiceLinks: false
 affinity: {nodeAffinity: {{ toJson . }}}
 {{- end }}
 securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  seccompProfile:
-    type: RuntimeDefault
+  {{- include "mokv.podSecurity" . | nindent 2 }}
 containers:
   - name: create-key
     image: {{ include "mokv.image" . | quote }}

@@ -53,7 +53,7 @@ subjects:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: mokv-key-766989
+  name: mokv-key-0a6992
   namespace: default
   labels:
     app.kubernetes.io/name: mokv
@@ -66,19 +66,21 @@ spec:
   manualSelector: true
   selector:
     matchLabels:
-      mokv/job: mokv-key-766989
+      mokv/job: mokv-key-0a6992
   template:
     metadata:
       labels:
-        mokv/job: mokv-key-766989
+        mokv/job: mokv-key-0a6992
     spec:
       restartPolicy: OnFailure
       serviceAccountName: mokv-key
       enableServiceLinks: false
       securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
         seccompProfile:
           type: RuntimeDefault
       containers:
@@ -284,11 +286,11 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 60
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault
       affinity:
@@ -462,9 +464,11 @@ spec:
   restartPolicy: Never
   automountServiceAccountToken: false
   securityContext:
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    runAsGroup: 65532
     runAsNonRoot: true
     runAsUser: 65532
-    runAsGroup: 65532
     seccompProfile:
       type: RuntimeDefault
   containers:

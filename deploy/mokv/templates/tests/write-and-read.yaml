@@ -18,11 +18,7 @@ spec:
     {{- toYaml . | nindent 4 }}
   {{- end }}
   securityContext:
-    runAsNonRoot: true
-    runAsUser: 65532
-    runAsGroup: 65532
-    seccompProfile:
-      type: RuntimeDefault
+    {{- include "mokv.podSecurity" . | nindent 4 }}
   containers:
     # Writes, reads what it wrote, deletes it, through the service that clients use.
     - name: test
