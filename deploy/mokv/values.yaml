@@ -136,6 +136,10 @@ serviceAccount:
 service:
   type: ClusterIP
   annotations: {}
+  # IP families of all Services. By default, they have the Kubernetes cluster's first family, IPv4 or IPv6. For both,
+  # set the policy PreferDualStack or RequireDualStack. The first family of an existing Service can't be changed.
+  ipFamilyPolicy: ""
+  ipFamilies: []
 
 # Limits a drain to evicting one pod at a time, and only while all other pods are ready. If two or more pods are not
 # ready, the drain blocks. In that case, repair the pods or use `kubectl delete pod`, which ignores the budget. The

@@ -54,6 +54,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"config": {"data-dir": "/data"}}, "/var/lib/mokv"),
     ({"terminationGracePeriodSeconds": 1}, "at '/terminationGracePeriodSeconds'"),
     ({"tls": {"mode": "maybe"}}, "at '/tls/mode'"),
+    ({"service": {"ipFamilies": ["ipv6"]}}, "at '/service/ipFamilies/0'"),
     ({"bootstrapExpect": 5}, "only 3 replicas"),
     ({"memoryQuotaPercent": 60, "resources": {"limits": {"memory": "lots"}}}, "memory"),
 ]

@@ -74,11 +74,22 @@ def check_user_ids(chart: Chart) -> int:
     return len(cases)
 
 
+def check_ip_families(chart: Chart) -> int:
+    """Checks that all Services get the same families, and none by default, so that the cluster chooses."""
+    both = {"ipFamilyPolicy": "RequireDualStack", "ipFamilies": ["IPv6", "IPv4"]}
+    for families in ({}, both):
+        values = {"service": families, "redisPort": 6379, "readReplicas": {"enabled": True}}
+        specs = [service["spec"] for service in of_kind("Service", render(chart, values))]
+        assert [{name: spec[name] for name in both if name in spec} for spec in specs] == [families] * 4, specs
+    return 2
+
+
 def check(chart: Chart) -> int:
     checks = [
         check_equal_renderings,
         check_scaling_without_lookup,
         check_user_ids,
+        check_ip_families,
     ]
     passed = sum(one(chart) for one in checks)
     print(f"{passed} renderings fit their platforms")

@@ -1,3 +1,12 @@
+{{/* Spec fields that all Services share: their IP families. */}}
+{{- define "mokv.ipFamilies" -}}
+{{- range $name, $value := pick .Values.service "ipFamilyPolicy" "ipFamilies" }}
+{{- if $value }}
+  {{ $name }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
 {{/* The Service for the clients of the nodes that may vote or, with .IsReplica, of the read replicas. */}}
 {{- define "mokv.clientService" -}}
 {{- $tls := include "mokv.tlsMode" (include "mokv.settings" . | fromYaml) -}}
@@ -15,6 +24,7 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
+  {{- include "mokv.ipFamilies" . }}
   selector:
     {{- include "mokv.selectorLabels" . | nindent 4 }}
   ports:

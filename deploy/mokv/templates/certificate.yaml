@@ -25,7 +25,7 @@ spec:
     - {{ include "mokv.setName" (merge (dict "IsReplica" true) $) }}{{ $domain }}
     {{- end }}
     {{- end }}
-  ipAddresses: [127.0.0.1]
+  ipAddresses: [127.0.0.1, "::1"]
   # Nodes call each other.
   usages: [digital signature, server auth, client auth]
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}

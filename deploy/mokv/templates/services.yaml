@@ -11,6 +11,7 @@ metadata:
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
+  {{- include "mokv.ipFamilies" . }}
   selector:
     {{- include "mokv.memberLabels" . | nindent 4 }}
   ports:
@@ -40,6 +41,7 @@ metadata:
   labels:
     {{- include "mokv.labels" . | nindent 4 }}
 spec:
+  {{- include "mokv.ipFamilies" . }}
   selector:
     {{- include "mokv.selectorLabels" . | nindent 4 }}
   ports:
