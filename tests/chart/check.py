@@ -55,6 +55,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"terminationGracePeriodSeconds": 1}, "at '/terminationGracePeriodSeconds'"),
     ({"tls": {"mode": "maybe"}}, "at '/tls/mode'"),
     ({"service": {"ipFamilies": ["ipv6"]}}, "at '/service/ipFamilies/0'"),
+    ({"enabled": False}, "condition: mokv.enabled"),
     ({"bootstrapExpect": 5}, "only 3 replicas"),
     ({"memoryQuotaPercent": 60, "resources": {"limits": {"memory": "lots"}}}, "memory"),
 ]

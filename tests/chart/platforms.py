@@ -1,11 +1,14 @@
 """Checks what the chart renders for the tools and platforms that install it."""
 
 import pathlib
+import re
 import shutil
 import tempfile
 from typing import Any
 
+import helm_python
 import yaml
+from api_server import ApiServer
 from data_loss import pod_spec
 from helm_python import Chart
 from keys import render, variables
@@ -84,12 +87,49 @@ def check_ip_families(chart: Chart) -> int:
     return 2
 
 
+def load_parent(aliases: list[str]) -> Chart:
+    """Returns an application's chart that depends on mökv once for each alias."""
+    dependencies = [{"name": "mokv", "version": "*", "alias": one, "condition": f"{one}.enabled"} for one in aliases]
+    with tempfile.TemporaryDirectory() as work:
+        shutil.copytree(CHART, f"{work}/charts/mokv")
+        metadata = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": dependencies}
+        pathlib.Path(work, "Chart.yaml").write_text(yaml.safe_dump(metadata))
+        return Chart.load(work)
+
+
+def check_dependency(_: Chart) -> int:
+    """Checks that aliases get valid names and select only their own objects, and that advice names their values."""
+    on = {"enabled": True, "metrics": {"serviceMonitor": {"enabled": True}}}
+    values = {"global": {"team": "a"}, "lockStore": on, "user_cache": on, "unused": {"enabled": False}}
+    manifests = render(load_parent(["lockStore", "user_cache", "unused"]), values)
+    names = [(manifest["kind"], manifest["metadata"]["name"]) for manifest in manifests]
+    assert len(set(names)) == len(names) and all(re.fullmatch("[a-z0-9-]+", name) for _, name in names), names
+    assert [name for kind, name in names if kind == "StatefulSet"] == ["mokv-lockstore", "mokv-user-cache"], names
+    for monitor in of_kind("ServiceMonitor", manifests):
+        labels = monitor["spec"]["selector"]["matchLabels"].items()
+        services = [one["metadata"] for one in of_kind("Service", manifests)]
+        assert [one["name"] for one in services if labels <= one["labels"].items()] == [monitor["metadata"]["name"]]
+
+    parent, api = load_parent(["store"]), ApiServer()
+    (api.stateful_set,) = of_kind(
+        "StatefulSet", render(parent, {"store": {"fullnameOverride": "mokv", "insecure": True}})
+    )
+    try:
+        api.render(parent, {"store": {"fullnameOverride": "mokv"}})
+    except helm_python.HelmError as error:
+        assert "--set store.insecure=false,store.tls.mode=prefer" in str(error), error
+    else:
+        raise AssertionError("the upgrade closes an open release")
+    return 2
+
+
 def check(chart: Chart) -> int:
     checks = [
         check_equal_renderings,
         check_scaling_without_lookup,
         check_user_ids,
         check_ip_families,
+        check_dependency,
     ]
     passed = sum(one(chart) for one in checks)
     print(f"{passed} renderings fit their platforms")

@@ -33,11 +33,16 @@ Copies missing keys from the second map into the first. Sprig's `merge` is unsui
 {{- end -}}
 {{- end -}}
 
+{{/* The chart's name. For a dependency that is its alias, which may have characters that Kubernetes refuses. */}}
+{{- define "mokv.name" -}}
+{{- .Values.nameOverride | default (.Chart.Name | lower | replace "_" "-") | trunc 63 | trimSuffix "-" -}}
+{{- end -}}
+
 {{- define "mokv.fullname" -}}
 {{- if .Values.fullnameOverride -}}
 {{- .Values.fullnameOverride | trunc 52 | trimSuffix "-" -}}
 {{- else -}}
-{{- $name := default .Chart.Name .Values.nameOverride -}}
+{{- $name := include "mokv.name" . -}}
 {{- if contains $name .Release.Name -}}
 {{- .Release.Name | trunc 52 | trimSuffix "-" -}}
 {{- else -}}
@@ -93,7 +98,7 @@ capabilities:
 
 {{/* Labels that select the pods of one StatefulSet. */}}
 {{- define "mokv.selectorLabels" -}}
-app.kubernetes.io/name: {{ default .Chart.Name .Values.nameOverride | trunc 63 | trimSuffix "-" }}
+app.kubernetes.io/name: {{ include "mokv.name" . }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/component: {{ if .IsReplica }}replica{{ else }}node{{ end }}
 {{- end -}}
@@ -109,7 +114,7 @@ app.kubernetes.io/component: {{ if .IsReplica }}replica{{ else }}node{{ end }}
 
 {{/* Common labels for all resources except the node pods. */}}
 {{- define "mokv.labels" -}}
-app.kubernetes.io/name: {{ default .Chart.Name .Values.nameOverride | trunc 63 | trimSuffix "-" }}
+app.kubernetes.io/name: {{ include "mokv.name" . }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
@@ -186,6 +191,13 @@ one. That also holds under `helm template`, which can't tell a scale-up from an 
 helm upgrade {{ .Release.Name }} CHART -n {{ .Release.Namespace }} --reset-then-reuse-values
 {{- end -}}
 
+{{/* Takes the root context and a message, and fails. For a dependency, `--set a=b` in the message becomes `--set ALIAS.a=b`. */}}
+{{- define "mokv.fail" -}}
+{{- $path := regexFindAll "/charts/[^/]+" (first .).Template.BasePath -1 | join "" | replace "/charts/" "." -}}
+{{- $prefix := print $path "." | trimPrefix "." -}}
+{{- regexReplaceAll "(--set |,)([A-Za-z.]+=)" (last .) (print "${1}" $prefix "${2}") | fail -}}
+{{- end -}}
+
 {{/* Last line of an error about a change that may only be the result of dropped values. */}}
 {{- define "mokv.droppedValuesHint" -}}
 If you did not intend this change, add --reset-then-reuse-values. Without it, Helm drops the values that you set earlier.
@@ -203,13 +215,13 @@ If you did not intend this change, add --reset-then-reuse-values. Without it, He
 {{- if lookup "apps/v1" "StatefulSet" $.Release.Namespace $replicaSet -}}
 {{- $sets = printf "%s %s" $name $replicaSet -}}
 {{- end -}}
-{{- fail (printf `storage is %s, but this release's volumes were created with %s. An upgrade can't resize a StatefulSet's volumes. To expand them:
+{{- include "mokv.fail" (list $ (printf `storage is %s, but this release's volumes were created with %s. An upgrade can't resize a StatefulSet's volumes. To expand them:
   1. Resize the volume of every pod. For the first pod, run:
      kubectl -n %s patch pvc data-%s-0 -p '{"spec":{"resources":{"requests":{"storage":"%s"}}}}'
   2. Delete each StatefulSet, leaving its pods running:
      kubectl -n %s delete statefulset %s --cascade=orphan
   3. Repeat this Helm command with --reset-then-reuse-values --set replicas=%d
-%s` (toString $.Values.storage) $size $.Release.Namespace $name (toString $.Values.storage) $.Release.Namespace $sets (int $running.spec.replicas) (include "mokv.droppedValuesHint" $)) -}}
+%s` (toString $.Values.storage) $size $.Release.Namespace $name (toString $.Values.storage) $.Release.Namespace $sets (int $running.spec.replicas) (include "mokv.droppedValuesHint" $))) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

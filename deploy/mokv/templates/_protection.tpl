@@ -38,7 +38,7 @@ permissions: {{ include "mokv.isOn" (get . "auth") | empty | not }}
 {{- $isOtherAuthority := or (and $key (include "mokv.certificateOf" $old)) (and (get $old "cluster-key-file") (include "mokv.certificateOf" $new)) -}}
 {{- if and $isOtherAuthority (gt (int .spec.replicas) 1) -}}
 {{- fail (printf `pods with the cluster key and pods with your own certificate can't connect to each other. Switch TLS off in between, or stop all pods first:
-  kubectl -n %s scale statefulset --selector app.kubernetes.io/instance=%s --replicas 0` $.Release.Namespace $.Release.Name) -}}
+  kubectl -n %s scale statefulset --selector app.kubernetes.io/instance=%s,app.kubernetes.io/name=%s --replicas 0` $.Release.Namespace $.Release.Name (include "mokv.name" $)) -}}
 {{- end -}}
 {{- else -}}
 {{- if $closes -}}
@@ -57,13 +57,13 @@ permissions: {{ include "mokv.isOn" (get . "auth") | empty | not }}
 {{- end -}}
 
 {{- define "mokv.refuseClosing" -}}
-{{- fail (printf `%s, and the chart requires TLS by default. Its clients would be locked out. Choose one:
+{{- include "mokv.fail" (list $.root (printf `%s, and the chart requires TLS by default. Its clients would be locked out. Choose one:
 To keep it open to every pod that can reach it:
   %s --set insecure=true
 To close it without downtime:
   1. %s --set insecure=false,tls.mode=prefer
   2. Wait until all pods are replaced, and give your clients the Secret %s.
-  3. %s --set tls.mode=require` .what .repeat .repeat (include "mokv.clientSecret" .root) (include "mokv.upgradeCommand" .root)) -}}
+  3. %s --set tls.mode=require` .what .repeat .repeat (include "mokv.clientSecret" .root) (include "mokv.upgradeCommand" .root))) -}}
 {{- end -}}
 
 {{/* Fails if the settings `new` lack a protection of the settings `old`. Only `insecure` turns the cluster key off. */}}
@@ -79,9 +79,9 @@ To close it without downtime:
 {{- end -}}
 {{- end -}}
 {{- if $lost -}}
-{{- fail (printf `this upgrade would turn off: %s.
+{{- include "mokv.fail" (list $.root (printf `this upgrade would turn off: %s.
 %s
-If you did, add --set allowTurningOff.%s=true` (join ", " $lost) (include "mokv.droppedValuesHint" .) (join "=true,allowTurningOff." $lost)) -}}
+If you did, add --set allowTurningOff.%s=true` (join ", " $lost) (include "mokv.droppedValuesHint" .) (join "=true,allowTurningOff." $lost))) -}}
 {{- end -}}
 {{- end -}}
 
@@ -119,10 +119,10 @@ would mix `off` and `require`. Such nodes can't connect to each other, so the ro
 {{- fail (printf `the previous upgrade is still rolling out: some pods %s. Before you retry, wait for the rollout to finish:
   %s` .pods $wait) -}}
 {{- end -}}
-{{- fail (printf `this release's pods %s. Change the TLS mode in stages:
+{{- include "mokv.fail" (list $.root (printf `this release's pods %s. Change the TLS mode in stages:
   1. %s --set tls.mode=prefer
   2. Wait until all pods are replaced:
      %s
   3. %s --set %s
-%s` .pods .first $wait (include "mokv.upgradeCommand" .root) .then (include "mokv.droppedValuesHint" .)) -}}
+%s` .pods .first $wait (include "mokv.upgradeCommand" .root) .then (include "mokv.droppedValuesHint" .))) -}}
 {{- end -}}

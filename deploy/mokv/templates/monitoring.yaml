@@ -13,6 +13,7 @@ metadata:
 spec:
   selector:
     matchLabels:
+      app.kubernetes.io/name: {{ include "mokv.name" . }}
       app.kubernetes.io/instance: {{ .Release.Name }}
       mokv/role: client
   endpoints:
