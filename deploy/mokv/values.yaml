@@ -160,6 +160,15 @@ podLabels: {}
 # value replaces all three. The nodes need an fsGroup to read their keys.
 podSecurityContext: {}
 
+# Additions to the pods of the nodes and read replicas, in Kubernetes' own format. Variables and mounts go to the
+# container mokv. Server settings belong in `config`, which can refer to a variable as $(NAME).
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+extraContainers: []
+extraInitContainers: []
+
 # Time for which a terminating pod keeps serving, so that Services and load balancers can stop routing to it.
 shutdownDelay: 5s
 

@@ -56,6 +56,9 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"tls": {"mode": "maybe"}}, "at '/tls/mode'"),
     ({"service": {"ipFamilies": ["ipv6"]}}, "at '/service/ipFamilies/0'"),
     ({"enabled": False}, "condition: mokv.enabled"),
+    ({"extraEnv": [{"name": "MOKV_TLS_MODE", "value": "prefer"}]}, "Set config.tls-mode instead"),
+    ({"extraVolumes": [{"name": "data", "emptyDir": {}}]}, "Choose another name"),
+    ({"extraVolumeMounts": [{"name": "a", "mountPath": "/var/lib/mokv/data"}]}, "outside /var/lib/mokv"),
     ({"bootstrapExpect": 5}, "only 3 replicas"),
     ({"memoryQuotaPercent": 60, "resources": {"limits": {"memory": "lots"}}}, "memory"),
 ]

@@ -45,6 +45,7 @@ DROPS: list[tuple[dict[str, Any], dict[str, Any], list[str]]] = [
     ({"config": {"backup-to": "s3://b/f"}}, {"backup": {"to": "s3://b/f"}}, []),
     ({"config": {"auth": "yes"}}, {}, ["permissions"]),
     ({"config": {"auth": False}}, {}, []),
+    ({"extraEnv": [{"name": "AUTH", "value": "true"}]}, {}, []),
     ({"replicas": 1, "tls": {"existingSecret": "certificate"}}, {"replicas": 1}, ["certificate"]),
     ({"replicas": 1, "tls": {"existingSecret": "a"}}, {"replicas": 1, "insecure": True}, ["certificate", "gossipKey"]),
     ({"insecure": True, "gossipEncryption": {"generate": True}}, {"insecure": True}, ["gossipKey"]),

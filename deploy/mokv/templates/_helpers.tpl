@@ -295,6 +295,25 @@ If you did not intend this change, add --reset-then-reuse-values. Without it, He
 {{- end -}}
 {{- end -}}
 
+{{/* Rejects extra variables that would bypass the checks of `config`, and extra volumes that clash with the chart's. */}}
+{{- define "mokv.checkExtras" -}}
+{{- range .Values.extraEnv -}}
+{{- if hasPrefix "MOKV_" .name -}}
+{{- fail (printf "extraEnv can't set %s, because the chart must know the server's settings. Set config.%s instead. Its value may be $(NAME), for a variable of extraEnv" .name (.name | trimPrefix "MOKV_" | lower | replace "_" "-")) -}}
+{{- end -}}
+{{- end -}}
+{{- range .Values.extraVolumes -}}
+{{- if has .name (list "data" "key" "tls" "gossip" "backup") -}}
+{{- fail (printf "extraVolumes can't have the name %s, because the chart uses it. Choose another name" .name) -}}
+{{- end -}}
+{{- end -}}
+{{- range .Values.extraVolumeMounts -}}
+{{- if hasPrefix "/var/lib/mokv/" (print (clean .mountPath) "/") -}}
+{{- fail (printf "extraVolumeMounts can't mount %s, because the node's data must stay on its own volume. Choose a path outside /var/lib/mokv" .mountPath) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
 {{/* Server settings derived from the chart's values. */}}
 {{- define "mokv.ownSettings" -}}
 data-dir: /var/lib/mokv/data

@@ -4,7 +4,9 @@
 {{- define "mokv.settingsOf" -}}
 {{- $settings := dict -}}
 {{- range (first .spec.template.spec.containers).env -}}
+{{- if hasPrefix "MOKV_" .name -}}
 {{- $_ := set $settings (.name | trimPrefix "MOKV_" | lower | replace "_" "-") (get . "value") -}}
+{{- end -}}
 {{- end -}}
 {{- toYaml $settings -}}
 {{- end -}}

@@ -89,6 +89,10 @@ spec:
             matchLabels:
               {{- include "mokv.selectorLabels" . | nindent 14 }}
         {{- end }}
+      {{- with .Values.extraInitContainers }}
+      initContainers:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       containers:
         - name: mokv
           image: {{ include "mokv.image" . | quote }}
@@ -109,6 +113,10 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.uid
+            {{- /* Before the settings, so that `config` can refer to these variables. */}}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
             {{- $settings := include "mokv.settings" . | fromYaml }}
             {{- if not $settings.zone }}
             # Kubernetes 1.35 and later copy this label from the machine. Without it, the node has no zone.
@@ -121,6 +129,10 @@ spec:
             - name: {{ printf "MOKV_%s" ($name | replace "-" "_" | upper) }}
               value: {{ $value | quote }}
             {{- end }}
+          {{- with .Values.extraEnvFrom }}
+          envFrom:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
           ports:
             - name: grpc
               containerPort: {{ .Values.rpcPort }}
@@ -187,7 +199,13 @@ spec:
               mountPath: /etc/mokv/{{ .name }}
               readOnly: true
             {{- end }}
-      {{- with $volumes }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+        {{- with .Values.extraContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      {{- with concat $volumes (.Values.extraVolumes | default list) }}
       volumes:
         {{- toYaml . | nindent 8 }}
       {{- end }}
