@@ -103,6 +103,14 @@ gossipEncryption:
   # If true, the nodes use the key in NAME-gossip even with `insecure`, or if `tls.existingSecret` has a gossip key.
   generate: false
 
+# Users and roles that a Job creates. See docs/kubernetes.md.
+users:
+  # Name of an existing Secret with the entry `commands`, and an entry USER.password for each user with a password. Also
+  # set `config.auth`: true for a new release, and false for one that has data.
+  existingSecret: ""
+  # Raise this number after you have changed the Secret, to run the Job again.
+  revision: 1
+
 # `helm upgrade` refuses to take one of these from a running release, unless it is true here.
 allowTurningOff:
   backup: false

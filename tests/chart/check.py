@@ -59,6 +59,8 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"extraEnv": [{"name": "MOKV_TLS_MODE", "value": "prefer"}]}, "Set config.tls-mode instead"),
     ({"extraVolumes": [{"name": "data", "emptyDir": {}}]}, "Choose another name"),
     ({"extraVolumeMounts": [{"name": "a", "mountPath": "/var/lib/mokv/data"}]}, "outside /var/lib/mokv"),
+    ({"insecure": True, "users": {"existingSecret": "users"}}, "permissions need TLS"),
+    ({"users": {"existingSecret": "users"}}, "--set config.auth=true"),
     ({"bootstrapExpect": 5}, "only 3 replicas"),
     ({"memoryQuotaPercent": 60, "resources": {"limits": {"memory": "lots"}}}, "memory"),
 ]

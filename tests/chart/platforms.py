@@ -15,6 +15,7 @@ from keys import render, variables
 
 HERE = pathlib.Path(__file__).parent
 CHART = HERE.parent.parent / "deploy" / "mokv"
+USERS: dict[str, Any] = {"users": {"existingSecret": "users"}, "config": {"auth": True}}
 
 
 def of_kind(kind: str, manifests: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -69,7 +70,7 @@ def check_user_ids(chart: Chart) -> int:
         (chart, {"runAsNonRoot": True}, {}),
     ]
     for platform, context, expected in cases:
-        values = {"podSecurityContext": context, "readReplicas": {"enabled": True}}
+        values = {"podSecurityContext": context, "readReplicas": {"enabled": True}, **USERS}
         for pod in pods(render(platform, values)):
             found = pod["securityContext"]
             assert {name: found[name] for name in names if name in found} == expected, f"{context}: {found}"
@@ -123,6 +124,40 @@ def check_dependency(_: Chart) -> int:
     return 2
 
 
+def check_users(chart: Chart) -> int:
+    """Checks that only the Job reads the users' Secret, that it may connect as root, and when it runs again."""
+
+    def job(values: dict[str, Any]) -> dict[str, Any]:
+        return next(
+            one for one in of_kind("Job", render(chart, {**USERS, **values})) if "-users-" in one["metadata"]["name"]
+        )
+
+    for values, root, flag in [
+        ({}, "mokv-key", "--cluster-key-file"),
+        ({"tls": {"existingSecret": "own"}}, "own", "--tls-dir"),
+    ]:
+        pod = pod_spec(job(values)["spec"])
+        assert [volume["secret"]["secretName"] for volume in pod["volumes"]] == [root, "users"], pod
+        assert any(word.startswith(flag) for word in pod["containers"][0]["args"]), pod
+
+    policy = {"enabled": True, "clients": [{"ipBlock": {"cidr": "fd00::/64"}}]}
+    manifests = render(chart, {**USERS, "networkPolicy": policy})
+    (nodes,) = of_kind("StatefulSet", manifests)
+    assert "users" not in str(nodes), nodes
+    admitted = of_kind("NetworkPolicy", manifests)[0]["spec"]["ingress"][1]["from"][0]["podSelector"]["matchLabels"]
+    for client in (job({})["spec"]["template"], *of_kind("Pod", manifests)):
+        assert admitted.items() <= client["metadata"]["labels"].items(), client
+
+    assert (
+        job({})["metadata"]
+        == job({"replicas": 5})["metadata"]
+        != job({"users": {**USERS["users"], "revision": 2}})["metadata"]
+    )
+    long = render(chart, {**USERS, "fullnameOverride": "a" * 60})
+    assert all(len(one["metadata"]["name"]) <= 63 for one in of_kind("Job", long))
+    return 5
+
+
 def check(chart: Chart) -> int:
     checks = [
         check_equal_renderings,
@@ -130,6 +165,7 @@ def check(chart: Chart) -> int:
         check_user_ids,
         check_ip_families,
         check_dependency,
+        check_users,
     ]
     passed = sum(one(chart) for one in checks)
     print(f"{passed} renderings fit their platforms")

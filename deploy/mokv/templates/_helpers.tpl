@@ -12,6 +12,9 @@ insecure: false
 clusterKey:
   create: true
 allowTurningOff: {}
+users:
+  existingSecret: ""
+  revision: 1
 {{- end -}}
 
 {{- define "mokv.addValues" -}}
@@ -110,6 +113,11 @@ app.kubernetes.io/component: {{ if .IsReplica }}replica{{ else }}node{{ end }}
 {{- $labels = omit (fromYaml $labels) "app.kubernetes.io/component" | toYaml -}}
 {{- end -}}
 {{- $labels -}}
+{{- end -}}
+
+{{/* Label of the chart's own clients, which the NetworkPolicy always admits. */}}
+{{- define "mokv.clientLabel" -}}
+mokv/client-of: {{ include "mokv.fullname" . | quote }}
 {{- end -}}
 
 {{/* Common labels for all resources except the node pods. */}}

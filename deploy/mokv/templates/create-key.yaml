@@ -15,9 +15,6 @@ part of the release, so neither Helm nor Argo CD replaces or deletes them.
 {{- if $secrets }}
 {{- $name := printf "%s-key" (include "mokv.fullname" .) }}
 {{- $args = concat (list "kubernetes") $args (list (print "--secret=" (first $secrets)) (print "--namespace=" .Release.Namespace)) }}
-{{- $pod := include "mokv.createKeyPod" (merge (dict "Account" $name "Args" $args) .) }}
-{{- /* A Job's pod can't be changed, so another pod gets a Job of another name. */}}
-{{- $job := printf "%s-%s" $name (print $pod .Values.podLabels | sha256sum | trunc 6) }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -56,52 +53,5 @@ subjects:
     name: {{ $name }}
     namespace: {{ .Release.Namespace }}
 ---
-apiVersion: batch/v1
-kind: Job
-metadata:
-  name: {{ $job }}
-  namespace: {{ .Release.Namespace }}
-  labels:
-    {{- include "mokv.labels" . | nindent 4 }}
-spec:
-  # A Job with a generated selector can't be replaced.
-  manualSelector: true
-  selector:
-    matchLabels:
-      mokv/job: {{ $job }}
-  template:
-    metadata:
-      labels:
-        mokv/job: {{ $job }}
-        {{- with .Values.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
-    spec:
-      {{- $pod | nindent 6 }}
-{{- end }}
-
-{{- define "mokv.createKeyPod" -}}
-restartPolicy: OnFailure
-serviceAccountName: {{ .Account }}
-enableServiceLinks: false
-{{- range $name, $value := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
-{{- if $value }}
-{{ $name }}: {{ toJson $value }}
-{{- end }}
-{{- end }}
-{{- with dig "nodeAffinity" "" (.Values.affinity | default dict) }}
-affinity: {nodeAffinity: {{ toJson . }}}
-{{- end }}
-securityContext:
-  {{- include "mokv.podSecurity" . | nindent 2 }}
-containers:
-  - name: create-key
-    image: {{ include "mokv.image" . | quote }}
-    imagePullPolicy: {{ .Values.image.pullPolicy }}
-    args: {{ toJson .Args }}
-    resources:
-      requests: {cpu: 10m, memory: 64Mi}
-      limits: {cpu: 500m, memory: 64Mi}
-    securityContext:
-      {{- include "mokv.containerSecurity" . | nindent 6 }}
+{{ include "mokv.job" (dict "root" . "name" $name "container" "create-key" "args" $args "account" $name) }}
 {{- end }}

@@ -30,6 +30,9 @@ spec:
         {{- end }}
       {{- with .Values.networkPolicy.clients }}
       from:
+        - podSelector:
+            matchLabels:
+              {{- include "mokv.clientLabel" $ | nindent 14 }}
         {{- toYaml . | nindent 8 }}
       {{- end }}
     - ports:

@@ -53,7 +53,7 @@ subjects:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: mokv-key-0a6992
+  name: mokv-key-321068
   namespace: default
   labels:
     app.kubernetes.io/name: mokv
@@ -66,11 +66,11 @@ spec:
   manualSelector: true
   selector:
     matchLabels:
-      mokv/job: mokv-key-0a6992
+      mokv/job: mokv-key-321068
   template:
     metadata:
       labels:
-        mokv/job: mokv-key-0a6992
+        mokv/job: mokv-key-321068
     spec:
       restartPolicy: OnFailure
       serviceAccountName: mokv-key
@@ -457,6 +457,7 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
     app.kubernetes.io/managed-by: Helm
     helm.sh/chart: mokv-0.1.0
+    mokv/client-of: "mokv"
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded

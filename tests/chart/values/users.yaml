@@ -1,0 +1,5 @@
+users: {existingSecret: my-users}
+config: {auth: false}
+networkPolicy:
+  enabled: true
+  clients: [{podSelector: {matchLabels: {app: shop}}}]
