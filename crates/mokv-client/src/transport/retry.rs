@@ -171,6 +171,8 @@ impl Retry {
         self.is_somebody_there |= !matches!(failure, Failure::Unreachable(_));
         self.strangers += usize::from(matches!(failure, Failure::OtherCluster(_)));
         self.late += u32::from(matches!(failure, Failure::TimedOut(_)));
+        // An attempt that the deadline cut short while it was connecting says less than an earlier attempt.
+        let is_cut_short = matches!(failure, Failure::Unreachable(_)) && now >= self.limit.deadline;
         let (reason, may_have_effect) = match failure {
             Failure::Unreachable(reason)
             | Failure::NotReady(reason)
@@ -193,7 +195,9 @@ impl Retry {
             Failure::Final(error) if self.is_unknown => return Next::GiveUp(self.unknown(error.to_string())),
             Failure::Final(error) => return Next::GiveUp(error),
         };
-        self.reasons.insert(address.to_owned(), reason);
+        if !(is_cut_short && self.reasons.contains_key(address)) {
+            self.reasons.insert(address.to_owned(), reason);
+        }
         self.is_unknown |= may_have_effect;
         if (may_have_effect && self.effect == Effect::Write) || !self.has_time(now) {
             return Next::GiveUp(self.error());
@@ -460,5 +464,15 @@ mod tests {
         assert_eq!(Play::new(Effect::Harmless, RetryPolicy::OnceEach).time(), TIMEOUT);
         let alone = Play::new(Effect::Harmless, RetryPolicy::UntilDeadline);
         assert_eq!(alone.retry.until(alone.now, true), alone.now + TIMEOUT);
+    }
+
+    #[test]
+    fn an_attempt_that_the_deadline_cut_short_keeps_the_earlier_reason() {
+        let node = Routes::new(["n0".to_owned()], true).pick(Destination::Read, &[], 0).expect("a node");
+        let limit = Limit::from_now(TIMEOUT);
+        let mut retry = Retry::new(Effect::Harmless, RetryPolicy::UntilDeadline, limit);
+        retry.failed(node, "n0", Failure::Unreachable("refused".into()), Instant::now());
+        let next = retry.failed(node, "n0", Failure::Unreachable("timed out".into()), limit.deadline);
+        assert_eq!(next, Next::GiveUp(Error::Unavailable("n0: refused".into())));
     }
 }

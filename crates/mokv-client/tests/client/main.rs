@@ -680,7 +680,7 @@ async fn each_caller_has_a_deadline_of_its_own() {
 
 #[tokio::test]
 async fn a_write_gives_up_at_the_deadline_too() {
-    let client = connect(&[&nobody().await]).with_timeout(Duration::from_secs(4));
+    let client = connect(&[&nobody().await]).with_timeout(Duration::from_secs(1));
     let error = client.set("a", "1").await.unwrap_err();
     // The error must report the refused connection rather than a generic timeout.
     assert!(matches!(&error, Error::Unavailable(reason) if reason.contains("refused")), "{error:?}");
