@@ -21,6 +21,9 @@ use crate::target::{Listed, Target, TargetError, TargetFuture};
 /// Default timeout for one HTTP request, including the response body. It must allow for objects of several megabytes.
 const REQUEST_MAX: Duration = Duration::from_secs(60);
 
+/// Default timeout for connecting. It includes the lookup, which takes 5 s for each name server that is down.
+const CONNECT_MAX: Duration = Duration::from_secs(15);
+
 /// Maximum time to spend retrying a failed request. After that, the operation fails and the next backup cycle tries
 /// again.
 const RETRY_MAX: Duration = Duration::from_secs(30);
@@ -82,7 +85,8 @@ impl Bucket {
         }
         let connector = Connector::new(bucket, variables, ca)?;
         let retry = RetryConfig { retry_timeout: RETRY_MAX, max_retries: 5, backoff: BackoffConfig::default() };
-        let client = ClientOptions::new().with_timeout(REQUEST_MAX).with_allow_http(true);
+        let client =
+            ClientOptions::new().with_timeout(REQUEST_MAX).with_connect_timeout(CONNECT_MAX).with_allow_http(true);
         let variables = || variables.iter().map(|(name, value)| (name.to_ascii_lowercase(), value));
         let (mut with_checksum, mut is_sorted) = (None, true);
         // Set the bucket last, so that no variable can replace it.
