@@ -47,7 +47,7 @@ pub struct ClusterArgs {
 
     /// How long to wait for a response
     #[arg(long, env = "MOKV_TIMEOUT", value_name = "DURATION", default_value = TIMEOUT, value_parser = parse_given_timeout)]
-    pub(crate) timeout: Duration,
+    pub timeout: Duration,
 
     #[command(flatten)]
     tls: TlsArgs,

@@ -15,15 +15,22 @@ pub(crate) fn ask(user: &str) -> Result<String, Failure> {
 
 /// Reads a new password. Prompts twice on a terminal, and otherwise reads one line from standard input.
 pub fn choose(user: &str) -> Result<String, Failure> {
-    let password = if io::stdin().is_terminal() {
-        let password = prompt(&format!("New password for {user}: "))?;
-        if prompt("Repeat the password: ")? != password {
-            return Err(Failure::usage("the passwords do not match: nothing was changed"));
-        }
-        password
-    } else {
-        first_line(io::stdin())?
-    };
+    if !io::stdin().is_terminal() {
+        return read(io::stdin());
+    }
+    let password = prompt(&format!("New password for {user}: "))?;
+    if prompt("Repeat the password: ")? != password {
+        return Err(Failure::usage("the passwords do not match: nothing was changed"));
+    }
+    not_empty(password)
+}
+
+/// Reads a new password from the first line of `input`.
+pub fn read(input: impl Read) -> Result<String, Failure> {
+    not_empty(first_line(input)?)
+}
+
+fn not_empty(password: String) -> Result<String, Failure> {
     match password.is_empty() {
         true => Err(Failure::usage("the password must not be empty: enter a password or use --no-password")),
         false => Ok(password),
@@ -35,7 +42,7 @@ fn first_line(input: impl Read) -> Result<String, Failure> {
     let mut line = Vec::new();
     BufReader::new(decode(input))
         .read_until(b'\n', &mut line)
-        .map_err(|error| Failure::error(format!("can't read standard input: {error}")))?;
+        .map_err(|error| Failure::error(format!("can't read the password: {error}")))?;
     let text = String::from_utf8_lossy(&line);
     match text.contains(['\0', char::REPLACEMENT_CHARACTER]) {
         true => Err(Failure::usage("the password is not valid UTF-8: save the password file as UTF-8")),

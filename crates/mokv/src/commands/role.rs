@@ -107,17 +107,23 @@ enum What {
 }
 
 impl RoleArgs {
+    /// Returns the change of `add` or `grant`, and `None` for the other commands.
+    pub(super) fn addition(self) -> Result<Option<AccessChange>, Failure> {
+        match self.command {
+            RoleCommand::Add { name, .. } => Ok(Some(AccessChange::AddRole(name))),
+            RoleCommand::Grant { permission, raw_prefix } => permission.grant(raw_prefix).map(Some),
+            _ => Ok(None),
+        }
+    }
+
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let (cluster, change) = match self.command {
             RoleCommand::List { output, cluster } => return list(&cluster.client()?, output.format).await,
             RoleCommand::Add { name, cluster } => (cluster, AccessChange::AddRole(name)),
             RoleCommand::Delete { name, cluster } => (cluster, AccessChange::DeleteRole(name)),
             RoleCommand::Grant { permission, raw_prefix } => {
-                let change = permission.change()?;
-                if !raw_prefix {
-                    permission.check_prefix()?;
-                }
-                (permission.cluster, AccessChange::GrantPermission(change))
+                let change = permission.grant(raw_prefix)?;
+                (permission.cluster, change)
             }
             RoleCommand::Revoke(args) => {
                 let change = args.change()?;
@@ -129,6 +135,14 @@ impl RoleArgs {
 }
 
 impl PermissionArgs {
+    fn grant(&self, raw_prefix: bool) -> Result<AccessChange, Failure> {
+        let change = self.change()?;
+        if !raw_prefix {
+            self.check_prefix()?;
+        }
+        Ok(AccessChange::GrantPermission(change))
+    }
+
     /// Fails if the prefix also matches longer names. The stored keys do not matter, because a grant covers future keys.
     fn check_prefix(&self) -> Result<(), Failure> {
         let Some(prefix) = self.prefix.as_deref().filter(|prefix| is_open(prefix)).map(line_key) else { return Ok(()) };

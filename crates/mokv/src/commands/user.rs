@@ -88,6 +88,24 @@ enum UserCommand {
 }
 
 impl UserArgs {
+    /// Returns the changes of `add` or `grant-role`, and `None` for the other commands. The roles of `add` are changes of
+    /// their own, so that they also reach a user that exists.
+    pub(super) fn additions(
+        self,
+        password_of: impl Fn(&str) -> Result<String, Failure>,
+    ) -> Result<Option<Vec<AccessChange>>, Failure> {
+        let (added, name, roles) = match self.command {
+            UserCommand::Add { name, roles, no_password, .. } => {
+                let password = if no_password { String::new() } else { password_of(&name)? };
+                (Some(AccessChange::AddUser(AddUser { name: name.clone(), password, roles: Vec::new() })), name, roles)
+            }
+            UserCommand::GrantRole { name, role, .. } => (None, name, vec![role]),
+            _ => return Ok(None),
+        };
+        let grants = roles.into_iter().map(|role| AccessChange::GrantRole(UserRole { user: name.clone(), role }));
+        Ok(Some(added.into_iter().chain(grants).collect()))
+    }
+
     pub(crate) async fn run(self) -> Result<(), Failure> {
         let (cluster, change) = match self.command {
             UserCommand::List { output, cluster } => return list(&cluster.client()?, output.format).await,

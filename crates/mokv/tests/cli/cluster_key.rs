@@ -241,3 +241,30 @@ fn auth_is_refused_for_a_cluster_that_has_data() {
     let ended = Server::end(node);
     assert!(ended.code == 2 && ended.err.contains("mokv auth enable"), "{}", ended.err);
 }
+
+#[test]
+fn users_are_created_from_a_secret_any_number_of_times() {
+    let dir = directory();
+    let key = path(dir.path(), "cluster.key");
+    cert(&["create-key", &key]);
+    let node = Server::start_with(&dir.path().join("data"), &["--cluster-key-file", &key, "--auth"], &[]);
+    let create = |commands: &str, password: &str| {
+        fs::write(dir.path().join("commands"), commands).expect("a file");
+        fs::write(dir.path().join("app.password"), password).expect("a file");
+        node.ask(&["kubernetes", "create-users", "--dir", &path(dir.path(), ""), "--cluster-key-file", &key])
+    };
+    for (mistake, said) in [("user add b secret", "expected `role add`"), ("user add b", "b.password")] {
+        let ended = create(&format!("role add early\n{mistake}\n"), "first");
+        assert!(ended.code == 2 && ended.err.contains("line 2") && ended.err.contains(said), "{}", ended.err);
+        assert!(!ended.err.contains("secret"), "{}", ended.err);
+    }
+    let commands = "\u{feff}# Orders\r\nrole add orders\r\nrole grant orders readwrite --prefix orders/\r\nuser add app --role orders";
+    for password in ["first\n", "second\n"] {
+        let ended = create(commands, password);
+        assert_eq!(ended.code, 0, "{}", ended.err);
+    }
+    assert!(!node.say(&["role", "list", "--cluster-key-file", &key]).contains("early"));
+    let ca = format!("{}/ca.crt", client(&key, dir.path(), "nobody"));
+    let set = |name: &str| node.ask(&["set", name, "1", "--cacert", &ca, "--user", "app:first"]).code;
+    assert_eq!([set("orders/1"), set("billing/1")], [0, 5]);
+}

@@ -4,6 +4,7 @@ mod api;
 mod pre_stop;
 mod secrets;
 mod serve;
+mod users;
 
 use clap::{Args, Subcommand};
 use mokv_cli::exit::Failure;
@@ -19,6 +20,7 @@ pub(crate) struct KubernetesArgs {
 enum Command {
     CreateKey(secrets::CreateKeyArgs),
     CreateGossipKey(secrets::CreateGossipKeyArgs),
+    CreateUsers(users::CreateUsersArgs),
     Serve(serve::ServeArgs),
     PreStop(pre_stop::PreStopArgs),
 }
@@ -28,6 +30,7 @@ impl KubernetesArgs {
         match self.command {
             Command::CreateKey(args) => args.run().await,
             Command::CreateGossipKey(args) => args.run().await,
+            Command::CreateUsers(args) => args.run().await,
             Command::Serve(args) => args.run().await,
             Command::PreStop(args) => args.run().await,
         }

@@ -169,7 +169,7 @@ fn exit_code(status: ExitStatus) -> u8 {
 }
 
 /// Splits a line of a script into arguments. Refuses the value `-`, which would be read as empty.
-fn script_args(line: &str) -> Result<Vec<OsString>, String> {
+pub(super) fn script_args(line: &str) -> Result<Vec<OsString>, String> {
     let args = args(line)?;
     let takes_value = args.iter().any(|arg| arg == "set" || arg == "put" || arg == "elect");
     if takes_value && args.windows(2).any(|pair| pair[1] == "-" && pair[0] != "--value") {
