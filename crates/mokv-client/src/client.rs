@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mokv_net::Connector;
 use mokv_proto::api::Server;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -21,7 +22,7 @@ use crate::keeper::Keeper;
 use crate::own_writes::OwnWrites;
 use crate::transport::address::Target;
 use crate::transport::calls::{Attempt, Nodes, Opened, REQUEST_BYTES_MAX, Source, Unanswered};
-use crate::transport::dialer::Dialer;
+use crate::transport::dialer::{Dialer, Sockets};
 use crate::transport::login::Account;
 use crate::transport::operation::{self, Answer, Operation};
 use crate::transport::retry::{Effect, Limit, RetryPolicy};
@@ -108,7 +109,7 @@ impl Client {
     ///
     /// Returns [`Error::Invalid`] if the connection string is malformed.
     pub fn connect(endpoints: &str) -> Result<Self, Error> {
-        Self::over(endpoints, Endpoint::connect_lazy, None, rand::make_rng())
+        Self::over(endpoints, Sockets::Real(Connector::default()), None, rand::make_rng())
     }
 
     /// Like [`Client::connect`], but logs in. The password crosses the network unencrypted, and the nodes must have
@@ -119,7 +120,7 @@ impl Client {
     /// Same as [`Client::connect`]. The password is not checked here; a wrong password makes each later call fail.
     pub fn connect_without_tls_as(endpoints: &str, user: &str, password: &str) -> Result<Self, Error> {
         let account = Account::new(user.to_owned(), password.to_owned());
-        Self::over(endpoints, Endpoint::connect_lazy, Some(account), rand::make_rng())
+        Self::over(endpoints, Sockets::Real(Connector::default()), Some(account), rand::make_rng())
     }
 
     /// Like [`Client::connect`], but for use in deterministic simulations.
@@ -135,19 +136,19 @@ impl Client {
         connect: impl Fn(&Endpoint) -> Channel + Send + Sync + 'static,
         seed: u64,
     ) -> Result<Self, Error> {
-        Self::over(endpoints, connect, None, SmallRng::seed_from_u64(seed))
+        Self::over(endpoints, Sockets::Simulated(Arc::new(connect)), None, SmallRng::seed_from_u64(seed))
     }
 
     pub(crate) fn over(
         endpoints: &str,
-        connect: impl Fn(&Endpoint) -> Channel + Send + Sync + 'static,
+        sockets: Sockets,
         account: Option<Account>,
         rng: SmallRng,
     ) -> Result<Self, Error> {
         let target = Target::parse(endpoints)?;
         Ok(Self {
             timeout: target.timeout.unwrap_or(DEFAULT_TIMEOUT),
-            shared: Shared::new(Dialer::new(target, connect, account, rng)),
+            shared: Shared::new(Dialer::new(target, sockets, account, rng)),
             patience: RetryPolicy::UntilDeadline,
             is_at_most_once: false,
             token: None,

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use mokv_tls::{ClientTls, Connector, Fallback};
+use mokv_tls::{ClientTls, Fallback, connector};
 
 use crate::client::Client;
 use crate::error::Error;
+use crate::transport::dialer::Sockets;
 use crate::transport::login::Account;
 
 impl Client {
@@ -29,7 +30,6 @@ impl Client {
     }
 
     fn over_tls(endpoints: &str, tls: ClientTls, account: Option<Account>) -> Result<Self, Error> {
-        let connector = Connector::new(Arc::new(tls), Fallback::None);
-        Self::over(endpoints, move |endpoint| connector.connect(endpoint), account, rand::make_rng())
+        Self::over(endpoints, Sockets::Real(connector(Arc::new(tls), Fallback::None)), account, rand::make_rng())
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use mokv_base::environment::mutants::mutant;
 use mokv_base::environment::runtime::Tasks;
+use mokv_net::Resolver;
 use mokv_raft::identity::DataDir;
 use mokv_raft::types::NodeId;
 use mokv_serf::agent::{Agent, Members, Transport};
@@ -27,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::bootstrap::GossipView;
 use crate::discovery::{GossipPeer, Namesake, NodeRole, PeerState, PeerTags, Peers, Reached};
-use crate::join_addrs::{self, DnsLookup, Tries};
+use crate::join_addrs::{self, Tries};
 
 /// Interval for retrying join addresses that are missing from the gossip pool.
 ///
@@ -114,7 +115,7 @@ impl Gossip {
         tasks: &Tasks,
         data_dir: &DataDir,
         transport: Arc<dyn Transport>,
-        lookup: Arc<DnsLookup>,
+        resolver: Resolver,
         options: GossipOptions,
         feed: GossipPublisher,
     ) -> Result<Self, SendError> {
@@ -138,7 +139,7 @@ impl Gossip {
         let tasks = [
             tasks.spawn(publish(seen.clone())),
             tasks.spawn(introduce(agent.clone(), data_dir.clone(), options.clone())),
-            tasks.spawn(join(agent.clone(), lookup, options, has_joined, seen.clone())),
+            tasks.spawn(join(agent.clone(), resolver, options, has_joined, seen.clone())),
             tasks.spawn(join_claimants(agent.clone(), claimant)),
             tasks.spawn(remind_until_added(data_dir.clone(), seen)),
         ];
@@ -375,7 +376,7 @@ fn answerers(address: SocketAddr, nodes: &[NodeState]) -> BTreeSet<NodeId> {
 /// Joins the gossip pool, then periodically retries any join addresses that are missing from it.
 async fn join(
     agent: Agent,
-    lookup: Arc<DnsLookup>,
+    resolver: Resolver,
     options: GossipOptions,
     has_joined: watch::Sender<bool>,
     seen: Arc<Seen>,
@@ -383,7 +384,7 @@ async fn join(
     let mut tries = Tries::default();
     let is_own = |address: &SocketAddr| join_addrs::is_own(address, &agent.local_addr(), &options.advertise);
     loop {
-        let found = join_addrs::resolve(&options.join_addrs, is_own, &*lookup).await;
+        let found = join_addrs::resolve(&options.join_addrs, is_own, &resolver).await;
         let (joined, failures) = seen.reach(&found.addresses).await;
         // Reaching one node is enough, because the rest are discovered through gossip.
         let alive = alive(&agent.members().borrow());

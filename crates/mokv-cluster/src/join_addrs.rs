@@ -1,37 +1,25 @@
 //! Resolves the addresses used to join gossip, and schedules retries.
 //!
-//! Host names are resolved on every attempt and all of their IPs are used. Results are never cached, because DNS
-//! records change as pods restart or a headless service gains endpoints.
+//! Host names are resolved on every attempt and all of their IPs are used. An earlier answer never replaces a failed
+//! lookup, because its addresses may belong to another cluster by now.
 
 use std::collections::BTreeSet;
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use mokv_base::types::backoff::Backoff;
+use mokv_net::Resolver;
 use tokio::time::timeout;
 
-/// Timeout for a DNS lookup. A lookup that times out is retried on the next join attempt.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// A join attempt goes ahead without the lookups that take longer than this, if it has another node's address.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Initial backoff after a failed join attempt. Doubles after each failure, up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 /// Maximum backoff between join attempts. It is short so that new nodes are found soon after their DNS records appear.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-
-/// A function that resolves a `host:port` string, like [`tokio::net::lookup_host`].
-pub type DnsLookup = dyn Fn(String) -> Found + Send + Sync;
-
-/// Future returned by a DNS lookup.
-pub type Found = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;
-
-/// Resolves `address` using the operating system's resolver.
-pub fn system_lookup(address: String) -> Found {
-    Box::pin(async move { Ok(tokio::net::lookup_host(address).await?.collect()) })
-}
 
 /// The result of resolving the configured join addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,19 +40,24 @@ impl Resolved {
 }
 
 /// Resolves all `host:port` addresses concurrently, excluding results for which `is_own` returns `true`.
-pub async fn resolve(addresses: &[String], is_own: impl Fn(&SocketAddr) -> bool, lookup: &DnsLookup) -> Resolved {
+pub async fn resolve(addresses: &[String], is_own: impl Fn(&SocketAddr) -> bool, resolver: &Resolver) -> Resolved {
     let lookups = addresses.iter().map(|address| async move {
-        let found = timeout(LOOKUP_TIMEOUT, lookup(address.clone())).await;
-        found.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no answer from the name server")))
+        let found = timeout(LOOKUP_TIMEOUT, resolver.resolve(address)).await;
+        found.map_err(|_| io::Error::other(format!("the lookup of {address} has had no answer yet")))
     });
-    let found = join_all(lookups).await;
+    let quick = join_all(lookups).await;
+    let has_other = quick.iter().flatten().flatten().flatten().any(|address| !is_own(address));
+    let found = addresses.iter().zip(quick).map(|(address, quick)| async move {
+        match quick {
+            Err(_) if !has_other => resolver.resolve(address).await,
+            quick => quick?,
+        }
+    });
+    let found = join_all(found).await;
     let (mut resolved, mut seen) = (Resolved::default(), BTreeSet::new());
-    for (address, found) in addresses.iter().zip(found) {
+    for found in found {
         match found {
-            Ok(found) if found.is_empty() => {
-                resolved.problems.push(format!("{address} did not resolve to any address"))
-            }
-            Err(error) => resolved.problems.push(format!("{address}: {error}")),
+            Err(error) => resolved.problems.push(error.to_string()),
             Ok(found) => {
                 for one in found.into_iter().filter(|one| seen.insert(*one)) {
                     if is_own(&one) {
@@ -113,27 +106,38 @@ impl Tries {
 
 #[cfg(test)]
 mod tests {
+    use mokv_base::environment::runtime::{DiskTasks, Tasks};
+    use tokio::time::sleep;
+
     use super::*;
 
     fn addr(text: &str) -> SocketAddr {
         text.parse().expect(text)
     }
 
-    fn lookup(address: String) -> Found {
-        let found = match address.as_str() {
-            "pool:1" => Ok(vec![addr("10.0.0.1:1"), addr("10.0.0.2:1"), addr("[fd00::1]:1")]),
-            "one:1" => Ok(vec![addr("10.0.0.2:1")]),
-            "me:1" => Ok(vec![addr("10.0.0.3:1")]),
-            "nobody:1" => Ok(vec![]),
-            "silent:1" => return Box::pin(std::future::pending()),
-            _ => Err(io::Error::other("unknown host")),
-        };
-        Box::pin(std::future::ready(found))
+    async fn resolved(addresses: &[&str]) -> Resolved {
+        let resolver = Resolver::new(|host, reply| {
+            let (seconds, found) = match host.as_str() {
+                "pool" => (0, Ok(vec![addr("10.0.0.1:1"), addr("10.0.0.2:1"), addr("[fd00::1]:1")])),
+                "one" => (0, Ok(vec![addr("10.0.0.2:1")])),
+                "me" => (0, Ok(vec![addr("10.0.0.3:1")])),
+                "nobody" => (0, Ok(vec![])),
+                "slow" => (5, Ok(vec![addr("10.0.0.4:1")])),
+                _ => (0, Err(io::Error::other("unknown host"))),
+            };
+            Tasks::new(0, DiskTasks::Inline).spawn(async move {
+                sleep(Duration::from_secs(seconds)).await;
+                reply.send(found);
+            });
+        });
+        let addresses: Vec<String> = addresses.iter().map(|&address| address.to_owned()).collect();
+        resolve(&addresses, |address| *address == addr("10.0.0.3:1"), &resolver).await
     }
 
-    async fn resolved(addresses: &[&str]) -> Resolved {
-        let addresses: Vec<String> = addresses.iter().map(|&address| address.to_owned()).collect();
-        resolve(&addresses, |address| *address == addr("10.0.0.3:1"), &lookup).await
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_lookup_is_awaited_if_no_other_node_is_known() {
+        let found = resolved(&["me:1", "slow:1"]).await;
+        assert_eq!((found.addresses, found.problems), (vec![addr("10.0.0.4:1")], vec![]));
     }
 
     #[tokio::test(start_paused = true)]
@@ -145,12 +149,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_name_that_is_wrong_does_not_hide_the_others() {
-        let found = resolved(&["wrong:1", "silent:1", "nobody:1", "one:1"]).await;
+        let found = resolved(&["wrong:1", "slow:1", "nobody:1", "one:1"]).await;
         assert_eq!(found.addresses, [addr("10.0.0.2:1")]);
         let problems = [
-            "wrong:1: unknown host",
-            "silent:1: no answer from the name server",
-            "nobody:1 did not resolve to any address",
+            "the lookup of wrong failed: unknown host",
+            "the lookup of slow:1 has had no answer yet",
+            "the lookup of nobody failed: the name has no address",
         ];
         assert_eq!(found.problems, problems);
     }
@@ -161,13 +165,6 @@ mod tests {
         assert!(resolved(&["me:1"]).await.is_alone());
         assert!(!resolved(&["me:1", "wrong:1"]).await.is_alone());
         assert!(!resolved(&["one:1"]).await.is_alone());
-    }
-
-    #[tokio::test]
-    async fn system_lookup_resolves_localhost() {
-        let found = resolve(&["localhost:8401".to_owned(), "127.0.0.1:1".to_owned()], |_| false, &system_lookup).await;
-        assert!(found.addresses.iter().any(|address| address.ip().is_loopback() && address.port() == 8401));
-        assert!(found.addresses.contains(&addr("127.0.0.1:1")));
     }
 
     #[test]

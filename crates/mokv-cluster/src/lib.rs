@@ -9,6 +9,7 @@ pub mod failover;
 pub mod feature_level;
 pub mod gossip;
 pub mod join_addrs;
+pub mod last_addresses;
 pub mod members;
 pub mod policy;
 pub mod record_starts;

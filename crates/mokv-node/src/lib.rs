@@ -34,6 +34,7 @@ use mokv_cluster::bootstrap::Bootstrap;
 use mokv_cluster::failover::Failover;
 use mokv_cluster::members::membership::Membership;
 use mokv_cluster::rejoin_check::RejoinCheck;
+use mokv_net::Resolver;
 use mokv_proto::internal::{IdentifyRequest, IdentifyResponse};
 use mokv_raft::identity::DataDir;
 use mokv_raft::identity::incarnation::Starts;
@@ -128,6 +129,7 @@ struct Inner {
     data_dir: DataDir,
     caller: Caller,
     peers: Arc<GossipFallback>,
+    resolver: Resolver,
     membership: Membership,
     store: Store,
     account: Account,
@@ -181,6 +183,11 @@ impl Node {
     /// Returns the handle for inspecting and changing the cluster membership.
     pub fn membership(&self) -> &Membership {
         &self.inner.membership
+    }
+
+    /// Returns the resolver of host names.
+    pub fn resolver(&self) -> &Resolver {
+        &self.inner.resolver
     }
 
     /// Returns this node's ID.

@@ -9,6 +9,7 @@ use mokv_base::environment::runtime::{Tasks, WallClock};
 use mokv_cluster::bootstrap::GossipView;
 use mokv_cluster::bootstrap::core::Mode;
 use mokv_cluster::etcd_mode::EtcdOptions;
+use mokv_net::Resolver;
 use mokv_raft::RaftOptions;
 use mokv_raft::log::LogOptions;
 use mokv_raft::peer::PeerNetwork;
@@ -24,6 +25,8 @@ pub struct Environment {
     pub disk: Arc<dyn Disk>,
     /// Network connections to other nodes.
     pub peers: Arc<dyn PeerNetwork>,
+    /// Resolves host names. The network must use the same resolver.
+    pub resolver: Resolver,
     /// The other nodes as seen through gossip. If `None`, a bootstrapping node can only form a single-node cluster, and
     /// does so immediately.
     pub surroundings: Option<GossipView>,
@@ -76,6 +79,8 @@ pub struct NodeOptions {
     pub name: String,
     /// The `host:port` address at which other nodes reach this node.
     pub rpc_addr: String,
+    /// The address that Sentinel gives to Redis clients, if the Redis port is on.
+    pub redis_addr: Option<String>,
     /// Determines how the node forms or joins a cluster when its data directory is empty.
     pub mode: Mode,
     /// Raft consensus settings.
@@ -167,6 +172,7 @@ impl NodeOptions {
             data_dir: data_dir.into(),
             name: name.into(),
             rpc_addr: rpc_addr.into(),
+            redis_addr: None,
             mode: Mode::Join,
             raft: RaftOptions::default(),
             leases_all_reads: false,

@@ -14,7 +14,7 @@ use mokv_cluster::failover::Failover;
 use mokv_cluster::members::leave_state::LeaveState;
 use mokv_cluster::members::membership::Membership;
 use mokv_cluster::rejoin_check::RejoinCheck;
-use mokv_cluster::{autopilot, feature_level, members, record_starts};
+use mokv_cluster::{autopilot, feature_level, last_addresses, members, record_starts};
 use mokv_raft::identity::incarnation::Starts;
 use mokv_raft::identity::{DataDir, IdentityError};
 use mokv_raft::log::{Log, LogError, LogOptions};
@@ -90,7 +90,7 @@ impl Node {
     /// See [`NodeError`].
     pub fn start(environment: Environment, options: NodeOptions) -> BoxFuture<'static, Result<Self, NodeError>> {
         Box::pin(async move {
-            let Environment { tasks, disk, peers, surroundings } = environment;
+            let Environment { tasks, disk, peers, resolver, surroundings } = environment;
             let peers = Arc::new(GossipFallback::new(peers));
             let (parts, snapshots, last) = start_raft(tasks, disk, peers.clone(), &options).await?;
             let etcd = etcd_mode(&options, &parts)?;
@@ -129,6 +129,7 @@ impl Node {
             let log_hold = watch::Sender::new(None);
             compaction::start(&parts, snapshots.clone(), options.snapshot_log_bytes, log_hold.subscribe());
             let membership = start_membership(&parts, &options, peers.clone(), &bootstrap, etcd);
+            parts.tasks.spawn(last_addresses::save(membership.clone(), resolver.clone()));
 
             let Parts { tasks, caller, data_dir, log, store, raft, .. } = parts;
             let inner = Inner {
@@ -140,6 +141,7 @@ impl Node {
                 data_dir,
                 caller,
                 peers,
+                resolver,
                 membership,
                 store,
                 watches,

@@ -39,3 +39,9 @@ pub const COMPACTED: &str = "compacted:";
 /// Error message of a node that has just started and cannot serve old values yet, because they may have been purged.
 pub const WITHHELD: &str =
     "old values are withheld until the backup has been checked for purges: see `mokv backup status`";
+
+/// Stands for the call in `Offender::call` if a client failed the TLS handshake, or its certificate was refused.
+pub const TLS_HANDSHAKE: &str = "TLS handshake";
+
+/// Stands for the call in `Offender::call` if a client's certificate expires soon.
+pub const CLIENT_CERTIFICATE: &str = "client certificate";

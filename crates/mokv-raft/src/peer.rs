@@ -20,6 +20,7 @@ use mokv_proto::internal::{
     self, AppendRequest, AppendResponse, ConfirmRequest, ConfirmResponse, ForwardRequest, ForwardResponse,
     IdentifyRequest, IdentifyResponse, SnapshotChunk, SnapshotResponse,
 };
+use mokv_tls::TlsError;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::Status;
@@ -153,6 +154,14 @@ pub fn is_refused(status: &Status) -> bool {
     failures.any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
+/// Explains a failed RPC if one of the two nodes does not accept the other, usually because of a certificate.
+pub fn refusal(status: &Status) -> Option<String> {
+    let mut causes = iter::successors(status.source(), |&error| error.source());
+    let is_refused = matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied);
+    let by_this_node = causes.find_map(|cause| cause.downcast_ref::<TlsError>()).map(ToString::to_string);
+    by_this_node.or_else(|| is_refused.then(|| format!("it answers: {}", status.message())))
+}
+
 /// The RPC interface between nodes. See `peer.proto` for the meaning of each call.
 ///
 /// An undeliverable call fails with [`tonic::Code::Unavailable`]. Callers enforce their own timeouts by dropping the
@@ -192,9 +201,9 @@ pub enum ConnectionClass {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RpcTarget {
     /// ID of the destination node, or `None` if only its address is known. Use [`Question::Identify`] to look up the
-    /// ID.
+    /// ID. Only a call with an ID may use the host's last good address while lookups are slow or fail.
     pub node_id: Option<NodeId>,
-    /// The node's RPC address as `host:port`, or its peer URL. Host names are resolved on every connection attempt.
+    /// The node's RPC address as `host:port`, or its peer URL.
     pub rpc_addr: String,
 }
 

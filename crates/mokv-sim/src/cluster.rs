@@ -2,12 +2,10 @@
 //! replaced.
 
 use std::convert::Infallible;
-use std::future::ready;
-use std::net::SocketAddr;
+use std::panic;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use std::{io, panic};
 
 use mokv_api as rpc;
 use mokv_backup::revive;
@@ -16,7 +14,7 @@ use mokv_base::environment::runtime::{DiskTasks, Tasks, WallClock};
 use mokv_base::types::units::{HostPort, millis};
 use mokv_cluster::bootstrap::core::Mode;
 use mokv_cluster::gossip::{self, Gossip, GossipOptions, GossipPublisher};
-use mokv_cluster::join_addrs::Found;
+use mokv_cluster::last_addresses;
 use mokv_cluster::policy::Policy;
 use mokv_node::peer_service::PeerService;
 use mokv_node::{Environment, Node, Readiness};
@@ -207,7 +205,7 @@ impl Cluster {
         let mut hosts = self.hosts();
         let number = hosts.len();
         let addr = format!("host-{number}:8400");
-        self.inner.net.add_host(addr.clone());
+        self.inner.net.add_host();
         let rng = seed::generator(self.inner.plan.seed, &format!("disk {number}"));
         let usual = Behaviour { sync_max: self.inner.plan.sync_max, ..Behaviour::default() };
         hosts.push(Host {
@@ -375,16 +373,21 @@ impl Cluster {
         let gossip = gossip.map(|options| (options, feed));
         let tasks_seed = seed::derived(self.inner.plan.seed, &format!("node {host} start {start}"));
         let tasks = Tasks::new(tasks_seed, DiskTasks::Inline);
+        let resolver = self.inner.net.resolver(tasks.clone());
         let environment = Environment {
             tasks: tasks.clone(),
             disk: slot.control.attach(slot.disk.clone()),
-            peers: self.inner.net.of_node(host, tasks.clone()),
+            peers: self.inner.net.of_node(host, tasks.clone(), resolver.clone()),
+            resolver,
             surroundings: gossip.is_some().then_some(surroundings),
         };
         slot.state = State::Starting(tasks.clone());
         drop(hosts);
         self.inner.trace.note(format_args!("node {host} is starting (start number {start})"));
-        let starting = tasks.spawn(Node::start(environment, options));
+        let starting = tasks.spawn(async move {
+            last_addresses::load(&*environment.disk, &options.data_dir, &environment.resolver).await;
+            Node::start(environment, options).await
+        });
         let cluster = self.clone();
         harness(async move {
             match starting.await {
@@ -428,7 +431,8 @@ impl Cluster {
         if let Some((options, feed)) = gossip.filter(|_| uses_gossip) {
             let peers = feed.peers();
             let transport = self.inner.net.gossip_of(host);
-            let gossip = Gossip::start(node.tasks(), node.data_dir(), transport, Arc::new(look_up), options, feed);
+            let gossip =
+                Gossip::start(node.tasks(), node.data_dir(), transport, node.resolver().clone(), options, feed);
             let gossip = gossip.expect("the gossip tags should fit the size limit");
             node.membership().follow_peers(
                 peers,
@@ -899,11 +903,6 @@ async fn watch_departure(cluster: Cluster, host: usize, node: Node, gossip: Opti
 }
 
 /// Resolves an address by parsing it, since simulated gossip addresses are always IP literals.
-fn look_up(address: String) -> Found {
-    let parsed = address.parse::<SocketAddr>();
-    Box::pin(ready(parsed.map(|address| vec![address]).map_err(io::Error::other)))
-}
-
 /// Reports a violation if a node keeps running after its log has failed.
 async fn watch_log(cluster: Cluster, host: usize, node: Node) {
     let mut status = node.log().status();

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, Excuse};
 use crate::gray::{self, Gray};
+use crate::net::Names;
 use crate::plan::Fault;
 use crate::seed;
 
@@ -151,6 +152,13 @@ impl Nemesis {
             Fault::LostDisk | Fault::Reconfigure => self.lose_disk(host).await,
             Fault::OldDisk => self.restore_old_disk(host).await,
             Fault::Gray => self.gray(host),
+            Fault::Names => {
+                let delay = Duration::from_millis([0, 300, 5000][self.rng.random_range(0..3)]);
+                let (fails, shift) = (self.rng.random_bool(0.4), self.rng.random_range(0..2));
+                cluster.net().set_names(Names { delay, fails, shift });
+                cluster.net().reset(host);
+                self.later(|cluster| cluster.net().heal());
+            }
             Fault::Transfer => drop(cluster.transfer().await),
         }
     }

@@ -85,11 +85,13 @@ pub enum Fault {
     Reconfigure,
     /// A machine or a link, usually the leader's, partially fails for a while. See [`Gray`].
     Gray,
+    /// Lookups are temporarily slow, fail, or return the wrong hosts.
+    Names,
 }
 
 impl Fault {
     /// All fault types.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 23] = [
         Self::Kill,
         Self::PowerLoss,
         Self::Blackout,
@@ -112,6 +114,7 @@ impl Fault {
         Self::Transfer,
         Self::Reconfigure,
         Self::Gray,
+        Self::Names,
     ];
 }
 
@@ -461,7 +464,7 @@ impl Plan {
             name: format!("node-{host}"),
             advertise: gossip_addr(host),
             rpc_addr,
-            join_addrs: retry_join.iter().map(|host| gossip_addr(*host).to_string()).collect(),
+            join_addrs: retry_join.iter().map(|host| format!("host-{host}:{}", gossip_addr(*host).port())).collect(),
             role: self.roles.get(host).cloned().unwrap_or_default(),
             keyring: None,
             takes_plain: false,

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::server::TlsStream;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
@@ -58,6 +59,11 @@ impl Certificate {
         })
     }
 
+    /// Returns the certificate that a client has presented, if it has presented a readable one.
+    pub fn of_client<I>(stream: &TlsStream<I>) -> Option<Self> {
+        Self::read(stream.get_ref().1.peer_certificates()?.first()?).ok()
+    }
+
     /// Returns the user name for this certificate. This is the common name, or the first alternative name if there is
     /// no common name.
     pub fn user(&self) -> Option<&str> {
@@ -85,7 +91,7 @@ impl Certificate {
     }
 
     /// Returns true if one of the certificate's alternative names matches `host`, exactly or as a wildcard.
-    pub(crate) fn is_valid_for(&self, host: &str) -> bool {
+    pub fn is_valid_for(&self, host: &str) -> bool {
         match host.parse::<IpAddr>() {
             Ok(address) => self.has_name(&address.to_string()),
             Err(_) => {

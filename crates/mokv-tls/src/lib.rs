@@ -35,7 +35,7 @@ pub use certificate::Certificate;
 pub use client::ClientTls;
 #[cfg(feature = "create")]
 pub use cluster_key::{ClusterKey, RotationStep};
-pub use connect::{Connector, Fallback};
+pub use connect::{Fallback, connector};
 pub use error::TlsError;
 pub use files::{Contents, Files};
 pub use identity::Identity;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tokio::net::TcpStream;
+use mokv_net::Connector;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -29,7 +29,7 @@ pub async fn presented_by(address: &str) -> Result<Vec<Certificate>, TlsError> {
     config.alpn_protocols = vec![b"h2".to_vec()];
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_owned()).map_err(|error| wrong(&error))?;
-    let tcp = TcpStream::connect(address).await.map_err(|error| wrong(&error))?;
+    let tcp = Connector::default().open(address, None).await.map_err(|error| wrong(&error))?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await;
     let stream = stream.map_err(|error| wrong(&format!("TLS handshake failed: {error}")))?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();

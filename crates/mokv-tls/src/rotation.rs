@@ -82,10 +82,10 @@ impl Rotation {
     }
 
     /// Drops old CAs and switches to the new certificate once their delays have elapsed. Switches immediately if the
-    /// current certificate has expired. Returns true if anything changed.
-    pub(crate) fn advance(&mut self, is_expired: bool, now: Duration) -> bool {
+    /// current certificate is expired or refused. Returns true if anything changed.
+    pub(crate) fn advance(&mut self, is_useless: bool, now: Duration) -> bool {
         let forgets = [self.former_of_users.forget(now), self.former_of_nodes.forget(now)].contains(&true);
-        let is_due = is_expired || now.saturating_sub(self.newest.1) >= PRESENTED_AFTER;
+        let is_due = is_useless || now.saturating_sub(self.newest.1) >= PRESENTED_AFTER;
         let presents_other = is_due && !Arc::ptr_eq(&self.presented, &self.newest.0);
         if presents_other {
             self.presented = self.newest.0.clone();

@@ -1,7 +1,7 @@
 //! Server-side TLS: accepts connections, identifies clients and reloads certificates.
 
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -52,6 +52,8 @@ pub struct ServerTls {
     options: ServerTlsOptions,
     state: RwLock<State>,
     reloads: AtomicU64,
+    /// Whether another node has refused this node's certificate since the last reload.
+    is_refused: AtomicBool,
     /// Problems found during the last reload of the TLS files.
     problems: RwLock<Vec<String>>,
 }
@@ -141,7 +143,13 @@ impl ServerTls {
             return Err(TlsError::new(format!("the certificate {} {}. {advice}", side.certificate, nodes.lack())));
         }
         let state = RwLock::new(State { rotation, nodes, side: Arc::new(side) });
-        Ok(Self { options, state, reloads: AtomicU64::new(0), problems: RwLock::default() })
+        Ok(Self {
+            options,
+            state,
+            reloads: AtomicU64::new(0),
+            is_refused: AtomicBool::new(false),
+            problems: RwLock::default(),
+        })
     }
 
     /// Replaces the hosts that the certificates of nodes are valid for.
@@ -249,6 +257,12 @@ impl ServerTls {
         state.side.trust.warnings_of_lists(&authorities, now)
     }
 
+    /// Records that another node has refused this node's certificate. The next reload then presents the newest one
+    /// without the usual delay.
+    pub fn note_refused(&self) {
+        self.is_refused.store(true, Ordering::Relaxed);
+    }
+
     /// Applies newly read TLS files and advances any pending rotation. Returns true if the configuration changed.
     ///
     /// # Errors
@@ -274,7 +288,8 @@ impl ServerTls {
             state.rotation.take(contents, is_known, since_start);
         }
         let is_expired = state.side.certificate.not_after <= now.as_secs();
-        if state.rotation.advance(is_expired, since_start) || is_new {
+        let is_refused = self.is_refused.swap(false, Ordering::Relaxed);
+        if state.rotation.advance(is_expired || is_refused, since_start) || is_new {
             state.side = Arc::new(Side::new(&state.rotation, &self.options, &state.nodes)?);
             self.reloads.fetch_add(1, Ordering::Release);
             return Ok(true);
@@ -318,8 +333,7 @@ impl ServerTls {
 
     /// Returns true if the client presented a certificate with a common name.
     pub fn has_common_name<I>(&self, stream: &server::TlsStream<I>) -> bool {
-        let first = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        first.is_some_and(|first| Certificate::read(first).is_ok_and(|read| read.common_name.is_some()))
+        Certificate::of_client(stream).is_some_and(|certificate| certificate.common_name.is_some())
     }
 
     /// Starts the TLS handshake on an incoming connection.

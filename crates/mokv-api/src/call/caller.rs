@@ -27,14 +27,14 @@ pub(crate) fn link_of_connection<'a>(node: &Node, connection: Option<&'a Connect
     let (listed, local) = (&node.options().plain_listen, || connection.and_then(ConnectionInfo::local_address));
     let is_listed = || {
         let accepts = |at: &SocketAddr, to: SocketAddr| {
-            at.port() == to.port() && (at.ip().is_unspecified() || at.ip() == to.ip().to_canonical())
+            at.port() == to.port() && (at.ip().is_unspecified() || at.ip() == to.ip())
         };
         local().is_some_and(|to| listed.iter().any(|at| accepts(at, to)))
     };
     let may_be_plain = || match node.options().clients.plain {
         PlainClients::None => false,
         PlainClients::Loopback if listed.is_empty() => is_localhost(address) && is_localhost(local()),
-        PlainClients::Loopback => address.is_some_and(|from| from.ip().to_canonical().is_loopback()) && is_listed(),
+        PlainClients::Loopback => address.is_some_and(|from| from.ip().is_loopback()) && is_listed(),
         PlainClients::Listed => is_listed(),
         PlainClients::All => true,
     };
@@ -52,7 +52,7 @@ pub(crate) fn link_of_connection<'a>(node: &Node, connection: Option<&'a Connect
 /// Returns whether `address` is 127.0.0.1 or ::1. Other loopback addresses do not count, because the proxy of a service
 /// mesh passes on remote connections from them.
 fn is_localhost(address: Option<SocketAddr>) -> bool {
-    address.is_some_and(|address| match address.ip().to_canonical() {
+    address.is_some_and(|address| match address.ip() {
         IpAddr::V4(address) => address == Ipv4Addr::LOCALHOST,
         IpAddr::V6(address) => address.is_loopback(),
     })

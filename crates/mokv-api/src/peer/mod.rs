@@ -8,19 +8,18 @@
 //! incarnation later turns out to be outdated, the next call to that peer fails. Heartbeats ensure that such a call
 //! happens soon.
 
+mod network;
 pub(crate) mod port;
 pub(crate) mod refused_nodes;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::error::Error;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
-use mokv_base::environment::lock::Locked;
 use mokv_node::Node;
 use mokv_node::peer_service::PeerService;
 use mokv_proto::internal::join_client::JoinClient;
@@ -42,11 +41,11 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::server::NamedService;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use self::refused_nodes::log_failed_call;
-use crate::port::FRAME_BYTES;
+pub use self::network::GrpcNetwork;
+use self::network::Route;
 use crate::port::open_connections::ConnectionInfo;
 
 const CLUSTER: &str = "mokv-cluster";
@@ -59,109 +58,22 @@ const START: &str = "mokv-start";
 /// same format as `mokv-start`.
 const KNOWN: &str = "mokv-known";
 
-/// Timeout for connecting to another node. A healthy node accepts connections much faster than this.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// If a call gets a connection error within this time, the error may be left over from an earlier call's attempt to
 /// connect.
 const STALE_ERROR_WITHIN: Duration = Duration::from_millis(100);
-
-/// Timeout for the response to a keep-alive ping. Together with the ping interval, it limits how long a call to a dead
-/// host can hang.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Interval between keep-alive pings on a connection that receives no data.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum size of a message between nodes. This is only a sanity check, because senders already limit their message
 /// sizes.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// HTTP/2 flow control window. Large enough for several maximum-size append requests to be in flight.
-const WINDOW_BYTES: u32 = 8 << 20;
-
-/// Connects to other nodes over gRPC.
-///
-/// There is one shared connection per address for each kind of traffic, such as heartbeats or snapshots. Connections
-/// are opened on first use and reopened after a failure. The host name is resolved again on every connection attempt.
-pub struct GrpcNetwork {
-    connect: Box<Connect>,
-    /// Whether this node has the TLS configuration that `https` peer URLs need. `None` if a URL's scheme has no effect
-    /// on whether TLS is used.
-    has_tls: Option<bool>,
-    channels: Mutex<BTreeMap<(String, ConnectionClass), Channel>>,
-}
-
-/// A function that creates a lazily connected channel for an endpoint. It lets the simulator replace real sockets with
-/// simulated ones.
-pub type Connect = dyn Fn(&Endpoint) -> Channel + Send + Sync;
-
-impl Default for GrpcNetwork {
-    /// Creates a network that uses real TCP sockets.
-    fn default() -> Self {
-        Self::new(Endpoint::connect_lazy)
-    }
-}
-
-impl GrpcNetwork {
-    /// Creates a network that uses `connect` to open its connections.
-    pub fn new(connect: impl Fn(&Endpoint) -> Channel + Send + Sync + 'static) -> Self {
-        Self { connect: Box::new(connect), has_tls: None, channels: Mutex::default() }
-    }
-
-    /// Makes each peer URL's scheme decide whether TLS is used. If `has_tls` is false, dialling an `https` URL fails.
-    pub fn by_scheme(self, has_tls: bool) -> Self {
-        Self { has_tls: Some(has_tls), ..self }
-    }
-
-    fn channel(&self, rpc_addr: &str, class: ConnectionClass) -> Result<Channel, Status> {
-        let mut channels = self.channels.locked();
-        let key = (rpc_addr.to_owned(), class);
-        if let Some(channel) = channels.get(&key) {
-            return Ok(channel.clone());
-        }
-        let (scheme, address) = rpc_addr.split_once("://").unwrap_or(("", rpc_addr));
-        if address.is_empty() {
-            return Err(Status::unavailable("the member has no address yet"));
-        }
-        if scheme == "https" && self.has_tls == Some(false) {
-            return Err(Status::unauthenticated(
-                "an https peer URL needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file on every member",
-            ));
-        }
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| Status::invalid_argument(format!("{rpc_addr} is not a valid address: {error}")))?;
-        let endpoint = endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-            .keep_alive_while_idle(true)
-            .max_frame_size(FRAME_BYTES)
-            .initial_stream_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(WINDOW_BYTES);
-        let is_plain = scheme == "http" && self.has_tls.is_some();
-        let channel = if is_plain { endpoint.connect_lazy() } else { (self.connect)(&endpoint) };
-        channels.insert(key, channel.clone());
-        Ok(channel)
-    }
-}
-
 impl PeerNetwork for GrpcNetwork {
     fn peer(&self, caller: &Caller, target: &RpcTarget, class: ConnectionClass) -> Arc<dyn Peer> {
-        let channel = self.channel(&target.rpc_addr, class);
-        let start = incarnations_text(caller.starts.own());
-        Arc::new(GrpcPeer {
-            caller: caller.clone(),
-            start,
-            to: target.node_id,
-            rpc_addr: target.rpc_addr.clone(),
-            channel,
-        })
+        let (start, route) = (incarnations_text(caller.starts.own()), Route::to(target, class));
+        Arc::new(GrpcPeer { caller: caller.clone(), start, to: target.node_id, route, network: self.clone() })
     }
 
     fn reconnect(&self, target: &RpcTarget, class: ConnectionClass) {
-        self.channels.locked().remove(&(target.rpc_addr.clone(), class));
+        self.close(&Route::to(target, class));
     }
 }
 
@@ -171,20 +83,18 @@ struct GrpcPeer {
     /// This node's restart history, which is sent in the request metadata. It is encoded once and reused.
     start: String,
     to: Option<u64>,
-    /// The remote node's address, used in log messages.
-    rpc_addr: String,
-    /// The channel to the remote node, or an error if its address is invalid.
-    channel: Result<Channel, Status>,
+    route: Route,
+    network: GrpcNetwork,
 }
 
 impl GrpcPeer {
     fn peer(&self) -> Result<PeerClient<Channel>, Status> {
-        let client = PeerClient::new(self.channel.clone()?);
+        let client = PeerClient::new(self.network.channel(&self.route)?);
         Ok(client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
     fn join(&self) -> Result<JoinClient<Channel>, Status> {
-        Ok(JoinClient::new(self.channel.clone()?))
+        Ok(JoinClient::new(self.network.channel(&self.route)?))
     }
 
     fn to(&self) -> Result<NodeId, Status> {
@@ -216,7 +126,7 @@ impl GrpcPeer {
     /// because it was started from an old copy of its data directory.
     fn answer<T>(&self, answered: Result<Response<T>, Status>) -> Result<T, Status> {
         let response = answered.inspect_err(|status| {
-            log_failed_call(&self.rpc_addr, status);
+            self.network.failed(&self.route, status);
             self.caller.note_refusal(status);
         })?;
         let start = answering_start(response.metadata())
@@ -284,7 +194,7 @@ macro_rules! over_grpc {
                     })*
                     $(Question::$OpenKind(message) => {
                         let answered = self.join()?.$open_ask(message).await;
-                        let answered = answered.inspect_err(|status| log_failed_call(&self.rpc_addr, status));
+                        let answered = answered.inspect_err(|status| self.network.failed(&self.route, status));
                         Ok(Answer::$OpenKind(answered?.into_inner()))
                     })*
                 }
@@ -482,6 +392,7 @@ mod tests {
     use tokio::io::DuplexStream;
     use tokio::time::{sleep, timeout};
 
+    use super::network::CONNECT_TIMEOUT;
     use super::*;
 
     /// A connector whose first attempt hangs. All later attempts are refused.
@@ -510,7 +421,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_call_does_not_get_the_connection_error_of_an_earlier_call() {
         let target = RpcTarget { node_id: Some(2), rpc_addr: "node-2:8400".into() };
-        let network = GrpcNetwork::new(|endpoint| endpoint.connect_with_connector_lazy(HangsOnce::default()));
+        let network = GrpcNetwork::over(|endpoint| endpoint.connect_with_connector_lazy(HangsOnce::default()));
         let peer = network.peer(&caller(1, &[1]), &target, ConnectionClass::Forward);
         let identify = || peer.identify(internal::IdentifyRequest {});
         assert!(timeout(CONNECT_TIMEOUT / 2, identify()).await.is_err(), "the first call gives up while connecting");

@@ -1,15 +1,13 @@
-//! Logs rejected calls between nodes, which are usually caused by a certificate problem. `mokv status` shows only that
-//! a node is unreachable, so the log is where operators find the reason.
+//! Logs rejected calls between nodes, which are usually caused by a certificate problem.
 //!
 //! Nodes retry several times per second, so each rejection is logged at most once per minute.
 
 use std::collections::BTreeMap;
-use std::iter;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use mokv_base::environment::lock::Locked;
-use mokv_tls::TlsError;
+use mokv_raft::peer::refusal;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
@@ -44,10 +42,14 @@ impl Logged {
     }
 }
 
-/// Logs a rejected request if it came from another node. Returns the error status.
+/// Logs a rejected request if it came from another node, and tells its connection. Returns the error status.
 pub(crate) fn logged(request: &Request<Body>, refusal: Status) -> Status {
+    let connection = request.extensions().get::<ConnectionInfo>();
+    if let (Some(connection), Code::Unauthenticated) = (connection, refusal.code()) {
+        connection.refuse_call();
+    }
     if request.uri().path().starts_with("/mokv.internal.") {
-        let address = request.extensions().get().and_then(ConnectionInfo::address);
+        let address = connection.and_then(ConnectionInfo::address);
         let peer = address.map_or_else(|| "an unknown address".into(), |address| address.ip().to_string());
         let reason = refusal.message();
         if LOGGED.is_due(&peer, reason, Instant::now()) {
@@ -59,16 +61,8 @@ pub(crate) fn logged(request: &Request<Body>, refusal: Status) -> Status {
 
 /// Logs a failed call to another node if the cause is a TLS, authentication or permission error.
 pub(crate) fn log_failed_call(rpc_addr: &str, failure: &Status) {
-    let mut causes = iter::successors(std::error::Error::source(failure), |&cause| cause.source());
-    let (what, reason) = match causes.find_map(|cause| cause.downcast_ref::<TlsError>()) {
-        Some(error) => ("can't connect to the node at", error.to_string()),
-        None if matches!(failure.code(), Code::Unauthenticated | Code::PermissionDenied) => {
-            ("refused by the node at", failure.message().to_owned())
-        }
-        None => return,
-    };
-    if LOGGED.is_due(rpc_addr, &reason, Instant::now()) {
-        tracing::warn!("{what} {rpc_addr}: {reason}");
+    if let Some(reason) = refusal(failure).filter(|reason| LOGGED.is_due(rpc_addr, reason, Instant::now())) {
+        tracing::warn!("can't connect to the node at {rpc_addr}: {reason}");
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tonic::body::Body;
-use tonic::codegen::http::Request;
+use tonic::codegen::http::{Request, StatusCode};
 
 use super::incoming::Connection;
 use super::{HEADER_BYTES_MAX, HttpService};
@@ -65,11 +65,12 @@ pub(super) async fn serve<I>(
         let frees_buffer = is_large && account.connections() > account.bytes() / ACCOUNT_BYTES_PER_BUFFER;
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(info.clone());
-        let (answering, is_stopping) = (service.clone().call(request), is_stopping.clone());
+        let (answering, is_stopping, info) = (service.clone().call(request), is_stopping.clone(), info.clone());
         async move {
             let Ok(mut response) = answering.await;
             has_answered.store(true, Relaxed);
-            if frees_buffer || *is_stopping.borrow() {
+            let is_refused = response.status() == StatusCode::UNAUTHORIZED && info.refuse_call();
+            if frees_buffer || is_refused || *is_stopping.borrow() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             Ok::<_, Infallible>(response)

@@ -42,7 +42,7 @@ const STREAMS_MAX: u32 = 16 << 10;
 const CANCELLED_MAX: usize = 4 << 10;
 
 /// Serves requests until the connection closes. Sends GOAWAY and finishes the open requests when `draining`
-/// becomes `true` or its sender is dropped.
+/// becomes `true` or its sender is dropped, or when the client must connect again.
 pub(super) async fn serve<I>(
     mut socket: Connection<I>,
     windows: Windows,
@@ -52,7 +52,7 @@ pub(super) async fn serve<I>(
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     socket.join_small_frames();
-    let (info, service) = (socket.info(), RefCell::new(service));
+    let (info, refused, service) = (socket.info(), socket.info(), RefCell::new(service));
     let service = service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(info.clone());
@@ -83,6 +83,7 @@ pub(super) async fn serve<I>(
         // Ignore connection errors, because they affect only this client.
         _ = connection.as_mut() => return,
         _ = draining.wait_for(|draining| *draining) => {}
+        () = refused.closing() => {}
     }
     connection.as_mut().graceful_shutdown();
     drop(connection.await);

@@ -96,12 +96,17 @@ impl Listener for TcpListener {
     }
 
     fn address(io: &LimitedTcp) -> Option<SocketAddr> {
-        io.tcp().peer_addr().ok()
+        io.tcp().peer_addr().ok().map(canonical)
     }
 
     fn local_address(io: &LimitedTcp) -> Option<SocketAddr> {
-        io.tcp().local_addr().ok()
+        io.tcp().local_addr().ok().map(canonical)
     }
+}
+
+/// Turns `::ffff:10.0.0.1` into `10.0.0.1`. A socket for both IP versions reports IPv4 addresses in the first form.
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 /// Listens on several addresses at once, for example all addresses that a host name resolves to.

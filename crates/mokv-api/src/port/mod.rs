@@ -12,6 +12,7 @@ pub(crate) mod send_buffer;
 mod small_frames;
 pub(crate) mod strangers;
 pub(crate) mod tls;
+mod tls_problems;
 
 use std::convert::Infallible;
 

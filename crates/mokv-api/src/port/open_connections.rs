@@ -6,13 +6,19 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use mokv_node::account::{Account, ConnectionBudget};
+use mokv_node::account::{Account, ConnectionBudget, Culprit};
 use mokv_tls::Identity;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tonic::codegen::http::Extensions;
 
 use super::strangers::UnauthenticatedConnection;
+
+/// A connection whose calls are refused is replaced once it is this old. The delay limits the rate of handshakes, and lets
+/// a short command read the reason.
+pub(crate) const REFUSED_CONNECTION_AGE_MIN: Duration = Duration::from_secs(2);
 
 /// Counts the open connections that graceful shutdown waits for. The listener counts as one connection, because it can
 /// still accept new ones.
@@ -28,8 +34,18 @@ impl OpenConnections {
     ) -> OpenConnection {
         self.0.send_modify(|open| *open += 1);
         let (open, is_counted) = (self.clone(), AtomicBool::new(true));
-        let (is_for_nodes, speaker, budget) = Default::default();
-        let state = State { open, is_counted, is_for_nodes, speaker, budget, addresses, stranger };
+        let (is_for_nodes, speaker, budget, certificate_refused, closing) = Default::default();
+        let state = State {
+            open,
+            is_counted,
+            is_for_nodes,
+            speaker,
+            budget,
+            certificate_refused,
+            closing,
+            addresses,
+            stranger,
+        };
         OpenConnection(ConnectionInfo(Arc::new(state)))
     }
 
@@ -97,6 +113,10 @@ struct State {
     is_for_nodes: AtomicBool,
     /// The client's identity. Unset for a plaintext connection to a server that does not require TLS.
     speaker: OnceLock<Speaker>,
+    /// When the client's certificate was refused. Unset if it was accepted, or if there is none.
+    certificate_refused: OnceLock<Instant>,
+    /// Asks an HTTP/2 connection to close gracefully.
+    closing: Notify,
     /// Set before the first request is read.
     budget: OnceLock<ConnectionBudget>,
     addresses: Option<ConnectionAddresses>,
@@ -109,6 +129,31 @@ impl ConnectionInfo {
     pub(super) fn identify(&self, speaker: Speaker) {
         // `set` fails only if it is called twice, and each connection is identified only once.
         drop(self.0.speaker.set(speaker));
+    }
+
+    /// Records that the client has presented a certificate that is not accepted.
+    pub(super) fn refuse_certificate(&self) {
+        self.0.certificate_refused.get_or_init(Instant::now);
+    }
+
+    /// Records that a call was refused as unauthenticated. Closes the connection and returns `true` if its certificate was
+    /// refused, because only a new connection can present a renewed one.
+    pub(crate) fn refuse_call(&self) -> bool {
+        let closes = self.0.certificate_refused.get().is_some_and(|at| at.elapsed() >= REFUSED_CONNECTION_AGE_MIN);
+        if closes {
+            self.0.closing.notify_one();
+        }
+        closes
+    }
+
+    /// Completes when [`ConnectionInfo::refuse_call`] closes the connection.
+    pub(super) async fn closing(&self) {
+        self.0.closing.notified().await;
+    }
+
+    /// Tells `mokv doctor` about a problem of this connection.
+    pub(super) fn report(&self, culprit: &Culprit, what: &str) {
+        self.0.budget.get().inspect(|budget| budget.report(culprit, what));
     }
 
     /// Registers the connection with the node's account.

@@ -10,11 +10,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use mokv_base::environment::runtime::WallClock;
-use mokv_tls::{Accepted, Accepting, Hello, Identity, ServerTls};
+use mokv_node::account::Culprit;
+use mokv_proto::phrases::TLS_HANDSHAKE;
+use mokv_tls::{Accepted, Accepting, Certificate, Hello, Identity, ServerTls};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::rustls::pki_types::UnixTime;
 
 use super::open_connections::{ConnectionInfo, Speaker};
+use super::tls_problems::{Expiring, report_failed_handshake};
 
 /// The first byte that a TLS client sends: the record type of a handshake message.
 const HANDSHAKE: u8 = 0x16;
@@ -157,6 +160,7 @@ struct Secure<I> {
     /// Number of times the server had reloaded its certificates when it last verified this client. If the count
     /// changes, the client's certificate is verified again.
     reloads: u64,
+    expiring: Option<Expiring>,
 }
 
 impl<I> Secure<I> {
@@ -252,7 +256,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
                     };
                 }
                 State::Hello(hello, tls, info) => {
-                    let (handshake, server) = ready!(hello.poll_accept(cx, &tls.server, &tls.of_nodes()))?;
+                    let begun = ready!(hello.poll_accept(cx, &tls.server, &tls.of_nodes()));
+                    let (handshake, server) = begun.inspect_err(|error| report_failed_handshake(info, error))?;
                     let is_for_nodes = !Arc::ptr_eq(&server, &tls.server);
                     self.state = State::Handshake {
                         accepting: Box::new(handshake),
@@ -262,12 +267,29 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
                     };
                 }
                 State::Handshake { accepting, tls, is_for_nodes, info } => {
-                    let stream = ready!(Pin::new(&mut **accepting).poll(cx))?;
+                    let stream = ready!(Pin::new(&mut **accepting).poll(cx));
+                    let stream = stream.inspect_err(|error| report_failed_handshake(info, error))?;
                     let reloads = tls.reloads(*is_for_nodes);
-                    let mut secure =
-                        Secure { stream, tls: tls.clone(), is_for_nodes: *is_for_nodes, is_anonymous: false, reloads };
+                    let mut secure = Secure {
+                        stream,
+                        tls: tls.clone(),
+                        is_for_nodes: *is_for_nodes,
+                        is_anonymous: false,
+                        reloads,
+                        expiring: None,
+                    };
                     let identity = secure.identify();
                     secure.is_anonymous = matches!(identity, Identity::Anonymous(_));
+                    match (&identity, Certificate::of_client(&secure.stream)) {
+                        (Identity::Anonymous(reason), Some(_)) => {
+                            info.refuse_certificate();
+                            info.report(&Culprit { user: None, call: TLS_HANDSHAKE }, &format!("was told: {reason}"));
+                        }
+                        (Identity::User(_) | Identity::Unnamed, Some(certificate)) => {
+                            secure.expiring = Expiring::of(certificate, info);
+                        }
+                        _ => {}
+                    }
                     info.identify(match secure.is_for_nodes {
                         true => Speaker::Peer { identity, is_unlisted: secure.is_anonymous && secure.could_be_node() },
                         false => Speaker::Secure { identity, has_certificate: secure.has_certificate() },
@@ -305,11 +327,12 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Transport<I> {
         if let State::Plain { begun, .. } = &mut this.state {
             return Pin::new(begun).poll_read(cx, buf);
         }
-        if let State::Secure(secure) = &mut this.state
-            && secure.is_refused_now()
-        {
-            let reason = "the certificate is no longer accepted";
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason)));
+        if let State::Secure(secure) = &mut this.state {
+            secure.expiring.iter_mut().for_each(Expiring::report_if_due);
+            if secure.is_refused_now() {
+                let reason = "the certificate is no longer accepted";
+                return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason)));
+            }
         }
         delegate!(this, io => Pin::new(io).poll_read(cx, buf))
     }

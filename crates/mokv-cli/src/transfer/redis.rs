@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mokv_client::ClientTls;
+use mokv_net::Stream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufStream};
 
-use super::stream::{self, Stream};
+use super::stream;
 use crate::exit::Failure;
 
 /// Limits on a reply, in case the other side is not Redis.

@@ -353,22 +353,29 @@ impl Nodes {
             drop(timeout_at(limit.deadline, self.has_met.get_or_init(|| self.meet())).await);
         }
         loop {
-            let began = Instant::now();
             let Some((connection, mut in_flight, is_alone)) = self.pick(want, retry.tried()) else {
-                match retry.round_ended(began, self.draw()) {
+                match retry.round_ended(Instant::now(), self.draw()) {
                     Next::After(pause) => sleep(pause).await,
                     Next::GiveUp(error) => return Err(Unanswered::Failed(error)),
                     Next::Again | Next::OtherSession => {}
                 }
                 continue;
             };
-            let node = in_flight.node;
+            let (node, is_first) = (in_flight.node, !connection.heard.is_ever());
+            // Start the attempt's timeouts after the lookup, because they are meant to detect a silent node.
+            let found = if is_first {
+                Box::pin(self.dialer.look_up(&connection.address, limit.deadline)).await
+            } else {
+                Ok(())
+            };
+            let began = Instant::now();
             let until = retry.until(began, is_alone);
-            let is_first = !connection.heard.is_ever();
             let is_trusted = effect != Effect::Write || !is_first;
             // If there is no other node to fall back to, let the health check use all of the remaining time.
             let heard_until = if is_alone { until } else { until.min(began + PROBE_TIMEOUT) };
-            let sent = match if is_trusted { Ok(()) } else { self.hear(node, &connection, heard_until).await } {
+            let heard =
+                if is_trusted || found.is_err() { found } else { self.hear(node, &connection, heard_until).await };
+            let sent = match heard {
                 Ok(()) => tokio::select! {
                     biased;
                     sent = send(Attempt { node, connection: connection.clone(), began, until }) => sent,
@@ -398,7 +405,7 @@ impl Nodes {
             drop(in_flight);
             self.heed(node, &failure);
             tracing::debug!(address = connection.address, ?failure, "request attempt failed");
-            retry.note_duration(&failure, began.elapsed(), until - began);
+            retry.note_duration(&failure, began.elapsed(), until.saturating_duration_since(began));
             match retry.failed(node, &connection.address, failure, Instant::now()) {
                 Next::Again | Next::After(_) => {}
                 Next::GiveUp(error) => return Err(Unanswered::Failed(error)),

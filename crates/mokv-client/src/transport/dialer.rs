@@ -3,21 +3,28 @@
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mokv_net::Connector;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use tokio::time::{Instant, timeout_at};
 use tonic::transport::{Channel, Endpoint};
 
+use crate::error::Failure;
 use crate::transport::address::Target;
 use crate::transport::cluster_channel::HomeCluster;
 use crate::transport::login::Account;
 
-/// A function that creates a gRPC channel for an endpoint.
-type Connect = Arc<dyn Fn(&Endpoint) -> Channel + Send + Sync>;
+/// Creates the gRPC channel for an endpoint.
+#[derive(Clone)]
+pub(crate) enum Sockets {
+    Real(Connector),
+    Simulated(Arc<dyn Fn(&Endpoint) -> Channel + Send + Sync>),
+}
 
 /// The addresses and credentials needed to connect to a cluster.
 pub(crate) struct Dialer {
     pub(crate) target: Target,
-    connect: Connect,
+    sockets: Sockets,
     /// Credentials for password authentication. `None` if the client is anonymous or uses a certificate.
     pub(crate) account: Option<Arc<Account>>,
     pub(crate) home: Arc<HomeCluster>,
@@ -31,21 +38,15 @@ impl fmt::Debug for Dialer {
 }
 
 impl Dialer {
-    pub(crate) fn new(
-        target: Target,
-        connect: impl Fn(&Endpoint) -> Channel + Send + Sync + 'static,
-        account: Option<Account>,
-        rng: SmallRng,
-    ) -> Self {
-        let (connect, account) = (Arc::new(connect), account.map(Arc::new));
-        Self { target, connect, account, home: Arc::default(), rng: Mutex::new(rng) }
+    pub(crate) fn new(target: Target, sockets: Sockets, account: Option<Account>, rng: SmallRng) -> Self {
+        Self { target, sockets, account: account.map(Arc::new), home: Arc::default(), rng: Mutex::new(rng) }
     }
 
     /// Returns a dialer with the same addresses and credentials that isn't bound to a cluster ID yet.
     pub(crate) fn start_over(&self) -> Self {
-        let (target, connect) = (self.target.clone(), self.connect.clone());
+        let (target, sockets) = (self.target.clone(), self.sockets.clone());
         let account = self.account.as_ref().map(|account| Arc::new(account.logged_out()));
-        Self { target, connect, account, home: Arc::default(), rng: Mutex::new(self.new_rng()) }
+        Self { target, sockets, account, home: Arc::default(), rng: Mutex::new(self.new_rng()) }
     }
 
     /// Returns a new random number generator, derived deterministically from the dialer's seed.
@@ -57,6 +58,18 @@ impl Dialer {
 
     /// Returns a channel that connects on first use. The channel is tied to the current runtime.
     pub(crate) fn connect(&self, endpoint: &Endpoint) -> Channel {
-        (self.connect)(endpoint)
+        match &self.sockets {
+            Sockets::Real(connector) => connector.channel(endpoint),
+            Sockets::Simulated(connect) => connect(endpoint),
+        }
+    }
+
+    /// Looks up the host of `address`, so that the next connection does not wait for a slow name server.
+    pub(crate) async fn look_up(&self, address: &str, deadline: Instant) -> Result<(), Failure> {
+        let Sockets::Real(connector) = &self.sockets else { return Ok(()) };
+        match timeout_at(deadline, connector.resolver().resolve(address)).await {
+            Ok(found) => found.map(drop).map_err(|error| Failure::Unreachable(error.to_string())),
+            Err(_) => Err(Failure::Unreachable("the lookup of the host name timed out: check the name servers".into())),
+        }
     }
 }

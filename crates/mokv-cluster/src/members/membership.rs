@@ -2,9 +2,12 @@
 //!
 //! Manual changes are implemented in `members` and `leave`. Automatic changes based on gossip are in `autopilot`.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use mokv_base::environment::runtime::Tasks;
+use mokv_base::types::url::host_of;
 use mokv_raft::Raft;
 use mokv_raft::identity::DataDir;
 use mokv_raft::peer::{Caller, ConnectionClass, Peer, PeerNetwork, RpcTarget};
@@ -64,6 +67,12 @@ impl Membership {
         let of_members =
             members.iter().flat_map(|member| member.info.peer_urls().iter().chain([&member.info.rpc_addr]));
         of_members.cloned().chain(self.etcd.iter().flat_map(|etcd| etcd.contacts(members.is_empty()))).collect()
+    }
+
+    /// Returns the host names in [`Membership::peer_addresses`], without IP addresses.
+    pub fn host_names(&self) -> BTreeSet<String> {
+        let hosts = self.peer_addresses().into_iter().filter_map(|address| host_of(&address));
+        hosts.filter(|host| host.parse::<IpAddr>().is_err()).collect()
     }
 
     /// Returns the state for etcd compatibility, or `None` if the node was not started with etcd's flags.

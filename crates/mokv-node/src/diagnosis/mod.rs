@@ -11,7 +11,8 @@ mod report;
 
 use std::sync::Arc;
 
-use mokv_tls::{Certificate, ServerTls};
+use mokv_base::types::url::host_of;
+use mokv_tls::{Audience, Certificate, ServerTls};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -69,6 +70,20 @@ impl Node {
         problems.sort();
         problems.dedup();
         problems
+    }
+
+    /// Returns the addresses that this node gives to TLS clients, and that its certificate is not valid for.
+    fn uncertified_addresses(&self) -> Vec<String> {
+        let tls = self.inner.notes.tls.borrow().first().cloned();
+        let Some(tls) = tls.filter(|tls| !matches!(tls.audience(), Audience::Nodes { .. })) else { return Vec::new() };
+        let (certificate, options) = (tls.certificate(), self.options());
+        let mut addresses = match &options.etcd {
+            Some(etcd) => etcd.clients.urls.iter().filter(|url| url.starts_with("https:")).cloned().collect(),
+            None => vec![options.rpc_addr.clone()],
+        };
+        addresses.extend(options.redis_addr.clone());
+        addresses.retain(|address| host_of(address).is_some_and(|host| !certificate.is_valid_for(&host)));
+        addresses
     }
 
     /// Returns when the first of this node's certificates expires, in seconds since the Unix epoch.

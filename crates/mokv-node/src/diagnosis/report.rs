@@ -10,10 +10,10 @@ use futures_util::future::join_all;
 use mokv_base::environment::process::ProcessStats;
 use mokv_base::environment::runtime::WallClock;
 use mokv_base::types::units::{micros, millis};
-use mokv_proto::inspect::{Event, Finding, NodeReport};
-use mokv_proto::internal::{Progress, ReportRequest, ReportResponse};
+use mokv_proto::inspect::{Event, Finding, NodeReport, Refusal};
+use mokv_proto::internal::{IdentifyRequest, Progress, ReportRequest, ReportResponse};
 use mokv_proto::phrases::DISK_IS_FULL;
-use mokv_raft::peer::RpcTarget;
+use mokv_raft::peer::{RpcTarget, refusal};
 use mokv_raft::types::NodeId;
 use mokv_raft::{Lag, Member};
 use mokv_store::KeyRange;
@@ -106,9 +106,10 @@ impl Node {
         let members = self.raft().members();
         let probe = async |member: &Member| {
             let (round_trip, misses) = tokio::join!(self.round_trip_to(member), self.misses_large_ping(member));
-            Some((member.node_id, round_trip? < NEAR && misses))
+            Ok((member.node_id, round_trip? < NEAR && misses))
         };
-        let reached = join_all(members.iter().map(probe)).await.into_iter().flatten();
+        let (probed, lookup_problems) = tokio::join!(join_all(members.iter().map(probe)), self.lookup_problems());
+        let reached = probed.iter().flatten().copied();
         let progress = members.iter().filter(|member| member.lag.is_some() && self.raft().is_leader());
         let progress = progress.map(|member| Progress {
             node_id: member.node_id,
@@ -119,9 +120,20 @@ impl Node {
         let report = NodeReport {
             reaches: reached.clone().map(|(member, _)| member).collect(),
             loses_large_packets_to: reached.filter(|(_, misses)| *misses).map(|(member, _)| member).collect(),
+            refusals: probed.iter().filter_map(|probed: &Result<_, Option<_>>| probed.clone().err()?).collect(),
+            lookup_problems,
             ..self.own_report()
         };
         ReportResponse { report: Some(report), events: self.journal().events(), progress: progress.collect() }
+    }
+
+    /// Describes the slow or failing lookups of the members. A node outside a cluster checks every name that it uses.
+    async fn lookup_problems(&self) -> Vec<String> {
+        let mut hosts = self.membership().host_names();
+        if self.raft().members().is_empty() {
+            hosts.extend(self.resolver().hosts());
+        }
+        join_all(hosts.iter().map(|host| self.resolver().problem(host))).await.into_iter().flatten().collect()
     }
 
     /// Returns whether a large ping to `member` times out. Skips a member that needs a snapshot, because the transfer
@@ -136,18 +148,27 @@ impl Node {
         answer.is_err_and(|status| status.code() == Code::DeadlineExceeded)
     }
 
-    /// Returns the round-trip time to `member`, or `None` if it is unreachable.
-    async fn round_trip_to(&self, member: &Member) -> Option<Duration> {
-        let began = Instant::now();
-        if member.node_id == self.node_id() || self.identity_of(member, began + REACH_TIMEOUT).await.is_some() {
-            return Some(began.elapsed());
+    /// Returns the round-trip time to `member`. Fails if it is unreachable, with the reason if its address has answered.
+    async fn round_trip_to(&self, member: &Member) -> Result<Duration, Option<Refusal>> {
+        let (began, node_id) = (Instant::now(), member.node_id);
+        if node_id == self.node_id() {
+            return Ok(Duration::ZERO);
+        }
+        let peer = self.peer(&RpcTarget { node_id: Some(node_id), rpc_addr: member.info.rpc_addr.clone() });
+        let reason = match timeout(REACH_TIMEOUT, peer.identify(IdentifyRequest {})).await {
+            Ok(Ok(node)) if node.node_id == node_id => return Ok(began.elapsed()),
+            Ok(Err(status)) => refusal(&status),
+            Ok(Ok(_)) | Err(_) => None,
+        };
+        if let Some(reason) = reason {
+            return Err(Some(Refusal { node_id, reason }));
         }
         // The request failed, but the link may still work: a lost large packet may block the connection, or the member
         // may be too far away to connect in time. So fall back to the periodic pings, which keep their own connection
         // open.
-        let link = self.raft().links().to(member.node_id).filter(|link| link.answered > Some(began))?;
+        let link = self.raft().links().to(member.node_id).filter(|link| link.answered > Some(began)).ok_or(None)?;
         let is_far = FIRST_CALL_ROUND_TRIPS * link.round_trip() > REACH_TIMEOUT;
-        (is_far || link.large_silent_since.is_some()).then(|| link.round_trip())
+        (is_far || link.large_silent_since.is_some()).then(|| link.round_trip()).ok_or(None)
     }
 
     fn own_report(&self) -> NodeReport {
@@ -188,6 +209,7 @@ impl Node {
             not_ready_reason,
             warning: Vec::from_iter(status.warning.into_iter().chain(self.certificate_problems())).join("; "),
             cluster_keys: self.cluster_keys(),
+            uncertified_addresses: self.uncertified_addresses(),
             insecure: status.insecure.unwrap_or_default(),
             applied_index: status.applied_index,
             state_hash: status.state_hash,

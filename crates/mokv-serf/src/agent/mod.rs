@@ -26,7 +26,7 @@ pub use handle::Agent;
 pub use join::JoinError;
 pub use request::RequestError;
 pub use transport::{BoxFuture, BoxStream, Stream, Transport};
-pub use udp_tcp::UdpTcp;
+pub use udp_tcp::{UdpTcp, bind_tcp};
 
 use crate::serf::Member;
 use crate::wire::Text;

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::{Bytes, BytesMut};
+use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 use super::transport::{BoxFuture, BoxStream, Transport};
@@ -15,9 +16,31 @@ const DATAGRAM_BYTES_MAX: usize = 65_535;
 /// Maximum number of attempts to find an ephemeral port that is free for both TCP and UDP.
 const PORT_ATTEMPTS: usize = 32;
 
+/// Number of connections that may wait to be accepted. Clients open whole pools at once.
+const BACKLOG: i32 = 1024;
+
+/// Binds a TCP listener. `[::]` covers IPv4 too, whatever the system's default is.
+pub fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
+    let socket = socket(addr, Type::STREAM)?;
+    // Let a restarted node bind while its old connections are in TIME_WAIT.
+    socket.set_reuse_address(true)?;
+    socket.bind(&addr.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+fn socket(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(addr), kind, None)?;
+    if addr.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
 /// A transport that listens for UDP and TCP on the same address.
 ///
-/// When bound to `[::]`, the transport also handles IPv4 if the operating system supports dual-stack sockets.
+/// When bound to `[::]`, the transport also handles IPv4.
 /// IPv4-mapped peer addresses are converted to plain IPv4, because nodes are compared by address.
 #[derive(Debug)]
 pub struct UdpTcp {
@@ -43,10 +66,10 @@ impl UdpTcp {
     }
 
     async fn bind_once(addr: SocketAddr) -> io::Result<Self> {
-        // On Unix, tokio sets SO_REUSEADDR on the TCP listener, so a restarted node can bind while old connections are
-        // in TIME_WAIT. Do not set the option on the UDP socket, because two nodes could then silently share a port.
-        let tcp = TcpListener::bind(addr).await?;
-        let udp = UdpSocket::bind(tcp.local_addr()?).await?;
+        let (tcp, udp) = (bind_tcp(addr)?, socket(addr, Type::DGRAM)?);
+        // Do not set SO_REUSEADDR on this socket, because two nodes could then silently share a port.
+        udp.bind(&tcp.local_addr()?.into())?;
+        let udp = UdpSocket::from_std(udp.into())?;
         let local_addr = udp.local_addr()?;
         // Wait for write readiness now, because `try_send_to` fails until tokio has seen the socket become writable.
         udp.writable().await?;

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::config::{Config, is_wildcard};
 
 /// Interval for checking the key file and the certificate files for changes.
-pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(10);
+pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(2);
 
 /// Maximum number of this machine's addresses in a certificate. Some machines have thousands, which a TLS handshake could
 /// not carry.

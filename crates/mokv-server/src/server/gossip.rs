@@ -1,12 +1,14 @@
 //! Converts the gossip settings to options for the gossip agent and the autopilot.
 
 use std::io;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 use mokv_base::environment::disk::{self, OsDisk};
 use mokv_cluster::discovery::NodeRole;
 use mokv_cluster::gossip::GossipOptions;
 use mokv_cluster::policy::Policy;
+use mokv_net::Resolver;
 use mokv_serf::wire::keyring::Keyring;
 
 use super::config::{Config, EncryptKey, KeySource};
@@ -24,10 +26,19 @@ pub(super) fn policy(config: &Config) -> Policy {
     }
 }
 
-pub(super) async fn gossip_options(config: &Config) -> Result<GossipOptions, RunError> {
+pub(super) async fn gossip_options(
+    config: &Config,
+    resolver: &Resolver,
+    listening: IpAddr,
+) -> Result<GossipOptions, RunError> {
     let name = &config.advertise_gossip_addr;
-    let advertise = own_address::look_up_patiently(name).await;
-    own_address::warn_of_loopback(name, advertise, &config.retry_join).await;
+    let advertise = own_address::look_up_patiently(resolver, name, listening).await;
+    if advertise.is_ipv6() && listening == Ipv4Addr::UNSPECIFIED {
+        return Err(RunError::Gossip(format!(
+            "{name} has only an IPv6 address, but 0.0.0.0 listens only on IPv4: set bind-addr to [::]:{}",
+            config.gossip_port
+        )));
+    }
     Ok(GossipOptions {
         name: config.node_name.clone(),
         advertise,

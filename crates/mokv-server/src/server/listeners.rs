@@ -3,27 +3,24 @@
 use std::collections::BTreeSet;
 use std::future::{pending, ready};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use bytes::Bytes;
 use futures_util::future::select_all;
-use mokv_cluster::join_addrs;
-use mokv_serf::agent::{BoxFuture, BoxStream, Transport, UdpTcp};
+use mokv_net::Resolver;
+use mokv_serf::agent::{BoxFuture, BoxStream, Transport, UdpTcp, bind_tcp};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
-use super::RunError;
 use super::config::Config;
+use super::{RunError, own_address};
 
 /// Interval between attempts to bind a port that is still in use after an in-process restart.
 const CLOSE_POLL: std::time::Duration = std::time::Duration::from_millis(20);
 
 /// Idle time before TCP sends a keepalive probe. Redis uses the same default.
 const KEEPALIVE_IDLE: std::time::Duration = std::time::Duration::from_secs(300);
-
-/// Number of connections that may wait to be accepted. Clients open whole pools at once.
-const POOL_BACKLOG: i32 = 1024;
 
 /// The server's bound TCP listeners. Tests construct this directly so that they can use port 0.
 pub struct Listeners {
@@ -36,17 +33,13 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// Binds the gRPC, metrics and Redis ports specified in `config`.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`RunError::Listen`] if a port cannot be bound.
-    pub async fn bind(config: &Config) -> Result<Self, RunError> {
+    async fn bind(binder: Binder<'_>) -> Result<Self, RunError> {
+        let config = binder.config;
         Ok(Self {
-            rpc: listen("gRPC", &config.rpc_listen).await?,
-            metrics: listen("metrics", &config.metrics_listen).await?,
+            rpc: binder.listen("gRPC", &config.rpc_listen).await?,
+            metrics: binder.listen("metrics", &config.metrics_listen).await?,
             redis: match config.redis_listen_addr() {
-                Some(address) => open("Redis", &address, bind_with_keepalive).await?,
+                Some(address) => binder.open("Redis", &address, bind_with_keepalive).await?,
                 None => Vec::new(),
             },
         })
@@ -55,9 +48,9 @@ impl Listeners {
 
 /// Binds all ports. If a port is in use, retries until the deadline, because old sockets may
 /// still be closing after an in-process restart.
-pub(super) async fn open_ports(config: &Config, until: Instant) -> Result<(GossipPort, Listeners), RunError> {
+pub(super) async fn open_ports(binder: Binder<'_>, until: Instant) -> Result<(GossipPort, Listeners), RunError> {
     loop {
-        let opened = async { Ok((listen_to_gossip(config).await?, Listeners::bind(config).await?)) };
+        let opened = async { Ok((binder.listen_to_gossip().await?, Listeners::bind(binder).await?)) };
         match opened.await {
             Err(RunError::Listen { source, .. })
                 if source.kind() == io::ErrorKind::AddrInUse && Instant::now() < until =>
@@ -69,38 +62,54 @@ pub(super) async fn open_ports(config: &Config, until: Instant) -> Result<(Gossi
     }
 }
 
-pub(super) async fn listen(what: &'static str, addresses: &[String]) -> Result<Vec<TcpListener>, RunError> {
-    let mut listeners = Vec::new();
-    for address in addresses {
-        listeners.extend(open(what, address, TcpListener::bind).await?);
-    }
-    Ok(listeners)
-}
-
 /// Binds a port with TCP keepalive enabled, so that dead clients are detected.
 async fn bind_with_keepalive(address: SocketAddr) -> io::Result<TcpListener> {
-    let listener = TcpListener::bind(address).await?;
+    let listener = bind_tcp(address)?;
     let socket = SockRef::from(&listener);
     socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE))?;
-    socket.listen(POOL_BACKLOG)?;
     Ok(listener)
 }
 
-async fn listen_to_gossip(config: &Config) -> Result<GossipPort, RunError> {
-    if config.standalone || config.etcd.is_some() {
-        return Ok(GossipPort::new(Vec::new()));
-    }
-    open("gossip", &config.gossip_listen_addr(), UdpTcp::bind).await.map(GossipPort::new)
+/// Turns listen addresses into sockets.
+#[derive(Clone, Copy)]
+pub(super) struct Binder<'a> {
+    pub(super) config: &'a Config,
+    pub(super) resolver: &'a Resolver,
 }
 
-async fn open<L, F: Future<Output = io::Result<L>>>(
-    what: &'static str,
-    address: &str,
-    bind: impl Fn(SocketAddr) -> F,
-) -> Result<Vec<L>, RunError> {
-    let failed = |source| RunError::Listen { what, address: address.to_owned(), source };
-    let addresses = join_addrs::system_lookup(address.to_owned()).await.map_err(failed)?;
-    bind_to(&addresses, bind).await.map_err(failed)
+impl Binder<'_> {
+    pub(super) async fn listen(self, what: &'static str, addresses: &[String]) -> Result<Vec<TcpListener>, RunError> {
+        let mut listeners = Vec::new();
+        for address in addresses {
+            listeners.extend(self.open(what, address, |address| ready(bind_tcp(address))).await?);
+        }
+        Ok(listeners)
+    }
+
+    async fn listen_to_gossip(self) -> Result<GossipPort, RunError> {
+        if self.config.standalone || self.config.etcd.is_some() {
+            return Ok(GossipPort::new(Vec::new()));
+        }
+        self.open("gossip", &self.config.gossip_listen_addr(), UdpTcp::bind).await.map(GossipPort::new)
+    }
+
+    async fn open<L, F: Future<Output = io::Result<L>>>(
+        self,
+        what: &'static str,
+        address: &str,
+        bind: impl Fn(SocketAddr) -> F,
+    ) -> Result<Vec<L>, RunError> {
+        let failed = |source| RunError::Listen { what, address: address.to_owned(), source };
+        let mut addresses = own_address::look_up(self.resolver, address).await.map_err(failed)?;
+        // `[::]` covers both IP versions, or IPv4 on a machine without IPv6. Under etcd's flags so does `0.0.0.0`, as in Go.
+        if let [only] = addresses[..]
+            && only.ip().is_unspecified()
+            && (only.is_ipv6() || self.config.etcd.is_some())
+        {
+            addresses = vec![(Ipv6Addr::UNSPECIFIED, only.port()).into(), (Ipv4Addr::UNSPECIFIED, only.port()).into()];
+        }
+        bind_to(&addresses, bind).await.map_err(failed)
+    }
 }
 
 /// Binds the first address in `addresses` that belongs to this machine. Binding more than one could expose the port to

@@ -45,7 +45,6 @@ use mokv_backup::{Backup, BackupOptions, revive};
 use mokv_base::environment::runtime::{Tasks, WallClock};
 use mokv_cluster::bootstrap::core::Mode;
 use mokv_cluster::gossip::{Gossip, GossipOptions, GossipPublisher};
-use mokv_cluster::join_addrs::{self, DnsLookup};
 use mokv_cluster::policy::Policy;
 use mokv_node::diagnosis::observer;
 use mokv_node::{Environment, Node, NodeError, NodeOptions, Readiness};
@@ -340,8 +339,7 @@ fn start_gossip(tasks: &Tasks, node: &Node, setup: GossipSetup) -> Result<Gossip
         options.advertise.set_port(listener.local_addr().port());
     }
     node.membership().follow_peers(feed.peers(), policy);
-    let lookup: Arc<DnsLookup> = Arc::new(join_addrs::system_lookup);
-    let started = Gossip::start(tasks, node.data_dir(), Arc::new(listener), lookup, options, feed);
+    let started = Gossip::start(tasks, node.data_dir(), Arc::new(listener), node.resolver().clone(), options, feed);
     started.map_err(|error| RunError::Gossip(error.to_string()))
 }
 

@@ -5,8 +5,7 @@ use mokv_node::Node;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use super::config::Config;
-use super::listeners::listen;
+use super::listeners::Binder;
 use super::{RunError, Stop, reached};
 
 /// The bound peer URLs of a node.
@@ -17,14 +16,15 @@ pub(super) struct PeerUrls {
 
 impl PeerUrls {
     /// Binds the peer URLs. Returns `None` if the node was not started with etcd's flags.
-    pub(super) async fn bind(config: &Config) -> Result<Option<Self>, RunError> {
+    pub(super) async fn bind(binder: Binder<'_>) -> Result<Option<Self>, RunError> {
+        let config = binder.config;
         let Some(etcd) = &config.etcd else { return Ok(None) };
         let mut listeners = Vec::new();
         for mut url in etcd.peer_listeners(config) {
             if url.address.host.is_empty() {
                 url.address.host = "0.0.0.0".into();
             }
-            listeners.push((listen("peers", &[url.address.to_string()]).await?, url.is_tls));
+            listeners.push((binder.listen("peers", &[url.address.to_string()]).await?, url.is_tls));
         }
         Ok(Some(Self { listeners }))
     }

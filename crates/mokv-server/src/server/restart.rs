@@ -12,17 +12,20 @@ use mokv_base::environment::process::machine_bytes;
 use mokv_base::environment::runtime::Tasks;
 use mokv_base::types::units::HostPort;
 use mokv_cluster::gossip::{self, GossipOptions};
+use mokv_cluster::last_addresses;
+use mokv_net::Resolver;
 use mokv_node::{Environment, Limits, NodeError, NodeOptions, account};
 use mokv_raft::identity::{DataDir, etcd_data, hostname};
 use mokv_raft::log::LogOptions;
 use mokv_raft::replication::network::NetworkOptions;
 use mokv_raft::{LeaseOptions, RaftOptions};
+use mokv_serf::agent::Transport;
 use mokv_store::RecentHistory;
 use tokio::time::Instant;
 
 use super::config::{Config, memory};
 use super::gossip::{gossip_options, policy};
-use super::listeners::{GossipPort, open_ports};
+use super::listeners::{Binder, GossipPort, open_ports};
 use super::peer_urls::PeerUrls;
 use super::{
     BackupSetup, ExitReason, GossipSetup, RunError, Server, default_name, open_files, own_address, permissions,
@@ -69,11 +72,14 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
     let (connection_limit, redis) = port_limits(&config)?;
     let host_name = config.has_default_name.then(|| config.node_name.clone());
     let (mut is_restart, stop_max) = (false, config.shutdown_delay + config.shutdown_grace);
+    let resolver = Resolver::system();
+    last_addresses::load(&OsDisk, &config.data_dir, &resolver).await;
     loop {
+        let binder = Binder { config: &config, resolver: &resolver };
         let patience = if is_restart { CLOSE_TIMEOUT } else { Duration::ZERO };
-        let (gossip_listener, listeners) = open_ports(&config, Instant::now() + patience).await?;
+        let (gossip_listener, listeners) = open_ports(binder, Instant::now() + patience).await?;
 
-        let peer_urls = PeerUrls::bind(&config).await?;
+        let peer_urls = PeerUrls::bind(binder).await?;
         let tasks = Tasks::from_os()?;
         // The previous pod, or a slow disk write of the previous run, may still hold the directory's lock.
         if config.pod_uid.is_some() || is_restart {
@@ -96,15 +102,20 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
             biased;
             () = shutdown.as_mut() => return Ok(()),
             () = std::future::ready(()), if peer_urls.is_some() => None,
-            options = gossip_options(&config) => Some(options?),
+            options = gossip_options(&config, &resolver, gossip_listener.local_addr().ip()) => Some(options?),
             () = rpc::http::serve(&listeners.metrics, &tasks, waiting, tls_of_pages.clone(), std::future::pending()) => {
                 return Ok(());
             }
         };
         let (name, advertised) = (&config.advertise_gossip_addr, gossip.as_ref().map(|gossip| gossip.advertise.ip()));
         let waits_to_be_added = rejoin_if_left(&tasks, &config).await?;
-        let (environment, gossip) =
-            connect(&tasks, &config, tls.as_ref(), (!waits_to_be_added).then_some(gossip_listener).zip(gossip));
+        let (environment, gossip) = connect(
+            &tasks,
+            &config,
+            &resolver,
+            tls.as_ref(),
+            (!waits_to_be_added).then_some(gossip_listener).zip(gossip),
+        );
         let server = Server {
             options: NodeOptions { insecure: insecure.clone(), ..node_options(&config) },
             gossip,
@@ -121,7 +132,7 @@ async fn run_until(mut config: Config, mut shutdown: BoxFuture<'_, ()>) -> Resul
             grace: config.shutdown_grace,
         };
         let mut moved_to = None;
-        let moved = async { Some(own_address::changed(name, advertised?, &config.retry_join).await) };
+        let moved = async { Some(own_address::changed(&resolver, name, advertised?, &config.retry_join).await) };
         let stop = async {
             tokio::select! {
                 biased;
@@ -207,6 +218,7 @@ async fn rejoin_if_left(tasks: &Tasks, config: &Config) -> Result<bool, RunError
 fn connect(
     tasks: &Tasks,
     config: &Config,
+    resolver: &Resolver,
     tls: Option<&rpc::Tls>,
     gossip: Option<(GossipPort, GossipOptions)>,
 ) -> (Environment, Option<GossipSetup>) {
@@ -214,7 +226,8 @@ fn connect(
     let environment = Environment {
         tasks: tasks.clone(),
         disk: Arc::new(OsDisk),
-        peers: Arc::new(tls::network(tls, config)),
+        peers: Arc::new(tls::network(resolver.clone(), tls, config)),
+        resolver: resolver.clone(),
         surroundings: gossip.is_some().then_some(surroundings),
     };
     (environment, gossip.map(|(listener, options)| GossipSetup { listener, options, feed, policy: policy(config) }))
@@ -235,6 +248,7 @@ fn node_options(config: &Config) -> NodeOptions {
     let advertised_gossip = config.advertise_gossip_addr.parse::<HostPort>().ok();
     NodeOptions {
         mode: config.mode,
+        redis_addr: config.redis_advertise_addr.as_ref().map(ToString::to_string),
         raft: RaftOptions {
             heartbeat_interval: config.heartbeat_interval,
             election_timeout_min: config.election_timeout_min,

@@ -10,8 +10,9 @@ use mokv_api::Tls;
 use mokv_api::peer::GrpcNetwork;
 use mokv_base::environment::runtime::{Tasks, WallClock};
 use mokv_base::types::url::host_of;
+use mokv_net::Resolver;
 use mokv_node::Node;
-use mokv_tls::{Audience, ClientTls, Connector, Contents, Fallback, Files, ServerTls, ServerTlsOptions, TlsError};
+use mokv_tls::{Audience, Contents, Files, ServerTls, ServerTlsOptions, TlsError};
 use tokio::time::{Instant, sleep};
 use tokio_rustls::rustls::pki_types::UnixTime;
 
@@ -111,18 +112,11 @@ pub(super) async fn start(tasks: &Tasks, config: &Config) -> Result<Option<Tls>,
 }
 
 /// Creates the gRPC transport for calls to other nodes, using TLS if it is configured.
-pub(super) fn network(tls: Option<&Tls>, config: &Config) -> GrpcNetwork {
+pub(super) fn network(resolver: Resolver, tls: Option<&Tls>, config: &Config) -> GrpcNetwork {
     match follows_schemes(config) {
-        true => network_with(tls.filter(|_| config.peer_tls.is_some())).by_scheme(config.peer_tls.is_some()),
-        false => network_with(tls),
+        true => GrpcNetwork::new(resolver, tls.filter(|_| config.peer_tls.is_some()).cloned()).by_scheme(),
+        false => GrpcNetwork::new(resolver, tls.cloned()),
     }
-}
-
-fn network_with(tls: Option<&Tls>) -> GrpcNetwork {
-    let Some(tls) = tls else { return GrpcNetwork::default() };
-    let fallback = if tls.takes_plain() { Fallback::Plain } else { Fallback::None };
-    let connector = Connector::new(Arc::new(ClientTls::of_node(tls.of_nodes())), fallback);
-    GrpcNetwork::new(move |endpoint| connector.connect(endpoint))
 }
 
 /// Keeps adding the members' hosts to `tls-peer-hosts`, if that setting is in use. A member that `etcdctl member add`

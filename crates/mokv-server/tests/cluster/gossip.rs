@@ -8,14 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mokv_api as rpc;
-use mokv_api::peer::GrpcNetwork;
 use mokv_base::environment::disk::OsDisk;
-use mokv_base::environment::runtime::Tasks;
 use mokv_client::Client;
 use mokv_cluster::bootstrap::core::Mode;
 use mokv_cluster::discovery::{GossipPeer, PeerState, PeerTags, Peers};
 use mokv_cluster::policy::Policy;
-use mokv_node::{Environment, Node, NodeError, NodeOptions};
+use mokv_node::{Node, NodeError, NodeOptions};
 use mokv_proto::cluster::{LeaveRequest, ListMembersRequest, PeerState as Gossip, RemoveMemberRequest, Role as Vote};
 use mokv_raft::identity::IdentityError;
 use mokv_raft::types::NodeId;
@@ -27,7 +25,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use crate::harness::{PATIENCE, eventually, free_addr, options};
+use crate::harness::{PATIENCE, eventually, free_addr, options, single};
 
 /// A set of test nodes that share one mock gossip view.
 struct World {
@@ -87,13 +85,8 @@ impl World {
     /// Starts a node with `options` and registers it under the name `host`.
     async fn start_with(&mut self, host: &str, options: NodeOptions) -> Result<(), NodeError> {
         let addr: SocketAddr = options.rpc_addr.parse().expect("an address");
-        let tasks = Tasks::from_os().expect("seed");
-        let environment = Environment {
-            tasks: tasks.clone(),
-            disk: Arc::new(OsDisk),
-            peers: Arc::new(GrpcNetwork::default()),
-            surroundings: None,
-        };
+        let environment = single::environment(Arc::new(OsDisk), None);
+        let tasks = environment.tasks.clone();
         let node = tasks.scope(Node::start(environment, options)).await?;
         node.membership().follow_peers(self.gossip.subscribe(), self.policy.clone());
         let (stop, mut stopped) = watch::channel(false);

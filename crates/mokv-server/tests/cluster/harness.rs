@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mokv_api as rpc;
-use mokv_api::peer::GrpcNetwork;
 use mokv_base::environment::disk::{Disk, OsDisk};
 use mokv_cluster::bootstrap::core::Mode;
+use mokv_net::Connector;
 use mokv_node::NodeOptions;
 use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::api::{Consistency, GetRequest, GetResponse, ListRequest, RequestId, SetRequest, SetResponse};
@@ -20,7 +20,7 @@ use mokv_proto::cluster::cluster_client::ClusterClient;
 use mokv_proto::cluster::{AddMemberRequest, StatusRequest, StatusResponse};
 use mokv_raft::RaftOptions;
 use mokv_server::server::{Listeners, RunError, Server};
-use mokv_tls::{ClientTls, Connector, Fallback, ServerTls};
+use mokv_tls::{ClientTls, Fallback, ServerTls};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -128,12 +128,12 @@ impl Cluster {
 
     fn connector(&self) -> Option<Connector> {
         let tls = ClientTls::of_node(self.tls.clone()?);
-        Some(Connector::new(Arc::new(tls), Fallback::None))
+        Some(mokv_tls::connector(Arc::new(tls), Fallback::None))
     }
 
     /// Starts node `index`. Panics if it is already running.
     pub(crate) async fn start_node(&mut self, index: usize) {
-        let (change, connector) = (self.options, self.connector());
+        let change = self.options;
         let node = &mut self.nodes[index];
         assert!(node.running.is_none(), "{} runs already", node.name);
         let mut options = options(&node.name, node.data_dir.clone(), node.addr);
@@ -142,10 +142,8 @@ impl Cluster {
         change(&mut options);
         let tls =
             self.tls.clone().map(|tls| rpc::Tls::new(tls, !options.requires_tls).with_nodes(node.peer_tls.clone()));
-        let network = connector.map_or_else(GrpcNetwork::default, |connector| {
-            GrpcNetwork::new(move |endpoint| connector.connect(endpoint))
-        });
-        let environment = single::environment(node.disk.clone(), network);
+        let of_calls = self.tls.clone().map(|tls| rpc::Tls::new(tls, false));
+        let environment = single::environment(node.disk.clone(), of_calls);
         let tasks = environment.tasks.clone();
         let listeners = Listeners {
             rpc: vec![TcpListener::bind(node.addr).await.expect("rpc port")],
@@ -279,7 +277,7 @@ impl Cluster {
 impl TestNode {
     pub(crate) fn channel(&self) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.addr)).expect("address");
-        self.connector.as_ref().map_or_else(|| endpoint.connect_lazy(), |connector| connector.connect(&endpoint))
+        self.connector.as_ref().map_or_else(|| endpoint.connect_lazy(), |connector| connector.channel(&endpoint))
     }
 
     /// Returns a client for this node's key-value service.

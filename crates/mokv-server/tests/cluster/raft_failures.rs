@@ -12,12 +12,15 @@ use mokv_raft::{ProposeError, RaftRole};
 use mokv_store::command::Batch;
 use mokv_store::{ClusterTime, command};
 
+use crate::harness::single::without_names;
+
 async fn single_node() -> Node {
     let tasks = Tasks::new(1, DiskTasks::Inline);
     let environment = Environment {
         tasks: tasks.clone(),
         disk: Arc::new(SimDisk::default()),
-        peers: Arc::new(GrpcNetwork::default()),
+        peers: Arc::new(GrpcNetwork::new(without_names(), None)),
+        resolver: without_names(),
         surroundings: None,
     };
     let options = NodeOptions { mode: Mode::Alone, ..NodeOptions::new("node-0", "node-0:8400", "/data") };

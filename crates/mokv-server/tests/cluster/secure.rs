@@ -9,7 +9,7 @@ use mokv_client::messages::{AccessChange, AccessMode, AddUser, Permission, RoleP
 use mokv_client::{Client, ClientTls, Error};
 use mokv_node::NodeOptions;
 use mokv_tls::create::{Authority, Created};
-use mokv_tls::{Certificate, Connector, Fallback, Files, NODE_NAME, ServerTls, ServerTlsOptions};
+use mokv_tls::{Certificate, Fallback, Files, NODE_NAME, ServerTls, ServerTlsOptions};
 use rcgen::{CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams};
 use tempfile::TempDir;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -126,7 +126,7 @@ impl Secure {
     /// Returns a gRPC channel to node `index` with the given TLS configuration.
     pub(crate) fn channel_to(&self, index: usize, tls: ClientTls) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.cluster.nodes[index].addr)).expect("an address");
-        Connector::new(Arc::new(tls), Fallback::None).connect(&endpoint)
+        mokv_tls::connector(Arc::new(tls), Fallback::None).channel(&endpoint)
     }
 
     /// Replaces the CA and the node certificate on disk at the same time, as when a mounted secret is updated.

@@ -19,6 +19,7 @@ use mokv_client::Client;
 use mokv_cluster::bootstrap::GossipView;
 use mokv_cluster::bootstrap::core::Mode;
 use mokv_cluster::discovery::{GossipPeer, Namesake, PeerState, PeerTags, Peers};
+use mokv_net::Resolver;
 use mokv_node::status::NodeStatus;
 use mokv_node::{Environment, Node, NodeOptions};
 use mokv_raft::RaftOptions;
@@ -207,9 +208,16 @@ impl Host {
         let start = self.starts.replace_with(|starts| *starts + 1);
         let tasks = Tasks::new(self.seed ^ (start << 32), DiskTasks::Inline);
         let disk = self.disk.borrow().clone();
-        let peers = Arc::new(GrpcNetwork::new(sockets::connect));
-        let environment =
-            Environment { tasks: tasks.clone(), disk: Arc::new(disk), peers, surroundings: self.surroundings() };
+        let peers = Arc::new(GrpcNetwork::over(sockets::connect));
+        // The simulated sockets resolve their own names.
+        let resolver = Resolver::new(|host, reply| reply.send(Ok(vec![(turmoil::lookup(host), 0).into()])));
+        let environment = Environment {
+            tasks: tasks.clone(),
+            disk: Arc::new(disk),
+            peers,
+            resolver,
+            surroundings: self.surroundings(),
+        };
         let serving = async {
             let node = Node::start(environment, self.options.clone()).await?;
             let server = rpc::GrpcServer::new(node.clone()).with_peers();

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use mokv_base::environment::runtime::Tasks;
+use mokv_net::Resolver;
 use mokv_node::peer_service::PeerService;
 use mokv_raft::peer::{ConnectionClass, MessageStream, PeerNetwork};
 use rand::RngExt;
@@ -31,10 +32,12 @@ use crate::observer::Observer;
 use crate::trace::Trace;
 
 mod gossip;
+mod names;
 mod peer;
 
 use crate::task::harness;
 pub use gossip::gossip_addr;
+pub use names::Names;
 use peer::NodeNetwork;
 
 /// Timeout for establishing a connection. Matches the production setting.
@@ -111,8 +114,7 @@ struct State {
     /// Whether the network carries the `confirm` RPC, with which a leader confirms its leadership before a read. If
     /// false, the RPC fails, and reads go through openraft instead.
     carries_rounds: bool,
-    /// Whether hostnames can be resolved.
-    has_names: bool,
+    names: Names,
     /// Additional latency for each slow `(from, to)` link.
     slow: BTreeMap<(usize, usize), Duration>,
     connections: BTreeMap<(usize, usize, ConnectionClass), Connection>,
@@ -127,7 +129,6 @@ struct State {
 }
 
 struct Host {
-    addr: String,
     service: Option<PeerService>,
     /// Whether the whole machine is down, so that connection attempts time out instead of being refused.
     is_silent: bool,
@@ -157,7 +158,7 @@ impl Net {
             lossy: BTreeMap::new(),
             reported_levels: BTreeMap::new(),
             carries_rounds: true,
-            has_names: true,
+            names: Names::default(),
             slow: BTreeMap::new(),
             connections: BTreeMap::new(),
             mailboxes: BTreeMap::new(),
@@ -168,16 +169,16 @@ impl Net {
         Self { state: Arc::new(Mutex::new(state)), changed: Arc::default(), trace, observer }
     }
 
-    /// Adds a host with the given address and returns its index.
-    pub fn add_host(&self, addr: String) -> usize {
+    /// Adds a host and returns its index.
+    pub fn add_host(&self) -> usize {
         let mut state = self.state();
-        state.hosts.push(Host { addr, service: None, is_silent: false });
+        state.hosts.push(Host { service: None, is_silent: false });
         state.hosts.len() - 1
     }
 
     /// Returns the peer transport for the node on `host`. Outgoing streams run on the node's `tasks`.
-    pub fn of_node(&self, host: usize, tasks: Tasks) -> Arc<dyn PeerNetwork> {
-        Arc::new(NodeNetwork { net: self.clone(), host, tasks })
+    pub fn of_node(&self, host: usize, tasks: Tasks, resolver: Resolver) -> Arc<dyn PeerNetwork> {
+        Arc::new(NodeNetwork { net: self.clone(), host, tasks, resolver, routes: Arc::default() })
     }
 
     /// Marks `host` as up and routes its incoming requests to `service`.
@@ -268,11 +269,6 @@ impl Net {
         self.state().carries_rounds = false;
     }
 
-    /// Makes hosts unreachable by hostname, to simulate stale DNS records. IP addresses keep working.
-    pub fn forget_names(&self) {
-        self.state().has_names = false;
-    }
-
     /// Restores all links, as well as name resolution.
     pub fn heal(&self) {
         let mut state = self.state();
@@ -282,7 +278,7 @@ impl Net {
         state.narrow.clear();
         state.lossy.clear();
         state.connections.values().for_each(|connection| connection.is_held_up.store(false, Ordering::Relaxed));
-        state.has_names = true;
+        state.names = Names::default();
         state.slow.clear();
         drop(state);
         self.notify();

@@ -1,15 +1,17 @@
 //! Carries the RPCs between nodes over the simulated links.
 
+use std::collections::BTreeMap;
 use std::future::Future;
-use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::{fmt, io};
 
 use futures_util::{Stream, StreamExt, stream};
+use mokv_base::environment::lock::Locked;
 use mokv_base::environment::runtime::Tasks;
+use mokv_net::Resolver;
 use mokv_node::peer_service::PeerService;
 use mokv_proto::internal::forward_item::Call;
 use mokv_proto::internal::{
@@ -28,7 +30,6 @@ use tonic::{Code, Status};
 
 use super::{CONNECT_TIMEOUT, Connection, DUPLICATE_LAG_MAX, Net, Way, broken, gossip};
 use crate::describe;
-use crate::etcd_members::peer_url;
 use crate::task::harness;
 
 /// One node's `PeerNetwork` implementation, backed by the simulated network.
@@ -36,7 +37,12 @@ pub(super) struct NodeNetwork {
     pub(super) net: Net,
     pub(super) host: usize,
     pub(super) tasks: Tasks,
+    pub(super) resolver: Resolver,
+    pub(super) routes: Routes,
 }
+
+/// The host to which each target's connection was last opened. As in production, an open connection needs no lookup.
+type Routes = Arc<Mutex<BTreeMap<(String, bool, ConnectionClass), usize>>>;
 
 impl PeerNetwork for NodeNetwork {
     fn peer(&self, caller: &Caller, target: &RpcTarget, class: ConnectionClass) -> Arc<dyn Peer> {
@@ -44,6 +50,8 @@ impl PeerNetwork for NodeNetwork {
             net: self.net.clone(),
             from: self.host,
             tasks: self.tasks.clone(),
+            resolver: self.resolver.clone(),
+            routes: self.routes.clone(),
             caller: caller.clone(),
             target: target.clone(),
             class,
@@ -56,6 +64,8 @@ struct SimPeer {
     net: Net,
     from: usize,
     tasks: Tasks,
+    resolver: Resolver,
+    routes: Routes,
     caller: Caller,
     target: RpcTarget,
     class: ConnectionClass,
@@ -112,7 +122,7 @@ impl SimPeer {
         if addr.is_empty() {
             return Err(Status::unavailable("the member has no address yet"));
         }
-        let to = self.host().ok_or_else(|| refused("no such host"))?;
+        let to = self.host().await.map_err(|error| refused(&error.to_string()))?;
         let key = (self.from, to, self.class);
         if let Some(connection) = net.state().connections.get(&key).filter(|now| !now.broken.load(Ordering::Relaxed)) {
             return Ok(Way { net: net.clone(), connection: connection.clone(), from: self.from, to });
@@ -156,15 +166,29 @@ impl SimPeer {
         Ok(Way { connection, ..way })
     }
 
-    /// Resolves the target's address to a host index.
-    fn host(&self) -> Option<usize> {
-        let (state, addr) = (self.net.state(), &self.target.rpc_addr);
-        if let Ok(addr) = addr.parse::<SocketAddr>() {
-            return (0..state.hosts.len()).find(|host| gossip::gossip_addr(*host).ip() == addr.ip());
+    fn route(&self) -> (String, bool, ConnectionClass) {
+        (self.target.rpc_addr.clone(), self.target.node_id.is_some(), self.class)
+    }
+
+    /// Returns the host at the other end of the target's open connection, or else resolves the target's address.
+    async fn host(&self) -> io::Result<usize> {
+        let known = self.routes.locked().get(&self.route()).copied();
+        let connection = known.and_then(|to| self.net.state().connections.get(&(self.from, to, self.class)).cloned());
+        if let Some((to, _)) = known.zip(connection).filter(|(_, open)| !open.broken.load(Ordering::Relaxed)) {
+            return Ok(to);
         }
-        (0..state.hosts.len())
-            .find(|host| state.hosts[*host].addr == *addr || peer_url(*host) == *addr)
-            .filter(|_| state.has_names)
+        let address = self.target.rpc_addr.trim_start_matches("http://");
+        let found = match self.target.node_id {
+            Some(_) => self.resolver.resolve_or_recall(address).await?,
+            None => self.resolver.resolve(address).await?,
+        };
+        let to = (0..self.net.state().hosts.len()).find(|host| gossip::gossip_addr(*host).ip() == found[0].ip());
+        let to = to.ok_or(io::ErrorKind::HostUnreachable)?;
+        // A call that checks no ID is never refused, so nothing would end a route to the wrong host.
+        if self.target.node_id.is_some() {
+            self.routes.locked().insert(self.route(), to);
+        }
+        Ok(to)
     }
 
     fn to(&self) -> Result<NodeId, Status> {
@@ -175,7 +199,8 @@ impl SimPeer {
     fn service(&self, way: &Way, is_join: bool) -> Result<PeerService, Status> {
         let service = self.net.state().hosts[way.to].service.clone().ok_or_else(broken)?;
         if !is_join {
-            service.node().admit(&self.caller.envelope(self.to()?))?;
+            let admitted = service.node().admit(&self.caller.envelope(self.to()?));
+            admitted.inspect_err(|_| drop(self.routes.locked().remove(&self.route())))?;
         }
         Ok(service)
     }
@@ -471,7 +496,7 @@ impl Peer for SimPeer {
             Question::Vote(VoteRequest { pre_vote: true, .. }) => "PreVote",
             question => question.name(),
         };
-        let (net, from, host) = (self.net.clone(), self.from, self.host());
+        let (net, from, host) = (self.net.clone(), self.from, self.connect().await?.to);
         let is_join = !question.is_for_members();
         if let Question::Ping(ping) = &question
             && !ping.padding.is_empty()
@@ -484,9 +509,7 @@ impl Peer for SimPeer {
             let answer = service.ask(question.clone()).await?;
             if let (Question::Vote(request), Answer::Vote(answer)) = (&question, &answer) {
                 net.trace.note(format_args!("?>{from} {}", describe::vote(request, answer)));
-                if let Some(host) = host {
-                    net.observer.vote(&service, host, request, answer).await;
-                }
+                net.observer.vote(&service, host, request, answer).await;
             }
             Ok(answer)
         };

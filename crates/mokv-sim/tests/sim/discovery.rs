@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mokv_sim::net::Names;
 use mokv_sim::net::Weather;
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
@@ -224,7 +225,7 @@ fn s32_nodes_whose_names_are_out_of_date_are_found_by_gossip() {
         let cluster = &world.cluster;
         until_voters(&world, 3).await?;
         (0..3).for_each(|host| cluster.kill(host));
-        cluster.net().forget_names();
+        cluster.net().set_names(Names { shift: 100, ..Names::default() });
         (0..3).for_each(|host| cluster.start(host));
         until(&world, "all are ready", || (0..3).all(|host| is_ready(&world, host))).await?;
         for host in 0..3 {

@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mokv_tls::create::Created;
-use mokv_tls::{ClientTls, Connector, Fallback, Files, Identity, NODE_NAME};
+use mokv_tls::{ClientTls, Fallback, Files, Identity, NODE_NAME, connector};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::rustls::pki_types::UnixTime;
-use tower_service::Service;
 
 use crate::{Ca, DAY, ca, dir, files, meet, meet_at, node_of, now, server, why};
 
@@ -128,14 +127,14 @@ async fn connector_falls_back_to_plaintext() {
     let own = node_of(&ours, now());
     let client = ClientTls::new(files(client.path(), Some(&own), &[&ours]), NODE_NAME).expect("a client");
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let uri = format!("http://{}", listener.local_addr().expect("an address")).parse().expect("a URI");
+    let address = listener.local_addr().expect("an address").to_string();
     tokio::spawn(async move {
         loop {
             let (mut plain, _): (TcpStream, _) = listener.accept().await.expect("a connection");
             plain.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await.expect("the settings of HTTP/2");
         }
     });
-    let mut connector = Connector::new(Arc::new(client), Fallback::Plain);
-    let mut stream = connector.call(uri).await.expect("a plain connection").into_inner();
+    let opening = connector(Arc::new(client), Fallback::Plain).open(&address, None);
+    let mut stream = opening.await.expect("a plain connection");
     assert_eq!(stream.read_u32().await.expect("what it says"), 4);
 }

@@ -13,12 +13,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mokv_tls::create::{Authority, Created};
-use mokv_tls::{ClientTls, Connector, Fallback, Files, Identity, NODE_NAME, ServerTls, ServerTlsOptions};
+use mokv_tls::{ClientTls, Fallback, Files, Identity, NODE_NAME, ServerTls, ServerTlsOptions, connector};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio_rustls::rustls::pki_types::UnixTime;
-use tower_service::Service;
 
 const DAY: u64 = 86_400;
 
@@ -71,7 +70,6 @@ async fn meet(server: Arc<ServerTls>, client: ClientTls) -> Result<Identity, Str
 async fn meet_at(host: &str, server: Arc<ServerTls>, client: ClientTls) -> Result<Identity, String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let port = listener.local_addr().expect("an address").port();
-    let uri = format!("http://{host}:{port}").parse().expect("a URI");
     let taken = tokio::spawn(async move {
         let mut stream = server.accept(listener.accept().await.expect("a connection").0).await.ok()?;
         let identity = server.identify(&stream, UnixTime::now());
@@ -79,8 +77,8 @@ async fn meet_at(host: &str, server: Arc<ServerTls>, client: ClientTls) -> Resul
         stream.shutdown().await.ok()?;
         Some(identity)
     });
-    let mut connector = Connector::new(Arc::new(client), Fallback::None);
-    let mut stream = connector.call(uri).await.map_err(|error| error.to_string())?.into_inner();
+    let opening = connector(Arc::new(client), Fallback::None).open(&format!("{host}:{port}"), None);
+    let mut stream = opening.await.map_err(|error| error.to_string())?;
     let mut said = String::new();
     stream.read_to_string(&mut said).await.expect("text");
     assert_eq!(said, "hello");

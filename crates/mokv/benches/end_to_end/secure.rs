@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mokv_client::ClientTls;
 use mokv_proto::api::GetRequest;
 use mokv_proto::api::kv_client::KvClient;
-use mokv_tls::{Connector, Fallback};
+use mokv_tls::Fallback;
 use tonic::transport::Channel;
 
 use crate::cluster::Cluster;
@@ -14,8 +14,8 @@ use crate::load::{self, Beside, CONNECTIONS, Load, Operation};
 pub(crate) async fn compare(load: &Load, nodes: u64) {
     let (plain, secure) = (Cluster::start(nodes, &[]).await, Cluster::start(nodes, &["--secure"]).await);
     let tls = ClientTls::in_dir(secure.tls_dir.as_ref().expect("a folder")).expect("certificates");
-    let connector = Connector::new(Arc::new(tls), Fallback::None);
-    let over_tls = || connector.connect(&load::endpoint(&secure.leader));
+    let connector = mokv_tls::connector(Arc::new(tls), Fallback::None);
+    let over_tls = || connector.channel(&load::endpoint(&secure.leader));
     println!("\n{:<26}{:>10}{:>12}{:>12}{:>8}", "", "in flight", "secure /s", "plain /s", "ratio");
     let print = |name: String, in_flight: usize, measured: Beside| {
         let [secure, plain, ratio] = measured.medians();

@@ -13,7 +13,6 @@ use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use mokv_proto::etcd::etcdserverpb::{
     AuthenticateRequest, RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use mokv_tls::{Connector, Fallback};
 use tokio::time::{Instant, sleep};
 use tokio_stream::{StreamExt, once, pending};
 use tonic::metadata::{Ascii, MetadataValue};
@@ -22,6 +21,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::exit::Failure;
 use crate::output::note;
+use crate::transfer::stream;
 
 /// Maximum time to keep retrying a request while the servers are unavailable.
 const RETRY_FOR: Duration = Duration::from_secs(30);
@@ -61,7 +61,7 @@ impl Remote {
         tls: Option<ClientTls>,
         login: Option<(String, String)>,
     ) -> Result<Self, Failure> {
-        let connector = tls.map(|tls| Connector::new(Arc::new(tls), Fallback::None));
+        let connector = stream::connector(tls.map(Arc::new));
         let connect = |address: &String| {
             if address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
                 return Err(Failure::usage(format!(
@@ -71,9 +71,7 @@ impl Remote {
             let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(Failure::usage)?;
             let endpoint = endpoint.tcp_nodelay(true).connect_timeout(WARN_AFTER);
             let endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_INTERVAL);
-            let channel =
-                connector.as_ref().map_or_else(|| endpoint.connect_lazy(), |connector| connector.connect(&endpoint));
-            Ok((address.to_owned(), channel))
+            Ok((address.to_owned(), connector.channel(&endpoint)))
         };
         let servers = addresses.iter().map(connect).collect::<Result<_, Failure>>()?;
         let mut remote = Self { name, servers, current: 0, login: None, token: None };

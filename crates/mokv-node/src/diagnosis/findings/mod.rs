@@ -4,6 +4,7 @@ mod availability;
 mod builder;
 mod clients;
 mod cluster;
+mod connections;
 mod elections;
 mod nodes;
 mod reports;
@@ -16,11 +17,13 @@ use std::time::Duration;
 use mokv_proto::inspect::Finding;
 
 use self::availability::{crowded_zone, missing_zones, no_leader, no_progress, no_redundancy};
-use self::clients::{compacted_clients, full_prefixes, offenders};
+use self::clients::{compacted_clients, expiring_clients, full_prefixes, offenders, refused_clients};
 use self::cluster::{backup, different_keys, different_leases, different_states, insecure, redis_time_ahead, versions};
+use self::connections::{lookups, refusals, uncertified_addresses};
 use self::elections::elections;
 use self::nodes::{broken_links, delays, no_space, of_node, silent, slow_links};
 pub use self::reports::ClusterReports;
+use self::reports::is_refused;
 
 /// Timeout for checking whether a member is reachable. A healthy node responds much faster.
 pub(super) const REACH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -54,6 +57,9 @@ pub fn findings(view: &ClusterReports<'_>) -> Vec<Finding> {
     found.extend(full_prefixes(view));
     found.extend(offenders(view));
     found.extend(compacted_clients(view));
+    found.extend(refused_clients(view));
+    found.extend(expiring_clients(view));
+    found.extend(lookups(view));
     found.extend(versions(view));
     found.extend(elections(view));
     for node in view.nodes {
@@ -61,9 +67,11 @@ pub fn findings(view: &ClusterReports<'_>) -> Vec<Finding> {
             found.extend(no_space(node));
             found.extend(of_node(view, node));
             found.extend(delays(view, node));
+            found.extend(uncertified_addresses(node));
+            found.extend(refusals(view, node));
             found.extend(broken_links(view, node));
             found.extend(slow_links(view, node));
-        } else {
+        } else if !view.answering().any(|other| is_refused(other, node)) {
             found.push(silent(view, node));
         }
     }

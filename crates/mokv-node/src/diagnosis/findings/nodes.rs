@@ -5,7 +5,7 @@ use mokv_proto::inspect::{Finding, NodeReport};
 use mokv_proto::phrases::DISK_IS_FULL;
 
 use super::builder::{Details, finding, names};
-use super::reports::{ClusterReports, has_stalled_disk, passes};
+use super::reports::{ClusterReports, has_stalled_disk, is_refused, passes};
 use super::{CLOCK_MS, HOUR_MS, NEARLY_FULL, REACH_TIMEOUT};
 
 /// The p99 sync latency, in microseconds, at which a disk is reported as slow. Slow syncs delay every write and can
@@ -161,13 +161,14 @@ pub(super) fn broken_links(view: &ClusterReports<'_>, node: &NodeReport) -> Vec<
     let name = &node.name;
     let mut found = Vec::new();
     let missed = |other: &&NodeReport| other.node_id != node.node_id && !node.reaches.contains(&other.node_id);
-    let missed: Vec<&NodeReport> = view.answering().filter(missed).collect();
+    let missed: Vec<&NodeReport> = view.answering().filter(missed).filter(|other| !is_refused(node, other)).collect();
     if !missed.is_empty() {
-        let summary = format!(
-            "{name} cannot reach {} within {} ms: check the network's latency, and the firewall for connections that {name} opens",
-            names(missed.clone()),
-            REACH_TIMEOUT.as_millis()
-        );
+        let advice = match node.lookup_problems.is_empty() {
+            true => format!("check the network's latency, and the firewall for connections that {name} opens"),
+            false => "check its DNS lookups first".into(),
+        };
+        let summary =
+            format!("{name} cannot reach {} within {} ms: {advice}", names(missed.clone()), REACH_TIMEOUT.as_millis());
         let links = missed.iter().map(|other| [node, *other]);
         found.push(
             finding("unreachable", Severity::Warning, summary).link_faults(links, "unreachable").on([node]).on(missed),

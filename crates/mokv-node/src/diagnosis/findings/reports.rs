@@ -66,6 +66,11 @@ pub(super) fn passes(from: &NodeReport, to: &NodeReport) -> bool {
     is_reached || from.node_id == to.node_id
 }
 
+/// Returns whether `from` reaches `to`, but one of them does not accept the other.
+pub(super) fn is_refused(from: &NodeReport, to: &NodeReport) -> bool {
+    from.refusals.iter().any(|refusal| refusal.node_id == to.node_id)
+}
+
 pub(super) fn has_stalled_disk(node: &NodeReport) -> bool {
     node.not_ready_reason.starts_with(DISK_IS_STALLED)
 }

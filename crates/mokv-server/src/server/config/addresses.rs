@@ -1,5 +1,7 @@
 //! Parses the settings for a node's listen addresses and advertised addresses.
 
+use std::net::Ipv6Addr;
+
 use mokv_base::types::units::{self, HostPort};
 
 use super::error::ConfigError;
@@ -71,7 +73,9 @@ fn advertise_gossip_addr(text: &str) -> Result<HostPort, String> {
 
 /// Parses an advertised address. `port` is the default port.
 fn reachable_addr(text: &str, port: u16) -> Result<HostPort, String> {
-    let address = match units::parse_host(text).filter(|host| !host.is_empty()) {
+    // An IPv6 address without a port needs no brackets, so that it can come from a variable such as a pod's address.
+    let bare_ipv6 = text.parse::<Ipv6Addr>().is_ok().then_some(text);
+    let address = match bare_ipv6.or(units::parse_host(text)).filter(|host| !host.is_empty()) {
         Some(host) => HostPort { host: host.to_owned(), port },
         None => text.parse()?,
     };

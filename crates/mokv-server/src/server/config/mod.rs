@@ -55,7 +55,7 @@ pub struct Config {
     pub node_name: String,
     /// Whether the node name defaulted to the hostname. If so, the node may rename itself to resolve a name conflict.
     pub has_default_name: bool,
-    /// Host to bind the gossip, gRPC and metrics listeners to. `0.0.0.0` means all interfaces.
+    /// Host to bind the gossip, gRPC and metrics listeners to. `::` means all addresses, and `0.0.0.0` all of IPv4.
     pub bind_host: String,
     /// Port to listen on for gossip.
     pub gossip_port: u16,

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use mokv_api::metrics::GrpcMetrics;
 use mokv_api::peer::GrpcNetwork;
-use mokv_api::{GrpcServer, Health, Service};
+use mokv_api::{GrpcServer, Health, Service, Tls};
 use mokv_base::environment::disk::{Disk, OsDisk};
 use mokv_base::environment::runtime::Tasks;
 use mokv_cluster::bootstrap::core::Mode;
+use mokv_net::Resolver;
 use mokv_node::{Environment, Limits, Node, NodeError, NodeOptions, Readiness};
 use mokv_proto::api::kv_client::KvClient;
 use mokv_raft::RaftOptions;
@@ -22,14 +23,21 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::messages::set;
 
+/// Returns a resolver whose lookups all fail, so that the tests' made-up names reach no name server.
+pub(crate) fn without_names() -> Resolver {
+    Resolver::new(|_, reply| drop(reply))
+}
+
 /// Returns the environment of a node with real tasks and no gossip.
-pub(crate) fn environment(disk: Arc<dyn Disk>, network: GrpcNetwork) -> Environment {
-    Environment { tasks: Tasks::from_os().expect("seed"), disk, peers: Arc::new(network), surroundings: None }
+pub(crate) fn environment(disk: Arc<dyn Disk>, tls: Option<Tls>) -> Environment {
+    let resolver = without_names();
+    let peers = Arc::new(GrpcNetwork::new(resolver.clone(), tls));
+    Environment { tasks: Tasks::from_os().expect("seed"), disk, peers, resolver, surroundings: None }
 }
 
 /// Starts a node that has no listeners.
 pub(crate) async fn start(options: NodeOptions) -> Result<Node, NodeError> {
-    let environment = environment(Arc::new(OsDisk), GrpcNetwork::default());
+    let environment = environment(Arc::new(OsDisk), None);
     let tasks = environment.tasks.clone();
     tasks.scope(Node::start(environment, options)).await
 }

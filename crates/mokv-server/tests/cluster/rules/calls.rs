@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use mokv_proto::{ETCD_DESCRIPTORS, PUBLIC_DESCRIPTORS};
-use mokv_tls::{ClientTls, Connector, Fallback};
+use mokv_tls::{ClientTls, Fallback};
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
 use serde_json::Value;
@@ -120,17 +120,12 @@ pub(crate) async fn http(channel: Channel, method: &str, request: &str) -> Answe
 }
 
 /// A connection to the Redis port.
-pub(super) struct Redis(BufStream<Box<dyn Io>>);
-
-trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+pub(super) struct Redis(BufStream<Box<dyn mokv_net::Stream>>);
 
 impl Redis {
     pub(super) async fn connect(address: SocketAddr, tls: &Arc<ClientTls>) -> Self {
-        let uri = format!("http://{address}").parse().expect("an address");
-        let stream = Connector::new(tls.clone(), Fallback::None).call(uri).await.expect("a connection");
-        Self(BufStream::new(Box::new(stream.into_inner())))
+        let opening = mokv_tls::connector(tls.clone(), Fallback::None).open(&address.to_string(), None);
+        Self(BufStream::new(opening.await.expect("a connection")))
     }
 
     /// Sends commands, which `; ` separates, and judges the first error among their replies.

@@ -1,0 +1,143 @@
+//! Keeps the connections to other nodes.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use mokv_base::environment::lock::Locked;
+use mokv_net::{Connector, Resolver};
+use mokv_raft::peer::{ConnectionClass, RpcTarget};
+use mokv_tls::{ClientTls, Fallback};
+use tokio::time::Instant;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+
+use super::refused_nodes::log_failed_call;
+use crate::port::FRAME_BYTES;
+use crate::port::open_connections::REFUSED_CONNECTION_AGE_MIN;
+use crate::port::tls::Tls;
+
+/// Timeout for connecting to another node. A healthy node accepts connections much faster than this.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Timeout for the response to a keep-alive ping. Together with the ping interval, it limits how long a call to a dead
+/// host can hang.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Interval between keep-alive pings on a connection that receives no data.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// HTTP/2 flow control window. Large enough for several maximum-size append requests to be in flight.
+const WINDOW_BYTES: u32 = 8 << 20;
+
+/// Connects to other nodes over gRPC. Clones share their connections, which open on first use and again after a failure.
+#[derive(Clone)]
+pub struct GrpcNetwork {
+    sockets: Sockets,
+    /// Whether a peer URL's scheme decides if TLS is used.
+    follows_schemes: bool,
+    /// Each channel, and when it was created.
+    channels: Arc<Mutex<BTreeMap<Route, (Channel, Instant)>>>,
+}
+
+#[derive(Clone)]
+enum Sockets {
+    Real(Resolver, Option<Tls>),
+    Simulated(Arc<dyn Fn(&Endpoint) -> Channel + Send + Sync>),
+}
+
+/// Identifies the calls that share a connection.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Route {
+    rpc_addr: String,
+    class: ConnectionClass,
+    /// Whether the calls check the recipient's ID. Only such calls may use a host's last good address.
+    is_to_member: bool,
+}
+
+impl Route {
+    pub(super) fn to(target: &RpcTarget, class: ConnectionClass) -> Self {
+        Self { rpc_addr: target.rpc_addr.clone(), class, is_to_member: target.node_id.is_some() }
+    }
+}
+
+impl GrpcNetwork {
+    /// Creates a network that uses TCP, and TLS if `tls` is given.
+    pub fn new(resolver: Resolver, tls: Option<Tls>) -> Self {
+        Self { sockets: Sockets::Real(resolver, tls), follows_schemes: false, channels: Arc::default() }
+    }
+
+    /// Creates a network that gets its channels from `connect`, for example over simulated sockets.
+    pub fn over(connect: impl Fn(&Endpoint) -> Channel + Send + Sync + 'static) -> Self {
+        Self { sockets: Sockets::Simulated(Arc::new(connect)), follows_schemes: false, channels: Arc::default() }
+    }
+
+    /// Makes each peer URL's scheme decide whether TLS is used. Without TLS files, dialling an `https` URL then fails.
+    pub fn by_scheme(self) -> Self {
+        Self { follows_schemes: true, ..self }
+    }
+
+    pub(super) fn channel(&self, route: &Route) -> Result<Channel, Status> {
+        let mut channels = self.channels.locked();
+        if let Some((channel, _)) = channels.get(route) {
+            return Ok(channel.clone());
+        }
+        let channel = self.open(route)?;
+        channels.insert(route.clone(), (channel.clone(), Instant::now()));
+        Ok(channel)
+    }
+
+    fn open(&self, Route { rpc_addr, is_to_member, .. }: &Route) -> Result<Channel, Status> {
+        let (scheme, address) = rpc_addr.split_once("://").unwrap_or(("", rpc_addr));
+        if address.is_empty() {
+            return Err(Status::unavailable("the member has no address yet"));
+        }
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+            .map_err(|error| Status::invalid_argument(format!("{rpc_addr} is not a valid address: {error}")))?
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+            .keep_alive_while_idle(true)
+            .max_frame_size(FRAME_BYTES)
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(WINDOW_BYTES);
+        let (resolver, tls) = match &self.sockets {
+            Sockets::Real(resolver, tls) => (resolver.clone(), tls),
+            Sockets::Simulated(connect) => return Ok(connect(&endpoint)),
+        };
+        let connector = match (tls, if self.follows_schemes { scheme } else { "" }) {
+            (None, "https") => {
+                return Err(Status::unauthenticated(
+                    "an https peer URL needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file on every member",
+                ));
+            }
+            (None, _) | (_, "http") => Connector::default(),
+            (Some(tls), _) => {
+                let fallback = if tls.takes_plain() { Fallback::Plain } else { Fallback::None };
+                mokv_tls::connector(Arc::new(ClientTls::of_node(tls.of_nodes())), fallback)
+            }
+        };
+        Ok(connector.resolving(resolver, *is_to_member).channel(&endpoint))
+    }
+
+    /// Makes the next call open a new connection.
+    pub(super) fn close(&self, route: &Route) {
+        self.channels.locked().remove(route);
+    }
+
+    /// Handles a failed call. Gives up the connection if it leads to another server or carries a refused certificate,
+    /// because a new one may get another address or certificate.
+    pub(super) fn failed(&self, route: &Route, status: &Status) {
+        log_failed_call(&route.rpc_addr, status);
+        let is_unauthenticated = status.code() == Code::Unauthenticated;
+        if let (Sockets::Real(_, Some(tls)), true) = (&self.sockets, is_unauthenticated) {
+            tls.of_nodes().note_refused();
+        }
+        if is_unauthenticated
+            || matches!(status.code(), Code::PermissionDenied | Code::FailedPrecondition | Code::Unimplemented)
+        {
+            let is_young = |created: &Instant| created.elapsed() < REFUSED_CONNECTION_AGE_MIN;
+            self.channels.locked().retain(|other, (_, created)| other != route || is_young(created));
+        }
+    }
+}
