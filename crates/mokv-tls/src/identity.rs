@@ -17,6 +17,7 @@ use crate::certificate::Certificate;
 use crate::error::TlsError;
 use crate::key_pair::unsupported_key;
 use crate::revocation::{RevocationList, Revocations};
+use crate::trusted;
 use crate::words::{self, Authorities};
 
 /// Maximum number of attempts to verify a certificate chain. To apply the grace period, verification is retried with an
@@ -40,8 +41,8 @@ pub enum Identity {
     },
 }
 
-/// Verifies certificates against a set of CAs. `None` if there are no CAs.
-type Verifier = Option<Arc<dyn ClientCertVerifier>>;
+/// A set of CAs, and the verifier of the certificates that they have signed. `None` if there are no CAs.
+type Verifier = Option<(Vec<CertificateDer<'static>>, Arc<dyn ClientCertVerifier>)>;
 
 /// The trusted CAs and revocation lists used to verify client certificates.
 pub(crate) struct Trust {
@@ -161,8 +162,11 @@ impl Trust {
 
     fn verify(&self, verifier: &Verifier, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
         let (end, rest) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-        let verifier = verifier.as_ref().ok_or(CertificateError::UnknownIssuer)?;
-        self.revocations.verify(end, rest, |rest| verifier.verify_client_cert(end, rest, now).map(drop))
+        let (authorities, verifier) = verifier.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+        self.revocations.verify(end, rest, |rest| match authorities.contains(end) {
+            true => trusted::verify(end, None, now),
+            false => verifier.verify_client_cert(end, rest, now).map(drop),
+        })
     }
 }
 
@@ -209,7 +213,7 @@ fn verifier(authorities: &[CertificateDer<'static>]) -> Result<Verifier, TlsErro
     }
     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crate::provider::provider())
         .build()
-        .map(Some)
+        .map(|verifier| Some((authorities.to_vec(), verifier)))
         .map_err(|error| wrong(&error))
 }
 

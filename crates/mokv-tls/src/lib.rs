@@ -27,6 +27,7 @@ mod rotation;
 #[cfg(feature = "create")]
 mod self_issued;
 mod server;
+mod trusted;
 mod verifier;
 mod words;
 

@@ -20,6 +20,7 @@ use crate::error::TlsError;
 use crate::identity::verify_overlooking;
 use crate::provider::provider;
 use crate::revocation::Revocations;
+use crate::trusted;
 use crate::words::{self, Authorities};
 
 /// The identity that a server's certificate must prove.
@@ -55,6 +56,7 @@ pub(crate) fn config(
 #[derive(Debug)]
 pub(crate) struct ServerVerifier {
     inner: Arc<WebPkiServerVerifier>,
+    trusted: Vec<CertificateDer<'static>>,
     revocations: Revocations,
     nodes: NodeNames,
     /// `None` accepts only a certificate that matches the host name.
@@ -82,9 +84,9 @@ impl ServerVerifier {
         let revocations = Revocations::new(revoked, authorities)?;
         ServerName::try_from(node_name)
             .map_err(|_| TlsError::new(format!("the TLS node name {node_name:?} is not a valid hostname")))?;
-        let authorities = Authorities::new("your ca.crt", authorities);
+        let (trusted, authorities) = (authorities.to_vec(), Authorities::new("your ca.crt", authorities));
         let nodes = NodeNames { audience: Audience::Everyone, shared: node_name.to_owned() };
-        Ok(Self { inner, revocations, nodes, expected: Some(expected), grace, authorities })
+        Ok(Self { inner, trusted, revocations, nodes, expected: Some(expected), grace, authorities })
     }
 
     /// Sets how the certificates of nodes are recognized.
@@ -126,8 +128,10 @@ impl ServerVerifier {
         now: UnixTime,
     ) -> Result<(), Error> {
         let verify = |as_of| {
-            let verify = |rest: &[CertificateDer<'_>]| self.inner.verify_server_cert(end, rest, name, &[], as_of);
-            self.revocations.verify(end, rest, |rest| verify(rest).map(drop))
+            self.revocations.verify(end, rest, |rest| match self.trusted.contains(end) {
+                true => trusted::verify(end, Some(name), as_of),
+                false => self.inner.verify_server_cert(end, rest, name, &[], as_of).map(drop),
+            })
         };
         verify_overlooking(now, self.grace, verify).map(drop)
     }

@@ -74,11 +74,6 @@ pub(crate) fn refusal(certificate: &Certificate, error: &Error, authorities: &Au
             span(not_before.as_secs().saturating_sub(now.as_secs()))
         ),
         CertificateError::Revoked => "was revoked".into(),
-        _ if certificate.is_ca => {
-            "is a CA certificate and cannot be used for authentication: create a client certificate with `mokv cert \
-             create-client`"
-                .into()
-        }
         CertificateError::UnknownIssuer
         | CertificateError::BadSignature
         | CertificateError::UnsupportedSignatureAlgorithmContext { .. }
@@ -90,6 +85,12 @@ pub(crate) fn refusal(certificate: &Certificate, error: &Error, authorities: &Au
              client authentication"
                 .into()
         }
+        _ if certificate.is_ca => match authorities {
+            Authorities::File { file, .. } => {
+                format!("is a CA certificate, which is accepted only if it is itself in {file}")
+            }
+            Authorities::System => authorities.none_signed(certificate),
+        },
         reason => format!("is not accepted: {reason}"),
     }
 }

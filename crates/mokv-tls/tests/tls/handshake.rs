@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mokv_tls::create::Created;
-use mokv_tls::{ClientTls, Fallback, Files, Identity, NODE_NAME, connector};
+use mokv_tls::{Audience, ClientTls, Fallback, Files, Identity, NODE_NAME, ServerTls, ServerTlsOptions, connector};
+use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::rustls::pki_types::UnixTime;
@@ -46,6 +47,47 @@ async fn server_identifies_client_or_explains_rejection() {
         let said = why(met(Some(own)).await);
         assert!(said.contains(reason), "{said}");
     }
+}
+
+/// Returns a certificate like those of `openssl req -x509`: self-signed, and marked as a CA.
+fn self_signed(common_name: &str, change: impl FnOnce(&mut CertificateParams)) -> Created {
+    let (mut params, key) = (CertificateParams::default(), KeyPair::generate().expect("a key"));
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    change(&mut params);
+    Created { cert: params.self_signed(&key).expect("a certificate").pem(), key: key.serialize_pem() }
+}
+
+#[tokio::test]
+async fn a_self_signed_certificate_is_accepted_where_it_is_trusted() {
+    let trusting = |own: &Created, trusted: &Created| {
+        let dir = dir();
+        let files = files(dir.path(), Some(own), &[]);
+        fs::write(dir.path().join("ca.crt"), &trusted.cert).expect("a file");
+        (dir, files)
+    };
+    let met = async |of_server: &Created, of_client: &Created| {
+        let ((_dir, server), (_other_dir, client)) = (trusting(of_server, of_client), trusting(of_client, of_server));
+        let options = ServerTlsOptions { node_name: NODE_NAME.into(), expiry_grace: Duration::ZERO };
+        let server = ServerTls::for_audience(server.read().expect("files"), options, Audience::Clients);
+        meet_at("127.0.0.1", Arc::new(server.expect("a server")), ClientTls::new(client, NODE_NAME).expect("a client"))
+            .await
+    };
+    let (store, app) = (self_signed("127.0.0.1", |_| {}), self_signed("app", |_| {}));
+    assert_eq!(met(&store, &app).await, Ok(Identity::User("app".into())));
+    let expire = |params: &mut CertificateParams| params.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let only = |usage| move |params: &mut CertificateParams| params.extended_key_usages = vec![usage];
+    for (server, reason) in [
+        (self_signed("db.test", |_| {}), "but not for 127.0.0.1"),
+        (self_signed("127.0.0.1", expire), "expired"),
+        (self_signed("127.0.0.1", only(ExtendedKeyUsagePurpose::ClientAuth)), "wrong extended key usage"),
+    ] {
+        let said = met(&server, &app).await.expect_err(reason);
+        assert!(said.contains(reason), "{said}");
+    }
+    assert!(why(met(&store, &self_signed("app", expire)).await).contains("expired"));
+    let of_server = self_signed("app", only(ExtendedKeyUsagePurpose::ServerAuth));
+    assert!(why(met(&store, &of_server).await).contains("wrong extended key usage"));
 }
 
 #[tokio::test]
