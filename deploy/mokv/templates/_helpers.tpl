@@ -326,7 +326,7 @@ If you did not intend this change, add --reset-then-reuse-values. Without it, He
 {{- define "mokv.ownSettings" -}}
 data-dir: /var/lib/mokv/data
 advertise-addr: "$(MOKV_NODE_NAME).{{ include "mokv.peersDomain" . }}"
-bind-addr: {{ printf "0.0.0.0:%d" (int .Values.serfPort) | quote }}
+bind-addr: {{ printf "[::]:%d" (int .Values.serfPort) | quote }}
 rpc-port: {{ .Values.rpcPort | toString | quote }}
 metrics-port: {{ .Values.metricsPort | toString | quote }}
 {{- with .Values.redisPort }}

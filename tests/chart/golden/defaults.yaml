@@ -337,7 +337,7 @@ spec:
             - name: MOKV_ADVERTISE_ADDR
               value: "$(MOKV_NODE_NAME).mokv-peers.default.svc.cluster.local"
             - name: MOKV_BIND_ADDR
-              value: "0.0.0.0:8401"
+              value: "[::]:8401"
             - name: MOKV_BOOTSTRAP_EXPECT
               value: "3"
             - name: MOKV_BOOTSTRAP_NODES
