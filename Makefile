@@ -2,7 +2,7 @@
 
 .DEFAULT_GOAL := quickstart
 .PHONY: help check fix reference binary verify nightly test lint lint-variants lint-scripts docs oldest-rust deny past-model sim soak mutants \
-	faults root-faults interop previous upgrade fuzz compat readme openapi redis-clients etcd-clients etcd-agreement console \
+	faults root-faults network interop previous upgrade fuzz compat readme openapi redis-clients etcd-clients etcd-agreement console \
 	example bench compare compare-all loads failover hostile gray stability histories endurance figures
 
 # Number of seeds for `make sim`. Set SEED to replay a single seed instead.
@@ -120,6 +120,9 @@ faults: ## Inject faults into real processes, disks, networks and clocks (needs 
 
 root-faults: ## Run only the fault tests that need root, which `make test` leaves out
 	RUST_TEST_THREADS=2 cargo test --workspace --test processes --locked -- --ignored faults::
+
+network: binary ## Test host names, IPv6 and changing certificates on real clusters (needs Linux, python3, iproute2 and openssl)
+	tests/network/play.py $(built)/debug/mokv
 
 gray: ## Measure how long half-broken machines and links stop mökv and etcd (needs root; ARGS=leader-paused runs one fault)
 	cargo build --locked --profile production

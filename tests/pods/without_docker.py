@@ -14,9 +14,11 @@ import tempfile
 from collections.abc import Sequence
 
 import yaml
-from cluster_dns import ClusterDns
 from kubernetes import NAMESPACE, RELEASE, ROOT, Api, environment, rendered
 from processes import run, until
+
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "support"))
+from name_server import NameServer
 
 IMAGE = sys.argv[1]
 BUILDAH = ["buildah", "--storage-driver", "vfs"]
@@ -138,7 +140,7 @@ def use(what: str, nodes: list[Node]) -> None:
     print(nodes[2].run("/mokv", "doctor"))
 
 
-def check_names(node: Node, dns: ClusterDns, peers: str, work: pathlib.Path) -> None:
+def check_names(node: Node, dns: NameServer, peers: str, work: pathlib.Path) -> None:
     """Checks how a client in the image resolves names. `peers` is the name of the headless Service."""
 
     def get(host: str, *mounts: str) -> subprocess.CompletedProcess[str]:
@@ -178,7 +180,7 @@ def as_the_chart(work: pathlib.Path) -> None:
     api = Api(BRIDGE, work)
     api.replicas = 3
     pods = {f"{name}.{peers}": [address] for name, address in zip(NAMES, ADDRESSES, strict=True)}
-    dns = ClusterDns(BRIDGE, {**pods, peers: ADDRESSES, f"{RELEASE}.{cluster}": ADDRESSES})
+    dns = NameServer(BRIDGE, {**pods, peers: ADDRESSES, f"{RELEASE}.{cluster}": ADDRESSES})
     mounts = [
         etc_mount(work, "hosts", f"127.0.0.1 localhost\n{ADDRESSES[0]} {HOSTS_ONLY}\n"),
         etc_mount(work, "resolv.conf", dns.resolv_conf(NAMESPACE)),

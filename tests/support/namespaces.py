@@ -20,7 +20,7 @@ def run_in_namespaces(parts: Mapping[str, Command]) -> Iterator[Path]:
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     output = Path(tempfile.mkdtemp(prefix=f"{Path(sys.argv[0]).stem}-"))
-    command = ["unshare", "--net", "--map-root-user", sys.executable, sys.argv[0], "--inside"]
+    command = ["unshare", "--net", "--mount", "--map-root-user", sys.executable, sys.argv[0], "--inside"]
     try:
         with contextlib.ExitStack() as stack:
             children = {}
