@@ -22,7 +22,7 @@ from machines import Machine, command_line, highest_term, is_leading, node_flags
 from page import publish, table
 from plot import outage_chart
 from probes import READ, WRITE, Probes
-from scenarios import SCENARIOS, Aim, Scenario
+from scenarios import DNS_SCENARIOS, SCENARIOS, Aim, Scenario
 from stores import encoded
 
 # Time for which the probes run before the fault, so that the nodes have opened their connections.
@@ -97,12 +97,15 @@ def send_writes(scenario: Scenario, machines: list[Machine], is_over: threading.
 def measure(binary: Path | None, scenario: Scenario, options: argparse.Namespace) -> Result:
     """Runs one scenario on a new cluster of mökv, or of etcd if `binary` is `None`."""
     logs = options.logs and options.logs / scenario.name
-    with start_cluster(binary, node_flags(options), logs, scenario.nodes) as cluster:
+    has_names = scenario.lookup_seconds is not None
+    with start_cluster(binary, node_flags(options), logs, scenario.nodes, has_names=has_names) as cluster:
         with Probes(cluster.machines, scenario.timeout_seconds) as probes:
             time.sleep(WARM_UP_SECONDS)
             machines = cluster.leader_first()
             healthy, first_term, is_over = scenario.healthy(machines), highest_term(machines), threading.Event()
             cluster.work.callback(is_over.set)
+            if cluster.name_server and scenario.lookup_seconds:
+                cluster.name_server.delay = scenario.lookup_seconds
             with scenario.injected(machines):
                 began = time.monotonic()
                 threading.Thread(target=send_writes, args=(scenario, machines, is_over)).start()
@@ -133,7 +136,7 @@ def try_to_measure(binary: Path | None, scenario: Scenario, options: argparse.Na
 def main() -> None:
     """Runs the scenarios and prints the table."""
     parser = command_line(__doc__)
-    scenarios.add_argument(parser)
+    scenarios.add_argument(parser, SCENARIOS + DNS_SCENARIOS)
     parser.add_argument("--seconds", type=float, default=20, help="how long each fault lasts (20)")
     parser.add_argument("--store", choices=["mokv", "etcd", "both"], default="both", help="what to measure (both)")
     parser.add_argument("--write", type=Path, help="page whose section 'gray' is replaced with the table")
@@ -145,7 +148,7 @@ def main() -> None:
     if options.plot and options.store != "both":
         parser.error("--plot needs both stores")
     rows, missed, outages, etcd_name = [], [], {}, "etcd"
-    for scenario in options.scenarios or SCENARIOS:
+    for scenario in options.scenarios or SCENARIOS + DNS_SCENARIOS:
         row = [scenario.name]
         if has_mokv:
             aim = Aim() if options.read_lease else scenario.aim

@@ -22,6 +22,7 @@ from stores import Server, Store, encoded, start_etcd, start_mokv
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 from harness import Workspace, wait_for
+from name_server import NameServer
 
 # The sync delay that stands for a hung disk.
 HANG = -1
@@ -149,6 +150,8 @@ class Cluster:
     name: str
     machines: list[Machine]
     work: Workspace
+    # The server for the machines' host names, if they use any.
+    name_server: NameServer | None = None
 
     def leader_first(self) -> list[Machine]:
         """Waits until all nodes serve reads and name the same leader. Returns the leader, then the followers."""
@@ -168,6 +171,8 @@ class Cluster:
 
     def repair(self) -> None:
         """Ends all faults."""
+        if self.name_server:
+            self.name_server.delay = 0
         for machine in self.machines:
             machine.repair()
 
@@ -209,7 +214,7 @@ def prepare_process() -> Path:
 
 
 def start_cluster(
-    binary: Path | None, flags: Sequence[str], logs: Path | None, nodes: int = 3, round_trip_ms: float = 0
+    binary: Path | None, flags: Sequence[str], logs: Path | None, nodes: int = 3, round_trip_ms: float = 0, *, has_names: bool = False,
 ) -> contextlib.AbstractContextManager[Cluster]:
     """Runs mökv from `binary`, or etcd from the PATH if it is `None`."""
 
@@ -219,7 +224,7 @@ def start_cluster(
             start_mokv(binary, "mökv", work, hosts, flags) if binary else start_etcd(work, hosts, ["--pre-vote=true"])
         )
 
-    return start_machines(start, logs, nodes, round_trip_ms, is_mokv=binary is not None)
+    return start_machines(start, logs, nodes, round_trip_ms, is_mokv=binary is not None, has_names=has_names)
 
 
 @contextlib.contextmanager
@@ -230,6 +235,7 @@ def start_machines(
     round_trip_ms: float = 0,
     *,
     is_mokv: bool = True,
+    has_names: bool = False,
 ) -> Iterator[Cluster]:
     """Creates the machines, and calls `start` to run a store on them. Copies the logs to `logs` at the end."""
     library = prepare_process()
@@ -238,12 +244,13 @@ def start_machines(
             logs.mkdir(parents=True, exist_ok=True)
             work.callback(copy_logs, work.path, logs)
         hosts = work.enter_context(network.namespaces(nodes, round_trip_ms))
+        name_server = name_hosts(hosts, work) if has_names else None
         delay_files = [work.path / f"{host.address}.delay" for host in hosts]
         launchers = []
         for host, delay_file in zip(hosts, delay_files, strict=True):
             delay_file.write_bytes(struct.pack("i", 0))
             preload = ("env", f"LD_PRELOAD={library}", f"SLOW_DISK_FILE={delay_file}") if is_mokv else ()
-            launchers.append(network.Host(host.address, (*host.enter, *OWN_SESSION, *preload)))
+            launchers.append(network.Host(host.address, (*host.enter, *OWN_SESSION, *preload), host.name))
         store = start(work.path, launchers)
         work.callback(store.close)
         machines = [
@@ -252,10 +259,21 @@ def start_machines(
         ]
         for machine in machines:
             work.callback(machine.delay_syncs, 0)
-        cluster = Cluster(store.name, machines, work)
+        cluster = Cluster(store.name, machines, work, name_server)
         cluster.leader_first()
         time.sleep(SETTLE_SECONDS)
         yield cluster
+
+
+def name_hosts(hosts: list[network.Host], work: Workspace) -> NameServer:
+    """Gives the hosts names, and starts the name server that their programs ask."""
+    for number, host in enumerate(hosts):
+        host.name = f"node-{number}.kv.test"
+    resolv_conf = work.path / "resolv.conf"
+    resolv_conf.write_text(f"nameserver {network.CLIENT}\noptions timeout:10\n")
+    subprocess.run(["mount", "--bind", resolv_conf, "/etc/resolv.conf"], check=True)
+    work.callback(subprocess.run, ["umount", "/etc/resolv.conf"], check=True)
+    return NameServer(network.CLIENT, {str(host.name): [host.address] for host in hosts})
 
 
 def copy_logs(work: Path, target: Path) -> None:

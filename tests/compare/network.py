@@ -32,6 +32,8 @@ class Host:
 
     address: str = "127.0.0.1"
     enter: tuple[str, ...] = ()
+    # The host name under which the other nodes know this one, if they do not use the address.
+    name: str | None = None
 
 
 def hosts(count: int, round_trip_ms: float = 0) -> contextlib.AbstractContextManager[list[Host]]:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from machines import HANG, Machine
+from name_server import DEAD
 
 # A fault gets the leader, then the followers.
 Fault = Callable[[list[Machine]], None]
@@ -43,6 +44,8 @@ ONE_SECOND = Aim(1)
 PARTIAL_CUT = Aim(2)
 # The one stall may last as long as an ordinary election.
 REPLACED = Aim(3, replaces_leader=True)
+# Nodes that have just started wait for an ordinary election.
+RESTART = Aim(3)
 
 # Positions in the list that a fault gets.
 LEADER, FOLLOWER = 0, 1
@@ -67,6 +70,8 @@ class Scenario:
     writes: tuple[int, int] = (0, 0)
     # Whether the fault kills the broken machine's server.
     kills: bool = False
+    # If set, the nodes know each other by name, and a lookup takes this many seconds while the fault lasts.
+    lookup_seconds: float | None = None
 
     def healthy(self, machines: list[Machine]) -> list[Machine]:
         """Returns the machines that the aim applies to."""
@@ -148,6 +153,14 @@ def remove_leader(machines: list[Machine]) -> None:
     machines[LEADER].kill()
 
 
+def restart_all(machines: list[Machine]) -> None:
+    """Kills all servers, and starts them again."""
+    for machine in machines:
+        machine.server.kill()
+    for machine in machines:
+        machine.server.start()
+
+
 def mute_leader(machines: list[Machine]) -> None:
     """Drops all packets that the leader sends to its followers."""
     for follower in machines[1:]:
@@ -224,18 +237,28 @@ SCENARIOS = [
     Scenario("udp-blocked", "UDP is blocked", UNNOTICED, None, block_udp),
     Scenario("five-star", "four of five nodes reach only the fifth", PARTIAL_CUT, None, form_star, nodes=5),
 ]
+
+# Faults that need a cluster of their own, so only `gray.py` runs them. `all-restart` is there for comparison.
+DNS_SCENARIOS = [
+    Scenario("slow-dns-leader-vanishes", "lookups take 5 s, and the leader dies",
+             SILENT_LEADER, LEADER, remove_leader, kills=True, lookup_seconds=5),
+    Scenario("dead-dns-leader-vanishes", "no name server answers, and the leader dies",
+             SILENT_LEADER, LEADER, remove_leader, kills=True, lookup_seconds=DEAD),
+    Scenario("all-restart", "all nodes are killed and started, without host names", RESTART, None, restart_all),
+    Scenario("slow-dns-all-restart", "the same, with lookups of 5 s", RESTART, None, restart_all, lookup_seconds=5),
+    Scenario("dead-dns-all-restart", "the same, without a name server", RESTART, None, restart_all, lookup_seconds=DEAD),
+]
 # fmt: on
 
 
-def named(name: str) -> Scenario:
-    """Parses a command line argument that names a scenario."""
-    for scenario in SCENARIOS:
-        if scenario.name == name:
-            return scenario
-    raise argparse.ArgumentTypeError(f"unknown scenario {name}: --help lists the scenarios")
-
-
-def add_argument(parser: argparse.ArgumentParser) -> None:
+def add_argument(parser: argparse.ArgumentParser, known: Sequence[Scenario] = SCENARIOS) -> None:
     """Lets the command line name scenarios, and lists them in the help."""
+
+    def named(name: str) -> Scenario:
+        for scenario in known:
+            if scenario.name == name:
+                return scenario
+        raise argparse.ArgumentTypeError(f"unknown scenario {name}: --help lists the scenarios")
+
     parser.add_argument("scenarios", nargs="*", type=named, metavar="SCENARIO", help="the scenarios to run (all)")
-    parser.epilog = "scenarios:\n" + "\n".join(f"  {one.name:28}{one.description}" for one in SCENARIOS)
+    parser.epilog = "scenarios:\n" + "\n".join(f"  {one.name:28}{one.description}" for one in known)

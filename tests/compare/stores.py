@@ -106,6 +106,7 @@ def start_mokv(
     servers = []
     for node, host in zip(nodes, hosts, strict=True):
         command = node.command(binary, nodes, f"--bootstrap-expect={len(hosts)}", *flags)
+        command += [f"--advertise-addr={host.name}"] if host.name else []
         command += [f"--redis-port={node.rpc + REDIS_OFFSET}"] if has_redis else []
         servers.append(Server(host, node.rpc, node.directory, command))
     return Store(name, ["etcd", "mokv"], servers)
@@ -114,13 +115,14 @@ def start_mokv(
 def start_etcd(work: Path, hosts: list[Host], flags: Sequence[str] = ()) -> Store:
     """Starts an etcd cluster with a quota that the benchmarks do not reach."""
     port = reserve_ports("etcd")
-    peers = [f"http://{host.address}:{port + 2 * number + 1}" for number, host in enumerate(hosts)]
+    peers = [f"http://{host.name or host.address}:{port + 2 * number + 1}" for number, host in enumerate(hosts)]
     cluster = ",".join(f"e{number}={peer}" for number, peer in enumerate(peers))
     servers = []
     for number, (host, peer) in enumerate(zip(hosts, peers, strict=True)):
         url, directory = f"http://{host.address}:{port + 2 * number}", work / f"etcd-{number}"
         command = ["etcd", f"--name=e{number}", f"--data-dir={directory}", f"--initial-cluster={cluster}"]
-        command += [f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={peer}"]
+        command += [f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
+        command += [f"--listen-peer-urls=http://{host.address}:{port + 2 * number + 1}"]
         command += [f"--initial-advertise-peer-urls={peer}", f"--quota-backend-bytes={8 << 30}", *flags]
         servers.append(Server(host, port + 2 * number, directory, command))
     version = subprocess.check_output(["etcd", "--version"], text=True).split()[2]
