@@ -60,7 +60,11 @@ impl Target {
 
 /// Validates a `host:port` address and returns a gRPC endpoint for it.
 pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Error> {
-    let wrong = || Error::Invalid(format!("invalid endpoint {address:?}: expected host:port, such as 127.0.0.1:8400"));
+    let wrong = || {
+        Error::Invalid(format!(
+            "invalid endpoint {address:?}: expected host:port, such as 127.0.0.1:8400 or [::1]:8400"
+        ))
+    };
     let uri: Uri = format!("http://{address}").parse().map_err(|_| wrong())?;
     let is_bare = uri.path() == "/" && uri.query().is_none() && !address.contains('@') && !address.ends_with('/');
     if !is_bare || uri.port_u16().is_none_or(|port| port == 0) || uri.host().is_none_or(str::is_empty) {
