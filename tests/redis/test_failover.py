@@ -52,6 +52,17 @@ class Sentinel(ClusterTest):
             self.assertTrue(self.enterContext(sentinel.master_for("listed")).set("a", 1))
             sentinel.sentinels[0].close()
 
+    def test_stack_exchange_redis_finds_a_sentinel_and_a_master_at_one_address(self):
+        """Sends the handshakes of StackExchange.Redis. It asks again whenever it checks its connections."""
+        login = [["AUTH", "ann", "secret"], ["HELLO", 2]]
+        of_master = [["CLIENT", "SETNAME", "app"], ["CLIENT", "ID"], ["CONFIG", "GET", "databases"]]
+        questions = [["SENTINEL", "MASTERS"], ["INFO", "replication"], ["INFO", "server"], ["PING"]]
+        for first, mode in [(login, b"sentinel"), (login + of_master, b"standalone")]:
+            call = self.connect()
+            call.pipeline(first)
+            for _ in range(2):
+                self.assertIn(b"redis_mode:%s\r\n" % mode, call.pipeline(questions)[2])
+
     def test_subscriptions_are_confirmed_one_by_one(self):
         call = self.connect()
         self.assertEqual(call("SUBSCRIBE", "+switch-master", "+sdown"), [b"subscribe", b"+switch-master", 1])
@@ -62,19 +73,81 @@ class Sentinel(ClusterTest):
         self.assert_error(call("PING"), "^NOAUTH")
 
 
-class SentinelLibraries(ClusterTest):
+class SentinelEvents(ClusterTest):
+    # No test connects to this address.
+    settings = (("MOKV_REDIS_ADVERTISE_ADDR", "[fd00::7]"),)
+
+    def test_answers_and_events_have_ipv6_addresses_without_brackets(self):
+        call, subscriber = self.connect(), self.connect()
+        new, _, old = (node["redis_addr"].encode().split(b":")[1] for node in self.nodes)
+        wait_for("the leader", lambda: call("SENTINEL", "get-master-addr-by-name", "mymaster") == [b"fd00::7", old])
+        wait_for("the other Sentinels", lambda: len(call("SENTINEL", "sentinels", "mymaster")) == 2)
+        described = [*call("SENTINEL", "sentinels", "mymaster"), *call("SENTINEL", "masters")]
+        self.assertEqual([fields(node)[b"ip"] for node in described], [b"fd00::7"] * 3)
+
+        confirmations = [subscriber("PSUBSCRIBE", "[-+]odown", "[-+]sdown"), subscriber.reply()]
+        confirmations.append(subscriber("SUBSCRIBE", "+switch-master"))
+        self.assertEqual([confirmation[2] for confirmation in confirmations], [1, 2, 3])
+        self.mokv("member", "transfer-leader", self.nodes[0]["name"])
+        self.assertEqual(subscriber.reply(), [b"pmessage", b"[-+]sdown", b"+sdown", b"master mymaster fd00::7 " + old])
+        switch = b"mymaster fd00::7 %s fd00::7 %s" % (old, new)
+        self.assertEqual(subscriber.reply(), [b"message", b"+switch-master", switch])
+
+
+class CountingClients(ClusterTest):
+    """Runs programs that count in Sentinel mode. A subclass has only one test, because that test ends the leader."""
+
     flags = Sentinel.flags
     settings = Sentinel.settings
 
+    def setUp(self):
+        self.mokv("user", "add", "ann", "--role", "root", stdin="secret")
+        shutil.copytree(HERE / "js", self.work / "js")
+        subprocess.check_call([HERE / "../support/npm-install", self.work / "js"])
+        self.node_redis = ["node", self.work / "js/node-redis.mjs"]
+
+    def start_client(self, library, command, name, nodes):
+        sentinels = ",".join(node["redis_addr"] for node in nodes)
+        return self.workspace.start(library, [*command, sentinels, name, "ann", "secret"])
+
+    def assert_they_outlive_the_leader(self, clients, fault):
+        def counts(client):
+            client.assert_running()
+            return [int(count) for count in re.findall(r"(?m)^(\d+)\n", client.log.read_text())]
+
+        def progress():
+            for client in clients:
+                goal = len(counts(client)) + 20
+                wait_for(f"{client.log.stem} to count", lambda client=client, goal=goal: len(counts(client)) > goal, 60)
+
+        progress()
+        os.kill(self.nodes[-1]["pid"], fault)
+        progress()
+        for client in clients:
+            acknowledged = counts(client)
+            self.assertEqual(acknowledged, sorted(set(acknowledged)), client.log.stem)
+
+
+class FrozenMaster(CountingClients):
+    def test_node_redis_leaves_it(self):
+        self.addCleanup(os.kill, self.nodes[-1]["pid"], signal.SIGCONT)
+        # node-redis listens only to its first Sentinel. If that is the master, the client needs pings.
+        clients = [
+            self.start_client("node-redis", self.node_redis, "shop", self.nodes),
+            self.start_client("with-pings", [*self.node_redis, "pings"], "shop", reversed(self.nodes)),
+        ]
+        self.assert_they_outlive_the_leader(clients, signal.SIGSTOP)
+
+
+class SentinelLibraries(CountingClients):
     def programs(self):
         """Builds the programs, and returns the command and the master name of each."""
         subprocess.check_call(["go", "build", "-o", self.work / "go-redis", "./sentinel"], cwd=HERE / "go")
-        shutil.copytree(HERE / "js", self.work / "js")
-        subprocess.check_call([HERE / "../support/npm-install", self.work / "js"])
         programs = {
             "redis-py": ([sys.executable, HERE / "python/sentinel.py"], "listed"),
             "go-redis": ([self.work / "go-redis"], "shop"),
             "ioredis": (["node", self.work / "js/sentinel.mjs"], "bank"),
+            "node-redis": (self.node_redis, "depot"),
         }
         if HAS_JAVA:
             build = [f"-DbuildDirectory={self.work / 'java'}", "--quiet", "--batch-mode"]
@@ -84,29 +157,12 @@ class SentinelLibraries(ClusterTest):
         return programs
 
     def test_they_go_on_counting_after_their_node_is_killed(self):
-        self.mokv("user", "add", "ann", "--role", "root", stdin="secret")
         # The leader comes first, so each client also loses the Sentinel that it has asked.
-        sentinels = ",".join(node["redis_addr"] for node in reversed(self.nodes))
-        clients = {
-            library: self.workspace.start(library, [*command, sentinels, name, "ann", "secret"])
+        clients = [
+            self.start_client(library, command, name, reversed(self.nodes))
             for library, (command, name) in self.programs().items()
-        }
-
-        def counts(client):
-            client.assert_running()
-            return [int(count) for count in re.findall(r"(?m)^(\d+)\n", client.log.read_text())]
-
-        def progress():
-            for library, client in clients.items():
-                goal = len(counts(client)) + 20
-                wait_for(f"{library} to count", lambda client=client, goal=goal: len(counts(client)) > goal, 60)
-
-        progress()
-        os.kill(self.nodes[-1]["pid"], signal.SIGKILL)
-        progress()
-        for library, client in clients.items():
-            acknowledged = counts(client)
-            self.assertEqual(acknowledged, sorted(set(acknowledged)), library)
+        ]
+        self.assert_they_outlive_the_leader(clients, signal.SIGKILL)
 
 
 class Balancer(ClusterTest):

@@ -51,7 +51,7 @@ impl Session {
             ("version", Reply::text(REDIS_VERSION)),
             ("proto", Reply::Integer(protocol as i64)),
             ("id", Reply::number(self.id)),
-            ("mode", Reply::text("standalone")),
+            ("mode", Reply::text(self.mode())),
             // Every node takes writes.
             ("role", Reply::text("master")),
             ("modules", Reply::Array(Vec::new())),

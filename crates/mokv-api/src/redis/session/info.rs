@@ -41,7 +41,7 @@ fn server(session: &Session) -> Vec<String> {
     let uptime = session.server.started.elapsed().as_secs();
     vec![
         format!("redis_version:{REDIS_VERSION}"),
-        "redis_mode:standalone".into(),
+        format!("redis_mode:{}", session.mode()),
         "server_name:mokv".into(),
         format!("mokv_version:{}", env!("CARGO_PKG_VERSION")),
         format!("tcp_port:{}", session.server.options.advertised.port),

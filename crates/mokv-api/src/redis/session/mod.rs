@@ -79,6 +79,8 @@ pub(super) struct Session {
     database: Database,
     name: Bytes,
     multi: Multi,
+    /// Whether the first command after `AUTH` and `HELLO` was `SENTINEL`. See [`Session::mode`].
+    began_with_sentinel: Option<bool>,
     subscriptions: Option<Box<Subscriptions>>,
 }
 
@@ -102,6 +104,7 @@ impl Session {
             database: Database::default(),
             name: Bytes::new(),
             multi: Multi::default(),
+            began_with_sentinel: None,
             subscriptions: None,
         }
     }
@@ -203,6 +206,9 @@ impl Session {
             return if is_http { Ok(Action::Close(None)) } else { Err(Failure::error(commands::unknown(&words[0]))) };
         };
         command.check_arity(words.len())?;
+        if self.began_with_sentinel.is_none() && !matches!(command.name, "auth" | "hello") {
+            self.began_with_sentinel = Some(command.name == "sentinel");
+        }
         match command.kind {
             Kind::Control(Control::Auth | Control::Hello | Control::Reset) | Kind::Pipelined(Pipelined::Quit) => {}
             Kind::Control(Control::Client | Control::Sentinel | Control::Subscribe) => self.check_may_discover()?,

@@ -11,6 +11,14 @@ use crate::redis::reply::{Answer, Failure, Reply};
 use crate::redis::sentinel::{Candidate, Condition};
 
 impl Session {
+    /// Returns the kind of server that `INFO` and `HELLO` report.
+    ///
+    /// StackExchange.Redis accepts a Sentinel only in the mode `sentinel`, and a master only in the mode `standalone`. It
+    /// sends `SENTINEL MASTERS` to both, but to a master it first sends `CLIENT` and `CONFIG`.
+    pub(super) fn mode(&self) -> &'static str {
+        if self.began_with_sentinel == Some(true) { "sentinel" } else { "standalone" }
+    }
+
     /// Answers `SENTINEL`, for any master name. Valkey's clients say "primary" for "master".
     pub(super) async fn sentinel(&self, arguments: &[Bytes]) -> Answer {
         let sentinel = &self.server.sentinel;

@@ -1,4 +1,4 @@
-//! Subscriptions to Sentinel's events. Only `+switch-master` is ever published.
+//! Subscriptions to Sentinel's events. Only `+sdown` and `+switch-master` are ever published.
 //!
 //! Other pub/sub channels are rejected, because a subscription that never delivers a message would look like a fault.
 
@@ -15,6 +15,10 @@ use crate::redis::reply::{Answer, Failure, Protocol, Reply};
 use crate::redis::sentinel::Switch;
 
 const SWITCH_CHANNEL: &str = "+switch-master";
+
+/// The channel on which a master is reported as down. node-redis asks for the master again after this event, and does
+/// not subscribe to [`SWITCH_CHANNEL`].
+const DOWN_CHANNEL: &str = "+sdown";
 
 /// StackExchange.Redis subscribes to this channel when it connects. Nothing is ever published there.
 const STACK_EXCHANGE_CHANNEL: &str = "__Booksleeve_MasterChanged";
@@ -44,10 +48,15 @@ impl Session {
     /// Answers `SUBSCRIBE`, `PSUBSCRIBE`, `UNSUBSCRIBE` or `PUNSUBSCRIBE`. `command` is its name in lowercase.
     pub(super) fn change_subscriptions(&mut self, command: &str, names: &[Bytes]) -> Answer {
         let (is_pattern, adds) = (command.starts_with('p'), !command.ends_with("unsubscribe"));
-        if let Some(refused) = names.iter().find(|name| adds && !is_offered(name, is_pattern)) {
+        // One useful pattern is enough, because node-redis sends it together with five that match no event of mökv.
+        let has_useful_pattern = is_pattern && names.iter().take(SUBSCRIPTIONS_MAX).any(|name| matches_event(name));
+        let is_offered = |name: &Bytes| {
+            name.len() <= NAME_BYTES_MAX && if is_pattern { has_useful_pattern } else { is_known_channel(name) }
+        };
+        if let Some(refused) = names.iter().find(|name| adds && !is_offered(name)) {
             let refused = shown(refused);
             return Err(Failure::error(format_args!(
-                "cannot subscribe to '{refused}': mökv has no pub/sub, apart from Sentinel's {SWITCH_CHANNEL}"
+                "cannot subscribe to '{refused}': mökv has no pub/sub, apart from Sentinel's events"
             )));
         }
         let new = || {
@@ -74,20 +83,27 @@ impl Session {
         Some(Box::pin(async move { drop(switches.changed().await) }))
     }
 
-    /// Returns the `+switch-master` messages for the latest master change, one per master name and subscription.
+    /// Returns the messages for the latest master change: one per event, master name and matching subscription.
+    ///
+    /// The old master is reported as down even if it still runs. A client that stayed there would get no event when that
+    /// node fails later.
     pub(in crate::redis) fn take_messages(&mut self) -> Vec<Reply> {
         let Some(all) = &mut self.subscriptions else { return Vec::new() };
         let Some(Switch { from, to }) = all.switches.borrow_and_update().clone() else { return Vec::new() };
-        let by_channel = all.channels.contains(SWITCH_CHANNEL.as_bytes()).then(|| vec![Reply::text("message")]);
-        let by_pattern = all.patterns.iter().map(|pattern| vec![Reply::text("pmessage"), Reply::Bulk(pattern.clone())]);
-        let addresses = format!(" {} {} {} {}", from.host, from.port, to.host, to.port);
-        let names = self.server.sentinel.all_names();
-        let texts: Vec<Bytes> = names.iter().map(|name| [name, addresses.as_bytes()].concat().into()).collect();
-        let mut messages = Vec::new();
-        for head in by_channel.into_iter().chain(by_pattern) {
-            let message =
-                |text: &Bytes| [&head[..], &[Reply::text(SWITCH_CHANNEL), Reply::Bulk(text.clone())]].concat();
-            messages.extend(texts.iter().map(message).map(Reply::Push));
+        let [from, to] = [from, to].map(|address| format!(" {} {}", address.host, address.port));
+        // Each event's channel, and its text before and after the master name.
+        let events = [(DOWN_CHANNEL, "master ", from.clone()), (SWITCH_CHANNEL, "", from + &to)];
+        let (names, mut messages) = (self.server.sentinel.all_names(), Vec::new());
+        for (channel, before, after) in events {
+            let by_channel = all.channels.contains(channel.as_bytes()).then(|| vec![Reply::text("message")]);
+            let patterns = all.patterns.iter().filter(|pattern| glob::matches(pattern, channel.as_bytes()));
+            let by_pattern = patterns.map(|pattern| vec![Reply::text("pmessage"), Reply::Bulk(pattern.clone())]);
+            let texts: Vec<Bytes> =
+                names.iter().map(|name| [before.as_bytes(), name, after.as_bytes()].concat().into()).collect();
+            for head in by_channel.into_iter().chain(by_pattern) {
+                let message = |text: &Bytes| [&head[..], &[Reply::text(channel), Reply::Bulk(text.clone())]].concat();
+                messages.extend(texts.iter().map(message).map(Reply::Push));
+            }
         }
         messages
     }
@@ -120,11 +136,15 @@ fn change(all: &mut Subscriptions, command: &str, names: &[Bytes], is_pattern: b
     Ok(Reply::Several(confirmations.collect()))
 }
 
-/// Returns whether `name` is one of Sentinel's channels, such as `+sdown`, or a pattern that matches `+switch-master`.
-fn is_offered(name: &[u8], is_pattern: bool) -> bool {
+/// Returns whether `pattern` matches a channel on which events are published.
+fn matches_event(pattern: &[u8]) -> bool {
+    pattern.len() <= NAME_BYTES_MAX
+        && [DOWN_CHANNEL, SWITCH_CHANNEL].iter().any(|channel| glob::matches(pattern, channel.as_bytes()))
+}
+
+/// Returns whether `name` is one of Sentinel's channels, such as `+odown`, or the channel of StackExchange.Redis.
+fn is_known_channel(name: &[u8]) -> bool {
     match name {
-        _ if name.len() > NAME_BYTES_MAX => false,
-        _ if is_pattern => glob::matches(name, SWITCH_CHANNEL.as_bytes()),
         [b'+' | b'-', event @ ..] => event.iter().all(|byte| byte.is_ascii_lowercase() || *byte == b'-'),
         _ => name == STACK_EXCHANGE_CHANNEL.as_bytes(),
     }
