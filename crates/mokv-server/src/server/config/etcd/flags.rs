@@ -123,6 +123,7 @@ fn flag_of(section: &str, key: &str) -> String {
         ("peer-transport-security", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
         ("" | "client-transport-security", _) => key.to_owned(),
         ("peer-transport-security", _) => format!("peer-{key}"),
+        ("socket-options", _) => format!("socket-{key}"),
         ("discovery-config", _) => key.to_owned(),
         _ => format!("{section}.{key}"),
     }

@@ -3,6 +3,7 @@
 //! As in etcd, the client URLs carry clients, and the peer URLs carry Raft.
 
 mod flags;
+mod free_ports;
 mod known;
 mod member;
 #[cfg(test)]
@@ -88,6 +89,7 @@ impl EtcdFlags {
         let mut to = Translation { flags: self.given, places, layer: Layer::default() };
         to.flags
             .retain(|name, value| !value.text.is_empty() && !["print", "version", "config-file"].contains(&&**name));
+        to.choose_free_ports()?;
         let name = to.identity()?;
         let member = to.member(&name)?;
         to.security(&member, &name)?;

@@ -76,6 +76,33 @@ fn the_configuration_file_means_the_same_as_the_flags() {
 }
 
 #[test]
+fn the_socket_options_of_rke2_are_ignored_like_their_flags() {
+    let yaml = "socket-options:\n  reuse-address: true\n  reuse-port: true\nname: a\n";
+    let config = of_flags(EtcdFlags::from_yaml(yaml, "f").expect("valid")).expect("valid");
+    assert_eq!((config.node_name.as_str(), config.warnings.len()), ("a", 2), "{:?}", config.warnings);
+    assert!(EtcdFlags::from_yaml("socket-options:\n  reuse-prot: true", "f").is_err());
+}
+
+#[test]
+fn port_0_becomes_a_free_port_that_is_also_advertised() {
+    let any = "http://127.0.0.1:0";
+    let member = config(&format!(
+        "--listen-peer-urls {any} --initial-advertise-peer-urls {any} --initial-cluster default={any} \
+         --listen-client-urls {any}/,http://127.0.0.1:2370 --advertise-client-urls http://localhost:0"
+    ));
+    let member = member.expect("valid").etcd.expect("etcd's flags");
+    assert_eq!(member.peer_urls, member.listen_peer_urls);
+    assert_eq!(member.initial_cluster.members()["default"], Url::sorted(&member.peer_urls));
+    let [chosen, given] = [0, 1].map(|index| member.listen_client_urls[index].address.port);
+    assert_eq!((member.client_urls[0].address.port, given), (chosen, 2370));
+    assert_ne!(chosen, member.peer_urls[0].address.port);
+    std::net::TcpListener::bind(("127.0.0.1", chosen)).expect("the node can listen there");
+
+    let refusal = config("--advertise-client-urls http://localhost:0").expect_err("no port was chosen");
+    assert!(refusal.contains("1 to 65535"), "{refusal}");
+}
+
+#[test]
 fn what_would_weaken_security_or_split_the_cluster_is_refused() {
     for (words, advice) in [
         (format!("{CLUSTER} {HTTPS} --peer-auto-tls"), "--peer-trusted-ca-file"),
