@@ -24,14 +24,22 @@ pub(super) struct ChangeValidator<'a> {
 }
 
 impl ChangeValidator<'_> {
-    /// Refuses to add a member while a voter is down or has not started.
+    /// Refuses to add a member unless the voters that answer are a majority of the enlarged cluster. As in etcd 3.7, the
+    /// new member counts as a voter that is down, even if it is a learner.
     pub(super) fn check_health_for_add(&self, members: &Members, change: &EtcdChange) -> Result<(), RequestError> {
         // Skip the health check if there is only one voter, as etcd does.
-        if change.kind() == Kind::Add && voters(members).count() > 1 {
+        if voters(members).count() <= 1 {
+            return Ok(());
+        }
+        if change.kind() == Kind::Add {
             self.check_started(voters(members).map(Member::has_started).chain([false]))?;
         }
-        let are_all_up = voters(members).all(|voter| voter.was_heard_within(self.heard_within));
-        if are_all_up || !self.options.is_strict { Ok(()) } else { Err(unhealthy()) }
+        let are_up = voters(members).map(|voter| voter.was_heard_within(self.heard_within));
+        if Quorum::of(are_up.chain([false])).can_commit() || !self.options.is_strict {
+            Ok(())
+        } else {
+            Err(unhealthy())
+        }
     }
 
     /// Adds a member that has not started yet.
