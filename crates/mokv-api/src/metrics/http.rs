@@ -5,6 +5,7 @@
 //! | `/metrics` | every metric, in Prometheus' text format |
 //! | `/livez` | 200 while the process is up |
 //! | `/readyz` | 200 if the node is ready to serve requests, otherwise 503 with the reason |
+//! | `/livez/NAME`, `/readyz/NAME` | one of etcd's checks. The two paths above also take its `verbose` and `exclude=NAME` |
 //! | `/health` | etcd's health check |
 //! | `/` | this list |
 //!
@@ -60,6 +61,9 @@ const HTTP2: &[u8; 3] = b"PRI";
 
 const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const METRICS: HeaderValue = HeaderValue::from_static(metrics::CONTENT_TYPE);
+
+/// The names of etcd's checks under `/readyz`.
+const READY_CHECKS: [&str; 4] = ["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
 
 const INDEX: &str = "\
 mökv
@@ -203,7 +207,12 @@ impl Pages {
         Self(Kind::Starting(reason))
     }
 
-    /// Like [`Pages::answer`], but also serves `/health`, which has parameters.
+    /// Returns whether `path` is `/livez`, `/readyz` or a path below them.
+    pub(crate) fn is_probe(path: &str) -> bool {
+        matches!(path.split('/').nth(1), Some("livez" | "readyz"))
+    }
+
+    /// Like [`Pages::answer`], but also serves the probes, which have parameters.
     pub(crate) fn probe(&self, method: &Method, uri: &Uri) -> Response<Full<Bytes>> {
         let problem = match (method, uri.path(), &self.0) {
             // HAProxy checks with this method by default, and etcd always answers it with 200.
@@ -212,6 +221,7 @@ impl Pages {
             (&Method::GET | &Method::HEAD, "/health", Kind::Started(node)) => {
                 node.sickness(uri.query().unwrap_or_default())
             }
+            (&Method::GET | &Method::HEAD, path, _) if Self::is_probe(path) => return self.run_checks(uri),
             (_, path, _) => return self.answer(method, path),
         };
         let status = if problem.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
@@ -229,13 +239,43 @@ impl Pages {
         }
         match (path, &self.0) {
             ("/", _) => page(StatusCode::OK, INDEX),
-            ("/livez", _) => page(StatusCode::OK, "ok\n"),
-            ("/metrics" | "/readyz", Kind::Starting(reason)) => {
-                page(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"))
-            }
+            ("/metrics", Kind::Starting(reason)) => page(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
             ("/metrics", Kind::Started(node)) => node.metrics(),
-            ("/readyz", Kind::Started(node)) => node.readiness(),
             _ => page(StatusCode::NOT_FOUND, "not found: the available paths are /metrics, /livez and /readyz\n"),
+        }
+    }
+
+    /// Answers `/livez` or `/readyz` with all of their checks, or a path below them with one check.
+    fn run_checks(&self, uri: &Uri) -> Response<Full<Bytes>> {
+        let (probe, only) = uri.path()[1..].split_once('/').map_or((&uri.path()[1..], None), |(a, b)| (a, Some(b)));
+        let (mut checks, warning) = match (probe, &self.0) {
+            ("livez", _) => (vec![("serializable_read", None)], None),
+            (_, Kind::Starting(reason)) => (READY_CHECKS.map(|name| (name, Some(reason.clone()))).into(), None),
+            (_, Kind::Started(node)) => (READY_CHECKS.into_iter().zip(node.problems()).collect(), node.warning()),
+        };
+        let parameters =
+            || uri.query().unwrap_or_default().split('&').map(|part| part.split_once('=').unwrap_or((part, "")));
+        checks.retain(|(name, problem)| match only {
+            Some(only) => *name == only,
+            // Unlike in etcd, a learner is ready, because it serves all calls.
+            None if *name == "non_learner" && problem.is_some() => false,
+            None => !parameters().any(|parameter| parameter == ("exclude", *name)),
+        });
+        if only.is_some() && checks.is_empty() {
+            return page(StatusCode::NOT_FOUND, format!("not found: /{probe}?verbose lists the checks\n"));
+        }
+        let line = |(name, problem): &(&str, Option<String>)| match problem {
+            Some(problem) => format!("[-]{name} failed: {problem}\n"),
+            None => format!("[+]{name} ok\n"),
+        };
+        let lines =
+            parameters().any(|(name, _)| name == "verbose").then(|| checks.iter().map(line).collect::<String>());
+        match checks.into_iter().find_map(|(_, problem)| problem) {
+            Some(problem) => page(StatusCode::SERVICE_UNAVAILABLE, lines.unwrap_or(problem + "\n")),
+            None => {
+                let last = warning.map_or("ok\n".into(), |warning| format!("ok, but {warning}\n"));
+                page(StatusCode::OK, lines.unwrap_or_default() + &last)
+            }
         }
     }
 }
@@ -253,16 +293,20 @@ impl Started {
         }
     }
 
-    fn readiness(&self) -> Response<Full<Bytes>> {
-        match self.node.readiness().borrow().reason() {
-            // Report ready even if the node is out of space. Otherwise Kubernetes would stop routing requests to it,
-            // including the deletes that free up space.
-            None => match self.node.no_space().or(self.node.bootstrap().outlook().borrow().warning.clone()) {
-                None => page(StatusCode::OK, "ok\n"),
-                Some(warning) => page(StatusCode::OK, format!("ok, but {warning}\n")),
-            },
-            Some(reason) => page(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
-        }
+    /// Returns why each of [`READY_CHECKS`] fails.
+    fn problems(&self) -> [Option<String>; 4] {
+        let not_ready = self.node.readiness().borrow().reason().map(str::to_owned);
+        let not_joined = not_ready.clone().filter(|_| self.node.is_outside_cluster());
+        let own = self.node.raft().members().into_iter().find(|member| member.node_id == self.node.node_id());
+        let learner = own.is_none_or(|own| own.is_etcd_learner()).then(|| "this node is not a voter".into());
+        // etcd's first check fails during a CORRUPT alarm. mökv never raises that alarm.
+        [None, not_joined, not_ready, learner]
+    }
+
+    /// Returns a problem that does not fail `/readyz`. A lack of space is one, because Kubernetes would otherwise stop
+    /// routing requests to the node, including the deletes that free up space.
+    fn warning(&self) -> Option<String> {
+        self.node.no_space().or(self.node.bootstrap().outlook().borrow().warning.clone())
     }
 
     fn metrics(&self) -> Response<Full<Bytes>> {

@@ -173,6 +173,28 @@ async fn probes_tell_liveness_from_readiness() {
 }
 
 #[tokio::test]
+async fn probes_have_the_checks_of_etcd() {
+    let pages = Pages::start(Setup::default()).await;
+    let expect = async |path: &str, expected: (u16, &str)| {
+        let (status, _, body) = pages.ask("GET", path).await;
+        assert_eq!((status, body.as_str()), expected, "{path}");
+        let connection = TcpStream::connect(pages.grpc.address).await.expect("connect");
+        assert_eq!(Pages::ask_over(connection, "GET", path).await.0, status, "{path} on the client port");
+    };
+    let all = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
+    expect("/readyz?verbose", (200, all)).await;
+    expect("/livez?verbose=1", (200, "[+]serializable_read ok\nok\n")).await;
+    expect("/readyz/non_learner", (200, "ok\n")).await;
+    expect("/livez/non_learner", (404, "not found: /livez?verbose lists the checks\n")).await;
+
+    pages.grpc.node.hand_over(Duration::from_secs(1)).await;
+    expect("/readyz/linearizable_read?verbose", (503, "[-]linearizable_read failed: the node is stopping\n")).await;
+    expect("/readyz/serializable_read", (200, "ok\n")).await;
+    expect("/readyz?exclude=unknown", (503, "the node is stopping\n")).await;
+    expect("/readyz?exclude=unknown&exclude=linearizable_read", (200, "ok\n")).await;
+}
+
+#[tokio::test]
 async fn grpc_port_also_serves_metrics() {
     let grpc = Running::start(Setup::default()).await;
     grpc.fill([("a", "1")]).await;

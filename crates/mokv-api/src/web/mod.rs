@@ -218,7 +218,7 @@ async fn answer(grpc: Edge, web: Arc<Web>, request: Request<Body>) -> Response<B
     let (has_console, (head, body)) = (web.node.options().has_console, request.into_parts());
     let route = match head.uri.path() {
         "/" => return index(&head, has_console),
-        path @ ("/livez" | "/readyz") => return web.pages.answer(&head.method, path).map(Body::new),
+        path if Pages::is_probe(path) => return web.pages.probe(&head.method, &head.uri).map(Body::new),
         // Skip the origin check for the console's scripts, which contain no data. The check would reject them behind a
         // proxy that rewrites the `Host` header.
         path if has_console && path.starts_with("/ui/") && path.ends_with(".js") => {
