@@ -1,5 +1,6 @@
 //! Implements the `mokv lease` command.
 
+use std::num::ParseIntError;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -38,7 +39,7 @@ enum LeaseCommand {
         ttl: Duration,
 
         /// ID of the lease [default: chosen by the cluster]
-        #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+        #[arg(long, value_parser = parse_lease)]
         id: Option<u64>,
 
         #[command(flatten)]
@@ -46,7 +47,8 @@ enum LeaseCommand {
     },
     /// Revoke a lease and delete its keys
     Revoke {
-        /// ID of the lease, as printed by `mokv lease grant`
+        /// ID of the lease, as printed by `mokv lease grant` or by etcdctl
+        #[arg(value_parser = parse_lease)]
         id: u64,
 
         #[command(flatten)]
@@ -54,7 +56,8 @@ enum LeaseCommand {
     },
     /// Renew a lease until Ctrl-C. The exit code is 3 if the lease no longer exists
     KeepAlive {
-        /// ID of the lease, as printed by `mokv lease grant`
+        /// ID of the lease, as printed by `mokv lease grant` or by etcdctl
+        #[arg(value_parser = parse_lease)]
         id: u64,
 
         /// Renew the lease once and exit
@@ -66,7 +69,8 @@ enum LeaseCommand {
     },
     /// Print the remaining TTL of a lease
     Ttl {
-        /// ID of the lease, as printed by `mokv lease grant`
+        /// ID of the lease, as printed by `mokv lease grant` or by etcdctl
+        #[arg(value_parser = parse_lease)]
         id: u64,
 
         /// Also print the keys attached to the lease
@@ -112,6 +116,19 @@ struct Revoked {
 #[derive(Debug, Serialize)]
 struct Leases {
     ids: Vec<u64>,
+}
+
+/// Parses a lease ID, or 0 for no lease. mokv prints an ID in decimal, and etcdctl as 16 hexadecimal digits. An ID that
+/// both could have printed is decimal.
+pub(super) fn lease_number(text: &str) -> Result<u64, ParseIntError> {
+    let is_hex = text.len() == 16 && (text.starts_with('0') || text.contains(char::is_alphabetic));
+    u64::from_str_radix(text, if is_hex { 16 } else { 10 })
+}
+
+/// Like [`lease_number`], but refuses 0.
+pub(super) fn parse_lease(text: &str) -> Result<u64, &'static str> {
+    let id = lease_number(text).ok().filter(|id| *id > 0);
+    id.ok_or("expected a lease ID: a number above 0, or the 16 hexadecimal digits that etcdctl prints")
 }
 
 impl LeaseArgs {

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use clap::{Args, value_parser};
+use clap::Args;
 use mokv_cli::args::cluster::ClusterArgs;
 use mokv_cli::args::durations::parse_ttl;
 use mokv_cli::exit::Failure;
@@ -12,6 +12,8 @@ use mokv_cli::output::answer::SetAnswer;
 use mokv_cli::output::pair::for_stdout;
 use mokv_cli::output::{self, ResultOutput, TableFormat};
 use mokv_client::{Set, SetResult};
+
+use super::lease::parse_lease;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -66,7 +68,7 @@ struct SetOptions {
     ttl: Option<Duration>,
 
     /// Attach the key to this lease, so that it is deleted when the lease ends
-    #[arg(long, value_name = "ID", value_parser = value_parser!(u64).range(1..), group = "life")]
+    #[arg(long, value_name = "ID", value_parser = parse_lease, group = "life")]
     lease: Option<u64>,
 
     /// Keep the key's existing TTL or lease

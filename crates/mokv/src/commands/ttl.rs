@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::{Args, value_parser};
+use clap::Args;
 use mokv_cli::args::cluster::ClusterArgs;
 use mokv_cli::args::durations::parse_ttl;
 use mokv_cli::exit::Failure;
@@ -11,6 +11,8 @@ use mokv_cli::output::pair::millis;
 use mokv_cli::output::{self, ResultOutput};
 use mokv_client::Client;
 use serde::Serialize;
+
+use super::lease::parse_lease;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -32,7 +34,7 @@ pub(crate) struct TtlArgs {
     ttl: Option<Life>,
 
     /// Attach the key to this lease, so that it is deleted when the lease ends
-    #[arg(long, value_name = "ID", value_parser = value_parser!(u64).range(1..), conflicts_with = "ttl")]
+    #[arg(long, value_name = "ID", value_parser = parse_lease, conflicts_with = "ttl")]
     lease: Option<u64>,
 
     #[command(flatten)]

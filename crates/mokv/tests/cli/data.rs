@@ -140,6 +140,14 @@ fn leases_control_key_lifetime() {
     shell.expect(&["lease", "list", "-o", "plain"], 0, &format!("{id}\n"));
     assert_eq!(shell.json(&["lease", "ttl", id, "--keys"])["keys"], serde_json::json!(["w"]));
     shell.expect(&["lease", "keep-alive", id, "--once"], 0, "60000ms\n");
+
+    let of_etcdctl = "694d77aa9e38260f";
+    shell.expect(&["lease", "grant", "60s", "--id", of_etcdctl], 0, "7587852521871779343\n");
+    shell.expect(&["set", "x", "1", "--lease", of_etcdctl], 0, "OK\n");
+    shell.expect(&["lease", "keep-alive", of_etcdctl, "--once"], 0, "60000ms\n");
+    shell.expect(&["lease", "revoke", of_etcdctl], 0, "deleted 1 key\n");
+    shell.expect(&["lease", "ttl", "30d"], 2, "");
+
     let kept = shell.begin(&["lease", "keep-alive", id]);
     shell.expect(&["lease", "revoke", id], 0, "deleted 1 key\n");
     drop(kept);

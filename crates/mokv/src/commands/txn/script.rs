@@ -1,6 +1,7 @@
 //! Parser for transaction scripts. See `mokv txn --help` for the syntax.
 
 use std::ffi::OsString;
+use std::num::ParseIntError;
 use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
@@ -10,6 +11,8 @@ use mokv_cli::args::range::{DeleteRangeArgs, PrefixArgs};
 use mokv_cli::input::value::ValueArgs;
 use mokv_cli::input::words::Words;
 use mokv_client::{Compare, CompareBuilder, Txn, TxnOp};
+
+use crate::commands::lease::{lease_number, parse_lease};
 
 /// Builds a transaction by parsing its comparisons and the operations of both branches.
 pub(super) fn build<S: AsRef<str>>(compare: &[S], then: &[S], otherwise: &[S]) -> Result<Txn, String> {
@@ -76,10 +79,10 @@ fn parse_compare(line: &str) -> Result<Compare, String> {
         ("present", None) => Compare::present(key),
         ("absent", None) => Compare::absent(key),
         ("value" | "val", end) => with_value(range(Compare::value(key), end), &mut words)?,
-        ("version" | "ver", end) => with_number(range(Compare::version(key), end), &mut words)?,
-        ("create" | "c", end) => with_number(range(Compare::create_revision(key), end), &mut words)?,
-        ("mod" | "m", end) => with_number(range(Compare::mod_revision(key), end), &mut words)?,
-        ("lease", end) => with_number(range(Compare::lease(key), end), &mut words)?,
+        ("version" | "ver", end) => with_number(range(Compare::version(key), end), &mut words, str::parse)?,
+        ("create" | "c", end) => with_number(range(Compare::create_revision(key), end), &mut words, str::parse)?,
+        ("mod" | "m", end) => with_number(range(Compare::mod_revision(key), end), &mut words, str::parse)?,
+        ("lease", end) => with_number(range(Compare::lease(key), end), &mut words, lease_number)?,
         _ => {
             return Err(format!(
                 "{target:?} can't be compared: expected value, version, create, mod, lease, present or absent"
@@ -124,10 +127,14 @@ fn with_value(comparing: CompareBuilder<bytes::Bytes>, words: &mut Words<'_>) ->
     })
 }
 
-fn with_number(comparing: CompareBuilder<u64>, words: &mut Words<'_>) -> Result<Compare, String> {
+fn with_number(
+    comparing: CompareBuilder<u64>,
+    words: &mut Words<'_>,
+    parse: fn(&str) -> Result<u64, ParseIntError>,
+) -> Result<Compare, String> {
     let operator = operator(words)?;
     let with = text(words.next(&[])?.ok_or("missing value after the comparison operator")?)?;
-    let with = with.parse().map_err(|_| format!("{with:?} is not a non-negative integer"))?;
+    let with = parse(&with).map_err(|_| format!("{with:?} is not a non-negative integer"))?;
     Ok(match operator {
         Operator::Equal => comparing.equals(with),
         Operator::NotEqual => comparing.differs_from(with),
@@ -178,12 +185,6 @@ struct SetOp {
 
     #[arg(long)]
     previous: bool,
-}
-
-/// Parses a lease ID. mokv prints it in decimal, and etcdctl as 16 hex digits.
-fn parse_lease(text: &str) -> Result<u64, &'static str> {
-    let is_hex = text.len() == 16 && (text.starts_with('0') || text.contains(char::is_alphabetic));
-    u64::from_str_radix(text, if is_hex { 16 } else { 10 }).ok().filter(|id| *id > 0).ok_or("not the ID of a lease")
 }
 
 #[derive(Debug, Args)]
@@ -351,9 +352,12 @@ list doing/ --limit 3 --reverse --keys-only
     fn values_and_leases_are_read_as_written() {
         let expected = Txn::new()
             .when(Compare::value("a").equals("=b"))
+            .when(Compare::lease("a").equals(0x694d_77aa_9e38_260f))
+            .when(Compare::lease("b").equals(1_000_000_000_000_000))
             .then(TxnOp::set("@k", "@x").lease(16))
             .then(TxnOp::set("b", "1").lease(10));
-        let script = "value(a) = =b\n\nput '@k' --value '@x' --lease=0000000000000010\nset b 1 --lease 10";
+        let script = "value(a) = =b\nlease(a) = 694d77aa9e38260f\nlease(b) = 1000000000000000\n\n\
+                      put '@k' --value '@x' --lease=0000000000000010\nset b 1 --lease 10";
         assert_eq!(parse(script), Ok(expected));
     }
 
@@ -370,7 +374,7 @@ list doing/ --limit 3 --reverse --keys-only
             ("\nset a 1\n\nset b 2", "set b 2: this would never run"),
             ("\nput a @/dev/null", "use --value"),
             ("\nput a --ignore-value", "looks like the option"),
-            ("\nput a 1 --lease 0", "not the ID of a lease"),
+            ("\nput a 1 --lease 0", "expected a lease ID"),
             ("mod(a = 1\n\nget a", "expected `)`"),
             ("mod a = 1\n\nget a", "expected (\"KEY\")"),
             ("mod(a) = 1 2\n\nget a", "unexpected text after"),
