@@ -79,6 +79,9 @@ pub use options::{ClientCert, ClientPolicy, Environment, NodeOptions, PlainClien
 pub use reads::{freshness, index as read_index, rounds as read_rounds};
 pub use start::{NodeError, check_no_gap};
 
+/// The reason that etcd's clients get from a node that is outside of its cluster.
+pub const NOT_JOINED: &str = "this node has not joined a cluster yet. Its log says why";
+
 /// Whether the node is ready to serve requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Readiness {

@@ -30,6 +30,9 @@ pub(crate) const TENANT_LIMITS: u32 = 9;
 /// From this feature level on, the log has the renewals of leases, and transaction results mark omitted values.
 pub(crate) const LOGGED_RENEWALS: u32 = 3;
 
+/// From this feature level on, an etcd transaction whose put lacks both its key and its lease reports the lease.
+pub(crate) const LEASE_BEFORE_KEY: u32 = 21;
+
 /// From this feature level on, the time of keys catches up with real time after a full stop or a restore.
 pub const REAL_TIME_TTLS: u32 = 21;
 

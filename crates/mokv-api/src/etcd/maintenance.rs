@@ -1,7 +1,7 @@
 //! Implements etcd's maintenance service, `etcdserverpb.Maintenance`.
 
 use futures_util::stream::BoxStream;
-use mokv_node::{Fresh, Readiness};
+use mokv_node::{Fresh, NOT_JOINED, Readiness};
 use mokv_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use mokv_proto::etcd::etcdserverpb::downgrade_request::DowngradeAction;
 use mokv_proto::etcd::etcdserverpb::maintenance_server::Maintenance;
@@ -13,7 +13,7 @@ use mokv_proto::etcd::etcdserverpb::{
 use mokv_store::access::{Needs, ROOT};
 use mokv_store::{KeyRange, Pair, View};
 use tokio::task::yield_now;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{CLUSTER_VERSION, ETCD_VERSION, Etcd, error, snapshot};
@@ -23,6 +23,10 @@ impl Maintenance for Etcd {
     type SnapshotStream = BoxStream<'static, Result<SnapshotResponse, Status>>;
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+        // etcd serves no call before it has joined, so tools take any status as proof that the member has joined.
+        if self.node.is_outside_cluster() {
+            return Err(error::error(Code::Unavailable, &format!("not ready: {NOT_JOINED}")));
+        }
         let status = self.node.status();
         let own = self.node.raft().members().into_iter().find(|member| member.node_id == status.node_id);
         // Report at least 1 byte, because some tools divide by the database size.
@@ -97,6 +101,9 @@ impl Maintenance for Etcd {
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {
         let gate = self.gate(&request);
         gate.latest_members().await?;
+        if !self.node.raft().is_leader() {
+            return Err(error::refused("not leader"));
+        }
         let (id, members) = (request.into_inner().target_id, self.node.raft().members());
         let Some(voter) = members.iter().find(|member| member.member_id() == id && member.is_voter) else {
             return Err(error::refused("bad leader transferee"));

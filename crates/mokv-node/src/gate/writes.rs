@@ -122,7 +122,7 @@ impl Gate {
         self.node.await_catch_up(until).await;
         if let Err(reason) = feature_level::await_base(store, &self.node.inner.caller, until).await {
             let reason = match self.node.is_outside_cluster() {
-                true => "this node has not joined a cluster yet. Its log says why",
+                true => crate::NOT_JOINED,
                 false => &reason,
             };
             return Err(RequestError::Unavailable { reason: format!("not ready: {reason}") });

@@ -14,8 +14,8 @@ use mokv_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use mokv_proto::etcd::etcdserverpb::{
     AuthDisableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest,
-    AuthRoleRevokePermissionRequest, Compare, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, StatusRequest, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+    AuthRoleRevokePermissionRequest, Compare, LeaseGrantRequest, LeaseKeepAliveRequest, MoveLeaderRequest, PutRequest,
+    RangeRequest, RangeResponse, RequestOp, StatusRequest, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -24,7 +24,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 
-use crate::harness::{Cluster, PATIENCE, TestNode};
+use crate::harness::{Cluster, PATIENCE, TestNode, eventually};
 
 pub(crate) fn channel(node: &TestNode) -> Channel {
     Endpoint::from_shared(format!("http://{}", node.addr)).expect("an address").connect_lazy()
@@ -65,6 +65,23 @@ async fn follower_provides_read_your_writes() {
         let found = follower.get_at("own", Consistency::Local, 0).await.expect("a read");
         assert_eq!(&found.value[..], value.as_bytes());
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_member_has_a_status_and_only_the_leader_moves_the_leadership() {
+    let mut cluster = Cluster::start(2).await;
+    let added = cluster.add_node().await;
+    let maintenance = |index: usize| MaintenanceClient::new(channel(&cluster.nodes[index]));
+    let refused = maintenance(added).status(StatusRequest {}).await.expect_err("it has not joined");
+    assert!(refused.code() == Code::Unavailable && refused.message().contains("has not joined"), "{refused}");
+
+    cluster.join(added, false).await;
+    let status = eventually("it has a status", || async { maintenance(added).status(StatusRequest {}).await }).await;
+    let request = MoveLeaderRequest { target_id: status.into_inner().header.expect("a header").member_id };
+    let refused = maintenance(added).move_leader(request).await.expect_err("it is a follower");
+    assert_eq!((refused.code(), refused.message()), (Code::FailedPrecondition, "etcdserver: not leader"));
+    maintenance(cluster.leader().await).move_leader(request).await.expect("the leader hands over");
+    assert_eq!(cluster.leader().await, added);
 }
 
 /// A bidirectional etcd watch stream.
@@ -259,6 +276,7 @@ async fn txn_reports_the_first_operation_that_fails() {
     let no_key = write(PutRequest { ignore_value: true, ..put("k", "") });
     for (success, expected) in [
         (vec![nested(vec![no_lease()], vec![]), nested(vec![future()], vec![])], "lease not found"),
+        (vec![write(PutRequest { ignore_value: true, lease: 7, ..put("k", "") })], "lease not found"),
         (vec![nested(vec![no_key, future()], vec![])], "key not found"),
         (vec![nested(vec![future()], vec![]), no_lease()], "future revision"),
         (vec![nested(vec![write(put("k", ""))], vec![no_lease()]), future()], "future revision"),

@@ -141,7 +141,7 @@ impl State {
             Op::Delete(delete) => Ok(OutcomeResult::Delete(pairs.delete(delete))),
             Op::DeleteRange(range) => Ok(OutcomeResult::DeleteRange(pairs.delete_range(range))),
             Op::Increment(increment) => pairs.increment(increment, now).map(OutcomeResult::Increment),
-            Op::Txn(txn) => pairs.txn(txn, now, self.feature_level >= LOGGED_RENEWALS).map(OutcomeResult::Txn),
+            Op::Txn(txn) => pairs.txn(txn, now, self.feature_level).map(OutcomeResult::Txn),
             Op::GrantLease(grant)
                 if has_few_leases && pairs.leases.check_room(grant, FEW_LEASES_MAX, has_shares).is_err() =>
             {

@@ -16,6 +16,7 @@ use mokv_proto::internal::{
 };
 
 use crate::command::Rejection;
+use crate::features::{FEATURE_LEVEL, LEASE_BEFORE_KEY, LOGGED_RENEWALS};
 use crate::pairs::{Pairs, ranking};
 use crate::record::Stored;
 use crate::record::memory::outcome_pair_bytes;
@@ -89,13 +90,15 @@ enum Step<'a> {
 
 impl Pairs {
     /// Executes a transaction atomically. A rejected transaction has no effect.
-    pub(crate) fn txn(&mut self, txn: &Txn, now: ClusterTime, marks_omitted: bool) -> Result<TxnOutcome, Rejection> {
+    pub(crate) fn txn(&mut self, txn: &Txn, now: ClusterTime, level: u32) -> Result<TxnOutcome, Rejection> {
         let rules = if txn.planned { Rules::Etcd } else { Rules::Kv };
         let plan = self.plan(txn, rules);
         let mut budget = match rules {
             Rules::Kv if !self.has_leases_of(operations(txn, plan.succeeded)) => return Err(Rejection::LeaseNotFound),
-            Rules::Kv => ResultBudget::new(TXN_RESULT_BYTES_MAX, marks_omitted),
-            Rules::Etcd if self.check(&plan)? > PLANNED_RESULT_BYTES_MAX => return Err(Rejection::AnswerTooLarge),
+            Rules::Kv => ResultBudget::new(TXN_RESULT_BYTES_MAX, level >= LOGGED_RENEWALS),
+            Rules::Etcd if self.check(&plan, level)? > PLANNED_RESULT_BYTES_MAX => {
+                return Err(Rejection::AnswerTooLarge);
+            }
             Rules::Etcd => ResultBudget::of_one(),
         };
         self.script_time =
@@ -110,7 +113,7 @@ impl Pairs {
     pub(crate) fn read_txn(&self, txn: &Txn) -> Result<TxnOutcome, Rejection> {
         self.cost_of_txn(txn)?;
         let plan = self.plan(txn, Rules::Etcd);
-        if self.check(&plan)? > PLANNED_RESULT_BYTES_MAX {
+        if self.check(&plan, FEATURE_LEVEL)? > PLANNED_RESULT_BYTES_MAX {
             return Err(Rejection::AnswerTooLarge);
         }
         let mut outcome = self.read_planned(&plan);
@@ -177,19 +180,19 @@ impl Pairs {
     }
 
     /// Validates the planned operations and returns the estimated size of their results, in bytes.
-    fn check(&self, plan: &Plan<'_>) -> Result<usize, Rejection> {
+    fn check(&self, plan: &Plan<'_>, level: u32) -> Result<usize, Rejection> {
         let mut bytes = 0;
         for step in &plan.steps {
             bytes += match step {
-                Step::Within(plan) => self.check(plan)?,
-                Step::Do(op) => self.check_one(op)?,
+                Step::Within(plan) => self.check(plan, level)?,
+                Step::Do(op) => self.check_one(op, level)?,
                 Step::Nothing => 0,
             };
         }
         Ok(bytes)
     }
 
-    fn check_one(&self, op: &txn_op::Op) -> Result<usize, Rejection> {
+    fn check_one(&self, op: &txn_op::Op, level: u32) -> Result<usize, Rejection> {
         let of_range = |range: &KeyRange, limit: u64, with_values: bool| {
             let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
             let pairs = self.range(range).take(limit);
@@ -205,11 +208,13 @@ impl Pairs {
         Ok(match op {
             txn_op::Op::Set(set) => {
                 let current = self.get(&set.key);
-                if (set.keep_value || set.keep_ttl) && current.is_none() {
-                    return Err(Rejection::KeyNotFound);
-                }
-                if set.lease_id != 0 && !self.leases.contains(set.lease_id) {
+                let lacks_key = (set.keep_value || set.keep_ttl) && current.is_none();
+                let lacks_lease = set.lease_id != 0 && !self.leases.contains(set.lease_id);
+                if lacks_lease && (!lacks_key || level >= LEASE_BEFORE_KEY) {
                     return Err(Rejection::LeaseNotFound);
+                }
+                if lacks_key {
+                    return Err(Rejection::KeyNotFound);
                 }
                 current.filter(|_| set.return_previous).map_or(0, |current| current.value().len())
             }
@@ -406,6 +411,8 @@ mod tests {
         };
         refused(internal::Set { keep_ttl: true, ..Default::default() }, Rejection::KeyNotFound);
         refused(internal::Set { lease_id: 7, ..Default::default() }, Rejection::LeaseNotFound);
+        // This store is below the level `LEASE_BEFORE_KEY`.
+        refused(internal::Set { lease_id: 7, keep_value: true, ..Default::default() }, Rejection::KeyNotFound);
     }
 
     #[test]

@@ -190,8 +190,8 @@ impl Generator {
             return PutRequest { lease: 0, ..self.put(false) };
         }
         let put = self.put(!mix.deletes);
-        // If both the key and the lease are missing, etcd 3.7 reports the lease, and earlier releases the key.
-        if put.ignore_value && self.etcd_minor >= 7 { PutRequest { lease: 0, ..put } } else { put }
+        // If both the key and the lease are missing, etcd before 3.7 reports the key instead of the lease.
+        if put.ignore_value && self.etcd_minor < 7 { PutRequest { lease: 0, ..put } } else { put }
     }
 
     fn txn_of(&mut self, depth: u32, mix: Mix) -> TxnRequest {
