@@ -78,20 +78,26 @@ class SentinelEvents(ClusterTest):
     settings = (("MOKV_REDIS_ADVERTISE_ADDR", "[fd00::7]"),)
 
     def test_answers_and_events_have_ipv6_addresses_without_brackets(self):
-        call, subscriber = self.connect(), self.connect()
+        call = self.connect()
         new, _, old = (node["redis_addr"].encode().split(b":")[1] for node in self.nodes)
         wait_for("the leader", lambda: call("SENTINEL", "get-master-addr-by-name", "mymaster") == [b"fd00::7", old])
         wait_for("the other Sentinels", lambda: len(call("SENTINEL", "sentinels", "mymaster")) == 2)
         described = [*call("SENTINEL", "sentinels", "mymaster"), *call("SENTINEL", "masters")]
         self.assertEqual([fields(node)[b"ip"] for node in described], [b"fd00::7"] * 3)
 
-        confirmations = [subscriber("PSUBSCRIBE", "[-+]odown", "[-+]sdown"), subscriber.reply()]
-        confirmations.append(subscriber("SUBSCRIBE", "+switch-master"))
-        self.assertEqual([confirmation[2] for confirmation in confirmations], [1, 2, 3])
+        subscriber, stack_exchange = self.connect(), self.connect()
+        self.assertEqual([subscriber("PSUBSCRIBE", "[-+]odown", "[-+]sdown")[2], subscriber.reply()[2]], [1, 2])
+        subscriber("SUBSCRIBE", "+switch-master")
+        stack_exchange("SUBSCRIBE", "__Booksleeve_MasterChanged")
         self.mokv("member", "transfer-leader", self.nodes[0]["name"])
-        self.assertEqual(subscriber.reply(), [b"pmessage", b"[-+]sdown", b"+sdown", b"master mymaster fd00::7 " + old])
-        switch = b"mymaster fd00::7 %s fd00::7 %s" % (old, new)
-        self.assertEqual(subscriber.reply(), [b"message", b"+switch-master", switch])
+        # Another node may be the master for a moment, while the leader is not ready.
+        to = None
+        while to != new:
+            down, switch = subscriber.reply(), subscriber.reply()
+            was, to = re.fullmatch(rb"mymaster fd00::7 (\d+) fd00::7 (\d+)", switch[2]).groups()
+            self.assertEqual(down, [b"pmessage", b"[-+]sdown", b"+sdown", b"master mymaster fd00::7 " + was])
+            self.assertEqual(switch[:2], [b"message", b"+switch-master"])
+        self.assertEqual(stack_exchange.reply()[:2], [b"message", b"+switch-master"])
 
 
 class CountingClients(ClusterTest):

@@ -20,7 +20,9 @@ const SWITCH_CHANNEL: &str = "+switch-master";
 /// not subscribe to [`SWITCH_CHANNEL`].
 const DOWN_CHANNEL: &str = "+sdown";
 
-/// StackExchange.Redis subscribes to this channel when it connects. Nothing is ever published there.
+/// StackExchange.Redis subscribes to this channel at every node, but to [`SWITCH_CHANNEL`] at only one. If that one is
+/// the master and freezes, the client never leaves it. Subscribers of this channel therefore get the messages of
+/// [`SWITCH_CHANNEL`], which the library accepts on any of its connections.
 const STACK_EXCHANGE_CHANNEL: &str = "__Booksleeve_MasterChanged";
 
 /// Maximum number of channels that a connection may subscribe to. It is enough for all of Sentinel's events. Patterns
@@ -95,7 +97,9 @@ impl Session {
         let events = [(DOWN_CHANNEL, "master ", from.clone()), (SWITCH_CHANNEL, "", from + &to)];
         let (names, mut messages) = (self.server.sentinel.all_names(), Vec::new());
         for (channel, before, after) in events {
-            let by_channel = all.channels.contains(channel.as_bytes()).then(|| vec![Reply::text("message")]);
+            let has = |channel: &str| all.channels.contains(channel.as_bytes());
+            let is_subscribed = has(channel) || (channel == SWITCH_CHANNEL && has(STACK_EXCHANGE_CHANNEL));
+            let by_channel = is_subscribed.then(|| vec![Reply::text("message")]);
             let patterns = all.patterns.iter().filter(|pattern| glob::matches(pattern, channel.as_bytes()));
             let by_pattern = patterns.map(|pattern| vec![Reply::text("pmessage"), Reply::Bulk(pattern.clone())]);
             let texts: Vec<Bytes> =
