@@ -37,13 +37,13 @@ impl AuthService {
 #[tonic::async_trait]
 impl Auth for AuthService {
     async fn log_in(&self, request: Request<LogInRequest>) -> Result<Response<LogInResponse>, Status> {
-        let LogInRequest { user, password } = request.get_ref();
+        let LogInRequest { user, password, fixed_lifetime } = request.get_ref();
         let link = link_of(&self.node, request.extensions());
         let gate = gate_of(&self.node, &request);
         if request.metadata().contains_key(FAIL_FAST) {
             gate.before_login(user.as_bytes(), async { self.node.check_leader_for_login() }).await?;
         }
-        let (token, ttl) = gate.log_in(link, user.as_bytes(), password.as_bytes()).await?;
+        let (token, ttl) = gate.log_in(link, user.as_bytes(), password.as_bytes(), *fixed_lifetime).await?;
         Ok(Response::new(LogInResponse { token, ttl_ms: millis(ttl) }))
     }
 

@@ -23,7 +23,7 @@ use futures_util::future::{BoxFuture, Either, Ready, ready};
 use http_body_util::{BodyExt, Limited};
 use mokv_base::environment::traces::CallSpan;
 use mokv_node::account::CallBudget;
-use mokv_node::{Admission, Audience, CallError, Node};
+use mokv_node::{Admission, Audience, CallError, Node, Proof};
 use mokv_store::access::Principal;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -263,7 +263,14 @@ impl Edge {
     /// Returns the audit log context for a request. Returns `None` if authentication is not in use, and for calls
     /// between nodes.
     fn audited(&self, request: &Request<Body>, admission: &Admission, audience: Audience) -> Option<Box<Audited>> {
-        let principal = admission.principal.clone();
+        let principal = match (&admission.principal, proof_of(request.headers())) {
+            // Name the user of a token that seems expired, because another node may know that it is in use.
+            (Principal::Unknown(_), Proof::Token(token)) if admission.needs_fresh_rules => {
+                self.node.login_of(&String::from_utf8_lossy(token))
+            }
+            _ => None,
+        };
+        let principal = principal.unwrap_or_else(|| admission.principal.clone());
         // The handler of a login writes its own entry, with the name that was tried.
         let is_login = audience == Audience::Unauthenticated && admission.refusal.is_none();
         if principal == Principal::Plain || audience == Audience::Nodes || is_login {

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mokv_base::environment::disk::Disk;
 use mokv_base::environment::runtime::{Tasks, WallClock};
@@ -153,6 +154,8 @@ pub struct NodeOptions {
     pub begins_with_backup: bool,
     /// If set, new passwords are hashed with bcrypt at this cost, so that etcd can check them. The default is Argon2.
     pub bcrypt_cost: Option<u32>,
+    /// How long an unused token stays valid. The default is 12 hours.
+    pub token_ttl: Option<Duration>,
     /// Whether every write is recorded in the audit log.
     pub audits_writes: bool,
     /// Web origins allowed to use the HTTP API, such as `https://mokv.example.com`. The node also accepts requests
@@ -204,6 +207,7 @@ impl NodeOptions {
             begins_with_permissions: false,
             begins_with_backup: false,
             bcrypt_cost: None,
+            token_ttl: None,
             audits_writes: false,
             http_origins: Vec::new(),
             has_console: true,

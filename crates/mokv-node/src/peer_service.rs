@@ -175,6 +175,7 @@ impl Peer for PeerService {
             Question::Redis(request) => {
                 Ok(Answer::Redis(self.node.redis().map(|redis| redis.answer(request)).unwrap_or_default()))
             }
+            Question::Logins(uses) => Ok(Answer::Logins(self.node.answer_login_uses(uses))),
             Question::Greet(GreetRequest { node_id }) => Ok(Answer::Greet(self.node.raft().greeting(node_id))),
             Question::Ping(request) => Ok(Answer::Ping(self.ping(&request))),
             Question::Identify(IdentifyRequest {}) => Ok(Answer::Identify(self.identify())),

@@ -172,6 +172,8 @@ impl Node {
                 log_hold,
             };
             let node = Self { inner: Arc::new(inner) };
+            node.load_login_uses().await;
+            node.tasks().spawn(node.clone().share_login_uses());
             expiry::start(&node);
             node.tasks().spawn(history::expire(node.clone()));
             node.tasks().spawn(awaited_restore::run(node.clone()));

@@ -57,6 +57,8 @@ macro_rules! questions {
                 backup: Backup(BackupRequest) -> BackupResponse,
                 /// Shares Redis scripts and scan cursors between nodes.
                 redis: Redis(RedisRequest) -> RedisResponse,
+                /// Shares when logins were last used.
+                logins: Logins(LoginUses) -> LoginUses,
             }
             anybody {
                 /// Fetches a node's identity.

@@ -253,6 +253,8 @@ pub struct Plan {
     pub history_bytes: u64,
     /// Whether the cluster starts with access control enabled. See [`NodeOptions::begins_with_permissions`].
     pub auth: bool,
+    /// See [`NodeOptions::token_ttl`].
+    pub token_ttl: Option<Duration>,
     /// Whether continuous backup is enabled.
     pub backup: bool,
     /// Number of versions that the clients' keys begin to keep during the run, or 0 for none.
@@ -342,6 +344,7 @@ impl Plan {
             load: load(rng),
             history_bytes: one_of(rng, &[2 << 10, 16 << 10, 64 << 20, 64 << 20]),
             auth: false,
+            token_ttl: None,
             backup: false,
             keep_versions: 0,
             max_keys: 0,
@@ -433,6 +436,7 @@ impl Plan {
             request_timeout: Duration::from_secs(5),
             history_bytes: 64 << 20,
             auth: false,
+            token_ttl: None,
             backup: false,
             keep_versions: 0,
             max_keys: 0,
@@ -507,6 +511,7 @@ impl Plan {
             recent_history: RecentHistory::SharedWithData(self.history_bytes),
             begins_with_permissions: self.auth,
             requires_tls: self.auth,
+            token_ttl: self.token_ttl,
             ..NodeOptions::new(format!("node-{host}"), rpc_addr, "/data")
         }
     }

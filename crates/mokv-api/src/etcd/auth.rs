@@ -128,7 +128,8 @@ impl Auth for Etcd {
         if gate.before_login(name.as_bytes(), gate.rules()).await?.rules().mode() == Mode::Off {
             return Err(error::refused("authentication is not enabled"));
         }
-        match gate.log_in(link_of(&self.node, request.extensions()), name.as_bytes(), password.as_bytes()).await {
+        match gate.log_in(link_of(&self.node, request.extensions()), name.as_bytes(), password.as_bytes(), false).await
+        {
             Ok((token, _)) => Ok(Response::new(AuthenticateResponse { header: self.present_header(), token })),
             Err(CallError::TooLong(_) | CallError::Request(RequestError::Unauthenticated(_))) => {
                 Err(error::invalid("authentication failed, invalid user ID or password"))

@@ -169,7 +169,14 @@ impl Peer for GrpcPeer {
         // Retry once after an immediate connection error, which may be left over from an earlier call. If a call is
         // cancelled while connecting, tonic gives the result of that attempt to the next call, even much later. Without
         // the retry, users would see a healthy node as unreachable. The requests listed here are safe to repeat.
-        if matches!(question, Question::Identify(_) | Question::Report(_) | Question::Backup(_) | Question::Redis(_)) {
+        if matches!(
+            question,
+            Question::Identify(_)
+                | Question::Report(_)
+                | Question::Backup(_)
+                | Question::Redis(_)
+                | Question::Logins(_)
+        ) {
             let began = Instant::now();
             match self.call(question.clone()).await {
                 Err(status) if status.source().is_some() && began.elapsed() < STALE_ERROR_WITHIN => {}

@@ -55,7 +55,7 @@ impl TokenCache {
         if let Some((authorization, _)) = remembered.filter(|(_, until)| *until > now) {
             return Ok(authorization);
         }
-        let request = LogInRequest { user: user.to_owned(), password: password.to_owned() };
+        let request = LogInRequest { user: user.to_owned(), password: password.to_owned(), fixed_lifetime: false };
         let answer = caller.auth().log_in(request).await?.into_inner();
         let authorization = bearer(&answer.token)?;
         let mut tokens = self.0.locked();
@@ -99,7 +99,7 @@ pub(super) async fn log_in(grpc: Edge, web: &Web, head: &Parts, body: Body) -> R
             "the login request body must be {\"user\": \"NAME\", \"password\": \"PASSWORD\"}",
         ));
     };
-    let answer = caller.auth().log_in(LogInRequest { user, password }).await?.into_inner();
+    let answer = caller.auth().log_in(LogInRequest { user, password, fixed_lifetime: true }).await?.into_inner();
     let seconds = answer.ttl_ms / 1000;
     let mut response = respond(&json!({ "expires_in": seconds }));
     set_cookie(&mut response, web, &answer.token, seconds);

@@ -26,8 +26,10 @@ pub(crate) struct Account {
 struct Token {
     header: HeaderValue,
     since: Instant,
-    /// Time at which to refresh the token, halfway through its lifetime.
-    renewed_at: Instant,
+    /// When the token was last sent.
+    used: Instant,
+    /// How long the token stays valid while it is unused.
+    ttl: Duration,
 }
 
 /// Omits the password from the debug output.
@@ -51,9 +53,13 @@ impl Account {
         self.token.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the cached token, or `None` if it is missing or due for a refresh.
+    /// Returns the cached token, or `None` if it is missing or has expired. A token in use is never replaced, because
+    /// the password may have changed since the login.
     fn valid_token(&self) -> Option<HeaderValue> {
-        self.lock().as_ref().filter(|token| token.renewed_at > Instant::now()).map(|token| token.header.clone())
+        let mut token = self.lock();
+        let token = token.as_mut().filter(|token| token.used.elapsed() < token.ttl)?;
+        token.used = Instant::now();
+        Some(token.header.clone())
     }
 }
 
@@ -87,7 +93,8 @@ impl Login {
         }
         let since = Instant::now();
         let Account { user, password, .. } = &*self.account;
-        let mut request = Request::new(LogInRequest { user: user.clone(), password: password.clone() });
+        let mut request =
+            Request::new(LogInRequest { user: user.clone(), password: password.clone(), fixed_lifetime: false });
         name_cluster(request.metadata_mut().as_mut());
         // Make the login fail at once if there is no leader. A login that waits would block the health probes, which
         // also need the token, and the node would look frozen.
@@ -96,8 +103,8 @@ impl Login {
         let mut header = HeaderValue::try_from(format!("Bearer {}", answer.token))
             .map_err(|_| Status::internal("the server's auth token is not a valid header value"))?;
         header.set_sensitive(true);
-        let renewed_at = since + Duration::from_millis(answer.ttl_ms) / 2;
-        *self.account.lock() = Some(Token { header: header.clone(), since, renewed_at });
+        let ttl = Duration::from_millis(answer.ttl_ms);
+        *self.account.lock() = Some(Token { header: header.clone(), since, used: since, ttl });
         Ok(header)
     }
 

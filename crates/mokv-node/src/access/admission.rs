@@ -94,7 +94,8 @@ pub struct Admission {
 }
 
 impl Node {
-    /// Admits or refuses a client, and first fetches the latest access rules if the decision depends on them.
+    /// Admits or refuses a client, and first fetches the latest access rules and the last use of its token if the
+    /// decision depends on them.
     pub async fn admit_client(
         &self,
         link: ClientTransport<'_>,
@@ -106,9 +107,16 @@ impl Node {
         if !first.needs_fresh_rules {
             return first;
         }
+        let catch_up = async {
+            self.newest_access(deadline).await?;
+            if let (Proof::Token(token), Principal::Unknown(_)) = (proof, &first.principal) {
+                self.ask_about_token(&String::from_utf8_lossy(token)).await;
+            }
+            Ok::<_, RequestError>(())
+        };
         // Boxed, to keep the future of an idle connection small.
-        let admission = match Box::pin(self.newest_access(deadline)).await {
-            Ok(_) => self.try_admit_client(link, proof, audience),
+        let admission = match Box::pin(catch_up).await {
+            Ok(()) => self.try_admit_client(link, proof, audience),
             Err(error) => Admission { refusal: Some(error.into()), ..first },
         };
         Admission { needs_fresh_rules: false, ..admission }

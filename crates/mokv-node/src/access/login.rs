@@ -1,7 +1,8 @@
 //! Password login and authentication tokens.
 //!
-//! A token contains a user name and an expiry time, and is signed with a key that all nodes share. Any node can verify
-//! a token without storing it, and tokens stay valid across restarts. A logout is recorded in the access rules.
+//! A token contains a user name and a time, and is signed with a key that all nodes share. Any node can verify a token
+//! without storing it, and tokens stay valid across restarts. A logout is recorded in the access rules, and the use of
+//! a token in `login_uses.rs`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -16,20 +17,23 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use mokv_base::environment::lock::Locked;
 use mokv_base::types::error::RequestError;
+use mokv_base::types::units::millis;
 use mokv_proto::internal::Token;
 use mokv_store::access::{LoginId, Principal, Rules, password_fingerprint};
 use mokv_store::features::LOGOUTS;
 use prost::Message;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::login_turns::{LoginTurns, Turn};
+use super::login_uses::LastUses;
 use crate::Node;
 
-/// Lifetime of a token. Clients automatically log in again when their token expires.
-const TOKEN_TTL: Duration = Duration::from_secs(12 * 3600);
+/// The fixed lifetime of a token, and the default for how long any other token may be unused. Every token's
+/// `expires_ms` is this long after its login, so that login IDs have the order of the logins.
+pub(super) const TOKEN_TTL: Duration = Duration::from_secs(12 * 3600);
 
 /// Size in bytes of both the token signing key and a signature.
 const KEY_BYTES: usize = 32;
@@ -55,12 +59,13 @@ const WRONG_PASSWORDS_MAX: usize = 1024;
 /// hashing must both fit within a Redis command's timeout.
 const RULES_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Limits the CPU time and memory that password checks use. Cheap to clone.
-#[derive(Debug, Clone)]
+/// Limits the CPU time and memory that password checks use, and knows which logins are in use.
+#[derive(Debug)]
 pub(crate) struct Logins {
     checks: Arc<Semaphore>,
     turns: LoginTurns,
-    remembered: Arc<CheckedPasswords>,
+    remembered: CheckedPasswords,
+    pub(super) uses: watch::Sender<LastUses>,
 }
 
 /// A cache of recently checked passwords, as digests. Each digest covers the user's name and stored hash too, so changing
@@ -104,12 +109,18 @@ impl CheckedPasswords {
 
 impl Default for Logins {
     fn default() -> Self {
-        Self { checks: Arc::new(Semaphore::new(CHECKS_MAX)), turns: LoginTurns::default(), remembered: Arc::default() }
+        Self {
+            checks: Arc::new(Semaphore::new(CHECKS_MAX)),
+            turns: LoginTurns::default(),
+            remembered: CheckedPasswords::default(),
+            uses: watch::Sender::default(),
+        }
     }
 }
 
 impl Node {
-    /// Verifies a user's password and returns a token and its lifetime. `from` is the client's IP address.
+    /// Verifies a user's password and returns a token and its lifetime. `from` is the client's IP address. Each use
+    /// of the token starts its lifetime again, unless `has_fixed_lifetime` is set.
     ///
     /// # Errors
     ///
@@ -120,6 +131,7 @@ impl Node {
         name: &str,
         password: String,
         from: Option<IpAddr>,
+        has_fixed_lifetime: bool,
         deadline: Instant,
     ) -> Result<(String, Duration), RequestError> {
         self.newest_access(deadline).await?;
@@ -131,16 +143,23 @@ impl Node {
             self.replace_access(&Principal::Node, &access, &access.rules().without_logouts(), key, deadline).await?;
             access = self.newest_access(deadline).await?;
         }
-        let expires_ms = (self.cluster_clock().now() + TOKEN_TTL).as_millis();
+        let now = self.time();
+        let expires_ms = (now.cluster_time + TOKEN_TTL).as_millis();
+        let issued_ms = if now.is_from_leader { millis(now.unix_time) } else { 0 };
         let nonce = u16::from_le_bytes(random().map_err(unavailable)?).into();
-        let token = Token { user: name.to_owned(), expires_ms, password: fingerprint, nonce };
-        Ok((sign(access.token_key(), &token), TOKEN_TTL))
+        let token =
+            Token { user: name.to_owned(), expires_ms, password: fingerprint, nonce, has_fixed_lifetime, issued_ms };
+        Ok((sign(access.token_key(), &token), if has_fixed_lifetime { TOKEN_TTL } else { self.token_ttl() }))
+    }
+
+    /// Returns how long an unused token stays valid.
+    pub(super) fn token_ttl(&self) -> Duration {
+        self.options().token_ttl.unwrap_or(TOKEN_TTL)
     }
 
     /// Returns the user and the login that `token` was issued for, or `None` if this cluster has not issued it.
-    pub(crate) fn login_of(&self, token: &str) -> Option<Principal> {
-        let token = verify(self.store().access().token_key(), token)?;
-        Some(Principal::User { login: LoginId::of(&token), name: token.user.into(), password: token.password })
+    pub fn login_of(&self, token: &str) -> Option<Principal> {
+        verify(self.store().access().token_key(), token).map(principal_of)
     }
 
     /// Ends one login of a user on all nodes.
@@ -243,19 +262,18 @@ impl Node {
         Ok(password_fingerprint(&hash))
     }
 
-    /// Verifies a token and returns the user that it was issued to.
+    /// Verifies a token, records its use, and returns the user that it was issued to.
     ///
     /// # Errors
     ///
     /// Returns an error message if the token is invalid or expired. The user must log in again.
     pub fn user_of(&self, token: &str) -> Result<Principal, String> {
-        match self.login_of(token) {
-            None => Err("the token was not issued by this cluster, or predates a restore: log in again".into()),
-            Some(Principal::User { login, .. }) if self.remaining(login.expires()).is_zero() => {
-                Err("the token has expired: log in again".into())
-            }
-            Some(user) => Ok(user),
-        }
+        let token = verify(self.store().access().token_key(), token)
+            .ok_or("the token was not issued by this cluster, or predates a restore: log in again")?;
+        let fixed_end = token.has_fixed_lifetime.then(|| LoginId::of(&token).expires());
+        let (issued_ms, user) = (Some(token.issued_ms).filter(|ms| *ms > 0), principal_of(token));
+        let is_valid = fixed_end.map_or_else(|| self.use_login(&user, issued_ms), |end| !self.remaining(end).is_zero());
+        if is_valid { Ok(user) } else { Err("the token has expired: log in again".into()) }
     }
 
     /// Returns a salted hash of `password` for storage.
@@ -345,6 +363,10 @@ fn is_password(password: &str, hash: &str) -> bool {
     PasswordHash::new(hash).is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
 }
 
+fn principal_of(token: Token) -> Principal {
+    Principal::User { login: LoginId::of(&token), name: token.user.into(), password: token.password }
+}
+
 /// Serializes `token`, appends its HMAC signature, and encodes the result as base64.
 fn sign(key: &[u8], token: &Token) -> String {
     let mut bytes = token.encode_to_vec();
@@ -392,7 +414,8 @@ mod tests {
 
     #[test]
     fn token_requires_valid_signature() {
-        let token = Token { user: "app".into(), expires_ms: 7, password: 9, nonce: 3 };
+        let token =
+            Token { user: "app".into(), expires_ms: 7, password: 9, nonce: 3, has_fixed_lifetime: true, issued_ms: 5 };
         let signed = sign(b"key", &token);
         assert_eq!(verify(b"key", &signed), Some(token.clone()));
         assert_eq!((verify(b"other", &signed), verify(b"", &sign(b"", &token))), (None, None));

@@ -6,6 +6,7 @@
 pub(crate) mod admission;
 pub(crate) mod login;
 mod login_turns;
+mod login_uses;
 
 use std::sync::Arc;
 use std::time::Duration;

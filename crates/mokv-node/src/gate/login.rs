@@ -17,16 +17,17 @@ const NAME_BYTES_MAX: usize = 512;
 const PASSWORD_BYTES_MAX: usize = 1024;
 
 impl Gate {
-    /// Verifies a password, and returns a token and its lifetime.
+    /// Verifies a password, and returns a token and its lifetime. See [`Node::log_in`](crate::Node::log_in).
     pub async fn log_in(
         &self,
         link: ClientTransport<'_>,
         name: &[u8],
         password: &[u8],
+        has_fixed_lifetime: bool,
     ) -> Result<(String, Duration), CallError> {
         let login = async {
             let (name, password) = self.check_login(link, name, password)?;
-            Ok(self.node.log_in(name, password, self.ip(), self.deadline).await?)
+            Ok(self.node.log_in(name, password, self.ip(), has_fixed_lifetime, self.deadline).await?)
         };
         self.audit_login(name, login).await
     }

@@ -76,8 +76,10 @@ impl Gate {
         self.deadline
     }
 
-    /// Returns a copy with another deadline.
+    /// Returns a copy with another deadline, for the next step of a stream. The step counts as a use of the login.
     pub fn until(&self, deadline: Instant) -> Self {
+        // An open stream goes on even if its token has expired.
+        self.node.use_login(&self.principal, None);
         Self { deadline, ..self.clone() }
     }
 

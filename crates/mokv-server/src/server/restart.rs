@@ -296,6 +296,7 @@ fn node_options(config: &Config) -> NodeOptions {
         clients: config.clients,
         plain_listen: config.plain_listen.clone(),
         bcrypt_cost: config.etcd.as_ref().map(|etcd| etcd.bcrypt_cost),
+        token_ttl: config.etcd.as_ref().and_then(|etcd| etcd.token_ttl),
         has_etcd_metrics: config.etcd_metrics,
         etcd_peer_port: advertised_gossip.filter(|_| config.etcd_peer_urls).map(|address| address.port),
         etcd: config.etcd.as_ref().map(|etcd| etcd.options(config)),

@@ -334,7 +334,7 @@ async fn concurrent_logins_do_not_block_writes() {
 async fn rejects_credentials_over_plaintext() {
     let secure = Secure::with_permissions().await;
     let endpoint = Endpoint::from_shared(format!("http://{}", secure.cluster.nodes[0].addr)).expect("an address");
-    let log_in = LogInRequest { user: "app".into(), password: "secret".into() };
+    let log_in = LogInRequest { user: "app".into(), password: "secret".into(), fixed_lifetime: false };
     let token =
         AuthClient::new(secure.channel_of("other")).log_in(log_in.clone()).await.expect("a token").into_inner().token;
     let plain = endpoint.connect_lazy();

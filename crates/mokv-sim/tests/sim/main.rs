@@ -21,6 +21,7 @@ mod leadership;
 mod levels;
 mod lifecycle;
 mod lives;
+mod logins;
 mod names;
 mod only_voter;
 mod permissions;

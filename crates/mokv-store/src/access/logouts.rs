@@ -1,7 +1,7 @@
 //! The logins that users have ended. This module performs no I/O.
 //!
-//! An ended login never becomes valid again. It stays listed after its token has expired, because an open stream
-//! outlasts its token. The list has a fixed limit, at which more logins end instead.
+//! An ended login never becomes valid again. It stays listed for ever, because a token in use does not expire and an
+//! open stream outlasts its token. The list has a fixed limit, at which more logins end instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ const LOGINS_MAX: usize = 4096;
 /// Number of bits of a token's nonce that are part of a [`LoginId`].
 const NONCE_BITS: u32 = u16::BITS;
 
-/// Identifies one login of a user. IDs are ordered by the time at which their tokens expire.
+/// Identifies one login of a user. IDs are ordered by the time of the login.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LoginId(pub(super) u64);
 
@@ -28,9 +28,20 @@ impl LoginId {
         Self((token.expires_ms << NONCE_BITS) | (u64::from(token.nonce) % (1 << NONCE_BITS)))
     }
 
-    /// Returns the time at which the login's token expires.
+    /// Returns the `expires_ms` of the login's token.
     pub fn expires(self) -> ClusterTime {
         ClusterTime::from_millis(self.0 >> NONCE_BITS)
+    }
+
+    /// Returns whether the login has issued a token.
+    pub fn has_token(self) -> bool {
+        self.0 >> NONCE_BITS > 0
+    }
+}
+
+impl From<LoginId> for u64 {
+    fn from(login: LoginId) -> Self {
+        login.0
     }
 }
 
@@ -64,7 +75,7 @@ impl Logouts {
     /// Returns whether `user` has logged out of `login`.
     pub(super) fn contains(&self, user: &str, login: LoginId) -> bool {
         let has_ended = |ended: &Ended| login.0 <= ended.up_to || ended.logins.contains(&login.0);
-        login != LoginId::NONE && self.0.get(user).is_some_and(has_ended)
+        login.has_token() && self.0.get(user).is_some_and(has_ended)
     }
 
     /// Ends a login. At the limit, the user with the most logouts also loses all logins that are older than the oldest

@@ -25,7 +25,7 @@ async fn password_guessing_does_not_delay_other_addresses() {
     let address = |text: &str| Some(text.parse::<IpAddr>().expect("an address"));
     let log_in = |password: &str, from| {
         let (node, password) = (node.clone(), password.to_owned());
-        async move { node.log_in("alice", password, from, Instant::now() + Duration::from_secs(60)).await }
+        async move { node.log_in("alice", password, from, false, Instant::now() + Duration::from_secs(60)).await }
     };
     let guesses: Vec<_> =
         (0..500).map(|guess| node.tasks().spawn(log_in(&guess.to_string(), address("10.0.0.1")))).collect();
@@ -40,7 +40,7 @@ async fn password_guessing_does_not_delay_other_addresses() {
 async fn a_burst_of_right_passwords_is_served() {
     let (node, _dir) = Setup::default().node().await;
     with_user(&node).await;
-    let log_in = |_| node.log_in("alice", "secret".into(), None, Instant::now() + node.limits().request_timeout);
+    let log_in = |_| node.log_in("alice", "secret".into(), None, false, Instant::now() + node.limits().request_timeout);
     log_in(0).await.expect("the first login");
     try_join_all((0..1000).map(log_in)).await.expect("no login times out");
 }
@@ -49,7 +49,8 @@ async fn a_burst_of_right_passwords_is_served() {
 async fn cancelling_a_guess_does_not_skip_the_pause() {
     let (node, _dir) = Setup::default().node().await;
     with_user(&node).await;
-    let log_in = |password: &str, patience| node.log_in("alice", password.into(), None, Instant::now() + patience);
+    let log_in =
+        |password: &str, patience| node.log_in("alice", password.into(), None, false, Instant::now() + patience);
     let (brief, long) = (Duration::from_millis(50), Duration::from_secs(60));
     log_in("secret", long).await.expect("the first login");
     let began = Instant::now();

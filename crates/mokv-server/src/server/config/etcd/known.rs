@@ -12,7 +12,7 @@ const TRANSLATED: &str = "\
     trusted-ca-file client-cert-auth client-crl-file peer-cert-file peer-key-file peer-trusted-ca-file \
     peer-client-cert-auth peer-crl-file quota-backend-bytes heartbeat-interval election-timeout max-txn-ops \
     max-request-bytes log-level debug cors config-file version print allow-none-authentication initial-cluster-token \
-    max-learners strict-reconfig-check enable-grpc-gateway bcrypt-cost";
+    max-learners strict-reconfig-check enable-grpc-gateway bcrypt-cost auth-token-ttl";
 
 /// The flags that take no separate value.
 const SWITCHES: &str = "\
@@ -45,7 +45,7 @@ const IGNORED: [(&str, &str); 7] = [
          metrics enable-log-rotation log-rotation-config-json enable-distributed-tracing distributed-tracing-address \
          distributed-tracing-service-name distributed-tracing-instance-id distributed-tracing-sampling-rate \
          feature-gates v2-deprecation watch-progress-notify-interval warning-apply-duration \
-         warning-unary-request-duration auth-token auth-token-ttl cipher-suites tls-min-version \
+         warning-unary-request-duration auth-token cipher-suites tls-min-version \
          tls-max-version host-whitelist peer-skip-client-san-verification force-new-cluster proxy proxy-failure-wait \
          proxy-refresh-interval proxy-dial-timeout proxy-write-timeout proxy-read-timeout client-cert-allowed-cn \
          client-cert-allowed-hostname peer-cert-allowed-cn peer-cert-allowed-hostname root-password root-password-file \
@@ -69,7 +69,7 @@ const CIPHER_SUITES: [&str; 6] = [
     "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
 ];
 
-/// Lifetime of mökv's tokens in seconds.
+/// Default lifetime of mökv's unused tokens in seconds.
 const TOKEN_SECONDS: u64 = 12 * 3600;
 
 fn has(names: &str, name: &str) -> bool {
@@ -117,7 +117,6 @@ fn is_short_lifetime(option: &str) -> bool {
 ///
 /// Says what to do instead if ignoring the flag would weaken security, or form the wrong cluster.
 pub(super) fn ignore(name: &str, text: &str) -> Result<&'static str, &'static str> {
-    let short_tokens = "mökv's tokens are valid for 12 hours. If you accept that, remove the shorter lifetime";
     match name {
         "client-cert-allowed-cn" | "client-cert-allowed-hostname" => {
             Err("mökv cannot refuse certificates by name: enable permissions, and add a user for each common name")
@@ -130,8 +129,10 @@ pub(super) fn ignore(name: &str, text: &str) -> Result<&'static str, &'static st
              remove this flag",
         ),
         "tls-min-version" if text != "TLS1.2" => Err("mökv also accepts TLS 1.2. If you accept that, remove this flag"),
-        "auth-token-ttl" if text.parse().is_ok_and(|seconds: u64| seconds < TOKEN_SECONDS) => Err(short_tokens),
-        "auth-token" if text.split(',').any(is_short_lifetime) => Err(short_tokens),
+        "auth-token" if text.split(',').any(is_short_lifetime) => Err(
+            "mökv's tokens expire once they are unused for 12 hours, or for --auth-token-ttl. If you accept that, remove \
+             the option ttl",
+        ),
         "host-whitelist" if text != "*" => {
             Err("mökv checks the host name only in requests from browsers: set MOKV_HTTP_ORIGINS, and remove this flag")
         }

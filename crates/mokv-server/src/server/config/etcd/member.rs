@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use itertools::Itertools;
 use mokv_base::types::initial_cluster::InitialCluster;
@@ -30,6 +31,7 @@ pub struct EtcdMember {
     pub(in crate::server) is_strict: bool,
     pub(in crate::server) has_gateway: bool,
     pub(in crate::server) bcrypt_cost: u32,
+    pub(in crate::server) token_ttl: Option<Duration>,
 }
 
 impl EtcdMember {
@@ -88,6 +90,12 @@ pub(super) fn parse_bcrypt_cost(text: &str) -> Result<u32, String> {
     cost.ok_or_else(|| format!("{text:?} is not a valid bcrypt cost: expected a number from 4 to 31"))
 }
 
+/// Parses `--auth-token-ttl`. As in etcd, 0 selects the default.
+pub(super) fn parse_token_ttl(text: &str) -> Result<Option<Duration>, String> {
+    let seconds: u64 = text.parse().map_err(|_| format!("{text:?} is not a whole number of seconds"))?;
+    Ok((seconds > 0).then(|| Duration::from_secs(seconds)))
+}
+
 impl fmt::Display for EtcdMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let flags = [
@@ -102,9 +110,8 @@ impl fmt::Display for EtcdMember {
             ("enable-grpc-gateway", self.has_gateway.to_string()),
             ("bcrypt-cost", self.bcrypt_cost.to_string()),
         ];
-        f.write_str(
-            &flags.iter().map(|(name, text)| format!("--{name}={}", utf8_percent_encode(text, ENCODED))).join(" "),
-        )
+        let flags = flags.into_iter().chain(self.token_ttl.map(|ttl| ("auth-token-ttl", ttl.as_secs().to_string())));
+        f.write_str(&flags.map(|(name, text)| format!("--{name}={}", utf8_percent_encode(&text, ENCODED))).join(" "))
     }
 }
 
@@ -129,6 +136,7 @@ impl FromStr for EtcdMember {
             is_strict: parse_bool(&take("--strict-reconfig-check")?)?,
             has_gateway: parse_bool(&take("--enable-grpc-gateway")?)?,
             bcrypt_cost: parse_bcrypt_cost(&take("--bcrypt-cost")?)?,
+            token_ttl: flags.remove("--auth-token-ttl").map_or(Ok(None), parse_token_ttl)?,
         };
         flags.keys().next().map_or(Ok(member), |flag| Err(wrong(flag, "unknown")))
     }

@@ -188,6 +188,7 @@ impl Translation {
             is_strict: self.parse("strict-reconfig-check", known::parse_switch)?.unwrap_or(true),
             has_gateway: self.parse("enable-grpc-gateway", known::parse_switch)?.unwrap_or(true),
             bcrypt_cost: self.parse("bcrypt-cost", member::parse_bcrypt_cost)?.unwrap_or(EtcdMember::BCRYPT_COST),
+            token_ttl: self.parse("auth-token-ttl", member::parse_token_ttl)?.flatten(),
         })
     }
 

@@ -47,6 +47,15 @@ fn the_variables_of_apisix_use_the_volume_of_bitnami() {
 }
 
 #[test]
+fn the_lifetime_of_tokens_survives_printing() {
+    for (words, seconds) in [("--auth-token-ttl 300", Some(300)), ("ETCD_AUTH_TOKEN_TTL=0", None), ("", None)] {
+        let member = config(words).expect("valid").etcd.expect("a member");
+        assert_eq!(member.token_ttl.map(|ttl| ttl.as_secs()), seconds);
+        assert_eq!(member.to_string().parse::<EtcdMember>().map(|printed| printed.token_ttl), Ok(member.token_ttl));
+    }
+}
+
+#[test]
 fn members_recognize_each_other_by_the_listed_hosts() {
     let peers = "--peer-cert-file pc --peer-key-file pk --peer-trusted-ca-file pa --peer-client-cert-auth";
     let config = config(&format!("{CLUSTER} {HTTPS} {peers} --trusted-ca-file a")).expect("valid");
