@@ -14,6 +14,7 @@ use mokv_proto::auth::{
 use mokv_proto::internal::access_rules::Mode;
 use mokv_store::KeyRange;
 use mokv_store::access::{Principal, Role, Rules, RulesError};
+use mokv_store::features::KEPT_LOGINS;
 use tonic::{Request, Response, Status};
 
 use crate::call::audit::Client;
@@ -114,6 +115,12 @@ async fn apply(gate: &Gate, change: Change) -> Result<(), Status> {
             let hash = gate.hash_password(&password).await?;
             gate.change_rules(|rules| rules.set_password(&user, hash.clone())).await
         }
+        Change::SetPasswordKeepingLogins(SetPassword { user, password }) => {
+            let hash = gate.hash_password(&password).await?;
+            let hash = hash.ok_or_else(|| status::invalid("password", "a user without a password keeps no logins"))?;
+            gate.node().require_level(KEPT_LOGINS, "keeping logins", gate.deadline()).await?;
+            gate.change_rules(|rules| rules.set_password_keeping_logins(&user, hash.clone())).await
+        }
         Change::GrantRole(UserRole { user, role }) => {
             gate.change_rules(|rules| rules.set_role(&user, &role, true)).await
         }
@@ -147,6 +154,9 @@ pub(crate) fn in_words(change: &Change) -> String {
         Change::AddUser(AddUser { name, roles, .. }) => format!("add user {name}, roles {}", roles.join(" ")),
         Change::DeleteUser(name) => format!("delete user {name}"),
         Change::SetPassword(SetPassword { user, .. }) => format!("set the password of user {user}"),
+        Change::SetPasswordKeepingLogins(SetPassword { user, .. }) => {
+            format!("set the password of user {user}, keeping its logins")
+        }
         Change::GrantRole(UserRole { user, role }) => format!("grant user {user} role {role}"),
         Change::RevokeRole(UserRole { user, role }) => format!("revoke role {role} from user {user}"),
         Change::AddRole(name) => format!("add role {name}"),

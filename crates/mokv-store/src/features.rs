@@ -39,6 +39,9 @@ pub const REAL_TIME_TTLS: u32 = 21;
 /// Minimum feature level at which a logout ends a login on every node.
 pub const LOGOUTS: u32 = 21;
 
+/// Minimum feature level at which a password can change without ending the user's logins.
+pub const KEPT_LOGINS: u32 = 21;
+
 /// From this feature level on, the cluster remembers which members an operator has removed.
 pub const MANUAL_REMOVALS: u32 = 21;
 

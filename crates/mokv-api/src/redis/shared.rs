@@ -9,7 +9,7 @@ use mokv_base::types::units::HostPort;
 use mokv_node::Node;
 use mokv_node::redis_link::RedisSource;
 use mokv_proto::internal::{RedisPort, RedisRequest, RedisResponse};
-use mokv_store::access::Principal;
+use mokv_store::access::{LoginId, Principal};
 use tokio::time::Instant;
 
 use super::queue::{CommitQueues, ScriptPermits};
@@ -53,8 +53,8 @@ pub(super) struct Shared {
     pub(super) node: Node,
     pub(super) options: RedisOptions,
     pub(super) metrics: Arc<RedisMetrics>,
-    /// The state of each user, keyed by user name and password fingerprint.
-    users: Mutex<BTreeMap<(String, u64), Arc<User>>>,
+    /// The state of each user, keyed by user name, password fingerprint and kind of login.
+    users: Mutex<BTreeMap<(String, u64, LoginId), Arc<User>>>,
     pub(super) sentinel: Arc<Sentinel>,
     remembered: AllRemembered,
     turns: ScriptPermits,
@@ -97,17 +97,21 @@ impl Shared {
     }
 
     pub(super) fn user(&self, principal: &Principal) -> Arc<User> {
-        let (name, password) =
-            (principal.as_owner(), if let Principal::User { password, .. } = principal { *password } else { 0 });
+        let (name, password, login) = match principal {
+            Principal::User { password, login, .. } => (principal.as_owner(), *password, *login),
+            _ => (principal.as_owner(), 0, LoginId::NONE),
+        };
         let mut users = self.users.locked();
         if password != 0 {
-            users.retain(|(other, earlier), _| *other != name || [0, password].contains(earlier));
+            users.retain(|(other, earlier, kind), _| {
+                *other != name || *kind != login || [0, password].contains(earlier)
+            });
         }
         let start = || User {
             queues: CommitQueues::start(&self.node, principal, &self.metrics, &self.turns),
             remembered: self.remembered.of_user(principal.as_owner()),
         };
-        users.entry((name, password)).or_insert_with(|| Arc::new(start())).clone()
+        users.entry((name, password, login)).or_insert_with(|| Arc::new(start())).clone()
     }
 }
 

@@ -19,7 +19,7 @@ use mokv_base::environment::lock::Locked;
 use mokv_base::types::error::RequestError;
 use mokv_base::types::units::millis;
 use mokv_proto::internal::Token;
-use mokv_store::access::{LoginId, Principal, Rules, password_fingerprint};
+use mokv_store::access::{LoginId, Principal, Rules};
 use mokv_store::features::LOGOUTS;
 use prost::Message;
 use ring::hmac;
@@ -135,7 +135,7 @@ impl Node {
         deadline: Instant,
     ) -> Result<(String, Duration), RequestError> {
         self.newest_access(deadline).await?;
-        let fingerprint = self.check_password(name, password, from, deadline).await?;
+        let fingerprint = self.check_password(name, password, LoginId::NONE, from, deadline).await?;
         let mut access = self.store().access();
         while access.token_key().is_empty() {
             let key = Bytes::from_owner(random::<KEY_BYTES>().map_err(unavailable)?);
@@ -205,18 +205,20 @@ impl Node {
             self.newest_access(deadline.min(Instant::now() + RULES_TIMEOUT)).await
         };
         let outage = current.await.err();
-        match self.check_password(name, password, from, deadline).await {
-            Ok(fingerprint) => Ok(Principal::User { name: name.into(), password: fingerprint, login: LoginId::NONE }),
+        let login = if outage.is_some() { LoginId::UNCONFIRMED } else { LoginId::NONE };
+        match self.check_password(name, password, login, from, deadline).await {
+            Ok(fingerprint) => Ok(Principal::User { name: name.into(), password: fingerprint, login }),
             Err(refusal) => Err(outage.unwrap_or(refusal)),
         }
     }
 
-    /// Verifies a user's password against this node's copy of the access rules. Returns a fingerprint of the stored
-    /// password hash.
+    /// Verifies a user's password against this node's copy of the access rules. Returns the fingerprint that
+    /// `login` must carry.
     async fn check_password(
         &self,
         name: &str,
         password: String,
+        login: LoginId,
         from: Option<IpAddr>,
         deadline: Instant,
     ) -> Result<u64, RequestError> {
@@ -227,18 +229,26 @@ impl Node {
         // Otherwise an attacker could guess quickly: a correct password in the cache is accepted at once, so any slow
         // attempt could be cancelled as wrong.
         let (node, name) = (self.clone(), name.to_owned());
-        let check = self.tasks().spawn(async move { node.check_in_turn(&name, password, turns).await });
+        let check = self.tasks().spawn(async move { node.check_in_turn(&name, password, login, turns).await });
         check.await.map_err(|_| busy())?
     }
 
-    async fn check_in_turn(&self, name: &str, password: String, turns: (Turn, Turn)) -> Result<u64, RequestError> {
+    async fn check_in_turn(
+        &self,
+        name: &str,
+        password: String,
+        login: LoginId,
+        turns: (Turn, Turn),
+    ) -> Result<u64, RequestError> {
         let (turn_of_user, turn_of_address) = turns;
         let deadline = Instant::now() + self.limits().request_timeout;
         let remembered = &self.inner.logins.remembered;
-        let hash = self.store().access().rules().user(name).and_then(|user| user.password.clone());
+        let stored =
+            self.store().access().rules().user(name).map(|user| (user.password.clone(), user.fingerprint(login)));
+        let (hash, fingerprint) = stored.unwrap_or_default();
         // Check unknown users against a dummy hash, so that the response time does not reveal which users exist.
         let dummy = || self.options().bcrypt_cost.map_or_else(|| DUMMY_HASH.to_owned(), dummy_bcrypt_hash);
-        let against = hash.clone().unwrap_or_else(dummy);
+        let against = hash.unwrap_or_else(dummy);
         let digest = remembered.digest(name, &against, &password);
         let cached = digest.as_ref().and_then(|digest| remembered.is_right(name, digest));
         let is_right = match cached {
@@ -253,13 +263,13 @@ impl Node {
         } else if let Some(digest) = digest {
             remembered.insert(name, digest, is_right);
         }
-        let Some(hash) = hash.filter(|_| is_right) else {
+        let Some(fingerprint) = fingerprint.filter(|_| is_right) else {
             sleep(WRONG_PAUSE).await;
             // Report a pending restore instead of a wrong password, because the user may exist in the backup.
             self.check_has_data()?;
             return Err(RequestError::Unauthenticated(format!("wrong password or unknown user {name:?}")));
         };
-        Ok(password_fingerprint(&hash))
+        Ok(fingerprint)
     }
 
     /// Verifies a token, records its use, and returns the user that it was issued to.

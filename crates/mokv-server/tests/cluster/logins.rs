@@ -107,3 +107,23 @@ async fn a_new_password_ends_logins_in_every_mode() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rotated_password_keeps_logins_and_watches_but_admits_no_new_login() {
+    let secure = Secure::with_permissions().await;
+    let (login, program) = (log_in(&secure).await, secure.with_password("app", "secret"));
+    program.set("app/a", "1").await.expect("a write");
+    let open = watch(&secure, 1, &login).await;
+    let to = |password: &str| SetPassword { user: "app".into(), password: password.into() };
+
+    secure.node().change_access(AccessChange::SetPasswordKeepingLogins(to(""))).await.expect_err("no password");
+    secure.change(&secure.node(), AccessChange::SetPasswordKeepingLogins(to("next"))).await;
+    assert_status(&secure, &login, 200).await;
+    program.set("app/later", "1").await.expect("its token should be valid");
+    assert!(reports(open, "app/later").await);
+    secure.with_password("app", "secret").get("app/a").await.expect_err("the old password");
+    secure.with_password("app", "next").get("app/a").await.expect("the new password");
+
+    secure.change(&secure.node(), AccessChange::SetPassword(to("secret"))).await;
+    assert_status(&secure, &login, 401).await;
+}

@@ -23,6 +23,10 @@ impl LoginId {
     /// The ID of a caller that has no token, and therefore cannot log out.
     pub const NONE: Self = Self(0);
 
+    /// Like [`LoginId::NONE`], for a caller whose password was checked against rules that may be outdated. Any change
+    /// of the password ends such a login, because the change may have come first.
+    pub const UNCONFIRMED: Self = Self(1);
+
     /// Returns the ID of the login that issued `token`.
     pub fn of(token: &Token) -> Self {
         Self((token.expires_ms << NONCE_BITS) | (u64::from(token.nonce) % (1 << NONCE_BITS)))

@@ -258,8 +258,8 @@ impl Access {
     /// Returns [`Denied::Unauthenticated`] after a logout, a change of the password or the deletion of the user.
     pub fn check_login(&self, principal: &Principal) -> Result<(), Denied> {
         let Principal::User { name, password: password @ 1.., login } = principal else { return Ok(()) };
-        let current = self.rules.user(name).and_then(|user| user.password.as_deref());
-        let reason = if current.map(password_fingerprint) != Some(*password) {
+        let current = self.rules.user(name).and_then(|user| user.fingerprint(*login));
+        let reason = if current != Some(*password) {
             format!("the password of user {name:?} has changed, or the user was deleted: log in again")
         } else if self.rules.has_logged_out(name, *login) {
             format!("user {name:?} has logged out: log in again")
@@ -273,7 +273,7 @@ impl Access {
 /// Returns a non-zero fingerprint of a password hash, for embedding in auth tokens.
 ///
 /// Changing the password or recreating the user changes the fingerprint, which invalidates existing tokens.
-pub fn password_fingerprint(hash: &str) -> u64 {
+fn password_fingerprint(hash: &str) -> u64 {
     xxh3_64(hash.as_bytes()).max(1)
 }
 
@@ -314,6 +314,32 @@ mod tests {
         for principal in [Principal::Plain, Principal::Node, user, Principal::Unknown("why".into())] {
             assert_eq!(Principal::from(Option::<internal::Asker>::from(principal.clone())), principal);
         }
+    }
+
+    #[test]
+    fn keeping_logins_revives_none_and_lasts_until_an_ordinary_change() {
+        let mut access = Access::default();
+        let log_in = |access: &Access, login| {
+            let password = access.rules.user("app").and_then(|user| user.fingerprint(login)).expect("a password");
+            Principal::User { name: "app".into(), password, login }
+        };
+        access.rules.add_user("app", Some("first".into()), &[]).expect("the name should be unused");
+        let ended = log_in(&access, LoginId(1 << 40));
+        access.rules.set_password("app", Some("second".into())).expect("a user");
+        let [kept, logged_out, unconfirmed] =
+            [LoginId(2 << 40), LoginId(3 << 40), LoginId::UNCONFIRMED].map(|login| log_in(&access, login));
+        access.rules.log_out("app", LoginId(3 << 40));
+        for hash in ["third", "fourth"] {
+            access.rules.set_password_keeping_logins("app", hash.into()).expect("a user");
+        }
+        let [new, new_unconfirmed] = [LoginId::NONE, LoginId::UNCONFIRMED].map(|login| log_in(&access, login));
+        let logins = [kept, new, new_unconfirmed, ended, logged_out, unconfirmed];
+        let are_valid = |access: &Access| logins.each_ref().map(|login| access.check_login(login).is_ok());
+        assert_eq!(are_valid(&access), [true, true, true, false, false, false]);
+
+        access.rules.set_password("app", None).expect("a user");
+        access.rules.set_password_keeping_logins("app", "fifth".into()).expect("a user");
+        assert_eq!(are_valid(&access), [false; 6]);
     }
 
     #[test]

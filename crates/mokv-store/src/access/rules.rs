@@ -10,6 +10,7 @@ use prost::Message;
 use super::key_set::KeySet;
 use super::logouts::{LoginId, Logouts};
 use super::needs::{Needs, ROOT};
+use super::password_fingerprint;
 use super::role::Role;
 use crate::KeyRange;
 
@@ -87,6 +88,16 @@ pub struct User {
     pub password: Option<String>,
     /// The effective permissions derived from the user's roles.
     pub rights: Rights,
+    /// The fingerprint of an earlier password, whose logins go on. New logins then carry it too.
+    kept_fingerprint: Option<u64>,
+}
+
+impl User {
+    /// Returns the password fingerprint that `login` must carry to be valid, or `None` if the user has no password.
+    pub fn fingerprint(&self, login: LoginId) -> Option<u64> {
+        let current = password_fingerprint(self.password.as_deref()?);
+        Some(self.kept_fingerprint.filter(|_| login != LoginId::UNCONFIRMED).unwrap_or(current))
+    }
 }
 
 /// The cluster's access control configuration: all users and roles, and the enforcement mode.
@@ -152,9 +163,10 @@ impl Rules {
             }
             (name, role)
         });
-        let users = decoded.users.into_iter().map(|AccessUser { name, roles, password }| {
+        let users = decoded.users.into_iter().map(|AccessUser { name, roles, password, kept_fingerprint }| {
             let password = (!password.is_empty()).then_some(password);
-            (name, User { roles: roles.into_iter().collect(), password, rights: Rights::default() })
+            let kept_fingerprint = (kept_fingerprint != 0).then_some(kept_fingerprint);
+            (name, User { roles: roles.into_iter().collect(), password, rights: Rights::default(), kept_fingerprint })
         });
         let mut rules = Self {
             mode,
@@ -184,6 +196,7 @@ impl Rules {
             name: name.clone(),
             roles: user.roles.iter().cloned().collect(),
             password: user.password.clone().unwrap_or_default(),
+            kept_fingerprint: user.kept_fingerprint.unwrap_or_default(),
         });
         let rules = AccessRules {
             mode: self.mode.into(),
@@ -316,7 +329,7 @@ impl Rules {
         }
         roles.iter().try_for_each(|role| self.check_role(role))?;
         let roles = roles.iter().cloned().collect();
-        self.users.insert(name.into(), User { roles, password, rights: Rights::default() });
+        self.users.insert(name.into(), User { roles, password, ..User::default() });
         self.recompute_rights();
         Ok(())
     }
@@ -348,13 +361,26 @@ impl Rules {
         Self { logouts: Logouts::default(), ..self.clone() }
     }
 
-    /// Sets a user's password hash. Passing `None` removes the password.
+    /// Sets a user's password hash, and ends the user's logins. Passing `None` removes the password.
     ///
     /// # Errors
     ///
     /// Fails if the user does not exist.
     pub fn set_password(&mut self, name: &str, password: Option<String>) -> Result<(), RulesError> {
-        self.users.get_mut(name).ok_or_else(|| missing("user", name))?.password = password;
+        let user = self.users.get_mut(name).ok_or_else(|| missing("user", name))?;
+        (user.password, user.kept_fingerprint) = (password, None);
+        Ok(())
+    }
+
+    /// Sets a user's password hash, and lets the user's logins go on.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the user does not exist.
+    pub fn set_password_keeping_logins(&mut self, name: &str, password: String) -> Result<(), RulesError> {
+        let user = self.users.get_mut(name).ok_or_else(|| missing("user", name))?;
+        user.kept_fingerprint = user.fingerprint(LoginId::NONE);
+        user.password = Some(password);
         Ok(())
     }
 
@@ -554,6 +580,7 @@ mod tests {
         let mut rules = rules();
         rules.set_mode(Mode::On);
         rules.log_out("app", LoginId(1 << 40));
+        rules.set_password_keeping_logins("app", "next".into()).expect("a user");
         assert_ne!(rules, rules.without_logouts());
         assert_eq!(Rules::decode(&rules.encode().expect("small")), Ok(rules));
     }

@@ -15,6 +15,7 @@ Examples:
   mokv user add app --role orders --no-password use a certificate from: mokv cert create-client app
   mokv user grant-role alice root
   mokv user passwd alice < new-password
+  mokv user passwd app --keep-logins            rotate a password while programs run
   mokv user list
 
 The built-in roles are root (full access) and backup (can save snapshots). Create other roles with `mokv role add`. \
@@ -50,13 +51,16 @@ enum UserCommand {
         #[command(flatten)]
         cluster: ClusterArgs,
     },
-    /// Change a user's password. Clients that used the old password must log in again
+    /// Change a user's password, and end its logins
     Passwd {
         /// Name of the user
         name: String,
         /// Remove the password. The user can then only authenticate with a certificate
         #[arg(long)]
         no_password: bool,
+        /// Let the current logins go on, so that only new ones need the new password. Leave this out if the old password or a token was stolen
+        #[arg(long, conflicts_with = "no_password")]
+        keep_logins: bool,
         #[command(flatten)]
         cluster: ClusterArgs,
     },
@@ -113,9 +117,11 @@ impl UserArgs {
                 let password = new_password(&name, no_password)?;
                 (cluster, AccessChange::AddUser(AddUser { name, password, roles }))
             }
-            UserCommand::Passwd { name, no_password, cluster } => {
+            UserCommand::Passwd { name, no_password, keep_logins, cluster } => {
                 let password = new_password(&name, no_password)?;
-                (cluster, AccessChange::SetPassword(SetPassword { user: name, password }))
+                let change =
+                    if keep_logins { AccessChange::SetPasswordKeepingLogins } else { AccessChange::SetPassword };
+                (cluster, change(SetPassword { user: name, password }))
             }
             UserCommand::Delete { name, cluster } => (cluster, AccessChange::DeleteUser(name)),
             UserCommand::GrantRole { name, role, cluster } => {
