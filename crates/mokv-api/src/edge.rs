@@ -254,6 +254,10 @@ impl Edge {
             let deadline = Instant::now() + edge.node.limits().request_timeout;
             let link = link_of(&edge.node, &head.extensions);
             match edge.node.admit_client(link, proof_of(&head.headers), audience, deadline).await {
+                Admission { refusal: Some(refusal), .. } if etcd::opens_despite(&refusal, &head, &edge.node) => {
+                    let stranger = Principal::Unknown(refusal.to_string().into());
+                    edge.handle_unauthenticated(stranger, Request::from_parts(head, body)).await
+                }
                 Admission { refusal: Some(refusal), .. } => Err(refusal.into()),
                 Admission { principal, .. } => edge.handle(principal, Request::from_parts(head, body)).await,
             }

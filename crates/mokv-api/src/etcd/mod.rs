@@ -37,6 +37,7 @@ use tonic::{Code, Request, Status};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::require_leader::RequiredLeader;
+pub(crate) use self::watch::opens_despite;
 use crate::call::caller::gate_of;
 use crate::call::deadline;
 use crate::call::saves::Saves;

@@ -1,14 +1,19 @@
 //! Tests that a login ends on every node after a logout or a change of the password.
 
 use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use http_body_util::{BodyExt, Full};
 use mokv_client::ClientTls;
 use mokv_client::messages::{AccessChange, AccessMode, SetPassword};
+use mokv_proto::etcd::etcdserverpb::watch_client::WatchClient;
+use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
+use mokv_proto::etcd::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use mokv_tls::{Files, NODE_NAME};
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
+use tonic::{Code, Streaming};
 
 use crate::harness::PATIENCE;
 use crate::secure::Secure;
@@ -126,4 +131,32 @@ async fn a_rotated_password_keeps_logins_and_watches_but_admits_no_new_login() {
 
     secure.change(&secure.node(), AccessChange::SetPassword(to("secret"))).await;
     assert_status(&secure, &login, 401).await;
+}
+
+/// Opens a watch of etcd's API on `app/a`. Returns the first response and the stream.
+async fn etcd_watch(secure: &Secure, login: &Credential) -> (WatchResponse, Streaming<WatchResponse>) {
+    let create = RequestUnion::CreateRequest(WatchCreateRequest { key: "app/a".into(), ..Default::default() });
+    let requests = stream::iter([WatchRequest { request_union: Some(create) }]).chain(stream::pending());
+    let mut request = tonic::Request::new(requests);
+    request.metadata_mut().insert("token", as_bearer(login).1.parse().expect("text"));
+    let mut responses =
+        WatchClient::new(secure.channel_of("other")).watch(request).await.expect("a stream").into_inner();
+    (responses.message().await.expect("a response").expect("no end"), responses)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcd_clients_are_told_to_resume_a_watch_and_to_log_in_again() {
+    in_each_mode(async |secure| {
+        let login = log_in(secure).await;
+        let (created, mut responses) = etcd_watch(secure, &login).await;
+        assert!(created.created && !created.canceled, "{created:?}");
+        let password = SetPassword { user: "app".into(), password: "secret".into() };
+        secure.change(&secure.node(), AccessChange::SetPassword(password)).await;
+        secure.node().set("app/a", "1").await.expect("a write");
+        assert_eq!(responses.message().await.map_err(|status| status.code()), Err(Code::Unavailable));
+
+        let (refused, _) = etcd_watch(secure, &login).await;
+        assert!(refused.canceled && refused.cancel_reason.ends_with("etcdserver: invalid auth token"), "{refused:?}");
+    })
+    .await;
 }

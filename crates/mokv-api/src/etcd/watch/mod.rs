@@ -11,22 +11,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use mokv_base::environment::runtime::poll_again_later;
+use mokv_base::types::error::RequestError;
 use mokv_node::account::{CALL_BYTES, Reservation};
 use mokv_node::watches::WatchError;
-use mokv_node::{CallError, Gate};
+use mokv_node::{CallError, Gate, Missing, Node, Proof};
 use mokv_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use mokv_proto::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use mokv_store::Compacted;
-use mokv_store::access::Needs;
+use mokv_store::access::{Needs, Principal};
 use tokio::task::yield_now;
-use tonic::{Request, Response, Status};
+use tonic::codegen::http::request::Parts;
+use tonic::{Code, Request, Response, Status};
 
 use self::one::{One, Update};
 use self::running::{Running, Step};
 use super::range::check_not_compacted;
-use super::{Etcd, range};
+use super::{Etcd, error, range};
 use crate::call::audit::Client;
 use crate::call::budget::report_refusal;
+use crate::call::caller::proof_of;
 use crate::call::incoming::Requests;
 use crate::call::outgoing::Responses;
 
@@ -50,6 +53,21 @@ const EVENTS_IN_A_ROW: usize = 16;
 /// was already sent. After the last attempt the request is dropped, as etcd does when a watch lags.
 const PROGRESS_ROUNDS_MAX: usize = 4;
 
+/// Returns whether a refused call is a watch stream whose token has expired or ended.
+///
+/// As in etcd, such a stream opens and refuses each watch. Only then does jetcd log in again, and Python's `etcd3` would
+/// reopen a refused stream without a pause.
+pub(crate) fn opens_despite(refusal: &CallError, call: &Parts, node: &Node) -> bool {
+    let Proof::Token(token) = proof_of(&call.headers) else { return false };
+    let is_about_token = matches!(
+        refusal,
+        CallError::Unauthenticated { missing: Missing::Token, .. }
+            | CallError::Request(RequestError::Unauthenticated(_))
+    );
+    let is_watch = call.uri.path().strip_prefix('/') == Some(CALL);
+    is_watch && is_about_token && node.login_of(&String::from_utf8_lossy(token)).is_some()
+}
+
 /// The handlers of the `Watch` service. They are registered in `routes.rs`.
 impl Etcd {
     pub(crate) async fn watch(
@@ -59,7 +77,9 @@ impl Etcd {
         let gate = self.begin(&request).await?;
         // Refuse the whole stream while the cluster waits for a restore. Clients retry a failed stream, but they would
         // give up on a cancelled watch.
-        gate.require(Needs::nothing)?;
+        if !matches!(gate.principal(), Principal::Unknown(_)) {
+            gate.require(Needs::nothing)?;
+        }
         gate.budget().keep_until_end(0)?;
         let watches = Watches {
             etcd: self.clone(),
@@ -208,6 +228,11 @@ impl Watches {
             cancel_reason: reason.to_owned(),
             ..WatchResponse::default()
         };
+        if let Principal::Unknown(reason) = self.gate.principal() {
+            self.gate.audit(CALL, "refused", reason);
+            let reason = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
+            return self.ready.push_back(refuse(reason));
+        }
         if create.watch_id != 0 && self.running.contains(create.watch_id) {
             return self.ready.push_back(refuse("mvcc: duplicate watch ID provided on the WatchStream"));
         }
@@ -241,9 +266,8 @@ impl Watches {
                 return;
             }
             Err(CallError::Request(refused)) => {
-                Client::of(&self.gate).note_refusal(CALL, &refused.into());
-                let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
-                return self.ready.push_back(refuse(reason));
+                let answer = refuse("rpc error: code = PermissionDenied desc = etcdserver: permission denied");
+                return self.deny(&refused.into(), answer);
             }
             Err(refusal) => {
                 report_refusal(self.gate.budget(), &refusal.into());
@@ -276,6 +300,19 @@ impl Watches {
                 self.running.insert(id, one);
             }
             Err(compacted) => self.cancel_compacted(id, compacted),
+        }
+    }
+
+    /// Sends `answer`, which cancels a watch that the client may not have.
+    ///
+    /// If the client's login has ended, ends the stream as unavailable instead. A client that knows the password then
+    /// logs in again and resumes its watches.
+    fn deny(&mut self, refused: &Status, answer: WatchResponse) {
+        Client::of(&self.gate).note_refusal(CALL, refused);
+        if refused.code() == Code::Unauthenticated && self.gate.principal().user().is_some() {
+            self.failure = Some(error::error(Code::Unavailable, refused.message()));
+        } else {
+            self.ready.push_back(answer);
         }
     }
 
@@ -386,11 +423,10 @@ impl Watches {
                 self.ready.push_back(WatchResponse { cancel_reason: reason.into(), ..cancelled });
             }
             Update::Refused(refused) => {
-                Client::of(&self.gate).note_refusal(CALL, &refused);
                 self.end(id);
                 (answer.header, answer.canceled) = (self.etcd.present_header(), true);
                 answer.cancel_reason = "etcdserver: permission denied".into();
-                self.ready.push_back(answer);
+                self.deny(&refused, answer);
             }
             Update::Stopping => {}
         }
