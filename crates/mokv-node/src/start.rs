@@ -289,6 +289,7 @@ fn start_membership(
         leave_state: LeaveState::new(parts.tasks.clone(), parts.data_dir.clone(), options.pod_uid.clone()),
         rejoins_after_leave: options.rejoins_after_leave,
         restores: options.begins_with_backup,
+        requires_tls: options.requires_tls,
         addresses,
         etcd,
         bootstrap: bootstrap.outlook(),

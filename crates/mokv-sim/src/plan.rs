@@ -253,6 +253,8 @@ pub struct Plan {
     pub history_bytes: u64,
     /// Whether the cluster starts with access control enabled. See [`NodeOptions::begins_with_permissions`].
     pub auth: bool,
+    /// If set, only the node on this host reports that it accepts connections without TLS.
+    pub host_with_plaintext: Option<usize>,
     /// See [`NodeOptions::token_ttl`].
     pub token_ttl: Option<Duration>,
     /// Whether continuous backup is enabled.
@@ -344,6 +346,7 @@ impl Plan {
             load: load(rng),
             history_bytes: one_of(rng, &[2 << 10, 16 << 10, 64 << 20, 64 << 20]),
             auth: false,
+            host_with_plaintext: None,
             token_ttl: None,
             backup: false,
             keep_versions: 0,
@@ -436,6 +439,7 @@ impl Plan {
             request_timeout: Duration::from_secs(5),
             history_bytes: 64 << 20,
             auth: false,
+            host_with_plaintext: None,
             token_ttl: None,
             backup: false,
             keep_versions: 0,
@@ -510,7 +514,7 @@ impl Plan {
             history_bytes: self.history_bytes,
             recent_history: RecentHistory::SharedWithData(self.history_bytes),
             begins_with_permissions: self.auth,
-            requires_tls: self.auth,
+            requires_tls: self.host_with_plaintext.map_or(self.auth, |plain| plain != host),
             token_ttl: self.token_ttl,
             ..NodeOptions::new(format!("node-{host}"), rpc_addr, "/data")
         }

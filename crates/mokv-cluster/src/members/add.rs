@@ -100,10 +100,12 @@ impl Membership {
                 newcomer.name, newcomer.version
             )));
         }
-        if self.store.access().rules().mode() == Mode::On && !newcomer.requires_tls {
+        // Permissions can be enabled at any moment while all members require TLS, so their present mode is not enough.
+        // A leader that accepts plaintext may admit such a node, because that leader itself keeps them from being enabled.
+        if !newcomer.requires_tls && (self.requires_tls || self.store.access().rules().mode() == Mode::On) {
             return Err(RequestError::Refused(format!(
-                "node {} accepts connections without TLS, so a client could impersonate a node and bypass permissions: restart it with \
-                 --tls-dir and without tls-mode prefer",
+                "node {} accepts connections without TLS, so a client could impersonate a node of this protected cluster: restart \
+                 it with --tls-dir or --cluster-key-file, and without tls-mode prefer",
                 newcomer.name
             )));
         }

@@ -41,6 +41,8 @@ pub struct Membership {
     pub rejoins_after_leave: bool,
     /// Whether this node has the setting `restore-from`.
     pub restores: bool,
+    /// Whether this node keeps clients from posing as nodes.
+    pub requires_tls: bool,
     /// The network to the other members.
     pub addresses: Arc<GossipFallback>,
     /// Set if this node was started with etcd's flags.

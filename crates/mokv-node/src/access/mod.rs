@@ -386,6 +386,8 @@ impl Node {
     }
 
     /// Checks that every member requires TLS, because a client could impersonate a node over a plaintext connection.
+    ///
+    /// A node that joins after this check requires TLS too, because a leader that requires TLS admits no other node.
     pub async fn check_all_require_tls(&self, deadline: Instant) -> Result<(), RequestError> {
         let refused = |reason: String| Err(RequestError::Refused(format!("cannot enable permissions: {reason}")));
         let members = self.raft().members();

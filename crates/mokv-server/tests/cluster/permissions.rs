@@ -263,7 +263,8 @@ async fn users_cannot_use_peer_rpcs_or_foreign_sessions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enabling_permissions_requires_tls_on_all_nodes() {
-    let secure = Secure::start_with(now(), |options| options.requires_tls = options.name != "node-2").await;
+    let mut secure = Secure::start().await;
+    secure.cluster.restart_with(|options| options.requires_tls = options.name != "node-2").await;
     let node = secure.node();
     let on = AccessChange::SetMode(AccessMode::On.into());
     let refused = node.change_access(on).await.expect_err("refused").to_string();
@@ -363,7 +364,7 @@ async fn plaintext_node_cannot_join_with_permissions_on() {
     assert!(refused.contains("node-3 accepts connections without TLS"), "{refused}");
 }
 
-/// The checks before a join and before enabling permissions can both pass at the same moment, and neither sees a restart.
+/// The checks before a join and before enabling permissions do not see a later restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_that_accepts_plaintext_admits_nobody_through_it_with_permissions_on() {
     let mut secure = Secure::start().await;

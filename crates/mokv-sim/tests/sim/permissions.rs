@@ -1,10 +1,11 @@
 //! Tests that a new cluster with `auth: true` never serves unauthenticated clients, even if nodes fail during its
-//! setup.
+//! setup, and that enabling permissions leaves no member open.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use mokv_proto::api::{GetRequest, SetRequest};
+use mokv_proto::cluster::AddMemberRequest;
 use mokv_proto::internal::access_rules::Mode;
 use mokv_sim::plan::{Discovery, Plan};
 use mokv_sim::run::World;
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Request};
 
-use crate::scenario::{Expected, PATIENCE, SEEDS, ensure, from_nothing, generator, until};
+use crate::scenario::{Expected, PATIENCE, SEEDS, each_seed, ensure, from_nothing, generator, leader, until};
 
 /// Timeout for each request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -124,11 +125,50 @@ fn s43_new_cluster_with_auth_never_serves_unauthenticated_clients() {
         tokio::join!(strangers, beginning).1?;
         ensure(world.cluster.observer().revision() <= 1, "a write took effect")?;
         // Disable access control, because the end-of-run checks use an unauthenticated client.
-        let open = |rules: &mut Rules| {
-            rules.set_mode(Mode::Off);
-            Ok(())
-        };
-        change(&world, open).await
+        disable(&world).await
+    });
+}
+
+async fn disable(world: &World) -> Expected {
+    let open = |rules: &mut Rules| {
+        rules.set_mode(Mode::Off);
+        Ok(())
+    };
+    change(world, open).await
+}
+
+#[test]
+fn a_node_that_accepts_plaintext_cannot_join_while_permissions_are_being_enabled() {
+    let plan = |seed| Plan { host_with_plaintext: Some(3), ..Plan::quiet(seed, 3) };
+    each_seed(SEEDS, plan, |world| async move {
+        let leader = leader(&world).await?;
+        let (enabler, slow, newcomer) = ((leader + 1) % 3, (leader + 2) % 3, world.cluster.add_host());
+        world.cluster.start(newcomer);
+        until(&world, "the new node runs", || world.cluster.running(newcomer).is_some()).await?;
+        let rpc_addr = world.cluster.running(newcomer).ok_or("the new node is down")?.node.options().rpc_addr.clone();
+
+        // The enabling node lists the members, and then waits for the paused one's answer until the join is over.
+        world.cluster.pause(slow);
+        let node = world.cluster.running(enabler).ok_or("the node is down")?.node;
+        let enabling = node.tasks().clone().spawn(async move {
+            let enable = |rules: &mut Rules| {
+                rules.set_mode(Mode::On);
+                Ok(())
+            };
+            node.change_rules(&Principal::Node, enable, Instant::now() + PATIENCE).await
+        });
+        sleep(CALL_TIMEOUT).await;
+        let leader = world.cluster.running(leader).ok_or("the leader is down")?;
+        let (mut operator, request) = (leader.operator(), AddMemberRequest { rpc_addr, learner: true });
+        let joined = leader.node.tasks().spawn(async move { operator.add_member(request).await }).await;
+        ensure(!enabling.is_finished(), "the two changes did not overlap")?;
+        world.cluster.resume(slow);
+
+        ensure(matches!(enabling.await, Ok(Ok(()))), "permissions were not enabled")?;
+        let is_refused = matches!(&joined, Ok(Err(status)) if status.message().contains("connections without TLS"));
+        ensure(is_refused, format_args!("permissions are on, and the join gave {joined:?}"))?;
+        world.cluster.abandon(newcomer);
+        disable(&world).await
     });
 }
 
