@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 
 const ROOT: &str = "/sys/fs/cgroup";
 
-/// Path of the cgroup v1 memory limit. Inside a container, the process's own cgroup is mounted at the root, so the path
-/// is fixed.
-const LIMIT_OF_VERSION_1: &str = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
+/// Mount point of the memory controller of cgroup v1.
+const ROOT_OF_VERSION_1: &str = "/sys/fs/cgroup/memory";
 
 /// Memory limits at or above this value are treated as unlimited, because cgroup v1 reports "no limit" as a very large
 /// number.
@@ -16,15 +15,27 @@ const NO_LIMIT: u64 = 1 << 60;
 /// Returns the lowest memory limit of this process's cgroups in bytes, or `None` if no limit is set.
 pub(crate) fn memory_limit() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let files = limit_files(&groups).into_iter().chain([PathBuf::from(LIMIT_OF_VERSION_1)]);
-    files.filter_map(|file| parse(&fs::read_to_string(file).ok()?)).min()
+    limit_files(&groups).into_iter().filter_map(|file| parse(&fs::read_to_string(file).ok()?)).min()
 }
 
-/// Returns the `memory.max` paths of this process's cgroup and all its ancestors.
+/// Returns the paths of the limits of this process's cgroups and all their ancestors. Some may not exist, because a
+/// container has its own cgroup mounted at the root.
+///
+/// `memory.high` counts as a limit, because the kernel slows a process down severely above it.
 fn limit_files(groups: &str) -> Vec<PathBuf> {
-    let own = groups.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/");
-    let own = Path::new(ROOT).join(own.trim_start_matches('/'));
-    own.ancestors().take_while(|group| group.starts_with(ROOT)).map(|group| group.join("memory.max")).collect()
+    let mut files = Vec::new();
+    for (controller, root, names) in
+        [("", ROOT, &["memory.max", "memory.high"][..]), ("memory", ROOT_OF_VERSION_1, &["memory.limit_in_bytes"])]
+    {
+        // A line is `ID:CONTROLLERS:PATH`. The line of cgroup v2 has no controllers.
+        let mut lines = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+        let own = lines.find(|(controllers, _)| controllers.split(',').any(|name| name == controller));
+        let own = Path::new(root).join(own.map_or("", |(_, path)| path.trim_start_matches('/')));
+        for group in own.ancestors().take_while(|group| group.starts_with(root)) {
+            files.extend(names.iter().map(|name| group.join(name)));
+        }
+    }
+    files
 }
 
 fn parse(limit: &str) -> Option<u64> {
@@ -37,10 +48,19 @@ mod tests {
 
     #[test]
     fn limit_files_include_ancestor_cgroups() {
-        let files = limit_files("1:name=systemd:/x\n0::/system.slice/mokv.service\n");
-        let expected = ["system.slice/mokv.service/memory.max", "system.slice/memory.max", "memory.max"];
+        let expected = [
+            "a:b/memory.max",
+            "a:b/memory.high",
+            "memory.max",
+            "memory.high",
+            "memory/system.slice/mokv.service/memory.limit_in_bytes",
+            "memory/system.slice/memory.limit_in_bytes",
+            "memory/memory.limit_in_bytes",
+        ];
+        let files = limit_files("5:name=systemd:/x\n4:cpu,memory:/system.slice/mokv.service\n0::/a:b\n");
         assert_eq!(files, expected.map(|file| Path::new(ROOT).join(file)));
-        assert_eq!(limit_files("0::/\n"), [Path::new(ROOT).join("memory.max")]);
+        let at_root = ["memory.max", "memory.high", "memory/memory.limit_in_bytes"];
+        assert_eq!(limit_files("0::/\n"), at_root.map(|file| Path::new(ROOT).join(file)));
     }
 
     #[test]
