@@ -6,8 +6,14 @@
 //! The node pings systemd's watchdog for as long as its tasks are running. A cluster problem, such as a lost quorum,
 //! therefore does not make systemd restart the node.
 
+use std::ffi::OsStr;
+use std::io;
+#[cfg(target_os = "linux")]
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
+use itertools::Itertools;
 use mokv_base::environment::runtime::Tasks;
 use mokv_node::Readiness;
 use sd_notify::NotifyState;
@@ -34,11 +40,8 @@ pub fn start(tasks: &Tasks, readiness: watch::Receiver<Readiness>) {
 
 /// Periodically extends systemd's startup timeout, so that the node has time to replay a large log. Never returns.
 pub async fn ask_for_time() {
-    let has_manager = std::env::var_os("NOTIFY_SOCKET").is_some();
     loop {
-        if has_manager {
-            tell(&[more_time()]);
-        }
+        tell(&[more_time()]);
         sleep(MORE_TIME / 2).await;
     }
 }
@@ -92,7 +95,19 @@ async fn feed_watchdog(every: Duration) {
 }
 
 fn tell(state: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(state) {
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
+    let message = format!("{}\n", state.iter().join("\n"));
+    let send = || UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address_of(&socket)?);
+    if let Err(error) = send() {
         tracing::warn!(%error, "failed to notify systemd");
     }
+}
+
+/// Parses `NOTIFY_SOCKET`. A leading `@` marks a name in the abstract namespace, which `sd_notify::notify` lacks.
+fn address_of(socket: &OsStr) -> io::Result<SocketAddr> {
+    #[cfg(target_os = "linux")]
+    if let Some(name) = socket.as_encoded_bytes().strip_prefix(b"@") {
+        return SocketAddr::from_abstract_name(name);
+    }
+    SocketAddr::from_pathname(socket)
 }

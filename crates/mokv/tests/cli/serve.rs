@@ -61,10 +61,23 @@ fn small_budget_makes_the_allocator_return_memory_at_once() {
 fn notifies_systemd() {
     let dir = tempfile::tempdir().expect("directory");
     let path = dir.path().join("notify");
-    let socket = UnixDatagram::bind(&path).expect("a socket");
+    assert_notifies(&UnixDatagram::bind(&path).expect("a socket"), path.to_str().expect("UTF-8"));
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn notifies_systemd_at_an_abstract_socket() {
+    use std::os::linux::net::SocketAddrExt;
+
+    let name = format!("mokv-test-{}", std::process::id());
+    let address = std::os::unix::net::SocketAddr::from_abstract_name(&name).expect("an address");
+    assert_notifies(&UnixDatagram::bind_addr(&address).expect("a socket"), &format!("@{name}"));
+}
+
+fn assert_notifies(socket: &UnixDatagram, name: &str) {
+    let dir = tempfile::tempdir().expect("directory");
     socket.set_read_timeout(Some(WAIT_MAX)).expect("a timeout");
-    let path = path.to_str().expect("UTF-8");
-    let variables = [("NOTIFY_SOCKET", path), ("WATCHDOG_USEC", "200000")];
+    let variables = [("NOTIFY_SOCKET", name), ("WATCHDOG_USEC", "200000")];
     let mut server = Server::start_with(&dir.path().join("data"), &["--bootstrap"], &variables);
     let wait_for = |said: &str| {
         let mut message = [0; 1024];
