@@ -14,10 +14,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustix::buffer::spare_capacity;
-use rustix::fs::FlockOperation;
-use rustix::io::{pread, retry_on_intr};
 #[cfg(target_os = "linux")]
-use rustix::{fs::FallocateFlags, io::Errno};
+use rustix::fs::FallocateFlags;
+use rustix::fs::FlockOperation;
+use rustix::io::{Errno, pread, retry_on_intr};
 
 use super::{Disk, DiskFuture, File, FreeSpace, Lock, OpenMode};
 
@@ -81,7 +81,7 @@ impl Disk for OsDisk {
     }
 
     fn rename<'a>(&'a self, from: &'a Path, to: &'a Path) -> DiskFuture<'a, ()> {
-        Box::pin(async move { fs::rename(from, to) })
+        Box::pin(async move { fs::rename(from, to).map_err(if_lacking("rename a file")) })
     }
 
     fn remove<'a>(&'a self, path: &'a Path) -> DiskFuture<'a, ()> {
@@ -123,6 +123,21 @@ pub fn is_in_memory(path: &Path) -> bool {
     }
 }
 
+/// Returns a function that names the file system as the cause if an error means that it can never do `what`. The
+/// function leaves other errors as they are.
+fn if_lacking(what: &'static str) -> impl Fn(io::Error) -> io::Error {
+    const LACKING: [Errno; 5] = [Errno::INVAL, Errno::NOLCK, Errno::NOSYS, Errno::NOTSUP, Errno::OPNOTSUPP];
+    move |error| {
+        if !Errno::from_io_error(&error).is_some_and(|errno| LACKING.contains(&errno)) {
+            return error;
+        }
+        let advice = "use a directory on a local disk or a block volume, such as one with ext4 or XFS";
+        let message =
+            format!("the file system cannot {what}, which mökv needs to keep data safe: {advice}. It reports: {error}");
+        io::Error::new(io::ErrorKind::Unsupported, message)
+    }
+}
+
 /// Creates a directory and any missing parents, and syncs them to disk.
 fn create_dir(dir: &Path) -> io::Result<()> {
     let parent = super::parent(dir);
@@ -135,9 +150,12 @@ fn create_dir(dir: &Path) -> io::Result<()> {
             sync_dir(parent)
         }
         // The directory already exists, but the process that created it may have died before syncing, so sync the
-        // parent anyway. Ignore "permission denied", which happens when another user set up the directory for us.
+        // parent anyway. Ignore "permission denied", which happens when another user set up the directory for us,
+        // and a parent that cannot be synced, such as a read-only image that holds the mount point.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => match sync_dir(parent) {
-            Err(error) if error.kind() != io::ErrorKind::PermissionDenied => Err(error),
+            Err(error) if !matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported) => {
+                Err(error)
+            }
             _ => Ok(()),
         },
         Err(error) => Err(error),
@@ -168,7 +186,7 @@ fn free_in_steps(file: &fs::File, dir: &Path) -> io::Result<()> {
 }
 
 fn sync_dir(dir: &Path) -> io::Result<()> {
-    fs::File::open(dir)?.sync_all()
+    fs::File::open(dir)?.sync_all().map_err(if_lacking("sync a directory"))
 }
 
 /// A file that is locked exclusively.
@@ -177,7 +195,8 @@ struct OsLock(fs::File);
 impl OsLock {
     fn take(path: &Path) -> io::Result<Self> {
         let file = fs::OpenOptions::new().write(true).create(true).truncate(false).mode(FILE_MODE).open(path)?;
-        rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+        let locked = rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive);
+        locked.map_err(io::Error::from).map_err(if_lacking("lock a file"))?;
         Ok(Self(file))
     }
 }
@@ -218,7 +237,7 @@ impl OsFile {
 fn reserve(file: &fs::File, from: u64, len: u64) -> io::Result<bool> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), from, len) {
         Ok(()) => Ok(true),
-        Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
+        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(false),
         Err(errno) => Err(errno.into()),
     }
 }
@@ -251,13 +270,16 @@ impl File for OsFile {
     }
 
     fn write_at<'a>(&'a self, offset: u64, data: &'a [u8]) -> DiskFuture<'a, ()> {
-        Box::pin(async move { self.0.write_all_at(data, offset) })
+        Box::pin(
+            async move { self.0.write_all_at(data, offset).map_err(if_lacking("write at any position of a file")) },
+        )
     }
 
     fn set_size(&self, size: u64) -> DiskFuture<'_, ()> {
         Box::pin(async move {
             let now = self.0.metadata()?.len();
-            if size <= now { self.0.set_len(size) } else { self.grow(now, size) }
+            let resized = if size <= now { self.0.set_len(size) } else { self.grow(now, size) };
+            resized.map_err(if_lacking("resize a file"))
         })
     }
 
@@ -266,7 +288,7 @@ impl File for OsFile {
     }
 
     fn sync(&self) -> DiskFuture<'_, ()> {
-        Box::pin(async move { self.0.sync_data() })
+        Box::pin(async move { self.0.sync_data().map_err(if_lacking("sync a file")) })
     }
 
     #[cfg(target_os = "linux")]
@@ -370,6 +392,15 @@ mod tests {
             assert_eq!(read(&OsDisk, &path).await.expect("read"), content.as_bytes());
         }
         assert_eq!(OsDisk.list(dir.path()).await.expect("list"), ["f"]);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_file_system_without_syncs_is_named_as_the_cause() {
+        let error = OsDisk.sync_dir(Path::new("/proc")).await.expect_err("procfs has no sync");
+        assert!(error.to_string().starts_with("the file system cannot sync a directory"), "{error}");
+        OsDisk.create_dir(Path::new("/proc/self")).await.expect("an existing directory's parent needs no sync");
+        assert_eq!(if_lacking("sync a file")(Errno::IO.into()).raw_os_error(), Some(Errno::IO.raw_os_error()));
     }
 
     #[cfg(target_os = "linux")]
