@@ -121,8 +121,8 @@ faults: ## Inject faults into real processes, disks, networks and clocks (needs 
 root-faults: ## Run only the fault tests that need root, which `make test` leaves out
 	RUST_TEST_THREADS=2 cargo test --workspace --test processes --locked -- --ignored faults::
 
-network: binary ## Test host names, IPv6 and changing certificates on real clusters (needs Linux, python3, iproute2 and openssl)
-	tests/network/play.py $(built)/debug/mokv
+network: binary ## Test host names, IPv6 and changing certificates on real clusters (needs Linux, python3, iproute2, openssl and faketime)
+	tests/network/real_network.py $(built)/debug/mokv
 
 gray: ## Measure how long half-broken machines and links stop mökv and etcd (needs root; ARGS=leader-paused runs one fault)
 	cargo build --locked --profile production

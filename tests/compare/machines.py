@@ -214,7 +214,13 @@ def prepare_process() -> Path:
 
 
 def start_cluster(
-    binary: Path | None, flags: Sequence[str], logs: Path | None, nodes: int = 3, round_trip_ms: float = 0, *, has_names: bool = False,
+    binary: Path | None,
+    flags: Sequence[str],
+    logs: Path | None,
+    nodes: int = 3,
+    round_trip_ms: float = 0,
+    *,
+    has_names: bool = False,
 ) -> contextlib.AbstractContextManager[Cluster]:
     """Runs mökv from `binary`, or etcd from the PATH if it is `None`."""
 

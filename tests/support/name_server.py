@@ -59,7 +59,8 @@ class NameServer:
         question = query[HEADER.size : offset + 5]
         addresses = map(ipaddress.ip_address, self.records.get(name, []))
         answers = [
-            struct.pack("!3HIH", QUESTION_NAME, record_type, CLASS_IN, TTL_SECONDS, len(address.packed)) + address.packed
+            struct.pack("!3HIH", QUESTION_NAME, record_type, CLASS_IN, TTL_SECONDS, len(address.packed))
+            + address.packed
             for address in addresses
             if RECORD_TYPES[address.version] == record_type
         ]

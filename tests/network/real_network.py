@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Tests clusters with host names, IPv6 and certificates from OpenSSL, each in a network namespace of its own.
 
-usage: tests/network/play.py PATH-TO-MOKV [PART...]
+usage: tests/network/real_network.py PATH-TO-MOKV [PART...]
 """
 
 import json
@@ -68,18 +68,19 @@ class Network:
     def wait_for_finding(self, number: int, tls: str, kind: str, text: str) -> None:
         wait_for(f"doctor to say {text!r}", lambda: text in str(self.findings(number, tls, kind)), TIMEOUT_SECONDS)
 
-    def certificate(self, name: str, options: str = "", days: int = 90) -> None:
-        """Creates NAME.crt and NAME.key. Without options, the certificate is self-signed and marked as a CA."""
+    def certificate(self, name: str, options: str = "", days_ago: int = 0) -> None:
+        """Creates NAME.crt and NAME.key for 90 days. Without options, it is self-signed and marked as a CA."""
         key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
-        self.run(f"openssl req -x509 {key} -keyout {name}.key -out {name}.crt -days {days} -subj /CN={name} {options}")
+        files = f"-keyout {name}.key -out {name}.crt"
+        self.run(f"faketime -f -{days_ago}d openssl req -x509 {key} {files} -days 90 -subj /CN={name} {options}")
 
 
 def survive_without_dns(network: Network, nodes: list[Process], tls: str, port: int) -> None:
     """Kills the name server, and then each node in turn and all at once."""
     for number in NODES:
         network.wait_for_write(number, tls, port)
-        saved = network.work.path / f"n{number}/addresses"
-        wait_for("the addresses to be saved", lambda saved=saved: all(name in saved.read_text() for name in NAMES))
+    files = [network.work.path / f"n{number}/addresses" for number in NODES]
+    wait_for("the addresses to be saved", lambda: all(name in file.read_text() for name in NAMES for file in files))
     network.dns.delay = DEAD
     for number, node in enumerate(nodes):
         node.kill()
@@ -164,8 +165,7 @@ def clients(network: Network) -> None:
     issued = "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:false"
     network.certificate("node", f"{issued} -addext subjectAltName=DNS:node.mokv.internal")
     network.certificate("stranger")
-    network.run("faketime -f -80d " + "openssl req -x509 -newkey rsa:2048 -nodes -keyout app.key -out app.crt "
-                f"-days 90 -subj /CN=app {issued}")  # fmt: skip
+    network.certificate("app", issued, days_ago=80)
     files = "--tls-ca-file=ca.crt --tls-cert-file=node.crt --tls-key-file=node.key --encrypt-key-file=gossip.key"
     network.start(0, f"serve --bootstrap --bind-addr=[{ADDRESSES[0]}]:8401 --redis-port=6379 {files}")
     root = "--cacert=ca.crt --cert=node.crt --key=node.key"
@@ -179,7 +179,9 @@ def clients(network: Network) -> None:
 
     context = ssl.create_default_context(cafile=network.work.path / "ca.crt")
     context.load_cert_chain(network.work.path / "stranger.crt", network.work.path / "stranger.key")
-    with context.wrap_socket(socket.create_connection((ADDRESSES[0], 8400)), server_hostname="node.mokv.internal") as tls:
+    with context.wrap_socket(
+        socket.create_connection((ADDRESSES[0], 8400)), server_hostname="node.mokv.internal"
+    ) as tls:
 
         def is_closed() -> bool:
             tls.sendall(b"HEAD /v1/kv/k HTTP/1.1\r\nHost: node.mokv.internal\r\n\r\n")
