@@ -257,6 +257,8 @@ pub struct Plan {
     pub host_with_plaintext: Option<usize>,
     /// See [`NodeOptions::token_ttl`].
     pub token_ttl: Option<Duration>,
+    /// The host that keeps the default instead of `token_ttl`.
+    pub host_with_default_token_ttl: Option<usize>,
     /// Whether continuous backup is enabled.
     pub backup: bool,
     /// Number of versions that the clients' keys begin to keep during the run, or 0 for none.
@@ -348,6 +350,7 @@ impl Plan {
             auth: false,
             host_with_plaintext: None,
             token_ttl: None,
+            host_with_default_token_ttl: None,
             backup: false,
             keep_versions: 0,
             max_keys: 0,
@@ -441,6 +444,7 @@ impl Plan {
             auth: false,
             host_with_plaintext: None,
             token_ttl: None,
+            host_with_default_token_ttl: None,
             backup: false,
             keep_versions: 0,
             max_keys: 0,
@@ -515,7 +519,7 @@ impl Plan {
             recent_history: RecentHistory::SharedWithData(self.history_bytes),
             begins_with_permissions: self.auth,
             requires_tls: self.host_with_plaintext.map_or(self.auth, |plain| plain != host),
-            token_ttl: self.token_ttl,
+            token_ttl: self.token_ttl.filter(|_| self.host_with_default_token_ttl != Some(host)),
             ..NodeOptions::new(format!("node-{host}"), rpc_addr, "/data")
         }
     }

@@ -28,12 +28,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::login_turns::{LoginTurns, Turn};
-use super::login_uses::LastUses;
+use super::login_uses::{LastUses, TOKEN_TTL};
 use crate::Node;
-
-/// The fixed lifetime of a token, and the default for how long any other token may be unused. Every token's
-/// `expires_ms` is this long after its login, so that login IDs have the order of the logins.
-pub(super) const TOKEN_TTL: Duration = Duration::from_secs(12 * 3600);
 
 /// Size in bytes of both the token signing key and a signature.
 const KEY_BYTES: usize = 32;
@@ -147,8 +143,15 @@ impl Node {
         let expires_ms = (now.cluster_time + TOKEN_TTL).as_millis();
         let issued_ms = if now.is_from_leader { millis(now.unix_time) } else { 0 };
         let nonce = u16::from_le_bytes(random().map_err(unavailable)?).into();
-        let token =
-            Token { user: name.to_owned(), expires_ms, password: fingerprint, nonce, has_fixed_lifetime, issued_ms };
+        let token = Token {
+            user: name.to_owned(),
+            expires_ms,
+            password: fingerprint,
+            nonce,
+            has_fixed_lifetime,
+            issued_ms,
+            ttl_ms: Some(millis(self.token_ttl())),
+        };
         Ok((sign(access.token_key(), &token), if has_fixed_lifetime { TOKEN_TTL } else { self.token_ttl() }))
     }
 
@@ -281,8 +284,10 @@ impl Node {
         let token = verify(self.store().access().token_key(), token)
             .ok_or("the token was not issued by this cluster, or predates a restore: log in again")?;
         let fixed_end = token.has_fixed_lifetime.then(|| LoginId::of(&token).expires());
-        let (issued_ms, user) = (Some(token.issued_ms).filter(|ms| *ms > 0), principal_of(token));
-        let is_valid = fixed_end.map_or_else(|| self.use_login(&user, issued_ms), |end| !self.remaining(end).is_zero());
+        let (issued_ms, ttl_ms) = (Some(token.issued_ms).filter(|ms| *ms > 0), token.ttl_ms);
+        let user = principal_of(token);
+        let is_valid =
+            fixed_end.map_or_else(|| self.use_login(&user, issued_ms, ttl_ms), |end| !self.remaining(end).is_zero());
         if is_valid { Ok(user) } else { Err("the token has expired: log in again".into()) }
     }
 
@@ -424,8 +429,15 @@ mod tests {
 
     #[test]
     fn token_requires_valid_signature() {
-        let token =
-            Token { user: "app".into(), expires_ms: 7, password: 9, nonce: 3, has_fixed_lifetime: true, issued_ms: 5 };
+        let token = Token {
+            user: "app".into(),
+            expires_ms: 7,
+            password: 9,
+            nonce: 3,
+            has_fixed_lifetime: true,
+            issued_ms: 5,
+            ttl_ms: Some(4),
+        };
         let signed = sign(b"key", &token);
         assert_eq!(verify(b"key", &signed), Some(token.clone()));
         assert_eq!((verify(b"other", &signed), verify(b"", &sign(b"", &token))), (None, None));

@@ -24,8 +24,11 @@ use mokv_store::access::Principal;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use super::login::TOKEN_TTL;
 use crate::Node;
+
+/// The fixed lifetime of a token, and the default for how long any other token may be unused. Every token's
+/// `expires_ms` is this long after its login, so that login IDs have the order of the logins.
+pub(super) const TOKEN_TTL: Duration = Duration::from_secs(12 * 3600);
 
 const FILE_NAME: &str = "logins";
 
@@ -100,6 +103,11 @@ impl LastUses {
     }
 }
 
+/// Returns the maximum time in milliseconds from a valid token's last recorded use until now.
+fn unused_ms_max(ttl_ms: u64) -> u64 {
+    ttl_ms.saturating_add(ttl_ms / RECORDS_PER_TTL)
+}
+
 fn one_use(user: &str, login: u64, used_ms: u64) -> LoginUses {
     LoginUses { users: vec![UserLoginUses { user: user.to_owned(), logins: vec![LoginUse { login, used_ms }] }] }
 }
@@ -107,8 +115,9 @@ fn one_use(user: &str, login: u64, used_ms: u64) -> LoginUses {
 impl Node {
     /// Records that the caller's login is in use. Returns `false` instead if its token has been unused for too long.
     ///
-    /// Without `issued_ms`, the Unix time of the login is estimated from the cluster time in its ID.
-    pub(crate) fn use_login(&self, principal: &Principal, issued_ms: Option<u64>) -> bool {
+    /// Without `issued_ms`, the Unix time of the login is estimated from the cluster time in its ID. The token's own
+    /// `ttl_ms` counts if it is shorter than this node's setting.
+    pub(crate) fn use_login(&self, principal: &Principal, issued_ms: Option<u64>, ttl_ms: Option<u64>) -> bool {
         let Principal::User { name, login, .. } = principal else { return true };
         if !login.has_token() {
             return true;
@@ -119,10 +128,11 @@ impl Node {
         let issued_ms = issued_ms.unwrap_or_else(|| now_ms.saturating_sub(millis(age)));
         let last_ms = self.inner.logins.uses.borrow().get(name, id).max(issued_ms);
         let unused_ms = now_ms.saturating_sub(last_ms);
-        if unused_ms > self.unused_ms_max() {
+        let ttl_ms = ttl_ms.unwrap_or(u64::MAX).min(millis(self.token_ttl()));
+        if unused_ms > unused_ms_max(ttl_ms) {
             return false;
         }
-        let is_due = unused_ms > millis(self.token_ttl()) / RECORDS_PER_TTL;
+        let is_due = unused_ms > ttl_ms / RECORDS_PER_TTL;
         if is_due && self.store().access().check_login(principal).is_ok() {
             self.merge_login_uses(&one_use(name, id, now_ms));
         }
@@ -167,7 +177,9 @@ impl Node {
                 Some(()) = members.next() => {}
             }
             if let Some(now) = self.majority_time() {
-                table.send_modify(|table| table.remove_before(millis(now).saturating_sub(self.unused_ms_max())));
+                table.send_modify(|table| {
+                    table.remove_before(millis(now).saturating_sub(unused_ms_max(millis(self.token_ttl()))))
+                });
             }
             let uses = changes.borrow_and_update().encode();
             if uses.users.is_empty() {
@@ -201,12 +213,6 @@ impl Node {
 
     fn merge_login_uses(&self, uses: &LoginUses) {
         self.inner.logins.uses.send_if_modified(|table| table.merge(uses));
-    }
-
-    /// Returns the maximum time in milliseconds from a valid token's last recorded use until now.
-    fn unused_ms_max(&self) -> u64 {
-        let ttl_ms = millis(self.token_ttl());
-        ttl_ms.saturating_add(ttl_ms / RECORDS_PER_TTL)
     }
 
     fn logins_path(&self) -> PathBuf {

@@ -79,7 +79,7 @@ impl Gate {
     /// Returns a copy with another deadline, for the next step of a stream. The step counts as a use of the login.
     pub fn until(&self, deadline: Instant) -> Self {
         // An open stream goes on even if its token has expired.
-        self.node.use_login(&self.principal, None);
+        self.node.use_login(&self.principal, None, None);
         Self { deadline, ..self.clone() }
     }
 

@@ -105,3 +105,13 @@ fn a_token_outlasts_the_replacement_of_all_nodes_between_two_uses() {
         expect(&world, 0, &token, true, "on a new node").await
     });
 }
+
+#[test]
+fn a_node_with_a_longer_setting_revives_no_token() {
+    let plan = |seed| Plan { host_with_default_token_ttl: Some(1), ..with_short_tokens(seed) };
+    each_seed(0..1, plan, |world| async move {
+        let [token, ..] = log_in(&world).await?;
+        sleep(2 * TTL).await;
+        expect(&world, 1, &token, false, "for an expired token").await
+    });
+}
