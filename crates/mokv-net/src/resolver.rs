@@ -38,6 +38,8 @@ struct Name {
     error: Option<String>,
     /// The latest answer that had addresses. Their ports are 0.
     last_good: Vec<SocketAddr>,
+    /// Number of answers that lacked an address of the answer before.
+    moves: u64,
     /// Whether [`Resolver::resolve_or_recall`] has been called for this name.
     is_recalled: bool,
 }
@@ -62,6 +64,8 @@ impl Drop for Reply {
             name.error = match &mut self.result {
                 Ok(addresses) if addresses.is_empty() => Some("the name has no address".into()),
                 Ok(addresses) => {
+                    name.moves +=
+                        u64::from(name.last_good.iter().any(|old| addresses.iter().all(|new| new.ip() != old.ip())));
                     name.last_good = std::mem::take(addresses);
                     None
                 }
@@ -177,6 +181,13 @@ impl Resolver {
         Some(format!("the lookup of {host} {problem}"))
     }
 
+    /// Returns how often the host of `address` has lost one of its IP addresses. A connection that is older than the last
+    /// such move may lead to another machine.
+    pub fn moves(&self, address: &str) -> u64 {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        self.names().get(host).map_or(0, |name| name.borrow().moves)
+    }
+
     /// Returns the names that have been looked up.
     pub fn hosts(&self) -> Vec<String> {
         self.names().iter().filter(|(_, name)| name.borrow().began.is_some()).map(|(host, _)| host.clone()).collect()
@@ -261,6 +272,7 @@ pub(crate) mod tests {
         assert_eq!(resolver.resolve_or_recall("db:1").await.expect("found"), at(1));
         server.lock().expect("no panic").number = Some(2);
         assert_eq!(resolver.resolve_or_recall("db:1").await.expect("found"), at(2), "a fast answer counts at once");
+        assert_eq!(resolver.moves("db:1"), 1);
         for delay in [Duration::ZERO, 10 * SECOND] {
             *server.lock().expect("no panic") = NameServer { delay, ..NameServer::default() };
             let began = Instant::now();

@@ -30,14 +30,21 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// HTTP/2 flow control window. Large enough for several maximum-size append requests to be in flight.
 const WINDOW_BYTES: u32 = 8 << 20;
 
-/// Connects to other nodes over gRPC. Clones share their connections, which open on first use and again after a failure.
+/// Connects to other nodes over gRPC. Clones share their connections, which open on first use, and again after a failure
+/// or when a host name moves.
 #[derive(Clone)]
 pub struct GrpcNetwork {
     sockets: Sockets,
     /// Whether a peer URL's scheme decides if TLS is used.
     follows_schemes: bool,
-    /// Each channel, and when it was created.
-    channels: Arc<Mutex<BTreeMap<Route, (Channel, Instant)>>>,
+    channels: Arc<Mutex<BTreeMap<Route, Opened>>>,
+}
+
+struct Opened {
+    channel: Channel,
+    at: Instant,
+    /// The value of [`Resolver::moves`] at that time.
+    moves: u64,
 }
 
 #[derive(Clone)]
@@ -59,6 +66,10 @@ impl Route {
     pub(super) fn to(target: &RpcTarget, class: ConnectionClass) -> Self {
         Self { rpc_addr: target.rpc_addr.clone(), class, is_to_member: target.node_id.is_some() }
     }
+
+    fn scheme_and_address(&self) -> (&str, &str) {
+        self.rpc_addr.split_once("://").unwrap_or(("", &self.rpc_addr))
+    }
 }
 
 impl GrpcNetwork {
@@ -78,17 +89,21 @@ impl GrpcNetwork {
     }
 
     pub(super) fn channel(&self, route: &Route) -> Result<Channel, Status> {
+        let moves = match &self.sockets {
+            Sockets::Real(resolver, _) => resolver.moves(route.scheme_and_address().1),
+            Sockets::Simulated(_) => 0,
+        };
         let mut channels = self.channels.locked();
-        if let Some((channel, _)) = channels.get(route) {
-            return Ok(channel.clone());
+        if let Some(opened) = channels.get(route).filter(|opened| opened.moves == moves) {
+            return Ok(opened.channel.clone());
         }
         let channel = self.open(route)?;
-        channels.insert(route.clone(), (channel.clone(), Instant::now()));
+        channels.insert(route.clone(), Opened { channel: channel.clone(), at: Instant::now(), moves });
         Ok(channel)
     }
 
-    fn open(&self, Route { rpc_addr, is_to_member, .. }: &Route) -> Result<Channel, Status> {
-        let (scheme, address) = rpc_addr.split_once("://").unwrap_or(("", rpc_addr));
+    fn open(&self, route: &Route) -> Result<Channel, Status> {
+        let ((scheme, address), Route { rpc_addr, is_to_member, .. }) = (route.scheme_and_address(), route);
         if address.is_empty() {
             return Err(Status::unavailable("the member has no address yet"));
         }
@@ -136,8 +151,8 @@ impl GrpcNetwork {
         if is_unauthenticated
             || matches!(status.code(), Code::PermissionDenied | Code::FailedPrecondition | Code::Unimplemented)
         {
-            let is_young = |created: &Instant| created.elapsed() < REFUSED_CONNECTION_AGE_MIN;
-            self.channels.locked().retain(|other, (_, created)| other != route || is_young(created));
+            let is_young = |opened: &Opened| opened.at.elapsed() < REFUSED_CONNECTION_AGE_MIN;
+            self.channels.locked().retain(|other, opened| other != route || is_young(opened));
         }
     }
 }
