@@ -46,9 +46,9 @@ class Network:
         words = [self.binary, *command.split()]
         return subprocess.run(words, cwd=self.work.path, capture_output=True, text=True, check=False)
 
-    def start(self, number: int, command: str) -> Process:
+    def start(self, number: int, command: str, env: dict[str, str] | None = None) -> Process:
         words = ["env", "-C", str(self.work.path), self.binary, *command.split(), f"--data-dir=n{number}"]
-        return self.work.start(f"n{number}", words)
+        return self.work.start(f"n{number}", words, env)
 
     def serve(self, number: int, flags: str) -> Process:
         return self.start(
@@ -61,9 +61,15 @@ class Network:
         command = f"set k v --endpoints=[{ADDRESSES[number]}]:{port}?routing=single --timeout=2s {tls}"
         wait_for(f"a write at n{number}", lambda: self.mokv(command).returncode == 0, TIMEOUT_SECONDS)
 
+    def wait_for_saved_addresses(self) -> None:
+        files = [self.work.path / f"n{number}/addresses" for number in NODES]
+        wait_for("saved addresses", lambda: all(name in file.read_text() for name in NAMES for file in files))
+
+    def doctor(self, number: int, tls: str) -> dict[str, Any]:
+        return json.loads(self.mokv(f"doctor -ojson --endpoints=[{ADDRESSES[number]}]:8400 {tls}").stdout or "{}")
+
     def findings(self, number: int, tls: str, kind: str) -> list[dict[str, Any]]:
-        said = self.mokv(f"doctor -ojson --endpoints=[{ADDRESSES[number]}]:8400 {tls}").stdout
-        return [finding for finding in json.loads(said)["findings"] if finding["kind"] == kind] if said else []
+        return [finding for finding in self.doctor(number, tls).get("findings", []) if finding["kind"] == kind]
 
     def wait_for_finding(self, number: int, tls: str, kind: str, text: str) -> None:
         wait_for(f"doctor to say {text!r}", lambda: text in str(self.findings(number, tls, kind)), TIMEOUT_SECONDS)
@@ -79,8 +85,7 @@ def survive_without_dns(network: Network, nodes: list[Process], tls: str, port: 
     """Kills the name server, and then each node in turn and all at once."""
     for number in NODES:
         network.wait_for_write(number, tls, port)
-    files = [network.work.path / f"n{number}/addresses" for number in NODES]
-    wait_for("the addresses to be saved", lambda: all(name in file.read_text() for name in NAMES for file in files))
+    network.wait_for_saved_addresses()
     network.dns.delay = DEAD
     for number, node in enumerate(nodes):
         node.kill()
@@ -159,6 +164,41 @@ def changed_ca(network: Network) -> None:
         network.wait_for_write(number, "--tls-dir=tls2")
 
 
+def renewed(network: Network) -> None:
+    """Nodes and commands share one self-signed certificate, which is replaced while the nodes run."""
+    tls = "--cacert=store.crt --cert=store.crt --key=store.key"
+    files = "--tls-ca-file=store.crt --tls-cert-file=store.crt --tls-key-file=store.key --encrypt-key-file=gossip.key"
+    network.certificate("store", "-addext subjectAltName=DNS:node.mokv.internal")
+    for number in NODES:
+        network.serve(number, files)
+    network.wait_for_write(0, tls)
+    network.certificate("store", "-addext subjectAltName=DNS:node.mokv.internal")
+    for number in NODES:
+        network.wait_for_write(number, tls)
+
+
+def moved(network: Network) -> None:
+    """The members restart at each other's addresses, while lookups are slow enough for the old ones to be tried."""
+    network.mokv("cert create-key cluster.key").check_returncode()
+    tls = "--cluster-key-file=cluster.key"
+    cluster = ",".join(f"n{number}=http://{NAMES[number]}:2380" for number in NODES)
+    for shift in (0, 1):
+        nodes = []
+        for number in NODES:
+            address = ADDRESSES[(number + shift) % 3]
+            network.dns.records[NAMES[number]] = [address]
+            urls = f"--listen-peer-urls=http://[{address}]:2380 --listen-client-urls=http://[{address}]:8400"
+            flags = f"--name=n{number} --initial-cluster={cluster} --advertise-client-urls=http://{NAMES[number]}:8400"
+            nodes.append(network.start(number, f"etcd {flags} {urls}", {"MOKV_CLUSTER_KEY_FILE": "cluster.key"}))
+        for number in NODES:
+            network.wait_for_write(number, tls)
+        wait_for("doctor to reach all members", lambda: network.doctor(0, tls).get("tolerates") == 1, TIMEOUT_SECONDS)
+        network.wait_for_saved_addresses()
+        for node in nodes:
+            node.kill()
+        network.dns.delay = 0.2
+
+
 def clients(network: Network) -> None:
     """Doctor names the certificates that keep clients out, and a refused client gets to present a new one."""
     network.certificate("ca")
@@ -193,7 +233,7 @@ def clients(network: Network) -> None:
     network.wait_for_finding(0, root, "refused_clients", "stranger")
 
 
-PARTS = {part.__name__: part for part in (gossip, slow_command, etcd_flags, changed_ca, clients)}
+PARTS = {part.__name__: part for part in (gossip, slow_command, etcd_flags, changed_ca, renewed, moved, clients)}
 
 
 def main() -> None:

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::server::TlsStream;
-use x509_parser::extensions::GeneralName;
+use x509_parser::extensions::{ExtendedKeyUsage, GeneralName};
 use x509_parser::parse_x509_certificate;
 
 /// Warn that a certificate needs renewal when less than a fifth of its lifetime remains.
@@ -107,6 +107,13 @@ impl fmt::Display for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} (serial {}, from {:?})", self.user().unwrap_or("nobody"), self.serial, self.issuer)
     }
+}
+
+/// Returns whether the certificate allows the wanted key usage. A certificate without a list of usages allows any
+/// usage.
+pub(crate) fn has_usage(certificate: &CertificateDer<'_>, is_wanted: fn(&ExtendedKeyUsage<'_>) -> bool) -> bool {
+    let Ok((_, parsed)) = parse_x509_certificate(certificate) else { return false };
+    parsed.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| is_wanted(usage.value)))
 }
 
 fn name(name: &GeneralName<'_>) -> Option<String> {

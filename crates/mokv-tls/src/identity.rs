@@ -7,15 +7,15 @@ use std::time::Duration;
 use tokio_rustls::rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use tokio_rustls::rustls::{CertificateError, Error, RootCertStore};
-use x509_parser::extensions::ExtendedKeyUsage;
+use tokio_rustls::rustls::{CertificateError, Error};
 use x509_parser::parse_x509_certificate;
 use x509_parser::x509::X509Version;
 
 use crate::audience::{Audience, NodeNames};
-use crate::certificate::Certificate;
+use crate::certificate::{Certificate, has_usage};
 use crate::error::TlsError;
 use crate::key_pair::unsupported_key;
+use crate::provider::provider;
 use crate::revocation::{RevocationList, Revocations};
 use crate::trusted;
 use crate::words::{self, Authorities};
@@ -41,8 +41,8 @@ pub enum Identity {
     },
 }
 
-/// A set of CAs, and the verifier of the certificates that they have signed. `None` if there are no CAs.
-type Verifier = Option<(Vec<CertificateDer<'static>>, Arc<dyn ClientCertVerifier>)>;
+/// The certificates of a CA file, and the verifier of those that they have signed. `None` if none of them may sign.
+type Verifier = (Vec<CertificateDer<'static>>, Option<Arc<dyn ClientCertVerifier>>);
 
 /// The trusted CAs and revocation lists used to verify client certificates.
 pub(crate) struct Trust {
@@ -162,10 +162,11 @@ impl Trust {
 
     fn verify(&self, verifier: &Verifier, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
         let (end, rest) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-        let (authorities, verifier) = verifier.as_ref().ok_or(CertificateError::UnknownIssuer)?;
-        self.revocations.verify(end, rest, |rest| match authorities.contains(end) {
-            true => trusted::verify(end, None, now),
-            false => verifier.verify_client_cert(end, rest, now).map(drop),
+        let (authorities, verifier) = verifier;
+        self.revocations.verify(end, rest, |rest| match verifier {
+            _ if authorities.contains(end) => trusted::verify(end, None, now),
+            Some(verifier) => verifier.verify_client_cert(end, rest, now).map(drop),
+            None => Err(CertificateError::UnknownIssuer.into()),
         })
     }
 }
@@ -173,13 +174,6 @@ impl Trust {
 /// Returns whether the certificate allows the `serverAuth` usage. Every node needs it, because it acts as a TLS server.
 fn may_serve(certificate: &CertificateDer<'_>) -> bool {
     has_usage(certificate, |usage| usage.server_auth)
-}
-
-/// Returns whether the certificate allows the wanted key usage. A certificate without a list of usages allows any
-/// usage.
-pub(crate) fn has_usage(certificate: &CertificateDer<'_>, is_wanted: fn(&ExtendedKeyUsage<'_>) -> bool) -> bool {
-    let Ok((_, parsed)) = parse_x509_certificate(certificate) else { return false };
-    parsed.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| is_wanted(usage.value)))
 }
 
 /// Says why rustls cannot check signatures by this certificate's key, if it cannot. The text follows the certificate's
@@ -203,18 +197,10 @@ pub(crate) fn unsupported(certificate: &CertificateDer<'_>) -> Option<String> {
 
 /// Creates a client certificate verifier that ignores revocation. [`Revocations`] checks revocation separately.
 fn verifier(authorities: &[CertificateDer<'static>]) -> Result<Verifier, TlsError> {
-    if authorities.is_empty() {
-        return Ok(None);
-    }
-    let wrong = |error: &dyn fmt::Display| TlsError::new(format!("invalid CA certificates: {error}"));
-    let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        roots.add(authority.clone()).map_err(|error| wrong(&error))?;
-    }
-    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crate::provider::provider())
-        .build()
-        .map(|verifier| Some((authorities.to_vec(), verifier)))
-        .map_err(|error| wrong(&error))
+    let roots = Some(trusted::roots(authorities)?).filter(|roots| !roots.is_empty());
+    let verifier = roots.map(|roots| WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build());
+    let verifier = verifier.transpose().map_err(|error| TlsError::new(format!("invalid CA certificates: {error}")))?;
+    Ok((authorities.to_vec(), verifier))
 }
 
 /// Runs `verify` with a grace period for certificates that are expired or not yet valid. Returns true if the grace

@@ -1,12 +1,14 @@
 //! Rotates certificates and CAs without downtime.
 //!
 //! Nodes receive new files at different times. A node therefore trusts a new CA immediately, but waits before
-//! presenting a certificate issued by it. The old CA stays trusted for a while longer.
+//! presenting a certificate issued by it. A removed CA stays trusted for a while only if this node's certificate came from
+//! it, because the other nodes' certificates then do too. Any other removal takes effect at once.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_rustls::rustls::pki_types::CertificateDer;
+use x509_parser::parse_x509_certificate;
 
 use crate::files::Contents;
 
@@ -21,8 +23,14 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
 struct Former(Vec<(CertificateDer<'static>, Duration)>);
 
 impl Former {
-    fn take(&mut self, before: &[CertificateDer<'static>], newest: &[CertificateDer<'static>], now: Duration) {
-        let dropped = before.iter().filter(|authority| !newest.contains(authority));
+    fn take(
+        &mut self,
+        before: &[CertificateDer<'static>],
+        newest: &[CertificateDer<'static>],
+        presented: &Contents,
+        now: Duration,
+    ) {
+        let dropped = before.iter().filter(|authority| !newest.contains(authority) && has_issued(authority, presented));
         self.0.extend(dropped.map(|authority| (authority.clone(), now)));
         self.0.retain(|(authority, _)| !newest.contains(authority));
     }
@@ -37,6 +45,13 @@ impl Former {
     fn with(&self, newest: &[CertificateDer<'static>]) -> Vec<CertificateDer<'static>> {
         newest.iter().cloned().chain(self.0.iter().map(|(authority, _)| authority.clone())).collect()
     }
+}
+
+/// Returns whether `authority` is named as an issuer in the chain of `contents`.
+fn has_issued(authority: &CertificateDer<'_>, contents: &Contents) -> bool {
+    let Ok((_, authority)) = parse_x509_certificate(authority) else { return false };
+    let chain = contents.own.iter().flat_map(|(chain, _)| chain);
+    chain.filter_map(|der| parse_x509_certificate(der).ok()).any(|(_, own)| own.issuer() == authority.subject())
 }
 
 /// Tracks which CAs to trust and which certificate to present as the TLS files change. All times are relative to
@@ -73,8 +88,8 @@ impl Rotation {
     /// certificate immediately instead of after a delay.
     pub(crate) fn take(&mut self, contents: Contents, is_known: bool, now: Duration) {
         let (before, contents) = (self.newest.0.clone(), Arc::new(contents));
-        self.former_of_users.take(&before.authorities, &contents.authorities, now);
-        self.former_of_nodes.take(before.authorities_of_nodes(), contents.authorities_of_nodes(), now);
+        self.former_of_users.take(&before.authorities, &contents.authorities, &self.presented, now);
+        self.former_of_nodes.take(before.authorities_of_nodes(), contents.authorities_of_nodes(), &self.presented, now);
         if is_known {
             self.presented = contents.clone();
         }
@@ -91,6 +106,16 @@ impl Rotation {
             self.presented = self.newest.0.clone();
         }
         presents_other || forgets
+    }
+
+    /// Returns whether the newest certificate is not presented yet.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.presented.own != self.newest.0.own
+    }
+
+    /// Returns whether the CA of the presented certificate has been removed from the files.
+    pub(crate) fn has_dropped_own_authority(&self) -> bool {
+        self.former_of_nodes.0.iter().any(|(authority, _)| has_issued(authority, &self.presented))
     }
 
     pub(crate) fn presented(&self) -> &Contents {
@@ -114,15 +139,42 @@ impl Rotation {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::sync::LazyLock;
 
-    fn files(authorities: &[u8]) -> Contents {
-        let authorities = authorities.iter().map(|byte| CertificateDer::from(vec![*byte])).collect();
-        Contents { own: None, authorities, node_authorities: None, revoked: Vec::new() }
+    use tokio_rustls::rustls::pki_types::PrivateKeyDer;
+    use tokio_rustls::rustls::pki_types::pem::PemObject;
+
+    use super::*;
+    use crate::create::Created;
+
+    static AUTHORITIES: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(|| {
+        let created = (0..5).map(|number| Created::authority(&format!("CA {number}"), 1 << 30).expect("a CA"));
+        created.map(|created| CertificateDer::from_pem_slice(created.cert.as_bytes()).expect("PEM")).collect()
+    });
+
+    /// Returns files that trust the numbered CAs. The node's certificate comes from the first one.
+    fn files(numbers: &[usize]) -> Contents {
+        let authorities: Vec<_> = numbers.iter().map(|number| AUTHORITIES[*number].clone()).collect();
+        let own = Some((authorities[..1].to_vec(), PrivateKeyDer::Pkcs8(Vec::new().into())));
+        Contents { own, authorities, node_authorities: None, revoked: Vec::new() }
     }
 
-    fn trusted(rotation: &Rotation) -> Vec<u8> {
-        rotation.trusted_users().iter().map(|der| der[0]).collect()
+    fn numbers(authorities: &[CertificateDer<'_>]) -> Vec<usize> {
+        authorities.iter().filter_map(|der| AUTHORITIES.iter().position(|known| known == der)).collect()
+    }
+
+    fn trusted(rotation: &Rotation) -> Vec<usize> {
+        numbers(&rotation.trusted_users())
+    }
+
+    #[test]
+    fn a_removed_ca_that_has_not_signed_the_own_certificate_is_refused_at_once() {
+        let mut rotation = Rotation::new(files(&[1, 2]));
+        rotation.take(files(&[1]), true, Duration::ZERO);
+        assert_eq!((trusted(&rotation), numbers(&rotation.trusted_nodes())), (vec![1], vec![1]));
+        assert!(!rotation.has_dropped_own_authority());
+        rotation.take(files(&[2]), false, Duration::ZERO);
+        assert!(rotation.has_dropped_own_authority() && rotation.is_waiting());
     }
 
     #[test]
@@ -140,12 +192,10 @@ mod tests {
 
     #[test]
     fn removed_user_ca_is_not_trusted_for_nodes() {
-        let of =
-            |users: u8, nodes: u8| Contents { node_authorities: files(&[nodes]).authorities.into(), ..files(&[users]) };
+        let of = |users, nodes| Contents { node_authorities: files(&[nodes]).authorities.into(), ..files(&[users]) };
         let mut rotation = Rotation::new(of(1, 2));
         rotation.take(of(3, 4), false, Duration::ZERO);
-        let nodes: Vec<u8> = rotation.trusted_nodes().iter().map(|der| der[0]).collect();
-        assert_eq!((trusted(&rotation), nodes), (vec![3, 1], vec![4, 2]));
+        assert_eq!((trusted(&rotation), numbers(&rotation.trusted_nodes())), (vec![3, 1], vec![4]));
     }
 
     #[test]
@@ -157,6 +207,6 @@ mod tests {
         rotation.take(files(&[2, 3]), true, Duration::ZERO);
         assert_eq!(rotation.presented(), &files(&[2, 3]));
         rotation.take(files(&[1, 2]), true, Duration::ZERO);
-        assert_eq!(trusted(&rotation), [1, 2, 3], "one that comes back is no former one");
+        assert_eq!(trusted(&rotation), [1, 2], "one that comes back is no former one");
     }
 }

@@ -19,10 +19,10 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{Accept, LazyConfigAcceptor, TlsAcceptor, server};
 
 use crate::audience::{Audience, NodeNames, PEER_SERVER_NAME};
-use crate::certificate::Certificate;
+use crate::certificate::{Certificate, has_usage};
 use crate::error::TlsError;
 use crate::files::Contents;
-use crate::identity::{Identity, Trust, has_usage, unsupported};
+use crate::identity::{Identity, Trust, unsupported};
 use crate::provider::provider;
 use crate::rotation::Rotation;
 use crate::verifier::{self, Expected, ServerVerifier};
@@ -261,6 +261,19 @@ impl ServerTls {
     /// without the usual delay.
     pub fn note_refused(&self) {
         self.is_refused.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that a caller has rejected this node's certificate. Anyone can do that, so it counts as a refusal only if
+    /// the node's own files no longer trust that certificate either.
+    pub fn note_rejected(&self) {
+        if self.state.read().unwrap_or_else(PoisonError::into_inner).rotation.has_dropped_own_authority() {
+            self.note_refused();
+        }
+    }
+
+    /// Returns whether a new certificate waits for the other nodes to get its CA.
+    pub fn is_waiting(&self) -> bool {
+        self.state.read().unwrap_or_else(PoisonError::into_inner).rotation.is_waiting()
     }
 
     /// Applies newly read TLS files and advances any pending rotation. Returns true if the configuration changed.

@@ -1,15 +1,34 @@
-//! Verifies a certificate that is itself in the CA file, as a self-signed one is.
+//! Decides what a certificate in a CA file is trusted for: to stand for itself, and to sign others if it is a CA.
 //!
-//! OpenSSL marks such a certificate as a CA, and rustls refuses a CA's certificate from a server or a client. OpenSSL and
-//! Go accept it.
+//! OpenSSL marks a self-signed certificate as a CA. rustls refuses a CA's certificate from a server or a client, and lets
+//! every root sign. OpenSSL and Go do neither.
 
 use std::time::Duration;
 
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::rustls::{CertificateError, Error};
+use tokio_rustls::rustls::{CertificateError, Error, RootCertStore};
+use x509_parser::parse_x509_certificate;
+use x509_parser::x509::X509Version;
 
-use crate::certificate::Certificate;
-use crate::identity::has_usage;
+use crate::certificate::{Certificate, has_usage};
+use crate::error::TlsError;
+
+/// Returns the trusted certificates that may sign others.
+pub(crate) fn roots(trusted: &[CertificateDer<'static>]) -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for authority in trusted.iter().filter(|der| !is_barred_from_signing(der)) {
+        roots.add(authority.clone()).map_err(|error| TlsError::new(format!("invalid CA certificates: {error}")))?;
+    }
+    Ok(roots)
+}
+
+/// Applies OpenSSL's rules for a root. Version 1 has no extensions, so such a certificate may sign.
+pub(crate) fn is_barred_from_signing(der: &CertificateDer<'_>) -> bool {
+    let Ok((_, parsed)) = parse_x509_certificate(der) else { return false };
+    let is_ca = parsed.basic_constraints().ok().flatten().map(|constraints| constraints.value.ca);
+    let signs = parsed.key_usage().ok().flatten().map(|usage| usage.value.key_cert_sign());
+    parsed.version() == X509Version::V3 && (signs == Some(false) || is_ca.or(signs) != Some(true))
+}
 
 /// Checks the dates and the usage of a trusted certificate. `server` is the name that a server must have, or `None` for
 /// a client.

@@ -1,14 +1,15 @@
 //! Verifies the certificates of servers, for clients and for nodes that dial their peers.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use tokio_rustls::rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
 };
+use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, OtherError, RootCertStore, SignatureScheme,
 };
@@ -55,7 +56,8 @@ pub(crate) fn config(
 /// Verifies a server certificate with rustls, against either the dialed host or the DNS name shared by all nodes.
 #[derive(Debug)]
 pub(crate) struct ServerVerifier {
-    inner: Arc<WebPkiServerVerifier>,
+    provider: Arc<CryptoProvider>,
+    roots: RootCertStore,
     trusted: Vec<CertificateDer<'static>>,
     revocations: Revocations,
     nodes: NodeNames,
@@ -74,19 +76,22 @@ impl ServerVerifier {
         expected: Expected,
         grace: Duration,
     ) -> Result<Self, TlsError> {
-        let wrong = |error: &dyn fmt::Display| TlsError::new(format!("invalid CA certificates: {error}"));
-        let mut roots = RootCertStore::empty();
-        for authority in authorities {
-            roots.add(authority.clone()).map_err(|error| wrong(&error))?;
-        }
-        let inner = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider());
-        let inner = inner.build().map_err(|error| wrong(&error))?;
+        let roots = trusted::roots(authorities)?;
         let revocations = Revocations::new(revoked, authorities)?;
         ServerName::try_from(node_name)
             .map_err(|_| TlsError::new(format!("the TLS node name {node_name:?} is not a valid hostname")))?;
         let (trusted, authorities) = (authorities.to_vec(), Authorities::new("your ca.crt", authorities));
         let nodes = NodeNames { audience: Audience::Everyone, shared: node_name.to_owned() };
-        Ok(Self { inner, trusted, revocations, nodes, expected: Some(expected), grace, authorities })
+        Ok(Self {
+            provider: provider(),
+            roots,
+            trusted,
+            revocations,
+            nodes,
+            expected: Some(expected),
+            grace,
+            authorities,
+        })
     }
 
     /// Sets how the certificates of nodes are recognized.
@@ -130,7 +135,12 @@ impl ServerVerifier {
         let verify = |as_of| {
             self.revocations.verify(end, rest, |rest| match self.trusted.contains(end) {
                 true => trusted::verify(end, Some(name), as_of),
-                false => self.inner.verify_server_cert(end, rest, name, &[], as_of).map(drop),
+                false => {
+                    let (end, algorithms) =
+                        (ParsedCertificate::try_from(end)?, self.provider.signature_verification_algorithms.all);
+                    verify_server_cert_signed_by_trust_anchor(&end, &self.roots, rest, as_of, algorithms)?;
+                    verify_server_name(&end, name)
+                }
             })
         };
         verify_overlooking(now, self.grace, verify).map(drop)
@@ -192,7 +202,7 @@ impl ServerCertVerifier for ServerVerifier {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, cert, signed)
+        verify_tls12_signature(message, cert, signed, &self.provider.signature_verification_algorithms)
     }
 
     fn verify_tls13_signature(
@@ -201,11 +211,11 @@ impl ServerCertVerifier for ServerVerifier {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, cert, signed)
+        verify_tls13_signature(message, cert, signed, &self.provider.signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
+        self.provider.signature_verification_algorithms.supported_schemes()
     }
 }
 

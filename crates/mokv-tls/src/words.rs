@@ -5,6 +5,7 @@ use tokio_rustls::rustls::{CertificateError, Error};
 
 use crate::certificate::Certificate;
 use crate::key_pair::unsupported_key;
+use crate::trusted::is_barred_from_signing;
 
 /// Summary of the CAs in a file, used in error messages.
 #[derive(Debug)]
@@ -23,6 +24,7 @@ pub(crate) struct Named {
     name: String,
     /// The CA's key type, if rustls does not support it.
     unsupported_key: Option<String>,
+    may_sign: bool,
 }
 
 impl Authorities {
@@ -34,6 +36,7 @@ impl Authorities {
                 |certificate| certificate.user().unwrap_or("an unnamed CA").to_owned(),
             ),
             unsupported_key: unsupported_key(der),
+            may_sign: !is_barred_from_signing(der),
         });
         Self::File { file, named: named.collect() }
     }
@@ -50,6 +53,9 @@ impl Authorities {
         if same_name.peek().is_none() {
             let names: Vec<_> = named.iter().map(|named| format!("{:?}", named.name)).collect();
             return format!("was not issued by any CA in {file} ({})", names.join(", "));
+        }
+        if !same_name.clone().any(|named| named.may_sign) {
+            return format!("is not in {file}, and {issuer:?} in that file is not a CA that may sign certificates");
         }
         match same_name.find_map(|named| named.unsupported_key.as_ref()) {
             Some(key) => format!("was signed with an unsupported key: the key of CA {issuer:?} is {key}"),

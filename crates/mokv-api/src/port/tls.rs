@@ -257,7 +257,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
                 }
                 State::Hello(hello, tls, info) => {
                     let begun = ready!(hello.poll_accept(cx, &tls.server, &tls.of_nodes()));
-                    let (handshake, server) = begun.inspect_err(|error| report_failed_handshake(info, error))?;
+                    let (handshake, server) =
+                        begun.inspect_err(|error| report_failed_handshake(&tls.server, info, error))?;
                     let is_for_nodes = !Arc::ptr_eq(&server, &tls.server);
                     self.state = State::Handshake {
                         accepting: Box::new(handshake),
@@ -268,7 +269,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
                 }
                 State::Handshake { accepting, tls, is_for_nodes, info } => {
                     let stream = ready!(Pin::new(&mut **accepting).poll(cx));
-                    let stream = stream.inspect_err(|error| report_failed_handshake(info, error))?;
+                    let server = if *is_for_nodes { tls.of_nodes() } else { tls.server() };
+                    let stream = stream.inspect_err(|error| report_failed_handshake(&server, info, error))?;
                     let reloads = tls.reloads(*is_for_nodes);
                     let mut secure = Secure {
                         stream,

@@ -6,7 +6,7 @@ use mokv_base::environment::runtime::WallClock;
 use mokv_base::types::units::timestamp;
 use mokv_node::account::Culprit;
 use mokv_proto::phrases::{CLIENT_CERTIFICATE, TLS_HANDSHAKE};
-use mokv_tls::Certificate;
+use mokv_tls::{Certificate, ServerTls};
 use tokio_rustls::rustls::Error;
 
 use super::open_connections::ConnectionInfo;
@@ -18,9 +18,10 @@ const WARNING_SECONDS: u64 = 14 * 86_400;
 const REPEAT_SECONDS: u64 = 600;
 
 /// Reports a handshake that failed for a reason of TLS. A client that merely disconnects is not reported.
-pub(super) fn report_failed_handshake(info: &ConnectionInfo, error: &io::Error) {
+pub(super) fn report_failed_handshake(server: &ServerTls, info: &ConnectionInfo, error: &io::Error) {
     let what = match error.get_ref().and_then(|error| error.downcast_ref()) {
         Some(Error::AlertReceived(alert)) => {
+            server.note_rejected();
             format!(
                 "rejected the node's certificate ({alert:?}): check the client's CA, and the names in the certificate"
             )

@@ -203,7 +203,12 @@ async fn keep_current(tasks: Tasks, server: Arc<ServerTls>, source: Source) {
         let certificate = server.certificate();
         match reloaded {
             Ok(true) => {
-                tracing::info!(%certificate, "new certificates are in use");
+                match server.is_waiting() {
+                    true => {
+                        tracing::info!("a new CA is trusted; its certificate waits until the other nodes have it too")
+                    }
+                    false => tracing::info!(%certificate, "new certificates are in use"),
+                }
                 if had_node_ca && server.contents().node_authorities.is_none() {
                     tracing::warn!(
                         "node-ca.crt was removed; the CAs in ca.crt are now trusted to issue node certificates"

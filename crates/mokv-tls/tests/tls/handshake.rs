@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use mokv_tls::create::Created;
 use mokv_tls::{Audience, ClientTls, Fallback, Files, Identity, NODE_NAME, ServerTls, ServerTlsOptions, connector};
-use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::rustls::pki_types::UnixTime;
@@ -88,6 +90,28 @@ async fn a_self_signed_certificate_is_accepted_where_it_is_trusted() {
     assert!(why(met(&store, &self_signed("app", expire)).await).contains("expired"));
     let of_server = self_signed("app", only(ExtendedKeyUsagePurpose::ServerAuth));
     assert!(why(met(&store, &of_server).await).contains("wrong extended key usage"));
+}
+
+#[tokio::test]
+async fn a_trusted_certificate_signs_others_only_if_it_is_a_ca() {
+    for (is_ca, usages, signs) in [
+        (IsCa::Ca(BasicConstraints::Unconstrained), vec![], true),
+        (IsCa::Ca(BasicConstraints::Unconstrained), vec![KeyUsagePurpose::DigitalSignature], false),
+        (IsCa::ExplicitNoCa, vec![], false),
+        (IsCa::NoCa, vec![], false),
+    ] {
+        let app = self_signed("app", |params| (params.is_ca, params.key_usages) = (is_ca, usages));
+        let issuer = Issuer::from_ca_cert_pem(&app.cert, KeyPair::from_pem(&app.key).expect("a key")).expect("a CA");
+        let (params, key) = (CertificateParams::new([NODE_NAME.to_owned()]), KeyPair::generate().expect("a key"));
+        let cert = params.expect("a name").signed_by(&key, &issuer).expect("a certificate").pem();
+        let (ours, node, client) = (ca("our CA"), dir(), dir());
+        let of_node = files(node.path(), Some(&node_of(&ours, now())), &[&ours]);
+        fs::write(node.path().join("ca.crt"), ours.cert.clone() + &app.cert).expect("a file");
+        let of_client = files(client.path(), Some(&Created { cert, key: key.serialize_pem() }), &[&ours]);
+        let client = ClientTls::new(of_client, NODE_NAME).expect("a client");
+        let identity = meet(Arc::new(server(&of_node).expect("a server")), client).await;
+        assert_eq!(matches!(identity, Ok(Identity::Node { .. })), signs, "{identity:?}");
+    }
 }
 
 #[tokio::test]
