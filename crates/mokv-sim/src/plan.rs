@@ -476,7 +476,7 @@ impl Plan {
             name: format!("node-{host}"),
             advertise: gossip_addr(host),
             rpc_addr,
-            join_addrs: retry_join.iter().map(|host| format!("host-{host}:{}", gossip_addr(*host).port())).collect(),
+            join_addrs: retry_join.iter().map(|host| format!("seed-{host}:{}", gossip_addr(*host).port())).collect(),
             role: self.roles.get(host).cloned().unwrap_or_default(),
             keyring: None,
             takes_plain: false,

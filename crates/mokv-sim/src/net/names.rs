@@ -1,4 +1,4 @@
-//! The simulated name server. The name of host `N` is `host-N`.
+//! The simulated name server. Host `N` advertises the name `host-N`, and is joined as `seed-N`.
 
 use std::io;
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub struct Names {
     pub delay: Duration,
     /// Whether every lookup fails.
     pub fails: bool,
-    /// The name of host `N` leads to host `N + shift`, which may not exist.
+    /// The name `host-N` leads to host `N + shift`, which may not exist.
     pub shift: usize,
 }
 
@@ -32,8 +32,10 @@ impl Net {
         let net = self.clone();
         Resolver::new(move |host, reply| {
             let Names { delay, fails, shift } = net.state().names;
-            let number = host.strip_prefix("host-").and_then(|number| number.parse::<usize>().ok()).filter(|_| !fails);
-            let found = number.map(|host| vec![gossip_addr(host + shift)]).ok_or_else(|| io::Error::other("no answer"));
+            let (kind, number) = host.split_once('-').unwrap_or_default();
+            let number = number.parse::<usize>().ok().filter(|_| !fails);
+            let host = number.map(|number| if kind == "seed" { number } else { number + shift });
+            let found = host.map(|host| vec![gossip_addr(host)]).ok_or_else(|| io::Error::other("no answer"));
             if delay.is_zero() {
                 return reply.send(found);
             }

@@ -199,8 +199,9 @@ impl SimPeer {
     fn service(&self, way: &Way, is_join: bool) -> Result<PeerService, Status> {
         let service = self.net.state().hosts[way.to].service.clone().ok_or_else(broken)?;
         if !is_join {
-            let admitted = service.node().admit(&self.caller.envelope(self.to()?));
-            admitted.inspect_err(|_| drop(self.routes.locked().remove(&self.route())))?;
+            service.node().admit(&self.caller.envelope(self.to()?)).inspect_err(|_| {
+                self.routes.locked().remove(&self.route());
+            })?;
         }
         Ok(service)
     }

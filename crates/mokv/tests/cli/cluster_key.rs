@@ -247,7 +247,8 @@ fn users_are_created_from_a_secret_any_number_of_times() {
     let dir = directory();
     let key = path(dir.path(), "cluster.key");
     cert(&["create-key", &key]);
-    let node = Server::start_with(&dir.path().join("data"), &["--cluster-key-file", &key, "--auth"], &[]);
+    let node =
+        Server::start_with(&dir.path().join("data"), &["--bootstrap", "--cluster-key-file", &key, "--auth"], &[]);
     let create = |commands: &str, password: &str| {
         fs::write(dir.path().join("commands"), commands).expect("a file");
         fs::write(dir.path().join("app.password"), password).expect("a file");

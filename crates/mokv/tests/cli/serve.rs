@@ -193,9 +193,10 @@ fn a_node_that_already_lives_beside_etcd_data_starts_with_a_warning() {
 fn join_address_that_does_not_resolve_is_named_and_not_called_joined() {
     let dir = tempfile::tempdir().expect("directory");
     // The resolver refuses a label of more than 63 characters without asking a name server.
-    let join = format!("{}:8401", "x".repeat(64));
+    let host = "x".repeat(64);
+    let join = format!("{host}:8401");
     let server = Server::start_with(dir.path(), &["--bootstrap", "--retry-join", &join], &[]);
     wait_until("the node gives up and forms a cluster", || server.is_ready());
     let log = server.stop_and_say();
-    assert!(log.contains(&format!("{join}: ")) && !log.contains("joined the gossip pool"), "{log}");
+    assert!(log.contains(&format!("the lookup of {host} failed")) && !log.contains("joined the gossip pool"), "{log}");
 }

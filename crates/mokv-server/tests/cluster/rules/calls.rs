@@ -10,7 +10,7 @@ use mokv_tls::{ClientTls, Fallback};
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufStream};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufStream};
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
@@ -36,10 +36,19 @@ pub(super) static METHODS: LazyLock<Vec<(String, MethodDescriptor)>> = LazyLock:
 });
 
 async fn send(mut channel: Channel, method: &str, path: &str, kind: &str, body: Bytes) -> Response<Body> {
-    let request = Request::builder().method(method).uri(path).header("content-type", kind);
-    let request = request.body(Body::new(Full::new(body))).expect("a request");
-    std::future::poll_fn(|cx| channel.poll_ready(cx)).await.expect("a channel");
-    channel.call(request).await.expect("a response")
+    let mut has_repeated = false;
+    loop {
+        let request = Request::builder().method(method).uri(path).header("content-type", kind);
+        let request = request.body(Body::new(Full::new(body.clone()))).expect("a request");
+        std::future::poll_fn(|cx| channel.poll_ready(cx)).await.expect("a channel");
+        let answered = channel.call(request).await;
+        // The node closes a connection whose certificate it has refused. Like gRPC's clients, repeat a request that the
+        // closing connection no longer took.
+        let error = answered.as_ref().err().map(|error| format!("{error:?}")).unwrap_or_default();
+        if !(error.contains("Canceled") || error.contains("GoAway")) || std::mem::replace(&mut has_repeated, true) {
+            return answered.expect("a response");
+        }
+    }
 }
 
 /// Calls a gRPC method, and judges its first response.
