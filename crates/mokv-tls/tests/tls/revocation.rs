@@ -264,32 +264,35 @@ async fn crl_is_enforced_during_ca_rotation() {
         let files = |own: &Created, authorities: &[&Ca]| files(folder.path(), Some(own), authorities);
         let in_dir = files(&node_of(&old, now()), &[&old]);
         fs::write(folder.path().join("crl.pem"), list(&old, &[&gone]).pem).expect("written");
-        let node = Arc::new(server(&in_dir).expect("a node"));
-        let check = async |trusted: &[&Ca]| {
-            assert!(is_revoked(&node, &gone, trusted).await, "{new_name}");
-            assert_eq!(met(&node, &app, trusted).await, Ok(()), "{new_name}");
+        let [node, late] = [(); 2].map(|()| Arc::new(server(&in_dir).expect("a node")));
+        let check = async |node: &Arc<ServerTls>, trusted: &[&Ca]| {
+            assert!(is_revoked(node, &gone, trusted).await, "{new_name}");
+            assert_eq!(met(node, &app, trusted).await, Ok(()), "{new_name}");
             for own in [user(&new, "app"), node_of(&new, now())] {
-                assert_eq!(met(&node, &own, trusted).await, Ok(()), "{new_name}");
+                assert_eq!(met(node, &own, trusted).await, Ok(()), "{new_name}");
             }
         };
         // Trust both CAs and install a node certificate from the new CA.
         files(&node_of(&new, now()), &[&new, &old]);
         assert_eq!(reload(&node, &in_dir, 10), None);
-        check(&[&new, &old]).await;
+        check(&node, &[&new, &old]).await;
         assert_eq!(reload(&node, &in_dir, 400), None);
         assert_eq!(node.certificate().issuer, new_name);
-        check(&[&new, &old]).await;
+        check(&node, &[&new, &old]).await;
         // A node that restarts during the rotation must also accept the new CA.
         let restarted = Arc::new(server(&in_dir).expect("a node"));
         assert_eq!(met(&restarted, &node_of(&new, now()), &[&new, &old]).await, Ok(()));
-        // Remove the old CA and its revocation list. Both must stay in effect for another hour.
+        // Remove the old CA and its revocation list. Both must stay in effect for another hour on a node whose own
+        // certificate still comes from that CA. The other node refuses the CA at once.
         let new_gone = user(&new, "gone");
         files(&node_of(&new, now()), &[&new]);
         fs::write(folder.path().join("crl.pem"), list(&new, &[&new_gone]).pem).expect("written");
-        assert_eq!(reload(&node, &in_dir, 500), None);
-        check(&[&new, &old]).await;
-        assert!(is_revoked(&node, &new_gone, &[&new]).await);
-        assert_eq!(reload(&node, &in_dir, 4_200), None);
-        assert!(met(&node, &app, &[&new]).await.is_err_and(|reason| !reason.contains("revoked")), "{new_name}");
+        assert_eq!([reload(&node, &in_dir, 500), reload(&late, &in_dir, 500)], [None, None]);
+        check(&late, &[&new, &old]).await;
+        assert_eq!(reload(&late, &in_dir, 4_200), None);
+        for node in [&node, &late] {
+            assert!(is_revoked(node, &new_gone, &[&new]).await);
+            assert!(met(node, &app, &[&new]).await.is_err_and(|reason| !reason.contains("revoked")), "{new_name}");
+        }
     }
 }
