@@ -54,6 +54,11 @@ struct Signed {
 }
 
 impl Signed {
+    fn of(certificate: &X509Certificate<'_>) -> Self {
+        let signature = certificate.signature_value.as_ref().to_vec();
+        Self { message: certificate.tbs_certificate.as_ref().to_vec(), signature }
+    }
+
     /// Returns true if the signature is valid for `public_key`. It is safe to try every supported algorithm, because
     /// each one rejects keys of other types.
     fn is_by(&self, public_key: &[u8]) -> bool {
@@ -153,6 +158,12 @@ fn public_key(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
     Some(certificate.public_key().subject_public_key.as_ref().to_vec())
 }
 
+/// Returns whether the key of `authority` has signed `certificate`. Their names do not tell, because two CAs may share one.
+pub(crate) fn has_signed(authority: &CertificateDer<'_>, certificate: &CertificateDer<'_>) -> bool {
+    let signed = parse_x509_certificate(certificate).ok().map(|(_, parsed)| Signed::of(&parsed));
+    signed.zip(public_key(authority)).is_some_and(|(signed, key)| signed.is_by(&key))
+}
+
 fn without_zeros(serial: &[u8]) -> Vec<u8> {
     serial.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
@@ -233,10 +244,7 @@ impl Revocations {
         if lists.peek().is_none() {
             return false;
         }
-        let signed = Signed {
-            message: parsed.tbs_certificate.as_ref().to_vec(),
-            signature: parsed.signature_value.as_ref().to_vec(),
-        };
+        let signed = Signed::of(&parsed);
         let sent_keys = sent.iter().take(INTERMEDIATES_MAX).filter_map(public_key);
         let keys: Vec<_> = self.authority_keys.iter().cloned().chain(sent_keys).collect();
         lists.any(|list| keys.iter().any(|key| list.signed.is_by(key) && signed.is_by(key)))

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_rustls::rustls::pki_types::CertificateDer;
-use x509_parser::parse_x509_certificate;
 
 use crate::files::Contents;
+use crate::revocation::has_signed;
 
 /// Delay before presenting a certificate from a new CA, so that all other nodes have time to receive the CA.
 const PRESENTED_AFTER: Duration = Duration::from_secs(300);
@@ -47,11 +47,9 @@ impl Former {
     }
 }
 
-/// Returns whether `authority` is named as an issuer in the chain of `contents`.
+/// Returns whether `authority` is in the chain of `contents`, or has signed a part of it.
 fn has_issued(authority: &CertificateDer<'_>, contents: &Contents) -> bool {
-    let Ok((_, authority)) = parse_x509_certificate(authority) else { return false };
-    let chain = contents.own.iter().flat_map(|(chain, _)| chain);
-    chain.filter_map(|der| parse_x509_certificate(der).ok()).any(|(_, own)| own.issuer() == authority.subject())
+    contents.own.iter().flat_map(|(chain, _)| chain).any(|own| own == authority || has_signed(authority, own))
 }
 
 /// Tracks which CAs to trust and which certificate to present as the TLS files change. All times are relative to
