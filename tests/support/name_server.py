@@ -1,5 +1,6 @@
 """A DNS server for tests, which can be slow or dead. It supports only UDP."""
 
+import contextlib
 import ipaddress
 import math
 import socket
@@ -44,9 +45,14 @@ class NameServer:
         while True:
             query, client = self.socket.recvfrom(512)
             if self.delay != DEAD:
-                answer = threading.Timer(self.delay, self.socket.sendto, (self.respond(query), client))
+                answer = threading.Timer(self.delay, self.send, (self.respond(query), client))
                 answer.daemon = True
                 answer.start()
+
+    def send(self, answer: bytes, client: tuple[str, int]) -> None:
+        # A delayed answer can outlive the client's network.
+        with contextlib.suppress(OSError):
+            self.socket.sendto(answer, client)
 
     def respond(self, query: bytes) -> bytes:
         labels, offset = [], HEADER.size
