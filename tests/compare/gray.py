@@ -52,13 +52,14 @@ class Result:
     store: str
     writes: Outage
     reads: Outage
-    new_terms: int
+    # `None` if no node reported its term.
+    new_terms: int | None
     has_new_leader: bool
     stale_reads: int
 
     def cells(self) -> list[str]:
         """Formats the result for the table."""
-        return [str(self.writes), str(self.reads), str(self.new_terms)]
+        return [str(self.writes), str(self.reads), "unknown" if self.new_terms is None else str(self.new_terms)]
 
     def misses(self, aim: Aim) -> list[str]:
         """Returns the ways in which the result misses an aim."""
@@ -70,7 +71,7 @@ class Result:
             "too slow": aim.seconds is not None and any(round(outage.seconds, 1) > aim.seconds for outage in outages),
             f"{stalls} stalls": aim.replaces_leader and stalls > 1,
             "same leader": aim.replaces_leader and not self.has_new_leader,
-            "election": aim.keeps_leader and self.new_terms > 0,
+            "election": aim.keeps_leader and self.new_terms != 0,
         }
         return [miss for miss, applies in checks.items() if applies]
 
@@ -112,7 +113,9 @@ def measure(binary: Path | None, scenario: Scenario, options: argparse.Namespace
                 time.sleep(options.seconds)
                 ended = time.monotonic()
                 is_over.set()
-                new_terms = highest_term(healthy) - first_term
+                # A restarted etcd answers no call until its cluster has a leader.
+                is_silent = not binary and not any(machine.status() for machine in healthy)
+                new_terms = None if is_silent else highest_term(healthy) - first_term
                 has_new_leader = any(is_leading(follower.status()) for follower in machines[1:])
             # Keep probing, because a deposed leader is most likely to return a stale read when its fault ends.
             cluster.repair()
