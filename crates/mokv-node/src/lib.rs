@@ -29,6 +29,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use mokv_base::environment::runtime::Tasks;
+use mokv_base::problems::Problem;
 use mokv_cluster::addresses::GossipFallback;
 use mokv_cluster::bootstrap::Bootstrap;
 use mokv_cluster::failover::Failover;
@@ -375,6 +376,8 @@ impl Node {
             readiness: inner.readiness.borrow().clone(),
             disk_full: !inner.log.has_room(),
             warning: self.warning(),
+            problems: inner.tasks.problems().list(),
+            failures: Problem::ALL.iter().map(|kind| (*kind, inner.tasks.problems().total(*kind))).collect(),
             insecure: self.insecure(),
         }
     }

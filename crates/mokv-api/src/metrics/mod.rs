@@ -38,6 +38,7 @@ pub fn page(status: &NodeStatus, members: &[Member], grpc: &GrpcMetrics, started
     write_raft(&mut page, status);
     write_members(&mut page, status, members);
     write_round_trips(&mut page, status, members);
+    write_problems(&mut page, status);
     write_gossip(&mut page, status);
     write_log(&mut page, status);
     write_store(&mut page, status);
@@ -123,6 +124,20 @@ fn write_round_trips(page: &mut MetricsPage, status: &NodeStatus, members: &[Mem
         if let Some(took) = status.consensus.round_trips.get(&member.node_id) {
             round_trips.sample(&[("peer", &member.name)], took.as_secs_f64());
         }
+    }
+}
+
+fn write_problems(page: &mut MetricsPage, status: &NodeStatus) {
+    let help = "Number of problems that last, or that occurred in the last hour. `mokv doctor` describes them.";
+    let mut problems = page.family(Kind::Gauge, "mokv_problems", help);
+    for kind in status.failures.keys() {
+        let count = status.problems.iter().filter(|problem| problem.kind == *kind).count();
+        problems.sample(&[("kind", kind.name())], count);
+    }
+    let help = "Number of times that a problem occurred or was found to last. For `audit_log`, the dropped records.";
+    let mut failures = page.family(Kind::Counter, "mokv_problems_total", help);
+    for (kind, count) in &status.failures {
+        failures.sample(&[("kind", kind.name())], count);
     }
 }
 

@@ -7,6 +7,7 @@ pub mod huge_pages;
 pub mod lease_clock;
 pub mod lock;
 pub mod mutants;
+pub(crate) mod problem_list;
 pub mod process;
 pub mod runtime;
 pub(crate) mod stopwatch;

@@ -24,6 +24,7 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle, yield_now};
 
 use crate::environment::lock::Locked;
+use crate::environment::problem_list::Problems;
 use crate::environment::stopwatch::Stopwatch;
 
 /// A boxed future that can be spawned as a task.
@@ -52,6 +53,7 @@ pub struct Tasks {
 struct Inner {
     disk_tasks: DiskTasks,
     rng: Mutex<SmallRng>,
+    problems: Problems,
     running: Mutex<Running>,
     /// Wakers of the tasks to resume, or `None` if the node is not paused.
     paused: Mutex<Option<Vec<Waker>>>,
@@ -80,6 +82,7 @@ impl Tasks {
             inner: Arc::new(Inner {
                 disk_tasks,
                 rng: Mutex::new(SmallRng::seed_from_u64(seed)),
+                problems: Problems::default(),
                 running: Mutex::new(Running { aborted: false, handles: Vec::new(), sweep_at: SWEEP_MIN }),
                 paused: Mutex::new(None),
             }),
@@ -188,6 +191,11 @@ impl Tasks {
     pub fn rng(&self) -> SmallRng {
         let mut rng = self.inner.rng.locked();
         SmallRng::seed_from_u64(rng.next_u64())
+    }
+
+    /// Returns the problems that this node's tasks have recorded.
+    pub fn problems(&self) -> &Problems {
+        &self.inner.problems
     }
 
     /// Starts measuring the processor time of the current thread.

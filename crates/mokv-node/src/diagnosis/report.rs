@@ -9,8 +9,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mokv_base::environment::process::ProcessStats;
 use mokv_base::environment::runtime::WallClock;
+use mokv_base::problems::Record;
 use mokv_base::types::units::{micros, millis};
-use mokv_proto::inspect::{Event, Finding, NodeReport, Refusal};
+use mokv_proto::inspect::{Event, Finding, NodeReport, Problem, Refusal};
 use mokv_proto::internal::{IdentifyRequest, Progress, ReportRequest, ReportResponse};
 use mokv_proto::phrases::DISK_IS_FULL;
 use mokv_raft::peer::{RpcTarget, refusal};
@@ -192,6 +193,7 @@ impl Node {
             slow_links_to: self.raft().slow_links(),
             has_leader,
             behind_ms: behind_ms(status.lag),
+            problems: status.problems.into_iter().map(|record| problem(record, now)).collect(),
             load: self.recent().load(now),
             offenders: self.account().offenders().list(),
             backup_health: backup.health,
@@ -305,6 +307,18 @@ impl Node {
         });
         let is_full = join_all(is_full).await;
         members.iter().zip(is_full).filter_map(|(member, is_full)| is_full.then_some(member.node_id)).collect()
+    }
+}
+
+fn problem(record: Record, now: Instant) -> Problem {
+    Problem {
+        kind: record.kind.name().into(),
+        severity: record.kind.severity().into(),
+        text: record.text,
+        count: record.count,
+        first_ms_ago: millis(now - record.first),
+        last_ms_ago: millis(now - record.last),
+        member: record.member.unwrap_or(0),
     }
 }
 

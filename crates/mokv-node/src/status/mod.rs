@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mokv_base::environment::histogram::HistogramSnapshot;
+use mokv_base::problems::{Problem, Record};
 use mokv_cluster::discovery::PeerState;
 use mokv_raft::Lag;
 use mokv_raft::metrics::ConsensusStats;
@@ -104,6 +105,10 @@ pub struct NodeStatus {
     pub disk_full: bool,
     /// A warning for the operator about a problem that does not stop the node from serving.
     pub warning: Option<String>,
+    /// What keeps failing on the node, or has failed recently.
+    pub problems: Vec<Record>,
+    /// Number of failures of each kind since the node started.
+    pub failures: BTreeMap<Problem, u64>,
     /// Describes how the node is open to other machines, if it is.
     pub insecure: Option<String>,
 }

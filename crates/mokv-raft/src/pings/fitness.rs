@@ -46,6 +46,7 @@ impl Raft {
             served_in_term,
             declines_lead: is_stopping || !self.log.has_room(),
             is_barred: self.links.is_barred(self.node_id),
+            ..Health::default()
         }
     }
 

@@ -7,6 +7,7 @@ mod cluster;
 mod connections;
 mod elections;
 mod nodes;
+mod problems;
 mod reports;
 
 #[cfg(test)]
@@ -22,6 +23,7 @@ use self::cluster::{backup, different_keys, different_leases, different_states, 
 use self::connections::{lookups, refusals, uncertified_addresses};
 use self::elections::elections;
 use self::nodes::{broken_links, delays, no_space, of_node, silent, slow_links};
+use self::problems::add_problems;
 pub use self::reports::ClusterReports;
 use self::reports::is_refused;
 
@@ -75,6 +77,7 @@ pub fn findings(view: &ClusterReports<'_>) -> Vec<Finding> {
             found.push(silent(view, node));
         }
     }
+    add_problems(view, &mut found);
     found.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     found
 }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use mokv_base::types::units::timestamp;
 use mokv_proto::inspect::finding::Severity;
-use mokv_proto::inspect::{Event, NodeReport};
+use mokv_proto::inspect::{Event, NodeReport, Problem};
 use mokv_proto::phrases::{DISK_IS_FULL, DISK_IS_STALLED, PROCESS_ENDED};
 
 use super::nodes::DAY_MS;
@@ -97,6 +97,22 @@ fn the_hand_over_of_an_unfit_leader_is_reported_with_its_reason() {
     ];
     let found = findings(&view(&[node(1), node(2), node(3)], &events));
     assert!(found[0].summary.ends_with(": its disk was slow"), "{found:?}");
+}
+
+fn problem(kind: &str, member: u64) -> Problem {
+    let severity = Severity::Warning.into();
+    Problem { kind: kind.into(), severity, text: "the real error".into(), count: 1, member, ..Problem::default() }
+}
+
+#[test]
+fn a_recorded_problem_is_a_finding_unless_it_explains_one() {
+    let first = NodeReport { problems: vec![problem("peer", 3), problem("snapshot", 3)], ..node(1) };
+    assert_eq!(kinds(&[first.clone(), node(2), node(3)], &[]), ["peer", "snapshot"]);
+    let found = findings(&view(&[first, node(2), silent_node(3)], &[]));
+    let [_, silent, snapshot] = &found[..] else { panic!("{found:?}") };
+    assert_eq!(silent.evidence, ["node-1: the real error"]);
+    assert_eq!(snapshot.summary, "node-1: the real error");
+    assert_eq!(snapshot.nodes, ["node-1", "node-3"]);
 }
 
 #[test]
