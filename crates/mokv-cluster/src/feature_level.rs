@@ -30,7 +30,13 @@ const ANSWER_VALID: Duration = Duration::from_secs(2);
 /// Waits until `store` has reached [`BASE_LEVEL`]. The error says what holds the cluster back.
 pub async fn await_base(store: &Store, caller: &Caller, until: Instant) -> Result<(), String> {
     let mut progress = store.progress();
-    if timeout_at(until, progress.wait_for(|_| store.has_base_level())).await.is_ok() {
+    drop(timeout_at(until, progress.wait_for(|_| store.has_base_level())).await);
+    check_base(store, caller)
+}
+
+/// Checks that `store` has reached [`BASE_LEVEL`]. The error says what holds the cluster back.
+pub(crate) fn check_base(store: &Store, caller: &Caller) -> Result<(), String> {
+    if store.has_base_level() {
         return Ok(());
     }
     caller.check_no_older_member()?;

@@ -1,13 +1,13 @@
-//! Cluster formation, node discovery, membership changes and failover.
+//! Cluster formation, node discovery, membership changes and health.
 
 pub mod addresses;
 pub mod autopilot;
 pub mod bootstrap;
 pub mod discovery;
 pub mod etcd_mode;
-pub mod failover;
 pub mod feature_level;
 pub mod gossip;
+pub mod health;
 pub mod join_addrs;
 pub mod last_addresses;
 pub mod members;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use mokv_base::environment::mutants::mutant;
 use mokv_base::environment::traces;
 use mokv_base::types::error::RequestError;
-use mokv_cluster::failover::{CutOff, until_cut_off};
+use mokv_cluster::health::{CutOff, until_cut_off};
 use mokv_cluster::rejoin_check::RejoinCheck;
 use mokv_proto::internal::forward_item::Call;
 use mokv_proto::internal::forward_result::Result as LeaderAnswer;

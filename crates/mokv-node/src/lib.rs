@@ -32,7 +32,7 @@ use mokv_base::environment::runtime::Tasks;
 use mokv_base::problems::Problem;
 use mokv_cluster::addresses::GossipFallback;
 use mokv_cluster::bootstrap::Bootstrap;
-use mokv_cluster::failover::Failover;
+use mokv_cluster::health::Health;
 use mokv_cluster::members::membership::Membership;
 use mokv_cluster::rejoin_check::RejoinCheck;
 use mokv_net::Resolver;
@@ -41,7 +41,6 @@ use mokv_raft::identity::DataDir;
 use mokv_raft::identity::incarnation::Starts;
 use mokv_raft::log::Log;
 use mokv_raft::peer::{Caller, ConnectionClass, Envelope, PeerNetwork, RpcTarget};
-use mokv_raft::room::Shortage;
 use mokv_raft::snapshot::Snapshots;
 use mokv_raft::types::NodeId;
 use mokv_raft::{Member, Raft};
@@ -63,7 +62,6 @@ use self::reads::rounds::ReadIndexRounds;
 use self::reads::sample::ReadSample;
 use self::redis_link::RedisSource;
 use self::status::NodeStatus;
-pub use self::status::staleness::Staleness;
 use self::upkeep::saved_history::HistoryFile;
 use self::watches::Watches;
 use self::writes::claims::Claims;
@@ -76,6 +74,7 @@ pub use gate::STALL_MAX;
 pub use gate::{CHUNK, Fresh, Gate, HeldView, Named, Pinned, Remembered, Watch, audit};
 pub use leader::LeaderClient;
 pub use limits::{Limits, TooLong};
+pub use mokv_cluster::health::{Readiness, Staleness};
 pub use options::{ClientCert, ClientPolicy, Environment, NodeOptions, PlainClients};
 pub use reads::{freshness, index as read_index, rounds as read_rounds};
 pub use start::{NodeError, check_no_gap};
@@ -83,45 +82,7 @@ pub use start::{NodeError, check_no_gap};
 /// The reason that etcd's clients get from a node that is outside of its cluster.
 pub const NOT_JOINED: &str = "this node has not joined a cluster yet. Its log says why";
 
-/// Whether the node is ready to serve requests.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Readiness {
-    /// The node has a leader and has caught up with the log.
-    Ready,
-    /// The node is not ready, for the given reason.
-    NotReady(String),
-    /// The node is not ready because there is no leader or the leader is unreachable.
-    NoLeader(String),
-    /// The node is not ready because it misses changes that the cluster has committed.
-    Behind(String),
-}
-
-impl Readiness {
-    /// Returns why the node is not ready, or `None` if it is ready.
-    pub fn reason(&self) -> Option<&str> {
-        match self {
-            Self::Ready => None,
-            Self::NotReady(reason) | Self::NoLeader(reason) | Self::Behind(reason) => Some(reason),
-        }
-    }
-}
-
 /// A handle to a running node. Cheap to clone.
-///
-/// The methods are split across several files:
-///
-/// | file | contents |
-/// |---|---|
-/// | `mod.rs` | accessors |
-/// | `start.rs` | startup |
-/// | `writes.rs` | writes and the leader's admission checks |
-/// | `reads/mod.rs` | read barriers |
-/// | `leader.rs` | sending and handling requests to the leader |
-/// | `leases/mod.rs` | keep-alives and lease lifetimes |
-/// | `access/mod.rs` | authorization |
-/// | `access/login.rs` | passwords and tokens |
-/// | `status.rs` | status and metric values |
-/// | `stop.rs` | leadership transfer and shutdown |
 #[derive(Clone)]
 pub struct Node {
     inner: Arc<Inner>,
@@ -157,17 +118,12 @@ struct Inner {
     /// The default quota, once the node has been ready. See [`Node::memory_quota`].
     default_quota: OnceLock<u64>,
     rejoin_check: RejoinCheck,
-    failover: Failover,
-    readiness: watch::Receiver<Readiness>,
-    staleness: watch::Receiver<Option<Staleness>>,
-    /// Whether the voters are out of disk space or memory. See [`room::start`].
-    shortage: watch::Receiver<Shortage>,
+    health: Health,
     notes: Notes,
     backup: BackupLink,
     /// The reference is weak, because the Redis port holds the node.
     redis: OnceLock<Weak<dyn RedisSource>>,
     read_sample: ReadSample,
-    draining: watch::Sender<bool>,
     /// Log index after which compaction keeps entries. Set by [`Node::hold_log`].
     log_hold: watch::Sender<Option<u64>>,
 }
@@ -280,9 +236,9 @@ impl Node {
         &self.inner.rejoin_check
     }
 
-    /// Returns the component that detects when the leader's process has exited.
-    pub fn failover(&self) -> &Failover {
-        &self.inner.failover
+    /// Returns the verdict on the health of this node and its leader.
+    pub fn health(&self) -> &Health {
+        &self.inner.health
     }
 
     /// Returns the known incarnations of this node and its peers. Each restart of a node is a new incarnation.
@@ -319,7 +275,7 @@ impl Node {
 
     /// Returns a channel that tracks whether the node is ready to serve requests.
     pub fn readiness(&self) -> watch::Receiver<Readiness> {
-        self.inner.readiness.clone()
+        self.inner.health.readiness()
     }
 
     /// Returns the current status of the node.
@@ -373,7 +329,7 @@ impl Node {
             expired_keys: self.expired_keys(),
             lag: inner.raft.lag(),
             member_lags: others.filter_map(|member| Some((member, inner.raft.lag_of(member)?))).collect(),
-            readiness: inner.readiness.borrow().clone(),
+            readiness: inner.health.verdict().readiness.clone(),
             disk_full: !inner.log.has_room(),
             warning: self.warning(),
             problems: inner.tasks.problems().list(),

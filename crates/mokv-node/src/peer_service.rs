@@ -81,7 +81,7 @@ fn authorize(
     let admitted = stream::unfold(Some((requests, node, admission, outdated)), |state| async move {
         let (mut requests, node, admission, outdated) = state?;
         let request = requests.next().await?;
-        if let Some(until) = node.failover().holds_back(request.vote) {
+        if let Some(until) = node.health().holds_back(request.vote) {
             sleep_until(until).await;
         }
         node.rejoin_check().over().await.ok()?;
@@ -160,7 +160,7 @@ impl Peer for PeerService {
         let answers = requests.map(move |request| {
             node.inner.caller.check_takes_part()?;
             // Promise nothing to a leader that is about to be replaced, because that would delay its successor.
-            Ok(node.raft().confirm(&request, !node.failover().wants_new_leader()))
+            Ok(node.raft().confirm(&request, !node.health().wants_new_leader()))
         });
         Ok(answers.boxed())
     }
@@ -214,9 +214,9 @@ impl PeerService {
         }
         // If the leader seems absent (see `absent_leader`), vote without delay. Raft normally refuses to vote shortly
         // after a heartbeat. Marking the request as a leadership transfer bypasses that rule.
-        if let Some(leader) = self.node.failover().absent_leader() {
+        if let Some(leader) = self.node.health().absent_leader() {
             if request.pre_vote {
-                return self.node.failover().would_vote(&request).await;
+                return self.node.health().would_vote(&request).await;
             }
             request.leadership_transfer_from = Some(leader);
         }

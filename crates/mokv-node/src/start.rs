@@ -10,7 +10,7 @@ use mokv_cluster::addresses::GossipFallback;
 use mokv_cluster::bootstrap::Bootstrap;
 use mokv_cluster::bootstrap::core::{LocalNode, Mode};
 use mokv_cluster::etcd_mode::EtcdMode;
-use mokv_cluster::failover::Failover;
+use mokv_cluster::health::{Health, Sources};
 use mokv_cluster::members::leave_state::LeaveState;
 use mokv_cluster::members::membership::Membership;
 use mokv_cluster::rejoin_check::RejoinCheck;
@@ -21,14 +21,14 @@ use mokv_raft::log::{Log, LogError, LogOptions};
 use mokv_raft::peer::Caller;
 use mokv_raft::snapshot::{SnapshotError, Snapshots};
 use mokv_raft::types::{self, log_id_from_proto};
-use mokv_raft::{Parts, Raft, StartError, room};
+use mokv_raft::{Parts, Raft, StartError};
 use mokv_store::Store;
 use tokio::sync::watch;
 
 use crate::access::login::Logins;
 use crate::account::Account;
 use crate::backup_link::{BackupLink, awaited_restore};
-use crate::diagnosis::Notes;
+use crate::diagnosis::{Notes, observer};
 use crate::forward::Forwarder;
 use crate::leases::cluster_clock::SharedClusterClock;
 use crate::leases::expiry;
@@ -36,8 +36,6 @@ use crate::leases::lessor::Lessor;
 use crate::reads::lease::ReadLease;
 use crate::reads::rounds::ReadIndexRounds;
 use crate::reads::sample::ReadSample;
-use crate::status::readiness::ReadinessCheck;
-use crate::status::staleness;
 use crate::upkeep::saved_history::HistoryFile;
 use crate::upkeep::{compaction, history};
 use crate::watches::Watches;
@@ -101,8 +99,7 @@ impl Node {
             let bootstrap = bootstrap.map_err(NodeError::Bootstrap)?;
 
             let rejoin_check = RejoinCheck::start(&parts, last, &options.raft);
-            let (draining, drained) = watch::channel(false);
-            let failover = Failover::start(&parts, rejoin_check.clone(), drained.clone());
+            let health = Health::new(&parts);
             parts.tasks.spawn(record_starts::record(
                 parts.caller.starts.clone(),
                 parts.raft.clone(),
@@ -111,24 +108,10 @@ impl Node {
             parts.tasks.spawn(feature_level::raise(parts.clone()));
             let watches = Watches::start(&parts.tasks, parts.store.clone());
             let RequestPath { leader, rounds, clock, lessor, proposer } =
-                RequestPath::start(&parts, &options, &rejoin_check, &failover);
-            let (backup, shortage) = (BackupLink::default(), room::start(&parts, options.raft.heartbeat_interval));
-            let check = ReadinessCheck {
-                parts: parts.clone(),
-                reads: rounds.any().clone(),
-                bootstrap: bootstrap.outlook(),
-                draining: drained,
-                cut_off: failover.cut_off(),
-                shortage: shortage.clone(),
-                begins_with_backup: options.begins_with_backup,
-                backup: backup.clone(),
-                etcd: etcd.clone(),
-            };
-            let readiness = check.watch();
-            let staleness = staleness::watch(&parts.tasks, readiness.clone(), options.raft.election_timeout_max);
+                RequestPath::start(&parts, &options, &rejoin_check, &health);
             let log_hold = watch::Sender::new(None);
             compaction::start(&parts, snapshots.clone(), options.snapshot_log_bytes, log_hold.subscribe());
-            let membership = start_membership(&parts, &options, peers.clone(), &bootstrap, etcd);
+            let membership = start_membership(&parts, &options, peers.clone(), &bootstrap, &health, etcd);
             parts.tasks.spawn(last_addresses::save(membership.clone(), resolver.clone()));
 
             let Parts { tasks, caller, data_dir, log, store, raft, .. } = parts;
@@ -160,18 +143,22 @@ impl Node {
                 in_flight: InFlight::default(),
                 default_quota: Default::default(),
                 rejoin_check,
-                failover,
-                readiness,
-                staleness,
-                shortage,
+                health,
                 notes: Notes::default(),
-                backup,
+                backup: BackupLink::default(),
                 redis: Default::default(),
                 read_sample: ReadSample::default(),
-                draining,
                 log_hold,
             };
             let node = Self { inner: Arc::new(inner) };
+            node.tasks().spawn(observer::observe(node.clone()));
+            node.health().start(Sources {
+                host: Box::new(node.clone()),
+                bootstrap: node.bootstrap().outlook(),
+                rejoin_check: node.rejoin_check().clone(),
+                leave_state: node.membership().leave_state.clone(),
+                has_etcd_flags: node.options().etcd.is_some(),
+            });
             node.load_login_uses().await;
             node.tasks().spawn(node.clone().share_login_uses());
             expiry::start(&node);
@@ -243,7 +230,7 @@ struct RequestPath {
 }
 
 impl RequestPath {
-    fn start(parts: &Parts, options: &NodeOptions, rejoin_check: &RejoinCheck, failover: &Failover) -> Self {
+    fn start(parts: &Parts, options: &NodeOptions, rejoin_check: &RejoinCheck, health: &Health) -> Self {
         let Parts { tasks, caller, log, store, raft, peers, .. } = parts;
         let forwarder = Forwarder::new(
             tasks,
@@ -252,9 +239,9 @@ impl RequestPath {
             raft.clone(),
             log.clone(),
             store.progress(),
-            failover.cut_off(),
+            health.cut_off(),
         );
-        let leader = LeaderClient::new(raft.clone(), forwarder, rejoin_check.clone(), failover.cut_off());
+        let leader = LeaderClient::new(raft.clone(), forwarder, rejoin_check.clone(), health.cut_off());
         let rounds = ReadIndexRounds::start(tasks, raft.clone(), leader.clone(), options.limits.request_timeout);
         let clock = SharedClusterClock::new(raft.leadership(), store.clone());
         let lessor = Lessor::new(clock.clone(), store.clone(), rounds.leader().clone());
@@ -265,7 +252,7 @@ impl RequestPath {
             clock: clock.clone(),
             lessor: lessor.clone(),
             bytes_max,
-            cut_off: failover.cut_off(),
+            cut_off: health.cut_off(),
             wall_clock,
         };
         Self { leader, rounds, clock, lessor, proposer: Proposer::start(tasks, proposing) }
@@ -278,12 +265,14 @@ fn start_membership(
     options: &NodeOptions,
     addresses: Arc<GossipFallback>,
     bootstrap: &Bootstrap,
+    health: &Health,
     etcd: Option<EtcdMode>,
 ) -> Membership {
     let membership = Membership {
         tasks: parts.tasks.clone(),
         caller: parts.caller.clone(),
         raft: parts.raft.clone(),
+        health: health.clone(),
         data_dir: parts.data_dir.clone(),
         store: parts.store.clone(),
         leave_state: LeaveState::new(parts.tasks.clone(), parts.data_dir.clone(), options.pod_uid.clone()),
@@ -294,7 +283,6 @@ fn start_membership(
         etcd,
         bootstrap: bootstrap.outlook(),
         following: watch::Sender::default(),
-        blocked_changes: watch::Sender::default(),
     };
     autopilot::start(&parts.tasks, &membership, parts.log.clone());
     parts.tasks.spawn(members::claim::run(membership.clone()));

@@ -2,21 +2,15 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use mokv_base::environment::mutants::mutant;
 use mokv_cluster::bootstrap::BootstrapStatus;
 use mokv_raft::identity::IdentityError;
-use mokv_raft::peer::RpcTarget;
 use tokio::time::{Instant, timeout};
 
 use crate::Node;
 
 /// Timeout for recording on disk that the cluster has rejected this node.
 const REFUSAL_NOTED_MAX: Duration = Duration::from_secs(1);
-
-/// Polling interval and request timeout that a stopping leader uses to check whether another voter can take over.
-const SUCCESSOR_INTERVAL: Duration = Duration::from_millis(100);
-const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Waits for a fatal error and returns its description. The caller must then exit the process.
@@ -62,34 +56,12 @@ impl Node {
     /// Marks the node as not ready and, if it is the leader, tries to transfer leadership. The node keeps serving
     /// requests and forwards them to the new leader.
     pub async fn hand_over(&self, grace: Duration) {
-        self.inner.draining.send_replace(true);
-        tokio::select! {
-            biased;
-            () = self.inner.raft.hand_over(|_| true, grace) => {}
-            () = self.no_successor() => return tracing::info!("no other voter can take over leadership"),
-        }
-        self.inner.raft.follow_successor().await;
+        self.health().hand_over_and_stop(grace).await;
     }
 
     /// Returns whether the node is shutting down, meaning that [`Node::hand_over`] has been called.
     pub fn is_stopping(&self) -> bool {
-        *self.inner.draining.borrow()
-    }
-
-    /// Completes when every other voter is either shutting down or unreachable.
-    async fn no_successor(&self) {
-        loop {
-            tokio::time::sleep(SUCCESSOR_INTERVAL).await;
-            let others = self.inner.raft.members().into_iter();
-            let others = others.filter(|member| member.is_voter && member.node_id != self.node_id());
-            let asked = others.map(|member| async move {
-                let peer = self.peer(&RpcTarget { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr });
-                peer.identify_within(SUCCESSOR_TIMEOUT).await.is_ok_and(|node| !node.stopping)
-            });
-            if !join_all(asked).await.contains(&true) {
-                return;
-            }
-        }
+        self.health().is_stopping()
     }
 
     /// Completes when this node must abandon its cluster, after which the caller runs [`Node::dissolve`]. This happens

@@ -20,7 +20,6 @@ mod options;
 mod parts;
 mod pings;
 pub mod replication;
-pub mod room;
 mod rounds;
 pub mod snapshot;
 pub mod state_machine;
@@ -53,7 +52,7 @@ pub use self::members::{ChangeError, Member, Members, MembersChange, MembersStat
 use self::metrics::ConsensusMetrics;
 pub use self::options::RaftOptions;
 pub use self::parts::Parts;
-pub use self::pings::{Link, Links, Quality, disk_delay, is_much_slower};
+pub use self::pings::{Link, Links, Quality};
 use self::replication::lag::Lags;
 pub use self::replication::lag::{Lag, transfer_time};
 use self::replication::network::Network;
@@ -180,7 +179,7 @@ impl Raft {
                 vote.map_err(|error| StartError::Storage(error.to_string()))?.map_or(0, |vote| vote.leader_id.term);
             let term_state = TermState::new(node_id, term, options.lease, earlier_promise);
             let round_streams = Arc::new(RoundStreams::new(tasks.clone(), caller.clone(), peers.clone()));
-            let links = Links::new(options, caller.starts.clone());
+            let links = Links::new(options);
             let state_machine =
                 StateMachine::new(store.clone(), snapshots.clone(), caller.cluster_id.clone(), counters.clone());
             let awaited = state_machine.awaited();
@@ -234,8 +233,6 @@ impl Raft {
                 is_stop_requested,
             };
             tasks.spawn(this.clone().ping_voters(tasks.clone()));
-            tasks.spawn(this.clone().measure_lags());
-            tasks.spawn(this.clone().log_elections());
             tasks.spawn(this.clone().give_way_without_quorum(network));
             Ok(this)
         })

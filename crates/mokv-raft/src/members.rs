@@ -33,6 +33,8 @@ pub struct Member {
     ///
     /// If not, the member may still need a full snapshot, even when its `lag` is small.
     pub has_entries: bool,
+    /// Whether the member's latest ping says that it can serve clients. Only available on voters.
+    pub serves: bool,
 }
 
 /// Maximum number of log entries by which a learner may be behind when it is promoted to voter. The learner can catch
@@ -65,6 +67,11 @@ impl Member {
     /// Returns `true` if the member has replicated enough of the log to become a voter. Only meaningful on the leader.
     pub fn has_caught_up(&self) -> bool {
         self.has_entries && self.lag.is_some_and(|lag| lag <= PROMOTE_LAG_MAX)
+    }
+
+    /// Returns `true` if the member has caught up, and its own verdict says that it serves.
+    pub fn may_be_promoted(&self) -> bool {
+        self.has_caught_up() && self.serves
     }
 
     /// Returns `true` if the member last responded less than `limit` ago. Only meaningful on the leader.
@@ -309,7 +316,7 @@ impl Raft {
     fn members_in(&self, metrics: &RaftMetrics<TypeConfig>) -> Vec<Member> {
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
-        let last_log = metrics.last_log_index.unwrap_or(0);
+        let (last_log, serving) = (metrics.last_log_index.unwrap_or(0), self.links.serving());
         let is_leader = |id: &NodeId| *id == self.node_id && metrics.replication.is_some();
         let matched = |id: &NodeId| metrics.replication.as_ref()?.get(id).copied();
         let lag = |id: &NodeId| match is_leader(id) {
@@ -326,6 +333,7 @@ impl Raft {
                 lag: lag(id),
                 last_heard: if *id == self.node_id { Some(Duration::ZERO) } else { heard(id) },
                 has_entries: is_leader(id) || matched(id).is_some_and(|log_id| log_id.is_some()),
+                serves: serving.contains(id),
             })
             .collect()
     }

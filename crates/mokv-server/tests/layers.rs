@@ -35,7 +35,6 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "mokv-raft/src",
         &[
-            "room",
             "pings",
             "rounds",
             "leadership",

@@ -4,7 +4,10 @@
 // which simulated nodes do not have.
 #![allow(clippy::disallowed_methods)]
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
 
@@ -38,6 +41,33 @@ impl ProcessStats {
             threads: field(&status, "Threads:"),
         }
     }
+}
+
+/// Measures how long the threads of this process wait for a processor, behind other threads or a CPU limit. The default
+/// meter measures nothing, as a simulated node needs.
+#[derive(Debug, Default)]
+pub struct WaitMeter(Option<BTreeMap<PathBuf, u64>>);
+
+impl WaitMeter {
+    pub(crate) fn start() -> Self {
+        Self(Some(waited_nanos()))
+    }
+
+    /// Returns the longest time that one thread has waited since the last call. Only Linux tells.
+    pub fn longest_wait(&mut self) -> Duration {
+        let Some(known) = &mut self.0 else { return Duration::ZERO };
+        let before = std::mem::replace(known, waited_nanos());
+        let waits = known.iter().filter_map(|(thread, nanos)| nanos.checked_sub(*before.get(thread)?));
+        Duration::from_nanos(waits.max().unwrap_or(0))
+    }
+}
+
+/// Returns how long each thread has waited for a processor since its start: the second field of its `schedstat`.
+fn waited_nanos() -> BTreeMap<PathBuf, u64> {
+    let threads = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    let files = threads.map(|thread| thread.path().join("schedstat"));
+    let waited = |file: &PathBuf| fs::read_to_string(file).ok()?.split(' ').nth(1)?.parse().ok();
+    files.filter_map(|file| waited(&file).map(|nanos| (file, nanos))).collect()
 }
 
 /// Returns the resident memory in bytes.

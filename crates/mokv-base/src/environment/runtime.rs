@@ -25,6 +25,7 @@ use tokio::task::{AbortHandle, JoinHandle, yield_now};
 
 use crate::environment::lock::Locked;
 use crate::environment::problem_list::Problems;
+use crate::environment::process::WaitMeter;
 use crate::environment::stopwatch::Stopwatch;
 
 /// A boxed future that can be spawned as a task.
@@ -196,6 +197,14 @@ impl Tasks {
     /// Returns the problems that this node's tasks have recorded.
     pub fn problems(&self) -> &Problems {
         &self.inner.problems
+    }
+
+    /// Starts measuring how long the node's threads wait for a processor.
+    pub fn wait_meter(&self) -> WaitMeter {
+        match self.inner.disk_tasks {
+            DiskTasks::Threads => WaitMeter::start(),
+            DiskTasks::Inline => WaitMeter::default(),
+        }
     }
 
     /// Starts measuring the processor time of the current thread.

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mokv_base::environment::runtime::Tasks;
+use mokv_base::problems::{self, Problem, Tracker, Trackers};
 use mokv_base::types::backoff::Backoff;
 use mokv_base::types::error::RequestError;
 use mokv_proto::internal::IdentifyResponse;
@@ -36,9 +37,6 @@ const TICK: Duration = Duration::from_millis(250);
 /// Timeout for one membership change. After a timeout, a later iteration completes or replans the change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Initial backoff after failing to add a node or to reach it at its new address. Doubles after each failure.
-const RETRY_MIN: Duration = Duration::from_millis(250);
-
 /// Maximum backoff between attempts to add or reach a node.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
@@ -51,7 +49,7 @@ pub fn start(tasks: &Tasks, membership: &Membership, log: Log) {
         last_seen: LastSeen::default(),
         leading: None,
         deferred: BTreeMap::new(),
-        waiting: BTreeSet::new(),
+        waiting: Trackers::new(Problem::BlockedChange),
     };
     tasks.spawn(reconciler.run());
 }
@@ -64,8 +62,8 @@ struct Reconciler {
     /// The last term in which this node led, and when it was first seen leading.
     leading: Option<(u64, Instant)>,
     deferred: BTreeMap<NodeId, Deferred>,
-    /// Blocked changes that have already been logged.
-    waiting: BTreeSet<BlockedChange>,
+    /// The blocked changes.
+    waiting: Trackers,
 }
 
 /// Backoff state for a node that could not be added or updated.
@@ -74,6 +72,8 @@ struct Deferred {
     backoff: Backoff,
     /// The reason to show to the operator, if the node declined to join.
     blocked: Option<BlockedChange>,
+    /// The problem, if the change failed for another reason.
+    failure: Tracker,
 }
 
 /// Reason why a membership change failed.
@@ -122,15 +122,13 @@ impl Reconciler {
         // an entry would use up reserved space.
         if !self.membership.raft.is_leader() || !self.log.has_room() || self.membership.halted().is_some() {
             self.deferred.clear();
-            self.say(BTreeSet::new());
+            self.waiting = Trackers::new(Problem::BlockedChange);
             return false;
         }
         let cluster_id = self.membership.data_dir.identity().cluster_id.unwrap_or_default();
         let deferred = self.deferred.iter().filter(|(_, deferred)| deferred.until > now).map(|(id, _)| *id).collect();
-        let voters = members.voters().map(|voter| voter.node_id);
-        let unfit = voters
-            .filter(|voter| policy.leader_zone.is_some() && !self.membership.raft.is_fit_to_lead(*voter))
-            .collect();
+        let successors = self.membership.health.verdict().successors.clone();
+        let unfit = members.voters().map(|voter| voter.node_id).filter(|voter| !successors.contains(voter)).collect();
         let term = self.membership.raft.term();
         self.leading.take_if(|(led, _)| *led != term);
         let view = AutopilotView {
@@ -153,7 +151,11 @@ impl Reconciler {
             change = None;
         }
         waiting.extend(peers.iter().flat_map(|peers| self.refusals(peers)));
-        self.say(waiting);
+        self.waiting.set(waiting);
+        // End the problem of a node whose change is no longer needed.
+        if change.is_none() {
+            self.deferred.values_mut().filter(|deferred| deferred.until <= now).for_each(|over| over.failure.succeed());
+        }
         match change {
             Some(change) => self.make(&members, change).await,
             None => false,
@@ -166,15 +168,6 @@ impl Reconciler {
         alive
             .filter(|tags| tags.cluster_id.is_none())
             .filter_map(|tags| self.deferred.get(&tags.node_id)?.blocked.clone())
-    }
-
-    /// Publishes the blocked changes for `mokv doctor`, and logs a warning for each new one.
-    fn say(&mut self, waiting: BTreeSet<BlockedChange>) {
-        for news in waiting.difference(&self.waiting) {
-            tracing::warn!("{news}");
-        }
-        self.membership.blocked_changes.send_replace(waiting.iter().map(ToString::to_string).collect());
-        self.waiting = waiting;
     }
 
     async fn make(&mut self, members: &Members, change: PlannedChange) -> bool {
@@ -191,34 +184,31 @@ impl Reconciler {
                 false
             }
             Ok(Err(Failure::Node(node_id, why))) => {
-                self.defer(node_id, &why);
+                self.back_off(node_id, None).fail(format_args!("cannot {}: {why}", describe(&change, members)));
                 false
             }
             Ok(Err(Failure::Blocked(node_id, why))) => {
-                self.back_off(node_id, Some(why));
+                self.back_off(node_id, Some(why)).succeed();
                 false
             }
             Err(_) => {
-                tracing::warn!("the membership change timed out after {CHANGE_TIMEOUT:?}");
-                if let Some(node_id) = subject(&change) {
-                    self.defer(node_id, "no answer");
+                let text = format!("cannot {}: no answer within {CHANGE_TIMEOUT:?}", describe(&change, members));
+                match subject(&change) {
+                    Some(node_id) => self.back_off(node_id, None).fail(text),
+                    None => problems::report(Problem::BlockedChange, text),
                 }
                 false
             }
         }
     }
 
-    fn defer(&mut self, node_id: NodeId, why: &str) {
-        if !self.deferred.contains_key(&node_id) {
-            tracing::warn!(node_id, why, "cannot reach or add a node found by gossip; retrying with backoff");
-        }
-        self.back_off(node_id, None);
-    }
-
-    fn back_off(&mut self, node_id: NodeId, blocked: Option<BlockedChange>) {
-        let known = self.deferred.get(&node_id).map(|deferred| deferred.backoff);
-        let mut backoff = known.unwrap_or(Backoff::new(RETRY_MIN, RETRY_MAX));
-        self.deferred.insert(node_id, Deferred { until: Instant::now() + backoff.pause(), backoff, blocked });
+    /// Postpones the next change that concerns a node. Returns the tracker for the failure.
+    fn back_off(&mut self, node_id: NodeId, blocked: Option<BlockedChange>) -> &mut Tracker {
+        let (now, backoff) = (Instant::now(), Backoff::new(TICK, RETRY_MAX));
+        let failure = Tracker::about(Problem::BlockedChange, node_id);
+        let deferred = self.deferred.entry(node_id).or_insert(Deferred { until: now, backoff, blocked: None, failure });
+        (deferred.until, deferred.blocked) = (now + deferred.backoff.pause(), blocked);
+        &mut deferred.failure
     }
 
     async fn carry_out(&self, members: &Members, change: &PlannedChange) -> Result<(), Failure> {
@@ -261,7 +251,8 @@ impl Reconciler {
             }
             PlannedChange::HandOver => {
                 let may_vote = |to: &Member| !self.membership.role_of(to.node_id).never_votes;
-                raft.hand_over(|to| self.membership.is_reachable(to) && may_vote(to), CHANGE_TIMEOUT).await;
+                let may_lead = |to: &Member| self.membership.is_reachable(to) && may_vote(to);
+                self.membership.health.hand_over(may_lead, CHANGE_TIMEOUT).await;
                 return Err(Failure::Overtaken("a leadership transfer was attempted first".into()));
             }
             PlannedChange::MoveLeader(node_id) => return self.move_leader(members, node_id).await,
@@ -272,7 +263,7 @@ impl Reconciler {
                 Err(Failure::Overtaken(error.to_string()))
             }
             Err(ChangeError::Refused(why)) => {
-                tracing::error!(why, "Raft rejected the membership change");
+                problems::report(Problem::BlockedChange, format_args!("Raft rejected a membership change: {why}"));
                 Err(Failure::Overtaken(why))
             }
         }
@@ -283,14 +274,13 @@ impl Reconciler {
     async fn move_leader(&self, members: &Members, node_id: NodeId) -> Result<(), Failure> {
         let raft = &self.membership.raft;
         let heir = members.get(node_id).ok_or_else(|| Failure::Overtaken("the voter is no longer a member".into()))?;
-        let node = self.identify(node_id, &heir.info).await?;
-        if node.stopping || node.leaving || node.disk_full || !raft.is_answering(node_id).await {
-            return Err(Failure::Node(node_id, "it cannot lead now".into()));
-        }
         if raft.ping_large(node_id, &heir.info, true, raft.answer_timeout()).await.is_err() {
             return Err(Failure::Node(node_id, "a large message did not pass to it and back: check the MTU".into()));
         }
-        raft.hand_over(|to| to.node_id == node_id, CHANGE_TIMEOUT).await;
+        if !raft.is_answering(node_id).await || !self.membership.health.verdict().successors.contains(&node_id) {
+            return Err(Failure::Node(node_id, "it cannot lead now".into()));
+        }
+        self.membership.health.hand_over(|to| to.node_id == node_id, CHANGE_TIMEOUT).await;
         match raft.is_leader() {
             true => Err(Failure::Node(node_id, "it did not take over the leadership".into())),
             false => Ok(()),

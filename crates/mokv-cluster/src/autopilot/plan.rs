@@ -5,7 +5,8 @@
 //! 1. The current voters must be able to commit the change, and a majority of the resulting voters must be healthy. A
 //!    voter is healthy if it has recently responded to the leader and gossip does not report it as failed, leaving or
 //!    left.
-//! 2. A learner is promoted only after it has caught up and has been alive for [`Policy::stable_for`].
+//! 2. A learner is promoted only after it has caught up, says that it serves, and has been alive for
+//!    [`Policy::stable_for`].
 //! 3. A voter is removed when it has left, or when both gossip and the leader have lost contact with it for
 //!    [`Policy::failed_grace`]. If it comes back with the same name and an empty disk, one joint change swaps in the
 //!    new node once that node has caught up. Failures alone never reduce the voters below [`Policy::voters_min`],
@@ -332,7 +333,7 @@ impl<'a> Cluster<'a> {
                 presence,
                 is_reachable,
                 is_healthy: is_leader || is_reachable && (is_alive || presence == Presence::Unknown),
-                is_ready: !member.is_voter && !never_votes && is_reachable && is_stable && member.has_caught_up(),
+                is_ready: !member.is_voter && !never_votes && is_reachable && is_stable && member.may_be_promoted(),
                 going: None,
                 zone: role.and_then(|role| role.zone.as_deref()),
                 never_votes,

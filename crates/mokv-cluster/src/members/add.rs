@@ -161,7 +161,7 @@ impl Membership {
     pub(crate) async fn promote(&self, node_id: NodeId) -> Result<cluster::Member, RequestError> {
         let promote = |members: &Members| {
             let member = members.get(node_id).ok_or_else(|| no_member_any_more(node_id))?;
-            Ok(match (member.is_voter, member.has_caught_up() && self.is_reachable(member)) {
+            Ok(match (member.is_voter, member.may_be_promoted() && self.is_reachable(member)) {
                 (true, _) => Step::Done,
                 (false, false) => Step::Wait,
                 (false, true) => Step::Change(MembersChange::Voters {

@@ -201,7 +201,7 @@ impl Membership {
             if are_answers_pending || voters.any(|member| self.is_reachable(member)) {
                 let grace = self.raft.answer_timeout();
                 let staying = self.staying_voters(&members).await;
-                self.raft.hand_over(|to| staying.contains(&to.node_id), grace).await;
+                self.health.hand_over(|to| staying.contains(&to.node_id), grace).await;
                 // Pause to avoid a busy loop, because `hand_over` returns immediately if no voter can take over.
                 sleep(POLL).await;
             } else if let Some(heir) = self.heir().await {

@@ -19,6 +19,7 @@ use crate::addresses::GossipFallback;
 use crate::bootstrap::BootstrapStatus;
 use crate::discovery::{NodeRole, PeerState, Peers, role_in};
 use crate::etcd_mode::EtcdMode;
+use crate::health::Health;
 use crate::members::leave_state::LeaveState;
 use crate::policy::{AutopilotConfig, Policy};
 
@@ -31,6 +32,8 @@ pub struct Membership {
     pub caller: Caller,
     /// The node's Raft instance.
     pub raft: Raft,
+    /// The node's verdict, and the way to hand the leadership over.
+    pub health: Health,
     /// The data directory, which stores the node's identity.
     pub data_dir: DataDir,
     /// The replicated state, which records removals.
@@ -51,8 +54,6 @@ pub struct Membership {
     pub bootstrap: watch::Receiver<BootstrapStatus>,
     /// The gossip peers and policy that autopilot uses, or `None` if gossip is not running.
     pub following: watch::Sender<Option<AutopilotConfig>>,
-    /// Describes each change that autopilot needs to make but cannot. Empty unless this node leads.
-    pub blocked_changes: watch::Sender<Vec<String>>,
 }
 
 impl Membership {

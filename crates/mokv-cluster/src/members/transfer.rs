@@ -24,7 +24,7 @@ impl Membership {
             if learners.is_empty() || Instant::now() >= end {
                 return None;
             }
-            for member in learners.iter().filter(|member| self.is_reachable(member) && member.has_caught_up()) {
+            for member in learners.iter().filter(|member| self.is_reachable(member) && member.may_be_promoted()) {
                 match self.ask_is_replica(member).await {
                     Some(false) => return Some(member.node_id),
                     Some(true) => replicas.push(member.node_id),
@@ -38,7 +38,7 @@ impl Membership {
     pub(super) async fn transfer(&self, to: &str, deadline: Instant) -> Result<cluster::Member, RequestError> {
         let grace = deadline.saturating_duration_since(Instant::now());
         if to.is_empty() {
-            self.raft.hand_over(|to| !self.role_of(to.node_id).never_votes, grace).await;
+            self.health.hand_over(|to| !self.role_of(to.node_id).never_votes, grace).await;
         } else {
             let to = find(&self.raft.members(), to)?;
             if !to.is_voter {

@@ -176,7 +176,7 @@ impl Node {
     fn restoring(&self) -> RequestError {
         // If there is no leader, report that instead of the pending restore. The restore may be complete, but a
         // restarted node may not know that until it has a leader.
-        let reason = match &*self.inner.readiness.borrow() {
+        let reason = match &self.health().verdict().readiness {
             Readiness::NoLeader(reason) => reason.clone(),
             _ => self.inner.backup.restore_reason(),
         };

@@ -3,64 +3,56 @@
 
 use std::time::Duration;
 
-use mokv_base::environment::runtime::WallClock;
 use mokv_base::types::units::{millis, write_duration};
+use mokv_cluster::health::{Stall, Verdict};
 use mokv_proto::inspect::Event;
 use mokv_proto::phrases::PROCESS_ENDED;
 use mokv_raft::types::NodeId;
-use mokv_raft::{Leadership, Replacement};
-use tokio::time::{Instant, sleep_until};
+use mokv_raft::{Leadership, RaftRole, Replacement};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::findings::UNFIT;
 use super::recent::Sample;
 use crate::{Node, Readiness};
 
-/// Interval at which the observer polls the node.
-const TICK: Duration = Duration::from_millis(100);
-
-/// Minimum duration of a stall for it to be recorded. Shorter stalls are common and don't trigger elections.
-const STALL_MIN: Duration = Duration::from_millis(200);
-
 /// Interval between samples of the node's write and latency metrics.
 const SAMPLE: Duration = Duration::from_secs(10);
 
-/// Records events in the node's journal until the node shuts down. `clock` is only used to timestamp the events.
-pub async fn observe(node: Node, clock: WallClock) {
-    let mut observer = Observer::new(node, clock);
-    observer.note("started", format!("mökv {} started", env!("CARGO_PKG_VERSION")), Duration::ZERO);
-    let (mut leadership, mut readiness) = (observer.node.raft().leadership(), observer.node.readiness());
-    let mut replacement = observer.node.raft().replacement();
-    let mut next = Instant::now() + TICK;
+/// Records events in the node's journal until the node shuts down.
+pub(crate) async fn observe(node: Node) {
+    note(&node, "started", format!("mökv {} started", env!("CARGO_PKG_VERSION")), Duration::ZERO);
+    let (mut leadership, mut replacement) = (node.raft().leadership(), node.raft().replacement());
+    let (mut verdicts, mut samples) = (node.health().verdicts(), interval(SAMPLE));
+    samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let verdict = Verdict::default();
+    let mut observer = Observer { node, term: 0, leader: None, is_leaderless: false, verdict };
+    observer.verdict.readiness = Readiness::Ready;
     loop {
+        observer.see_leadership(&leadership.borrow_and_update().clone());
+        let verdict = verdicts.borrow_and_update().clone();
+        observer.see_verdict(verdict);
         tokio::select! {
             biased;
             Ok(()) = replacement.changed() => observer.see_replacement(replacement.borrow().clone()),
             changed = leadership.changed() => if changed.is_err() { return },
-            changed = readiness.changed() => if changed.is_err() { return },
-            () = sleep_until(next) => {
-                // Read the clock only once, so that the next tick detects any stall that occurs during this tick.
-                let now = Instant::now();
-                observer.tick(now - next);
-                next = now + TICK;
-            }
+            Ok(()) = verdicts.changed() => {}
+            _ = samples.tick() => observer.node.recent().add(Instant::now(), Sample::of(&observer.node)),
         }
-        observer.see_leadership(&leadership.borrow_and_update().clone());
-        observer.see_readiness(&readiness.borrow_and_update().clone());
     }
 }
 
 /// Records the reason for the node's shutdown in its journal.
-pub fn note_end(node: &Node, clock: &WallClock, why: &str) {
-    note(node, clock, "stopping", why.to_owned(), Duration::ZERO);
+pub fn note_end(node: &Node, has_failed: bool, why: String) {
+    note(node, if has_failed { "failed" } else { "stopping" }, why, Duration::ZERO);
 }
 
-fn note(node: &Node, clock: &WallClock, kind: &str, text: String, duration: Duration) {
-    node.journal().note(event(node, clock, kind, text, duration));
+fn note(node: &Node, kind: &str, text: String, duration: Duration) {
+    node.journal().note(event(node, kind, text, duration));
 }
 
-fn event(node: &Node, clock: &WallClock, kind: &str, text: String, duration: Duration) -> Event {
+fn event(node: &Node, kind: &str, text: String, duration: Duration) -> Event {
     Event {
-        time_ms: millis(clock.now()),
+        time_ms: millis(node.options().wall_clock.now()),
         node: node.options().name.clone(),
         kind: kind.to_owned(),
         text,
@@ -71,37 +63,25 @@ fn event(node: &Node, clock: &WallClock, kind: &str, text: String, duration: Dur
 
 struct Observer {
     node: Node,
-    clock: WallClock,
+    /// The last term in which this node was seen to stand for election.
+    term: u64,
     /// ID, name and term of the most recently recorded leader.
     leader: Option<(NodeId, String, u64)>,
     is_leaderless: bool,
-    readiness: Readiness,
-    no_space: Option<String>,
-    /// Elapsed time of the disk write that was in progress at the last tick.
-    writing: Duration,
-    sampled: Option<Instant>,
+    verdict: Verdict,
 }
 
 impl Observer {
-    fn new(node: Node, clock: WallClock) -> Self {
-        Self {
-            node,
-            clock,
-            leader: None,
-            is_leaderless: false,
-            readiness: Readiness::Ready,
-            no_space: None,
-            writing: Duration::ZERO,
-            sampled: None,
-        }
-    }
-
     fn note(&self, kind: &str, text: String, duration: Duration) {
-        note(&self.node, &self.clock, kind, text, duration);
+        note(&self.node, kind, text, duration);
     }
 
     fn see_leadership(&mut self, now: &Leadership) {
         let own_id = self.node.node_id();
+        if matches!(now.role, RaftRole::Candidate | RaftRole::Leader) && now.term > self.term {
+            self.term = now.term;
+            tracing::info!(term = now.term, reason = self.reason_to_stand(now.term), "standing for election");
+        }
         match &now.leader {
             Some((id, info)) if self.leader.as_ref().is_none_or(|(last, _, term)| (last, term) != (id, &now.term)) => {
                 let before = self.leader.replace((*id, info.name.clone(), now.term));
@@ -115,7 +95,7 @@ impl Observer {
             None if !self.is_leaderless && self.leader.is_some() => {
                 self.is_leaderless = true;
                 let (_, name, term) = self.leader.clone().unwrap_or_default();
-                let why = match self.node.failover().gone_leader(term).is_some() {
+                let why = match self.node.health().has_leader_exited(term) {
                     true => format!("the process of leader {name} {PROCESS_ENDED}"),
                     false => format!("no leader: the previous leader was {name}"),
                 };
@@ -125,51 +105,42 @@ impl Observer {
         }
     }
 
+    fn reason_to_stand(&self, term: u64) -> String {
+        let known = self.node.raft().replacement().borrow().clone().filter(|known| known.term + 1 == term);
+        match (known, self.leader.as_ref().filter(|(.., led)| led + 1 == term)) {
+            (Some(known), _) => known.reason,
+            (None, None) => "no leader is known".into(),
+            (None, Some((id, ..))) if *id == self.node.node_id() => "this node could not hand over".into(),
+            (None, Some((_, name, _))) => format!("no heartbeat from the leader {name} within the election timeout"),
+        }
+    }
+
     fn see_replacement(&self, replacement: Option<Replacement>) {
         if let Some(Replacement { term, reason, is_unfit: true }) = replacement {
-            self.node.journal().note(Event { term, ..event(&self.node, &self.clock, UNFIT, reason, Duration::ZERO) });
+            self.node.journal().note(Event { term, ..event(&self.node, UNFIT, reason, Duration::ZERO) });
         }
     }
 
-    fn see_readiness(&mut self, now: &Readiness) {
-        if *now == self.readiness {
-            return;
+    fn see_verdict(&mut self, now: Verdict) {
+        let before = &self.verdict;
+        if let Some(Stall { length, .. }) = now.process_stall.filter(|_| now.process_stall != before.process_stall) {
+            let text = "its machine was busy, paused or out of memory";
+            self.note("cpu_stall", format!("the process stalled for {}: {text}", write_duration(length)), length);
         }
-        let (kind, text) = now.reason().map_or(("ready", "ready to serve requests"), |reason| ("not_ready", reason));
-        self.readiness = now.clone();
-        self.note(kind, text.to_owned(), Duration::ZERO);
-    }
-
-    /// Checks for stalls and lack of space, and samples metrics. `late` is how long this tick is overdue.
-    fn tick(&mut self, late: Duration) {
-        if late >= STALL_MIN {
-            let text = format!(
-                "the process stalled for {}: its machine was busy, paused or out of memory",
-                write_duration(late)
-            );
-            self.note("cpu_stall", text, late);
+        if let Some(Stall { length, .. }) = now.disk_stall.filter(|_| now.disk_stall != before.disk_stall) {
+            self.note("disk_stall", format!("the disk took {} for one write", write_duration(length)), length);
         }
-        let writing = self.node.log().writing_for();
-        if writing < self.writing && self.writing >= STALL_MIN {
-            self.note(
-                "disk_stall",
-                format!("the disk took {} for one write", write_duration(self.writing)),
-                self.writing,
-            );
-        }
-        self.writing = writing;
-        let no_space = self.node.no_space();
-        if no_space.is_some() != self.no_space.is_some() {
-            match &no_space {
-                Some(reason) => self.note("no_space", reason.clone(), Duration::ZERO),
+        if now.is_full != before.is_full {
+            match self.node.no_space() {
+                Some(reason) => self.note("no_space", reason, Duration::ZERO),
                 None => self.note("space", "space is available for writes again".into(), Duration::ZERO),
             }
         }
-        self.no_space = no_space;
-        let now = Instant::now();
-        if self.sampled.is_none_or(|at| now - at >= SAMPLE) {
-            self.sampled = Some(now);
-            self.node.recent().add(now, Sample::of(&self.node));
+        if now.readiness != before.readiness {
+            let (kind, text) =
+                now.readiness.reason().map_or(("ready", "ready to serve requests"), |why| ("not_ready", why));
+            self.note(kind, text.to_owned(), Duration::ZERO);
         }
+        self.verdict = now;
     }
 }

@@ -185,7 +185,6 @@ impl Node {
         let full_prefixes = status.prefixes.into_iter().filter(|prefix| prefix.percent() >= NEARLY_FULL);
         NodeReport {
             full_prefixes: full_prefixes.map(Into::into).collect(),
-            blocked_changes: self.membership().blocked_changes.borrow().clone(),
             read_lease_ms: millis(self.options().raft.lease.length),
             election_timeout_ms: millis(self.options().raft.election_timeout_max),
             patience_ms: millis(self.raft().links().patience()),

@@ -7,7 +7,7 @@
 use std::convert::Infallible;
 
 use mokv_base::environment::mutants::mutant;
-use mokv_cluster::failover::{CutOff, until_cut_off};
+use mokv_cluster::health::{CutOff, until_cut_off};
 use mokv_proto::internal::LogId;
 use mokv_raft::log::Log;
 use mokv_raft::types::{NodeId, log_id_to_proto};

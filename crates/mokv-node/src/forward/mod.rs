@@ -19,7 +19,7 @@ use mokv_base::environment::lock::Locked;
 use mokv_base::environment::mutants::mutant;
 use mokv_base::environment::runtime::Tasks;
 use mokv_base::types::error::RequestError;
-use mokv_cluster::failover::CutOff;
+use mokv_cluster::health::CutOff;
 use mokv_proto::internal::forward_error::Kind;
 use mokv_proto::internal::forward_item::Call;
 use mokv_proto::internal::forward_result::Result as LeaderAnswer;

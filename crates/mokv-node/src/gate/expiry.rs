@@ -58,7 +58,7 @@ impl Gate {
     pub(super) fn precedes_catch_up(&self, named: Named<'_>) -> bool {
         let (node, store) = (&self.node, self.node.store());
         // Full disks prevent the deletions, and must not stop all reads.
-        if node.cluster_clock().phase() == Phase::CaughtUp || node.inner.shortage.borrow().of_disk {
+        if node.cluster_clock().phase() == Phase::CaughtUp || node.health().verdict().shortage.of_disk {
             return false;
         }
         // A watch could not continue from a revision before the bump.

@@ -88,8 +88,8 @@ pub fn start(node: &Node) {
 /// Extends all leases while full disks prevent log entries from being committed. Clients cannot renew their leases
 /// then, so every lease would otherwise expire as soon as space is freed.
 async fn watch_for_stalls(node: Node) {
-    let mut shortage = node.inner.shortage.clone();
-    while shortage.wait_for(|shortage| shortage.of_disk).await.is_ok() {
+    let mut verdicts = node.health().verdicts();
+    while verdicts.wait_for(|now| now.shortage.of_disk).await.is_ok() {
         if node.log().last().map(|last| last.index) > node.store().stats().applied.map(|applied| applied.index) {
             node.lessor().note_stall();
         }

@@ -185,9 +185,7 @@ impl Node {
     /// Waits until this node starts shutting down, plus a short grace period. Reads that still lack log entries then
     /// fail. Those entries may never arrive, because a new leader cannot connect to a stopping node.
     async fn stops_behind(&self) {
-        let mut draining = self.inner.draining.subscribe();
-        // `wait_for` cannot fail, because `self` owns the sender.
-        drop(draining.wait_for(|draining| *draining).await);
+        self.health().until_stopping().await;
         tokio::time::sleep(CATCH_UP_MAX).await;
     }
 

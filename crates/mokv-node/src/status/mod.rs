@@ -1,8 +1,7 @@
 //! The status of a node, as exposed by the cluster service and the metrics endpoint.
 
 pub(crate) mod divergence;
-pub(crate) mod readiness;
-pub(crate) mod staleness;
+mod health;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

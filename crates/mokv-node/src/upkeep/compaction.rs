@@ -152,6 +152,7 @@ mod tests {
             lag,
             last_heard: heard.map(Duration::from_secs),
             has_entries: true,
+            serves: true,
         };
         let (leader, near) = (member(Some(0), Some(0)), member(Some(5), Some(1)));
         assert_eq!(held_by_all(&[leader.clone(), near.clone()], 100), 95);

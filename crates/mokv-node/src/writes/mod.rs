@@ -250,7 +250,7 @@ impl Node {
         if let Err(halted) = self.check_serves() {
             return Some(halted);
         }
-        (!self.inner.log.has_room() || self.inner.shortage.borrow().of_disk).then_some(RequestError::DiskFull)
+        (!self.inner.log.has_room() || self.health().verdict().shortage.of_disk).then_some(RequestError::DiskFull)
     }
 
     /// Replicates and applies commands without any admission check. Fails if this node is not the leader.

@@ -20,7 +20,7 @@ use futures_util::stream::FuturesUnordered;
 use mokv_base::environment::mutants::mutant;
 use mokv_base::environment::runtime::{Tasks, WallClock};
 use mokv_base::types::units::millis;
-use mokv_cluster::failover::{CutOff, until_cut_off};
+use mokv_cluster::health::{CutOff, until_cut_off};
 use mokv_raft::{ProposeError, Raft};
 use mokv_store::ClusterTime;
 use mokv_store::command::{Batch, BatchTime, Group, Outcome, OutcomeResult};

@@ -98,7 +98,8 @@ impl Node {
     pub fn memory_quota(&self) -> Option<u64> {
         let (inner, options) = (&*self.inner, self.options());
         options.memory_quota.or(inner.default_quota.get().copied()).or_else(|| {
-            let share = options.default_memory_quota.filter(|_| *inner.readiness.borrow() == Readiness::Ready)?;
+            let share =
+                options.default_memory_quota.filter(|_| inner.health.verdict().readiness == Readiness::Ready)?;
             Some(*inner.default_quota.get_or_init(|| share.max(inner.store.quota_bytes() / 4 * 5)))
         })
     }
@@ -135,7 +136,7 @@ impl Node {
     ) -> Option<Result<Option<Growth>, RequestError>> {
         let (store, limits) = (self.store(), self.limits());
         // Enforce the other voters' quotas too, because each voter holds a full copy of the store.
-        let of_voter = self.inner.shortage.borrow().of_memory;
+        let of_voter = self.health().verdict().shortage.of_memory;
         let Some(quota) = of_voter.map(|(_, quota)| quota).or_else(|| self.memory_quota()) else {
             return Some(Ok(None));
         };

@@ -214,31 +214,6 @@ impl Raft {
         self.replacement.subscribe()
     }
 
-    /// Logs each election in which this node is a candidate, and the reason for the election.
-    pub(crate) async fn log_elections(self) {
-        let mut metrics = self.raft.server_metrics();
-        let mut before = metrics.borrow_watched().vote;
-        while metrics.changed().await.is_ok() {
-            let vote = metrics.borrow_watched().vote;
-            if vote.leader_id.term > before.leader_id.term && vote.leader_id.voted_for == self.node_id {
-                let known = self.replacement.borrow().clone().filter(|known| known.term == before.leader_id.term);
-                let reason = match known {
-                    Some(known) => known.reason,
-                    None if !before.committed => "no leader is known".into(),
-                    None if before.leader_id.voted_for == self.node_id => {
-                        "this node restarted, or could not hand over".into()
-                    }
-                    None => format!(
-                        "no heartbeat from the leader {} within the election timeout",
-                        self.name_of(before.leader_id.voted_for)
-                    ),
-                };
-                tracing::info!(term = vote.leader_id.term, reason, "standing for election");
-            }
-            before = vote;
-        }
-    }
-
     /// Starts an election immediately, beginning with a pre-vote.
     pub async fn stand_for_election(&self) {
         if let Err(fatal) = self.raft.trigger().elect(true).await {

@@ -110,8 +110,8 @@ impl Raft {
         }
     }
 
-    /// Returns whether a quorum has acknowledged a request that this leader sent less than `limit` ago.
-    pub(crate) fn has_quorum_within(&self, limit: Duration) -> bool {
-        acknowledged(&self.raft.metrics().borrow_watched()).is_some_and(|sent| TypeConfig::now() < sent + limit)
+    /// Returns the age of this leader's newest request that a quorum has acknowledged.
+    pub fn quorum_age(&self) -> Option<Duration> {
+        acknowledged(&self.raft.metrics().borrow_watched()).map(|sent| openraft::Instant::elapsed(&sent))
     }
 }

@@ -33,6 +33,8 @@ impl Raft {
                     }
                 });
             }
+            let valid = self.links.timing.interval + self.answer_timeout();
+            self.links.lock().serving.retain(|_, at| at.elapsed() < valid);
             sleep(self.links.timing.interval).await;
         }
     }
@@ -109,6 +111,10 @@ impl Raft {
                 padding: if request.echo { request.padding.clone() } else { Default::default() },
                 ..Default::default()
             };
+        };
+        match health.is_unready {
+            true => self.links.lock().serving.remove(&request.node_id),
+            false => self.links.lock().serving.insert(request.node_id, Instant::now()),
         };
         let is_back = self.links.update(request.node_id, |link| link.note_call(health, Instant::now()));
         if is_back == Some(true) && self.is_leader() {

@@ -90,6 +90,12 @@ pub struct Link {
 }
 
 impl Link {
+    /// Returns a link with the given ping timeout that has just been opened, for tests.
+    #[doc(hidden)]
+    pub fn with_patience(patience: Duration, now: Instant) -> Self {
+        Self::new(Timing { patience, interval: patience }, now)
+    }
+
     pub(super) fn new(timing: Timing, now: Instant) -> Self {
         Self {
             timing,

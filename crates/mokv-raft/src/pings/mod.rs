@@ -2,7 +2,7 @@
 //!
 //! Heartbeats test only the connections that the leader opens. Each member therefore pings every other voter, and a
 //! voter pings the leader more often. A ping waits for neither a disk nor openraft. It carries the sender's
-//! [`Health`](mokv_proto::internal::Health), so that each voter can compare itself with the others.
+//! [`Health`], so that each voter can compare itself with the others, and the leader knows of full disks and quotas.
 //!
 //! When entries or forwarded requests are overdue, the node also sends a large ping. This distinguishes a slow link
 //! from one that drops large packets.
@@ -11,23 +11,21 @@
 
 mod clocks;
 mod exchange;
-mod fitness;
 mod link;
 mod quorum;
-pub(crate) mod slow_network;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mokv_base::environment::lock::Locked;
-use mokv_proto::internal::LeaderTime;
+use mokv_base::types::units::micros;
+use mokv_proto::internal::{Health, LeaderTime, LogId};
+use mokv_store::Position;
 use tokio::time::Instant;
 
-pub use self::fitness::{disk_delay, is_much_slower};
 use self::link::Timing;
 pub use self::link::{Link, Quality};
-use crate::identity::incarnation::{Start, Starts};
 use crate::types::NodeId;
 use crate::{Raft, RaftOptions};
 
@@ -37,43 +35,30 @@ const PINGS_PER_PATIENCE: u32 = 4;
 /// Interval between pings to a voter other than the leader, in heartbeat intervals.
 const PEER_PING_HEARTBEATS: u32 = 2;
 
-/// Minimum and maximum time for which a node is barred from leading after it was replaced as an unhealthy leader. The
-/// time doubles if the node becomes leader again afterwards and has to be replaced again.
-const BAR_MIN: Duration = Duration::from_secs(60);
-const BAR_MAX: Duration = Duration::from_secs(3600);
-
 /// The health of the other voters and of the links to them, as measured by pings. Cheap to clone.
 #[derive(Clone)]
 pub struct Links {
     timing: Timing,
     leader_interval: Duration,
-    starts: Starts,
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default)]
 struct State {
     links: BTreeMap<NodeId, Link>,
-    /// The nodes that were barred from leading because they were unhealthy leaders. May include this node.
-    bars: BTreeMap<NodeId, Bar>,
-    served_in_term: u64,
-    is_stopping: bool,
-}
-
-/// A temporary ban on transferring leadership to a node that was an unhealthy leader.
-struct Bar {
-    end: Instant,
-    /// Identifies the node's process at the time of the ban. A restart lifts the ban.
-    start: Option<Start>,
-    length: Duration,
+    /// The members whose latest ping says that they serve, and when it arrived. Includes learners, which have no link.
+    serving: BTreeMap<NodeId, Instant>,
+    /// What this node's verdict says about it.
+    announced: Health,
 }
 
 impl Links {
-    pub(crate) fn new(options: &RaftOptions, starts: Starts) -> Self {
+    pub(crate) fn new(options: &RaftOptions) -> Self {
         let patience = options.patience();
         let timing = Timing { patience, interval: PEER_PING_HEARTBEATS * options.heartbeat_interval };
         let leader_interval = options.heartbeat_interval.min(patience / PINGS_PER_PATIENCE);
-        Self { timing, leader_interval, starts, state: Arc::default() }
+        let state = State { announced: Health { is_unready: true, ..Health::default() }, ..State::default() };
+        Self { timing, leader_interval, state: Arc::new(Mutex::new(state)) }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -126,35 +111,14 @@ impl Links {
         self.lock().links.get(&voter).is_some_and(|link| link.is_silent(Instant::now()))
     }
 
-    /// Returns the number of links whose quality is `quality` or worse.
-    pub fn count_from(&self, quality: Quality) -> u32 {
-        let now = Instant::now();
-        self.lock().links.values().map(|link| u32::from(link.quality(now) >= quality)).sum()
+    /// Sets what this node reports in its pings, apart from what [`Raft::health`] measures.
+    pub fn announce(&self, health: Health) {
+        self.lock().announced = health;
     }
 
-    /// Updates the status that this node reports in its pings. See [`Health`](mokv_proto::internal::Health).
-    pub fn announce(&self, served_in_term: u64, is_stopping: bool) {
-        let mut state = self.lock();
-        (state.served_in_term, state.is_stopping) = (served_in_term, is_stopping);
-    }
-
-    /// Temporarily bars leadership transfers to `node`, because it was an unhealthy leader.
-    pub fn bar(&self, node: NodeId) {
-        let (now, start, mut state) = (Instant::now(), self.starts.known(node), self.lock());
-        let earlier = state.bars.remove(&node).filter(|bar| now < bar.end + BAR_MAX);
-        let length = match earlier {
-            None => BAR_MIN,
-            // If the node is still barred, restart the period without doubling it. Otherwise the periods would grow
-            // very long while no leader can commit, because the leadership then keeps moving between the voters.
-            Some(bar) if now < bar.end && bar.start == start => bar.length,
-            Some(bar) => BAR_MAX.min(2 * bar.length),
-        };
-        state.bars.insert(node, Bar { end: now + length, start, length });
-    }
-
-    fn is_barred(&self, node: NodeId) -> bool {
-        let start = self.starts.known(node);
-        self.lock().bars.get(&node).is_some_and(|bar| Instant::now() < bar.end && bar.start == start)
+    /// Returns the members whose latest ping says that they can serve clients.
+    pub(crate) fn serving(&self) -> BTreeSet<NodeId> {
+        self.lock().serving.keys().copied().collect()
     }
 }
 
@@ -162,5 +126,31 @@ impl Raft {
     /// Returns the health of the other voters and of the links to them, as measured by pings.
     pub fn links(&self) -> &Links {
         &self.links
+    }
+
+    /// Returns the voters to which a round trip takes more than half of the heartbeat interval. The other half is left
+    /// for the follower to write to its disk.
+    pub fn slow_links(&self) -> Vec<NodeId> {
+        let mut links = self.links.all();
+        links.retain(|_, link| link.round_trip() > self.heartbeat_interval() / 2);
+        links.into_keys().collect()
+    }
+
+    /// Returns the health report that this node sends to the other voters.
+    pub fn health(&self) -> Health {
+        let (now, disk_full, metrics) = (Instant::now(), !self.log.has_room(), self.log.metrics());
+        let (announced, doubtful_links) = {
+            let state = self.links.lock();
+            (state.announced, state.links.values().map(|link| u32::from(link.quality(now) > Quality::Good)).sum())
+        };
+        Health {
+            sync_us: micros(metrics.last_sync(Duration::MAX)),
+            disk_delay_us: micros(self.log.writing_for().max(metrics.last_sync(2 * self.links.patience()))),
+            doubtful_links,
+            applied: self.applied.borrow().applied.map(|Position { term, index }| LogId { term, index }),
+            declines_lead: announced.declines_lead || disk_full,
+            disk_full,
+            ..announced
+        }
     }
 }

@@ -22,7 +22,7 @@ impl Raft {
 
     /// Returns whether a majority of the voters have a link that satisfies the predicate `counted`. If this node is a
     /// voter, it always counts towards the majority.
-    pub fn is_majority(&self, counted: impl Fn(&Link) -> bool) -> bool {
+    pub(crate) fn is_majority(&self, counted: impl Fn(&Link) -> bool) -> bool {
         let (own, links) = (usize::from(self.votes(self.node_id)), self.links.all());
         own + links.values().filter(|link| counted(link)).count() >= majority(own + links.len())
     }

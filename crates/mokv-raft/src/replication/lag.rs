@@ -3,7 +3,7 @@
 //! Each node compares its applied index with its latest read index and with the other voters' applied indexes. The
 //! leader compares its applied index with the end of its log, and also tracks each member's acknowledgements.
 //!
-//! The lag is used by the readiness check, watches, `mokv doctor`, the alerts and the choice of the next leader.
+//! The lag is sampled whenever it is read, which the health verdict does several times a second.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -14,7 +14,7 @@ use mokv_base::environment::mutants::mutant;
 use mokv_proto::internal::LogId;
 use mokv_store::Position;
 use openraft::async_runtime::WatchReceiver;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::Raft;
 use crate::types::{NodeId, log_id_to_proto};
@@ -139,13 +139,6 @@ impl Raft {
     pub fn has_committed_entries(&self, member: NodeId) -> bool {
         let applied = self.applied.borrow().applied;
         self.matched(member).flatten() >= applied
-    }
-
-    pub(crate) async fn measure_lags(self) {
-        loop {
-            self.sample_progress();
-            sleep(2 * self.heartbeat_interval()).await;
-        }
     }
 
     fn sample_progress(&self) {

@@ -181,7 +181,6 @@ impl Server {
             () = systemd::ask_for_time() => unreachable!("ask_for_time never returns"),
         };
         node.journal().keep_in(&tasks, node.data_dir().disk(), node.options().data_dir.clone());
-        tasks.spawn(observer::observe(node.clone(), WallClock::System));
         check_data_fits(&node).await?;
         check_empty_on_purpose(&node).await?;
         if let Some(tls) = &self.tls {
@@ -292,7 +291,7 @@ impl Running {
     /// Tells the journal, the log and systemd why the server stops.
     fn announce_stop(&self, ended: &Result<ExitReason, RunError>) {
         let why = ended.as_ref().map_or_else(ToString::to_string, |reason| reason.in_words().to_owned());
-        observer::note_end(&self.node, &WallClock::System, &why);
+        observer::note_end(&self.node, ended.is_err(), why);
         match ended {
             Ok(_) => tracing::info!(grace = ?self.grace, "stopping"),
             Err(error) => tracing::error!(%error, "stopping"),

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use mokv_node::diagnosis::observer::observe;
 use mokv_proto::phrases::PROCESS_ENDED;
 use mokv_sim::run::World;
 use rand::RngExt;
@@ -41,9 +40,6 @@ fn the_journal_says_that_the_process_of_a_crashed_leader_has_ended() {
     each_seed(SEEDS, three, |world| async move {
         let old = settled(&world).await?;
         let nodes: Vec<_> = world.cluster.all_running().into_iter().map(|(_, running)| running.node).collect();
-        for node in &nodes {
-            node.tasks().spawn(observe(node.clone(), node.options().wall_clock.clone()));
-        }
         let each_says =
             |words| nodes.iter().map(move |node| node.journal().events().iter().any(|it| it.text.contains(words)));
         until(&world, "the journals name the leader", || each_says("leads").all(|says| says)).await?;

@@ -59,7 +59,7 @@ async fn rested(world: &World) -> Expected<usize> {
 fn bar(world: &World, leading: usize, hosts: &[usize]) -> Expected {
     let running = world.cluster.running(leading).ok_or("the leader is down")?;
     for host in hosts {
-        running.node.raft().links().bar(node_id(world, *host)?);
+        running.node.health().bar(node_id(world, *host)?);
     }
     Ok(())
 }
@@ -393,20 +393,6 @@ fn a_stuck_leader_waits_for_a_voter_that_catches_up_from_the_log() {
 #[test]
 fn a_stuck_leader_waits_for_a_voter_that_catches_up_from_a_snapshot() {
     stuck_leader_waits_for_catch_up(1 << 20);
-}
-
-#[test]
-fn a_bar_doubles_only_after_it_has_expired() {
-    each_seed(0..1, plan, |world| async move {
-        let (raft, id) = (world.cluster.running(0).ok_or("the node is down")?.node.raft().clone(), node_id(&world, 0)?);
-        raft.links().bar(id);
-        raft.links().bar(id);
-        sleep(FIRST_BAR).await;
-        ensure(!is_barred(&world, 0), "renewing the bar has lengthened it")?;
-        raft.links().bar(id);
-        sleep(FIRST_BAR).await;
-        ensure(is_barred(&world, 0), "the relapse has not doubled the bar")
-    });
 }
 
 fn is_barred(world: &World, host: usize) -> bool {

@@ -185,7 +185,7 @@ fn a_leader_that_reaches_only_a_minority_is_replaced() {
                 }
                 if is_barred {
                     let leading = world.cluster.running(old).ok_or("the leader is down")?;
-                    leading.node.raft().links().bar(world.cluster.node_id(*held).ok_or("no node ID")?);
+                    leading.node.health().bar(world.cluster.node_id(*held).ok_or("no node ID")?);
                 }
                 // Stop before the cut has lasted long enough to override the bar.
                 let is_replaced = serves_by(&world, cut_off[0], 0, Instant::now() + 20 * patience(&world)).await;

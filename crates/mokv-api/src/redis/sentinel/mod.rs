@@ -135,11 +135,11 @@ impl Sentinel {
     }
 
     fn service(&self) -> Service {
-        let (raft, failover) = (self.node.raft(), self.node.failover());
+        let (raft, health) = (self.node.raft(), self.node.health());
         let leader = raft.leadership().borrow().leader.as_ref().map(|(leader, _)| *leader);
-        let unserved_since = *failover.unserved_since().borrow();
+        let unserved_since = health.verdict().unserved_since;
         match (unserved_since, leader) {
-            (None, Some(leader)) if !failover.wants_new_leader() => Service::LedBy(leader),
+            (None, Some(leader)) if !health.wants_new_leader() => Service::LedBy(leader),
             (Some(since), _) if since.elapsed() >= raft.links().patience() => Service::CutOff,
             _ if self.node.has_outage() => Service::CutOff,
             _ => Service::Interrupted,
@@ -176,13 +176,13 @@ impl Sentinel {
 }
 
 async fn follow(node: Node, sentinel: Weak<Sentinel>) {
-    let (mut leadership, mut unserved_since) = (node.raft().leadership(), node.failover().unserved_since());
+    let (mut leadership, mut verdicts) = (node.raft().leadership(), node.health().verdicts());
     let mut named = None;
     while sentinel.upgrade().map(|sentinel| sentinel.update(&mut named)).is_some() {
         tokio::select! {
             biased;
             Ok(()) = leadership.changed() => {}
-            Ok(()) = unserved_since.changed() => {}
+            Ok(()) = verdicts.changed() => {}
             () = sleep(TICK) => {}
         }
     }

@@ -137,6 +137,7 @@ impl World {
             is_voter: record.is_voter,
             lag: Some(if self.behind.contains(id) { 1_000_000 } else { 0 }),
             last_heard: Some(self.silent.get(id).map_or(Duration::ZERO, |since| self.now - *since)),
+            serves: true,
             has_entries: !self.behind.contains(id),
         });
         Members::of(members.collect(), self.state.clone())

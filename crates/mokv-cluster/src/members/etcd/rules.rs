@@ -74,7 +74,7 @@ impl ChangeValidator<'_> {
         if !member.is_etcd_learner() {
             return Err(refused("can only promote a learner member"));
         }
-        if !member.has_caught_up() || !member.was_heard_within(self.heard_within) {
+        if !member.may_be_promoted() || !member.was_heard_within(self.heard_within) {
             return Err(not_in_sync());
         }
         self.check_started(voters(members).map(Member::has_started).chain([true]))?;

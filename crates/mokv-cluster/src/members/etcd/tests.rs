@@ -32,7 +32,15 @@ fn members(letters: &str) -> Members {
         };
         let is_up = "VL".contains(letter);
         let last_heard = is_up.then_some(Duration::ZERO);
-        Member { node_id, info, is_voter: "VD".contains(letter), lag: Some(0), last_heard, has_entries: is_up }
+        Member {
+            node_id,
+            info,
+            is_voter: "VD".contains(letter),
+            lag: Some(0),
+            last_heard,
+            serves: true,
+            has_entries: is_up,
+        }
     };
     Members::of(letters.chars().zip(1..).map(member).collect(), MembersState::Settled)
 }

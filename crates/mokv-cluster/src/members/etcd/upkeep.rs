@@ -29,7 +29,7 @@ pub(super) async fn run(membership: Membership, log: Log) {
 
 async fn complete(membership: &Membership, member: &Member) -> Result<(), RequestError> {
     let Member { node_id, info, .. } = member;
-    if !member.is_voter && !member.is_etcd_learner() && member.has_caught_up() && membership.is_reachable(member) {
+    if !member.is_voter && !member.is_etcd_learner() && member.may_be_promoted() && membership.is_reachable(member) {
         membership.promote(*node_id).await?;
         tracing::info!(name = info.name, "a new member has the data, and now votes");
     }

@@ -92,6 +92,11 @@ fn cause(view: &ClusterReports<'_>, old: &str, events: &[&Event], election: &Eve
     let has_ended = format!("leader {old} {PROCESS_ENDED}");
     let is_exit = |event: &Event| event.kind == "no_leader" && event.text.ends_with(&has_ended);
     let exit = events.iter().find(|event| is_exit(event) && is_about(event, election) && precedes(event, election));
+    if let Some(failure) =
+        events.iter().find(|event| event.kind == "failed" && event.node == old && is_about(event, election))
+    {
+        return format!("{old} failed: {}", failure.text);
+    }
     // Ignore a reported exit if the old leader kept running. Followers cannot distinguish a process exit from a
     // firewall that refuses connections.
     if let Some(exit) = exit.filter(|_| !kept_running) {

@@ -88,9 +88,6 @@ pub(super) fn of_node(view: &ClusterReports<'_>, node: &NodeReport) -> Vec<Findi
     if !node.warning.is_empty() {
         add("warning", Severity::Warning, format!("{name}: {}", node.warning));
     }
-    for blocked in &node.blocked_changes {
-        add("blocked_change", Severity::Warning, format!("The leader {name} reports: {blocked}"));
-    }
     if !node.backup_warning.is_empty() {
         add(
             "backup_warning",

@@ -121,7 +121,7 @@ fn each_node_problem_is_reported() {
     let table: [(&str, Change); 17] = [
         ("lag", |node| node.behind_ms = 3000),
         ("large_packets", |node| node.loses_large_packets_to = vec![1]),
-        ("blocked_change", |node| node.blocked_changes = vec!["no voter is in the leader-zone".into()]),
+        ("blocked_change", |node| node.problems = vec![problem("blocked_change", 0)]),
         ("read_leases_differ", |node| node.read_lease_ms = 20),
         ("zone_missing", |node| node.zone = "a".into()),
         ("no_space", |node| node.no_space = "the disk is full".into()),

@@ -1,4 +1,4 @@
-//! Decides when a follower should suspect that its leader has failed. This module does no I/O.
+//! Decides when a follower should suspect that its leader has failed.
 
 use std::time::Duration;
 
@@ -6,9 +6,7 @@ use mokv_base::environment::mutants::mutant;
 use mokv_raft::transfer_time;
 use tokio::time::Instant;
 
-/// Wrongly suspecting the leader lengthens the failure detection timeout. The timeout returns to normal after this long
-/// without another false alarm.
-const CALM_AFTER: Duration = Duration::from_secs(60);
+use crate::health::timing::PENALTY;
 
 /// A follower's reason for wanting another leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,7 +97,7 @@ impl Suspicion {
     }
 
     fn factor(&self, now: Instant) -> u32 {
-        self.raised.filter(|(_, at)| now - *at < CALM_AFTER).map_or(1, |(factor, _)| factor)
+        self.raised.filter(|(_, at)| now - *at < PENALTY).map_or(1, |(factor, _)| factor)
     }
 
     /// Returns the earliest time at which this node will suspect the leader if nothing more arrives, and the reason.
@@ -160,7 +158,7 @@ mod tests {
             );
             suspicion.note_false_alarm(start);
         }
-        let calm = start + CALM_AFTER;
+        let calm = start + PENALTY;
         suspicion.start_over(calm);
         assert_eq!(suspicion.first_due(&signs, calm), Some((calm + PATIENCE, Complaint::Silent)));
     }

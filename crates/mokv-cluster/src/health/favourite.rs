@@ -1,14 +1,10 @@
 //! Avoids split votes during fast failover by having each node support only one candidate at a time. A split vote would
 //! delay the failover by a full election timeout.
 
-use std::time::Duration;
-
 use mokv_raft::types::NodeId;
 use tokio::time::Instant;
 
-/// After granting a pre-vote, a node rejects other candidates for this long. An election normally takes less time, so a
-/// candidate that has not won by then has probably failed.
-const FAVOURED_FOR: Duration = Duration::from_millis(100);
+use super::timing::ASK_TIMEOUT;
 
 /// Tracks the candidate that this node currently supports.
 #[derive(Debug)]
@@ -26,7 +22,7 @@ impl Favourite {
     }
 
     fn decided(&self, now: Instant) -> Option<NodeId> {
-        self.decided.filter(|(_, since)| now - *since < FAVOURED_FOR).map(|(node, _)| node)
+        self.decided.filter(|(_, since)| now - *since < ASK_TIMEOUT).map(|(node, _)| node)
     }
 
     /// Decides whether to grant `candidate` a pre-vote. If it is granted, other candidates are rejected for a short
@@ -35,7 +31,7 @@ impl Favourite {
     /// `is_ahead` is `true` if the candidate's log is newer than this node's. Such a candidate would never vote for
     /// this node, so this node abandons its own campaign.
     pub(super) fn is(&mut self, candidate: NodeId, is_ahead: bool, now: Instant) -> bool {
-        let is_asking = self.asking.is_some_and(|since| now - since < FAVOURED_FOR);
+        let is_asking = self.asking.is_some_and(|since| now - since < ASK_TIMEOUT);
         let is_it = match self.decided(now) {
             Some(decided) => decided == candidate,
             None => !is_asking || is_ahead || candidate < self.me,
@@ -76,7 +72,7 @@ mod tests {
         assert!(one.may_ask(now) && two.may_ask(now));
         assert!(two.is(1, false, now) && !one.is(2, false, now));
         assert!(one.may_stand(now) && !two.may_stand(now) && !two.may_ask(now));
-        let later = now + FAVOURED_FOR;
+        let later = now + ASK_TIMEOUT;
         assert!(two.may_ask(later) && one.is(2, false, later) && two.may_stand(later), "the first one has failed");
     }
 
