@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use mokv_base::problems::{Problem, Tracker};
 use mokv_cluster::members::leave::LastMember;
 use mokv_proto::internal::admin_request::Change;
 use mokv_proto::internal::append_response::Result as AppendResult;
@@ -19,6 +20,7 @@ use mokv_proto::internal::{
 use mokv_raft::peer::{Answer, AnswerStream, MessageStream, Peer, Question, admin_status};
 use mokv_raft::replication::admission::AppendLimiter;
 use mokv_raft::replication::network::SNAPSHOT_NOT_STORED;
+use mokv_raft::snapshot::SnapshotError;
 use mokv_store::Position;
 use mokv_store::features::FEATURE_LEVEL;
 use tokio::sync::oneshot;
@@ -116,7 +118,14 @@ impl Peer for PeerService {
         let Some(Part::Header(header)) = chunks.next().await.and_then(|chunk| chunk.part) else {
             return Err(Status::invalid_argument("a snapshot stream must begin with a header"));
         };
-        let failed = |error: mokv_raft::snapshot::SnapshotError| Status::new(SNAPSHOT_NOT_STORED, error.to_string());
+        let (size, mut received) = (header.size, 0);
+        let failed = |error| match error {
+            SnapshotError::DiskFull => {
+                let text = format!("its disk has no space for {} MiB. Free up space there", size.div_ceil(1 << 20));
+                Status::new(SNAPSHOT_NOT_STORED, text)
+            }
+            error => Status::new(SNAPSHOT_NOT_STORED, error.to_string()),
+        };
         self.node.rejoin_check().over().await?;
         if self.node.rejoin_check().higher_vote(header.vote.as_ref()).is_some() {
             return Err(Status::unavailable("snapshot rejected: a leader with a higher term exists"));
@@ -127,14 +136,21 @@ impl Peer for PeerService {
         if let Some(answer) = self.has_already(&header)? {
             return Ok(answer);
         }
-        let mut receiver = self.node.snapshots().receiver().map_err(failed)?;
+        let mut receiver = self.node.snapshots().receiver(size).map_err(failed)?;
+        let mut progress = Tracker::new(Problem::SnapshotTransfer);
         while let Some(chunk) = chunks.next().await {
             let Some(Part::Data(data)) = chunk.part else {
                 return Err(Status::invalid_argument("expected a data chunk after the snapshot header"));
             };
+            received += data.len() as u64;
             receiver.write(data).await.map_err(failed)?;
+            progress.fail(format_args!(
+                "receiving a snapshot: {} of {} MiB",
+                received.div_ceil(1 << 20),
+                size.div_ceil(1 << 20)
+            ));
         }
-        let info = receiver.finish(header.size).await.map_err(failed)?;
+        let info = receiver.finish(size).await.map_err(failed)?;
         // Check again, because normal replication may have delivered the entries during the snapshot transfer.
         if let Some(answer) = self.has_already(&header)? {
             return Ok(answer);

@@ -49,6 +49,9 @@ async fn keep_short(parts: Parts, snapshots: Snapshots, snapshot_log_bytes: u64,
         let backed_up = hold.borrow().unwrap_or(u64::MAX);
         let (content_bytes, keys) = (parts.store.content_bytes(), parts.store.stats().keys);
         let growth = snapshot_log_bytes.max(allowed_growth(snapshot_bytes, content_bytes, keys));
+        if snapshots.needs_replacement() {
+            parts.raft.start_snapshot().await;
+        }
         compact_log(&parts, snapshot_bytes, growth, backed_up).await;
     }
 }

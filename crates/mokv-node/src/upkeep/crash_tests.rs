@@ -280,7 +280,7 @@ impl Workload {
         let info = self.leader.state_machine.build_snapshot().await.expect("snapshot").snapshot;
         let bytes = self.leader_disk.content(&self.leader.data_dir.snapshot_dir().join(info.name()));
 
-        let mut receiver = self.node.snapshots.receiver().expect("receiver");
+        let mut receiver = self.node.snapshots.receiver(info.size).expect("receiver");
         for chunk in bytes.chunks(1500) {
             receiver.write(Bytes::copy_from_slice(chunk)).await.expect("write");
         }

@@ -21,6 +21,8 @@ use futures_util::future::{BoxFuture, Either, FutureExt, select};
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use mokv_base::environment::lock::Locked;
 use mokv_base::environment::mutants::mutant;
+use mokv_base::problems::{Problem, Tracker};
+use mokv_base::types::backoff::Backoff;
 use mokv_proto::internal::append_response::Result as Answer;
 use mokv_proto::internal::snapshot_chunk::Part;
 use mokv_proto::internal::{self};
@@ -35,14 +37,14 @@ use openraft::type_config::alias::SnapshotOf;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use prost::Message;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::commit_news;
 use super::unanswered::{AppendTimedOut, Unanswered};
 use crate::metrics::ConsensusMetrics;
 use crate::peer::{AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, RpcTarget};
-use crate::snapshot::{SnapshotInfo, SnapshotReader, Snapshots};
+use crate::snapshot::{SNAPSHOT_RETRY_MAX, SnapshotInfo, SnapshotReader, Snapshots};
 use crate::term::election_window::{ELECTION_WINDOW_MAX, ElectionWindow};
 use crate::term::term_state::TermState;
 use crate::types::{
@@ -184,7 +186,12 @@ impl Network {
             caller: self.caller.clone(),
             peers: self.peers.clone(),
             class,
-            reachable: None,
+            name: node.name.clone(),
+            problem: Tracker::about(
+                if class == ConnectionClass::Snapshot { Problem::Snapshot } else { Problem::Peer },
+                target,
+            ),
+            refusals: Backoff::new(self.options.append_timeout, SNAPSHOT_RETRY_MAX),
             heartbeats: Mutex::default(),
             snapshots: self.snapshots.clone(),
             store: self.store.clone(),
@@ -226,8 +233,11 @@ pub struct MemberClient {
     caller: Caller,
     peers: Arc<dyn PeerNetwork>,
     class: ConnectionClass,
-    /// Whether the last connection attempt succeeded, or `None` before the first attempt.
-    reachable: Option<bool>,
+    name: String,
+    /// Says why entries or a snapshot do not reach the member.
+    problem: Tracker,
+    /// The delay before a snapshot that the member could not store is sent again.
+    refusals: Backoff,
     /// The open heartbeat stream, kept for reuse if the last heartbeat succeeded.
     heartbeats: Mutex<Option<Heartbeats>>,
     snapshots: Snapshots,
@@ -308,24 +318,6 @@ impl MemberClient {
             Err(_) => Err(self.timed_out(action, ttl).into()),
         };
         answer.inspect_err(|_| self.turn())
-    }
-
-    /// Logs when the replication connection to the member fails or recovers. Repeated failures are only logged once.
-    fn note_reachable(&mut self, error: Option<&Status>) {
-        // Log nothing for a member without an address, because it has not started yet.
-        if self.class != ConnectionClass::Log || self.address.is_empty() || self.reachable == Some(error.is_none()) {
-            return;
-        }
-        match error {
-            Some(status) => {
-                tracing::warn!(member = self.target, error = status.message(), "cluster member is unreachable")
-            }
-            None if self.reachable.is_some() => {
-                tracing::info!(member = self.target, "cluster member is reachable again")
-            }
-            None => {}
-        }
-        self.reachable = Some(error.is_none());
     }
 
     fn timed_out(&self, action: RPCTypes, timeout: Duration) -> Timeout<TypeConfig> {
@@ -414,18 +406,21 @@ impl MemberClient {
         let chunks = Self::snapshot_chunks(header, reader, progress);
         let idle = self.options.snapshot_idle_timeout;
         let peer = self.peer();
-        match select(Box::pin(peer.snapshot(chunks)), Box::pin(stalled(watched, idle))).await {
-            Either::Left((answer, _)) => {
-                let is_refused = answer.as_ref().is_err_and(|status| status.code() == SNAPSHOT_NOT_STORED);
-                self.term_state.note_snapshot(vote.leader_id.term, self.target, is_refused);
-                let answer = answer.inspect_err(|_| self.turn()).map_err(unreachable)?;
-                let vote = answer.vote.as_ref().map(vote_from_proto);
-                Ok(SnapshotResponse::new(
-                    vote.ok_or_else(|| malformed("the snapshot response is missing the `vote` field"))?,
-                ))
-            }
-            Either::Right(_) => Err(self.timed_out(RPCTypes::InstallSnapshot, idle).into()),
+        let answer = match select(Box::pin(peer.snapshot(chunks)), Box::pin(stalled(watched, idle))).await {
+            Either::Left((answer, _)) => answer.inspect_err(|_| self.turn()),
+            Either::Right(_) => Err(Status::deadline_exceeded(format!("no progress for {idle:?}"))),
+        };
+        let code = answer.as_ref().err().map(Status::code);
+        self.term_state.note_snapshot(vote.leader_id.term, self.target, code == Some(SNAPSHOT_NOT_STORED));
+        // `mokv doctor` reports a member that is down in any case.
+        let failure = answer.as_ref().err().filter(|status| status.code() != Code::Unavailable);
+        self.problem
+            .set(failure.map(|status| format!("{} has not stored the snapshot: {}", self.name, status.message())));
+        if code == Some(SNAPSHOT_NOT_STORED) {
+            sleep(self.refusals.pause()).await;
         }
+        let vote = answer.map_err(unreachable)?.vote.as_ref().map(vote_from_proto);
+        Ok(SnapshotResponse::new(vote.ok_or_else(|| malformed("the snapshot response is missing the `vote` field"))?))
     }
 
     /// Returns a stream of the snapshot's header followed by its data chunks. Reports the number of bytes sent through
@@ -442,13 +437,9 @@ impl MemberClient {
                     progress.send_modify(|sent| *sent += data.len() as u64);
                     Some((internal::SnapshotChunk { part: Some(Part::Data(data)) }, (reader, progress)))
                 }
-                Ok(None) => None,
-                // End the stream early on a read error. The receiver then detects the missing bytes and fails the
-                // transfer.
-                Err(error) => {
-                    tracing::error!(%error, "failed to read the snapshot while sending it to a follower");
-                    None
-                }
+                // End the stream early on a read error, which the reader has reported. The receiver then detects the
+                // missing bytes and fails the transfer.
+                Ok(None) | Err(_) => None,
             }
         });
         stream::once(async { first }).chain(rest).boxed()
@@ -503,7 +494,10 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
             let opening = timeout(limit, self.peer().append(requests.boxed())).await;
             let opened =
                 opening.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {limit:?}"))));
-            self.note_reachable(opened.as_ref().err());
+            // A member without an address has not started yet.
+            let failure = opened.as_ref().err().filter(|_| !self.address.is_empty());
+            self.problem
+                .set(failure.map(|status| format!("the member {} is unreachable: {}", self.name, status.message())));
             let answers = opened.inspect_err(|_| self.turn()).map_err(unreachable)?;
             let this = &*self;
             let results = stream::unfold(Some((answers, unanswered)), move |state| async move {

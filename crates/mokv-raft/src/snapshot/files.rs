@@ -12,7 +12,7 @@
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fmt, io};
 
@@ -22,6 +22,7 @@ use mokv_base::environment::disk::{Disk, OpenMode};
 use mokv_base::environment::lock::Locked;
 use mokv_base::environment::mutants::mutant;
 use mokv_base::environment::runtime::Tasks;
+use mokv_base::problems::{self, Problem};
 use mokv_proto::internal::{LogId, SnapshotHead};
 use mokv_store::{Checkpoint, ChunkLimit, KeyRange, Loaded};
 use tokio_util::sync::CancellationToken;
@@ -108,6 +109,8 @@ struct Inner {
     /// cleanup.
     publishing: tokio::sync::Mutex<()>,
     next_temporary: AtomicU64,
+    /// Whether the newest snapshot has turned out to be unreadable.
+    is_unreadable: AtomicBool,
 }
 
 impl fmt::Debug for Snapshots {
@@ -133,6 +136,7 @@ impl Snapshots {
                 complete: Mutex::default(),
                 publishing: tokio::sync::Mutex::default(),
                 next_temporary: AtomicU64::new(1),
+                is_unreadable: AtomicBool::new(false),
             }),
         };
         let recovering = snapshots.clone();
@@ -172,7 +176,7 @@ impl Snapshots {
         let _cancel_when_dropped = cancelled.clone().drop_guard();
         // Encode on a separate task, so that encoding overlaps with disk syncs.
         let head = checkpoint.head(cluster_id);
-        let mut receiver = self.receiver()?;
+        let mut receiver = self.receiver(0)?;
         let encoding = async move {
             encode(checkpoint, head, &mut receiver, cancelled).await?;
             receiver.complete().await
@@ -208,18 +212,41 @@ impl Snapshots {
     ///
     /// Returns [`SnapshotError::Gone`] or [`SnapshotError::Io`] if the file cannot be opened.
     pub async fn reader(&self, info: &SnapshotInfo) -> Result<SnapshotReader, SnapshotError> {
-        let file = self.open_file(info).await?;
-        SnapshotReader::start(file, &self.inner.tasks).map_err(|error| self.dir_error(error))
+        let (this, info) = (self.clone(), *info);
+        let on_error = move |error: &SnapshotError| this.note_unreadable(&info, error);
+        let file = self.open_file(&info).await.inspect_err(&on_error)?;
+        SnapshotReader::start(file, &self.inner.tasks, on_error).map_err(|error| self.dir_error(error))
     }
 
-    /// Starts receiving a snapshot from another node. May run concurrently with other transfers and with writing a
-    /// local snapshot.
+    /// Returns whether the newest snapshot cannot be read, so that the node must write another.
+    pub fn needs_replacement(&self) -> bool {
+        self.inner.is_unreadable.load(Ordering::Relaxed)
+    }
+
+    fn note_unreadable(&self, info: &SnapshotInfo, error: &SnapshotError) {
+        let how = match error {
+            _ if self.latest() != Some(*info) => return,
+            SnapshotError::Damaged { problem, .. } => format!("is damaged {problem}"),
+            SnapshotError::Io { source, .. } if !is_released(source) => format!("cannot be read: {source}"),
+            SnapshotError::WrongName { .. } => "holds another snapshot".into(),
+            SnapshotError::Gone(_) => "is missing".into(),
+            _ => return,
+        };
+        self.inner.is_unreadable.store(true, Ordering::Relaxed);
+        let path = self.inner.dir.join(info.name());
+        let text =
+            format!("the snapshot {} {how}. The node writes a new one from memory: check its disk", path.display());
+        problems::report(Problem::Snapshot, text);
+    }
+
+    /// Starts receiving a snapshot of `size` bytes from another node. The first write fails if it does not fit. May run
+    /// concurrently with other transfers and with writing a local snapshot.
     ///
     /// # Errors
     ///
     /// Returns [`SnapshotError::Io`] if the writer task cannot be started.
-    pub fn receiver(&self) -> Result<SnapshotReceiver, SnapshotError> {
-        SnapshotReceiver::start(self.clone(), &self.inner.tasks).map_err(|error| self.dir_error(error))
+    pub fn receiver(&self, size: u64) -> Result<SnapshotReceiver, SnapshotError> {
+        SnapshotReceiver::start(self.clone(), &self.inner.tasks, size).map_err(|error| self.dir_error(error))
     }
 
     async fn open_file(&self, info: &SnapshotInfo) -> Result<CheckedFile, SnapshotError> {
@@ -246,6 +273,7 @@ impl Snapshots {
             complete.retain(|other| other.last_log_id != info.last_log_id);
             complete.push(info);
             complete.sort_by_key(|info| info.last_log_id.index);
+            self.inner.is_unreadable.fetch_and(complete.last() != Some(&info), Ordering::Relaxed);
         }
         self.retire(Some(info.last_log_id)).await;
         Ok(())
@@ -268,9 +296,8 @@ impl Snapshots {
             if let Err(error) = self.inner.disk.remove_large(&path).await
                 && !is_released(&error)
             {
-                // A leftover snapshot only wastes disk space, so just log the error. The next startup retries the
-                // deletion.
-                tracing::warn!(path = %path.display(), %error, "an old snapshot could not be removed");
+                // A leftover snapshot only wastes disk space, and the next startup retries the deletion.
+                problems::report(Problem::Disk, format_args!("cannot remove {}: {error}", path.display()));
             }
         }
     }

@@ -35,6 +35,9 @@ pub use reader::SnapshotReader;
 pub use receiver::SnapshotReceiver;
 pub use stream::{Pieces, SnapshotStream};
 
+/// Longest delay before a snapshot is written or sent again, for example because a disk was full.
+pub(crate) const SNAPSHOT_RETRY_MAX: Duration = Duration::from_secs(5);
+
 /// Recovery advice appended to errors about an unusable snapshot.
 const REMEDY: &str = "move the file away and restart to fall back to the previous snapshot. If the log no longer reaches back \
                       that far, remove the data directory and rejoin the cluster as a new node";

@@ -34,10 +34,15 @@ impl fmt::Debug for SnapshotReader {
 }
 
 impl SnapshotReader {
-    pub(super) fn start(file: CheckedFile, tasks: &Tasks) -> io::Result<Self> {
+    /// `on_error` is called if the file cannot be read.
+    pub(super) fn start(
+        file: CheckedFile,
+        tasks: &Tasks,
+        on_error: impl Fn(&SnapshotError) + Send + Sync + 'static,
+    ) -> io::Result<Self> {
         let size = file.size;
         let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
-        tasks.spawn_disk("snapshot-read", file.send_chunks(sender).boxed())?;
+        tasks.spawn_disk("snapshot-read", file.send_chunks(sender, on_error).boxed())?;
         Ok(Self { size, chunks })
     }
 
@@ -119,9 +124,13 @@ impl CheckedFile {
 
     /// Sends the file's raw bytes to `chunks`. Checksums are verified while reading, so that local corruption is not
     /// mistaken for a network error.
-    async fn send_chunks(mut self, chunks: mpsc::Sender<Result<Option<Bytes>, SnapshotError>>) {
+    async fn send_chunks(
+        mut self,
+        chunks: mpsc::Sender<Result<Option<Bytes>, SnapshotError>>,
+        on_error: impl Fn(&SnapshotError),
+    ) {
         loop {
-            let chunk = self.read_checked().await;
+            let chunk = self.read_checked().await.inspect_err(&on_error);
             let last = !matches!(chunk, Ok(Some(_)));
             if chunks.send(chunk).await.is_err() || last {
                 return;

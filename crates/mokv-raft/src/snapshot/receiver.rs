@@ -10,6 +10,7 @@ use futures_util::FutureExt;
 use mokv_base::environment::disk::guarded::is_released;
 use mokv_base::environment::disk::{Disk, File, OpenMode};
 use mokv_base::environment::runtime::Tasks;
+use mokv_base::problems::{self, Problem};
 use mokv_proto::internal::LogId;
 use tokio::sync::{mpsc, oneshot};
 
@@ -46,10 +47,14 @@ impl fmt::Debug for SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    pub(super) fn start(snapshots: Snapshots, tasks: &Tasks) -> io::Result<Self> {
+    /// `size` is the space to reserve, or 0 if the size is not known in advance.
+    pub(super) fn start(snapshots: Snapshots, tasks: &Tasks, size: u64) -> io::Result<Self> {
         let (sender, parts) = mpsc::channel(PARTS_AHEAD);
         let (done, outcome) = oneshot::channel();
-        tasks.spawn_disk("snapshot-write", async move { drop(done.send(receive(&snapshots, parts).await)) }.boxed())?;
+        tasks.spawn_disk(
+            "snapshot-write",
+            async move { drop(done.send(receive(&snapshots, size, parts).await)) }.boxed(),
+        )?;
         Ok(Self { parts: sender, received: 0, outcome: Some(outcome) })
     }
 
@@ -104,9 +109,9 @@ impl Sink for SnapshotReceiver {
     }
 }
 
-async fn receive(snapshots: &Snapshots, parts: mpsc::Receiver<Part>) -> Result<SnapshotInfo, SnapshotError> {
+async fn receive(snapshots: &Snapshots, size: u64, parts: mpsc::Receiver<Part>) -> Result<SnapshotInfo, SnapshotError> {
     let mut file = TemporaryFile::create(snapshots).await?;
-    let result = match file.fill(parts).await {
+    let result = match file.fill(size, parts).await {
         Ok(info) => snapshots.publish(&file.path, info).await.map(|()| info),
         Err(error) => Err(error),
     };
@@ -134,8 +139,11 @@ impl TemporaryFile {
         }
     }
 
-    /// Verifies and writes all chunks from `parts`, then syncs the file.
-    async fn fill(&mut self, mut parts: mpsc::Receiver<Part>) -> Result<SnapshotInfo, SnapshotError> {
+    /// Reserves `size` bytes, verifies and writes all chunks from `parts`, then syncs the file.
+    async fn fill(&mut self, size: u64, mut parts: mpsc::Receiver<Part>) -> Result<SnapshotInfo, SnapshotError> {
+        if size > 0 {
+            self.file.reserve(size).await.map_err(|error| SnapshotError::from_disk(&self.path, error))?;
+        }
         let mut decoder = Decoder::new();
         let mut last_log_id = LogId::default();
         loop {
@@ -178,7 +186,7 @@ impl TemporaryFile {
             && error.kind() != io::ErrorKind::NotFound
             && !is_released(&error)
         {
-            tracing::warn!(path = %self.path.display(), %error, "could not remove a temporary snapshot file");
+            problems::report(Problem::Disk, format_args!("cannot remove {}: {error}", self.path.display()));
         }
     }
 }

@@ -109,7 +109,7 @@ async fn read_all(mut reader: SnapshotReader) -> Result<Vec<Bytes>, SnapshotErro
 }
 
 async fn receive(snapshots: &Snapshots, bytes: &[u8], size: u64) -> Result<SnapshotInfo, SnapshotError> {
-    let mut receiver = snapshots.receiver()?;
+    let mut receiver = snapshots.receiver(size)?;
     for chunk in bytes.chunks(1_000) {
         receiver.write(Bytes::copy_from_slice(chunk)).await?;
     }
@@ -217,7 +217,7 @@ async fn transfers_snapshot_between_nodes() {
     }
     assert!(!sending.all().contains(&info));
 
-    let mut receiver_side = receiving.receiver().expect("receiver");
+    let mut receiver_side = receiving.receiver(0).expect("receiver");
     while let Some(chunk) = reader.next_chunk().await.expect("chunk") {
         assert!(chunk.len() <= 1 << 20);
         assert_eq!(receiving.latest(), None);
@@ -247,7 +247,7 @@ async fn damaged_transfers_are_refused_and_leave_nothing() {
     let refused = receive(&receiving, &bytes, info.size + 1).await.expect_err("less than announced");
     assert!(matches!(refused, SnapshotError::WrongSize { .. }), "{refused}");
 
-    let mut dropped = receiving.receiver().expect("receiver");
+    let mut dropped = receiving.receiver(0).expect("receiver");
     dropped.write(bytes.into()).await.expect("write");
     drop(dropped);
     assert_eq!(other.names_at_rest().await, Vec::<String>::new());

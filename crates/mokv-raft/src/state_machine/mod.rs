@@ -13,6 +13,8 @@ use std::time::Duration;
 use futures_util::{Stream, StreamExt};
 use mokv_base::environment::lock::Locked;
 use mokv_base::environment::mutants::mutant;
+use mokv_base::problems::{self, Problem};
+use mokv_base::types::backoff::Backoff;
 use mokv_proto::internal;
 use mokv_store::command::{Outcome, Outcomes};
 use mokv_store::{Position, Store};
@@ -23,14 +25,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::metrics::ConsensusMetrics;
-use crate::snapshot::{SnapshotError, SnapshotInfo, Snapshots};
+use crate::snapshot::{SNAPSHOT_RETRY_MAX, SnapshotError, SnapshotInfo, Snapshots};
 use crate::types::{
     self, Entry, LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig, log_id, log_id_from_proto,
     stored_membership_from_proto,
 };
-
-/// Delay before retrying a snapshot that failed because the disk was full.
-const DISK_FULL_RETRY: Duration = Duration::from_secs(5);
 
 /// Maximum time spent applying a backlog of entries before other tasks get to run.
 const APPLY_SLICE: Duration = Duration::from_millis(2);
@@ -66,6 +65,8 @@ pub struct StateMachine {
     cluster_id: watch::Receiver<Option<String>>,
     counters: Arc<ConsensusMetrics>,
     awaited: Awaited,
+    /// The last snapshot that was described. Sending it then reads no file here, where an error would stop Raft.
+    described: Arc<Mutex<Option<(SnapshotInfo, SnapshotMeta)>>>,
 }
 
 impl StateMachine {
@@ -76,7 +77,7 @@ impl StateMachine {
         cluster_id: watch::Receiver<Option<String>>,
         counters: Arc<ConsensusMetrics>,
     ) -> Self {
-        Self { store, snapshots, cluster_id, counters, awaited: Awaited::default() }
+        Self { store, snapshots, cluster_id, counters, awaited: Awaited::default(), described: Arc::default() }
     }
 
     pub(crate) fn awaited(&self) -> Awaited {
@@ -84,11 +85,15 @@ impl StateMachine {
     }
 
     async fn describe(&self, info: SnapshotInfo) -> io::Result<Snapshot> {
+        if let Some((_, meta)) = self.described.locked().clone().filter(|(known, _)| *known == info) {
+            return Ok(Snapshot { meta, snapshot: info });
+        }
         let head = self.snapshots.head(&info).await.map_err(io::Error::other)?;
         let meta = SnapshotMeta {
             last_log_id: Some(log_id_from_proto(&info.last_log_id)),
             last_membership: decode_membership(&head.membership)?,
         };
+        *self.described.locked() = Some((info, meta.clone()));
         Ok(Snapshot { meta, snapshot: info })
     }
 
@@ -186,9 +191,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.clone()
     }
 
-    async fn install_snapshot(&mut self, _meta: &SnapshotMeta, snapshot: SnapshotInfo) -> io::Result<()> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotInfo) -> io::Result<()> {
         let loaded = self.snapshots.load(&snapshot).await.map_err(io::Error::other)?;
         self.store.replace(loaded);
+        *self.described.locked() = Some((snapshot, meta.clone()));
         Ok(())
     }
 
@@ -205,15 +211,15 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
 
     /// Builds a snapshot, retrying for as long as the disk is full.
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        loop {
-            match self.take_snapshot().await {
-                Ok(info) => return self.describe(info).await,
-                Err(SnapshotError::DiskFull) => {
-                    tracing::warn!(retry = ?DISK_FULL_RETRY, "cannot write a snapshot because the disk is full; free up disk space");
-                    tokio::time::sleep(DISK_FULL_RETRY).await;
-                }
-                Err(error) => return Err(io::Error::other(error)),
+        let this = &*self;
+        let attempt = move || async move {
+            match this.take_snapshot().await {
+                Err(SnapshotError::DiskFull) => Err("the disk is full. Free up disk space"),
+                taken => Ok(taken),
             }
-        }
+        };
+        let backoff = Backoff::new(SNAPSHOT_RETRY_MAX, SNAPSHOT_RETRY_MAX);
+        let taken = problems::retry(Problem::Snapshot, "cannot write a snapshot", backoff, attempt).await;
+        self.describe(taken.map_err(io::Error::other)?).await
     }
 }

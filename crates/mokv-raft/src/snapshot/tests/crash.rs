@@ -83,7 +83,7 @@ impl Workload {
 
     /// Receives `bytes` and then aborts the transfer, as if the sender had disconnected.
     async fn hang_up_after(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
-        let mut receiver = self.snapshots.receiver()?;
+        let mut receiver = self.snapshots.receiver(0)?;
         for chunk in bytes.chunks(700) {
             receiver.write(Bytes::copy_from_slice(chunk)).await?;
         }
@@ -311,7 +311,7 @@ async fn interrupted_transfer_leaves_no_files() {
     let bytes = sender_disk.disk.content(&sender_disk.path(&sent));
     for received in 0..=bytes.len() {
         let (node, snapshots) = new_node().await;
-        let mut receiver = snapshots.receiver().expect("receiver");
+        let mut receiver = snapshots.receiver(0).expect("receiver");
         receiver.write(Bytes::copy_from_slice(&bytes[..received])).await.expect("write");
         if received % 2 == 0 {
             drop(receiver);
