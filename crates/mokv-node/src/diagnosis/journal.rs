@@ -7,13 +7,18 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Duration;
 
 use mokv_base::environment::disk::{self, Disk, OpenMode};
 use mokv_base::environment::lock::Locked;
 use mokv_base::environment::runtime::Tasks;
+use mokv_base::problems::{self, Problem, Tracker};
+use mokv_base::types::units::millis;
 use mokv_proto::inspect::Event;
 use serde_json::{Value, json};
 use tokio::sync::watch;
+
+use super::exits;
 
 /// Maximum number of events kept in the journal.
 const EVENTS_MAX: usize = 1000;
@@ -73,7 +78,8 @@ impl Journal {
     }
 
     /// Spawns a task that loads earlier events from the journal file, then rewrites the file after every change.
-    pub fn keep_in(&self, tasks: &Tasks, disk: Arc<dyn Disk>, data_dir: PathBuf) {
+    /// Reports the earlier exits that are a problem at the Unix time `now`.
+    pub fn keep_in(&self, tasks: &Tasks, disk: Arc<dyn Disk>, data_dir: PathBuf, now: Duration) {
         let (journal, path) = (Arc::downgrade(&self.0), data_dir.join(FILE));
         let mut noted = self.0.noted.subscribe();
         noted.mark_changed();
@@ -81,20 +87,20 @@ impl Journal {
         self.0.saved.get_or_init(|| saved.subscribe());
         let keeping = async move {
             let earlier = disk::read(&*disk, &path).await.map(|text| decode(&text)).unwrap_or_default();
+            exits::describe(&earlier, millis(now)).inspect(|exits| problems::report(Problem::Exits, exits));
             if let Some(journal) = journal.upgrade().map(Self) {
                 journal.add_earlier(earlier);
             }
+            let mut problem = Tracker::new(Problem::Disk);
             while noted.changed().await.is_ok() {
                 let count = *noted.borrow();
                 let Some(text) = journal.upgrade().map(|journal| encode(&Self(journal).events())) else { return };
-                if let Err(error) = write(&*disk, &path, &text).await {
-                    tracing::debug!(%error, "the journal could not be written");
-                }
+                problem.check("cannot write the journal", write(&*disk, &path, &text).await);
                 saved.send_replace(count);
             }
         };
         if let Err(error) = tasks.spawn_disk("journal", Box::pin(keeping)) {
-            tracing::warn!(%error, "failed to start the journal writer; events are kept only in memory");
+            problems::report(Problem::Disk, format_args!("cannot start the thread that writes the journal: {error}"));
         }
     }
 }
@@ -149,7 +155,7 @@ mod tests {
     async fn the_file_has_all_events_once_they_are_saved() {
         let (journal, disk, dir) = (Journal::default(), SimDisk::default(), Path::new("/data"));
         disk.create_dir(dir).await.expect("a directory");
-        journal.keep_in(&Tasks::new(1, DiskTasks::Inline), Arc::new(disk.clone()), dir.into());
+        journal.keep_in(&Tasks::new(1, DiskTasks::Inline), Arc::new(disk.clone()), dir.into(), Duration::ZERO);
         journal.note(event(1));
         journal.saved().await;
         assert_eq!(decode(&disk.content(&dir.join(FILE))), [event(1)]);

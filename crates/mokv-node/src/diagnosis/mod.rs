@@ -3,6 +3,7 @@
 //! On each node, the [`observer`] records notable events in a [`journal`], and `report` describes the node's health.
 //! [`findings`] analyzes the reports of all nodes to detect problems.
 
+mod exits;
 pub mod findings;
 pub mod journal;
 pub mod observer;

@@ -11,6 +11,7 @@ use mokv_raft::types::NodeId;
 use mokv_raft::{Leadership, RaftRole, Replacement};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use super::exits::{FAILED, STARTED, STOPPING};
 use super::findings::UNFIT;
 use super::recent::Sample;
 use crate::{Node, Readiness};
@@ -20,7 +21,7 @@ const SAMPLE: Duration = Duration::from_secs(10);
 
 /// Records events in the node's journal until the node shuts down.
 pub(crate) async fn observe(node: Node) {
-    note(&node, "started", format!("mökv {} started", env!("CARGO_PKG_VERSION")), Duration::ZERO);
+    note(&node, STARTED, format!("mökv {} started", env!("CARGO_PKG_VERSION")), Duration::ZERO);
     let (mut leadership, mut replacement) = (node.raft().leadership(), node.raft().replacement());
     let (mut verdicts, mut samples) = (node.health().verdicts(), interval(SAMPLE));
     samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -43,7 +44,7 @@ pub(crate) async fn observe(node: Node) {
 
 /// Records the reason for the node's shutdown in its journal.
 pub fn note_end(node: &Node, has_failed: bool, why: String) {
-    note(node, if has_failed { "failed" } else { "stopping" }, why, Duration::ZERO);
+    note(node, if has_failed { FAILED } else { STOPPING }, why, Duration::ZERO);
 }
 
 fn note(node: &Node, kind: &str, text: String, duration: Duration) {

@@ -180,7 +180,12 @@ impl Server {
             node = Node::start(environment, self.options) => node?,
             () = systemd::ask_for_time() => unreachable!("ask_for_time never returns"),
         };
-        node.journal().keep_in(&tasks, node.data_dir().disk(), node.options().data_dir.clone());
+        node.journal().keep_in(
+            &tasks,
+            node.data_dir().disk(),
+            node.options().data_dir.clone(),
+            WallClock::System.now(),
+        );
         check_data_fits(&node).await?;
         check_empty_on_purpose(&node).await?;
         if let Some(tls) = &self.tls {

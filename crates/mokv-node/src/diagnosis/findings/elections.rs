@@ -11,6 +11,7 @@ use mokv_proto::phrases::PROCESS_ENDED;
 use super::builder::{Details, finding};
 use super::reports::ClusterReports;
 use super::{CLOCK_MS, HOUR_MS, UNFIT};
+use crate::diagnosis::exits::{FAILED, STARTED, STOPPING};
 
 /// Maximum time between an event and an election for the two to be considered related. The window is wide to allow for
 /// clock skew.
@@ -30,7 +31,7 @@ pub(super) fn elections(view: &ClusterReports<'_>) -> Vec<Finding> {
     let unplanned = leaders.iter().zip(leaders.iter().skip(1)).filter(|(before, after)| {
         let was_planned = |event: &Event| {
             let is_of_leader = leads(before, &event.node) && event.time_ms >= before.time_ms;
-            let is_stop = event.kind == "stopping" && precedes(event, after);
+            let is_stop = event.kind == STOPPING && precedes(event, after);
             is_of_leader && (event.kind == "hand_over" || is_stop) && is_about(event, after)
         };
         let was_unfit = view.events.iter().any(|event| event.kind == UNFIT && event.term == before.term);
@@ -93,7 +94,7 @@ fn cause(view: &ClusterReports<'_>, old: &str, events: &[&Event], election: &Eve
     let is_exit = |event: &Event| event.kind == "no_leader" && event.text.ends_with(&has_ended);
     let exit = events.iter().find(|event| is_exit(event) && is_about(event, election) && precedes(event, election));
     if let Some(failure) =
-        events.iter().find(|event| event.kind == "failed" && event.node == old && is_about(event, election))
+        events.iter().find(|event| event.kind == FAILED && event.node == old && is_about(event, election))
     {
         return format!("{old} failed: {}", failure.text);
     }
@@ -106,7 +107,7 @@ fn cause(view: &ClusterReports<'_>, old: &str, events: &[&Event], election: &Eve
     if let Some(stall) = stall_before(view, &of_old, election) {
         return format!("on {old}, {}", stall.text);
     }
-    if let Some(start) = of_old.iter().rfind(|event| event.kind == "started" && is_about(event, election)) {
+    if let Some(start) = of_old.iter().rfind(|event| event.kind == STARTED && is_about(event, election)) {
         return format!("{old} stopped answering, and was restarted at {}", timestamp(start.time_ms));
     }
     let is_complaint = |event: &&&Event| event.kind == UNFIT && event.term < election.term && is_about(event, election);
