@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::io::{self, Write};
 use std::path::Path;
 
+use mokv_base::problems::Problem;
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
@@ -24,8 +25,8 @@ impl AuditLog {
     pub fn open(path: &Path) -> Result<Self, Failure> {
         let failed = |error: io::Error| Failure::error(format!("audit-log: {}: {error}", path.display()));
         let writer = match path == Path::new("-") {
-            true => LogWriter::start(io::stdout(), report),
-            false => LogFile::open(path.to_owned()).and_then(|file| LogWriter::start(file, report)),
+            true => LogWriter::start(io::stdout(), Problem::AuditLog, report),
+            false => LogFile::open(path.to_owned()).and_then(|file| LogWriter::start(file, Problem::AuditLog, report)),
         };
         writer.map(Self).map_err(failed)
     }

@@ -1,18 +1,13 @@
 //! The audit log file, with support for log rotation. The file may be renamed, replaced or truncated while the node is
 //! running.
-//!
-//! This module's path must not start with `mokv::audit`, the `tracing` target for audit events. Otherwise its errors
-//! would go to the audit log instead of the node's log.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Write};
-use std::mem;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// The name under which this file logs. Users refer to it in `log-level`.
-const LOG_TARGET: &str = "mokv::log_file";
+use mokv_base::problems::{Problem, Tracker};
 
 /// Minimum interval between checks for whether the log file has been rotated.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -24,10 +19,7 @@ pub(crate) struct LogFile {
     /// Device and inode of the open file.
     id: (u64, u64),
     checked_at: Instant,
-    /// Whether reopening the file has failed. Used to log the error only once.
-    is_outdated: bool,
-    /// Whether the last write failed. Used to log only the first of several consecutive errors.
-    is_failing: bool,
+    reopening: Tracker,
 }
 
 impl LogFile {
@@ -37,7 +29,7 @@ impl LogFile {
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&path)?;
         let id = id(&file.metadata()?);
         let file = Lines { out: file, is_cut: false };
-        Ok(Self { path, file, id, checked_at: Instant::now(), is_outdated: false, is_failing: false })
+        Ok(Self { path, file, id, checked_at: Instant::now(), reopening: Tracker::new(Problem::AuditLog) })
     }
 
     /// Reopens the log file if it has been rotated. If reopening fails, writes continue to go to the old file.
@@ -49,18 +41,17 @@ impl LogFile {
         if let Ok(found) = fs::metadata(&self.path)
             && id(&found) == self.id
         {
-            self.is_outdated = false;
+            self.reopening.succeed();
             // If the file was truncated, it no longer ends in a partial line.
             self.file.is_cut &= found.len() > 0;
             return;
         }
         match Self::open(self.path.clone()) {
             Ok(opened) => *self = opened,
-            Err(error) if !mem::replace(&mut self.is_outdated, true) => tracing::error!(target: LOG_TARGET,
+            Err(error) => self.reopening.fail(format_args!(
                 "audit-log: {} can't be reopened: {error}. Continuing to write to the old file",
                 self.path.display()
-            ),
-            Err(_) => {}
+            )),
         }
     }
 }
@@ -69,15 +60,8 @@ impl LogFile {
 impl Write for LogFile {
     fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
         self.follow_path();
-        let written = self.file.write(line);
-        let was_failing = mem::replace(&mut self.is_failing, written.is_err());
-        if let (Err(error), false) = (&written, was_failing) {
-            tracing::error!(target: LOG_TARGET,
-                "audit-log: can't write to {}: {error}. Audit events are being dropped",
-                self.path.display()
-            );
-        }
-        written
+        let failed = |error| io::Error::other(format!("can't write to {}: {error}", self.path.display()));
+        self.file.write(line).map_err(failed)
     }
 
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {

@@ -9,6 +9,7 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::{io, panic};
 
 use mokv_api::audit::TARGET;
+use mokv_base::problems::Problem;
 use tracing::Level;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
@@ -52,7 +53,7 @@ pub fn start(level: &str, audit_log: Option<AuditLog>) -> Result<Logs, Failure> 
         None => filter,
     };
     let ansi = use_colour(&io::stderr());
-    let node = LogWriter::start(io::stderr(), report)
+    let node = LogWriter::start(io::stderr(), Problem::ServerLog, report)
         .map_err(|error| Failure::error(format!("can't start threads: {error}")))?;
     let logs = Logs { node: node.clone(), audit: audit_log.as_ref().map(|log| log.0.clone()) };
     let node_log = tracing_subscriber::fmt::layer().with_writer(node).with_ansi(ansi).fmt_fields(EscapedFields);

@@ -1,8 +1,9 @@
 //! A non-blocking log writer backed by a dedicated thread.
 //!
 //! Logging never blocks or fails, even if the disk is full or the log consumer hangs or exits. If the queue is full or
-//! a write fails, the line is dropped and counted.
+//! a write fails, the line is dropped, counted and reported as a problem.
 
+use std::fmt::Display;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,6 +11,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mokv_base::problems::{self, Problem};
 use tracing_subscriber::fmt::MakeWriter;
 
 /// Maximum number of log lines queued for the writer thread.
@@ -34,15 +36,33 @@ enum Message {
 #[derive(Clone)]
 pub struct LogWriter {
     waiting: SyncSender<Message>,
-    dropped: Arc<AtomicU64>,
+    dropped: Arc<Dropped>,
+}
+
+/// The lines that a log has lost.
+struct Dropped {
+    kind: Problem,
+    count: AtomicU64,
+}
+
+impl Dropped {
+    fn add(&self, why: &dyn Display) {
+        let count = self.count.fetch_add(1, Ordering::Relaxed) + 1;
+        let what = if self.kind == Problem::AuditLog { "audit records" } else { "log lines" };
+        problems::report(self.kind, format_args!("{what} are being dropped, {count} since the start: {why}"));
+    }
 }
 
 impl LogWriter {
-    /// Spawns the writer thread. If log lines are dropped, the thread calls `report` with their total count to build a
-    /// warning message.
-    pub(crate) fn start(out: impl Write + Send + 'static, report: fn(u64) -> String) -> io::Result<Self> {
+    /// Spawns the writer thread. If log lines are dropped, the thread calls `report` with their total count to build the
+    /// line that marks the gap.
+    pub(crate) fn start(
+        out: impl Write + Send + 'static,
+        kind: Problem,
+        report: fn(u64) -> String,
+    ) -> io::Result<Self> {
         let (waiting, messages) = sync_channel(WAITING_MAX);
-        let dropped = Arc::new(AtomicU64::new(0));
+        let dropped = Arc::new(Dropped { kind, count: AtomicU64::new(0) });
         let writer = Self { waiting, dropped: dropped.clone() };
         thread::Builder::new().name("log".into()).spawn(move || write_all(out, &messages, &dropped, report))?;
         Ok(writer)
@@ -64,7 +84,7 @@ impl LogWriter {
     }
 }
 
-fn write_all(mut out: impl Write, messages: &Receiver<Message>, dropped: &AtomicU64, report: fn(u64) -> String) {
+fn write_all(mut out: impl Write, messages: &Receiver<Message>, dropped: &Dropped, report: fn(u64) -> String) {
     let (mut told, mut told_at): (u64, Option<Instant>) = (0, None);
     for message in messages {
         let line = match message {
@@ -74,11 +94,11 @@ fn write_all(mut out: impl Write, messages: &Receiver<Message>, dropped: &Atomic
                 continue;
             }
         };
-        if out.write_all(&line).is_err() {
-            dropped.fetch_add(1, Ordering::Relaxed);
+        if let Err(error) = out.write_all(&line) {
+            dropped.add(&error);
             continue;
         }
-        let lines = dropped.load(Ordering::Relaxed);
+        let lines = dropped.count.load(Ordering::Relaxed);
         if lines > told && told_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
             // Write the warning directly, because queueing it could cause another line to be dropped.
             out.write_all(report(lines).as_bytes()).unwrap_or_default();
@@ -91,7 +111,7 @@ fn write_all(mut out: impl Write, messages: &Receiver<Message>, dropped: &Atomic
 impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.waiting.try_send(Message::Line(line.to_vec())).is_err() {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
+            self.dropped.add(&"the disk or the reader of the log is too slow");
         }
         Ok(line.len())
     }
@@ -142,7 +162,7 @@ mod tests {
     #[test]
     fn failed_writes_are_dropped_and_counted() {
         let disk = Disk::default();
-        let mut log = LogWriter::start(disk.clone(), report).expect("a thread");
+        let mut log = LogWriter::start(disk.clone(), Problem::AuditLog, report).expect("a thread");
         for (line, is_full) in [("a\n", false), ("b\n", true), ("c\n", true), ("d\n", false)] {
             *disk.is_full.lock().expect("lock") = is_full;
             log.write_all(line.as_bytes()).expect("never fails");
@@ -150,18 +170,18 @@ mod tests {
         }
         let written = String::from_utf8(disk.written.lock().expect("lock").clone()).expect("text");
         assert!(written.starts_with("a\nd\n") && written.contains("2 dropped"), "{written}");
-        assert_eq!(log.dropped.load(Ordering::Relaxed), 2);
+        assert_eq!(problems::Problems::default().total(Problem::AuditLog), 2);
     }
 
     #[test]
     fn stalled_reader_does_not_block_logging() {
         let (reader, writer) = io::pipe().expect("a pipe");
-        let mut log = LogWriter::start(writer, report).expect("a thread");
+        let mut log = LogWriter::start(writer, Problem::ServerLog, report).expect("a thread");
         let line = [b'x'; 1000];
         for _ in 0..2 * WAITING_MAX {
             log.write_all(&line).expect("never fails");
         }
-        assert!(log.dropped.load(Ordering::Relaxed) > 0);
+        assert!(log.dropped.count.load(Ordering::Relaxed) > 0);
         log.end();
         drop(reader);
     }
