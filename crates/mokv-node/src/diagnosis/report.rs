@@ -9,8 +9,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mokv_base::environment::process::ProcessStats;
 use mokv_base::environment::runtime::WallClock;
-use mokv_base::problems::Record;
+use mokv_base::problems::{Problem as Kind, Record};
 use mokv_base::types::units::{micros, millis};
+use mokv_cluster::health::processor_problem;
 use mokv_proto::inspect::{Event, Finding, NodeReport, Problem, Refusal};
 use mokv_proto::internal::{IdentifyRequest, Progress, ReportRequest, ReportResponse};
 use mokv_proto::phrases::DISK_IS_FULL;
@@ -271,6 +272,15 @@ impl Node {
         for node in &mut nodes {
             if !node.answers && has_pinged(node.node_id) {
                 node.reaches.push(self.node_id());
+            }
+            // A starved node may be too slow to send its report, but its pings still say why.
+            let told = self.raft().links().to(node.node_id).filter(|link| !node.answers && !link.is_refused);
+            if let Some(percent) =
+                told.and_then(|link| Some(link.health?.processor_wait)).filter(|percent| *percent > 0)
+            {
+                let (kind, now) = (Kind::Processor, Instant::now());
+                let text = processor_problem(percent);
+                node.problems.push(problem(Record { kind, member: None, text, count: 1, first: now, last: now }, now));
             }
             node.zone = self.membership().role_of(node.node_id).zone.unwrap_or_default();
             node.full_prefixes.retain(|full| self.may(principal, &Needs::read(KeyRange::prefix(full.prefix.clone()))));

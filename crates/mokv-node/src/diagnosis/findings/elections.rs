@@ -9,7 +9,7 @@ use mokv_proto::inspect::{Event, Finding};
 use mokv_proto::phrases::PROCESS_ENDED;
 
 use super::builder::{Details, finding};
-use super::reports::ClusterReports;
+use super::reports::{ClusterReports, is_starved};
 use super::{CLOCK_MS, HOUR_MS, UNFIT};
 use crate::diagnosis::exits::{FAILED, STARTED, STOPPING};
 
@@ -106,6 +106,9 @@ fn cause(view: &ClusterReports<'_>, old: &str, events: &[&Event], election: &Eve
     let of_old: Vec<&Event> = events.iter().copied().filter(|event| event.node == old).collect();
     if let Some(stall) = stall_before(view, &of_old, election) {
         return format!("on {old}, {}", stall.text);
+    }
+    if report.is_some_and(is_starved) && kept_running {
+        return format!("{old} answered too late, probably because it waits for a processor");
     }
     if let Some(start) = of_old.iter().rfind(|event| event.kind == STARTED && is_about(event, election)) {
         return format!("{old} stopped answering, and was restarted at {}", timestamp(start.time_ms));

@@ -15,7 +15,7 @@ mod tests;
 
 use std::time::Duration;
 
-use mokv_proto::inspect::Finding;
+use mokv_proto::inspect::{Fault, Finding};
 
 use self::availability::{crowded_zone, missing_zones, no_leader, no_progress, no_redundancy};
 use self::clients::{compacted_clients, expiring_clients, full_prefixes, offenders, refused_clients};
@@ -25,7 +25,7 @@ use self::elections::elections;
 use self::nodes::{broken_links, delays, no_space, of_node, silent, slow_links};
 use self::problems::add_problems;
 pub use self::reports::ClusterReports;
-use self::reports::is_refused;
+use self::reports::{is_refused, is_starved};
 
 /// Timeout for checking whether a member is reachable. A healthy node responds much faster.
 pub(super) const REACH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -77,6 +77,13 @@ pub fn findings(view: &ClusterReports<'_>) -> Vec<Finding> {
             found.push(silent(view, node));
         }
     }
+    let starved: Vec<_> = view.nodes.iter().filter(|node| is_starved(node)).map(|node| &node.name).collect();
+    let blames_network = |found: &Finding| {
+        let is_of_starved =
+            |fault: &Fault| !fault.to.is_empty() && [&fault.node, &fault.to].iter().any(|end| starved.contains(end));
+        !found.faults.is_empty() && found.faults.iter().all(is_of_starved) && found.kind != "refused"
+    };
+    found.retain(|found| !blames_network(found));
     add_problems(view, &mut found);
     found.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     found

@@ -5,7 +5,7 @@ use mokv_proto::inspect::{Finding, NodeReport};
 use mokv_proto::phrases::DISK_IS_FULL;
 
 use super::builder::{Details, finding, names};
-use super::reports::{ClusterReports, has_stalled_disk, is_refused, passes};
+use super::reports::{ClusterReports, has_stalled_disk, is_refused, is_starved, passes};
 use super::{CLOCK_MS, HOUR_MS, NEARLY_FULL, REACH_TIMEOUT};
 
 /// The p99 sync latency, in microseconds, at which a disk is reported as slow. Slow syncs delay every write and can
@@ -33,6 +33,10 @@ pub(super) fn silent(view: &ClusterReports<'_>, node: &NodeReport) -> Finding {
             .on([node]);
     }
     let NodeReport { name, rpc_addr, .. } = node;
+    if is_starved(node) {
+        let summary = format!("{name} did not answer in time, probably because it waits for a processor");
+        return finding("silent_node", Severity::Warning, summary).node_fault(node, "not responding").on([node]);
+    }
     if !node.reaches.is_empty() {
         let summary = format!(
             "{name} is running, but no node can connect to it: check the firewall for connections to {rpc_addr}"

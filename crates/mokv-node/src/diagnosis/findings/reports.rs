@@ -1,5 +1,6 @@
 //! The reports of all nodes, and how many failures they leave the cluster able to survive.
 
+use mokv_base::problems::Problem;
 use mokv_base::types::majority;
 use mokv_proto::inspect::{Event, NodeReport};
 use mokv_proto::phrases::{DISK_IS_FULL, DISK_IS_STALLED, NEW_CLUSTER};
@@ -34,6 +35,7 @@ impl<'a> ClusterReports<'a> {
     pub(super) fn weakness(&self, node: &NodeReport) -> Option<String> {
         let leader = self.leader().filter(|leader| leader.node_id != node.node_id);
         let weakness = match leader {
+            _ if is_starved(node) => "waits for a processor".into(),
             _ if !node.answers => "does not answer".into(),
             _ if node.no_space.starts_with(DISK_IS_FULL) => "has a full disk".into(),
             _ if node.behind_ms > 0 => format!("is {} s behind", node.behind_ms / 1000),
@@ -69,6 +71,11 @@ pub(super) fn passes(from: &NodeReport, to: &NodeReport) -> bool {
 /// Returns whether `from` reaches `to`, but one of them does not accept the other.
 pub(super) fn is_refused(from: &NodeReport, to: &NodeReport) -> bool {
     from.refusals.iter().any(|refusal| refusal.node_id == to.node_id)
+}
+
+/// Returns whether `node` waits too long for a processor. Its links then seem slow or broken, although they are not.
+pub(super) fn is_starved(node: &NodeReport) -> bool {
+    node.problems.iter().any(|problem| problem.kind == Problem::Processor.name())
 }
 
 pub(super) fn has_stalled_disk(node: &NodeReport) -> bool {

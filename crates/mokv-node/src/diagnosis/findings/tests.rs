@@ -116,6 +116,15 @@ fn a_recorded_problem_is_a_finding_unless_it_explains_one() {
 }
 
 #[test]
+fn the_network_is_not_blamed_for_a_starved_node() {
+    let first = NodeReport { slow_links_to: vec![3], ..node(1) };
+    let third = NodeReport { reaches: vec![1, 3], ..node(3) };
+    assert_eq!(kinds(&[first.clone(), node(2), third.clone()], &[]), ["slow_link", "unreachable"]);
+    let starved = NodeReport { problems: vec![problem("processor", 0)], ..third };
+    assert_eq!(kinds(&[first, node(2), starved], &[]), ["no_redundancy", "processor"]);
+}
+
+#[test]
 fn each_node_problem_is_reported() {
     type Change = fn(&mut NodeReport);
     let table: [(&str, Change); 17] = [
