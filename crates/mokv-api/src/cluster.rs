@@ -3,12 +3,11 @@
 //! This module validates requests and passes them to the node. Member names are resolved on the leader, which makes the
 //! membership change.
 
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use mokv_base::environment::runtime::WallClock;
+use mokv_base::problems::Problem;
 use mokv_cluster::discovery::GossipPeer;
 use mokv_cluster::members::leave::LastMember;
 use mokv_cluster::members::peer_state_to_proto;
@@ -33,7 +32,6 @@ use tonic::{Request, Response, Status};
 use crate::call::caller::gate_of;
 use crate::call::saves::{Saves, save_failed};
 use crate::call::{deadline, status};
-use crate::port::tls::Tls;
 
 /// Maximum timeout that a client can set for a membership change. The limit is high because a new member must first
 /// copy all data.
@@ -48,19 +46,19 @@ const HEARD_WITHIN_MS: u64 = 5_000;
 /// Implementation of the `Cluster` gRPC service.
 pub(crate) struct ClusterService {
     node: Node,
-    /// The node's TLS configuration. Unset if TLS is disabled.
-    tls: Arc<OnceLock<Tls>>,
     saves: Saves,
 }
 
 impl ClusterService {
-    pub(crate) fn new(node: Node, tls: Arc<OnceLock<Tls>>, saves: Saves) -> Self {
-        Self { node, tls, saves }
+    pub(crate) fn new(node: Node, saves: Saves) -> Self {
+        Self { node, saves }
     }
 
     /// Returns a warning about the node's TLS certificate, for example if it expires soon.
     fn certificate_warning(&self) -> Option<String> {
-        self.tls.get()?.server().warning(WallClock::System.now().as_secs())
+        let problems = self.node.tasks().problems().list().into_iter();
+        let texts = problems.filter(|problem| problem.kind == Problem::Certificate).map(|problem| problem.text);
+        texts.reduce(|all, text| format!("{all}; {text}"))
     }
 
     fn deadline(&self, metadata: &MetadataMap) -> Instant {

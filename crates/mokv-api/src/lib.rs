@@ -137,7 +137,7 @@ impl GrpcServer {
             kv: kv::KvService::new(node.clone(), health.stopping()),
             etcd: etcd::Etcd::new(node.clone(), health.stopping(), saves.clone()),
             auth: auth::AuthService::new(node.clone()),
-            cluster: cluster::ClusterService::new(node.clone(), tls.clone(), saves),
+            cluster: cluster::ClusterService::new(node.clone(), saves),
             inspect: inspect::InspectService::new(node.clone(), backup.clone()),
             limits: *node.limits(),
         });

@@ -11,6 +11,8 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use mokv_base::environment::mutants::mutant;
 use mokv_base::environment::runtime::Tasks;
+use mokv_base::problems::{self, Problem, Tracker};
+use mokv_base::types::backoff::Backoff;
 use mokv_net::Resolver;
 use mokv_raft::identity::DataDir;
 use mokv_raft::types::NodeId;
@@ -24,11 +26,12 @@ use mokv_serf::wire::{Codec, Text};
 use rand::RngExt;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::bootstrap::GossipView;
 use crate::discovery::{GossipPeer, Namesake, NodeRole, PeerState, PeerTags, Peers, Reached};
-use crate::join_addrs::{self, Tries};
+use crate::join_addrs;
+use crate::timing::TICK;
 
 /// Interval for retrying join addresses that are missing from the gossip pool.
 ///
@@ -36,7 +39,8 @@ use crate::join_addrs::{self, Tries};
 /// pools would never merge.
 const LOOK_AGAIN: Duration = Duration::from_secs(20);
 
-/// Interval between join attempts while this node is alone in the gossip pool.
+/// Longest interval between join attempts while this node is alone, or no join address answers. It is short so that new
+/// nodes are found soon after their DNS records appear.
 const LOOK_AGAIN_ALONE: Duration = Duration::from_secs(2);
 
 /// Interval at which a node that is waiting to be added to a cluster sends its gossip state to the cluster's members.
@@ -318,7 +322,7 @@ async fn introduce(agent: Agent, data_dir: DataDir, options: GossipOptions) {
         let identity = data_dir.identity();
         let tags = tags(identity.node_id, identity.cluster_id.as_deref(), &options);
         if let Err(error) = agent.set_tags(tags).await {
-            tracing::warn!(%error, "failed to advertise this node's cluster ID in gossip");
+            problems::report(Problem::Join, format_args!("cannot advertise this node's cluster ID in gossip: {error}"));
         }
     }
 }
@@ -381,7 +385,8 @@ async fn join(
     has_joined: watch::Sender<bool>,
     seen: Arc<Seen>,
 ) {
-    let mut tries = Tries::default();
+    let first = Backoff::new(TICK, LOOK_AGAIN_ALONE);
+    let (mut backoff, mut problem) = (first, Tracker::new(Problem::Join));
     let is_own = |address: &SocketAddr| join_addrs::is_own(address, &agent.local_addr(), &options.advertise);
     loop {
         let found = join_addrs::resolve(&options.join_addrs, is_own, &resolver).await;
@@ -391,7 +396,8 @@ async fn join(
         let is_connected = found.is_alone() || joined > 0 || found.addresses.iter().any(|address| seen.knows(*address));
         let pause = match is_connected {
             true => {
-                if tries.worked() || !*has_joined.borrow() && !found.is_alone() {
+                problem.succeed();
+                if std::mem::replace(&mut backoff, first) != first || !*has_joined.borrow() && !found.is_alone() {
                     tracing::info!(joined, "joined the gossip pool");
                 }
                 if !*has_joined.borrow() && !found.problems.is_empty() {
@@ -405,14 +411,17 @@ async fn join(
                 if may_find_others { LOOK_AGAIN_ALONE } else { LOOK_AGAIN }
             }
             false => {
-                let (pause, news) = tries.failed([found.problems, failures].concat().join("; "));
-                if let Some(problem) = news {
-                    tracing::warn!(problem, "can't join gossip yet, trying again");
-                }
-                pause
+                // A node that gossips with others does not need its join addresses.
+                let why = [found.problems, failures].concat().join("; ");
+                problem.set((alive.len() == 1).then(|| format!("can't join gossip yet, trying again: {why}")));
+                backoff.pause()
             }
         };
-        sleep(pause).await;
+        let (until, mut members) = (Instant::now() + pause, agent.members());
+        if timeout_at(until, members.wait_for(|members| self::alive(members).len() > 1)).await.is_ok() {
+            problem.succeed();
+        }
+        sleep_until(until).await;
     }
 }
 

@@ -1,4 +1,4 @@
-//! Resolves the addresses used to join gossip, and schedules retries.
+//! Resolves the addresses used to join gossip.
 //!
 //! Host names are resolved on every attempt and all of their IPs are used. An earlier answer never replaces a failed
 //! lookup, because its addresses may belong to another cluster by now.
@@ -9,17 +9,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mokv_base::types::backoff::Backoff;
 use mokv_net::Resolver;
 use tokio::time::timeout;
 
 /// A join attempt goes ahead without the lookups that take longer than this, if it has another node's address.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Initial backoff after a failed join attempt. Doubles after each failure, up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(250);
-/// Maximum backoff between join attempts. It is short so that new nodes are found soon after their DNS records appear.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The result of resolving the configured join addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -76,32 +70,6 @@ pub async fn resolve(addresses: &[String], is_own: impl Fn(&SocketAddr) -> bool,
 pub fn is_own(address: &SocketAddr, listening: &SocketAddr, advertised: &SocketAddr) -> bool {
     let is_here = listening.ip().is_unspecified() && address.ip().is_loopback() && address.port() == listening.port();
     address == listening || address == advertised || is_here
-}
-
-/// Retry state for joining gossip. Provides exponential backoff and suppresses repeated log messages.
-#[derive(Debug, Default)]
-pub struct Tries {
-    /// The current backoff, or `None` if no attempt has failed since the last success.
-    backoff: Option<Backoff>,
-    last_problem: Option<String>,
-}
-
-impl Tries {
-    /// Records a failed attempt and returns the delay before the next one. Also returns `problem` for logging if it
-    /// differs from the previous error.
-    pub fn failed(&mut self, problem: String) -> (Duration, Option<String>) {
-        let pause = self.backoff.get_or_insert(Backoff::new(PAUSE_MIN, PAUSE_MAX)).pause();
-        let is_news = self.last_problem.as_ref() != Some(&problem);
-        self.last_problem = Some(problem.clone());
-        (pause, is_news.then_some(problem))
-    }
-
-    /// Records a successful attempt. Returns `true` if the previous attempt had failed.
-    pub fn worked(&mut self) -> bool {
-        let is_news = self.backoff.is_some();
-        *self = Self::default();
-        is_news
-    }
 }
 
 #[cfg(test)]
@@ -175,17 +143,5 @@ mod tests {
         assert!(!is_own(&addr("127.0.0.1:2"), &wildcard, &advertised));
         assert!(!is_own(&addr("127.0.0.1:1"), &addr("10.0.0.3:1"), &advertised));
         assert!(is_own(&addr("[::1]:1"), &addr("[::]:1"), &advertised));
-    }
-
-    #[test]
-    fn retries_back_off_and_report_each_error_once() {
-        let mut tries = Tries::default();
-        assert_eq!(tries.failed("refused".into()), (PAUSE_MIN, Some("refused".into())));
-        assert_eq!(tries.failed("refused".into()).0, 2 * PAUSE_MIN);
-        assert_eq!(tries.failed("refused".into()).1, None);
-        assert_eq!(tries.failed("timed out".into()).1, Some("timed out".into()));
-        assert!(tries.worked());
-        assert!(!tries.worked());
-        assert_eq!(tries.failed("timed out".into()), (PAUSE_MIN, Some("timed out".into())));
     }
 }

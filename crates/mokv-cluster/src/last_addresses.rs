@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use mokv_base::environment::disk::{self, Disk};
+use mokv_base::problems::{Problem, Tracker};
 use mokv_net::Resolver;
 use tokio::time::timeout;
 
@@ -31,6 +32,7 @@ pub async fn load(disk: &dyn Disk, data_dir: &Path, resolver: &Resolver) {
 /// Looks up all members regularly, and saves their addresses whenever they change.
 pub async fn save(membership: Membership, resolver: Resolver) {
     let (mut changes, mut saved) = (membership.raft.membership_changes(), String::new());
+    let mut problem = Tracker::new(Problem::Disk);
     loop {
         let hosts = membership.host_names();
         // Ignore failed lookups, which `mokv doctor` reports.
@@ -39,10 +41,8 @@ pub async fn save(membership: Membership, resolver: Resolver) {
         if text != saved {
             let (disk, path, bytes) = (membership.data_dir.disk(), membership.data_dir.path().join(FILE), text.clone());
             let writing = async move { disk::write_atomically(&*disk, &path, bytes.as_bytes()).await };
-            match membership.tasks.run_disk("addresses", writing).await {
-                Ok(()) => saved = text,
-                Err(error) => tracing::warn!(%error, "failed to save the members' addresses; trying again"),
-            }
+            let written = membership.tasks.run_disk("addresses", writing).await;
+            saved = problem.check("cannot save the members' addresses", written).map_or(saved, |()| text);
         }
         if timeout(LOOKUP_INTERVAL, changes.next()).await == Ok(None) {
             return;

@@ -14,5 +14,6 @@ pub mod members;
 pub mod policy;
 pub mod record_starts;
 pub mod rejoin_check;
+mod timing;
 
 pub use members::{leave, leave_state, membership};

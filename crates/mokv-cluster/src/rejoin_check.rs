@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mokv_base::environment::mutants::mutant;
+use mokv_base::problems::{self, Problem};
 use mokv_proto::internal::{GreetRequest, GreetResponse, Vote, VoteRequest, VoteResponse};
 use mokv_raft::identity::DataDir;
 use mokv_raft::identity::incarnation::REMEDY;
@@ -182,7 +183,7 @@ async fn save_reported_terms(data_dir: DataDir, mut known: u64, mut state: watch
     {
         known = term;
         if let Err(error) = data_dir.amend(|identity| identity.reported_term = Some(term)).await {
-            tracing::error!(%error, "failed to write the identity file");
+            problems::report(Problem::Disk, format_args!("cannot write the identity file: {error}"));
         }
     }
 }

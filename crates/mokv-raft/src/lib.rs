@@ -38,7 +38,7 @@ use mokv_store::Store;
 use mokv_store::command::{Batch, Outcome};
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
+use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
@@ -356,20 +356,12 @@ impl Raft {
 
     /// Starts building a snapshot in the background.
     pub async fn start_snapshot(&self) {
-        if let Err(fatal) = self.raft.trigger().snapshot().await
-            && fatal != Fatal::Stopped
-        {
-            tracing::warn!(%fatal, "could not start a snapshot");
-        }
+        drop(self.raft.trigger().snapshot().await);
     }
 
     /// Purges log entries up to `index`. Entries that are not yet in a snapshot are kept.
     pub async fn purge(&self, index: u64) {
-        if let Err(fatal) = self.raft.trigger().purge_log(index).await
-            && fatal != Fatal::Stopped
-        {
-            tracing::warn!(%fatal, "could not purge the Raft log");
-        }
+        drop(self.raft.trigger().purge_log(index).await);
     }
 
     /// Shuts down Raft on this node. The caller is responsible for closing the log.

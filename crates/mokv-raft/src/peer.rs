@@ -14,6 +14,7 @@ use std::{io, iter};
 use futures_util::Stream;
 use itertools::Itertools;
 use mokv_base::environment::mutants::mutant;
+use mokv_base::problems::{self, Problem};
 use mokv_base::types::NodeId;
 use mokv_base::types::error::RequestError;
 use mokv_proto::internal::{
@@ -298,7 +299,13 @@ impl Caller {
         }
         self.check_takes_part()?;
         self.starts.hear(envelope.from, &envelope.start).map_err(|contradiction| {
-            tracing::warn!(node_id = envelope.from, %contradiction, "rejected a request from a node running on an old copy of its data directory");
+            problems::report(
+                Problem::RefusedPeer,
+                format_args!(
+                    "rejected a request from node {}, which runs on an old copy of its data directory: {contradiction}",
+                    envelope.from
+                ),
+            );
             Status::data_loss(incarnation::old_copy(self.node_id, contradiction))
         })
     }
@@ -338,7 +345,7 @@ impl Caller {
     pub fn admit_answer(&self, from: NodeId, start: &IncarnationHistory) -> Result<(), Status> {
         self.check_build(from).map_err(Status::unavailable)?;
         self.starts.hear(from, start).map_err(|contradiction| {
-            tracing::warn!(node_id = from, %contradiction, "ignored a response from a node running on an old copy of its data directory");
+            problems::report(Problem::RefusedPeer, format_args!("ignored a response from node {from}, which runs on an old copy of its data directory: {contradiction}"));
             Status::unavailable(format!("node {from} is running on an old copy of its data directory: {contradiction}"))
         })
     }

@@ -54,8 +54,6 @@ pub struct ServerTls {
     reloads: AtomicU64,
     /// Whether another node has refused this node's certificate since the last reload.
     is_refused: AtomicBool,
-    /// Problems found during the last reload of the TLS files.
-    problems: RwLock<Vec<String>>,
 }
 
 #[derive(Debug)]
@@ -143,13 +141,7 @@ impl ServerTls {
             return Err(TlsError::new(format!("the certificate {} {}. {advice}", side.certificate, nodes.lack())));
         }
         let state = RwLock::new(State { rotation, nodes, side: Arc::new(side) });
-        Ok(Self {
-            options,
-            state,
-            reloads: AtomicU64::new(0),
-            is_refused: AtomicBool::new(false),
-            problems: RwLock::default(),
-        })
+        Ok(Self { options, state, reloads: AtomicU64::new(0), is_refused: AtomicBool::new(false) })
     }
 
     /// Replaces the hosts that the certificates of nodes are valid for.
@@ -228,24 +220,6 @@ impl ServerTls {
             .own
             .as_ref()
             .is_some_and(|(chain, _)| has_usage(&chain[0], |usage| usage.client_auth))
-    }
-
-    /// Sets the problems that [`ServerTls::warning`] returns.
-    pub fn note_problems(&self, problems: Vec<String>) {
-        *self.problems.write().unwrap_or_else(PoisonError::into_inner) = problems;
-    }
-
-    /// Returns the problems that [`ServerTls::note_problems`] has set.
-    pub fn problems(&self) -> Vec<String> {
-        self.problems.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Returns the TLS warnings shown by `mokv status`, such as invalid files or an expiring certificate. `now` is the
-    /// Unix time in seconds.
-    pub fn warning(&self, now: u64) -> Option<String> {
-        let mut warnings = self.problems();
-        warnings.extend(self.certificate().warning(now));
-        Some(warnings.join("; ")).filter(|warnings| !warnings.is_empty())
     }
 
     /// Returns a warning for each expired revocation list.

@@ -72,13 +72,13 @@ kinds! {
     Join: "join", Warning;
     /// A port cannot accept connections.
     Listener: "listener", Warning;
-    /// Another member cannot be reached, or refuses this node.
+    /// Another member cannot be reached, or sends what this node cannot read.
     Peer: "peer", Warning;
     /// Permissions cannot be enabled, or a password or a login cannot be stored as intended.
     Permissions: "permissions", Warning;
     /// The processor is overloaded or throttled.
     Processor: "processor", Warning;
-    /// This node has refused a call that claims to come from a node. Anyone can cause that.
+    /// A call between nodes was refused. Anyone who can connect can cause that.
     RefusedPeer: "refused_peer", Info;
     /// A restore from a backup fails.
     Restore: "restore", Critical;

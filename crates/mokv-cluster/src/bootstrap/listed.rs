@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
+use mokv_base::problems::{Problem, Tracker};
 use mokv_base::types::url::host_of;
 use mokv_proto::internal::ClaimRequest;
 use mokv_raft::Parts;
@@ -16,14 +17,11 @@ use super::core::{BootstrapRequest, BootstrapState, DiscoveredNode, LocalNode, M
 use super::encounter::Fate;
 use super::founders::Founders;
 use super::other_clusters::why_copy;
-use super::{Bootstrap, Inner, LOOKING_FOR_COPIES, TICK_MIN};
+use super::{Bootstrap, Inner, LOOKING_FOR_COPIES, PATIENCE, TICK_MIN};
 use crate::etcd_mode::EtcdMode;
 
 /// Interval at which a single-member cluster checks whether it conflicts with another cluster and must stop serving.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Delay before a node logs why it has no cluster. It avoids warnings while the other members are still starting.
-const LOG_AFTER: Duration = Duration::from_secs(2);
 
 impl Bootstrap {
     /// Starts forming or joining a cluster from a static member list. Nodes with etcd's flags use this instead of
@@ -74,17 +72,15 @@ impl Bootstrap {
 
     /// Runs until this node has formed or joined a cluster.
     async fn form_listed(&self, founders: &Founders, mode: &EtcdMode) {
-        let (began, mut logged) = (Instant::now(), None);
+        let (began, mut problem) = (Instant::now(), Tracker::new(Problem::Join));
         while self.inner.parts.data_dir.identity().cluster_id.is_none() {
             match self.find_founders(founders, mode).await {
                 Ok(discovered) => drop(self.round(&discovered, began.elapsed() >= self.claim_timeout(), false).await),
                 Err(reason) => drop(self.tell(|outlook| outlook.waits_for = Some(reason))),
             }
-            let reason = self.inner.outlook.borrow().waits_for.clone().filter(|_| began.elapsed() >= LOG_AFTER);
-            if let Some(reason) = reason.filter(|reason| logged.as_ref() != Some(reason)) {
-                tracing::warn!("this node is not in a cluster: {reason}");
-                logged = Some(reason);
-            }
+            // The other members may still be starting at first.
+            let reason = self.inner.outlook.borrow().waits_for.clone().filter(|_| began.elapsed() >= PATIENCE);
+            problem.set(reason.map(|reason| format!("this node is not in a cluster: {reason}")));
             sleep(TICK_MIN).await;
         }
         self.tell(|outlook| outlook.waits_for = Some("the leader has not sent it the data yet".into()));

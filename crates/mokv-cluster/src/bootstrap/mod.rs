@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
+use mokv_base::problems::{self, Problem};
 use mokv_base::types::NodeAddress;
 use mokv_base::types::backoff::Backoff;
 use mokv_proto::internal::{FormRequest, FormResponse};
@@ -379,7 +380,7 @@ impl Bootstrap {
         let forms = matches!(step, Step::Form);
         let promise = identity.pledge.promise.clone();
         if let Err(error) = self.change(move |now| step.carry_out(&identity, now)).await {
-            tracing::error!(error, "failed to write the identity file");
+            problems::report(Problem::Disk, format_args!("cannot write the identity file: {error}"));
             self.tell(|outlook| outlook.waits_for = Some(error));
             return false;
         }

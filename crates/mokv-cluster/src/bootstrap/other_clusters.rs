@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use futures_util::future::join_all;
+use mokv_base::problems::{self, Problem};
 use mokv_base::types::NodeAddress;
 use mokv_raft::Parts;
 use mokv_raft::identity::Identity;
@@ -85,7 +86,7 @@ impl Bootstrap {
             }
         };
         if let Err(error) = data_dir.amend(rule).await {
-            tracing::error!(%error, "failed to write the identity file");
+            problems::report(Problem::Disk, format_args!("cannot write the identity file: {error}"));
         }
     }
 

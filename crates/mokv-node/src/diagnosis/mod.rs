@@ -65,14 +65,6 @@ impl Node {
         authorities.iter().filter_map(|der| Certificate::read(der).ok()).map(|key| key.issuer).collect()
     }
 
-    /// Returns the problems of the last attempt to reload the certificates.
-    fn certificate_problems(&self) -> Vec<String> {
-        let mut problems: Vec<_> = self.inner.notes.tls.borrow().iter().flat_map(|tls| tls.problems()).collect();
-        problems.sort();
-        problems.dedup();
-        problems
-    }
-
     /// Returns the addresses that this node gives to TLS clients, and that its certificate is not valid for.
     fn uncertified_addresses(&self) -> Vec<String> {
         let tls = self.inner.notes.tls.borrow().first().cloned();

@@ -209,7 +209,7 @@ impl Node {
             leader_id: status.leader_id.unwrap_or(0),
             ready: not_ready_reason.is_empty(),
             not_ready_reason,
-            warning: Vec::from_iter(status.warning.into_iter().chain(self.certificate_problems())).join("; "),
+            warning: status.warning.unwrap_or_default(),
             cluster_keys: self.cluster_keys(),
             uncertified_addresses: self.uncertified_addresses(),
             insecure: status.insecure.unwrap_or_default(),

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 use mokv_base::environment::disk::{self, Disk, File, OpenMode};
 use mokv_base::environment::runtime::Tasks;
+use mokv_base::problems::{self, Problem};
 use mokv_proto::internal::{SavedChanges, SavedHistory};
 use mokv_raft::identity::DataDir;
 use mokv_store::{HistoryCopy, Store};
@@ -94,8 +95,13 @@ impl HistoryFile {
             read.and(disk.remove_large(&path).await)
         };
         if let Err(error) = self.tasks.run_disk("history-load", loading).await {
-            let path = self.path();
-            tracing::warn!(path = %path.display(), %error, "could not load all of the saved history; no data is lost");
+            problems::report(
+                Problem::Disk,
+                format_args!(
+                    "could not load all of the saved history from {}, but no data is lost: {error}",
+                    self.path().display()
+                ),
+            );
         }
     }
 }

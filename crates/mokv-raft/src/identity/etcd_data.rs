@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mokv_base::environment::disk::{self, Disk, OpenMode};
+use mokv_base::problems::{self, Problem};
 
 use super::error::{HOW_TO_MOVE, IdentityError};
 use super::{DataDir, FILE, RESTORING, file};
@@ -59,7 +60,12 @@ impl DataDir {
             disk.sync_dir(&dir).await
         });
         if let Some(error) = creating.await.err().filter(|error| error.kind() != io::ErrorKind::AlreadyExists) {
-            tracing::warn!(%error, "cannot create the file `{MEMBER}`, so etcd would start empty on this data directory");
+            problems::report(
+                Problem::Disk,
+                format_args!(
+                    "cannot create the file `{MEMBER}`, so etcd would start empty on this data directory: {error}"
+                ),
+            );
         }
     }
 }

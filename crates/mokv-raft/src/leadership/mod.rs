@@ -1,4 +1,6 @@
 //! Tracks which node leads, starts elections and transfers leadership.
+//!
+//! openraft's triggers fail only after Raft has stopped, which [`Leadership::failure`] reports.
 
 pub(crate) mod contact;
 pub(crate) mod quorum_loss;
@@ -194,9 +196,7 @@ impl Raft {
         if let Some(promised) = self.term_state.pause_leases() {
             tokio::time::sleep(promised).await;
         }
-        if let Err(fatal) = self.raft.trigger().transfer_leader(to).await {
-            tracing::warn!(%fatal, "could not start a leadership transfer");
-        }
+        drop(self.raft.trigger().transfer_leader(to).await);
     }
 
     /// Returns `true` if this node started a leadership transfer in `term`.
@@ -216,16 +216,12 @@ impl Raft {
 
     /// Starts an election immediately, beginning with a pre-vote.
     pub async fn stand_for_election(&self) {
-        if let Err(fatal) = self.raft.trigger().elect(true).await {
-            tracing::warn!(%fatal, "could not start an election");
-        }
+        drop(self.raft.trigger().elect(true).await);
     }
 
     /// Starts an election without a pre-vote. The caller must already have checked that the other voters agree.
     pub async fn stand_for_election_at_once(&self) {
-        if let Err(fatal) = self.raft.trigger().elect(false).await {
-            tracing::warn!(%fatal, "could not start an election");
-        }
+        drop(self.raft.trigger().elect(false).await);
     }
 }
 

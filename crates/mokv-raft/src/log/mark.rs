@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mokv_base::environment::disk::{self, Disk, File, OpenMode};
+use mokv_base::problems::{self, Problem};
 
 use super::error::{LogError, LogFailure};
 use super::record::Damage;
@@ -98,9 +99,13 @@ impl MarkFile {
                 }
                 Ok(_) => {}
                 Err(Damage::NewerVersion(version)) => return Err(LogError::NewerVersion { path, version }),
-                Err(_) => {
-                    tracing::warn!(path = %path.display(), offset = at, "one of the two copies of the log's metadata is corrupt; falling back to the other copy")
-                }
+                Err(_) => problems::report(
+                    Problem::Disk,
+                    format_args!(
+                        "one of the two copies of the log's metadata in {} is corrupt, so the other is used",
+                        path.display()
+                    ),
+                ),
             }
         }
         let (generation, mark, slot) = newest.ok_or_else(|| LogError::damaged(&path, 0, &Damage::Mark))?;

@@ -77,7 +77,7 @@ impl AppendLimiter {
         };
         let affordable = request.entries.iter().enumerate().take_while(is_affordable).count();
         if affordable < whole {
-            tracing::warn!("rejected log entries from the leader because the disk is full");
+            tracing::debug!("rejected log entries from the leader because the disk is full");
             request.entries.truncate(affordable);
         }
         (affordable > 0).then_some((request, affordable == whole))

@@ -1,6 +1,7 @@
 //! Handles the Raft RPCs that other members send.
 
 use futures_util::{StreamExt, stream};
+use mokv_base::problems::{self, Problem};
 use mokv_proto::internal;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{TransferLeaderRequest, VoteRequest};
@@ -23,7 +24,9 @@ impl Raft {
         let requests = requests.map(network::append_from_proto).scan((), |(), request| {
             std::future::ready(
                 request
-                    .inspect_err(|error| tracing::warn!(%error, "closing the append stream after a malformed request"))
+                    .inspect_err(|error| {
+                        problems::report(Problem::Peer, format_args!("the leader sent a malformed request: {error}"))
+                    })
                     .ok(),
             )
         });

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use mokv_base::problems::{self, Problem};
 use mokv_base::types::backoff::Backoff;
 use mokv_cluster::join_addrs;
 use mokv_net::Resolver;
@@ -33,17 +34,10 @@ pub(super) async fn look_up(resolver: &Resolver, address: &str) -> io::Result<Ve
 /// Resolves the advertised `address` of a socket that listens on `listening`, retrying until it succeeds. A DNS record
 /// may appear only after the node has started, as is the case for Kubernetes pods.
 pub(super) async fn look_up_patiently(resolver: &Resolver, address: &str, listening: IpAddr) -> SocketAddr {
-    let mut backoff = Backoff::new(LOOK_UP_PAUSE_MIN, LOOK_UP_PAUSE_MAX);
-    let mut is_first = true;
-    loop {
-        match look_up(resolver, address).await.map(|found| best(&found, listening)) {
-            Ok(Some(found)) => return found,
-            Err(error) if is_first => tracing::warn!(address, %error, "cannot resolve advertise-addr; retrying"),
-            _ => {}
-        }
-        is_first = false;
-        sleep(backoff.pause()).await;
-    }
+    let attempt =
+        || async { best(&look_up(resolver, address).await?, listening).ok_or(io::Error::other("no address")) };
+    let backoff = Backoff::new(LOOK_UP_PAUSE_MIN, LOOK_UP_PAUSE_MAX);
+    problems::retry(Problem::Dns, &format!("cannot resolve advertise-addr {address}"), backoff, attempt).await
 }
 
 /// Chooses the address to advertise for a socket that listens on `listening`. If the socket serves both IP versions,

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use mokv_base::environment::runtime::Tasks;
+use mokv_base::problems::{self, Problem};
 use mokv_node::Readiness;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
@@ -99,7 +100,7 @@ fn tell(state: &[NotifyState<'_>]) {
     let message = format!("{}\n", state.iter().join("\n"));
     let send = || UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address_of(&socket)?);
     if let Err(error) = send() {
-        tracing::warn!(%error, "failed to notify systemd");
+        problems::report(Problem::Systemd, format_args!("failed to notify systemd: {error}"));
     }
 }
 

@@ -9,6 +9,7 @@ use futures_util::StreamExt;
 use mokv_api::Tls;
 use mokv_api::peer::GrpcNetwork;
 use mokv_base::environment::runtime::{Tasks, WallClock};
+use mokv_base::problems::{self, Problem, Trackers};
 use mokv_base::types::url::host_of;
 use mokv_net::Resolver;
 use mokv_node::Node;
@@ -19,9 +20,6 @@ use tokio_rustls::rustls::pki_types::UnixTime;
 use super::RunError;
 use super::cluster_key::{LOOK_AGAIN, OwnCertificate, expiry_warning};
 use super::config::{Config, PeerTlsConfig, TlsConfig};
-
-/// Interval at which unresolved certificate problems are logged again.
-const TELL_AGAIN: Duration = Duration::from_secs(3600);
 
 /// Interval at which the hosts of the members are added to the peer hosts.
 const HOSTS_INTERVAL: Duration = Duration::from_millis(500);
@@ -131,7 +129,7 @@ pub(super) async fn follow_members(node: Node, server: Arc<ServerTls>) {
         last_seen.retain(|_, seen| seen.elapsed() < HOST_GRACE);
         let hosts: BTreeSet<String> = last_seen.keys().chain(&listed).cloned().collect();
         if let Err(error) = server.set_node_hosts(hosts.into_iter().collect()) {
-            tracing::error!(%error, "failed to update the peer hosts");
+            problems::report(Problem::Certificate, format_args!("failed to update the peer hosts: {error}"));
         }
         tokio::select! {
             biased;
@@ -157,34 +155,8 @@ fn warnings(server: &ServerTls) -> Vec<String> {
     warnings.into_iter().flatten().chain(server.expired_lists(UnixTime::since_unix_epoch(now))).collect()
 }
 
-/// Tracks which certificate problems have already been logged, to avoid repeating them on every check.
-#[derive(Default)]
-struct LoggedProblems {
-    errors: Vec<String>,
-    warnings: Vec<String>,
-    at: Option<Instant>,
-}
-
-impl LoggedProblems {
-    /// Logs new problems immediately and repeats unresolved ones once an hour.
-    fn tell(&mut self, errors: &[String], warnings: &[String]) {
-        let is_due = self.at.is_none_or(|at| at.elapsed() >= TELL_AGAIN);
-        // Ignore digits when comparing messages, so that a message like "expired 20 seconds ago" is not treated as new
-        // on every check.
-        let without_numbers = |text: &String| text.replace(|c: char| c.is_ascii_digit(), "");
-        let news = |now: &[String], before: &[String]| -> Vec<String> {
-            let before: Vec<String> = before.iter().map(without_numbers).collect();
-            now.iter().filter(|text| is_due || !before.contains(&without_numbers(text))).cloned().collect()
-        };
-        news(errors, &self.errors).iter().for_each(|error| tracing::error!("{error}"));
-        news(warnings, &self.warnings).iter().for_each(|warning| tracing::warn!("{warning}"));
-        let at = if is_due { Some(Instant::now()) } else { self.at };
-        *self = Self { errors: errors.to_vec(), warnings: warnings.to_vec(), at };
-    }
-}
-
 async fn keep_current(tasks: Tasks, server: Arc<ServerTls>, source: Source) {
-    let (began, mut told) = (Instant::now(), LoggedProblems::default());
+    let (began, mut problems) = (Instant::now(), Trackers::new(Problem::Certificate));
     loop {
         let now = WallClock::System.now();
         let mut errors = Vec::new();
@@ -220,13 +192,9 @@ async fn keep_current(tasks: Tasks, server: Arc<ServerTls>, source: Source) {
                 errors.push(format!("failed to load the new certificates, so the old ones stay in use: {error}"));
             }
         }
-        errors.extend(server.refusal(UnixTime::since_unix_epoch(now)));
-        let mut expired = server.expired_lists(UnixTime::since_unix_epoch(now));
-        expired.extend(source.own.as_ref().and_then(|_| expiry_warning(&server.contents(), now.as_secs())));
-        let warnings: Vec<String> = certificate.warning(now.as_secs()).into_iter().chain(expired.clone()).collect();
-        told.tell(&errors, &warnings);
-        errors.extend(expired);
-        server.note_problems(errors);
+        errors.extend(warnings(&server));
+        errors.extend(source.own.as_ref().and_then(|_| expiry_warning(&server.contents(), now.as_secs())));
+        problems.set(errors);
         sleep(LOOK_AGAIN).await;
     }
 }

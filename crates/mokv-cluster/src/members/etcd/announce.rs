@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
+use mokv_base::problems::{Problem, Tracker};
 use mokv_base::types::error::RequestError;
 use mokv_proto::internal::{AnnounceRequest, AnnounceResponse, EtcdLabel};
 use mokv_raft::log::Log;
@@ -22,6 +23,7 @@ use crate::members::membership::Membership;
 /// Sends `Announce` requests for this node as needed. Returns once the node learns that it was removed from the
 /// cluster.
 pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
+    let mut problem = Tracker::new(Problem::Join);
     loop {
         let members = membership.raft.membership();
         let request = request(&membership, &mode, &members);
@@ -49,6 +51,8 @@ pub(super) async fn run(membership: Membership, mode: EtcdMode, log: Log) {
         if announce(&membership, &mode, &recipients, &request).await {
             return membership.note_left().await;
         }
+        // Until this node has joined a cluster, the bootstrap task reports a refusal.
+        problem.set(mode.observations().refusal.clone().filter(|_| !request.cluster_id.is_empty()));
         next_check(&membership.raft).await;
     }
 }
@@ -94,10 +98,6 @@ async fn announce(
     let refusal =
         refused.map(|(url, answer)| format!("the leader at {url} does not accept this node: {}", answer.refusal));
     let mut observations = mode.observations();
-    // Log the refusal only if this node has joined a cluster. Until then, the bootstrap task logs it.
-    if let Some(news) = refusal.as_ref().filter(|_| refusal != observations.refusal && !request.cluster_id.is_empty()) {
-        tracing::warn!("{news}");
-    }
     observations.refusal = refusal;
     observations.contacts = answers.iter().flat_map(|(_, answer)| answer.peer_urls.clone()).collect();
     answers.iter().any(|(_, answer)| answer.removed)

@@ -2,6 +2,7 @@
 //! peer URL after `member update`.
 
 use futures_util::future::join_all;
+use mokv_base::problems::{Problem, Trackers};
 use mokv_base::types::error::RequestError;
 use mokv_raft::log::Log;
 use mokv_raft::types::MemberInfo;
@@ -12,18 +13,19 @@ use super::{CHANGE_TIMEOUT, next_check};
 use crate::members::membership::Membership;
 
 pub(super) async fn run(membership: Membership, log: Log) {
+    let mut problems = Trackers::new(Problem::BlockedChange);
     loop {
         next_check(&membership.raft).await;
-        if !membership.raft.is_leader() || !log.has_room() {
-            continue;
-        }
-        let members = membership.raft.members();
-        let labelled = members.iter().filter(|member| member.info.etcd.is_some());
-        for result in join_all(labelled.map(|member| timeout(CHANGE_TIMEOUT, complete(&membership, member)))).await {
-            if let Ok(Err(error)) = result {
-                tracing::debug!(%error, "failed to complete a membership change; retrying");
-            }
-        }
+        let mut members = membership.raft.members();
+        members.retain(|member| member.info.etcd.is_some() && membership.raft.is_leader() && log.has_room());
+        let failures = members.iter().map(async |member| {
+            let why = match timeout(CHANGE_TIMEOUT, complete(&membership, member)).await {
+                Ok(result) => result.err()?.to_string(),
+                Err(_) => format!("no answer within {CHANGE_TIMEOUT:?}"),
+            };
+            Some(format!("cannot complete the change of the member {}: {why}", member.info.name))
+        });
+        problems.set(join_all(failures).await.into_iter().flatten());
     }
 }
 
