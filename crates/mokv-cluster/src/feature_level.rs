@@ -14,14 +14,7 @@ use mokv_store::features::{BASE_LEVEL, FEATURE_LEVEL};
 use mokv_store::{ClusterTime, Store};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
-/// Interval at which the members are polled for their supported feature level.
-const TICK: Duration = Duration::from_millis(250);
-
-/// Delay before proposing a level again. Raft refuses a new leader's proposals until a majority has answered it.
-const RETRY: Duration = Duration::from_millis(20);
-
-/// Timeout for querying a member's feature level. A healthy node responds much faster.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::timing::{ASK_TIMEOUT, POLL, TICK};
 
 /// Time for which a member's reported feature level stays valid. It is short because the member could restart with an
 /// older release.
@@ -85,7 +78,7 @@ pub async fn raise(parts: Parts) {
                 Ok(_) => tracing::info!(level = common, "raised the feature level"),
                 Err(error) => {
                     tracing::debug!(?error, "failed to raise the feature level; retrying");
-                    ticks.reset_after(RETRY);
+                    ticks.reset_after(POLL);
                 }
             }
         }

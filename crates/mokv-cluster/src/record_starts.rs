@@ -1,8 +1,6 @@
 //! Records each member's restarts in the Raft log. The records are used to detect a node that starts from an outdated
 //! copy of its data directory.
 
-use std::time::Duration;
-
 use mokv_base::types::NodeId;
 use mokv_raft::Raft;
 use mokv_raft::identity::incarnation::Starts;
@@ -11,8 +9,7 @@ use mokv_store::ClusterTime;
 use mokv_store::command::{self, Batch};
 use tokio::time::sleep;
 
-/// Delay before retrying a failed attempt to record a member's restart.
-const RECORD_RETRY: Duration = Duration::from_millis(500);
+use crate::timing::TICK;
 
 /// Records each member's restarts in the Raft log, so that all members store them durably. Only the leader writes these
 /// records.
@@ -37,7 +34,7 @@ pub async fn record(starts: Starts, raft: Raft, log: Log) {
             biased;
             changed = leadership.changed() => if changed.is_err() { return },
             changed = news.changed() => if changed.is_err() { return },
-            () = sleep(RECORD_RETRY), if is_left => {}
+            () = sleep(TICK), if is_left => {}
         }
     }
 }

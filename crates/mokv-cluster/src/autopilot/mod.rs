@@ -30,12 +30,7 @@ use crate::discovery::{PeerState, Peers};
 use crate::members::membership::Membership;
 use crate::members::quorum::NoQuorum;
 use crate::policy::AutopilotConfig;
-
-/// Interval for rechecking conditions that don't trigger an event, such as grace periods and learner progress.
-const TICK: Duration = Duration::from_millis(250);
-
-/// Timeout for one membership change. After a timeout, a later iteration completes or replans the change.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::timing::{CHANGE_TIMEOUT, TICK};
 
 /// Maximum backoff between attempts to add or reach a node.
 const RETRY_MAX: Duration = Duration::from_secs(30);

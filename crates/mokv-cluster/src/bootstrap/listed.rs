@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use mokv_base::problems::{Problem, Tracker};
@@ -19,9 +18,7 @@ use super::founders::Founders;
 use super::other_clusters::why_copy;
 use super::{Bootstrap, Inner, LOOKING_FOR_COPIES, PATIENCE, TICK_MIN};
 use crate::etcd_mode::EtcdMode;
-
-/// Interval at which a single-member cluster checks whether it conflicts with another cluster and must stop serving.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+use crate::timing::TICK;
 
 impl Bootstrap {
     /// Starts forming or joining a cluster from a static member list. Nodes with etcd's flags use this instead of
@@ -142,7 +139,7 @@ impl Bootstrap {
             let claim =
                 mode.observations().claim.clone().filter(|claim| Some(&claim.cluster_id) != here.cluster_id.as_ref());
             self.halt(copy.or(claim.as_ref().map(why_claimed)));
-            sleep(CHECK_INTERVAL).await;
+            sleep(TICK).await;
         }
         mode.observations().claim = None;
         self.halt(None);

@@ -47,6 +47,7 @@ use self::core::{
 use self::founders::Founders;
 use self::wire::{question_from_proto, question_to_proto, standing_from_proto, standing_to_proto};
 use crate::discovery::{Namesake, PeerState, Peers, Reached};
+use crate::timing::ASK_TIMEOUT;
 
 /// Initial interval between bootstrap attempts. The interval grows while no progress is made.
 const TICK_MIN: Duration = Duration::from_millis(100);
@@ -59,9 +60,6 @@ const CONFLICT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A node name conflict is considered resolved if it has not been reported for this long. Gossip reports an ongoing
 /// conflict about twice a minute.
 const NAMESAKE_HEARD_WITHIN: Duration = Duration::from_secs(90);
-
-/// Timeout for a bootstrap request. A healthy node responds much faster, even when it has to sync its disk.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time to search for an existing cluster before forming a single-node cluster. This allows for slow DNS and for peers
 /// that are still starting.

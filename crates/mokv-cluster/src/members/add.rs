@@ -1,7 +1,6 @@
 //! Adds a node as a learner, and promotes it to a voter.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use mokv_base::types::error::RequestError;
 use mokv_proto::cluster;
@@ -14,9 +13,7 @@ use mokv_store::features::BASE_LEVEL;
 
 use super::membership::Membership;
 use super::{Step, no_member_any_more};
-
-/// Timeout for an `Identify` request. A healthy node responds much faster.
-const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::timing::ASK_TIMEOUT;
 
 impl Membership {
     pub(super) async fn add(&self, request: cluster::AddMemberRequest) -> Result<cluster::Member, RequestError> {
@@ -52,7 +49,7 @@ impl Membership {
     /// Fetches the identity of the node at `rpc_addr`.
     pub(crate) async fn identify(&self, rpc_addr: &str) -> Result<IdentifyResponse, RequestError> {
         let peer = self.peer(&RpcTarget { node_id: None, rpc_addr: rpc_addr.to_owned() });
-        peer.identify_within(IDENTIFY_TIMEOUT).await.map_err(|status| RequestError::Unavailable {
+        peer.identify_within(ASK_TIMEOUT).await.map_err(|status| RequestError::Unavailable {
             reason: format!("no mökv node answers at {rpc_addr}: {}", status.message()),
         })
     }

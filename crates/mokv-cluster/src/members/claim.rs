@@ -17,9 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::discovery::{PeerState, Peers};
 use crate::etcd_mode::EtcdMode;
 use crate::members::membership::Membership;
-
-/// Interval between the claims to one member.
-const CLAIM_INTERVAL: Duration = Duration::from_millis(250);
+use crate::timing::TICK;
 
 /// Timeout for one claim.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,7 +30,7 @@ pub async fn run(membership: Membership) {
     let Membership { raft, etcd, .. } = &membership;
     let heard_within = MISSED_HEARTBEATS * raft.heartbeat_interval();
     loop {
-        sleep(CLAIM_INTERVAL).await;
+        sleep(TICK).await;
         // Normally the leader sends the claims. Followers send them while the leader is missing.
         let hears_leader = raft.leader_contact().last().is_some_and(|last| last.elapsed() < heard_within);
         if !raft.is_leader() && hears_leader {

@@ -10,8 +10,6 @@
 //! The last member can also leave, which ends the cluster. A caller that counts on the other members rules that out with
 //! `LastMember::Stays`, because they may be leaving too. Under `rejoin-after-leave`, the last member always stays.
 
-use std::time::Duration;
-
 use futures_util::future::join_all;
 use mokv_base::types::error::RequestError;
 use mokv_proto::cluster::RemoveMemberRequest;
@@ -24,9 +22,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::members::membership::Membership;
 use crate::members::{find, no_member_any_more};
-
-/// Delay before retrying a failed request to remove this node.
-const POLL: Duration = Duration::from_millis(20);
+use crate::timing::POLL;
 
 /// A member that is asked to leave must respond within half (`1 / ANSWER_PART`) of the request timeout. If it does not,
 /// the leader removes it directly.

@@ -34,9 +34,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 pub use self::listing::peer_state_to_proto;
 use self::membership::Membership;
 use self::quorum::NoQuorum;
-
-/// Polling interval while waiting for a membership change to become possible.
-const POLL: Duration = Duration::from_millis(20);
+use crate::timing::POLL;
 
 /// A voter counts as reachable if it has responded to the leader within this many election timeouts.
 const REACHABLE_TIMEOUTS: u32 = 2;

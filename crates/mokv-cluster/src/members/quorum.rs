@@ -4,16 +4,13 @@
 //! might never commit, which would block the cluster.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use mokv_raft::types::NodeId;
 use mokv_raft::{Members, MembersChange};
 use tokio::time::{Instant, sleep};
 
 use crate::members::membership::Membership;
-
-/// Polling interval while waiting for heartbeat responses.
-const POLL: Duration = Duration::from_millis(20);
+use crate::timing::POLL;
 
 /// Counts of total and healthy voters, used to check that a membership change preserves quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

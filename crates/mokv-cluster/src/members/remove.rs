@@ -1,7 +1,6 @@
 //! Removes a member, and notifies it.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use mokv_base::types::error::RequestError;
 use mokv_proto::cluster;
@@ -14,9 +13,7 @@ use tokio::time::timeout;
 
 use super::membership::Membership;
 use super::{Step, find};
-
-/// Timeout for notifying a member that it has been removed.
-const TELL_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::timing::ASK_TIMEOUT;
 
 impl Membership {
     pub(super) async fn remove(&self, request: cluster::RemoveMemberRequest) -> Result<cluster::Member, RequestError> {
@@ -60,7 +57,7 @@ impl Membership {
         }
         let peer = self.peer(&RpcTarget { node_id: Some(node_id), rpc_addr: info.rpc_addr.clone() });
         let notice =
-            AdminRequest { change: Some(Change::Removed(RemovedNotice { index })), timeout_ms: millis(TELL_TIMEOUT) };
-        drop(timeout(TELL_TIMEOUT, peer.admin(notice)).await);
+            AdminRequest { change: Some(Change::Removed(RemovedNotice { index })), timeout_ms: millis(ASK_TIMEOUT) };
+        drop(timeout(ASK_TIMEOUT, peer.admin(notice)).await);
     }
 }

@@ -39,12 +39,7 @@ use super::membership::Membership;
 use super::quorum::Quorum;
 use super::{POLL, Step, leadership_changed, needs_peer_url};
 use crate::etcd_mode::EtcdMode;
-
-/// Interval between the checks of each background task.
-const TICK: Duration = Duration::from_millis(250);
-
-/// Timeout for a membership change that a background task makes. A later check tries again.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::timing::{CHANGE_TIMEOUT, TICK};
 
 /// Spawns the background tasks.
 pub fn start(membership: &Membership, log: &Log) {
