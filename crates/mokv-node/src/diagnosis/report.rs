@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mokv_base::environment::process::ProcessStats;
-use mokv_base::environment::runtime::WallClock;
 use mokv_base::problems::{Problem as Kind, Record};
 use mokv_base::types::units::{micros, millis};
 use mokv_cluster::health::processor_problem;
@@ -191,6 +190,7 @@ impl Node {
             patience_ms: millis(self.raft().links().patience()),
             redis_time_ahead_ms: self.script_time_ahead().map_or(0, millis),
             slow_links_to: self.raft().slow_links(),
+            poor_links_to: self.raft().poor_links(),
             has_leader,
             behind_ms: behind_ms(status.lag),
             problems: status.problems.into_iter().map(|record| problem(record, now)).collect(),
@@ -226,7 +226,7 @@ impl Node {
             sync_p99_us: micros(figures.sync_p99),
             write_p99_us: micros(figures.write_p99),
             writes_per_second: figures.writes_per_second,
-            wall_time_ms: millis(WallClock::System.now()),
+            wall_time_ms: millis(self.options().wall_clock.now()),
             certificate_expires_ms: self.certificate_expires().map_or(0, |seconds| seconds * 1000),
             uptime_ms: millis(self.inner.notes.started.elapsed()),
             ..NodeReport::default()
@@ -294,9 +294,9 @@ impl Node {
     /// Fetches another member's health report and estimates its clock offset from this node.
     async fn report_of(&self, member: &Member) -> Option<ReportResponse> {
         let target = RpcTarget { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr.clone() };
-        let asked = WallClock::System.now();
+        let asked = self.options().wall_clock.now();
         let mut answer = timeout(REPORT_TIMEOUT, self.peer(&target).report(ReportRequest {})).await.ok()?.ok()?;
-        let answered = WallClock::System.now();
+        let answered = self.options().wall_clock.now();
         let midway = i64::try_from((asked + answered).as_millis() / 2).unwrap_or(i64::MAX);
         if let Some(report) = &mut answer.report {
             report.clock_ahead_ms = report.wall_time_ms.cast_signed() - midway;

@@ -136,6 +136,13 @@ impl Raft {
         links.into_keys().collect()
     }
 
+    /// Returns the voters that answer many pings late.
+    pub fn poor_links(&self) -> Vec<NodeId> {
+        let mut links = self.links.all();
+        links.retain(|_, link| link.quality(Instant::now()) == Quality::Poor);
+        links.into_keys().collect()
+    }
+
     /// Returns the health report that this node sends to the other voters.
     pub fn health(&self) -> Health {
         let (now, disk_full, metrics) = (Instant::now(), !self.log.has_room(), self.log.metrics());

@@ -22,7 +22,7 @@ use self::clients::{compacted_clients, expiring_clients, full_prefixes, offender
 use self::cluster::{backup, different_keys, different_leases, different_states, insecure, redis_time_ahead, versions};
 use self::connections::{lookups, refusals, uncertified_addresses};
 use self::elections::elections;
-use self::nodes::{broken_links, delays, no_space, of_node, silent, slow_links};
+use self::nodes::{broken_links, delays, no_space, of_node, poor_links, silent, slow_links};
 use self::problems::add_problems;
 pub use self::reports::ClusterReports;
 use self::reports::{is_refused, is_starved};
@@ -73,6 +73,7 @@ pub fn findings(view: &ClusterReports<'_>) -> Vec<Finding> {
             found.extend(refusals(view, node));
             found.extend(broken_links(view, node));
             found.extend(slow_links(view, node));
+            found.extend(poor_links(view, node));
         } else if !view.answering().any(|other| is_refused(other, node)) {
             found.push(silent(view, node));
         }

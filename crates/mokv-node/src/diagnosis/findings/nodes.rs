@@ -157,6 +157,20 @@ pub(super) fn slow_links(view: &ClusterReports<'_>, node: &NodeReport) -> Option
     Some(found.link_faults(far.iter().map(|other| [node, *other]), "slow").on([node]).on(far))
 }
 
+/// Reports the links of a voter on which many pings are late.
+pub(super) fn poor_links(view: &ClusterReports<'_>, node: &NodeReport) -> Option<Finding> {
+    let is_poor = |other: &&NodeReport| node.poor_links_to.contains(&other.node_id) && passes(node, other);
+    let others: Vec<&NodeReport> = view.voters().filter(is_poor).collect();
+    let summary = format!(
+        "Many recent messages between {} and {} were late: look for lost packets, or a machine that keeps pausing",
+        node.name,
+        names(others.clone())
+    );
+    let found = finding("poor_link", Severity::Warning, summary);
+    let found = found.link_faults(others.iter().map(|other| [node, *other]), "often late");
+    (node.votes && !others.is_empty()).then(|| found.on([node]).on(others))
+}
+
 /// Reports the nodes that `node` cannot reach, or can reach only with small messages.
 pub(super) fn broken_links(view: &ClusterReports<'_>, node: &NodeReport) -> Vec<Finding> {
     let name = &node.name;

@@ -2,7 +2,6 @@
 
 use mokv_base::problems::Problem as Kind;
 use mokv_base::types::units::timestamp;
-use mokv_proto::inspect::finding::Severity;
 use mokv_proto::inspect::{Finding, NodeReport, Problem};
 
 use super::builder::{Details, finding};
@@ -36,10 +35,9 @@ fn of_problem(view: &ClusterReports<'_>, node: &NodeReport, member: Option<&Node
     };
     let summary = format!("{}: {}", node.name, problem.text);
     let found = finding(&problem.kind, problem.severity(), summary).because([when]).on([node]).on(member);
-    match problem.severity() {
-        Severity::Info => found,
-        Severity::Warning | Severity::Critical => {
-            found.node_fault(member.unwrap_or(node), &problem.kind.replace('_', " "))
-        }
+    // A fault is something that delays replication now.
+    match member.or((problem.kind == Kind::Processor.name()).then_some(node)) {
+        Some(faulty) => found.node_fault(faulty, &problem.kind.replace('_', " ")),
+        None => found,
     }
 }

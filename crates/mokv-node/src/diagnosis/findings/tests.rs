@@ -127,10 +127,11 @@ fn the_network_is_not_blamed_for_a_starved_node() {
 #[test]
 fn each_node_problem_is_reported() {
     type Change = fn(&mut NodeReport);
-    let table: [(&str, Change); 17] = [
+    let table: [(&str, Change); 18] = [
         ("lag", |node| node.behind_ms = 3000),
         ("large_packets", |node| node.loses_large_packets_to = vec![1]),
         ("blocked_change", |node| node.problems = vec![problem("blocked_change", 0)]),
+        ("poor_link", |node| node.poor_links_to = vec![1]),
         ("read_leases_differ", |node| node.read_lease_ms = 20),
         ("zone_missing", |node| node.zone = "a".into()),
         ("no_space", |node| node.no_space = "the disk is full".into()),
