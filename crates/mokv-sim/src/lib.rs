@@ -24,6 +24,7 @@ pub mod client;
 pub mod cluster;
 mod describe;
 pub mod disk;
+pub mod doctor;
 mod etcd_calls;
 pub mod etcd_members;
 mod etcd_watch;

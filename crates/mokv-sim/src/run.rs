@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::{self, Client};
 use crate::cluster::{self, Cluster};
+use crate::doctor;
 use crate::gray::{self, Gray};
 use crate::liveness::{self, Bounds};
 use crate::nemesis::Nemesis;
@@ -162,10 +163,15 @@ async fn endure(world: &World, fault: Gray) {
     let Some(leader) = cluster.leader().filter(|_| all_vote && world.trace.violation().is_none()) else { return };
     let victim = (leader + usize::from(cluster.plan().seed.is_multiple_of(4))) % cluster.len();
     let (healthy, bounds) = (fault.healthy(cluster, victim), Bounds { outage: OUTAGE_MAX, untold: OUTAGE_MAX });
+    let Some(name) = cluster.running(victim).map(|running| running.node.options().name.clone()) else { return };
+    let rules = async {
+        liveness::check(world, &healthy, bounds, OUTAGE_MAX + Duration::from_secs(1)).await?;
+        doctor::names(cluster, healthy[0], &name).await
+    };
     let kept = tokio::select! {
         biased;
         never = fault.last(cluster, victim) => never,
-        kept = liveness::check(world, &healthy, bounds, OUTAGE_MAX + Duration::from_secs(1)) => kept,
+        kept = rules => kept,
     };
     gray::heal(cluster);
     world.trace.count("check.lasting fault");
@@ -196,6 +202,11 @@ impl World {
         }
         if let Some(backup) = self.cluster.backup().filter(|_| self.trace.violation().is_none()) {
             backup.check(&self.cluster).await;
+        }
+        // A member that is gone for good is a lasting fault.
+        let is_whole = (0..self.cluster.len()).all(|host| !self.cluster.is_gone(host));
+        if let Some(leader) = self.cluster.leader().filter(|_| is_whole && self.trace.violation().is_none()) {
+            doctor::names_none(&self.cluster, leader).await.unwrap_or_else(|why| self.trace.violate(why));
         }
     }
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
+use mokv_base::environment::disk::{Disk, OpenMode};
 use mokv_base::types::error::RequestError;
 use mokv_check::{Consistency, Op, Outcome, Read};
 use mokv_cluster::discovery::NodeRole;
@@ -12,6 +13,7 @@ use mokv_proto::api::WatchRequest;
 use mokv_proto::internal::forward_item::Call;
 use mokv_proto::internal::{ForwardItem, ForwardRequest, ForwardResult, LogId, Vote, VoteRequest, forward_result};
 use mokv_raft::peer::Peer;
+use mokv_sim::doctor;
 use mokv_sim::gray::{self, Gray};
 use mokv_sim::liveness::{self, Bounds};
 use mokv_sim::net::Weather;
@@ -109,6 +111,114 @@ fn the_doctor_names_slow_links_and_still_finds_the_leader() {
         let problems: Vec<&str> = faults.map(|fault| fault.problem.as_str()).collect();
         let has_leader = findings.iter().all(|finding| finding.kind != "no_leader");
         ensure(has_leader && problems == ["slow"; 4], format_args!("the findings are {findings:?}"))
+    });
+}
+
+#[test]
+fn the_doctor_names_the_node_with_a_lasting_fault_and_none_afterwards() {
+    for (fault, steps_from_leader) in Gray::ALL.into_iter().flat_map(|fault| [(fault, 0), (fault, 1)]) {
+        each_seed(0..1, plan, |world| async move {
+            let victim = (rested(&world).await? + steps_from_leader) % 3;
+            let name = world.cluster.running(victim).ok_or("the node is down")?.node.options().name.clone();
+            let (asked, load) = (fault.healthy(&world.cluster, victim)[0], world.load());
+            let named = tokio::select! {
+                biased;
+                never = fault.last(&world.cluster, victim) => never,
+                named = sleep(UNTOLD).then(|()| doctor::names(&world.cluster, asked, &name)) => named,
+            };
+            gray::heal(&world.cluster);
+            load.stop().await;
+            named.map_err(|why| format!("{fault:?}: {why}"))
+        });
+    }
+}
+
+#[test]
+fn a_starved_node_is_blamed_and_not_its_links() {
+    each_seed(SEEDS, plan, |world| async move {
+        let leading = rested(&world).await?;
+        let node = world.cluster.running(leading).ok_or("the leader is down")?.node;
+        let findings = tokio::select! {
+            biased;
+            never = Gray::Starved.last(&world.cluster, (leading + 1) % 3) => never,
+            diagnosis = sleep(2 * LASTING).then(|()| node.diagnose(&Principal::Node)) => diagnosis.findings,
+        };
+        gray::heal(&world.cluster);
+        let blames_link = findings.iter().flat_map(|finding| &finding.faults).any(|fault| !fault.to.is_empty());
+        let blames_processor = findings.iter().any(|finding| finding.kind == "processor");
+        ensure(blames_processor && !blames_link, format_args!("the findings are {findings:?}"))
+    });
+}
+
+/// Waits until the leader's doctor has a finding of `kind` that contains `words`.
+async fn doctor_says(world: &World, kind: &str, words: &str) -> Expected {
+    let end = Instant::now() + 2 * LASTING;
+    loop {
+        let node = world.cluster.running(leader(world).await?).ok_or("the leader is down")?.node;
+        let found = node.diagnose(&Principal::Node).await.findings;
+        if found.iter().any(|finding| finding.kind == kind && finding.summary.contains(words)) {
+            return Ok(());
+        }
+        ensure(Instant::now() < end, format_args!("no finding says {words:?}: {found:?}"))?;
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[test]
+fn the_doctor_shows_a_snapshot_that_does_not_fit_and_then_its_progress() {
+    each_seed(0..1, plan, |world| async move {
+        let (cluster, leading) = (&world.cluster, rested(&world).await?);
+        let full = (leading + 1) % 3;
+        leave_behind(&world, full, leading).await;
+        sleep(LOG_PURGED).await;
+        let disk = cluster.disk(full);
+        disk.set_capacity(Some(disk.used() + 2_000_000));
+        cluster.start(full);
+        let refused = doctor_says(&world, "snapshot", "its disk has no space for").await;
+        cluster.net().set_bandwidth(2_000_000);
+        disk.set_capacity(None);
+        refused.and(doctor_says(&world, "snapshot_transfer", " MiB").await)
+    });
+}
+
+#[test]
+fn a_leader_replaces_a_snapshot_that_is_damaged() {
+    for offset in [20, 2_000_000] {
+        each_seed(0..1, plan, |world| async move {
+            let (cluster, leading) = (&world.cluster, rested(&world).await?);
+            let behind = (leading + 1) % 3;
+            leave_behind(&world, behind, leading).await;
+            sleep(LOG_PURGED).await;
+            let node = cluster.running(leading).ok_or("the leader is down")?.node;
+            let path = node.data_dir().snapshot_dir().join(node.snapshots().latest().ok_or("no snapshot")?.name());
+            let file =
+                cluster.disk(leading).open(&path, OpenMode::ReadWrite).await.map_err(|error| error.to_string())?;
+            file.write_at(offset, b"damage").await.map_err(|error| error.to_string())?;
+            all_ready(&world).await?;
+            doctor_says(&world, "snapshot", "is damaged").await
+        });
+    }
+}
+
+#[test]
+fn a_learner_that_does_not_serve_is_not_promoted() {
+    let with_learner = |seed| Plan { nodes: 4, discovery: Discovery::Alone, ..plan(seed) };
+    from_nothing(0..1, with_learner, |world| async move {
+        let cluster = &world.cluster;
+        all_ready(&world).await?;
+        sleep(LASTING).await;
+        let leading = leader(&world).await?;
+        let node = cluster.running(leading).ok_or("the leader is down")?.node;
+        let learner = node.raft().members().into_iter().find(|member| !member.is_voter).ok_or("no learner")?.node_id;
+        let host = (0..4).find(|host| cluster.node_id(*host) == Some(learner)).ok_or("no such host")?;
+        cluster.disk_control(host).set(|behaviour| behaviour.is_hung = true);
+        client_at(&world, leading, 100).write(Op::set("key", "value"), false).await;
+        until(&world, "the learner is not ready", || !cluster.is_ready(host)).await?;
+        cluster.start(cluster.add_host());
+        let is_promoted = cluster.wait(Instant::now() + 2 * LASTING, || node.raft().votes(learner)).await;
+        gray::heal(cluster);
+        ensure(!is_promoted, "the learner was promoted")?;
+        until(&world, "the learner is promoted", || node.raft().votes(learner)).await
     });
 }
 
