@@ -90,6 +90,8 @@ kinds! {
     SnapshotTransfer: "snapshot_transfer", Info;
     /// systemd cannot be notified.
     Systemd: "systemd", Warning;
+    /// Traces cannot be exported.
+    Traces: "traces", Warning;
 }
 
 /// A problem that a node has now, or has had within [`SHOWN_FOR`].

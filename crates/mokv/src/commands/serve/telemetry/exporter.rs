@@ -1,12 +1,14 @@
-//! Sends spans to the collector, over gRPC or HTTP, and logs when that fails.
+//! Sends spans to the collector, over gRPC or HTTP, and reports when that fails.
 
 use std::error::Error;
 use std::fs;
 use std::future::ready;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::Mutex;
+use std::time::Duration;
 
+use mokv_base::environment::lock::Locked;
+use mokv_base::problems::{Problem, Tracker};
 use opentelemetry_otlp::{Protocol, WithExportConfig, WithHttpConfig, WithTonicConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
@@ -18,16 +20,18 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
 use super::settings::{Settings, TlsFiles};
-use super::{LOG_INTERVAL, log_fault};
+
+/// Begins the text of every problem with the export.
+pub(super) const CANNOT_EXPORT: &str = "can't export traces (check the collector and the OTEL_* variables)";
 
 type Fault = Box<dyn Error>;
 
-/// The OTLP exporter, which runs on the node's runtime and logs its failures.
+/// The OTLP exporter, which runs on the node's runtime and reports its failures.
 #[derive(Debug)]
 pub(super) struct Exporter {
     otlp: opentelemetry_otlp::SpanExporter,
     runtime: Handle,
-    logged: Mutex<Option<Instant>>,
+    problem: Mutex<Tracker>,
 }
 
 impl Exporter {
@@ -41,7 +45,7 @@ impl Exporter {
             let builder = builder.with_http().with_protocol(*protocol).with_timeout(*timeout);
             builder.with_http_client(client.timeout(*timeout).build()?).build()?
         };
-        Ok(Self { otlp, runtime: Handle::current(), logged: Mutex::default() })
+        Ok(Self { otlp, runtime: Handle::current(), problem: Mutex::new(Tracker::new(Problem::Traces)) })
     }
 }
 
@@ -49,16 +53,11 @@ impl SpanExporter for Exporter {
     fn export(&self, batch: Vec<SpanData>) -> impl Future<Output = OTelSdkResult> + Send {
         // The SDK calls this on a thread of its own, which has no runtime for the network.
         let exported = self.runtime.block_on(self.otlp.export(batch));
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Err(error) = &exported
-            && logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
-        {
-            *logged = Some(Instant::now());
-            match error {
-                OTelSdkError::InternalFailure(reason) => log_fault(reason),
-                other => log_fault(other),
-            }
-        }
+        let reason = |error: &OTelSdkError| match error {
+            OTelSdkError::InternalFailure(reason) => reason.clone(),
+            other => other.to_string(),
+        };
+        self.problem.locked().check(CANNOT_EXPORT, exported.as_ref().map_err(reason));
         ready(exported)
     }
 

@@ -1,36 +1,31 @@
 //! Exports traces over OTLP, configured through the standard OpenTelemetry environment variables.
 //!
-//! A fault here never stops the node. It is logged once a minute.
+//! A fault here never stops the node. It is recorded as a problem.
 
 mod exporter;
 mod settings;
 
 use std::env;
-use std::fmt::Display;
-use std::time::Duration;
 
 use mokv_base::environment::traces;
+use mokv_base::problems::{Problem, Tracker};
 use opentelemetry::{KeyValue, global};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::resource::TelemetryResourceDetector;
 use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SdkTracerProvider};
-use tokio::time::sleep;
 
-use self::exporter::Exporter;
+use self::exporter::{CANNOT_EXPORT, Exporter};
 use self::settings::Variables;
 use super::LOG_TARGET;
 
-/// Interval between log lines about a lasting fault.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
-
-/// A guard that flushes pending spans when dropped.
-pub(crate) struct Telemetry(SdkTracerProvider);
+/// A guard that flushes pending spans when dropped. If the exporter could not be created, it holds that problem.
+pub(crate) struct Telemetry(Result<SdkTracerProvider, Tracker>);
 
 impl Drop for Telemetry {
     fn drop(&mut self) {
         // Ignore errors, because the collector may be unreachable during shutdown.
-        drop(self.0.shutdown());
+        drop(self.0.as_ref().map(SdkTracerProvider::shutdown));
     }
 }
 
@@ -41,7 +36,10 @@ pub(crate) fn start(node_name: &str) -> Option<Telemetry> {
     let settings = variables.settings();
     variables.warnings.iter().for_each(|warning| tracing::warn!(target: LOG_TARGET, "{warning}"));
     let mut settings = settings?;
-    let exporter = Exporter::new(&settings).map_err(|fault| tokio::spawn(keep_logging(fault.to_string()))).ok()?;
+    let mut problem = Tracker::new(Problem::Traces);
+    let Some(exporter) = problem.check(CANNOT_EXPORT, Exporter::new(&settings)) else {
+        return Some(Telemetry(Err(problem)));
+    };
     for (name, value) in
         [("service.name", "mokv"), ("service.instance.id", node_name), ("service.version", crate::VERSION)]
     {
@@ -60,16 +58,5 @@ pub(crate) fn start(node_name: &str) -> Option<Telemetry> {
     }
     global::set_tracer_provider(provider.clone());
     traces::switch_on();
-    Some(Telemetry(provider))
-}
-
-async fn keep_logging(fault: String) {
-    loop {
-        log_fault(&fault);
-        sleep(LOG_INTERVAL).await;
-    }
-}
-
-fn log_fault(error: &impl Display) {
-    tracing::warn!(target: LOG_TARGET, %error, "can't export traces: check the collector and the OTEL_* variables");
+    Some(Telemetry(Ok(provider)))
 }
