@@ -109,6 +109,8 @@ tests:
       - {series: 'mokv_raft_voters{job="mokv", cluster="c", instance="a"}', values: '3x80'}
       - {series: 'mokv_raft_leader_changes_total{job="mokv", cluster="c", instance="a"}', values: '0+1x80'}
       - {series: 'mokv_log_disk_full{job="mokv", cluster="c", instance="a"}', values: '1x80'}
+      - {series: 'mokv_problems{job="mokv", cluster="c", instance="a", kind="audit_log"}', values: '1x80'}
+      - {series: 'mokv_problems{job="mokv", cluster="c", instance="a", kind="snapshot_transfer"}', values: '1x80'}
       - {series: 'mokv_log_fsync_duration_seconds_bucket{job="mokv", cluster="c", instance="a", le="0.1"}', values: '0+1x80'}
       - {series: 'mokv_log_fsync_duration_seconds_bucket{job="mokv", cluster="c", instance="a", le="1"}', values: '0+10x80'}
       - {series: 'mokv_log_fsync_duration_seconds_bucket{job="mokv", cluster="c", instance="a", le="+Inf"}', values: '0+10x80'}
@@ -159,6 +161,13 @@ tests:
             exp_annotations:
               summary: mökv c had 60 new leaders in 15 minutes
               runbook: docs/monitoring.md#mokvleaderchangesoften
+      - eval_time: 20m
+        alertname: MokvProblem
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, instance: a, job: mokv, kind: audit_log}
+            exp_annotations:
+              summary: mökv node a has a problem of the kind audit_log
+              runbook: docs/monitoring.md#mokvproblem
       - eval_time: 20m
         alertname: MokvDiskFull
         exp_alerts:

@@ -48,6 +48,14 @@ groups:
         annotations:
           summary: 'mökv {{ $labels.cluster }} had {{ $value | printf "%.0f" }} new leaders in 15 minutes'
           runbook: docs/monitoring.md#mokvleaderchangesoften
+      - alert: MokvProblem
+        # A transfer is no fault, and anyone who can connect can be refused.
+        expr: mokv_problems{job="mokv", kind!~"snapshot_transfer|refused_peer"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'mökv node {{ $labels.instance }} has a problem of the kind {{ $labels.kind }}'
+          runbook: docs/monitoring.md#mokvproblem
       - alert: MokvDiskFull
         expr: mokv_log_disk_full{job="mokv"} == 1
         for: 1m
