@@ -22,7 +22,6 @@ use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use mokv_base::environment::lock::Locked;
 use mokv_base::environment::mutants::mutant;
 use mokv_base::problems::{Problem, Tracker};
-use mokv_base::types::backoff::Backoff;
 use mokv_proto::internal::append_response::Result as Answer;
 use mokv_proto::internal::snapshot_chunk::Part;
 use mokv_proto::internal::{self};
@@ -41,6 +40,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::commit_news;
+use super::lag::transfer_time;
 use super::unanswered::{AppendTimedOut, Unanswered};
 use crate::metrics::ConsensusMetrics;
 use crate::peer::{AnswerStream, Caller, ConnectionClass, MessageStream, Peer, PeerNetwork, RpcTarget};
@@ -191,7 +191,6 @@ impl Network {
                 if class == ConnectionClass::Snapshot { Problem::Snapshot } else { Problem::Peer },
                 target,
             ),
-            refusals: Backoff::new(self.options.append_timeout, SNAPSHOT_RETRY_MAX),
             heartbeats: Mutex::default(),
             snapshots: self.snapshots.clone(),
             store: self.store.clone(),
@@ -236,8 +235,6 @@ pub struct MemberClient {
     name: String,
     /// Says why entries or a snapshot do not reach the member.
     problem: Tracker,
-    /// The delay before a snapshot that the member could not store is sent again.
-    refusals: Backoff,
     /// The open heartbeat stream, kept for reuse if the last heartbeat succeeded.
     heartbeats: Mutex<Option<Heartbeats>>,
     snapshots: Snapshots,
@@ -406,7 +403,7 @@ impl MemberClient {
         let chunks = Self::snapshot_chunks(header, reader, progress);
         let idle = self.options.snapshot_idle_timeout;
         let peer = self.peer();
-        let answer = match select(Box::pin(peer.snapshot(chunks)), Box::pin(stalled(watched, idle))).await {
+        let answer = match select(Box::pin(peer.snapshot(chunks)), Box::pin(stalled(watched.clone(), idle))).await {
             Either::Left((answer, _)) => answer.inspect_err(|_| self.turn()),
             Either::Right(_) => Err(Status::deadline_exceeded(format!("no progress for {idle:?}"))),
         };
@@ -417,7 +414,9 @@ impl MemberClient {
         self.problem
             .set(failure.map(|status| format!("{} has not stored the snapshot: {}", self.name, status.message())));
         if code == Some(SNAPSHOT_NOT_STORED) {
-            sleep(self.refusals.pause()).await;
+            // Back off by what the attempt has cost, so that a small snapshot arrives as soon as there is space.
+            let wasted = *watched.borrow();
+            sleep(transfer_time(wasted).min(SNAPSHOT_RETRY_MAX)).await;
         }
         let vote = answer.map_err(unreachable)?.vote.as_ref().map(vote_from_proto);
         Ok(SnapshotResponse::new(vote.ok_or_else(|| malformed("the snapshot response is missing the `vote` field"))?))
