@@ -29,9 +29,6 @@ const LARGE_LOSS_TIMEOUTS: u32 = 5;
 /// A disk counts as much slower than another if its writes take more than this many times as long.
 const SLOWER_TIMES: u32 = 4;
 
-/// A flaw must last this many times as long before the leader hands over to a barred voter.
-const BARRED_TIMES: u32 = 10;
-
 /// A reason to hand over, from the most to the least urgent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Flaw {
@@ -44,9 +41,11 @@ enum Flaw {
 
 impl Flaw {
     /// Returns how long this flaw must last before the leader hands over. The delay gives the other voters' health
-    /// reports time to arrive.
-    fn must_last(self, patience: Duration) -> Duration {
+    /// reports time to arrive. It is longer if the successor `is_barred`.
+    fn must_last(self, is_barred: bool, patience: Duration) -> Duration {
         match self {
+            Self::NoProgress if is_barred => patience * 5,
+            Self::CutLinks if is_barred => patience * 25,
             Self::FullDisk | Self::NoProgress => patience / 2,
             Self::CutLinks => patience * 3 / 2,
             Self::PoorLinks => patience * 3,
@@ -99,7 +98,7 @@ impl Leading {
         // also needs seconds to catch up.
         let cost = if mutant!(HastyHandOver) { Duration::ZERO } else { seen.election_sync };
         let hand_over = found.zip(self.known).and_then(|((flaw, is_barred, to), (_, since))| {
-            let is_due = now - since >= flaw.must_last(self.patience) * if is_barred { BARRED_TIMES } else { 1 } + cost;
+            let is_due = now - since >= flaw.must_last(is_barred, self.patience) + cost;
             // A full disk needs no bar, because the node declines to lead while it lasts.
             is_due.then(|| HandOver { term, to, reason: flaw.describe(&seen.name), is_unfit: flaw != Flaw::FullDisk })
         });

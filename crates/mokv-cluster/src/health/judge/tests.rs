@@ -139,7 +139,7 @@ fn a_bar_delays_the_end_of_a_cut_and_prevents_a_mere_improvement() {
         });
         judged.verdict.hand_over.is_some()
     };
-    assert!(!barred(60, |seen| silence(seen, 2)) && barred(61, |seen| silence(seen, 2)));
+    assert!(!barred(100, |seen| silence(seen, 2)) && barred(101, |seen| silence(seen, 2)));
     assert!(!barred(600, |seen| seen.own.disk_delay_us = 500_000));
 }
 
