@@ -86,6 +86,7 @@ pub fn run_plan(plan: &Plan, is_printed: bool) -> Report {
         if let Some(fault) = world.cluster.plan().lasting_fault {
             endure(&world, fault).await;
         }
+        check_no_findings(&world).await;
     })
 }
 
@@ -180,6 +181,20 @@ async fn endure(world: &World, fault: Gray) {
     }
 }
 
+/// Waits for the cluster to recover, and checks that doctor then finds no fault.
+async fn check_no_findings(world: &World) {
+    let cluster = &world.cluster;
+    if world.trace.violation().is_none() {
+        world.recover().await;
+    }
+    // A member that is gone for good is a lasting fault.
+    let is_whole = (0..cluster.len()).all(|host| !cluster.is_gone(host));
+    if let Some(leader) = cluster.leader().filter(|_| is_whole && world.trace.violation().is_none()) {
+        world.trace.count("check.no findings");
+        doctor::names_none(cluster, leader).await.unwrap_or_else(|why| world.trace.violate(why));
+    }
+}
+
 impl World {
     /// Starts the plan's client workload and returns a handle for stopping it.
     pub fn load(&self) -> LoadHandle {
@@ -202,11 +217,6 @@ impl World {
         }
         if let Some(backup) = self.cluster.backup().filter(|_| self.trace.violation().is_none()) {
             backup.check(&self.cluster).await;
-        }
-        // A member that is gone for good is a lasting fault.
-        let is_whole = (0..self.cluster.len()).all(|host| !self.cluster.is_gone(host));
-        if let Some(leader) = self.cluster.leader().filter(|_| is_whole && self.trace.violation().is_none()) {
-            doctor::names_none(&self.cluster, leader).await.unwrap_or_else(|why| self.trace.violate(why));
         }
     }
 

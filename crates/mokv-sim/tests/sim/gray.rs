@@ -128,7 +128,9 @@ fn the_doctor_names_the_node_with_a_lasting_fault_and_none_afterwards() {
             };
             gray::heal(&world.cluster);
             load.stop().await;
-            named.map_err(|why| format!("{fault:?}: {why}"))
+            named.map_err(|why| format!("{fault:?}: {why}"))?;
+            all_ready(&world).await?;
+            doctor::names_none(&world.cluster, asked).await
         });
     }
 }
