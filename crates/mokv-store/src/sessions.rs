@@ -282,6 +282,7 @@ impl Sessions {
         self.answers_bytes += session.answers_bytes;
         self.hash = self.hash.wrapping_add(session.hash(client_id));
         Arc::make_mut(&mut self.by_client).insert(client_id, Arc::new(session));
+        assert_eq!(self.by_client.len(), self.by_use.len(), "each session has one place in the order of eviction");
     }
 
     /// Returns the `last_used` of the least recently used session of the owner with the most sessions. Returns `None` if
@@ -365,6 +366,7 @@ impl Session {
     fn answer(&mut self, client_id: u64, sequence: u64, outcome: Outcome) -> (u128, usize) {
         let (hash, bytes) = (hash::answer(client_id, sequence, &outcome), outcome_bytes(&outcome));
         let place = self.place_of(sequence).unwrap_or_else(|place| place);
+        debug_assert!(self.place_of(sequence).is_err(), "a write with a request ID is executed only once");
         self.answers.insert(place, StoredOutcome { sequence, outcome, hash });
         self.answers_hash = self.answers_hash.wrapping_add(hash);
         self.answers_bytes += bytes;

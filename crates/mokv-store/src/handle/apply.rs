@@ -76,6 +76,7 @@ impl Store {
             }
             rest = later;
         }
+        assert_eq!(outcomes.len(), commands.len(), "every command of an entry is executed once");
         self.shared.publish();
         Ok(outcomes)
     }

@@ -92,6 +92,7 @@ impl Store {
         let pin = self.pin();
         let version_cursor = Mutex::new(self.shared.write().pairs.versions.open(pin.revision()));
         let state = self.shared.read();
+        assert_eq!(pin.revision(), state.settled.progress.revision, "a checkpoint is taken between two entries");
         Some(Checkpoint {
             pin,
             version_cursor,

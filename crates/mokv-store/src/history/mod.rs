@@ -337,7 +337,7 @@ impl History {
             }
             return;
         }
-        debug_assert!(self.open.last_revision().is_none_or(|last| last <= revision));
+        debug_assert!(self.open.last_revision() <= Some(revision), "the history is in the order of revisions");
         let bytes = entry.bytes();
         self.open.entries.push(entry);
         self.grow(revision, bytes);

@@ -201,6 +201,7 @@ impl Leases {
     }
 
     fn insert(&mut self, id: u64, terms: Terms) {
+        assert!(id != 0 && !self.contains(id), "a lease has an ID of its own");
         self.hash = self.hash.wrapping_add(terms.hash(id));
         self.memory_bytes += LEASE_BYTES + owner_bytes(terms.owner.as_ref());
         if let Some(owner) = &terms.owner {
@@ -214,7 +215,8 @@ impl Leases {
     pub(crate) fn revoke(&mut self, id: u64) -> Option<AttachedKeys> {
         let terms = self.table.remove(id)?;
         let keys = self.keys.remove(&id).unwrap_or_default();
-        self.by_deadline.remove(&(terms.deadline, id));
+        let was_listed = self.by_deadline.remove(&(terms.deadline, id));
+        debug_assert!(was_listed, "every lease is listed under its deadline");
         self.hash = self.hash.wrapping_sub(terms.hash(id));
         self.memory_bytes -= LEASE_BYTES + owner_bytes(terms.owner.as_ref()) + keys_bytes(&keys);
         if let Some(Entry::Occupied(mut owned)) = terms.owner.map(|owner| self.owned.entry(owner)) {

@@ -210,6 +210,7 @@ impl Pairs {
 
     /// Extends the range of revisions that the latest restore has skipped, up to `revision`.
     pub(crate) fn skip_further(&mut self, revision: u64) {
+        assert!(revision >= self.revision, "a restore never gives out a revision twice");
         if let Some(gap) = self.timeline.gaps.last_mut() {
             gap.until_revision = revision;
         }
@@ -339,7 +340,12 @@ impl Pairs {
         let current = self.live.get(key).map(Stored::value);
         Arc::make_mut(&mut self.timeline.purges).add(request, current, self.revision, self.timeline.last_ms);
         self.purged_keys.insert(key.clone());
-        self.versions.purge(&mut self.prefixes, key)
+        let dropped = self.versions.purge(&mut self.prefixes, key);
+        debug_assert!(
+            self.versions.of_key(key).iter().all(|kept| kept.is_deletion() || Some(&kept.value[..]) == current),
+            "a purge leaves no earlier value among the kept versions"
+        );
+        dropped
     }
 
     /// Purges each revived value that the last revision replaced or deleted. A revived value is a purged value that a
@@ -414,6 +420,11 @@ impl Pairs {
         self.revision
     }
 
+    /// Returns whether every change so far belongs to a finished write. See [`Pairs::commit`].
+    pub(crate) fn is_committed(&self) -> bool {
+        !self.is_changed && self.touched_revived.is_empty()
+    }
+
     /// Updates the prefixes, versions, leases, read views and history after a key was written or deleted.
     fn changed(&mut self, new: Option<Stored>, old: Option<Stored>) {
         let entry = HistoryEntry { revision: self.revision + 1, new, old };
@@ -427,7 +438,8 @@ impl Pairs {
         if lease_id != old_lease_id {
             // Lease ID 0 means "no lease". Both calls ignore it.
             let key = Key::new(entry.as_ref().key());
-            self.leases.attach(lease_id, &key);
+            let is_attached = self.leases.attach(lease_id, &key);
+            debug_assert!(is_attached || lease_id == 0, "every lease that a record refers to exists");
             self.leases.detach(old_lease_id, &key);
         }
         self.record_change(entry);
@@ -461,6 +473,7 @@ impl Pairs {
 
     /// Returns the record that `key` had at `revision`. A read view must be open at that revision.
     pub(crate) fn get_at(&self, revision: u64, key: &[u8]) -> Option<&Stored> {
+        debug_assert!(revision <= self.revision, "no view is ahead of the store");
         let removed = self.superseded.removed_after(revision).filter_map(|removed| removed.get(key));
         let present = self.get(key).into_iter().chain(removed).find(|record| record.mod_revision() <= revision);
         present.or_else(|| SupersededRecord::at(self.superseded.of(key), revision))
@@ -598,6 +611,7 @@ impl Pairs {
 
     /// Pins the current revision and returns it. The revision stays readable until [`Pairs::release`] is called.
     pub(crate) fn pin(&mut self) -> u64 {
+        debug_assert!(self.is_committed(), "no reader sees a part of a write");
         self.superseded.pin(self.revision);
         self.revision
     }

@@ -75,6 +75,7 @@ impl Superseded {
     /// Pins `revision`, which must be the current revision. Its records are kept until [`Superseded::release`] is
     /// called.
     pub(crate) fn pin(&mut self, revision: u64) {
+        debug_assert!(self.pinned.keys().next_back() <= Some(&revision), "only the newest revision is pinned");
         self.pinned.entry(revision).or_default().pins += 1;
     }
 

@@ -93,7 +93,10 @@ impl State {
     /// Executes one command from a log entry with the given `term` and `time`. Every command, even an invalid one,
     /// has the same outcome on all nodes.
     pub(crate) fn execute(&mut self, command: &Command, op: &Op, term: u64, time: BatchTime) -> Outcome {
+        let before = self.pairs.revision();
         let outcome = self.execute_once(command, op, term, time);
+        debug_assert!(self.pairs.is_committed(), "a command commits every change that it makes");
+        debug_assert!(self.pairs.revision() >= before || matches!(op, Op::Install(_)), "the revision never falls");
         self.purge_sessions();
         outcome
     }
@@ -136,6 +139,7 @@ impl State {
         }
         let (has_shares, has_few_leases) = (self.has_shares(), self.feature_level < BASE_LEVEL);
         let (pairs, now) = (&mut self.pairs, self.cluster_time);
+        let before = (pairs.revision(), pairs.hash(), pairs.leases.hash());
         let result = match op {
             Op::Set(set) => pairs.set(set, now).map(OutcomeResult::Set),
             Op::Delete(delete) => Ok(OutcomeResult::Delete(pairs.delete(delete))),
@@ -193,6 +197,10 @@ impl State {
                 Ok(OutcomeResult::RaiseLevel(RaiseLevelOutcome {}))
             }
         };
+        debug_assert!(
+            result.is_ok() || before == (self.pairs.revision(), self.pairs.hash(), self.pairs.leases.hash()),
+            "a rejected write has no effect"
+        );
         if let Ok(OutcomeResult::Expire(expired)) = &result {
             self.expired_keys += expired.deleted;
         }
