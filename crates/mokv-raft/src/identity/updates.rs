@@ -75,7 +75,7 @@ impl DataDir {
     /// Returns [`IdentityError::Io`] if a write fails. The old identity then stays in effect.
     pub async fn succeed(&self, heir: Identity) -> Result<(), IdentityError> {
         let old = self.identity();
-        debug_assert!(heir.generation > old.generation && heir.node_id != old.node_id, "{heir:?} after {old:?}");
+        assert_ne!(heir.node_id, old.node_id, "a node that starts anew gets a new ID");
         self.write(&format!("{FILE}-{}", old.generation), encode(&old)).await?;
         self.amend(|identity| *identity = heir).await
     }
@@ -112,6 +112,7 @@ impl DataDir {
         if identity == before {
             return Ok(result);
         }
+        assert_continues(&before, &identity);
         self.write(FILE, encode(&identity)).await?;
         *is_half_done = true;
         before_seen(&identity).await?;
@@ -184,4 +185,18 @@ impl DataDir {
         let written = self.inner.tasks.run_disk("identity", writing).await;
         written.map_err(|source| IdentityError::Io { path, source })
     }
+}
+
+/// Panics unless `now` may follow `before` in the same data directory.
+fn assert_continues(before: &Identity, now: &Identity) {
+    if now.node_id != before.node_id {
+        return assert!(now.generation > before.generation, "a new node never gets the log of an earlier one");
+    }
+    assert_eq!(now.generation, before.generation, "a node keeps its log");
+    assert!(before.cluster_id.is_none() || now.cluster_id == before.cluster_id, "a node never changes its cluster");
+    assert!(
+        now.incarnations.start().incarnation >= before.incarnations.start().incarnation,
+        "an incarnation never falls"
+    );
+    assert!(now.longest_promise >= before.longest_promise, "a restart waits for every earlier promise");
 }

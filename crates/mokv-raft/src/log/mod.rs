@@ -352,6 +352,14 @@ impl RaftLogStorage<TypeConfig> for Log {
             (tail.vote, tail.committed.as_ref().map(log_id_to_proto))
         };
         let Some(window) = &self.election_window else { return self.write_vote(vote).await };
+        if let Some(saved) = saved.filter(|saved| saved.leader_id != vote.leader_id) {
+            let (before, term) = (saved.leader_id.term, vote.leader_id.term);
+            // A committed vote names the winner, whom this node need not have voted for.
+            assert!(
+                term > before || (term == before && vote.committed),
+                "a node votes once in a term: {saved}, {vote}"
+            );
+        }
         window.begin_save(&vote, committed.map_or(0, |entry| entry.term));
         // This write only marks an already saved vote as the winning one. Losing that mark in a crash is harmless, so
         // do not wait for the sync. The mark still reaches the disk before the new leader's entries.

@@ -152,6 +152,7 @@ impl Tail {
     /// Marks the entries starting at index `first` as durable and records their disk locations. Skips entries that have
     /// since been removed.
     pub(super) fn durable(&mut self, first: u64, places: impl IntoIterator<Item = RecordLocation>) {
+        assert!(first <= self.durable_end, "entries become durable in the order of the log");
         for (index, place) in (first..).zip(places) {
             if let Some(slot) = index.checked_sub(self.first).and_then(|at| self.slots.get_mut(at as usize)) {
                 slot.place = Some(place);
@@ -309,6 +310,7 @@ impl Tail {
             self.cache_bytes -= self.bytes_of(first..first + 1);
             self.cache.pop_front();
         }
+        debug_assert!((self.cache_first()..=self.end()).contains(&self.durable_end), "every unsynced entry is cached");
     }
 }
 

@@ -388,17 +388,14 @@ impl Writer {
             if self.group.places.is_empty() {
                 self.group.first = index;
             }
-            debug_assert_eq!(
-                index,
-                self.group.first + self.group.places.len() as u64,
-                "a group of entries has no gaps"
-            );
+            assert_eq!(index, self.group.first + self.group.places.len() as u64, "a group of entries has no gaps");
             self.group.places.push(place);
         }
         Ok(())
     }
 
     async fn truncate(&mut self, from: u64) -> Result<(), LogFailure> {
+        assert!(self.group.places.is_empty(), "no entry is acknowledged after its removal");
         {
             let mut tail = self.shared.tail();
             if from >= tail.end() {
@@ -482,6 +479,7 @@ impl Writer {
 
     async fn put_state(&mut self, state: State) -> Result<(), LogFailure> {
         if state != self.state {
+            assert!(state.committed >= self.state.committed, "the saved commit position never falls");
             self.state = state;
             self.put(&LogRecord::State(state)).await?;
         }
@@ -508,6 +506,7 @@ impl Writer {
         let (begin, segment) = (self.group.buffer.len(), self.current().clone());
         record::encode(&mut self.group.buffer, &segment.salt, self.last_record, self.synced_record, record);
         let bytes = self.group.buffer.len() - begin;
+        assert!(self.offset + (begin + bytes) as u64 <= segment.size, "a record fits into the allocated segment");
         RecordLocation { segment, offset: (self.offset + begin as u64) as u32, bytes: bytes as u32 }
     }
 
@@ -529,6 +528,7 @@ impl Writer {
             segment.file.set_size(needed).await.map_err(LogFailure::io("extend", &segment.path))?;
             segment.size = needed;
         }
+        assert_eq!(segment.sequence, self.current().sequence + 1, "segments are numbered without gaps");
         let next = segment.sequence + 1;
         self.segments.push_back(Written { segment: Arc::new(segment), index_max: None });
         let has_large_syncs = self.offset >= self.syncs * LARGE_SYNC_BYTES;
@@ -620,6 +620,7 @@ impl Writer {
         if has_records || self.group.sync_mark {
             self.write_mark(self.group.sync_mark).await?;
         }
+        assert_eq!(self.synced_record, self.last_record, "a write is acknowledged only after its sync");
         let group = std::mem::take(&mut self.group);
         group.waiting.into_iter().for_each(|waiting| waiting.complete(Ok(())));
         self.group.buffer = group.buffer;

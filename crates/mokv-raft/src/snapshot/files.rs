@@ -276,6 +276,7 @@ impl Snapshots {
             self.inner.is_unreadable.fetch_and(complete.last() != Some(&info), Ordering::Relaxed);
         }
         self.retire(Some(info.last_log_id)).await;
+        assert!(self.lock_complete().contains(&info), "a snapshot that was just published is kept");
         Ok(())
     }
 
@@ -365,19 +366,21 @@ pub(super) async fn encode(
             sink.write(bytes.into()).await?;
         }
     }
-    let mut range = Some(KeyRange::all());
+    let (mut range, mut keys) = (Some(KeyRange::all()), 0);
     while let Some(rest) = range {
         if cancelled.is_cancelled() {
             return Err(SnapshotError::Cancelled);
         }
         let chunk = checkpoint.scan_borrowed(&rest, ChunkLimit::default());
         for pair in chunk.iter() {
+            keys += 1;
             if let Some(bytes) = encoder.pair(pair)? {
                 sink.write(bytes.into()).await?;
             }
         }
         range = chunk.next_key().map(|key| rest.starting_at(key));
     }
+    assert_eq!(keys, head.keys, "a snapshot has every key of its checkpoint");
     while let Some(versions) = checkpoint.next_versions(ChunkLimit::default()) {
         if cancelled.is_cancelled() {
             return Err(SnapshotError::Cancelled);

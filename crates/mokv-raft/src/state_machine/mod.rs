@@ -193,6 +193,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotInfo) -> io::Result<()> {
         let loaded = self.snapshots.load(&snapshot).await.map_err(io::Error::other)?;
+        let applied = self.store.stats().applied.map(|applied| applied.index);
+        assert!(applied <= Some(snapshot.last_log_id.index), "a snapshot never undoes an applied entry");
         self.store.replace(loaded);
         *self.described.locked() = Some((snapshot, meta.clone()));
         Ok(())
