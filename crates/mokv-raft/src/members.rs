@@ -366,7 +366,10 @@ impl Raft {
         let change = ChangeMembers::Batch(vec![ChangeMembers::SetNodes(present), change]);
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: on.log_id };
         match self.raft.change_membership_if(change, keep_removed, [unchanged]).await {
-            Ok(done) => Ok(done.log_id.index),
+            Ok(done) => {
+                debug_assert!(Some(done.log_id) > on.log_id, "a change follows the membership that it was planned on");
+                Ok(done.log_id.index)
+            }
             Err(RaftError::APIError(error)) => Err(match error {
                 ClientWriteError::ForwardToLeader(_) if self.membership().log_id != on.log_id => {
                     ChangeError::Unknown("the leader changed during the membership change; retry the request".into())

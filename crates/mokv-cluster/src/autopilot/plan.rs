@@ -532,6 +532,11 @@ impl<'a> Cluster<'a> {
             waiting.insert(BlockedChange::NoQuorumWithout(self.names(affected.iter())));
             return None;
         }
+        assert!(voters.is_disjoint(&going), "a member that is removed does not stay a voter");
+        debug_assert!(
+            voters.contains(&self.view.node_id) || !before.contains(&self.view.node_id),
+            "the leader hands over before it loses its vote"
+        );
         Some(PlannedChange::Voters {
             promote: voters.difference(&before).copied().collect(),
             demote: stay.difference(&voters).copied().collect(),

@@ -139,6 +139,8 @@ where
                 pace.last_began = now;
                 let answer = round();
                 rounds.push(async move { (answer.await, readers, now) });
+                let rounds_max = if overlap == Overlap::Never { 1 } else { ROUNDS_MAX };
+                debug_assert!(rounds.len() <= rounds_max, "the rounds in flight are limited");
             }
             continue;
         }

@@ -116,7 +116,14 @@ impl Node {
                     return Ok(());
                 }
                 // Box this rarely needed future, because it would otherwise enlarge every read's future.
-                Box::pin(self.await_applied(read_index, began, deadline)).await
+                let applied = Box::pin(self.await_applied(read_index, began, deadline)).await;
+                debug_assert!(
+                    applied.is_err()
+                        || self.inner.store.progress().borrow().covers(read_index)
+                        || mutant!(ReadBeforeApply),
+                    "a read misses no committed entry"
+                );
+                applied
             };
             tokio::select! {
                 biased;

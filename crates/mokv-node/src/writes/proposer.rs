@@ -266,6 +266,11 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
                 if let Some((bytes, proposal)) = next_batch(&to, &mut waiting.next, room) {
                     bytes_in_flight += bytes;
                     in_flight.push(proposal);
+                    debug_assert!(in_flight.len() <= BATCHES_IN_FLIGHT_MAX, "the batches in flight are limited");
+                    debug_assert!(
+                        in_flight.len() == 1 || bytes_in_flight <= to.bytes_max,
+                        "the batches in flight fit into the log's reserve for a full disk"
+                    );
                 }
             }
         }
@@ -409,7 +414,7 @@ fn answer(replies: Vec<(Reply, usize)>, result: Result<Vec<Outcome>, ProposeErro
     match result {
         Ok(outcomes) => {
             let commands: usize = replies.iter().map(|(_, commands)| commands).sum();
-            debug_assert_eq!(commands, outcomes.len(), "expected one outcome per command");
+            assert_eq!(commands, outcomes.len(), "each caller gets the outcomes of its own commands");
             let mut outcomes = outcomes.into_iter();
             for (reply, commands) in replies {
                 drop(reply.send(Ok(outcomes.by_ref().take(commands).collect())));

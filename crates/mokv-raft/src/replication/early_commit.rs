@@ -32,7 +32,11 @@ impl Raft {
             // reserved for a new leader's entries.
             let fits = |index| log.bytes_since(index) <= log.allowance_bytes() / 2;
             let can_commit = term_state.acknowledged_with_room().is_some_and(fits) || mutant!(AnnounceAlways);
-            (can_commit && term_state.announce(entry)).then_some(entry)
+            // Read this first, because a deposed leader may truncate the entry.
+            let is_durable = log.durable_index() >= Some(entry.index);
+            let is_announced = can_commit && term_state.announce(entry);
+            assert!(is_durable || !is_announced, "the leader announces only entries that it has synced");
+            is_announced.then_some(entry)
         }
     }
 

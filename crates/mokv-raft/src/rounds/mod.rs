@@ -79,6 +79,10 @@ impl Raft {
     /// Answers another node's confirmation round. See [`TermState::confirm`](crate::TermState::confirm).
     pub fn confirm(&self, request: &ConfirmRequest, may_promise: bool) -> ConfirmResponse {
         let answer = self.term_state.confirm(request, may_promise);
+        assert!(
+            answer.confirmed || (!answer.promised && answer.leader.is_none()),
+            "a node vouches only for its own term"
+        );
         let applied = answer.leader.as_ref().and_then(|_| self.applied.borrow().applied);
         // A leader that has been deposed meanwhile may have applied entries of a later term.
         let applied = applied.filter(|applied| applied.term == request.term);
@@ -107,6 +111,7 @@ impl Raft {
             let mut deadline = began + self.answer_timeout();
             while tally.backed_by(if promise.is_zero() { &tally.confirmed } else { &tally.promised }).is_none() {
                 let (from, answer) = timeout_at(deadline, answers.recv()).await.ok()??;
+                debug_assert_ne!(from, self.node_id, "a node answers its own round without a call");
                 tally.count(from, answer);
                 if from == leader {
                     tally.leader.as_ref()?;

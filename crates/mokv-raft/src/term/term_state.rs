@@ -203,6 +203,11 @@ impl TermState {
         if entry.term != state.term {
             return;
         }
+        assert_ne!(member, self.node_id, "the leader counts only once towards a majority");
+        debug_assert!(
+            state.hold_until.is_none() || mutant!(NewLeaderSkipsOwnHold),
+            "a leader commits nothing while an earlier leader's read lease may be valid"
+        );
         let Leading { voters, acknowledged, mark, .. } = &mut state.leading;
         let known = acknowledged.entry(member).or_default();
         *known = entry.index.max(*known);
@@ -321,6 +326,7 @@ impl TermState {
     pub(crate) fn grant_lease(&self, leader: &LeaderMark, began: Duration) {
         let mut state = self.lock();
         if leader.mark.is_some_and(|mark| mark.term == state.term) && leader.voters == state.leading.voters {
+            debug_assert!(began + self.lease.length <= state.leading.promises_end, "a lease ends before its promises");
             let from = if mutant!(LeaseFromAnswer) { self.lease.clock.now() } else { began };
             state.leading.lease_until = state.leading.lease_until.max(Some(from + self.lease.length));
         }
@@ -355,6 +361,10 @@ impl State {
     fn leader_mark(&self) -> Option<LeaderMark> {
         let unknown = mutant!(AnswerBeforeOwnEntry).then(LogId::default);
         let mark = self.mark().or(unknown).filter(|_| self.leading.voters.len() > 1)?;
+        assert!(
+            mark.index >= self.leading.announced || mutant!(EarlyCommitUnmarked),
+            "every read index covers the entries that a follower may commit early"
+        );
         Some(LeaderMark { mark: Some(mark), voters: self.leading.voters.clone(), synced_index: self.leading.announced })
     }
 
