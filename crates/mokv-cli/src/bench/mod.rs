@@ -12,6 +12,7 @@ mod tally;
 mod target;
 mod watchers;
 
+use std::convert::Infallible;
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,6 +38,7 @@ use self::watchers::Watchers;
 use crate::args::cluster::ClusterArgs;
 use crate::atomic_file::{AtomicFile, write_failure};
 use crate::exit::Failure;
+use crate::output::progress::{PROGRESS_INTERVAL, show_line};
 use crate::output::{self, ResultOutput};
 use crate::process::signals::Signals;
 
@@ -61,9 +63,6 @@ Examples:
 const PREFIX: &str = "mokv-bench/";
 /// Exclusive end of the key range that starts with `PREFIX`.
 const PREFIX_END: &str = "mokv-bench0";
-
-/// Interval between updates of the progress line.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Measure the speed of a cluster, or check its guarantees while nodes fail
 #[derive(Debug, Args)]
@@ -159,17 +158,18 @@ impl BenchArgs {
 
         let watchers = self.watch().await?;
         let tally = Arc::new(Tally::new(self.duration));
-        end_on_signal(tally.clone())?;
+        let signals = Signals::new()?;
         let watchers = Watchers::start(watchers, &tally);
-        let progress = io::stderr().is_terminal().then(|| tokio::spawn(show_progress(tally.clone(), self.duration)));
         let pace = Pace::new(self.rate, tally.start, self.duration);
         let counters = Arc::<Counters>::default();
-        let mut wrong = self.call(connections, &pace, &tally, &counters).await?;
+        let mut wrong = tokio::select! {
+            wrong = self.call(connections, &pace, &tally, &counters) => wrong?,
+            never = supervise(&tally, self.duration, signals) => match never {},
+        };
         let took = tally.start.elapsed();
         let not_begun = pace.not_begun();
         let missing = watchers.finish(self.cluster.timeout).await.err();
-        if let Some(progress) = progress {
-            progress.abort();
+        if io::stderr().is_terminal() {
             show_line("");
         }
 
@@ -298,31 +298,21 @@ fn key(caller: u64, index: u64) -> String {
     format!("{PREFIX}{caller}/{index}")
 }
 
-fn end_on_signal(tally: Arc<Tally>) -> Result<(), Failure> {
-    let mut signals = Signals::new()?;
-    tokio::spawn(async move {
-        signals.next().await;
-        tally.end();
-    });
-    Ok(())
-}
-
-async fn show_progress(tally: Arc<Tally>, duration: Duration) {
-    let mut counted = 0;
+/// Ends the run early at a signal, and shows its progress on a terminal.
+async fn supervise(tally: &Tally, duration: Duration, mut signals: Signals) -> Infallible {
+    let (mut counted, is_watched) = (0, io::stderr().is_terminal());
     loop {
         let began = Instant::now();
-        sleep(PROGRESS_INTERVAL).await;
-        let count = tally.count();
-        let per_second = (count - counted) as f64 / began.elapsed().as_secs_f64();
-        counted = count;
-        let p99 = tally.latencies().latest().p99 as f64 / 1000.0;
-        let (now, end) = (tally.start.elapsed().as_secs(), duration.as_secs_f64());
-        show_line(&format!("{now} s of {end} s  {per_second:.0} calls/s  99 % below {p99:.2} ms"));
+        tokio::select! {
+            _ = signals.next() => tally.end(),
+            () = sleep(PROGRESS_INTERVAL), if is_watched => {
+                let count = tally.count();
+                let per_second = (count - counted) as f64 / began.elapsed().as_secs_f64();
+                counted = count;
+                let p99 = tally.latencies().latest().p99 as f64 / 1000.0;
+                let (now, end) = (tally.start.elapsed().as_secs(), duration.as_secs_f64());
+                show_line(&format!("{now} s of {end} s  {per_second:.0} calls/s  99 % below {p99:.2} ms"));
+            }
+        }
     }
-}
-
-/// Replaces the last line on the terminal.
-fn show_line(text: &str) {
-    // Ignore write errors, because the progress line is optional.
-    drop(write!(io::stderr().lock(), "\r{text}\x1b[K"));
 }

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use crate::exit::Failure;
 use crate::output::progress::Progress;
 use crate::output::{counted, note};
+use crate::transfer::OUTAGE_MAX;
 use crate::transfer::redis::{Connection, Reply};
 
 /// Number of keys that are read from Redis at a time.
@@ -22,8 +23,6 @@ const PAGE_KEYS: usize = 100;
 
 /// The highest database that mökv's Redis clients can select.
 const DATABASE_MAX: u32 = REDIS_DATABASES as u32 - 1;
-
-const REDIS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The parts of a URL such as `rediss://NAME:PASSWORD@HOST:PORT/DATABASE`.
 #[derive(Debug, PartialEq, Eq)]
@@ -59,7 +58,7 @@ impl Source {
     }
 
     async fn open(&self, address: &str, tls: Option<&Arc<ClientTls>>) -> Result<Connection, Failure> {
-        timeout(REDIS_TIMEOUT, Connection::open(address, tls, self.login.as_ref())).await.map_err(|_| silent())?
+        timeout(OUTAGE_MAX, Connection::open(address, tls, self.login.as_ref())).await.map_err(|_| silent())?
     }
 }
 
@@ -262,7 +261,7 @@ impl Copy {
 }
 
 async fn answer<T>(call: impl Future<Output = Result<T, String>>) -> Result<T, Failure> {
-    let reply = timeout(REDIS_TIMEOUT, call).await.map_err(|_| silent())?;
+    let reply = timeout(OUTAGE_MAX, call).await.map_err(|_| silent())?;
     reply.map_err(|error| Failure::error(format!("Redis: {error}")))
 }
 
@@ -277,7 +276,7 @@ fn key_in_mokv(database: u32, key: &[u8]) -> Result<Vec<u8>, &'static str> {
 }
 
 fn silent() -> Failure {
-    Failure::unavailable(format!("Redis did not answer within {REDIS_TIMEOUT:?}"))
+    Failure::unavailable(format!("Redis did not answer within {OUTAGE_MAX:?}"))
 }
 
 fn unexpected(command: &str) -> Failure {

@@ -1,12 +1,18 @@
-//! A progress indicator for imports and exports.
+//! The progress line of imports, exports and benchmarks.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use crate::output;
 
-/// Minimum interval between updates of the progress line.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between updates of the progress line.
+pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Replaces the last line on the terminal.
+pub(crate) fn show_line(text: &str) {
+    // Ignore write errors, because a broken progress display should not fail the command.
+    drop(write!(io::stderr().lock(), "\r{text}\x1b[K"));
+}
 
 /// Counts processed key-value pairs, and shows a progress line if standard error is a terminal.
 pub(crate) struct Progress {
@@ -33,13 +39,13 @@ impl Progress {
             self.shown = Instant::now();
             let percent =
                 self.size.map(|size| format!("{:3} %  ", self.offset * 100 / size.max(1))).unwrap_or_default();
-            self.write(&format!("\r{percent}{} pairs  {:.0} a second\x1b[K", self.count, self.rate()));
+            show_line(&format!("{percent}{} pairs  {:.0} a second", self.count, self.rate()));
         }
     }
 
     pub(crate) fn finish(&self) -> u64 {
         if self.is_watched {
-            self.write("\r\x1b[K");
+            show_line("");
         }
         let seconds = self.started.elapsed().as_secs_f64();
         output::note(format_args!(
@@ -53,10 +59,5 @@ impl Progress {
 
     fn rate(&self) -> f64 {
         self.count as f64 / self.started.elapsed().as_secs_f64().max(0.001)
-    }
-
-    fn write(&self, text: &str) {
-        // Ignore write errors, because a broken progress display should not fail the command.
-        drop(io::stderr().lock().write_all(text.as_bytes()));
     }
 }

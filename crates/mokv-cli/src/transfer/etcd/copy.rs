@@ -11,7 +11,7 @@ use mokv_client::Client;
 use mokv_proto::etcd::mvccpb::KeyValue;
 use tokio::time::{Instant, sleep};
 
-use super::leases::Leases;
+use super::leases::{LEASES_INTERVAL, Leases};
 use super::ledger::Ledger;
 use super::plan::{self, Allowance, Step};
 use super::remote::Remote;
@@ -24,9 +24,6 @@ use crate::output::{counted, note};
 
 /// Maximum number of keys per range request. Kept small because values may be large.
 const PAGE_KEYS: i64 = 500;
-
-/// Interval at which leases are synced from the source cluster to the target cluster.
-const LEASES_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum time to wait at the end of a copy for old leases to expire at the target.
 const LINGERING_MAX: Duration = Duration::from_secs(30);

@@ -20,8 +20,8 @@ use super::ledger::{Copied, Ledger};
 use super::remote::{Remote, ask};
 use crate::exit::Failure;
 
-/// Interval between keep-alives for copied leases. Must be shorter than the minimum lease TTL.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which the copied leases are renewed and compared. Must be shorter than the minimum lease TTL.
+pub(super) const LEASES_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Precision of the remaining TTL that etcd reports.
 const TTL_PRECISION: Duration = Duration::from_secs(1);
@@ -94,7 +94,7 @@ impl Leases {
         keep_alive.spawn(async move {
             loop {
                 // Ignore errors. If the target is unreachable, the main copy task reports the failure.
-                drop(tokio::join!(shared.renew_all(&mut target), sleep(KEEP_ALIVE_INTERVAL)));
+                drop(tokio::join!(shared.renew_all(&mut target), sleep(LEASES_INTERVAL)));
             }
         });
         let inherited = ledger.leased().map(|(_, copied)| copied.lease).collect();

@@ -21,15 +21,13 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::exit::Failure;
 use crate::output::note;
-use crate::transfer::stream;
-
-/// Maximum time to keep retrying a request while the servers are unavailable.
-const RETRY_FOR: Duration = Duration::from_secs(30);
+use crate::transfer::{OUTAGE_MAX, stream};
 
 /// Interval between HTTP/2 pings, and the timeout for their answer. etcd rejects pings that are less than 5 s apart.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Delay before a failed request or a broken watch is repeated.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// Time after which the user is warned that a server is not responding. Also used as the connect timeout.
 const WARN_AFTER: Duration = Duration::from_secs(2);
@@ -120,7 +118,7 @@ impl Remote {
             match call(channel, asked).await {
                 Ok(answer) => return Ok(answer.into_inner()),
                 // Retry on the next server. This is safe because each write of a key has a condition.
-                Err(status) if is_outage(&status) && began.elapsed() < RETRY_FOR => {
+                Err(status) if is_outage(&status) && began.elapsed() < OUTAGE_MAX => {
                     if began.elapsed() >= WARN_AFTER && !std::mem::replace(&mut is_told, true) {
                         note(format_args!(
                             "{} is not responding at {address}: {}; still trying",

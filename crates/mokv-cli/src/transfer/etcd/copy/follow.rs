@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::time::Duration;
 
 use mokv_proto::etcd::mvccpb::Event;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -12,8 +11,7 @@ use super::{Copy, LEASES_INTERVAL, Write};
 use crate::exit::Failure;
 use crate::output::note;
 use crate::process::signals::Signals;
-
-const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
+use crate::transfer::etcd::remote::RETRY_PAUSE;
 
 impl Copy {
     /// Mirrors all changes after `revision` to the target cluster until a signal is received, then runs a final full
@@ -51,7 +49,7 @@ impl Copy {
                 note(format_args!("{reason}: starting a full sync"));
                 *revision = self.copy("copied").await?;
             }
-            sleep(RECONNECT_PAUSE).await;
+            sleep(RETRY_PAUSE).await;
         }
     }
 
