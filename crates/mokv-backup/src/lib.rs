@@ -14,7 +14,7 @@
 //! | `restore/` | point-in-time and automatic restores, test restores, and reads of past values |
 //! | `upload/` | the leader's checks, repairs and uploads, and the expiry of old objects |
 //! | `health`, `status` | the one verdict on the backup's health, and how each node gets it |
-//! | `purge_wait` | when old values may be served after a start |
+//! | `purge_wait` | lowering the floor after a start |
 
 mod format;
 mod health;
@@ -29,12 +29,16 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mokv_base::types::units::{millis, timestamp};
+use mokv_node::Node;
+pub use mokv_node::backup_link::Moment;
 use mokv_proto::inspect::GetBackupResponse;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::time::Instant;
+use tonic::Status;
 
 pub use self::format::catalog;
-pub use self::format::catalog::{Catalog, End, Moment, Span};
+pub use self::format::catalog::{Catalog, End, Span};
 #[doc(hidden)]
 pub use self::format::names;
 #[doc(hidden)]
@@ -44,11 +48,6 @@ pub(crate) use self::restore::later_purges::RecordedPurges;
 use self::restore::lineage::{Location, SILENCE_MAX, own_line};
 pub use self::restore::lineage::{find_cluster, known_until};
 use self::restore::load::{Restored, Room};
-pub use self::restore::past::Past;
-use mokv_base::types::units::{millis, timestamp};
-#[doc(hidden)]
-use mokv_node::Node;
-
 pub use self::restore::{load, revive};
 pub use self::target::listing::read_catalog;
 pub use self::target::marker::init;
@@ -153,6 +152,20 @@ pub enum BackupError {
     Reported(String),
 }
 
+impl From<BackupError> for Status {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::TooEarly(_)
+            | BackupError::Gap(_)
+            | BackupError::TooLate { .. }
+            | BackupError::TimeOccursTwice { .. } => Self::out_of_range(error.to_string()),
+            BackupError::Damaged { .. } | BackupError::Reported(_) => Self::data_loss(error.to_string()),
+            // Use a non-retryable code, because every other node would fail in the same way.
+            _ => Self::failed_precondition(error.to_string()),
+        }
+    }
+}
+
 /// A node's handle to the cluster's continuous backup. Cheap to clone.
 #[derive(Clone)]
 #[doc(hidden)]
@@ -175,7 +188,7 @@ struct Inner {
     /// The error of this node's last test restore, if it failed.
     drill_error: watch::Sender<Option<String>>,
     /// Allows only one in-memory restore at a time, because concurrent restores could exhaust the node's memory.
-    loading: Mutex<()>,
+    loading: Arc<Mutex<()>>,
 }
 
 impl fmt::Debug for Backup {
@@ -199,7 +212,7 @@ impl Backup {
             expiry_due: Notify::new(),
             memo: Mutex::default(),
             drill_error: watch::Sender::new(None),
-            loading: Mutex::default(),
+            loading: Arc::default(),
         });
         inner.node.link_backup(Arc::<Inner>::downgrade(&inner));
         let backup = Self { inner };

@@ -1,6 +1,4 @@
-//! Withholds old values after a node's start, until the node is known to have every purge.
-//!
-//! A node cannot tell a restart from a rollback of all disks, which undoes purges. The values become readable if:
+//! Lowers the node's [`Floor`] after a start. The floor falls to 0 once the node is known to have every purge:
 //!
 //! - The node is the leader, has checked the backup, and has repeated any lost purges (`upload/lead.rs`).
 //! - Another voter has passed the check. A rolling restart therefore does not depend on the backup.
@@ -9,14 +7,14 @@
 //! While a new backup is turned on, other nodes serve all old values anyway. This node then serves them too, until it
 //! finds a lost purge.
 
-use std::convert::Infallible;
-use std::future::{pending, ready};
+use std::future::ready;
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt};
 use mokv_base::types::NodeId;
 use mokv_node::Node;
+use mokv_node::backup_link::Floor;
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use mokv_raft::Leader;
 use tokio::time::{Instant, sleep, timeout};
@@ -24,11 +22,6 @@ use tonic::{Code, Status};
 
 use crate::Backup;
 use crate::restore::purges::PurgeCheck;
-
-/// After startup, reads of old values wait until the backup has been checked for purges that a rollback has undone. If
-/// the check takes longer than this, the reads fail instead of waiting. The timer restarts once the node has caught up
-/// with the leader.
-const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 
 /// Delay before this node itself checks the backup for purges that a rollback has undone. Usually the leader's check
 /// finishes first.
@@ -40,73 +33,48 @@ const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for another voter's answer.
 const ANSWER_WITHIN: Duration = Duration::from_millis(500);
 
-/// Intervals for polling the other voters, before and after [`OVERDUE_AFTER`] has passed.
+/// Intervals for polling the other voters, before and after the floor is overdue.
 const POLL: Duration = Duration::from_millis(50);
 const POLL_OVERDUE: Duration = Duration::from_secs(1);
 
-/// Blocks reads of old values, because a disk rollback may have undone purges. Spawns a task that unblocks the reads
-/// once this node is known to have applied every purge.
+/// Raises the floor above all revisions, and spawns the task that lowers it.
 pub(crate) fn begin(backup: &Backup) {
-    backup.node().withheld().begin();
+    backup.node().floor().raise();
     backup.node().tasks().spawn(run(backup.clone()));
 }
 
 async fn run(backup: Backup) {
-    let withheld = backup.node().withheld();
+    let floor = backup.node().floor();
     tokio::select! {
         biased;
-        () = withheld.released() => {}
+        () = floor.until_checked() => {}
         () = follow_cluster(&backup) => {}
-        () = read_backup(&backup) => withheld.release_from(0),
+        () = read_backup(&backup) => floor.lower(0),
     }
 }
 
-/// Unblocks reads of old values in two stages:
-///
-/// - Once this node has caught up with the leader, its current revision and all later ones become readable.
-/// - Earlier revisions may hold purged values. They become readable once another voter reports that the backup
-///   has been checked for purges that a rollback has undone.
+/// Lowers the floor to the store's revision once this node has caught up, and then to the floor of any other voter.
 async fn follow_cluster(backup: &Backup) {
-    let (node, withheld) = (backup.node(), backup.node().withheld());
-    tokio::select! {
-        biased;
-        () = catch_up(backup) => {}
-        _ = become_overdue(backup) => {}
-    }
-    withheld.set_overdue(false);
-    withheld.release_from(node.store().revision());
-    tokio::select! {
-        biased;
-        () = follow_voters(backup) => {}
-        _ = become_overdue(backup) => {}
-    }
-}
-
-async fn become_overdue(backup: &Backup) -> Infallible {
-    sleep(OVERDUE_AFTER).await;
-    backup.node().withheld().set_overdue(true);
-    if let Some(warning) = backup.withheld_warning() {
-        tracing::warn!("{warning}");
-    }
-    pending().await
-}
-
-async fn follow_voters(backup: &Backup) {
-    let (node, withheld) = (backup.node(), backup.node().withheld());
-    let began = Instant::now();
-    while withheld.is_unchecked() {
+    let (node, floor) = (backup.node(), backup.node().floor());
+    catch_up(backup).await;
+    floor.start_at(node.store().revision());
+    let mut has_warned = false;
+    while floor.is_unchecked() {
         let mut answers = ask_voters(node);
         while let Some(answer) = answers.next().await {
-            // Serve the old revisions that the other voter knows to be safe. Catch up with the leader first, because
-            // that voter may have applied purges that this node still lacks.
-            if let Some(oldest) = answer.ok().and_then(|answer| answer.withheld_before)
-                && oldest < withheld.unchecked_before()
+            // Catch up with the leader first, because that voter may have applied purges that this node still lacks.
+            if let Some(revision) = answer.ok().and_then(|answer| answer.withheld_before)
+                && revision < floor.unchecked_before()
                 && backup.try_catch_up().await
             {
-                withheld.release_from(oldest);
+                floor.lower(revision);
             }
         }
-        sleep(if began.elapsed() > OVERDUE_AFTER { POLL_OVERDUE } else { POLL }).await;
+        if let Some(warning) = backup.withheld_warning().filter(|_| !has_warned) {
+            tracing::warn!("{warning}");
+            has_warned = true;
+        }
+        sleep(if has_warned { POLL_OVERDUE } else { POLL }).await;
     }
 }
 
@@ -155,11 +123,11 @@ async fn read_backup(backup: &Backup) {
         }
         has_failed |= check == PurgeCheck::Failed;
         if has_failed {
-            node.withheld().set_waived(false);
+            node.floor().set_waived(false);
         } else if is_turning_backup_on(node).await
             || (check == PurgeCheck::NewLocation && leader_lacks_backup(node).await)
         {
-            node.withheld().set_waived(true);
+            node.floor().set_waived(true);
         }
         sleep(READ_INTERVAL).await;
     }
@@ -176,13 +144,14 @@ impl Backup {
     /// Returns a warning if reads of old values have been blocked for longer than a normal startup takes.
     pub(crate) fn withheld_warning(&self) -> Option<String> {
         let node = self.node();
-        if node.withheld().is_all_overdue() && node.store().revision() > 0 && !node.awaits_restore() {
-            return Some("all old values are withheld until this node has reached a leader, or has checked the backup for purges".into());
+        match node.floor().overdue()? {
+            Floor::UNKNOWN => (node.store().revision() > 0 && !node.awaits_restore()).then(|| {
+                "all old values are withheld until this node has reached a leader, or has checked the backup for purges".into()
+            }),
+            floor => Some(format!(
+                "values from before revision {floor} are withheld until the backup has been checked for purges. That needs a \
+                 working backup-to on all nodes. A node that is restarted without backup-to serves them to all clients"
+            )),
         }
-        let before = node.withheld().overdue_before()?;
-        Some(format!(
-            "values from before revision {before} are withheld until the backup has been checked for purges. That needs a \
-             working backup-to on all nodes. A node that is restarted without backup-to serves them to all clients"
-        ))
     }
 }

@@ -7,19 +7,21 @@ use futures_util::future::BoxFuture;
 use itertools::Itertools;
 use mokv_base::types::units::{millis, timestamp};
 use mokv_node::Freshness;
-use mokv_node::backup_link::BackupSource;
+use mokv_node::backup_link::{BackupSource, Opened};
 use mokv_proto::inspect::{BackupHealth, BackupSpan, GetBackupResponse};
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use mokv_raft::Leader;
+use mokv_store::KeyRange;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
+use tonic::Status;
 
 use crate::format::clock::DAY_MS;
 use crate::health::{Facts, judge};
 use crate::target::listing::read_newest;
 use crate::upload::lead::Request;
 use crate::upload::ledger::{Content, Ledger};
-use crate::{Backup, BackupError, Inner};
+use crate::{Backup, BackupError, Inner, Moment};
 
 /// Timeout for a fresh check during a status request. After the timeout, the request returns the previous result.
 const CHECK_WITHIN: Duration = Duration::from_secs(1);
@@ -56,6 +58,18 @@ impl BackupSource for Inner {
 
     fn ask_leader(self: Arc<Self>, request: BackupRequest) -> BoxFuture<'static, BackupResponse> {
         Box::pin(async move { Backup { inner: self }.ask_leader(request).await })
+    }
+
+    fn was_running_at(&self, time_ms: u64) -> bool {
+        time_ms.saturating_add(millis(self.started.elapsed())) >= millis(self.node.options().wall_clock.now())
+    }
+
+    fn await_fork_check(self: Arc<Self>) -> BoxFuture<'static, Result<(), Status>> {
+        Box::pin(async move { Ok(Backup { inner: self }.await_fork_check().await?) })
+    }
+
+    fn open(self: Arc<Self>, moment: Moment, keys: KeyRange) -> BoxFuture<'static, Result<Opened, Status>> {
+        Box::pin(async move { Ok(Backup { inner: self }.open_past(moment, &keys).await?) })
     }
 }
 

@@ -3,17 +3,12 @@
 use std::time::Duration;
 
 use mokv_proto::cluster::{PurgeVersionsRequest, PurgeVersionsResponse};
-use mokv_proto::inspect::{KeyVersion, ListVersionsRequest};
+use mokv_proto::inspect::{KeyVersion, ListVersionsRequest, ListVersionsResponse};
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::pair::Pair;
 use crate::transport::retry::Effect;
-use crate::watch::{Watch, WatchItem};
-
-/// Idle timeout for the watch that replays a key's history. With a short timeout, the node reports its revision more
-/// often, and only such a report may show that all past changes have arrived.
-const SILENCE: Duration = Duration::from_secs(1);
 
 /// The versions of a key that the cluster still has. See [`Client::history`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -23,7 +18,8 @@ pub struct History {
     pub versions: Vec<Version>,
     /// Number of versions that the key's prefix keeps, or 0 if it keeps none.
     pub keep_versions: u32,
-    /// If changes were compacted, the revision at which the shared history begins. `None` for kept versions.
+    /// If changes were compacted, the revision at which the shared history begins. `None` if the oldest version
+    /// is a kept one.
     pub compacted_before: Option<u64>,
     /// Whether older changes exist but cannot be read yet. They may include purged values, so the cluster must first
     /// check the list of purges in its backup.
@@ -45,35 +41,42 @@ pub struct Version {
     pub user: Option<String>,
     /// Whether the key is known to have been deleted because its TTL or lease expired.
     pub expired: bool,
+    /// Whether this is a kept version. The others come from the history that all keys share.
+    pub is_kept: bool,
 }
 
 impl Client {
     /// Returns the versions of a key.
     ///
-    /// If the key has kept versions (see [`Client::set_prefix_rule`]), these are returned. Otherwise the result has all
-    /// values that are still in the history that all keys share, including the one that the oldest change replaced.
+    /// These are its kept versions (see [`Client::set_prefix_rule`]), and all older values that are still in the history
+    /// that all keys share, including the one that the oldest change replaced.
     ///
     /// # Errors
     ///
     /// Returns an [`Error`] if a request fails.
     pub async fn history(&self, key: &str) -> Result<History, Error> {
-        let kept = self.kept_versions(key).await?;
-        if !kept.versions.is_empty() {
-            return Ok(kept);
-        }
-        let now = self.get(key).found().await?;
-        let last = now.pair.as_ref().map_or(now.revision, |pair| pair.mod_revision);
-        let (mut watch, from, is_withheld) = self.replay(key).await?;
-        let mut versions = Vec::new();
-        while let Some(item) = watch.next_until(last).await? {
-            let WatchItem::Changes(changes) = item else { continue };
-            for event in changes.events {
-                versions.extend(event.previous.filter(|_| versions.is_empty()).map(Version::of_write));
-                versions.push(Version { revision: changes.revision, pair: event.pair, ..Version::default() });
+        let mut versions = Vec::<Version>::new();
+        let last_page = loop {
+            let before_revision = versions.last().map_or(0, |oldest| oldest.revision);
+            let answer = self.open(self.limit(), |attempt| {
+                let asked = ListVersionsRequest { key: key.to_owned(), before_revision, keys_only: false };
+                async move { attempt.inspect().list_versions(attempt.request(asked)).await }
+            });
+            let mut page = answer.await?.stream.into_inner();
+            versions.extend(page.versions.drain(..).map(|listed| Version::new(key, listed)));
+            if !page.more {
+                break page;
             }
+        };
+        let ListVersionsResponse { keep_versions, history_from, withheld: is_withheld, .. } = last_page;
+        if history_from == 0 && versions.is_empty() {
+            return Err(Error::Refused(
+                "the node's release lists only kept versions: upgrade it, or use a client of its release".into(),
+            ));
         }
-        versions.extend(now.pair.filter(|_| versions.is_empty()).map(Version::of_write));
-        Ok(History { versions, is_withheld, compacted_before: (from > 1).then_some(from), ..kept })
+        versions.reverse();
+        let is_compacted = history_from > 1 && versions.first().is_none_or(|oldest| !oldest.is_kept);
+        Ok(History { versions, keep_versions, compacted_before: is_compacted.then_some(history_from), is_withheld })
     }
 
     /// Makes the earlier values of a key unreadable, and returns the number of kept versions that were dropped. The
@@ -100,59 +103,21 @@ impl Client {
         });
         answer.await
     }
-
-    async fn kept_versions(&self, key: &str) -> Result<History, Error> {
-        let mut history = History::default();
-        loop {
-            let before_revision = history.versions.last().map_or(0, |oldest| oldest.revision);
-            let answer = self.open(self.limit(), |attempt| {
-                let asked = ListVersionsRequest { key: key.to_owned(), before_revision, keys_only: false };
-                async move { attempt.inspect().list_versions(attempt.request(asked)).await }
-            });
-            let page = answer.await?.stream.into_inner();
-            history.versions.extend(page.versions.into_iter().map(|kept| Version::of_kept(key, kept)));
-            if !page.more {
-                history.versions.reverse();
-                return Ok(History { keep_versions: page.keep_versions, ..history });
-            }
-        }
-    }
-
-    /// Starts watching `key` from the oldest retained revision. Returns the watch, its start revision, and whether
-    /// earlier changes exist but cannot be read yet.
-    async fn replay(&self, key: &str) -> Result<(Watch, u64, bool), Error> {
-        let (mut from, mut is_withheld) = (1, false);
-        loop {
-            match self.watch(key).from_revision(from).previous().silence(SILENCE).await {
-                Ok(watch) => return Ok((watch, from, is_withheld)),
-                // Retry from the oldest retained revision. This can repeat if another compaction happens in between.
-                Err(error @ Error::Compacted { oldest, .. }) if oldest > from => {
-                    (from, is_withheld) = (oldest, error.is_withheld())
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
 }
 
 impl Version {
-    fn of_write(pair: Pair) -> Self {
-        let revision = pair.mod_revision;
-        Self { revision, pair: Some(Pair { revision, ..pair }), ..Self::default() }
-    }
-
-    fn of_kept(key: &str, kept: KeyVersion) -> Self {
-        let KeyVersion { revision, deleted, expired, time_ms, user, value, create_revision, version, .. } = kept;
+    fn new(key: &str, listed: KeyVersion) -> Self {
+        let KeyVersion { revision, deleted, expired, time_ms, user, value, create_revision, version, .. } = listed;
         let pair = (!deleted).then(|| Pair {
             revision,
             create_revision,
             mod_revision: revision,
             version,
-            lease_id: Some(kept.lease_id).filter(|id| *id != 0),
-            ttl: Some(kept.ttl_ms).filter(|ttl| *ttl != 0).map(Duration::from_millis),
+            lease_id: Some(listed.lease_id).filter(|id| *id != 0),
+            ttl: Some(listed.ttl_ms).filter(|ttl| *ttl != 0).map(Duration::from_millis),
             ..Pair::new(key, value)
         });
         let (time_ms, user) = (Some(time_ms).filter(|time| *time != 0), Some(user).filter(|user| !user.is_empty()));
-        Self { revision, pair, time_ms, user, expired }
+        Self { revision, pair, time_ms, user, expired, is_kept: !listed.from_history }
     }
 }

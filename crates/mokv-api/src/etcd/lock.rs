@@ -114,7 +114,7 @@ impl Election for Etcd {
         let gate = self.begin(&request).await?;
         let name = request.into_inner().name;
         let fresh = gate.latest().await?;
-        let watch = gate.watch(members(&name), self.node.revision(), false).await?;
+        let watch = gate.watch(members(&name), self.node.revision()).await?;
         // Remember which leader was last reported to the client, by key and revision, to avoid sending the same update
         // twice.
         let observing = (self.clone(), name, watch, None::<(Bytes, i64)>);

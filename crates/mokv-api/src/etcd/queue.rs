@@ -130,7 +130,7 @@ impl Etcd {
 /// caller must therefore check whether the key still exists.
 async fn until_deleted(gate: &Gate, key: Bytes, revision: u64) -> Result<(), CallError> {
     let deleted = async {
-        let mut watch = gate.watch(KeyRange::key(key), revision, false).await?;
+        let mut watch = gate.watch(KeyRange::key(key), revision).await?;
         while watch.changes().await?.changes.iter().all(|change| change.new.is_some()) {}
         Ok(())
     };

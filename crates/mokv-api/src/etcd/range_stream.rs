@@ -34,7 +34,6 @@ pub(super) async fn begin(
     let fresh = fresh_keys(&gate, request.serializable, named).await?;
     // Check permissions before the stream starts, so that the call itself fails rather than the stream.
     gate.require(|| Needs::read(keys.clone()))?;
-    gate.require_range_served(&keys, request.revision.try_into().unwrap_or(0)).await?;
     let newest = etcd.node.revision();
     let revision = u64::try_from(request.revision).ok().filter(|revision| *revision > 0).unwrap_or(newest);
     let header = Some(etcd.header(newest));
@@ -42,7 +41,7 @@ pub(super) async fn begin(
         let Some((gate, mut walk, keys)) = state else { return Ok(None) };
         while !walk.is_over() {
             check_not_compacted(&gate, revision)?;
-            let kvs = walk.step(&gate.view_with_replaced(fresh, &keys, revision).await?);
+            let kvs = walk.step(&gate.view(fresh, &keys, revision).await?);
             if !kvs.is_empty() {
                 return Ok(Some((part(piece(kvs)), Some((gate, walk, keys)))));
             }

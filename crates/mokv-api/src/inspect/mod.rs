@@ -1,12 +1,11 @@
-//! The `mokv.inspect.v1.Inspect` service, which gives operators information about locks, space usage, kept
-//! versions, backups and cluster health.
+//! The `mokv.inspect.v1.Inspect` service, which gives operators information about locks, space usage, the
+//! past, backups and cluster health.
 
 mod backup;
 mod forecast;
 mod locks;
 mod past;
 mod usage;
-mod versions;
 
 use std::sync::{Arc, OnceLock};
 
@@ -86,7 +85,7 @@ impl InspectService {
         &self,
         request: Request<ListVersionsRequest>,
     ) -> Result<Response<ListVersionsResponse>, Status> {
-        versions::list(&gate_of(&self.node, &request), request.into_inner()).await.map(Response::new)
+        past::versions(&gate_of(&self.node, &request), request.get_ref()).await.map(Response::new)
     }
 
     pub(crate) async fn get_backup(&self, _: Request<GetBackupRequest>) -> Result<Response<GetBackupResponse>, Status> {
@@ -98,13 +97,13 @@ impl InspectService {
     }
 
     pub(crate) async fn recall(&self, request: Request<ReadPastRequest>) -> Result<Response<past::PastStream>, Status> {
-        past::recall(gate_of(&self.node, &request), &self.backup, request.into_inner()).await.map(Response::new)
+        past::recall(&gate_of(&self.node, &request), request.into_inner()).await.map(Response::new)
     }
 
     pub(crate) async fn read_past(
         &self,
         request: Request<ReadPastRequest>,
     ) -> Result<Response<past::PastStream>, Status> {
-        past::read_past(gate_of(&self.node, &request), &self.backup, request.into_inner()).await.map(Response::new)
+        past::read_past(&gate_of(&self.node, &request), request.into_inner()).await.map(Response::new)
     }
 }

@@ -49,10 +49,7 @@ impl Operations {
         let range = convert::range(prefix, String::new(), String::new(), self.limits())?;
         let freshness = convert::freshness_at(revision, convert::freshness(consistency, min_revision, 0)?);
         let fresh = self.gate.fresh_keys(freshness, Named::Nothing).await?;
-        let view = match keys_only {
-            true => self.gate.view_with_replaced(fresh, &range, revision).await?,
-            false => self.gate.view(fresh, &range, revision).await?,
-        };
+        let view = self.gate.view(fresh, &range, revision).await?;
         page.answer.revision = view.revision();
         let mut left = page.behind(range, after);
         let (mut bytes_left, mut chunk_keys, began) = (self.limits().answer_bytes_max(), CHUNK_KEYS, Instant::now());

@@ -161,10 +161,7 @@ impl KvService {
         let freshness = convert::freshness(consistency, min_revision, max_staleness_ms)?;
         let freshness = convert::freshness_at(revision, freshness);
         let fresh = operations.gate.fresh_keys(freshness, Named::Range(&range).at(revision)).await?;
-        let view = match keys_only {
-            true => operations.gate.view_with_replaced(fresh, &range, revision).await?,
-            false => operations.gate.view(fresh, &range, revision).await?,
-        };
+        let view = operations.gate.view(fresh, &range, revision).await?;
         let revision = view.revision();
         let limit = if limit == 0 { u64::MAX } else { limit };
         let query = Query { range, limit, keys_only, reverse };

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use mokv_node::{CallError, Fresh, Freshness, Gate, Limits, Named};
+use mokv_node::{Fresh, Freshness, Gate, Limits, Named};
 use mokv_proto::api::pipeline_operation::Operation;
 use mokv_proto::api::pipeline_result::Result as OperationResult;
 use mokv_proto::{api, internal};
@@ -137,14 +137,7 @@ impl Operations {
         if revision == 0 {
             return self.look_up(fresh, key);
         }
-        let record = match Box::pin(self.gate.get_at(fresh, &key.clone().into(), revision)).await {
-            Ok(record) => record,
-            // The revision has been compacted, but a kept version may still say what the key held then.
-            Err(missing @ CallError::View(_)) => {
-                self.gate.version_at(fresh, key.as_bytes(), revision)?.ok_or(missing)?
-            }
-            Err(error) => return Err(error.into()),
-        };
+        let record = Box::pin(self.gate.recall_key(fresh, &key.clone().into(), revision)).await?;
         self.found(key, Lookup { revision, record }, fresh)
     }
 
@@ -173,7 +166,7 @@ impl Operations {
         let freshness = convert::freshness(consistency, min_revision, max_staleness_ms)?;
         let freshness = convert::freshness_at(revision, freshness);
         let fresh = self.gate.fresh_keys(freshness, Named::Range(&range).at(revision)).await?;
-        let view = self.gate.view_with_replaced(fresh, &range, revision).await?;
+        let view = self.gate.view(fresh, &range, revision).await?;
         let mut count = 0;
         while let Some(rest) = count_chunk(&view, range, &mut count) {
             range = rest;

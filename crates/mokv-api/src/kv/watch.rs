@@ -58,7 +58,7 @@ pub(crate) async fn watch(node: &Node, request: Request<WatchRequest>) -> Result
         }
         start => start - 1,
     };
-    let watch = gate.watch(range.clone(), after, request.previous && request.start_revision > 0).await?;
+    let watch = gate.watch(range.clone(), after).await?;
     let next = if request.list_first { Next::List(range) } else { Next::Begin };
     let progress_at = shape.progress_interval.map(|interval| Instant::now() + interval);
     let answers = Answers {
@@ -197,7 +197,7 @@ impl Answers {
         if self.begin == 0 {
             return Ok(answer);
         }
-        let view = self.watch.gate().view_with_replaced(Fresh::LOCAL, range, self.begin).await;
+        let view = self.watch.gate().view(Fresh::LOCAL, range, self.begin).await;
         let chunk = view.map(|view| view.scan(range, CHUNK)).map_err(|error| match error {
             CallError::View(ViewError::Compacted(compacted)) => WatchError::Compacted(compacted).into(),
             error => error,

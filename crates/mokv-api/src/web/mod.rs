@@ -106,10 +106,7 @@ pub(crate) const OPENAPI: &str = include_str!("openapi.yaml");
 /// and memory as they are, because it only converts their messages. A route that is missing here is not served.
 pub const ROUTES: &[(&str, &[&str])] = &[
     ("kv", &["api.KV/Get", "api.KV/Set", "api.KV/Delete", "api.KV/Browse", "api.KV/Count", "api.KV/DeleteRange"]),
-    (
-        "history",
-        &["mokv.inspect.v1.Inspect/ListVersions", "mokv.inspect.v1.Inspect/Recall", "api.KV/Get", "api.KV/Watch"],
-    ),
+    ("history", &["mokv.inspect.v1.Inspect/ListVersions", "mokv.inspect.v1.Inspect/Recall"]),
     ("watch", &["api.KV/Watch"]),
     ("txn", &["api.KV/Txn"]),
     ("sessions", &["api.KV/OpenSession"]),

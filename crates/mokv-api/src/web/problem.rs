@@ -78,11 +78,6 @@ impl Problem {
         &self.detail
     }
 
-    /// Returns a numeric value from the error's metadata.
-    pub(super) fn figure(&self, name: &str) -> Option<u64> {
-        self.figures.get(name)?.parse().ok()
-    }
-
     pub(super) fn to_json(&self) -> Value {
         let mut body = json!({
             "title": self.status.canonical_reason(),

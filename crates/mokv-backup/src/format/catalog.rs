@@ -4,23 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mokv_base::environment::mutants::mutant;
+use mokv_node::backup_link::Moment;
 
 use crate::format::clock::DAY_MS;
 use crate::format::names::{BaseName, LogName, Note, PartName, ProofName};
 
 /// Number of most recent snapshots that are always kept, regardless of their age.
 const KEPT: usize = 2;
-
-/// The point in time to restore to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Moment {
-    /// The latest state in the backup.
-    Newest,
-    /// The state at this Unix time in milliseconds, according to the leader's clock.
-    Time(u64),
-    /// The state right after this revision.
-    Revision(u64),
-}
 
 /// The latest point that can be restored from a snapshot and the log entries that follow it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -1,14 +1,16 @@
 //! Reads historical key-value pairs from the backup, including revisions that the nodes have already compacted.
 
+use std::mem;
 use std::time::Duration;
 
 use mokv_base::types::units::{millis, timestamp};
-use mokv_node::Freshness;
-use mokv_proto::inspect::BackupHealth;
+use mokv_node::backup_link::{BackupCopy, BackupSource, Opened};
+use mokv_node::{Freshness, Node};
+use mokv_proto::inspect::{BackupHealth, ReadPastResponse};
 use mokv_proto::internal::BackupRequest;
 use mokv_raft::Leader;
-use mokv_store::{Chunk, ChunkLimit, KeyRange, Pair, Purges, Store, Timeline};
-use tokio::sync::MutexGuard;
+use mokv_store::{ChunkLimit, KeyRange, Pair, PastChunk, PastState, Purges, Store};
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep};
 
 use crate::format::clock::SKEW_MS;
@@ -32,68 +34,37 @@ const POLL: Duration = Duration::from_millis(200);
 
 /// A copy of the store at an earlier time. To limit memory use, a node keeps only one such copy, and other requests
 /// wait.
-#[derive(Debug)]
-pub struct Past<'a> {
-    /// Store revision at that time.
-    pub revision: u64,
-    /// The leader's timestamp for the last restored write, in Unix milliseconds. It is 0 if all data came from a
-    /// snapshot.
-    pub time_ms: u64,
+struct StoreCopy {
     store: Store,
-    timeline: Timeline,
     uploaded_purges: Purges,
-    backup: &'a Backup,
-    _alone: MutexGuard<'a, ()>,
+    node: Node,
+    alone: Option<OwnedMutexGuard<()>>,
 }
 
-impl Past<'_> {
-    /// Returns the next chunk of pairs in `range`.
-    pub fn scan(&self, range: &KeyRange, limit: ChunkLimit) -> Chunk {
-        self.store.pin().scan(range, limit)
+impl BackupCopy for StoreCopy {
+    fn chunk(&self, range: &KeyRange, limit: ChunkLimit) -> PastChunk {
+        let (chunk, live, of_copy) =
+            (self.store.pin().scan(range, limit), self.node.store().purges(), self.store.purges());
+        let state = |Pair { key, record }| {
+            let is_purged =
+                [&*live, &self.uploaded_purges].iter().any(|list| list.hides(&key, &record.value, &of_copy));
+            (key, if is_purged { PastState::Purged } else { PastState::Present(record) })
+        };
+        (chunk.pairs.into_iter().map(state).collect(), chunk.next.map(|next| range.clone().starting_at(next)))
     }
+}
 
-    /// See [`Store::before_deletion`].
-    pub fn before_deletion(&self, keys: &KeyRange) -> u64 {
-        self.store.before_deletion(keys, self.revision)
-    }
-
-    /// See [`Store::tracked_value_since`].
-    pub fn value_since(&self) -> u64 {
-        self.store.tracked_value_since()
-    }
-
-    /// Returns a predicate that is true for purged values. They must not be sent to a client.
-    pub fn purge_filter(&self) -> impl Fn(&Pair) -> bool {
-        let live = self.backup.node().store().purges();
-        move |Pair { key, record }| {
-            [&*live, &self.uploaded_purges].iter().any(|list| list.hides(key, &record.value, &self.timeline.purges))
-        }
-    }
-
-    /// Returns whether the state at `moment` was lost in a rollback of the cluster's disks. Always `false` unless
-    /// `moment` is a time.
-    pub fn is_rolled_back(&self, moment: Moment) -> bool {
-        let (Moment::Time(time_ms), access) = (moment, self.backup.node().store().access()) else { return false };
-        let mut forks = access.rules().backup().into_iter().flat_map(|record| &record.forks);
-        forks.any(|fork| self.timeline.last_ms > fork.after_ms && time_ms < fork.until_ms)
-    }
-
-    /// Frees this copy of the store, and then releases the lock so that the next request can load a copy.
-    pub async fn close(self) {
-        self.backup.room().free(self.store).await;
+impl Drop for StoreCopy {
+    fn drop(&mut self) {
+        // Free the memory on another thread, and only then let the next request load a copy.
+        self.node.tasks().free((mem::take(&mut self.store), self.alone.take()));
     }
 }
 
 impl Backup {
-    /// Returns whether this node was already running at `time_ms`.
-    pub fn was_running_at(&self, time_ms: u64) -> bool {
-        time_ms.saturating_add(millis(self.inner.started.elapsed())) >= self.now_ms()
-    }
-
-    /// Waits until the leader has checked the backup once, because that check reveals whether the disks were rolled
-    /// back. Does not wait if this node was already running at `time_ms`.
-    pub async fn await_fork_check(&self, time_ms: u64) -> Result<(), BackupError> {
-        if self.was_running_at(time_ms) || self.known_state().checked_ago_ms.is_some() {
+    /// See [`BackupSource::await_fork_check`].
+    pub(crate) async fn await_fork_check(&self) -> Result<(), BackupError> {
+        if self.known_state().checked_ago_ms.is_some() {
             return Ok(());
         }
         let request = BackupRequest { check_within_ms: millis(STORED_WITHIN), upload: true, damaged: Vec::new() };
@@ -174,7 +145,7 @@ impl Backup {
         if let Moment::Time(time_ms) = moment
             && earlier != this
             && !this.descends_from(earlier)
-            && (self.was_running_at(time_ms) || !self.node().store().has_gap_at(time_ms, 0))
+            && (self.inner.was_running_at(time_ms) || !self.node().store().has_gap_at(time_ms, 0))
         {
             return Err(BackupError::Local(
                 "the backup has that time only from a copy of this cluster: name another time or a revision".into(),
@@ -218,43 +189,43 @@ impl Backup {
         })
     }
 
-    /// Restores the store as of `moment` into memory.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the backup is inaccessible or corrupt, does not cover `moment`, or does not fit the memory budget.
-    pub async fn open_past(&self, moment: Moment) -> Result<Past<'_>, BackupError> {
-        self.open_past_of(moment, &KeyRange::all()).await
-    }
-
-    /// Restores the store as of `moment` into memory, like [`Backup::open_past`]. If `keys` is a single key, also
-    /// records when that key last changed, for [`Past::before_deletion`] and [`Past::value_since`].
-    pub async fn open_past_of(&self, moment: Moment, keys: &KeyRange) -> Result<Past<'_>, BackupError> {
+    /// Restores the store as of `moment` into memory. If `keys` is a single key, also finds out when that key last
+    /// changed.
+    pub(crate) async fn open_past(&self, moment: Moment, keys: &KeyRange) -> Result<Opened, BackupError> {
         self.await_stored(moment).await?;
         let own = self.folder().ok_or_else(|| BackupError::Empty(self.target().name()))?;
         let outline = Outline::read(&**self.target(), &own, 0).await?;
         let folder = self.folder_at(moment, own, &outline).await?;
         let uploaded_purges = self.uploaded_purges().await?;
-        let _alone = self.inner.loading.lock().await;
+        let alone = Some(self.inner.loading.clone().lock_owned().await);
         let mut restoring = Restoring::open(&**self.target(), &folder, self.room()).await?;
         restoring.tracked = keys.only_key().map(|key| key.to_vec().into());
         let Restored { store, time_ms, .. } = restoring.load(moment).await?;
-        if matches!(moment, Moment::Revision(_)) && self.is_of_lost_history(&store) {
-            self.room().free(store).await;
+        let copy = StoreCopy { store, uploaded_purges, node: self.node().clone(), alone };
+        if matches!(moment, Moment::Revision(_)) && self.is_of_lost_history(&copy.store) {
             return Err(BackupError::Local(
                 "the backup of that revision has diverged from this cluster's history: name a time instead".into(),
             ));
         }
-        let (timeline, live) = (store.timeline(), self.node().store().purges());
+        let (last_ms, live) = (copy.store.timeline().last_ms, self.node().store().purges());
         let unknown_ms =
-            uploaded_purges.evicted_ms.max(live.evicted_ms).max(self.purges_unknown_until_ms(&outline.notes));
-        if unknown_ms > 0 && timeline.last_ms <= unknown_ms {
-            self.room().free(store).await;
+            copy.uploaded_purges.evicted_ms.max(live.evicted_ms).max(self.purges_unknown_until_ms(&outline.notes));
+        if unknown_ms > 0 && last_ms <= unknown_ms {
             return Err(BackupError::Local(format!(
                 "the list of purged keys is incomplete before {}, so earlier values may not be read: use `mokv snapshot restore`",
                 timestamp(unknown_ms)
             )));
         }
-        Ok(Past { revision: store.revision(), time_ms, store, timeline, uploaded_purges, backup: self, _alone })
+        let (revision, access) = (copy.store.revision(), self.node().store().access());
+        let mut forks = access.rules().backup().into_iter().flat_map(|record| &record.forks);
+        let head = ReadPastResponse {
+            revision,
+            time_ms,
+            pairs: Vec::new(),
+            earlier_revision: copy.store.before_deletion(keys, revision),
+            value_since: copy.store.tracked_value_since(),
+            rolled_back: matches!(moment, Moment::Time(at_ms) if forks.any(|fork| last_ms > fork.after_ms && at_ms < fork.until_ms)),
+        };
+        Ok((head, Box::new(copy)))
     }
 }

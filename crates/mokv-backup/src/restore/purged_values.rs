@@ -19,7 +19,7 @@ impl Backup {
         // The loop compares each current value with the value at the revision that the store was rolled back to. That
         // revision is known only if the node started after the rollback. If a running VM was rolled back, the loop
         // skips the comparison and returns the key.
-        let is_after_start = self.node().withheld().is_unchecked();
+        let is_after_start = self.node().floor().is_unchecked();
         let holds = |then: Option<Record>, value: &Bytes| then.is_some_and(|then| then.value == value);
         let (mut revived, mut undecided) = (BTreeMap::new(), BTreeMap::<u64, Vec<(Bytes, Bytes)>>::new());
         for purge in lost.by_key.values().flatten() {

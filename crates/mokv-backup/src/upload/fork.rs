@@ -134,7 +134,7 @@ impl Shipper<'_> {
         }
         // Find the end of the period whose writes the rollback may have lost. Normally the period ends when this node
         // started. If a running VM was rolled back, it ends now.
-        let running_ms = if node.withheld().is_unchecked() { millis(self.backup.inner.started.elapsed()) } else { 0 };
+        let running_ms = if node.floor().is_unchecked() { millis(self.backup.inner.started.elapsed()) } else { 0 };
         let (line, revision, until_ms) =
             (fresh_cluster_id(node.tasks()), node.store().revision(), self.backup.now_ms().saturating_sub(running_ms));
         tracing::warn!(

@@ -235,7 +235,7 @@ impl Shipper<'_> {
         if !self.had_base {
             self.repeat_lost_purges().await?;
         }
-        self.backup.node().withheld().release_from(0);
+        self.backup.node().floor().lower(0);
         let adds_base = self.ledger().defect.is_some() || self.is_base_due();
         if adds_base {
             self.add_base().await?;

@@ -49,7 +49,7 @@ impl Shipper<'_> {
     /// folders, and could return a purged value from them.
     pub(super) async fn repeat_lost_purges(&self) -> Result<(), BackupError> {
         let (node, record) = (self.backup.node(), self.record());
-        let is_after_start = node.withheld().is_unchecked();
+        let is_after_start = node.floor().is_unchecked();
         let mut lost = self.backup.find_lost_purges(&record.ancestors, &self.line).await?;
         // If the backup moved to a new folder without a rollback or a restart, this cluster has lost no purges. Discard
         // the purges that were found, because they may come from a test copy of the cluster. Keep only the names of the

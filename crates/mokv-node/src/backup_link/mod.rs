@@ -1,8 +1,9 @@
 //! Connects a node to its continuous backup, which is a higher layer.
 
 pub(crate) mod awaited_restore;
-pub(crate) mod withheld;
+mod floor;
 
+use std::fmt;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -10,19 +11,57 @@ use futures_util::future::BoxFuture;
 use itertools::Itertools;
 use mokv_base::types::NodeId;
 use mokv_base::types::units::millis;
-use mokv_proto::inspect::GetBackupResponse;
+use mokv_proto::inspect::{GetBackupResponse, ReadPastResponse};
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use mokv_proto::phrases::NEW_CLUSTER;
 use mokv_raft::Leader;
 use mokv_raft::peer::RpcTarget;
+use mokv_store::{ChunkLimit, KeyRange, PastChunk};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use self::withheld::Withheld;
+pub use self::floor::Floor;
 use crate::{Freshness, Node};
 
 const NOT_UPLOADED: &str = "the upload has not finished";
+
+/// Returns the error of a call that needs a backup, on a node that has none.
+pub fn no_backup() -> Status {
+    Status::failed_precondition(
+        "this node keeps no backup: start all nodes with --backup-to DIRECTORY or s3://BUCKET/FOLDER",
+    )
+}
+
+/// A point in the past.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Moment {
+    /// The latest state in the backup.
+    Newest,
+    /// The state at this Unix time in milliseconds, according to the leader's clock.
+    Time(u64),
+    /// The state right after this revision.
+    Revision(u64),
+}
+
+impl fmt::Display for Moment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Newest => f.write_str("the end of the backup"),
+            Self::Time(time_ms) => write!(f, "Unix time {time_ms} ms"),
+            Self::Revision(revision) => write!(f, "revision {revision}"),
+        }
+    }
+}
+
+/// An earlier state of the store, loaded from the backup. Other reads of the backup wait until it is dropped.
+pub trait BackupCopy: Send {
+    /// Reads the next chunk of `range`, without the values that have been purged since.
+    fn chunk(&self, range: &KeyRange, limit: ChunkLimit) -> PastChunk;
+}
+
+/// A loaded [`BackupCopy`], and its description for the client.
+pub type Opened = (ReadPastResponse, Box<dyn BackupCopy>);
 
 /// What a node needs from its continuous backup.
 pub trait BackupSource: Send + Sync {
@@ -34,6 +73,15 @@ pub trait BackupSource: Send + Sync {
 
     /// Sends `request` to the leader, which may be this node.
     fn ask_leader(self: Arc<Self>, request: BackupRequest) -> BoxFuture<'static, BackupResponse>;
+
+    /// Returns whether this node was already running at the Unix time `time_ms`.
+    fn was_running_at(&self, time_ms: u64) -> bool;
+
+    /// Waits until the leader has checked the backup once, which reveals whether the disks were rolled back.
+    fn await_fork_check(self: Arc<Self>) -> BoxFuture<'static, Result<(), Status>>;
+
+    /// Loads the state at `moment`, for a client that reads `keys`.
+    fn open(self: Arc<Self>, moment: Moment, keys: KeyRange) -> BoxFuture<'static, Result<Opened, Status>>;
 }
 
 /// A node's link to its continuous backup and to the restore of a new cluster. Cheap to clone.
@@ -43,7 +91,7 @@ pub(crate) struct BackupLink {
     source: Arc<OnceLock<Weak<dyn BackupSource>>>,
     restore_reason: watch::Sender<Option<String>>,
     restore_warning: watch::Sender<Option<String>>,
-    withheld: Withheld,
+    floor: Floor,
 }
 
 impl BackupLink {
@@ -53,10 +101,6 @@ impl BackupLink {
             format!("{NEW_CLUSTER} has not finished restoring its backup, and this node has no restore-from setting")
         })
     }
-
-    fn source(&self) -> Option<Arc<dyn BackupSource>> {
-        self.source.get()?.upgrade()
-    }
 }
 
 impl Node {
@@ -65,15 +109,20 @@ impl Node {
         self.inner.backup.source.get_or_init(|| source);
     }
 
-    /// Returns the old revisions that clients may not read yet.
-    pub fn withheld(&self) -> &Withheld {
-        &self.inner.backup.withheld
+    /// Returns the node's continuous backup, if it keeps one.
+    pub(crate) fn backup(&self) -> Option<Arc<dyn BackupSource>> {
+        self.inner.backup.source.get()?.upgrade()
+    }
+
+    /// Returns the floor, below which clients may not read yet.
+    pub fn floor(&self) -> &Floor {
+        &self.inner.backup.floor
     }
 
     /// Returns whether this node has a backup, and has verified that it has applied every purge recorded in that
     /// backup. A purge erases a key's old values.
     pub fn has_checked_purges(&self) -> bool {
-        self.inner.backup.source().is_some() && !self.withheld().is_unchecked()
+        self.backup().is_some() && !self.floor().is_unchecked()
     }
 
     /// Returns the IDs of the clusters that this cluster was restored from.
@@ -106,7 +155,7 @@ impl Node {
 
     /// Returns the last known state of the backup, or `None` if this node keeps no backup.
     pub(crate) fn backup_state(&self) -> Option<GetBackupResponse> {
-        Some(self.inner.backup.source()?.known_state())
+        Some(self.backup()?.known_state())
     }
 
     /// Uploads the latest writes to the backup, if the cluster has one, so that the backup learns that a key's old
@@ -114,7 +163,7 @@ impl Node {
     pub async fn upload_purge(&self, timeout: Duration) -> Result<(), String> {
         let (access, cluster_id) = (self.store().access(), self.data_dir().identity().cluster_id);
         let has_backup = access.rules().backup().is_some_and(|record| Some(&record.cluster_id) == cluster_id.as_ref());
-        if !has_backup && self.inner.backup.source().is_none() {
+        if !has_backup && self.backup().is_none() {
             return Ok(());
         }
         self.upload_writes(Instant::now() + timeout).await
@@ -126,7 +175,7 @@ impl Node {
         let wanted = self.store().stats().applied.map_or(0, |applied| applied.index);
         let check_within_ms = millis(deadline.saturating_duration_since(Instant::now())).max(1);
         let request = BackupRequest { check_within_ms, upload: true, damaged: Vec::new() };
-        let answer = match (self.inner.backup.source(), self.raft().leader()) {
+        let answer = match (self.backup(), self.raft().leader()) {
             (Some(source), _) => source.ask_leader(request).await,
             (None, Leader::Other(node_id, leader)) => {
                 let answer =
@@ -156,10 +205,10 @@ impl Node {
 
     /// Answers another node's question about the backup.
     pub(crate) async fn answer_about_backup(&self, request: BackupRequest) -> Result<BackupResponse, Status> {
-        match self.inner.backup.source() {
+        match self.backup() {
             Some(source) => {
                 let answer = source.answer(request).await;
-                Ok(BackupResponse { withheld_before: Some(self.withheld().unchecked_before()), ..answer })
+                Ok(BackupResponse { withheld_before: Some(self.floor().unchecked_before()), ..answer })
             }
             None => Err(Status::failed_precondition("it has no backup-to setting: set backup-to on all nodes")),
         }

@@ -21,8 +21,8 @@ pub enum CallError {
     /// A watch cannot go on.
     #[error(transparent)]
     Watch(#[from] WatchError),
-    /// A read or a watch needs old values that are hidden for now. After a start, the node first checks in the backup
-    /// that they have not been purged (erased on request). Clients handle this error like a compaction.
+    /// A watch would miss changes below the node's [floor](crate::backup_link::Floor). Clients handle this error like a
+    /// compaction.
     #[error("revisions before {oldest} count as compacted, because {WITHHELD}")]
     Withheld {
         /// The oldest revision that the client can request instead.

@@ -12,6 +12,7 @@ use mokv_store::{ChunkLimit, View};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
+use crate::backup_link::BackupCopy;
 use crate::{CallError, Node};
 
 /// Chunk size for reading a long response from the store. It is small, because each connection holds one chunk while it
@@ -24,10 +25,28 @@ pub const STALL_MAX: Duration = Duration::from_secs(30);
 /// Interval between checks of a view.
 const TICK: Duration = Duration::from_millis(250);
 
+/// A state of the data that takes memory while it is open.
+pub trait Held: Send + 'static {
+    /// Returns the view of the node's own store that this holds, if any.
+    fn view(&self) -> Option<&View>;
+}
+
+impl Held for View {
+    fn view(&self) -> Option<&View> {
+        Some(self)
+    }
+}
+
+impl Held for Box<dyn BackupCopy> {
+    fn view(&self) -> Option<&View> {
+        None
+    }
+}
+
 /// A view that is closed if its reader is too slow.
 #[derive(Debug)]
-pub struct HeldView {
-    state: Arc<Mutex<State>>,
+pub struct HeldView<V = View> {
+    state: Arc<Mutex<State<V>>>,
     node: Node,
     /// The client's deadline, if it set one.
     deadline: Option<Instant>,
@@ -35,21 +54,28 @@ pub struct HeldView {
 }
 
 #[derive(Debug)]
-struct State {
+struct State<V> {
     /// The view, or why it was closed.
-    view: Result<View, CallError>,
+    view: Result<V, CallError>,
     last_read: Instant,
 }
 
-impl HeldView {
+impl<V: Held> HeldView<V> {
     /// Holds `view` until `deadline`, or until the client stops reading.
-    pub fn new(node: Node, view: View, deadline: Option<Instant>) -> Self {
+    pub fn new(node: Node, view: V, deadline: Option<Instant>) -> Self {
         let state = Arc::new(Mutex::new(State { view: Ok(view), last_read: Instant::now() }));
         Self { state, node, deadline, guard: OnceLock::new() }
     }
 
+    /// Holds `view` until the client stops reading, and [guards](Self::guard) it at once.
+    pub(super) fn guarded(node: Node, view: V) -> Self {
+        let held = Self::new(node, view, None);
+        held.guard();
+        held
+    }
+
     /// Reads from the view. Fails if it has been closed.
-    pub fn read<T>(&self, read: impl FnOnce(&View) -> T) -> Result<T, CallError> {
+    pub fn read<T>(&self, read: impl FnOnce(&V) -> T) -> Result<T, CallError> {
         let mut state = self.state.locked();
         state.last_read = Instant::now();
         state.view.as_ref().map(read).map_err(CallError::clone)
@@ -63,7 +89,7 @@ impl HeldView {
     }
 }
 
-impl Drop for HeldView {
+impl<V> Drop for HeldView<V> {
     fn drop(&mut self) {
         self.guard.get().into_iter().for_each(AbortHandle::abort);
         // Close the view explicitly, because the aborted task may keep the shared state alive a little longer.
@@ -71,7 +97,7 @@ impl Drop for HeldView {
     }
 }
 
-async fn guard(state: Arc<Mutex<State>>, node: Node, deadline: Option<Instant>) {
+async fn guard(state: Arc<Mutex<State<impl Held>>>, node: Node, deadline: Option<Instant>) {
     let (store, bytes_max) = (node.store(), node.account().single_bytes_max());
     let (revision, retained_before) = (store.revision(), store.retained_bytes());
     // Close the view if the store keeps more than `bytes_max` of old values, but only if that amount has grown since
@@ -79,14 +105,14 @@ async fn guard(state: Arc<Mutex<State>>, node: Node, deadline: Option<Instant>) 
     let retains_too_much = || store.retained_bytes() > bytes_max.max(retained_before + bytes_max / 4);
     let reason = loop {
         sleep(TICK).await;
-        let keeps_history = state.locked().view.as_ref().is_ok_and(View::is_of_past);
+        let is_of_past = state.locked().view.as_ref().ok().and_then(Held::view).map(View::is_of_past);
         if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             break CallError::DeadlineExceeded;
         } else if state.locked().last_read.elapsed() >= STALL_MAX {
             break CallError::ReadTooSlow(format!("the client read nothing for {STALL_MAX:?}"));
-        } else if retains_too_much() {
+        } else if is_of_past.is_some() && retains_too_much() {
             break CallError::ReadTooSlow("too many keys were changed while the client read it".into());
-        } else if keeps_history && revision < store.history().oldest {
+        } else if is_of_past == Some(true) && revision < store.history().oldest {
             break CallError::ReadTooSlow("its revision was compacted while the client read it".into());
         }
     };

@@ -5,7 +5,7 @@
 //! | state | nothing is read before a restore is complete |
 //! | freshness | a read takes a [`Fresh`], which says how recent the store is |
 //! | expiry | a read of keys says which ones it names, and those that have expired are deleted first |
-//! | purges | after a start, old values are withheld until any lost purges have been repeated |
+//! | floor | after a start, earlier revisions are withheld until any lost purges have been repeated |
 //! | permission | it is checked after each read, so a revoked user sees no later value. The leader checks writes |
 //! | cost | results, views and watches are charged to the call's [`CallBudget`] |
 //! | audit | writes and logins carry the client's address |
@@ -17,7 +17,6 @@ mod held_view;
 mod leases;
 mod login;
 mod past;
-mod purges;
 mod reads;
 mod watch;
 mod writes;
@@ -32,7 +31,7 @@ use tokio::time::{Instant, timeout_at};
 pub use self::expiry::Named;
 pub use self::held_view::STALL_MAX;
 pub use self::held_view::{CHUNK, HeldView};
-pub use self::past::Remembered;
+pub use self::past::Past;
 pub use self::reads::{Fresh, Pinned};
 pub use self::watch::Watch;
 use crate::Node;

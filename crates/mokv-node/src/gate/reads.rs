@@ -10,8 +10,8 @@ use mokv_proto::internal::{Txn, TxnOutcome};
 use mokv_store::access::{Access, BACKUP, Needs};
 use mokv_store::command::Command;
 use mokv_store::{
-    Change, Changes, Checkpoint, ChunkLimit, Compacted, Cost, Cursor, KeptVersions, KeyCount, KeyRange, Lookup, Prefix,
-    ReadView, Record, Store, Version, View,
+    Change, Changes, Checkpoint, ChunkLimit, Compacted, Cost, Cursor, KeyCount, KeyRange, Lookup, Prefix, ReadView,
+    Record, Store, View,
 };
 use tokio::task::yield_now;
 
@@ -101,39 +101,10 @@ impl Gate {
         Ok(found)
     }
 
-    /// Reads the record that `key` had at `revision`, which must not be 0.
-    pub async fn get_at(&self, fresh: Fresh, key: &Bytes, revision: u64) -> Result<Option<Record>, CallError> {
-        let keys = KeyRange::key(key.clone());
-        self.require_range_served(&keys, revision).await?;
-        match self.checked(|| Needs::read(keys.clone()), |store| store.trace(key, revision))? {
-            Some(record) => Ok(record),
-            None => Ok(Box::pin(self.view_with_replaced(fresh, &keys, revision)).await?.get(key)),
-        }
-    }
-
     /// Returns a view of `range` at the latest revision.
     pub fn latest_view(&self, _: Fresh, range: &KeyRange) -> Result<View, CallError> {
         let view = self.checked(|| Needs::read(range.clone()), |store| store.view(0))?;
         Ok(view?.restricted_to(range))
-    }
-
-    /// Returns a view of `range` at `revision`, or at the latest revision if that is 0.
-    pub async fn view(&self, fresh: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
-        self.require_range_served(range, revision).await?;
-        self.view_with_replaced(fresh, range, revision).await
-    }
-
-    /// Returns a view of `range` at `revision`. Unlike [`Gate::view`], this does not check for old values that must be
-    /// hidden in case they were purged.
-    ///
-    /// Use it only to continue a read that passed that check, or to read keys without their values.
-    pub async fn view_with_replaced(&self, _: Fresh, range: &KeyRange, revision: u64) -> Result<View, CallError> {
-        if self.may_withhold(revision) {
-            self.require(|| Needs::read(range.clone()))?;
-            self.require_served(revision).await?;
-        }
-        let view = self.checked(|| Needs::read(range.clone()), |store| store.view(revision))?;
-        Ok(sorted(view?).await.restricted_to(range))
     }
 
     /// Returns a view of the whole store for computing its hash. The client must be allowed to read all keys, because a
@@ -167,17 +138,6 @@ impl Gate {
     /// revision, from which the caller reads the ranges.
     pub fn read_branches(&self, _: Fresh, txn: &Txn) -> Result<(TxnOutcome, View), RequestError> {
         self.checked(|| Needs::of_txn(txn), |store| store.read_branches(txn))?.map_err(RequestError::Rejected)
-    }
-
-    /// Returns the kept versions of `key`.
-    pub async fn versions(&self, _: Fresh, key: &[u8]) -> Result<KeptVersions, RequestError> {
-        let read = || self.checked(|| Needs::read(KeyRange::key(key.to_vec())), |store| store.versions(key));
-        let is_withheld =
-            |kept: &Version| !kept.is_deletion() && self.withholds_version(key, kept.create_revision, &kept.value);
-        if self.node.withheld().oldest_served() > 0 && read()?.versions.iter().any(is_withheld) {
-            self.require_served(0).await?;
-        }
-        read()
     }
 
     /// Returns the next chunk of the history of `range`.
@@ -223,7 +183,7 @@ impl Gate {
 }
 
 /// Builds the history indexes that `view` needs to read an old revision. Yields to other tasks between steps.
-async fn sorted(view: View) -> View {
+pub(super) async fn sorted(view: View) -> View {
     while view.sort_some() {
         yield_now().await;
     }

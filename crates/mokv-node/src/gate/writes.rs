@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use mokv_base::types::error::RequestError;
 use mokv_cluster::feature_level;
-use mokv_proto::internal::Outcome;
+use mokv_proto::internal::{Outcome, Txn};
+use mokv_proto::phrases::WITHHELD;
 use mokv_store::access::{Needs, Principal, Rules, RulesError};
-use mokv_store::command::{self, Command};
+use mokv_store::command::{self, Command, Op};
 use mokv_store::{Prefix, SplitChange, VISITS_MAX};
 use tokio::time::Instant;
 
 use super::{Fresh, Gate};
 use crate::Freshness;
 use crate::account::SMALL_RESULT_BYTES;
+use crate::backup_link::Floor;
 use crate::error::CallError;
 use crate::writes::prefix_full;
 
@@ -28,23 +29,32 @@ impl Gate {
     /// Reserves memory for the result of `command`, and then replicates and applies it.
     pub async fn write(&self, command: Command) -> Result<Outcome, CallError> {
         self.reserve_result(self.result_bytes(&command)?).await?;
-        Ok(self.replicate(command).await?)
+        let floor = self.floor_of(&command);
+        let outcome = self.node.write(&self.principal, self.with_address(command), self.deadline).await?;
+        Ok(self.unless_withheld(outcome, floor)?)
     }
 
     /// Writes several commands concurrently. Reserves no memory for results, so [`Gate::result_bytes`] must be 0 for
     /// each command.
     pub async fn write_all(&self, commands: Vec<Command>) -> Vec<Result<Outcome, RequestError>> {
-        if commands.iter().any(|command| self.withheld_until(command).is_some()) {
-            return join_all(commands.into_iter().map(|command| self.replicate(command))).await;
-        }
+        let floor = commands.iter().map(|command| self.floor_of(command)).max().unwrap_or(0);
         let commands = commands.into_iter().map(|command| self.with_address(command)).collect();
-        self.node.write_all(&self.principal, commands, self.deadline).await
+        let outcomes = self.node.write_all(&self.principal, commands, self.deadline).await;
+        outcomes.into_iter().map(|outcome| self.unless_withheld(outcome?, floor)).collect()
     }
 
-    async fn replicate(&self, command: Command) -> Result<Outcome, RequestError> {
-        let withheld_until = self.withheld_until(&command);
-        let outcome = self.node.write(&self.principal, self.with_address(command), self.deadline).await?;
-        self.unless_withheld(outcome, withheld_until)
+    /// Returns the floor that applies to the outcome of `command`. Only a retry with a request ID gets an old outcome.
+    fn floor_of(&self, command: &Command) -> u64 {
+        command.id.map_or(0, |_| self.node.floor().revision())
+    }
+
+    /// Fails if `outcome` was stored at or before `floor`, and has a value that is no longer current. The error makes the
+    /// client retry with the same request ID.
+    fn unless_withheld(&self, outcome: Outcome, floor: u64) -> Result<Outcome, RequestError> {
+        match floor > 0 && self.node.store().has_old_value_until(&outcome, floor) {
+            true => Err(RequestError::OutcomeUnknown { reason: WITHHELD.into() }),
+            false => Ok(outcome),
+        }
     }
 
     /// Runs `command` in the background to undo one of this client's writes. Uses the node's permissions, because the
@@ -59,7 +69,7 @@ impl Gate {
     /// Fails if the command is too expensive. The leader also checks the cost, but failing here protects it from a
     /// flood of such commands.
     pub fn result_bytes(&self, command: &Command) -> Result<usize, RequestError> {
-        self.require_whole_result(command)?;
+        self.check_result_is_readable(command)?;
         let cost = self.node.store().cost(command);
         if cost.is_ok_and(|cost| cost.result_bytes() <= SMALL_RESULT_BYTES && cost.visits < EXPENSIVE_VISITS) {
             return Ok(0);
@@ -74,6 +84,30 @@ impl Gate {
             self.budget.report(&format!("expensive: it visits up to {} keys in one step", cost.visits));
         }
         Ok(cost.result_bytes().max(1))
+    }
+
+    /// Refuses a large transaction that would lose a part of its result.
+    ///
+    /// A large response omits the values that the transaction replaced, and the client reads them at the revision
+    /// before. That fails if the transaction purges a revived value, or if the floor is later set above that revision.
+    fn check_result_is_readable(&self, command: &Command) -> Result<(), RequestError> {
+        let Some(Op::Txn(txn @ Txn { planned: false, .. })) = &command.op else { return Ok(()) };
+        let (purges, lacks_floor) = (self.node.store().purges(), self.node.floor().revision() == Floor::UNKNOWN);
+        if !lacks_floor && purges.revived().next().is_none() {
+            return Ok(());
+        }
+        let needs = Needs::of_command(command);
+        if needs.write.is_empty() || !self.node.may(&self.principal, &needs) || !self.node.store().may_omit_values(txn)
+        {
+            return Ok(());
+        }
+        if purges.revived().any(|purge| needs.write.iter().any(|range| range.contains(&purge.key))) {
+            return Err(RequestError::Refused(
+                "the result may exceed 1 MiB, and the replaced values could not be read afterwards. Split the transaction, \
+                 or follow the warning of `mokv backup status`".into(),
+            ));
+        }
+        if lacks_floor { Err(RequestError::Unavailable { reason: WITHHELD.into() }) } else { Ok(()) }
     }
 
     /// Returns whether `command` would grow the store, based on this node's local state.

@@ -26,9 +26,9 @@ impl Expiry {
     pub(super) async fn of_listed(client: &Client, mut pair: Pair, versions: &[Version]) -> Result<Self, Error> {
         // Subtract the time that has passed since the TTL was recorded, which is usually the time of the write. A value
         // from before `--keep-versions` was enabled has no write time. Its TTL was recorded at the key's next change,
-        // so use the time of that change.
-        let written =
-            versions.iter().find_map(|later| later.time_ms).map(|time_ms| UNIX_EPOCH + Duration::from_millis(time_ms));
+        // so use the time of that change. The TTL of a version from the shared history is up to date already.
+        let mut kept = versions.iter().take_while(|version| version.is_kept);
+        let written = kept.find_map(|later| later.time_ms).map(|time_ms| UNIX_EPOCH + Duration::from_millis(time_ms));
         let age = written.and_then(|written| written.elapsed().ok()).unwrap_or_default();
         pair.ttl = pair.ttl.map(|ttl| ttl.saturating_sub(age));
         let mut expiry = Self::of(&pair);

@@ -11,7 +11,7 @@ use mokv_cli::exit::Failure;
 use mokv_cli::list;
 use mokv_cli::output::pair::{Found, for_stdout, line_key_of};
 use mokv_cli::output::{self, ResultOutput, TableFormat};
-use mokv_client::{Client, Error, Get, GetResult, KeyRange, Pair};
+use mokv_client::{Client, Error, GetResult, KeyRange};
 
 /// Number of keys that are read at the same time.
 const CONCURRENT_READS: usize = 256;
@@ -90,19 +90,16 @@ impl GetArgs {
         for key in &self.keys {
             gets.push(with_read_args!(client.get(key), self.read));
         }
-        let (mut earlier, mut restarts) = (Vec::new(), 0);
+        let mut restarts = 0;
         loop {
             let first = gets[0].clone().found_with_end().await?;
             let revision = self.read.revision.max(first.0.revision);
-            let rest = (1..gets.len()).map(|at| read_at(client, gets[at].clone(), revision, earlier.get(at)));
+            let rest = gets[1..].iter().map(|get| get.clone().at_revision(revision).found_with_end());
             match concurrently(rest).await {
                 // Start again at the latest revision, unless the user has chosen a revision.
                 Err(Error::Compacted { .. }) if self.read.revision == 0 && restarts < RESTARTS_MAX => restarts += 1,
                 rest => return Ok([first].into_iter().chain(rest?).collect()),
             }
-            // Read the current values as a fallback for `read_at`. The error can mean that the node temporarily serves
-            // no old values, which happens after all nodes have restarted. Current values stay readable.
-            earlier = concurrently(gets.iter().cloned().map(Get::found_with_end)).await?;
         }
     }
 
@@ -139,21 +136,6 @@ impl GetArgs {
 
 async fn concurrently(reads: impl Iterator<Item: Future<Output = Result<Read, Error>>>) -> Result<Vec<Read>, Error> {
     stream::iter(reads).buffered(CONCURRENT_READS).try_collect().await
-}
-
-/// Reads a key at `revision`.
-///
-/// After all nodes have restarted, a node may temporarily refuse to serve old values, although it still lists their
-/// keys. In that case, returns the result of the `earlier` read if the key had the same `mod_revision` at `revision`.
-async fn read_at(client: &Client, get: Get, revision: u64, earlier: Option<&Read>) -> Result<Read, Error> {
-    let read = get.at_revision(revision).found_with_end().await;
-    let earlier = earlier.filter(|_| read.as_ref().is_err_and(Error::is_withheld));
-    let Some((found @ GetResult { pair: Some(pair), .. }, end)) = earlier else { return read };
-    let listed = client.list(KeyRange::key(&pair.key)).keys_only().at_revision(revision).await?.all().await?;
-    if listed.first().is_none_or(|listed| listed.mod_revision != pair.mod_revision) {
-        return read;
-    }
-    Ok((GetResult { pair: Some(Pair { revision, ..pair.clone() }), revision, ..*found }, *end))
 }
 
 fn missing(key: &str) -> Failure {

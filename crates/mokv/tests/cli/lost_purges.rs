@@ -7,6 +7,8 @@ use std::{fs, thread};
 
 use mokv_proto::etcd::etcdserverpb::SnapshotRequest;
 use mokv_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
+use mokv_proto::inspect::ListVersionsRequest;
+use mokv_proto::inspect::inspect_client::InspectClient;
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
@@ -253,7 +255,11 @@ fn old_values_are_withheld_while_the_backup_cannot_be_checked() {
     let server = site.start("a", &[]);
     wait_until("the status warns", || server.ask(&["backup", "status"]).out.contains("before revision 2 are withheld"));
     let ask = |line: &str| server.ask(&line.split(' ').collect::<Vec<_>>());
-    for read in ["history secret", "get secret --revision 1", "list s --revision 1", "restore secret --revision 1"] {
+    let listed = ask("history secret");
+    assert_eq!((listed.code, &listed.out[..]), (4, "2\tput\tsecret\tv\n"), "{}", listed.err);
+    for read in
+        ["get secret --revision 1", "history secret --revision 1", "list s --revision 1", "restore secret --revision 1"]
+    {
         let refused = ask(&format!("{read} --timeout 2s"));
         assert_eq!((refused.code, &refused.out[..]), (4, ""), "{read}: {}", refused.err);
     }
@@ -457,6 +463,7 @@ fn a_leader_without_a_backup_releases_nothing_on_other_nodes() {
 fn withheld_changes_are_not_called_compacted_and_later_ones_can_be_undone() {
     let site = Site::new();
     let server = site.start("a", &[]);
+    server.say(&["set", "k", "old"]);
     server.say(&["set", "k", "v", "--ttl", "1h"]);
     store(&server, "other");
     server.stop();
@@ -464,15 +471,15 @@ fn withheld_changes_are_not_called_compacted_and_later_ones_can_be_undone() {
     let server = site.start("a", &[]);
     let listed = server.ask(&["history", "k"]);
     assert!(listed.code == 4 && listed.err.contains("withheld"), "{}", listed.err);
-    server.say(&["set", "k", "v"]);
-    assert!(server.say(&["undo", "k"]).contains("with a TTL"));
-    // A deleted value from before the start may be a purged one, so it comes back only after the check.
-    server.say(&["delete", "k"]);
     let refused = server.ask(&["undo", "k", "--timeout", "2s"]);
     assert!(refused.code == 4 && refused.err.contains("withheld"), "{}", refused.err);
+    server.say(&["delete", "k"]);
+    assert!(server.say(&["undo", "k"]).contains("with a TTL"));
     mount(&site, &server);
     server.say(&["undo", "k"]);
-    assert_eq!(server.say(&["get", "k"]), "v");
+    assert_eq!(server.ask(&["get", "k"]).code, 3);
+    server.say(&["undo", "k", "--to", "1"]);
+    assert_eq!(server.say(&["get", "k"]), "old");
     server.stop();
 }
 
@@ -537,7 +544,7 @@ fn purges_that_were_unknown_before_an_upgrade_keep_the_old_backup_closed() {
 }
 
 #[test]
-fn a_value_that_is_replaced_before_the_check_is_withheld() {
+fn a_value_that_was_current_after_the_start_is_readable_only_until_the_check() {
     for keeps_versions in [false, true] {
         let site = Site::new();
         let server = revive_without_backup(&site);
@@ -549,24 +556,48 @@ fn a_value_that_is_replaced_before_the_check_is_withheld() {
         for [key, value] in [["c/2", "leaked"], ["c/1", "fresh"], ["c/2", "fresh"]] {
             server.say(&["set", key, value]);
         }
-        assert_eq!(ask("watch c/1 --revision 3 --count 1").out, "4\tput\tc/1\tfresh\n");
-        for watch in ["watch c/1 --revision 3 --count 1 --previous", "watch c/2 --revision 3 --count 1"] {
-            assert!(ask(watch).err.contains("withheld"), "{watch}");
-        }
+        assert_eq!(ask("get c/1 --revision 2").out, "leaked");
+        assert_eq!(ask("get c/1 --revision 1").code, 4);
+
+        mount(&site, &server);
         assert!(post(server.endpoint(), "/v3/kv/range", r#"{"key":"Yy8x","revision":2}"#).contains("compacted"));
-        if keeps_versions {
-            compact(&server);
+        let reads =
+            ["history c/1", "history c/2", "get c/1 --revision 2", "get c/2 --revision 3", "undo c/1 --dry-run"];
+        let more =
+            ["watch c/1 --revision 3 --count 1 --previous -ojson", "history c/2 --revision 3", "list c/ --revision 3"];
+        for read in reads.into_iter().chain(more) {
+            assert!(!ask(read).out.contains("leaked"), "{read}");
         }
-        for read in ["history c/1", "undo c/1", "get c/2 --revision 3", "restore --prefix c/ --revision 4 --exact"] {
-            let refused = ask(read);
-            assert_eq!((refused.code, refused.out.contains("leaked")), (4, false), "{read}: {}", refused.err);
-        }
-        // Without the history, the value would come from the backup.
-        server.say(&["history", "c/2", "--purge", "--yes"]);
-        let refused = ask("restore c/1 --revision 3");
-        assert!(refused.code == 4 && refused.err.contains("withheld"), "{}", refused.err);
         server.stop();
     }
+}
+
+#[test]
+fn no_source_or_page_has_a_value_that_was_replaced_before_the_start() {
+    let site = Site::new();
+    lose_a_purge(&site);
+    unmount(&site);
+    let server = site.start("a", &[]);
+    wait_until("the node withholds", || server.ask(&["backup", "status"]).out.contains("are withheld"));
+    server.say(&["set", "secret", "newer"]);
+    for is_compacted in [false, true] {
+        if is_compacted {
+            compact(&server);
+        }
+        let listed = server.ask(&["history", "secret"]);
+        assert_eq!((listed.code, &listed.out[..]), (4, "2\tput\tsecret\tv\n3\tput\tsecret\tnewer\n"));
+        for read in ["get secret --revision 1", "history secret --revision 1", "undo secret --to 1 --dry-run"] {
+            let refused = server.ask(&read.split(' ').chain(["--timeout", "1s"]).collect::<Vec<_>>());
+            assert_eq!((refused.code, &refused.out[..]), (4, ""), "{read}: {}", refused.err);
+        }
+        let page = Runtime::new().expect("a runtime").block_on(async {
+            let mut client = InspectClient::connect(format!("http://{}", server.endpoint())).await.expect("a node");
+            let asked = ListVersionsRequest { key: "secret".into(), before_revision: 2, keys_only: false };
+            client.list_versions(asked).await.expect("a page").into_inner()
+        });
+        assert!(page.withheld && page.versions.is_empty(), "{page:?}");
+    }
+    server.stop();
 }
 
 #[test]
@@ -609,16 +640,17 @@ fn work_on_current_values_neither_stalls_nor_loses_results_before_the_check() {
         fs::write(site.path(file), "x".repeat(600_000)).expect("written");
     }
     let synced = server.ask(&["sync", site.path("source").to_str().expect("UTF-8"), "c/"]);
-    assert!(synced.err.contains("the undo works only once"), "{}", synced.err);
+    assert!(synced.code == 0 && !synced.err.contains("warning"), "{}", synced.err);
     assert_eq!(server.say(&["list", "c/", "--keys-only", "--revision", "2"]), "c/1\nc/2\n");
     let deletes = ["delete c/1 --previous", "delete c/3 --previous", "delete c/4 --previous"];
     let take: Vec<_> = ["txn"].into_iter().chain(deletes.into_iter().flat_map(|delete| ["--then", delete])).collect();
-    assert!(server.ask(&take).err.contains("Split the transaction"));
+    assert!(server.ask(&take).out.len() > 1_800_000);
+
+    // After the check, replacing `c/2` purges its value, so the client could not fetch the rest of the result.
+    mount(&site, &server);
     let set = format!("set new @{}", site.path("source/1").display());
     let reads_own_write = [&set, "get new", "get new", "delete c/2 --previous"].map(|op| ["--then", op]);
     assert!(server.ask(&[&["txn"], reads_own_write.as_flattened()].concat()).err.contains("Split the transaction"));
-    mount(&site, &server);
-    assert!(server.ask(&take).out.len() > 1_800_000);
     server.stop();
 }
 

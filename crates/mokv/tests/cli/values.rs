@@ -23,7 +23,7 @@ fn ready() -> Server {
 }
 
 /// Returns the response's body if its status is 200.
-fn http(server: &Server, call: &str, body: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn http(server: &Server, call: &str, body: &[u8]) -> Option<Vec<u8>> {
     let mut connection = Pipe::new(TcpStream::connect(server.endpoint()).expect("a connection"), "the node");
     let head = format!("{call} HTTP/1.0\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n", body.len());
     connection.write_all(&[head.as_bytes(), body].concat()).expect("a request");

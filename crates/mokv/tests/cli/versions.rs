@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::cli::from_etcd::post;
+use crate::cli::values::http;
 use crate::cli::{Ended, mokv, run, run_with_stdin, wait_until};
 use crate::support::dev::directory;
 use crate::support::server::Server;
@@ -73,6 +74,43 @@ fn shared_history_shows_the_value_that_its_oldest_change_replaced() {
     let gone = server.ask(&["undo", "plain"]);
     assert!(gone.code == 3 && gone.err.contains("--keep-versions"), "{}", gone.err);
     assert_eq!(server.say(&["get", "plain"]), "oops");
+    server.stop();
+}
+
+#[test]
+fn the_history_has_the_values_from_before_the_kept_versions() {
+    let dir = directory();
+    let server = start(dir.path(), &[]);
+    server.say(&["set", "app/a", "first", "--ttl", "1h"]);
+    server.say(&["delete", "app/a"]);
+    server.say(&["set", "app/a", "second"]);
+    server.say(&["prefix", "set", "app/", "--keep-versions", "2"]);
+    for value in ["third", "fourth", "fifth"] {
+        server.say(&["set", "app/a", value]);
+    }
+    let listed = |field: &str| Value::from_iter(history(&server, "app/a").iter().map(|version| version[field].clone()));
+    assert_eq!(listed("value"), json!(["first", null, "second", "third", "fourth", "fifth"]));
+    assert_eq!(history(&server, "app/a").iter().filter(|version| version["time"].is_string()).count(), 2);
+    let console = http(&server, "GET /v1/history/app/a?values=1", b"").expect("a history");
+    let console: Value = serde_json::from_slice(&console).expect("JSON");
+    let values = console["changes"].as_array().expect("changes").iter().rev().map(|change| change["value"].clone());
+    assert_eq!(Value::from_iter(values), listed("value"));
+    assert!(server.say(&["undo", "app/a", "--to", "1", "--dry-run"]).contains("-fifth\n+first\n"));
+
+    flood(&server);
+    assert_eq!(listed("value"), json!(["fourth", "fifth"]));
+    server.stop();
+}
+
+#[test]
+fn a_long_history_is_listed_without_gaps() {
+    const WRITES: usize = 6000;
+    let dir = directory();
+    let server = start(dir.path(), &[]);
+    let lines: String = (1..=WRITES).map(|value| format!("{{\"key\":\"config/a\",\"value\":\"{value}\"}}\n")).collect();
+    assert_eq!(run_with_stdin(&["import", "-", "--endpoints", server.endpoint()], lines.as_bytes()).code, 0);
+    let expected: String = (1..=WRITES).map(|value| format!("{value}\tput\tconfig/a\t{value}\n")).collect();
+    assert!(server.say(&["history", "config/a"]) == expected);
     server.stop();
 }
 

@@ -250,7 +250,7 @@ impl Watches {
         let opening = async {
             let kept = self.gate.budget().keep(CALL_BYTES / 2 + 3 * (key.len() + create.range_end.len()))?;
             let after = if start == 0 { newest } else { start - 1 };
-            let watch = self.gate.renewed().watch(keys, after, create.prev_kv && start > 0).await?;
+            let watch = self.gate.renewed().watch(keys, after).await?;
             check_not_compacted(&self.gate, start)?;
             Ok((watch, kept))
         };

@@ -94,7 +94,8 @@ function changeTable(rows, isKept) {
 
 function extent({ changes, more, oldest_revision, keep_versions }) {
   if (more) return `Only the latest ${count(changes.length)} changes are shown.`;
-  if (keep_versions > 0) return `Up to ${count(keep_versions)} versions of this key are kept.`;
+  const older = changes.length > keep_versions ? " Older ones stay until the shared history drops them." : "";
+  if (keep_versions > 0) return `Up to ${count(keep_versions)} versions of this key are kept.${older}`;
   const advice = "For times and users, keep versions with mokv prefix set.";
   return `The history goes back to revision ${oldest_revision}. ${advice}`;
 }

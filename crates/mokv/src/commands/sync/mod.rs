@@ -146,14 +146,11 @@ impl SyncArgs {
             self.print_undo(&plan, first - 1);
             let before = goal.client.list(KeyRange::prefix(&self.prefix)).limit(1).at_revision(first - 1);
             if done.is_ok()
-                && let Err(error @ Error::Compacted { .. }) = before.await
+                && let Err(Error::Compacted { .. }) = before.await
             {
-                note(match error.is_withheld() {
-                    true => "warning: the undo works only once the backup has been checked: see `mokv backup status`",
-                    false => {
-                        "warning: the undo may be incomplete, because a purge or a compaction has dropped the history before this sync"
-                    }
-                });
+                note(
+                    "warning: the undo may be incomplete, because a purge or a compaction has dropped the history before this sync",
+                );
             }
         }
         if progress.written > 0 {
