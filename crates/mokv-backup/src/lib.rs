@@ -29,12 +29,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mokv_base::problems::{Problem, Tracker};
+use mokv_base::types::backoff::Backoff;
 use mokv_base::types::units::{millis, timestamp};
 use mokv_node::Node;
 pub use mokv_node::backup_link::Moment;
 use mokv_proto::inspect::GetBackupResponse;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 pub use self::format::catalog;
@@ -56,6 +58,17 @@ use self::target::{Target, TargetError};
 
 /// Number of requests that may wait for the leader's backup task.
 const REQUESTS_MAX: usize = 64;
+
+/// Shortest and longest pause before failed work is repeated.
+const RETRY_MIN: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// Interval of the work that looks after the whole location: the expiry of old objects, the search for other clusters'
+/// purges, and the rehearsal of a restore.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Timeout for the leader to check the backup and to upload all changes.
+const STORED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Settings for the continuous backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -185,8 +198,8 @@ struct Inner {
     requests: mpsc::Sender<upload::lead::Request>,
     expiry_due: Notify,
     memo: Mutex<upload::history::Memo>,
-    /// The error of this node's last test restore, if it failed.
-    drill_error: watch::Sender<Option<String>>,
+    /// Has a problem if this node's last test restore failed.
+    drills: std::sync::Mutex<Tracker>,
     /// Allows only one in-memory restore at a time, because concurrent restores could exhaust the node's memory.
     loading: Arc<Mutex<()>>,
 }
@@ -198,7 +211,7 @@ impl fmt::Debug for Backup {
 }
 
 impl Backup {
-    /// Spawns the background tasks that upload changes and run test restores.
+    /// Raises the node's floor, and spawns the task that lowers it, uploads changes and runs test restores.
     pub fn start(node: Node, target: Arc<dyn Target>, options: BackupOptions) -> Self {
         let (requests, requested) = mpsc::channel(REQUESTS_MAX);
         let inner = Arc::new(Inner {
@@ -211,17 +224,20 @@ impl Backup {
             requests,
             expiry_due: Notify::new(),
             memo: Mutex::default(),
-            drill_error: watch::Sender::new(None),
+            drills: Tracker::new(Problem::Backup).into(),
             loading: Arc::default(),
         });
         inner.node.link_backup(Arc::<Inner>::downgrade(&inner));
         let backup = Self { inner };
         backup.inner.heard.send_replace(backup.unknown("this node has just started".into()).state.unwrap_or_default());
-        purge_wait::begin(&backup);
-        backup.node().tasks().spawn(upload::lead::run(backup.clone(), requested));
-        backup.node().tasks().spawn(status::follow(backup.clone()));
-        backup.node().tasks().spawn(restore::drill::run(backup.clone()));
+        backup.node().floor().raise();
+        backup.node().tasks().spawn(backup.clone().run(requested));
         backup
+    }
+
+    async fn run(self, requests: mpsc::Receiver<upload::lead::Request>) {
+        let (lowering, leading) = (purge_wait::run(&self), upload::lead::run(&self, requests));
+        tokio::join!(lowering, leading, status::follow(&self), restore::drill::run(&self));
     }
 
     fn node(&self) -> &Node {
@@ -251,6 +267,32 @@ impl Backup {
         let node = self.node();
         let bytes_max = node.options().states_bytes_max.saturating_sub(node.store().stats().memory_bytes);
         Room { bytes_max, budget: node.options().memory_budget, tasks: Some(node.tasks()) }
+    }
+}
+
+/// Returns the pauses between the attempts of work that keeps failing.
+fn backoff() -> Backoff {
+    Backoff::new(RETRY_MIN, RETRY_MAX)
+}
+
+/// Paces a check of the location. It runs once per [`UPKEEP_INTERVAL`], and sooner while it finds a problem.
+struct Upkeep {
+    tracker: Tracker,
+    backoff: Backoff,
+}
+
+impl Upkeep {
+    fn new() -> Self {
+        Self { tracker: Tracker::new(Problem::Backup), backoff: backoff() }
+    }
+
+    /// Records the result of a check, and waits until the next one is due.
+    async fn after(&mut self, problem: Option<String>) {
+        self.tracker.set(problem.as_ref());
+        if problem.is_none() {
+            self.backoff = backoff();
+        }
+        sleep(problem.map_or(UPKEEP_INTERVAL, |_| self.backoff.pause())).await;
     }
 }
 

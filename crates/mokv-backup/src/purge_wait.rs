@@ -12,54 +12,44 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt};
+use mokv_base::problems::{Problem, Tracker};
 use mokv_base::types::NodeId;
+use mokv_base::types::backoff::Backoff;
 use mokv_node::Node;
-use mokv_node::backup_link::Floor;
+use mokv_node::backup_link::{ANSWER_TIMEOUT, Floor, POLL};
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use mokv_raft::Leader;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use crate::Backup;
 use crate::restore::purges::PurgeCheck;
+use crate::{Backup, RETRY_MIN};
 
-/// Delay before this node itself checks the backup for purges that a rollback has undone. Usually the leader's check
-/// finishes first.
-const FIRST_READ_AFTER: Duration = Duration::from_millis(500);
+/// Longest pause between two questions to the other voters, and between two reads of the backup.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Interval between further reads of the backup.
-const READ_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Timeout for another voter's answer.
-const ANSWER_WITHIN: Duration = Duration::from_millis(500);
-
-/// Intervals for polling the other voters, before and after the floor is overdue.
-const POLL: Duration = Duration::from_millis(50);
-const POLL_OVERDUE: Duration = Duration::from_secs(1);
-
-/// Raises the floor above all revisions, and spawns the task that lowers it.
-pub(crate) fn begin(backup: &Backup) {
-    backup.node().floor().raise();
-    backup.node().tasks().spawn(run(backup.clone()));
-}
-
-async fn run(backup: Backup) {
+/// Runs until the floor is 0.
+pub(crate) async fn run(backup: &Backup) {
     let floor = backup.node().floor();
     tokio::select! {
         biased;
         () = floor.until_checked() => {}
-        () = follow_cluster(&backup) => {}
-        () = read_backup(&backup) => floor.lower(0),
+        () = follow_cluster(backup) => {}
+        () = read_backup(backup) => floor.lower(0),
     }
 }
 
 /// Lowers the floor to the store's revision once this node has caught up, and then to the floor of any other voter.
 async fn follow_cluster(backup: &Backup) {
-    let (node, floor) = (backup.node(), backup.node().floor());
-    catch_up(backup).await;
+    let (node, floor, mut tracker) = (backup.node(), backup.node().floor(), Tracker::new(Problem::Backup));
+    while !backup.try_catch_up().await || node.awaits_restore() {
+        tracker.set(withheld_warning(node));
+        sleep(POLL).await;
+    }
     floor.start_at(node.store().revision());
-    let mut has_warned = false;
+    let mut backoff = Backoff::new(POLL, PAUSE_MAX);
     while floor.is_unchecked() {
+        tracker.set(withheld_warning(node));
         let mut answers = ask_voters(node);
         while let Some(answer) = answers.next().await {
             // Catch up with the leader first, because that voter may have applied purges that this node still lacks.
@@ -70,11 +60,7 @@ async fn follow_cluster(backup: &Backup) {
                 floor.lower(revision);
             }
         }
-        if let Some(warning) = backup.withheld_warning().filter(|_| !has_warned) {
-            tracing::warn!("{warning}");
-            has_warned = true;
-        }
-        sleep(if has_warned { POLL_OVERDUE } else { POLL }).await;
+        sleep(backoff.pause()).await;
     }
 }
 
@@ -87,7 +73,7 @@ fn ask_voters(node: &Node) -> impl Stream<Item = Result<BackupResponse, Status>>
 
 /// Asks another node about its backup. Returns `None` on a timeout.
 async fn ask(node: &Node, node_id: NodeId, rpc_addr: String) -> Option<Result<BackupResponse, Status>> {
-    node.ask_about_backup(node_id, rpc_addr, BackupRequest::default(), Instant::now() + ANSWER_WITHIN).await
+    node.ask_about_backup(node_id, rpc_addr, BackupRequest::default(), Instant::now() + ANSWER_TIMEOUT).await
 }
 
 /// Returns whether the cluster has never had a backup, and another voter still runs without `backup-to`. That voter
@@ -108,17 +94,18 @@ async fn leader_lacks_backup(node: &Node) -> bool {
 
 /// Polls the backup until this node has applied every purge recorded there. Old values are then safe to serve.
 async fn read_backup(backup: &Backup) {
-    let (node, mut is_caught_up, mut has_failed) = (backup.node(), false, false);
-    sleep(FIRST_READ_AFTER).await;
+    let (node, mut backoff, mut has_failed) = (backup.node(), Backoff::new(RETRY_MIN, PAUSE_MAX), false);
     loop {
+        // Pause first, because the leader's check usually finishes before this one is needed.
+        sleep(backoff.pause()).await;
+        // Before it has caught up, this node may lack log entries that purge keys, or that record where the backup was
+        // stored before. Only a check that passes counts then.
+        let is_caught_up = node.floor().unchecked_before() != Floor::UNKNOWN;
         let check = backup.check_purges().await.unwrap_or(PurgeCheck::Unknown);
         if check == PurgeCheck::Passed {
             return;
         }
-        // Catch up with the leader and check again. This node may lack log entries that purge keys, or that record
-        // where the backup was stored before.
         if !is_caught_up {
-            is_caught_up = timeout(READ_INTERVAL, catch_up(backup)).await.is_ok();
             continue;
         }
         has_failed |= check == PurgeCheck::Failed;
@@ -129,29 +116,19 @@ async fn read_backup(backup: &Backup) {
         {
             node.floor().set_waived(true);
         }
-        sleep(READ_INTERVAL).await;
     }
 }
 
-/// Waits until the node has applied every committed entry, and any restore is complete.
-async fn catch_up(backup: &Backup) {
-    while !backup.try_catch_up().await || backup.node().awaits_restore() {
-        sleep(POLL).await;
-    }
-}
-
-impl Backup {
-    /// Returns a warning if reads of old values have been blocked for longer than a normal startup takes.
-    pub(crate) fn withheld_warning(&self) -> Option<String> {
-        let node = self.node();
-        match node.floor().overdue()? {
-            Floor::UNKNOWN => (node.store().revision() > 0 && !node.awaits_restore()).then(|| {
-                "all old values are withheld until this node has reached a leader, or has checked the backup for purges".into()
-            }),
-            floor => Some(format!(
-                "values from before revision {floor} are withheld until the backup has been checked for purges. That needs a \
-                 working backup-to on all nodes. A node that is restarted without backup-to serves them to all clients"
-            )),
-        }
+/// Returns a warning if reads of old values have been blocked for longer than a normal startup takes.
+fn withheld_warning(node: &Node) -> Option<String> {
+    match node.floor().overdue()? {
+        Floor::UNKNOWN => (node.store().revision() > 0 && !node.awaits_restore()).then(|| {
+            "all old values are withheld until this node has reached a leader, or has checked the backup for purges"
+                .into()
+        }),
+        floor => Some(format!(
+            "values from before revision {floor} are withheld until the backup has been checked for purges. That needs a \
+             working backup-to on all nodes. A node that is restarted without backup-to serves them to all clients"
+        )),
     }
 }

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use itertools::Itertools;
+use mokv_base::problems::Problem;
+use mokv_base::types::backoff::Backoff;
 use mokv_base::types::units::{millis, timestamp};
 use mokv_node::Freshness;
-use mokv_node::backup_link::{BackupSource, Opened};
+use mokv_node::backup_link::{ANSWER_TIMEOUT, BackupSource, Opened};
 use mokv_proto::inspect::{BackupHealth, BackupSpan, GetBackupResponse};
 use mokv_proto::internal::{BackupRequest, BackupResponse};
 use mokv_raft::Leader;
@@ -21,28 +23,27 @@ use crate::health::{Facts, judge};
 use crate::target::listing::read_newest;
 use crate::upload::lead::Request;
 use crate::upload::ledger::{Content, Ledger};
-use crate::{Backup, BackupError, Inner, Moment};
+use crate::{Backup, BackupError, Inner, Moment, RETRY_MIN, STORED_WITHIN};
 
 /// Timeout for a fresh check during a status request. After the timeout, the request returns the previous result.
 const CHECK_WITHIN: Duration = Duration::from_secs(1);
 
-/// Time allowed for the leader's answer to arrive, in addition to the time for its check.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-
-/// Intervals at which a follower asks the leader while the backup is healthy, and while it is not.
-const POLL_HEALTHY: Duration = Duration::from_secs(15);
-const POLL_UNHEALTHY: Duration = Duration::from_secs(2);
+/// Interval at which a follower asks the leader. It asks sooner when the backup has just become unhealthy.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Keeps a follower's copy of the backup's state fresh, for its metrics.
-pub(crate) async fn follow(backup: Backup) {
-    let mut leadership = backup.node().raft().leadership();
+pub(crate) async fn follow(backup: &Backup) {
+    let (mut leadership, soon) = (backup.node().raft().leadership(), Backoff::new(RETRY_MIN, FOLLOW_INTERVAL));
+    let mut backoff = soon;
     loop {
         leadership.borrow_and_update();
         let state = backup.ask_leader(BackupRequest::default()).await.state.unwrap_or_default();
-        let pause = if state.health() == BackupHealth::Healthy { POLL_HEALTHY } else { POLL_UNHEALTHY };
+        let is_healthy = state.health() == BackupHealth::Healthy;
         backup.inner.heard.send_replace(state);
-        if let Ok(Err(_)) = timeout(pause, leadership.changed()).await {
-            return;
+        match timeout(if is_healthy { FOLLOW_INTERVAL } else { backoff.pause() }, leadership.changed()).await {
+            Ok(Err(_)) => return,
+            Err(_) if !is_healthy => {}
+            _ => backoff = soon,
         }
     }
 }
@@ -85,29 +86,28 @@ impl Backup {
             let GetBackupResponse { spans, proven_ms, .. } = self.describe(&ledger);
             state = GetBackupResponse { spans, proven_ms, history_unknown: true, ..state };
         }
-        self.with_own_warning(state)
+        self.with_problems(state)
     }
 
-    /// Returns the state of the backup as this node last saw it. Does no I/O.
+    /// Returns the state of the backup as this node last saw it, without the warnings that are problems. Does no I/O.
     pub fn known_state(&self) -> GetBackupResponse {
-        self.with_own_warning(match self.node().raft().is_leader() {
+        match self.node().raft().is_leader() {
             true => self.describe(&self.inner.ledger.borrow()),
             // Only the leader reports the lag.
             false => GetBackupResponse { lag_ms: None, now_ms: self.now_ms(), ..self.inner.heard.borrow().clone() },
-        })
+        }
     }
 
-    fn with_own_warning(&self, state: GetBackupResponse) -> GetBackupResponse {
-        let name = &self.node().options().name;
-        let drill = self
-            .inner
-            .drill_error
-            .borrow()
-            .as_ref()
-            .map(|error| format!("the last test restore on {name} failed: {error}"));
-        let leaders = Some(state.warning).filter(|warning| !warning.is_empty());
-        let warnings = [self.withheld_warning(), drill, self.node().restore_warning(), leaders];
-        GetBackupResponse { warning: warnings.iter().flatten().join("; "), ..state }
+    /// Adds this node's problems with the backup to the warning of `state`, unless it has them already.
+    fn with_problems(&self, state: GetBackupResponse) -> GetBackupResponse {
+        let upload_error = self.inner.ledger.borrow().error.clone();
+        let is_new = |text: &String| {
+            !state.warning.contains(text) && upload_error.as_ref().is_none_or(|error| !text.ends_with(error))
+        };
+        let problems =
+            self.node().tasks().problems().list().into_iter().filter(|problem| problem.kind == Problem::Backup);
+        let warnings = problems.map(|problem| problem.text).filter(is_new).chain([state.warning.clone()]);
+        GetBackupResponse { warning: warnings.filter(|warning| !warning.is_empty()).join("; "), ..state }
     }
 
     /// Returns the time since the last successful test restore. If there was none, counts from the start of the backup
@@ -154,6 +154,11 @@ impl Backup {
         }
     }
 
+    /// Has the leader check the backup, including the `damaged` objects, and upload all changes.
+    pub(crate) async fn have_leader_upload(&self, damaged: Vec<String>) -> BackupResponse {
+        self.ask_leader(BackupRequest { check_within_ms: millis(STORED_WITHIN), upload: true, damaged }).await
+    }
+
     /// Sends `request` to the leader, which may be this node. If the leader does not answer, the health is unknown.
     pub(crate) async fn ask_leader(&self, request: BackupRequest) -> BackupResponse {
         if self.node().awaits_restore() {
@@ -164,7 +169,7 @@ impl Backup {
             Leader::Other(node_id, leader) => (node_id, leader),
             Leader::Unknown => return self.unknown("the cluster has no leader".into()),
         };
-        let deadline = Instant::now() + Duration::from_millis(request.check_within_ms) + ANSWER_WITHIN;
+        let deadline = Instant::now() + Duration::from_millis(request.check_within_ms) + ANSWER_TIMEOUT;
         match self.node().ask_about_backup(node_id, leader.rpc_addr, request, deadline).await {
             Some(Ok(answer)) => answer,
             Some(Err(status)) => self.unknown(format!("cannot query the leader {}: {}", leader.name, status.message())),
@@ -197,11 +202,13 @@ impl Backup {
         if !self.node().raft().is_leader() {
             return self.unknown("the leader is changing".into());
         }
-        let ledger = self.inner.ledger.borrow();
+        let ledger = self.inner.ledger.borrow().clone();
         let (hashed_index, state_hash) =
             ledger.live_hash.map(|(index, hash)| (index, hash.to_bytes().to_vec().into())).unwrap_or_default();
+        // Only an operator's request gets the leader's problems. `mokv doctor` would otherwise show them for each follower.
+        let state = self.describe(&ledger);
         BackupResponse {
-            state: Some(self.describe(&ledger)),
+            state: Some(if check_within_ms > 0 { self.with_problems(state) } else { state }),
             index: ledger.safe.index,
             state_hash,
             hashed_index,
@@ -283,16 +290,10 @@ impl Backup {
             lag_ms: lag.map(millis),
             checked_ago_ms: ledger.checked.map(|at| millis(at.elapsed())),
             history_unknown: ledger.history.is_none(),
-            warning: [
-                ledger.expiry_error.clone(),
-                self.purge_warning(),
-                ledger.other_purges.clone(),
-                self.revived_warning(),
-                self.fork_warning(ledger),
-            ]
-            .iter()
-            .flatten()
-            .join("; "),
+            warning: [self.purge_warning(), self.revived_warning(), self.fork_warning(ledger)]
+                .iter()
+                .flatten()
+                .join("; "),
             ..GetBackupResponse::default()
         };
         let (health, problem) = judge(Facts {

@@ -77,6 +77,11 @@ impl Tracker {
         }
     }
 
+    /// Returns whether the last attempt failed.
+    pub fn has_problem(&self) -> bool {
+        self.open.is_some()
+    }
+
     fn close(&mut self, is_solved: bool) {
         if let Some((problems, id)) = self.open.take() {
             problems.remove(id, is_solved);

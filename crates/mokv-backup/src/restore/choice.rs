@@ -1,22 +1,13 @@
 //! Chooses which backup `restore-from` restores. Also warns if a future restore would not choose this cluster's backup.
 
-use std::time::Duration;
-
 use mokv_node::Node;
 use tokio::time::sleep;
 
-use crate::BackupError;
 use crate::restore::lineage::{Location, own_line};
 use crate::target::marker::is_first_installation;
 use crate::target::place::doubt;
 use crate::target::{Target, TargetError};
-
-/// Interval at which a running node checks which backup a restore would choose.
-const REHEARSAL_INTERVAL: Duration = Duration::from_secs(3600);
-
-/// Delay before the node first checks that a restore would choose this cluster's backup. Also the retry interval while
-/// that check fails.
-const REHEARSAL_RETRY: Duration = Duration::from_secs(30);
+use crate::{BackupError, RETRY_MAX, Upkeep};
 
 /// The backup that a restore starts from.
 pub(crate) struct Choice {
@@ -110,9 +101,10 @@ pub(crate) async fn choose(target: &dyn Target, backup_to: Option<&dyn Target>) 
 
 /// Regularly checks that a restore would choose this cluster's own backup, and warns if it would not.
 pub(crate) async fn rehearse(node: &Node, target: &dyn Target, backup_to: &dyn Target) {
-    let mut pause = REHEARSAL_RETRY;
+    // Give a new cluster time for its first upload.
+    sleep(RETRY_MAX).await;
+    let mut upkeep = Upkeep::new();
     loop {
-        sleep(pause).await;
         let outcome = match choose(target, Some(backup_to)).await {
             Ok(Some(choice)) if own_line(node).as_ref() == Some(&choice.cluster_id) => None,
             Ok(Some(Choice { cluster_id, .. })) => Some(format!(
@@ -122,7 +114,6 @@ pub(crate) async fn rehearse(node: &Node, target: &dyn Target, backup_to: &dyn T
             Ok(None) => Some(format!("start an empty cluster, because {} has no backup", target.name())),
             Err(error) => Some(format!("wait: {error}")),
         };
-        pause = if outcome.is_some() { REHEARSAL_RETRY } else { REHEARSAL_INTERVAL };
-        node.warn_of_restore(outcome.map(|outcome| format!("if all disks were lost, restore-from would {outcome}")));
+        upkeep.after(outcome.map(|outcome| format!("if all disks were lost, restore-from would {outcome}"))).await;
     }
 }

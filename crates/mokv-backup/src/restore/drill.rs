@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use mokv_base::environment::lock::Locked;
 use mokv_proto::inspect::BackupHealth;
-use mokv_proto::internal::{BackupRequest, BackupResponse};
+use mokv_proto::internal::BackupResponse;
 use mokv_store::StateHash;
 use rand::{Rng, RngExt};
 use tokio::time::{sleep, timeout};
@@ -15,25 +16,21 @@ use crate::format::names::{ProofName, proof_path};
 use crate::restore::lineage::Location;
 use crate::restore::load::Restoring;
 use crate::target::marker::CHECK_FOLDER;
-use crate::{Backup, BackupError, Moment};
+use crate::{Backup, BackupError, Moment, STORED_WITHIN};
 
 /// Average interval between checks for whether a test restore is due.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Timeout in milliseconds for the leader to check and update the backup before a test restore.
-const LEADER_WITHIN_MS: u64 = 30_000;
-
 /// Periodically verifies the backup with a test restore. The leader leaves this to the other nodes, unless it is the
 /// sole voter or its own last test restore failed.
-pub(crate) async fn run(backup: Backup) {
+pub(crate) async fn run(backup: &Backup) {
     loop {
         // Add jitter, so that the nodes do not all start a test restore at the same time.
         let pause = LOOK_INTERVAL.mul_f64(backup.node().tasks().rng().random_range(0.5..1.5));
         sleep(pause).await;
-        if backup.is_drill_due()
-            && let Err(error) = backup.drill().await
-        {
-            tracing::error!(%error, "test restore of the backup failed");
+        if backup.is_drill_due() {
+            // A failure is recorded as a problem, or shows in the backup's health.
+            drop(backup.drill().await);
         }
     }
 }
@@ -43,7 +40,7 @@ impl Backup {
         let (state, raft) = (self.known_state(), self.node().raft());
         let is_old = self.now_ms().abs_diff(state.proven_ms) > DAY_MS || state.proven_ms == 0;
         let has_others = raft.members().iter().filter(|member| member.is_voter).count() > 1;
-        let has_failed = self.inner.drill_error.borrow().is_some();
+        let has_failed = self.inner.drills.locked().has_problem();
         has_failed || (is_old && !state.spans.is_empty() && !(has_others && raft.is_leader()))
     }
 
@@ -68,10 +65,12 @@ impl Backup {
     /// Fails if the backup is empty, corrupt or inaccessible, or if the leader does not find it healthy.
     pub async fn drill(&self) -> Result<(ProofName, u64), BackupError> {
         let tested = self.restore_and_record().await;
-        self.inner.drill_error.send_replace(tested.as_ref().err().map(ToString::to_string));
+        let what = format!("the last test restore on {} failed", self.node().options().name);
+        // A client's call does not run in one of the node's tasks.
+        self.node().tasks().scope(async { self.inner.drills.locked().check(&what, tested.as_ref()) }).await;
         let (proof, revision) = tested?;
         tracing::info!(revision, "test restore of the backup succeeded");
-        let state = self.have_leader_check(Vec::new()).await.state.unwrap_or_default();
+        let state = self.have_leader_upload(Vec::new()).await.state.unwrap_or_default();
         if state.health() == BackupHealth::Healthy {
             Ok((proof, revision))
         } else {
@@ -79,16 +78,12 @@ impl Backup {
         }
     }
 
-    async fn have_leader_check(&self, damaged: Vec<String>) -> BackupResponse {
-        self.ask_leader(BackupRequest { check_within_ms: LEADER_WITHIN_MS, upload: true, damaged }).await
-    }
-
     /// Asks the leader to upload all changes, then finds this cluster's backup folder in the same way as a real
     /// restore.
     async fn upload_and_find(&self) -> Result<(String, BackupResponse), BackupError> {
         // Wait for a leader, in case this node has just started.
         self.try_catch_up().await;
-        let uploaded = self.have_leader_check(Vec::new()).await;
+        let uploaded = self.have_leader_upload(Vec::new()).await;
         let state = uploaded.state.clone().unwrap_or_default();
         // Fail if the leader has not checked the backup yet. Its check may still detect a disk rollback and move the
         // backup to a new folder.
@@ -98,7 +93,7 @@ impl Backup {
         // Catch up with the leader, which may just have moved the backup to a new folder.
         let mut progress = self.node().store().progress();
         let caught_up = progress.wait_for(|now| now.applied.map_or(0, |applied| applied.index) >= uploaded.index);
-        drop(timeout(Duration::from_millis(LEADER_WITHIN_MS), caught_up).await);
+        drop(timeout(STORED_WITHIN, caught_up).await);
         let location = Location::read(&**self.target()).await?;
         let folder = location.restorable(&self.line().unwrap_or_default())?.folder();
         Ok((folder, uploaded))
@@ -111,7 +106,7 @@ impl Backup {
         if restoring.begins_after(uploaded.hashed_index) {
             // Ask the leader for a new state hash to compare the restored data with. The previous hash is missing, or
             // older than the newest snapshot.
-            uploaded = self.have_leader_check(Vec::new()).await;
+            uploaded = self.have_leader_upload(Vec::new()).await;
         }
         let BackupResponse { state, index: expected, state_hash, hashed_index, .. } = uploaded;
         let live_hash = state_hash.as_ref().try_into().ok().filter(|_| !restoring.begins_after(hashed_index));
@@ -136,7 +131,7 @@ impl Backup {
                 Ok(_) => format!("{folder}{object} is damaged, although other objects make up for it"),
                 Err(error) => error.to_string(),
             };
-            self.have_leader_check(restoring.damaged).await;
+            self.have_leader_upload(restoring.damaged).await;
             return Err(BackupError::Reported(problem));
         }
         let stats = stats?;

@@ -3,15 +3,14 @@
 use std::mem;
 use std::time::Duration;
 
-use mokv_base::types::units::{millis, timestamp};
-use mokv_node::backup_link::{BackupCopy, BackupSource, Opened};
+use mokv_base::types::units::timestamp;
+use mokv_node::backup_link::{ANSWER_TIMEOUT, BackupCopy, BackupSource, Opened};
 use mokv_node::{Freshness, Node};
-use mokv_proto::inspect::{BackupHealth, ReadPastResponse};
+use mokv_proto::inspect::{GetBackupResponse, ReadPastResponse};
 use mokv_proto::internal::BackupRequest;
-use mokv_raft::Leader;
 use mokv_store::{ChunkLimit, KeyRange, Pair, PastChunk, PastState, Purges, Store};
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::format::clock::SKEW_MS;
 use crate::restore::lineage::Location;
@@ -19,18 +18,6 @@ use crate::restore::load::{Restored, Restoring};
 use crate::restore::source::{ClusterBackup, EndPosition};
 use crate::target::listing::Outline;
 use crate::{Backup, BackupError, End, Moment};
-
-/// A read from the backup waits for the leader to upload recent changes. It fails after this time plus one upload
-/// interval.
-const STORED_WITHIN: Duration = Duration::from_secs(30);
-
-/// Time allowed for a new leader to check the backup.
-const FIRST_CHECK_WITHIN: Duration = Duration::from_secs(5);
-
-/// Timeout for catching up with the leader.
-const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(2);
-
-const POLL: Duration = Duration::from_millis(200);
 
 /// A copy of the store at an earlier time. To limit memory use, a node keeps only one such copy, and other requests
 /// wait.
@@ -67,8 +54,7 @@ impl Backup {
         if self.known_state().checked_ago_ms.is_some() {
             return Ok(());
         }
-        let request = BackupRequest { check_within_ms: millis(STORED_WITHIN), upload: true, damaged: Vec::new() };
-        let state = self.ask_leader(request).await.state.unwrap_or_default();
+        let state = self.have_leader_upload(Vec::new()).await.state.unwrap_or_default();
         state.checked_ago_ms.map(drop).ok_or_else(|| {
             BackupError::Unhealthy(format!(
                 "{}. Until it has been checked, name a revision instead of a time",
@@ -77,37 +63,28 @@ impl Backup {
         })
     }
 
-    /// Waits until the backup covers `moment`, or has caught up with the cluster. Without this wait, undoing a recent
+    /// Has the leader upload the latest writes, unless the backup covers `moment` already. Otherwise, undoing a recent
     /// deletion could miss the writes made just before it.
     async fn await_stored(&self, moment: Moment) -> Result<(), BackupError> {
-        let (began, mut revision) = (Instant::now(), None);
-        loop {
-            let state = self.ask_leader(BackupRequest::default()).await.state.unwrap_or_default();
-            let revision = *revision.get_or_insert(state.revision.max(self.node().store().revision()));
-            // If the leader cannot report the backup's state, list the backup directly. It may already cover the
-            // moment.
-            let last = match state.spans.last() {
-                Some(span) => End { index: 0, revision: span.revision, time_ms: span.until_ms },
-                // Wait, because the new leader has not yet checked that the backup belongs to this cluster's history.
-                None if self.node().raft().leader() != Leader::Unknown
-                    && state.health() == BackupHealth::Unknown
-                    && began.elapsed() < FIRST_CHECK_WITHIN =>
-                {
-                    sleep(POLL).await;
-                    continue;
-                }
-                None => match self.own_ledger().await {
-                    Err(BackupError::Empty(_)) if began.elapsed() < STORED_WITHIN => End::default(),
-                    listed => listed?.safe,
-                },
-            };
-            if last.revision >= revision || self.covers(moment, last, state.now_ms).await? {
-                return Ok(());
-            }
-            if began.elapsed() > STORED_WITHIN + self.inner.options.interval {
-                return Err(BackupError::TooLate { revision: last.revision, time_ms: last.time_ms });
-            }
-            sleep(POLL).await;
+        let end_of = |state: &GetBackupResponse| {
+            state.spans.last().map(|span| End { index: 0, revision: span.revision, time_ms: span.until_ms })
+        };
+        let known = self.ask_leader(BackupRequest::default()).await.state.unwrap_or_default();
+        let revision = known.revision.max(self.node().store().revision());
+        if let Some(last) = end_of(&known)
+            && (last.revision >= revision || self.covers(moment, last, known.now_ms).await?)
+        {
+            return Ok(());
+        }
+        let state = self.have_leader_upload(Vec::new()).await.state.unwrap_or_default();
+        let last = match end_of(&state) {
+            Some(last) => last,
+            // The leader cannot report the backup's state, but the backup may still cover the moment.
+            None => self.own_ledger().await?.safe,
+        };
+        match last.revision >= revision || self.covers(moment, last, state.now_ms).await? {
+            true => Ok(()),
+            false => Err(BackupError::TooLate { revision: last.revision, time_ms: last.time_ms }),
         }
     }
 
@@ -170,7 +147,7 @@ impl Backup {
 
     /// Waits briefly until this node has applied every committed entry, and returns whether it has.
     pub(crate) async fn try_catch_up(&self) -> bool {
-        self.node().state_barrier(Freshness::LINEARIZABLE, Instant::now() + CAUGHT_UP_WITHIN).await.is_ok()
+        self.node().state_barrier(Freshness::LINEARIZABLE, Instant::now() + ANSWER_TIMEOUT).await.is_ok()
     }
 
     /// Reads the list of purges from the backup, because this node may not have applied all of them.

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mokv_base::problems::{Problem, report};
 use mokv_store::{Record, Store};
 
 use crate::restore::load::Restoring;
 use crate::restore::purges::LostPurges;
-use crate::{Backup, Moment};
+use crate::{Backup, BackupError, Moment};
 
 impl Backup {
     /// Finds the keys whose purged value may be current again after a restore or a disk rollback. Returns each key with
@@ -48,7 +49,7 @@ impl Backup {
         revived
     }
 
-    /// Restores `revision` from the backup folder named `line` into a temporary store. On failure, logs a warning and
+    /// Restores `revision` from the backup folder named `line` into a temporary store. On failure, records a problem and
     /// returns `None`.
     async fn load_state(&self, line: &str, revision: u64) -> Option<Store> {
         // A restore makes the revision number jump ahead, and the old backup does not have the skipped revisions. If
@@ -56,7 +57,12 @@ impl Backup {
         let gap = self.node().store().timeline().gaps.into_iter().find(|gap| gap.until_revision == revision);
         let (folder, moment) = (format!("{line}/"), Moment::Revision(gap.map_or(revision, |gap| gap.after_revision)));
         let loaded = async { Restoring::open(&**self.target(), &folder, self.room()).await?.load(moment).await }.await;
-        let warn = |error: &_| tracing::warn!(%error, "cannot load the old backup to check which values were purged");
+        let warn = |error: &BackupError| {
+            report(
+                Problem::Backup,
+                format_args!("cannot load the old backup to check which values were purged: {error}"),
+            )
+        };
         loaded.inspect_err(warn).ok().map(|restored| restored.store)
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mokv_base::problems::{Problem, report};
 use mokv_proto::internal::Purge;
 use mokv_store::{Purges, Store, command, purged_by_user_ms};
 
@@ -227,7 +228,10 @@ impl Backup {
                 Err(error) => {
                     // A folder without a completed backup cannot contain a purge, so skip it.
                     let Some(cluster) = ClusterSummary::read(target, line.clone()).await? else { continue };
-                    tracing::warn!(folder, %error, "cannot read the purges in a backup folder");
+                    report(
+                        Problem::Backup,
+                        format_args!("cannot read the purges in the backup folder {folder}: {error}"),
+                    );
                     cluster.last_ms
                 }
             };

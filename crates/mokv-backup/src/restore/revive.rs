@@ -7,12 +7,13 @@
 //! safe because no client has written anything yet.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use itertools::Itertools;
+use mokv_base::problems::{Problem, Tracker};
 use mokv_base::types::error::RequestError;
 use mokv_base::types::units::millis;
 use mokv_node::Node;
+use mokv_node::backup_link::{ANSWER_TIMEOUT, write_deadline};
 use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::install::Step;
 use mokv_proto::internal::{
@@ -24,23 +25,14 @@ use mokv_store::command::{self, BatchTime, Group, Op, OutcomeResult};
 use mokv_store::{ChunkLimit, Deadline, IDS_SKIPPED, KeyRange, Now, Store};
 use prost::Message;
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::restore::choice::{Choice, ChoiceError, choose, rehearse};
 use crate::restore::lineage::hand_on;
 use crate::restore::load::{Restored, Restoring, Room, apply_to_copy, apply_to_copy_at};
 use crate::restore::purges::apply_listed;
 use crate::target::Target;
-use crate::{BackupError, Moment, revisions_to_skip};
-
-/// Base delay before retrying a failed restore. The duration of the failed attempt is added to it.
-const RETRY: Duration = Duration::from_secs(1);
-
-/// Interval for checking whether this node has become the leader of a cluster that needs to be restored.
-const POLL: Duration = Duration::from_millis(100);
-
-/// Timeout for a request to another node.
-const REQUEST_MAX: Duration = Duration::from_secs(10);
+use crate::{BackupError, Moment, RETRY_MIN, revisions_to_skip};
 
 /// Maximum number and total size of the items in one log entry.
 const GROUP: ChunkLimit = ChunkLimit { entries_max: 2000, bytes_max: 512 << 10 };
@@ -82,53 +74,48 @@ pub async fn run(node: Node, target: Arc<dyn Target>, backup_to: Option<Arc<dyn 
 
 /// Restores the backup if this node becomes the leader of a new cluster. Returns once no restore is needed any more.
 async fn restore_if_new(node: &Node, target: &dyn Target, backup_to: Option<&dyn Target>) {
-    let (leadership, mut last_error) = (node.raft().leadership(), String::new());
     node.explain_restore(RESTORING.into());
-    loop {
-        sleep(POLL).await;
-        if node.store().stats().applied.is_none() {
-            continue;
-        }
-        if !node.awaits_restore() {
-            if node.store().restore() != Restore::Done {
-                tracing::warn!(
-                    "restore-from is ignored, because this cluster began without it. If the cluster should have been \
-                     restored, set restore-from on all nodes and start them with empty data directories"
-                );
+    drop(node.store().progress().wait_for(|progress| progress.applied.is_some()).await);
+    let (mut leadership, mut tracker) = (node.raft().leadership(), Tracker::new(Problem::Restore));
+    while node.awaits_restore() {
+        let (now, began) = (leadership.borrow_and_update().clone(), Instant::now());
+        if now.is_leader() {
+            if !tracker.has_problem() {
+                node.explain_restore(RESTORING.into());
             }
-            return;
-        }
-        if !node.raft().is_leader() {
+            tokio::select! {
+                biased;
+                () = node.raft().until_deposed(now.term) => {}
+                revived = revive(node, target, backup_to, now.term) => announce(node, target, revived, &mut tracker),
+            }
+        } else {
+            tracker = Tracker::new(Problem::Restore);
             repeat_leader(node).await;
-            continue;
         }
-        if last_error.is_empty() {
-            node.explain_restore(RESTORING.into());
+        // Rest as long as the attempt took, so that a large backup is not downloaded without a pause.
+        drop(timeout(RETRY_MIN + began.elapsed(), leadership.changed()).await);
+    }
+    if node.store().restore() != Restore::Done {
+        tracing::warn!(
+            "restore-from is ignored, because this cluster began without it. If the cluster should have been \
+             restored, set restore-from on all nodes and start them with empty data directories"
+        );
+    }
+}
+
+/// Tells the operator and the clients the result of an attempt to restore from `target`.
+fn announce(node: &Node, target: &dyn Target, revived: Result<Option<u64>, ReviveError>, tracker: &mut Tracker) {
+    let revived = revived.map_err(|error| {
+        let command = if error.to_string().contains("use --revision") { " with `mokv snapshot restore`" } else { "" };
+        node.explain_restore(format!("{WAITING}: {error}{command}"));
+        format!("{error}{command}")
+    });
+    match tracker.check("failed to restore the backup, so the cluster rejects clients", revived) {
+        Some(Some(revision)) => {
+            tracing::info!(revision, from = target.name(), "restored the new cluster from the backup")
         }
-        let (term, began) = (leadership.borrow().term, Instant::now());
-        let revived = tokio::select! {
-            biased;
-            () = node.raft().until_deposed(term) => continue,
-            revived = revive(node, target, backup_to, term) => revived,
-        };
-        match revived {
-            Ok(Some(revision)) => {
-                tracing::info!(revision, from = target.name(), "restored the new cluster from the backup");
-            }
-            Ok(None) => tracing::warn!(from = target.name(), "no backup found; the new cluster starts empty"),
-            Err(error) => {
-                let mut error = error.to_string();
-                if error.contains("use --revision") {
-                    error.push_str(" with `mokv snapshot restore`");
-                }
-                if error != last_error {
-                    tracing::warn!(%error, "failed to restore the backup; the cluster rejects clients until a retry succeeds");
-                }
-                node.explain_restore(format!("{WAITING}: {error}"));
-                last_error = error;
-                sleep(RETRY + began.elapsed()).await;
-            }
-        }
+        Some(None) => tracing::warn!(from = target.name(), "no backup found; the new cluster starts empty"),
+        None => {}
     }
 }
 
@@ -136,10 +123,9 @@ async fn restore_if_new(node: &Node, target: &dyn Target, backup_to: Option<&dyn
 async fn repeat_leader(node: &Node) {
     let Leader::Other(node_id, leader) = node.raft().leader() else { return };
     let peer = node.peer(&peer::RpcTarget { node_id: Some(node_id), rpc_addr: leader.rpc_addr });
-    let Ok(Ok(answer)) = timeout(REQUEST_MAX, peer.report(ReportRequest {})).await else { return };
+    let Ok(Ok(answer)) = timeout(ANSWER_TIMEOUT, peer.report(ReportRequest {})).await else { return };
     let reason = answer.report.map(|report| report.not_ready_reason).filter(|reason| reason.starts_with(WAITING));
     node.explain_restore(reason.unwrap_or_else(|| RESTORING.into()));
-    sleep(RETRY).await;
 }
 
 /// Restores the backup's latest state into the cluster, and returns the backup's revision. Returns `None` if there is
@@ -187,7 +173,7 @@ async fn advance(node: &Node, to: Restore) -> Result<(), RequestError> {
         }
         Ok(())
     };
-    node.change_rules(&Principal::Node, edit, Instant::now() + REQUEST_MAX).await
+    node.change_rules(&Principal::Node, edit, write_deadline()).await
 }
 
 /// One leader's attempt to install a backup.
@@ -209,7 +195,7 @@ impl Installing<'_> {
         }
         let (mut rules, stats) = (copy.access().rules().clone(), copy.stats());
         if rules.mode() == Mode::On {
-            self.node.check_all_require_tls(Instant::now() + REQUEST_MAX).await?;
+            self.node.check_all_require_tls(write_deadline()).await?;
         }
         self.node.explain_restore(RESTORING.into());
         advance(self.node, Restore::UnderWay).await?;

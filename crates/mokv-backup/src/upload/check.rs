@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mokv_base::environment::mutants::mutant;
 use mokv_base::types::error::RequestError;
+use mokv_node::backup_link::{POLL, write_deadline};
 use mokv_proto::internal::BackupRecord;
 use mokv_store::access::{Principal, Rules};
 use tokio::time::{Instant, sleep};
@@ -17,12 +18,9 @@ use crate::restore::source::fetch;
 use crate::target::listing::{Outline, logs_after};
 use crate::target::{KeyIds, Object, closed, marker};
 use crate::upload::fork::{Evidence, ForkPoint};
-use crate::upload::lead::{POLL, Shipper};
+use crate::upload::lead::Shipper;
 use crate::upload::ledger::Ledger;
 use crate::{BackupError, Catalog, End};
-
-/// Timeout for writing the `BackupRecord` through Raft.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Minimum interval between the snapshots that the leader uploads to repair unconfirmed damage. Damage is unconfirmed
 /// if a follower reports it but the leader can read the object. The follower may simply have the wrong encryption key.
@@ -54,7 +52,7 @@ impl Shipper<'_> {
             }
             Ok(())
         };
-        let deadline = Instant::now() + RECORD_TIMEOUT;
+        let deadline = write_deadline();
         let recorded = loop {
             match node.change_rules(&Principal::Node, edit, deadline).await {
                 // Retry, because a restored node refuses writes for its first few seconds.

@@ -6,17 +6,17 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
 use itertools::Itertools;
+use mokv_base::problems::{Problem, report};
 use mokv_base::types::units::millis;
 use mokv_node::Freshness;
+use mokv_node::backup_link::write_deadline;
 use mokv_proto::internal::{Epoch, Gap};
 use mokv_raft::identity::fresh_cluster_id;
 use mokv_store::access::{Principal, Rules};
 use mokv_store::add_gap;
-use tokio::time::Instant;
 
 use crate::BackupError;
 use crate::format::names::{Note, note_path};
@@ -24,9 +24,6 @@ use crate::restore::lineage::{begin_line, line_of};
 use crate::target::listing::Outline;
 use crate::target::{TargetError, closed};
 use crate::upload::lead::Shipper;
-
-/// Timeout for each Raft operation while the backup moves to a new folder.
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The facts that a leader uses to decide whether its Raft log has diverged from a backup folder.
 #[derive(Clone, Copy)]
@@ -117,18 +114,23 @@ impl Shipper<'_> {
 
     /// Moves the backup to a new folder. Does not return on success, because the move cancels this task.
     pub(super) async fn start_line(&mut self, mut shared: ForkPoint) -> Result<(), BackupError> {
-        let (node, deadline) = (self.backup.node(), Instant::now() + TIMEOUT);
+        let node = self.backup.node();
         let failed = |error| {
             BackupError::Local(format!(
                 "the backup has a history that this cluster does not continue, and a new backup folder cannot be started: {error}"
             ))
         };
         // Confirm the leadership first, because a deposed leader would mistake its successor's uploads for a fork.
-        node.state_barrier(Freshness::LINEARIZABLE, deadline).await.map_err(failed)?;
+        node.state_barrier(Freshness::LINEARIZABLE, write_deadline()).await.map_err(failed)?;
         self.check_term()?;
         if shared.is_lossless {
             if let Err(error) = self.finish_line().await {
-                tracing::warn!(%error, "the final upload to the old backup folder failed, so a restore to the last minute may be refused");
+                report(
+                    Problem::Backup,
+                    format_args!(
+                        "the final upload to the old backup folder failed, so a restore to the last minute may be refused: {error}"
+                    ),
+                );
             }
             shared.revision = self.ledger().safe.revision;
         }
@@ -165,7 +167,7 @@ impl Shipper<'_> {
         if self.shipped.is_none() || !closed::is_closed(&**self.backup.target(), &self.line).await? {
             self.close_other_lines(&line).await?;
         }
-        node.change_rules(&Principal::Node, edit, Instant::now() + TIMEOUT).await.map_err(failed)?;
+        node.change_rules(&Principal::Node, edit, write_deadline()).await.map_err(failed)?;
         std::future::pending().await
     }
 

@@ -4,20 +4,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use mokv_base::problems::{Problem, retry};
+use tokio::time::{Instant, timeout};
 
 use crate::format::names::{BaseName, LogName, Note, part_path};
 use crate::restore::source::fetch;
 use crate::target::listing::{LogPages, Outline};
 use crate::target::{KeyIds, TargetError};
 use crate::upload::ledger::Ledger;
-use crate::{Backup, Catalog};
+use crate::{Backup, Catalog, backoff};
 
 /// Interval at which all objects are listed again.
 const INTERVAL: Duration = Duration::from_secs(6 * 3600);
-
-/// Delay before repeating a listing that failed.
-const RETRY: Duration = Duration::from_secs(10);
 
 /// If listing the backup takes less time than this, every status request lists it again.
 const CHEAP: Duration = Duration::from_millis(300);
@@ -40,12 +38,8 @@ pub(crate) async fn run(backup: &Backup, folder: &str) {
     loop {
         let is_wanted = |ledger: &Ledger| ledger.history.is_none() && ledger.base.is_some() && ledger.defect.is_none();
         drop(timeout(INTERVAL, ledger.wait_for(is_wanted)).await);
-        let mut memo = backup.inner.memo.lock().await;
-        if let Err(error) = backup.list_history(folder, &mut memo).await {
-            tracing::debug!(%error, "failed to list the older objects of the backup");
-            drop(memo);
-            sleep(RETRY).await;
-        }
+        let list = async || backup.list_history(folder, &mut *backup.inner.memo.lock().await).await;
+        retry(Problem::Backup, "cannot list the older objects of the backup", backoff(), list).await;
     }
 }
 

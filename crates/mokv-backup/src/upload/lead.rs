@@ -3,32 +3,27 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mokv_base::problems::{Problem, Tracker};
+use mokv_base::types::backoff::Backoff;
 use mokv_raft::Leadership;
 use mokv_raft::types::LogId;
+use mokv_store::Progress;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use crate::format::names::{BaseName, Note};
 use crate::target::KeyIds;
 use crate::upload::ledger::{Content, Ledger};
 use crate::upload::{history, other_purges, retention};
-use crate::{Backup, BackupError};
+use crate::{Backup, BackupError, RETRY_MAX};
 
-/// Interval at which the leader checks that the backup's objects still exist.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Maximum backoff between failed attempts.
-const RETRY_MAX: Duration = Duration::from_secs(30);
+/// Interval at which the leader checks that the backup's objects still exist. Log entries that are only housekeeping, such
+/// as lease renewals, are uploaded no more often than this.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// After a check of the backup, the leader pauses for this many times as long as the check took. During the pause, only
 /// urgent requests trigger another check, so that checks cannot delay uploads.
 const REST_PER_CHECK: u32 = 4;
-
-/// Polling interval while waiting for the store.
-pub(crate) const POLL: Duration = Duration::from_millis(100);
-
-/// Interval at which the leader checks for changes that have not been uploaded yet.
-const LAG_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A request to check the backup now.
 pub(crate) struct Request {
@@ -79,13 +74,13 @@ pub(crate) struct Shipper<'a> {
 }
 
 /// Keeps the backup intact and up to date whenever this node is the leader.
-pub(crate) async fn run(backup: Backup, mut requests: mpsc::Receiver<Request>) {
+pub(crate) async fn run(backup: &Backup, mut requests: mpsc::Receiver<Request>) {
     let mut leadership = backup.node().raft().leadership();
     while let Ok(term) = leadership.wait_for(Leadership::is_leader).await.map(|now| now.term) {
         tokio::select! {
             biased;
             () = backup.node().raft().until_deposed(term) => {}
-            () = lead(&backup, term, &mut requests) => {}
+            () = lead(backup, term, &mut requests) => {}
         }
         backup.node().hold_log(None);
         backup.inner.ledger.send_replace(Ledger::default());
@@ -98,14 +93,14 @@ async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>
     let node = backup.node();
     // Wait until the entries of earlier terms are applied and the base level is reached. Also wait until any restore has
     // finished, so that partial data is never backed up.
-    let cluster_id = loop {
-        let is_current = node.store().stats().applied.is_some_and(|applied| applied.term == term);
-        let is_ready = is_current && node.store().has_base_level() && !node.awaits_restore();
-        match node.data_dir().identity().cluster_id.filter(|_| is_ready) {
-            Some(cluster_id) => break cluster_id,
-            None => sleep(POLL).await,
-        }
+    let is_ready = |progress: &Progress| {
+        progress.applied.is_some_and(|applied| applied.term == term)
+            && node.store().has_base_level()
+            && !node.awaits_restore()
     };
+    drop(node.store().progress().wait_for(is_ready).await);
+    drop(node.data_dir().watch_cluster_id().wait_for(Option::is_some).await);
+    let cluster_id = node.data_dir().identity().cluster_id.unwrap_or_default();
     let line = backup.line().unwrap_or_default();
     let folder = format!("{line}/");
     let shipper = Shipper {
@@ -146,6 +141,7 @@ async fn lead(backup: &Backup, term: u64, requests: &mut mpsc::Receiver<Request>
 
 /// Records when the backup starts to lag behind the store. This is a separate task, because an upload can hang.
 async fn watch_lag(backup: &Backup) {
+    let (mut progress, mut ledger) = (backup.node().store().progress(), backup.inner.ledger.subscribe());
     loop {
         let (content, _) = Content::of(backup.node().store());
         backup.inner.ledger.send_if_modified(|ledger| {
@@ -154,7 +150,12 @@ async fn watch_lag(backup: &Backup) {
             }
             false
         });
-        sleep(LAG_INTERVAL).await;
+        let is_behind = ledger.borrow().behind_since.is_some();
+        tokio::select! {
+            biased;
+            _ = ledger.changed() => {}
+            _ = progress.changed(), if !is_behind => {}
+        }
     }
 }
 
@@ -162,7 +163,7 @@ impl Shipper<'_> {
     async fn run(mut self, requests: &mut mpsc::Receiver<Request>) {
         let interval = self.backup.inner.options.interval;
         let (mut check_at, mut upload_at, mut rested_at) = (Instant::now(), Instant::now(), Instant::now());
-        let mut backoff = None::<Duration>;
+        let (mut backoff, mut tracker) = (None::<Backoff>, Tracker::new(Problem::Backup));
         loop {
             let first = tokio::select! {
                 biased;
@@ -195,27 +196,19 @@ impl Shipper<'_> {
             if uploads {
                 upload_at = now + interval;
             }
-            backoff = error.is_some().then(|| RETRY_MAX.min(2 * backoff.unwrap_or(interval)));
-            if let Some(pause) = backoff {
+            backoff = error.is_some().then(|| backoff.unwrap_or(Backoff::new(RETRY_MAX.min(2 * interval), RETRY_MAX)));
+            if let Some(pause) = backoff.as_mut().map(Backoff::pause) {
                 // Check the backup before the next upload, because the failed upload may have partly succeeded.
                 (check_at, upload_at) = (now + pause, now + pause);
                 // Delete expired objects now, in case the upload failed because the backup storage is full.
                 self.backup.inner.expiry_due.notify_one();
             }
-            self.note_result(error);
+            tracker.set(error.as_ref().map(|error| format!("backup upload failed: {error}")));
+            self.backup.inner.ledger.send_modify(|ledger| {
+                ledger.content = ledger.content.filter(|_| error.is_none());
+                ledger.error = error;
+            });
         }
-    }
-
-    fn note_result(&self, error: Option<String>) {
-        self.backup.inner.ledger.send_modify(|ledger| {
-            match &error {
-                Some(problem) if error != ledger.error => tracing::warn!(%problem, "backup upload failed; retrying"),
-                None if ledger.error.is_some() => tracing::info!("backup uploads have resumed"),
-                _ => {}
-            }
-            ledger.content = ledger.content.filter(|_| error.is_none());
-            ledger.error = error;
-        });
     }
 
     /// Runs one backup cycle. Checks the stored objects if `checks` is set, and uploads new log entries if `uploads` is

@@ -47,14 +47,9 @@ pub(crate) struct Ledger {
     pub(crate) history: Option<Vec<Span>>,
     /// Incremented whenever `history` is invalidated. A listing is discarded if this counter changed while it ran.
     pub(crate) breaks: u64,
-    /// A warning about another backup folder: it lists purges that this cluster has not applied, or its list of purges
-    /// is unreadable.
-    pub(crate) other_purges: Option<String>,
     /// The backup folders that may contain writes lost in the last disk rollback, newest first. Empty until they have
     /// been listed.
     pub(crate) abandoned_lines: Vec<String>,
-    /// Why expired objects could not be deleted.
-    pub(crate) expiry_error: Option<String>,
 }
 
 impl Ledger {

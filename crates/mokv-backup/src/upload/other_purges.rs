@@ -4,24 +4,16 @@
 //! was just a test, or served clients while this cluster was down.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use mokv_proto::internal::Purge;
 use mokv_store::{KeyRange, Store, purged_by_user_ms};
-use tokio::time::sleep;
 
-use crate::Backup;
 use crate::format::names::Note;
 use crate::restore::lineage::moved_without_loss;
 use crate::restore::purges::{fetch_list, had_list};
 use crate::target::TargetError;
 use crate::target::listing::Outline;
-
-/// Interval between searches of the other backup folders.
-const INTERVAL: Duration = Duration::from_secs(3600);
-
-/// Shorter interval between searches, used while the last search has produced a warning.
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+use crate::{Backup, Upkeep};
 
 /// The result of one search of the other backup folders.
 #[derive(Default)]
@@ -54,13 +46,13 @@ impl Found {
     }
 }
 
-/// Periodically searches the other backup folders for purges, and updates the warning in `Ledger::other_purges`. `own`
+/// Periodically searches the other backup folders for purges, and records them as a problem. `own`
 /// is the name of this cluster's backup folder.
 pub(super) async fn run(backup: &Backup, own: &str) {
     // Wait for the first snapshot. Before uploading it, the leader repeats any purges that a restore or a rollback has
     // undone, so those purges cause no warning here.
     drop(backup.inner.ledger.subscribe().wait_for(|ledger| ledger.base.is_some()).await);
-    let mut logged = BTreeSet::new();
+    let (mut logged, mut upkeep) = (BTreeSet::new(), Upkeep::new());
     loop {
         let warning = match find(backup, own).await {
             Ok(found) => {
@@ -74,9 +66,7 @@ pub(super) async fn run(backup: &Backup, own: &str) {
             }
             Err(error) => Some(format!("cannot look for purges in the other backup folders: {error}")),
         };
-        let pause = if warning.is_some() { WARNING_INTERVAL } else { INTERVAL };
-        backup.inner.ledger.send_modify(|ledger| ledger.other_purges = warning);
-        sleep(pause).await;
+        upkeep.after(warning).await;
     }
 }
 

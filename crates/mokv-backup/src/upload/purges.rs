@@ -1,12 +1,11 @@
 //! Records purges in the backup, and repeats them if a disk rollback or a restore to an earlier time has undone them.
 
 use std::fmt::Display;
-use std::time::Duration;
 
 use mokv_base::types::units::timestamp;
+use mokv_node::backup_link::write_deadline;
 use mokv_store::access::{Principal, Rules};
 use mokv_store::{KeyRange, command, purged_by_user_ms};
-use tokio::time::Instant;
 
 use crate::BackupError;
 use crate::format::names::{Note, note_path};
@@ -15,9 +14,6 @@ use crate::restore::lineage::moved_without_loss;
 use crate::restore::purges::LostPurges;
 use crate::target::listing::Outline;
 use crate::upload::lead::Shipper;
-
-/// Timeout for repeating one purge.
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 const REPEAT: &str = "Repeat any purge that the last restore or rollback has undone";
 
@@ -75,10 +71,8 @@ impl Shipper<'_> {
         for (key, purges) in &lost.by_key {
             let original_ms = purges.iter().map(purged_by_user_ms).max();
             let revived = revived.get(key).cloned();
-            let deadline = Instant::now() + TIMEOUT;
-            node.write(&Principal::Node, command::repeat_purge(key.clone(), revived.as_deref(), original_ms), deadline)
-                .await
-                .map_err(failed)?;
+            let purge = command::repeat_purge(key.clone(), revived.as_deref(), original_ms);
+            node.write(&Principal::Node, purge, write_deadline()).await.map_err(failed)?;
             let key = KeyRange::key(key.clone()).in_words();
             tracing::warn!("repeated the purge of {key}, which a restore or a rollback had undone");
             if revived.is_some() {
@@ -117,7 +111,7 @@ impl Shipper<'_> {
             rules.set_backup(record);
             Ok(())
         };
-        self.backup.node().change_rules(&Principal::Node, edit, Instant::now() + TIMEOUT).await.map_err(failed)
+        self.backup.node().change_rules(&Principal::Node, edit, write_deadline()).await.map_err(failed)
     }
 }
 

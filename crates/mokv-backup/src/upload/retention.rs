@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use mokv_base::problems::{Problem, Tracker};
 use mokv_base::types::units::millis;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -14,11 +15,9 @@ use crate::format::names::{BaseName, LogName, Note, PartName, note_path, part_pa
 use crate::restore::lineage::{ClusterSummary, line_of};
 use crate::target::listing::{Outline, PAGE};
 use crate::target::{Target, TargetError};
-use crate::{Backup, Catalog};
+use crate::{Backup, Catalog, UPKEEP_INTERVAL};
 
-/// Maximum and minimum interval between cleanups. A new snapshot, a test restore or a failed upload also triggers a
-/// cleanup.
-const INTERVAL_MAX: Duration = Duration::from_secs(3600);
+/// Minimum interval between cleanups. A new snapshot, a test restore or a failed upload triggers a cleanup early.
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// Age in milliseconds at which an incomplete snapshot counts as abandoned.
@@ -30,16 +29,12 @@ const UNFINISHED: &str = ".tmp";
 /// Deletes expired objects while this node is the leader.
 pub(crate) async fn run(backup: &Backup, line: &str) {
     let mut retention = Retention { backup, target: &**backup.target(), line, newest: None };
+    let mut tracker = Tracker::new(Problem::Backup);
     loop {
-        drop(timeout(INTERVAL_MAX, backup.inner.expiry_due.notified()).await);
+        drop(timeout(UPKEEP_INTERVAL, backup.inner.expiry_due.notified()).await);
         let error = retention.round().await.err().map(|error| format!("expired objects cannot be deleted: {error}"));
-        backup.inner.ledger.send_modify(|ledger| {
-            if let Some(error) = error.as_ref().filter(|_| ledger.expiry_error.is_none() && ledger.error.is_none()) {
-                tracing::warn!("{error}");
-            }
-            // Hide the deletion error while uploads are failing, because it has the same cause as the upload error.
-            ledger.expiry_error = error.filter(|_| ledger.error.is_none());
-        });
+        // Hide the deletion error while uploads are failing, because it has the same cause as the upload error.
+        tracker.set(error.filter(|_| backup.inner.ledger.borrow().error.is_none()));
         sleep(INTERVAL_MIN).await;
     }
 }

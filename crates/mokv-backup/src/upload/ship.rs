@@ -1,10 +1,9 @@
 //! Uploads applied log entries and snapshots from the leader, plus marker objects that show the cluster is running.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use mokv_base::environment::mutants::mutant;
+use mokv_node::backup_link::POLL;
 use mokv_raft::snapshot::SnapshotInfo;
 use mokv_raft::types::Entry;
 use mokv_store::Stats;
@@ -19,15 +18,12 @@ use crate::format::names::{BaseName, LogName, Note, PartName, log_path, note_pat
 use crate::format::object::{self, PartWriter};
 use crate::restore::lineage::ALIVE_INTERVAL;
 use crate::target::listing::LOGS_PER_BASE_MAX;
-use crate::upload::lead::{POLL, Shipper};
+use crate::upload::lead::{CHECK_INTERVAL, Shipper};
 use crate::upload::ledger::{Content, Ledger};
 use crate::{BackupError, End};
 
 /// Target size of the log entries in one backup object, before compression.
 const OBJECT_BYTES: usize = 4 << 20;
-
-/// Upload interval when the only new log entries are housekeeping, such as lease renewals.
-const QUIET_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Growth of the log, in bytes, that triggers an early snapshot upload. If the latest snapshot is larger than this, its
 /// size is the threshold instead.
@@ -46,7 +42,7 @@ impl Shipper<'_> {
         let (content, stats) = Content::of(self.backup.node().store());
         let has_entries = stats.applied.map(|applied| applied.index) > self.shipped;
         self.ledger().content != Some(content)
-            || (has_entries && self.logged.is_none_or(|at| at.elapsed() >= QUIET_INTERVAL))
+            || (has_entries && self.logged.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL))
     }
 
     /// Returns whether log compaction has already removed the next entry to upload.
@@ -214,6 +210,7 @@ impl Shipper<'_> {
             time_ms: times.max().filter(|time_ms| *time_ms > 0).unwrap_or_else(|| self.backup.now_ms()),
             random: node.tasks().rng().next_u32(),
         };
+        assert_eq!(name.first, self.shipped.map_or(0, |index| index + 1), "an upload continues the backup's log");
         let last = last.log_id;
         self.announce(last.index).await?;
         let (previous, state_hash) = (self.last, stats.map(|stats| stats.state_hash));

@@ -24,7 +24,21 @@ use tonic::Status;
 pub use self::floor::Floor;
 use crate::{Freshness, Node};
 
+/// Interval at which the backup and the restore look for a step of the node or the cluster that has no notification.
+pub const POLL: Duration = Duration::from_millis(100);
+
+/// Timeout for another member's answer about the backup or the restore, and for catching up with the leader.
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for a write of the backup or the restore. It does not follow `request-timeout`, which may be very short.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
 const NOT_UPLOADED: &str = "the upload has not finished";
+
+/// Returns the deadline for a write of the backup or the restore that begins now.
+pub fn write_deadline() -> Instant {
+    Instant::now() + WRITE_TIMEOUT
+}
 
 /// Returns the error of a call that needs a backup, on a node that has none.
 pub fn no_backup() -> Status {
@@ -90,7 +104,6 @@ pub(crate) struct BackupLink {
     /// The reference is weak, because the backup holds the node.
     source: Arc<OnceLock<Weak<dyn BackupSource>>>,
     restore_reason: watch::Sender<Option<String>>,
-    restore_warning: watch::Sender<Option<String>>,
     floor: Floor,
 }
 
@@ -138,19 +151,6 @@ impl Node {
     /// Sets the reason that clients and `/readyz` are given while the cluster awaits its restore.
     pub fn explain_restore(&self, reason: String) {
         self.inner.backup.restore_reason.send_replace(Some(reason));
-    }
-
-    /// Sets or clears the warning that `restore-from` would not work if it were needed now.
-    pub fn warn_of_restore(&self, warning: Option<String>) {
-        let before = self.inner.backup.restore_warning.send_replace(warning.clone());
-        if let Some(warning) = warning.filter(|_| before.is_none()) {
-            tracing::warn!("{warning}");
-        }
-    }
-
-    /// Returns what operators must know about the last restore, if anything.
-    pub fn restore_warning(&self) -> Option<String> {
-        self.inner.backup.restore_warning.borrow().clone()
     }
 
     /// Returns the last known state of the backup, or `None` if this node keeps no backup.
