@@ -8,7 +8,7 @@ use bytes::{Buf, Bytes};
 use flate2::read::GzDecoder;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use http_body_util::BodyExt;
-use mokv_node::account::{CallBudget, Part, Reservation};
+use mokv_node::account::{CallBudget, Part, Pressure, Reservation};
 use mokv_node::{CallError, Limits};
 use prost::Message;
 use tonic::body::Body;
@@ -109,7 +109,8 @@ impl Incoming {
 
     async fn only_bytes(&mut self, lasts: bool) -> Result<Bytes, Status> {
         let mut message = self.message().await?.ok_or_else(|| Status::internal("it has no message"))?;
-        self.measure(&message).await?;
+        let parts = self.measure(&message).await?;
+        self.budget.expect(parts).await;
         self.arguments.iter().for_each(|arguments| arguments.record(&message));
         // Read to the end of the request. Otherwise, HTTP/2 would reset the stream after the response.
         while self.fill().await? {
@@ -119,6 +120,7 @@ impl Incoming {
             self.budget.keep_until_end(REQUEST_TIMES * message.len())?;
             // A slice would keep the connection's whole read buffer alive.
             message = Bytes::copy_from_slice(&message);
+            self.budget.release_request();
             self.budget.release_result();
         } else if self.reserved.is_some() {
             self.budget.hold_request(self.reserved.take());
@@ -145,10 +147,10 @@ impl Incoming {
                 incoming.length = message.len();
                 rest = message;
             }
-            let piece = match incoming.budget.connection().is_used_up(Part::Requests) {
+            let piece = match incoming.budget.connection().pressure(Part::Requests) {
+                Pressure::None => incoming.full_piece(&mut rest)?,
                 // Boxed, to keep every stream small.
-                true => Box::pin(incoming.affordable_piece(&mut rest)).await?,
-                false => incoming.full_piece(&mut rest)?,
+                Pressure::Shared | Pressure::Own => Box::pin(incoming.affordable_piece(&mut rest)).await?,
             };
             if rest.is_empty() {
                 // The pipeline charges for the operations that it has taken.
@@ -278,13 +280,14 @@ impl Incoming {
         }
     }
 
-    /// Checks the number of parts in a message, and reserves their memory.
-    async fn measure(&mut self, message: &[u8]) -> Result<(), Status> {
+    /// Checks the number of parts in a message, and reserves their memory. Returns that number, or 0 for a small message.
+    async fn measure(&mut self, message: &[u8]) -> Result<usize, Status> {
         if message.len() <= SMALL_BYTES {
-            return Ok(());
+            return Ok(0);
         }
         let parts_bytes = self.parts_bytes(message)?;
-        Ok(self.budget.add_parts(&mut self.reserved, message.len(), parts_bytes).await?)
+        self.budget.add_parts(&mut self.reserved, message.len(), parts_bytes).await?;
+        Ok(parts_bytes / shape::PART_BYTES)
     }
 
     fn needs_reservation(&self, length: usize) -> bool {

@@ -91,6 +91,7 @@ impl Outgoing {
 
     /// Returns the response of a unary call whose message is encoded in `data`.
     fn finish(&self, metadata: MetadataMap, data: Bytes) -> Response<Body> {
+        self.budget.release_request();
         self.budget.release_result();
         self.response(metadata, Body::new(UnaryBody { data: Some(data), has_ended: false }))
     }
@@ -119,7 +120,7 @@ impl Outgoing {
         response: tonic::Response<impl Stream<Item = Result<A, Status>> + Send + 'static>,
     ) -> Result<Response<Body>, Status> {
         let (metadata, messages, _) = response.into_parts();
-        self.budget.hold_request(None);
+        self.budget.release_request();
         let response = self.response(metadata, Body::empty());
         Ok(response.map(|_| Body::new(StreamBody::new(self.frames(messages.boxed(), Framing::Each)))))
     }

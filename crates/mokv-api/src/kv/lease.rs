@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, FuturesOrdered, Stream, StreamExt};
 use mokv_base::types::error::RequestError;
 use mokv_base::types::units::millis;
-use mokv_node::account::{CallBudget, Part, Reservation};
+use mokv_node::account::{CallBudget, Part, Pressure, Reservation};
 use mokv_node::leases::pace::Pace;
 use mokv_node::{CallError, Gate};
 use mokv_proto::api;
@@ -125,8 +125,9 @@ fn in_order<Q, A>(
 ) -> impl Stream<Item = Result<A, Status>> {
     let (mut requests, mut next, mut in_flight) = (requests.fuse(), None, FuturesOrdered::new());
     stream::poll_fn(move |cx| {
-        let may_start =
-            |count| count == 0 || (count < KEEP_ALIVES_MAX && budget.connection().has_headroom(Part::Calls));
+        let may_start = |count| {
+            count == 0 || (count < KEEP_ALIVES_MAX && budget.connection().pressure(Part::Calls) != Pressure::Own)
+        };
         while may_start(in_flight.len()) {
             if next.is_none()
                 && let Poll::Ready(request) = requests.poll_next_unpin(cx)

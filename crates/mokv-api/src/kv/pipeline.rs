@@ -20,7 +20,7 @@ use futures_util::stream::{BoxStream, FuturesUnordered};
 use futures_util::{FutureExt, Stream, StreamExt};
 use mokv_base::environment::traces::CallSpan;
 use mokv_base::types::error::RequestError;
-use mokv_node::account::{CallBudget, Part, Reservation};
+use mokv_node::account::{CallBudget, Part, Pressure, Reservation};
 use mokv_node::{CallError, Fresh, Freshness, Gate, Named};
 use mokv_proto::api::pipeline_operation::Operation;
 use mokv_proto::api::pipeline_result::Result as OperationResult;
@@ -219,7 +219,7 @@ impl Pipeline {
         // Stop reading while too much is in flight. No waker is needed, because the stream is polled again after every
         // response.
         let is_full = self.in_flight >= OPERATIONS_MAX || self.bytes_in_flight >= REQUEST_BYTES_MAX;
-        if is_full || (self.in_flight > 0 && self.budget().connection().is_overdrawn(Part::Requests)) {
+        if is_full || (self.in_flight > 0 && self.budget().connection().pressure(Part::Requests) == Pressure::Own) {
             return false;
         }
         match self.requests.poll_next_unpin(cx) {

@@ -1,10 +1,7 @@
 //! Serves HTTP/1.1 connections from browsers, `curl` and load balancers.
 
 use std::convert::Infallible;
-use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use hyper::body::{Body as _, Incoming};
@@ -53,14 +50,7 @@ pub(super) async fn serve<I>(
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (info, is_stopping) = (connection.info(), stopping.clone());
-    // Whether the current poll of the connection has produced a response.
-    let has_answered = &AtomicBool::new(false);
     let answer = service_fn(move |request: Request<Incoming>| {
-        // This request was pipelined behind another one, so let other tasks run first. Otherwise, a thousand pipelining
-        // connections could delay Raft.
-        if has_answered.load(Relaxed) {
-            info.open_account(&account).end_turn();
-        }
         let is_large = request.body().size_hint().exact().is_none_or(|length| length > SMALL_BODY_BYTES);
         let frees_buffer = is_large && account.connections() > account.bytes() / ACCOUNT_BYTES_PER_BUFFER;
         let mut request = request.map(Body::new);
@@ -68,7 +58,6 @@ pub(super) async fn serve<I>(
         let (answering, is_stopping, info) = (service.clone().call(request), is_stopping.clone(), info.clone());
         async move {
             let Ok(mut response) = answering.await;
-            has_answered.store(true, Relaxed);
             let is_refused = response.status() == StatusCode::UNAUTHORIZED && info.refuse_call();
             if frees_buffer || is_refused || *is_stopping.borrow() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -84,14 +73,10 @@ pub(super) async fn serve<I>(
         .writev(true)
         .serve_connection(TokioIo::new(connection), answer);
     let mut connection = pin!(connection);
-    let serving = poll_fn(|cx| {
-        has_answered.store(false, Relaxed);
-        connection.as_mut().poll(cx)
-    });
     tokio::select! {
         biased;
         // Ignore connection errors, because they affect only this client.
-        _ = serving => return,
+        _ = connection.as_mut() => return,
         () = lingered(&mut stopping) => {}
     }
     connection.as_mut().graceful_shutdown();

@@ -391,7 +391,7 @@ impl<I> Connection<I> {
 
 impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Connection<I> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.open.connection().is_some_and(|budget| budget.poll_turn(cx).is_pending()) {
+        if self.open.connection().is_some_and(|budget| budget.poll_may_read(cx).is_pending()) {
             return Poll::Pending;
         }
         let before = buf.filled().len();

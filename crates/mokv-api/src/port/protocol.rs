@@ -75,10 +75,9 @@ mod tests {
     use std::convert::Infallible;
     use std::future::{Ready, pending, poll_fn, ready};
     use std::net::SocketAddr;
-    use std::task::{Context, Poll, Waker};
+    use std::task::{Context, Poll};
 
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::{TcpListener, TcpStream};
+    use tokio::net::TcpListener;
     use tonic::body::Body;
     use tonic::codegen::Service;
     use tonic::codegen::http::{Request, Response};
@@ -88,9 +87,9 @@ mod tests {
     use crate::port::incoming::{self, Places};
     use crate::port::open_connections::{ConnectionInfo, OpenConnections};
 
-    /// Responds with the client's port, and with whether the request must wait for a turn. Panics on the path `/panic`.
+    /// Responds with the client's port. Panics on the path `/panic`.
     #[derive(Clone)]
-    struct Probe(Account);
+    struct Probe;
 
     impl Service<Request<Body>> for Probe {
         type Response = Response<Body>;
@@ -104,9 +103,7 @@ mod tests {
         fn call(&mut self, request: Request<Body>) -> Self::Future {
             assert_ne!(request.uri().path(), "/panic");
             let client = request.extensions().get().and_then(ConnectionInfo::address).expect("an address");
-            let budget = ConnectionInfo::budget_of(request.extensions(), &self.0);
-            let waits = budget.poll_turn(&mut Context::from_waker(Waker::noop())).is_pending();
-            let response = Response::builder().header("port", client.port()).header("waits", waits.to_string());
+            let response = Response::builder().header("port", client.port());
             ready(Ok(response.body(Body::empty()).expect("a response")))
         }
     }
@@ -118,31 +115,8 @@ mod tests {
         let connections = incoming::connections(listener, OpenConnections::default(), Places::new(8), None);
         let (tasks, stopping) = (Tasks::from_os().expect("seed"), watch::Sender::new(false));
         let account = Account::start(&tasks, 1 << 30);
-        tasks.spawn(serve(
-            connections,
-            tasks.clone(),
-            account.clone(),
-            Probe(account),
-            stopping.subscribe(),
-            pending(),
-        ));
+        tasks.spawn(serve(connections, tasks.clone(), account, Probe, stopping.subscribe(), pending()));
         (address, stopping)
-    }
-
-    #[tokio::test]
-    async fn only_a_request_that_was_sent_ahead_waits_for_a_turn() {
-        const REQUEST: &str = "GET / HTTP/1.1\r\nHost: test\r\n\r\n";
-        let (address, _serving) = start().await;
-        let mut client = TcpStream::connect(address).await.expect("connect");
-        let mut count_waiting = async |requests: usize| {
-            client.write_all(REQUEST.repeat(requests).as_bytes()).await.expect("write");
-            let mut responses = String::new();
-            while responses.matches("\r\n\r\n").count() < requests {
-                responses.push(client.read_u8().await.expect("a response").into());
-            }
-            responses.matches("waits: true").count()
-        };
-        assert_eq!([count_waiting(1).await, count_waiting(1).await, count_waiting(2).await], [0, 0, 1]);
     }
 
     #[tokio::test]

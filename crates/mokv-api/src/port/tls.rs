@@ -216,6 +216,15 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Transport<I> {
         Self { state }
     }
 
+    /// Returns the connection below TLS, once it carries requests.
+    pub(crate) fn socket(&self) -> Option<&I> {
+        match &self.state {
+            State::Bare(io) | State::Plain { begun: Begun { io, .. }, .. } => Some(io),
+            State::Secure(secure) => Some(&secure.stream.get_ref().0.get_ref().io),
+            State::Silent(..) | State::Hello(..) | State::Handshake { .. } | State::Ended => None,
+        }
+    }
+
     /// Detects whether the client uses TLS. If it does, completes the handshake and identifies the client.
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<&mut Self>> {
         loop {

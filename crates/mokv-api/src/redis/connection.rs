@@ -12,15 +12,16 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use mokv_node::CallError;
-use mokv_node::account::{CallBudget, QUANTUM, Reservation};
+use mokv_node::account::{CallBudget, FREE_BYTES, MANY_ITEMS, QUANTUM, Reservation};
 use tokio::time::{Instant, sleep};
 
+use super::attempt::STEP_KEYS_MAX;
+use super::commands::{self, COMMANDS, Effect, Kind};
 use super::decode::{self, Decoder, Discard, ProtocolError};
 use super::reply::{Failure, Reply};
-use super::request_memory::{FREE_BYTES, RequestMemory};
 use super::session::{Action, Session};
-use super::socket::Socket;
-use super::step::{Step, long_step};
+use super::socket::{READ_BYTES, Socket};
+use super::step::Step;
 use crate::metrics::redis::RedisMetrics;
 
 /// Maximum number of commands in one batch, and their maximum memory use in bytes.
@@ -53,7 +54,6 @@ pub(super) struct Connection {
     steps_bytes: usize,
     /// Memory reservations for the `MULTI` transactions in `steps`.
     transactions: Vec<Reservation>,
-    memory: RequestMemory,
     /// The earliest time at which the node may close this connection because it cannot serve. `None` means not yet: the
     /// connection was opened during an outage, and is still waiting for its first reply.
     stays_until: Option<Instant>,
@@ -71,7 +71,6 @@ impl Connection {
             steps: Vec::new(),
             steps_bytes: 0,
             transactions: Vec::new(),
-            memory: RequestMemory::default(),
             stays_until: (!session.should_leave(false)).then(Instant::now),
             has_error: false,
             session,
@@ -89,8 +88,8 @@ impl Connection {
         let mut outage = self.until_outage();
         loop {
             let event = {
-                let _receiving = self.memory.is_held().then(|| self.budget.connection().receiving());
-                let has_memory = self.memory.covers_read(self.needed_bytes());
+                let _receiving = self.holds_memory().then(|| self.budget.connection().receiving());
+                let has_memory = self.covers_read();
                 let mut switch = self.session.until_switch();
                 let next = poll_fn(|cx| match self.socket.poll_read(cx, has_memory) {
                     Poll::Ready(is_open) => {
@@ -137,11 +136,10 @@ impl Connection {
         self.session.admit().await;
         let mut reading_since = None;
         loop {
-            // Give way before a large request is read, because it takes no memory until then. Pay for both reading and
-            // running it, so that it runs before the next one is read.
-            if let Some(time) = long_step(self.budget.connection(), || self.decoder.announced_words(&self.socket.input))
-            {
-                self.budget.connection().give_way(2 * time).await;
+            // Announce a large request before it is decoded, because it takes little memory until then.
+            if let Some((words, name)) = self.decoder.announced(&self.socket.input) {
+                let kind = commands::find(name).map(|index| &COMMANDS[index].kind);
+                self.expect(words.min(STEP_KEYS_MAX), matches!(kind, Some(Kind::Data(Effect::Reads, _)))).await?;
             }
             let decoded = self.decoder.next(&mut self.socket.input, self.session.request_bytes_max());
             let action = match decoded {
@@ -184,6 +182,32 @@ impl Connection {
         }
     }
 
+    /// Waits for the turn of the pending commands, and of a request with `more_words`, if they are large.
+    ///
+    /// Fails if they only read, the node is overloaded and the client has left. A client that has closed only its
+    /// sending side looks the same, so other requests are answered in any case.
+    async fn expect(&mut self, more_words: usize, more_only_reads: bool) -> io::Result<()> {
+        let words = self.steps.iter().map(Step::keys).sum::<usize>() + more_words;
+        if words < MANY_ITEMS {
+            return Ok(());
+        }
+        self.budget.expect(words).await;
+        let only_reads = || more_only_reads && self.steps.iter().all(|step| step.effect() != Effect::Writes);
+        if self.socket.has_hung_up() && only_reads() && self.budget.connection().account().is_overloaded() {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        Ok(())
+    }
+
+    fn holds_memory(&self) -> bool {
+        self.budget.covered_bytes() > FREE_BYTES
+    }
+
+    /// Returns whether memory is reserved for the pending commands and one full read of the socket.
+    fn covers_read(&self) -> bool {
+        self.needed_bytes() + READ_BYTES <= self.budget.covered_bytes()
+    }
+
     /// Returns the memory needed for all commands that have arrived, including an incomplete one.
     fn needed_bytes(&self) -> usize {
         self.steps_bytes + self.decoder.held_bytes() + self.socket.uncharged_bytes()
@@ -194,7 +218,7 @@ impl Connection {
     fn try_cover(&mut self) -> bool {
         let bytes = self.needed_bytes();
         if self.session.is_admitted() {
-            self.memory.try_cover(&self.budget, bytes)
+            self.budget.try_cover(bytes, READ_BYTES)
         } else {
             self.steps_bytes <= FREE_BYTES
         }
@@ -210,13 +234,10 @@ impl Connection {
             return true;
         }
         let arrived = self.decoder.arrived_bytes() + self.socket.uncharged_bytes();
-        let needed = self.needed_bytes();
-        if self.memory.wait(&self.budget, needed, arrived).await.is_err() {
+        // Add `arrived`, so that the reservation grows in ever larger steps. A request with many arguments then has to
+        // wait for memory only a few times.
+        if self.budget.wait_to_cover(self.needed_bytes() + arrived + READ_BYTES, arrived).await.is_err() {
             self.decoder.discard(Discard::NoMemory);
-            // The rest of the request must still be read. A thousand connections may be refused at once, so let other
-            // tasks run first.
-            self.budget.connection().end_turn();
-            tokio::task::yield_now().await;
         }
         self.try_cover()
     }
@@ -226,7 +247,7 @@ impl Connection {
         if !self.try_cover() || !self.socket.has_more || self.steps_bytes >= STEPS_BYTES_MAX {
             return Ok(false);
         }
-        let has_memory = self.memory.covers_read(self.needed_bytes());
+        let has_memory = self.covers_read();
         match poll_fn(|cx| Poll::Ready(self.socket.poll_read(cx, has_memory))).await {
             Poll::Ready(is_open) => is_open,
             Poll::Pending => Ok(false),
@@ -252,6 +273,7 @@ impl Connection {
                 let answer = Box::pin(self.session.control(control, &words)).await;
                 self.reply(vec![answer.unwrap_or_else(Reply::from)]).await?;
                 self.steps_bytes = 0;
+                self.budget.stop_expecting();
                 return Ok(!self.session.is_half_set_up());
             }
             Action::Close(reply) => {
@@ -267,13 +289,13 @@ impl Connection {
     /// connections must then wait for memory.
     fn charge_requests(&mut self) {
         if !self.try_cover() && self.session.is_admitted() && self.steps_bytes > 0 {
-            self.memory
-                .charge(&self.budget, self.steps_bytes + self.decoder.arrived_bytes() + self.socket.uncharged_bytes());
+            self.budget.force_cover(self.steps_bytes + self.decoder.arrived_bytes() + self.socket.uncharged_bytes());
         }
     }
 
     async fn run_steps(&mut self) -> io::Result<()> {
         self.charge_requests();
+        self.expect(0, true).await?;
         let (steps, mut done) = (Arc::new(std::mem::take(&mut self.steps)), 0);
         while done < steps.len() {
             let began = Instant::now();
@@ -289,7 +311,11 @@ impl Connection {
             self.flush().await?;
         }
         (self.steps_bytes, self.transactions) = (0, Vec::new());
-        self.memory.shrink(self.needed_bytes());
+        if done > 0 {
+            self.budget.stop_expecting();
+        }
+        let needed = self.needed_bytes();
+        self.budget.uncover_beyond(if needed > FREE_BYTES { needed + READ_BYTES } else { 0 });
         Ok(())
     }
 
@@ -325,7 +351,7 @@ impl Connection {
     async fn flush(&mut self) -> io::Result<()> {
         // Mark the connection as holding request memory. If its client stops reading, the node can then close it to
         // free memory for other connections.
-        let _receiving = self.memory.is_held().then(|| self.budget.connection().receiving());
+        let _receiving = self.holds_memory().then(|| self.budget.connection().receiving());
         self.socket.flush(self.session.is_admitted()).await
     }
 }

@@ -3,6 +3,7 @@
 //! The decoder is incremental. It keeps its state between reads, so it never scans a long string twice.
 
 use bytes::{Buf, Bytes, BytesMut};
+use mokv_node::account::MANY_ITEMS;
 
 use super::numbers::parse_integer;
 
@@ -90,11 +91,15 @@ impl Decoder {
         self.held_bytes().saturating_sub(self.missing_bytes)
     }
 
-    /// Returns the number of words in the request at the start of `input`, or 0 if no request's header is there.
-    pub(super) fn announced_words(&self, input: &[u8]) -> usize {
-        let header = input.strip_prefix(b"*").filter(|_| self.missing_words == 0);
-        let count = header.and_then(|rest| parse_integer(&rest[..memchr::memchr(b'\r', rest)?]));
-        count.and_then(|count| count.try_into().ok()).unwrap_or(0)
+    /// Returns the number of words and the name of the request that is being read or that begins `input`, if it has many.
+    pub(super) fn announced<'a>(&'a self, input: &'a [u8]) -> Option<(usize, &'a [u8])> {
+        if self.missing_words > 0 {
+            let words = self.words.len() + self.missing_words;
+            return (words >= MANY_ITEMS).then(|| (words, self.words.first().map_or(&[][..], |name| name)));
+        }
+        let mut lines = input.strip_prefix(b"*")?.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
+        let words = parse_integer(lines.next()?)?.try_into().ok().filter(|words| *words >= MANY_ITEMS)?;
+        Some((words, lines.nth(1).unwrap_or_default()))
     }
 
     /// Discards the request that is being read. [`Decoder::next`] reports that once its last byte has arrived.
@@ -354,11 +359,14 @@ mod tests {
     }
 
     #[test]
-    fn only_the_header_of_a_request_announces_words() {
+    fn large_request_is_announced_from_its_header_to_its_end() {
         let mut decoder = Decoder::default();
-        let inputs: [&[u8]; 5] = [b"*300\r\n$4", b"*300", b"*-1\r\n", b"GET *300\r\n", b""];
-        assert_eq!(inputs.map(|input| decoder.announced_words(input)), [300, 0, 0, 0, 0]);
-        assert_eq!(decoder.next(&mut b"*1\r\n$9\r\n"[..].into(), 100), Ok(None));
-        assert_eq!(decoder.announced_words(b"*300\r\n"), 0);
+        let inputs: [&[u8]; 5] = [b"*3\r\n$4\r\nMGET", b"*-1\r\n", b"GET *300\r\n", b"*", b""];
+        assert_eq!(inputs.map(|input| decoder.announced(input)), [None; 5]);
+        assert_eq!(decoder.announced(b"*300\r\n$4"), Some((300, &b""[..])));
+        let start = b"*300\r\n$4\r\nMGET\r\n$9\r\n";
+        assert_eq!(decoder.announced(start), Some((300, &b"MGET"[..])));
+        assert_eq!(decoder.next(&mut start[..].into(), 100), Ok(None));
+        assert_eq!(decoder.announced(b"*500\r\n"), Some((300, &b"MGET"[..])));
     }
 }

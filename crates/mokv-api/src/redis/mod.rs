@@ -3,7 +3,6 @@
 //! | file | job |
 //! |---|---|
 //! | `connection.rs`, `socket.rs` | read requests and send replies, in order |
-//! | `request_memory.rs` | charges for the requests that have been read |
 //! | `decode.rs`, `reply.rs` | the wire format |
 //! | `commands.rs` | the table of commands |
 //! | `session/` | the state of a connection, and the commands that use it |
@@ -26,7 +25,6 @@ mod numbers;
 mod queue;
 mod remembered;
 mod reply;
-mod request_memory;
 mod script;
 mod sentinel;
 mod session;

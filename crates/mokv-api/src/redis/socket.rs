@@ -8,16 +8,16 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use mokv_node::account::{ConnectionBudget, Part, Reservation};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use futures_util::FutureExt;
+use mokv_node::account::{ConnectionBudget, FREE_BYTES, Reservation};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, Interest, ReadBuf};
 use tokio::time::timeout;
+
+use crate::port::send_buffer::LimitedTcp;
+use crate::port::tls::Transport;
 
 /// Maximum number of bytes that one read takes from the socket.
 pub(super) const READ_BYTES: usize = 16 << 10;
-
-/// Maximum size of one socket read while memory is scarce or the node is overloaded. It does not apply to a connection
-/// that has already reserved memory for a full read.
-const SHORT_READ_BYTES: usize = 512;
 
 /// Maximum size of the requests to buffer while the client is not reading replies. Many clients send a whole pipeline
 /// before they read, and would deadlock without this buffer.
@@ -27,9 +27,28 @@ const READ_AHEAD_BYTES_MAX: usize = 64 << 20;
 const LINGER: Duration = Duration::from_millis(500);
 
 /// The connection to a client, with or without TLS.
-pub(super) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
+pub(super) trait Io: AsyncRead + AsyncWrite + Unpin + Send {
+    /// Returns whether the client is known to have closed its side, even if its requests have not all been read.
+    fn has_hung_up(&self) -> bool;
+}
 
-impl<I: AsyncRead + AsyncWrite + Unpin + Send> Io for I {}
+impl Io for LimitedTcp {
+    fn has_hung_up(&self) -> bool {
+        matches!(self.tcp().ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed())
+    }
+}
+
+impl Io for DuplexStream {
+    fn has_hung_up(&self) -> bool {
+        false
+    }
+}
+
+impl<I: Io> Io for Transport<I> {
+    fn has_hung_up(&self) -> bool {
+        self.socket().is_some_and(I::has_hung_up)
+    }
+}
 
 pub(super) struct Socket {
     io: Box<dyn Io>,
@@ -47,15 +66,20 @@ impl Socket {
     }
 
     /// Adds what has arrived to `input`. Returns `false` if the client has closed its side.
+    ///
+    /// Unless the connection `has_memory` for a full read, this takes only what needs no reservation.
     pub(super) fn poll_read(&mut self, cx: &mut Context<'_>, has_memory: bool) -> Poll<io::Result<bool>> {
         if self.input.len() <= READ_BYTES && !self.read_ahead.is_empty() {
             (self.input, self.read_ahead) = (self.input[..].into(), Vec::new());
-        } else if self.input.len() <= SHORT_READ_BYTES {
+        } else if self.input.len() <= FREE_BYTES {
             // Copy the remaining bytes, so that the larger buffer is freed.
             self.input = self.input[..].into();
         }
-        let is_short = !has_memory && (self.budget.is_scarce(Part::Requests) || self.budget.is_overloaded());
-        self.poll_fill(cx, if is_short { SHORT_READ_BYTES } else { READ_BYTES })
+        self.poll_fill(cx, if has_memory { READ_BYTES } else { FREE_BYTES })
+    }
+
+    pub(super) fn has_hung_up(&self) -> bool {
+        self.io.has_hung_up()
     }
 
     /// Returns the number of buffered input bytes for which no memory is reserved yet.

@@ -1,27 +1,13 @@
 //! A step is a command, script or `MULTI` transaction. It takes effect atomically and gets one reply.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
-use mokv_node::account::{ConnectionBudget, QUANTUM};
 
-use super::attempt::{Attempt, Bulk, STEP_KEYS_MAX, Seen};
+use super::attempt::{Attempt, Bulk, Seen};
 use super::commands::{Call, Effect};
 use super::reply::{Answer, Failure, OK, Reply};
 use super::script::{Eval, Interpreter};
-
-/// Number of keys from which a request gives way to others during an overload.
-const MANY_KEYS: usize = 256;
-
-/// The usual time to read one key.
-const KEY_TIME: Duration = Duration::from_micros(1);
-
-/// Returns the time that reading `keys` will take, if the request must give way first. Keys are read without a pause.
-pub(super) fn long_step(budget: &ConnectionBudget, keys: impl FnOnce() -> usize) -> Option<Duration> {
-    let keys = budget.is_overloaded().then(keys).filter(|keys| *keys >= MANY_KEYS)?;
-    Some(QUANTUM.max(KEY_TIME * keys.min(STEP_KEYS_MAX) as u32))
-}
 
 #[derive(Debug)]
 pub(super) enum Step {
@@ -48,7 +34,7 @@ impl Step {
         }
     }
 
-    /// Returns the most keys that the step can read, if it only reads.
+    /// Returns the number of arguments and watched keys, which is the most keys that a step without a script can use.
     pub(super) fn keys(&self) -> usize {
         match self {
             Self::Call(call) => call.words.len() - 1,

@@ -5,6 +5,7 @@ mod etcd_watch;
 mod http;
 mod in_flight;
 mod list_chunks;
+mod overload;
 mod stream_memory;
 
 #[allow(dead_code, reason = "the integration tests use the rest")]

@@ -20,7 +20,6 @@ use openraft_rt::AsyncRuntime;
 use openraft_rt_tokio::TokioRuntime;
 use rand::rngs::{SmallRng, SysRng};
 use rand::{Rng, SeedableRng, TryRng};
-use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle, yield_now};
 
 use crate::environment::lock::Locked;
@@ -351,15 +350,6 @@ impl AsyncRuntime for NodeRuntime {
         T: Send + 'static,
     {
         Ok(f())
-    }
-}
-
-/// Yields up to eight times while the runtime's global task queue is not empty, so that the queued tasks can run.
-pub async fn yield_while_crowded() {
-    const YIELDS_MAX: usize = 8;
-    let runtime = Handle::current().metrics();
-    for _ in (0..YIELDS_MAX).take_while(|_| runtime.global_queue_depth() > 0) {
-        yield_now().await;
     }
 }
 

@@ -18,7 +18,7 @@ use mokv_base::environment::lock::Locked;
 use mokv_proto::phrases::COMPACTED;
 use mokv_store::access::Principal;
 
-use super::{Account, CALL_BYTES, ConnectionBudget, Culprit, Part, Reservation};
+use super::{Account, CALL_BYTES, ConnectionBudget, Culprit, Part, QUANTUM, Reservation};
 use crate::error::CallError;
 
 /// Memory needed to turn a protobuf response into JSON, as a multiple of its size.
@@ -26,6 +26,16 @@ const JSON_TIMES: usize = 4;
 
 /// Results up to this size need no memory reservation, because each call already reserves [`CALL_BYTES`].
 pub const SMALL_RESULT_BYTES: usize = 1 << 10;
+
+/// The requests and replies of a Redis connection need no reservation up to this size, because the connection limit
+/// bounds their total.
+pub const FREE_BYTES: usize = 2 << 10;
+
+/// Upper estimate of the time that it takes to decode and look up one word of a Redis command, or one part of a message.
+const ITEM_TIME: Duration = Duration::from_micros(4);
+
+/// Number of items from which a request is expected to need more than one turn.
+pub const MANY_ITEMS: usize = (QUANTUM.as_nanos() / ITEM_TIME.as_nanos()) as usize;
 
 /// Size limit for a stream's received but undecoded data to count against the memory pool for open calls. Larger
 /// amounts borrow unused memory instead, so that they do not crowd out other calls.
@@ -91,12 +101,28 @@ struct State {
     culprit: Culprit,
     /// For the open call itself.
     call: Option<Reservation>,
-    request: Option<Reservation>,
+    request: Vec<Reservation>,
+    /// Bytes that a growing request has asked for. `request` may hold less, because no reservation exceeds its pool.
+    request_bytes: usize,
+    expected: Option<Expected>,
     result: Option<Reservation>,
     /// For the next piece of the response.
     response: Option<Reservation>,
     /// Whether the call holds memory for all of its results. See [`CallBudget::reserve_all_results`].
     has_all_results: bool,
+}
+
+/// Processor time that a call has announced to its connection. Dropping this takes the announcement back.
+#[derive(Debug)]
+struct Expected {
+    connection: ConnectionBudget,
+    time: Duration,
+}
+
+impl Drop for Expected {
+    fn drop(&mut self) {
+        self.connection.stop_expecting(self.time);
+    }
 }
 
 impl CallBudget {
@@ -243,7 +269,86 @@ impl CallBudget {
 
     /// Keeps a request's memory reserved until the response begins.
     pub fn hold_request(&self, reservation: Option<Reservation>) {
-        self.state().request = reservation;
+        self.state().request = Vec::from_iter(reservation);
+    }
+
+    /// Releases the memory and the expected time of a request that has been handled.
+    pub fn release_request(&self) {
+        let mut state = self.state();
+        (state.request, state.expected) = (Vec::new(), None);
+    }
+
+    /// Returns the size up to which a growing request needs no more memory. The pending commands of a Redis connection
+    /// are such a request.
+    pub fn covered_bytes(&self) -> usize {
+        self.state().request_bytes + FREE_BYTES
+    }
+
+    /// Returns whether `bytes` of a growing request are covered. If not, first tries to reserve them and `ahead` more.
+    pub fn try_cover(&self, bytes: usize, ahead: usize) -> bool {
+        let mut state = self.state();
+        if bytes > state.request_bytes + FREE_BYTES {
+            let more = self.connection().try_reserve(Part::Requests, bytes + ahead - state.request_bytes);
+            let Some(more) = more else { return false };
+            state.request.push(more);
+            state.request_bytes = bytes + ahead;
+        }
+        true
+    }
+
+    /// Covers `bytes` of a growing request, even if that overdraws the pool, because the memory is already in use.
+    pub fn force_cover(&self, bytes: usize) {
+        let mut state = self.state();
+        if bytes > state.request_bytes {
+            let more = self.connection().charge(Part::Requests, bytes - state.request_bytes);
+            state.request.push(more);
+            state.request_bytes = bytes;
+        }
+    }
+
+    /// Releases the memory of a growing request, and then waits until `bytes` are covered. Fails if no memory can be
+    /// borrowed for the `arrived` bytes, which stay buffered meanwhile.
+    pub async fn wait_to_cover(&self, bytes: usize, arrived: usize) -> Result<(), CallError> {
+        self.uncover_beyond(0);
+        let reservation = self.admit_read(bytes, arrived.saturating_sub(FREE_BYTES)).await?;
+        let mut state = self.state();
+        (state.request, state.request_bytes) = (vec![reservation], bytes);
+        Ok(())
+    }
+
+    /// Releases what a growing request holds beyond `bytes`.
+    pub fn uncover_beyond(&self, bytes: usize) {
+        let mut state = self.state();
+        state.request_bytes = state.request_bytes.min(bytes);
+        let mut left = state.request_bytes;
+        state.request.retain_mut(|reservation| {
+            reservation.resize(reservation.bytes().min(left));
+            left -= reservation.bytes();
+            reservation.bytes() > 0
+        });
+    }
+
+    /// Announces that the request has at least this many `items`, which are words or parts. If they are many and the
+    /// node is busy, the call continues in a later turn, behind cheaper connections.
+    pub async fn expect(&self, items: usize) {
+        if items >= MANY_ITEMS && self.raise_expected(ITEM_TIME * u32::try_from(items).unwrap_or(u32::MAX)) {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Returns whether the call must yield.
+    fn raise_expected(&self, time: Duration) -> bool {
+        let (mut state, connection) = (self.state(), self.connection());
+        let expected =
+            state.expected.get_or_insert_with(|| Expected { connection: connection.clone(), time: Duration::ZERO });
+        let more = time.saturating_sub(expected.time);
+        expected.time += more;
+        !more.is_zero() && connection.expect(more)
+    }
+
+    /// Takes back what [`CallBudget::expect`] has announced, because the work is done.
+    pub fn stop_expecting(&self) {
+        self.state().expected = None;
     }
 
     /// Reserves memory for a result that is about to be built, and holds it until the response is encoded. Reuses an
@@ -306,10 +411,9 @@ impl CallBudget {
         self.state().response = None;
     }
 
-    /// Releases the memory of the request and its result. Neither is needed once the response is encoded.
+    /// Releases the memory of the result, which is not needed once the response is encoded.
     pub fn release_result(&self) {
-        let mut state = self.state();
-        (state.request, state.result) = (None, None);
+        self.state().result = None;
     }
 
     /// Wraps one of a stream's futures so that it pauses whenever the connection has used up its CPU time slice.
@@ -373,7 +477,7 @@ impl CallBudget {
     /// if there is none.
     pub fn attach(&self, data: Bytes) -> Bytes {
         let mut state = self.state();
-        state.request = None;
+        (state.request, state.expected) = (Vec::new(), None);
         let mut reservation =
             state.response.take().unwrap_or_else(|| self.connection().charge(Part::Responses, data.len()));
         reservation.resize(data.len());

@@ -1,27 +1,25 @@
 //! The account of what clients cost this node, in memory and in processor time.
 //!
 //! Each client connection is a [`ConnectionBudget`]. It reserves memory before it uses it, and takes turns with the others when
-//! its requests keep a thread busy. Calls between nodes are not charged, so Raft never waits for the account.
+//! requests keep the threads busy. Calls between nodes are not charged, so Raft never waits for the account.
 //!
 //! | file | job |
 //! |---|---|
 //! | `call.rs` | holds the reservations of one call, on any API |
 //! | `pool.rs` | grants memory, and queues the connections that wait for it |
 //! | `stalls.rs` | closes connections that hold memory which others wait for |
-//! | `turns.rs` | shares the threads between busy connections and everything else |
-//! | `cycle.rs` | postpones calls while many connections become busy at once |
-//! | `steps.rs` | defines how long a turn, a short step and a long step are |
+//! | `queue.rs` | grants processor time, and queues the connections that wait for it |
+//! | `threads.rs` | runs work that cannot be split into steps |
 //! | `offenders.rs` | remembers who was refused, for `mokv doctor` |
 
 mod call;
-mod cycle;
 mod offenders;
 mod pool;
+mod queue;
 mod stalls;
-mod steps;
 #[cfg(test)]
 mod tests;
-mod turns;
+mod threads;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,14 +29,17 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use mokv_base::environment::lock::Locked;
 use mokv_base::environment::runtime::Tasks;
-use tokio::sync::Notify;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, Semaphore};
 
-pub use self::call::{Admitted, CallBudget, PARSE_SLOWDOWN, SMALL_RESULT_BYTES, Windows, charged};
+pub use self::call::{
+    Admitted, CallBudget, FREE_BYTES, MANY_ITEMS, PARSE_SLOWDOWN, SMALL_RESULT_BYTES, Windows, charged,
+};
 pub use self::offenders::{Culprit, Offenders};
 use self::pool::Pool;
-pub use self::pool::Reservation;
-pub use self::steps::QUANTUM;
-use self::turns::{CpuUse, Turns};
+pub use self::pool::{Pressure, Reservation};
+pub use self::queue::QUANTUM;
+use self::queue::{ClientQueue, Usage};
 
 /// Size of the account on a node that has no memory budget.
 pub const DEFAULT_BYTES: usize = 2 << 30;
@@ -124,7 +125,9 @@ struct Shared {
     last_id: AtomicU64,
     /// Notified when a reservation begins to wait.
     queued: Notify,
-    turns: Turns,
+    queue: ClientQueue,
+    /// One permit for each job that may run on its own thread.
+    threads: Semaphore,
     offenders: Offenders,
     tasks: Tasks,
 }
@@ -132,18 +135,22 @@ struct Shared {
 impl Account {
     /// Opens an account of `bytes`, and starts its tasks.
     pub fn start(tasks: &Tasks, bytes: usize) -> Self {
+        let workers = Handle::current().metrics().num_workers();
         let account = Self(Arc::new(Shared {
             bytes,
             pools: Part::ALL.map(|part| Pool::new(part, bytes / 100 * part.percent())),
             states: Mutex::default(),
             last_id: AtomicU64::default(),
             queued: Notify::new(),
-            turns: Turns::new(),
+            queue: ClientQueue::new(workers),
+            threads: Semaphore::new(workers.div_ceil(2)),
             offenders: Offenders::default(),
             tasks: tasks.clone(),
         }));
         tasks.spawn(stalls::evict(account.clone()));
-        turns::start(&account);
+        for _ in 0..workers {
+            tasks.spawn(queue::give_turns(account.clone()));
+        }
         account
     }
 
@@ -159,7 +166,8 @@ impl Account {
             positions: Default::default(),
             receiving: AtomicUsize::default(),
             moved: AtomicUsize::default(),
-            cpu_use: self.0.turns.open(),
+            usage: Mutex::new(Usage::new()),
+            computing: Default::default(),
             culprit: Mutex::default(),
             evicted: Notify::new(),
         });
@@ -218,9 +226,6 @@ impl fmt::Debug for Account {
 #[derive(Clone)]
 pub struct ConnectionBudget(Arc<BudgetState>);
 
-#[doc(hidden)]
-pub use ConnectionBudget as Payer;
-
 struct BudgetState {
     id: u64,
     account: Account,
@@ -237,7 +242,9 @@ struct BudgetState {
     receiving: AtomicUsize,
     /// Bytes sent and received so far. Wraps around.
     moved: AtomicUsize,
-    cpu_use: CpuUse,
+    usage: Mutex<Usage>,
+    /// Held while a job of the connection waits for a thread or runs on one.
+    computing: tokio::sync::Mutex<()>,
     /// The latest call that reserved much memory. It is blamed if the connection is evicted.
     culprit: Mutex<Culprit>,
     evicted: Notify,

@@ -43,6 +43,17 @@ const ALLOWANCE_BYTES: usize = 4 * CALL_BYTES;
 /// Memory that the buffers of an idle connection take.
 const CONNECTION_BYTES: usize = 32 << 10;
 
+/// How short of memory one part is, as one connection sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pressure {
+    /// The part is within its capacity.
+    None,
+    /// All connections together exceed the part's capacity, but this one holds little.
+    Shared,
+    /// This connection holds too much of what there is. It should begin no optional work.
+    Own,
+}
+
 pub(super) struct Pool {
     reserve: Level,
     main: Level,
@@ -226,10 +237,22 @@ impl ConnectionBudget {
         })
     }
 
-    /// Returns whether more of `part` is in use than there is, and this connection holds more than a little of it.
-    /// That threshold shrinks as the reserve fills, so that many connections together cannot exceed the reserve.
-    pub fn is_overdrawn(&self, part: Part) -> bool {
-        self.is_used_up(part) && self.held(part) > SMALL_BYTES_MAX.min(self.spare_bytes(part))
+    /// Returns how short of memory `part` is, and whether this connection should hold back.
+    pub fn pressure(&self, part: Part) -> Pressure {
+        let (main, held) = (&self.pool(part).main, self.held(part));
+        let free = main.capacity.checked_sub(main.used.load(Relaxed));
+        let held_max = match free {
+            // The connection's further calls would be refused, so leave as much for them as it holds.
+            _ if !part.has_queue() => free.unwrap_or(0).max(ALLOWANCE_BYTES / 2),
+            Some(_) => usize::MAX,
+            // The limit shrinks as the reserve fills, so that many connections together cannot exceed the reserve.
+            None => SMALL_BYTES_MAX.min(self.spare_bytes(part)),
+        };
+        match free {
+            _ if held > held_max => Pressure::Own,
+            None => Pressure::Shared,
+            Some(_) => Pressure::None,
+        }
     }
 
     /// Returns how many more bytes this connection can take from the reserve of the pool for `part`. The reserve is the
@@ -238,25 +261,6 @@ impl ConnectionBudget {
         let reserve = &self.pool(part).reserve;
         let left = reserve.capacity - reserve.used.load(Relaxed);
         (left / GROWING_SHARE).saturating_sub(self.held(part))
-    }
-
-    /// Returns whether this connection can start optional work without starving its other calls of memory. It can if it
-    /// holds no more of the pool for `part` than the pool has free. A very small amount always passes.
-    pub fn has_headroom(&self, part: Part) -> bool {
-        let main = &self.pool(part).main;
-        self.held(part) <= main.capacity.saturating_sub(main.used.load(Relaxed)).max(ALLOWANCE_BYTES / 2)
-    }
-
-    /// Returns whether all connections together use more than half of the memory pool for `part`.
-    pub fn is_scarce(&self, part: Part) -> bool {
-        let main = &self.pool(part).main;
-        main.used.load(Relaxed) > main.capacity / 2
-    }
-
-    /// Returns whether all connections together exceed the capacity of the memory pool for `part`.
-    pub fn is_used_up(&self, part: Part) -> bool {
-        let main = &self.pool(part).main;
-        main.used.load(Relaxed) > main.capacity
     }
 
     fn take_from_reserve(&self, part: Part, bytes: usize) -> Option<Reservation> {

@@ -11,7 +11,7 @@ use mokv_base::environment::lock::Locked;
 use tokio::time::{Instant, sleep};
 
 use super::pool::SMALL_BYTES_MAX;
-use super::{Account, ConnectionBudget, Part};
+use super::{Account, ConnectionBudget, Part, Pressure};
 
 /// How long a connection may stall while others wait for its memory.
 pub(super) const STALL: Duration = Duration::from_secs(2);
@@ -90,7 +90,7 @@ fn check(budgets: &[ConnectionBudget], queues: &[Option<Sample<u64>>], suspects:
 ///
 /// If the memory for requests is used up, that includes small pipelines, because many together can be the cause.
 fn holds_much(budget: &ConnectionBudget, part: Part) -> bool {
-    budget.held(part) > SMALL_BYTES_MAX || (part == Part::Requests && budget.is_overdrawn(part))
+    budget.held(part) > SMALL_BYTES_MAX || (part == Part::Requests && budget.pressure(part) == Pressure::Own)
 }
 
 /// Returns whether a connection's small responses matter, because `holder_count` such holders can cause a shortage.

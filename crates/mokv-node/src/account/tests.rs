@@ -7,12 +7,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use mokv_base::environment::runtime::DiskTasks;
-use tokio::task::coop::consume_budget;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::cycle::CYCLE;
+use super::queue::{BURST, OVERLOAD, TOGETHER_MAX};
 use super::stalls::{PATIENCE, STALL};
-use super::steps::QUANTUM;
 use super::*;
 
 const MIB: usize = 1 << 20;
@@ -42,6 +40,36 @@ async fn leaked_watches_leave_a_pipeline_some_room_to_read_ahead() {
     let pipeline = CallBudget::new(account.open(None), false);
     assert!(pipeline.keep_read_ahead(MIB).is_ok());
     assert!(pipeline.keep_read_ahead(4 * MIB).is_err());
+}
+
+#[tokio::test]
+async fn growing_requests_overdraw_the_pool_only_by_their_last_command() {
+    const COMMAND_BYTES: usize = 500;
+    let account = account();
+    let fill = |_| {
+        let budget = CallBudget::new(account.open(None), false);
+        let bytes = (0..).step_by(COMMAND_BYTES).find(|bytes| !budget.try_cover(*bytes, 16 << 10));
+        budget.force_cover(bytes.expect("the pool is finite"));
+        budget
+    };
+    let held: Vec<CallBudget> = (0..100).map(fill).collect();
+    let capacity = account.stats()[Part::Requests as usize].capacity;
+    assert!(used(&account, Part::Requests) <= capacity + 100 * (FREE_BYTES + COMMAND_BYTES), "{account:?}");
+    held.iter().for_each(|budget| budget.uncover_beyond(0));
+    assert_eq!(used(&account, Part::Requests), 0);
+}
+
+#[tokio::test]
+async fn pressure_is_a_connections_own_only_if_it_holds_much() {
+    let account = account();
+    let (hog, other) = (account.open(None), account.open(None));
+    let pressures = |part| [&hog, &other].map(|budget| budget.pressure(part));
+    for (part, within) in [(Part::Requests, Pressure::None), (Part::Calls, Pressure::Own)] {
+        let _held = [hog.charge(part, 8 * MIB), other.charge(part, 1000)];
+        assert_eq!(pressures(part), [within, Pressure::None]);
+        let _more = hog.charge(part, 8 * MIB);
+        assert_eq!(pressures(part), [Pressure::Own, Pressure::Shared]);
+    }
 }
 
 #[tokio::test]
@@ -139,7 +167,7 @@ async fn slow_client_is_evicted_before_the_waiting_calls_time_out() {
     let _held = [slow.reserve(Part::Results, 100 * MIB).await, slow.reserve(Part::Responses, 1000).await];
     let mut waiter = pin!(waiting.reserve(Part::Results, 5 * MIB));
     assert!(waiter.as_mut().now_or_never().is_none());
-    let began = tokio::time::Instant::now();
+    let began = Instant::now();
     while timeout(STALL / 2, slow.evicted()).await.is_err() {
         slow.note_moved(MIB);
         assert!(began.elapsed() < Duration::from_secs(9));
@@ -281,31 +309,25 @@ fn longest_run(order: &[Option<usize>]) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn other_tasks_run_between_the_slices_of_a_busy_connection() {
-    let tasks = Tasks::new(1, DiskTasks::Inline);
-    let budget = Account::start(&tasks, 100 * MIB).open(None);
-    let order = order_of_steps(&tasks, vec![budget; 20], QUANTUM).await;
-    assert!(longest_run(&order) <= 2, "{order:?}");
+    let (tasks, account) = tasks_and_account();
+    let order = order_of_steps(&tasks, vec![account.open(None); 50], QUANTUM).await;
+    assert!(QUANTUM * longest_run(&order) as u32 <= BURST, "{order:?}");
+    assert!(longest_run(&order[order.iter().position(Option::is_none).expect("a heartbeat")..]) <= 2, "{order:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn other_tasks_run_while_a_thousand_quiet_connections_become_busy() {
-    let tasks = Tasks::new(1, DiskTasks::Inline);
-    let account = Account::start(&tasks, 100 * MIB);
-    for length in [QUANTUM, QUANTUM / 10] {
+    let (tasks, account) = tasks_and_account();
+    for length in [QUANTUM, QUANTUM / 10, QUANTUM / 50] {
         let order = order_of_steps(&tasks, (0..1000).map(|_| account.open(None)).collect(), length).await;
         let delay = length * longest_run(&order) as u32;
-        assert!(delay <= 2 * CYCLE, "{delay:?} with steps of {length:?}");
+        assert!(delay <= 2 * BURST, "{delay:?} with steps of {length:?}");
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn old_connection_overtakes_a_wave_of_new_ones() {
+fn tasks_and_account() -> (Tasks, Account) {
     let tasks = Tasks::new(1, DiskTasks::Inline);
-    let account = Account::start(&tasks, 100 * MIB);
-    let newest_first = (0..1000).map(|_| account.open(None)).collect::<Vec<_>>().into_iter().rev().collect();
-    let order = order_of_steps(&tasks, newest_first, QUANTUM).await;
-    let before_oldest = order.iter().flatten().take_while(|index| **index != 999).count();
-    assert!(QUANTUM * before_oldest as u32 <= 4 * CYCLE, "{before_oldest}");
+    (tasks.clone(), Account::start(&tasks, 100 * MIB))
 }
 
 /// Opens a thousand connections that repeat a step of `length`. Returns how many steps each has taken.
@@ -324,11 +346,51 @@ fn keep_busy(tasks: &Tasks, account: &Account, length: Duration) -> Arc<Mutex<Ve
     counts
 }
 
+/// Returns how long `budget` needs for steps of these `lengths`, with a pause after each.
+async fn time_of_steps(tasks: &Tasks, budget: ConnectionBudget, lengths: Vec<Duration>) -> Duration {
+    let steps = tasks.spawn(async move {
+        let began = Instant::now();
+        for length in lengths {
+            step(&budget, length).await;
+            sleep(QUANTUM).await;
+        }
+        began.elapsed()
+    });
+    timeout(Duration::from_secs(60), steps).await.expect("every step should get to run").expect("steps")
+}
+
+/// Serves a request of `items`, as the Redis port does: each of its `commands` is announced, and takes half its share of
+/// the expected time in two steps. Calls `begun` after the first step.
+async fn request(connection: ConnectionBudget, commands: usize, items: usize, mut begun: impl FnMut()) {
+    let budget = CallBudget::new(connection.clone(), false);
+    for command in 1..=commands {
+        budget.expect(command * items).await;
+        let length = QUANTUM * (items / MANY_ITEMS) as u32 / 4;
+        step(&connection, length).await;
+        begun();
+        step(&connection, length).await;
+    }
+}
+
+/// Opens a thousand connections that repeat a request of `items`.
+fn keep_requesting(tasks: &Tasks, account: &Account, items: usize) {
+    for budget in (0..1000).map(|_| account.open(None)) {
+        tasks.spawn(async move {
+            loop {
+                request(budget.clone(), 1, items, || {}).await;
+            }
+        });
+    }
+}
+
 #[tokio::test(start_paused = true)]
-async fn busy_connections_share_the_cycles_equally() {
+async fn busy_connections_share_the_time_equally() {
     for length in [QUANTUM / 15, QUANTUM / 5, QUANTUM] {
-        let tasks = Tasks::new(1, DiskTasks::Inline);
-        let counts = keep_busy(&tasks, &Account::start(&tasks, 100 * MIB), length);
+        let (tasks, account) = tasks_and_account();
+        let counts = keep_busy(&tasks, &account, length);
+        // Skip the first rotations, in which new connections go behind those that are known to be cheap.
+        sleep(5_000 * length).await;
+        counts.locked().fill(0);
         sleep(20_000 * length).await;
         tasks.abort();
         let counts = counts.locked();
@@ -338,176 +400,100 @@ async fn busy_connections_share_the_cycles_equally() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn light_client_overtakes_older_connections_that_fill_every_cycle() {
-    let tasks = Tasks::new(1, DiskTasks::Inline);
-    let account = Account::start(&tasks, 100 * MIB);
-    keep_busy(&tasks, &account, QUANTUM / 5);
-    let newest = account.open(None);
-    sleep(Duration::from_secs(1)).await;
-    let served = tasks.spawn(async move {
-        // Fewer steps than a burst, as in one renewal of a lease.
-        for _ in 0..5 {
-            step(&newest, QUANTUM / 15).await;
-            tokio::task::yield_now().await;
-        }
-    });
-    timeout(10 * CYCLE, served).await.expect("each step should wait for about one cycle").expect("steps");
-}
-
-#[tokio::test(start_paused = true)]
-async fn light_client_is_served_beside_steps_that_are_longer_than_a_cycle() {
-    let tasks = Tasks::new(1, DiskTasks::Inline);
-    let account = Account::start(&tasks, 100 * MIB);
-    keep_busy(&tasks, &account, 2 * CYCLE);
-    sleep(Duration::from_secs(60)).await;
+async fn light_client_overtakes_a_wave_of_new_connections() {
+    let (tasks, account) = tasks_and_account();
     let light = account.open(None);
-    let served = tasks.spawn(async move { step(&light, Duration::ZERO).await });
-    timeout(10 * CYCLE, served).await.expect("the step should wait for about one cycle").expect("step");
+    step(&light, QUANTUM / 15).await;
+    keep_busy(&tasks, &account, QUANTUM);
+    let time = time_of_steps(&tasks, light, vec![QUANTUM / 15; 5]).await;
+    assert!(time <= 5 * 3 * TOGETHER_MAX as u32 * QUANTUM, "{time:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_that_needs_a_turn_overtakes_connections_that_gave_way() {
-    let tasks = Tasks::new(1, DiskTasks::Inline);
-    let account = Account::start(&tasks, 100 * MIB);
-    for budget in (0..1000).map(|_| account.open(None)) {
-        tasks.spawn(async move {
-            budget.give_way(QUANTUM).await;
-            step(&budget, 5 * QUANTUM).await;
-        });
-    }
-    sleep(10 * CYCLE).await;
-    let newest = account.open(None);
-    newest.end_turn();
-    let served = tasks.spawn(async move { step(&newest, Duration::ZERO).await });
-    timeout(10 * CYCLE, served).await.expect("the client should get one of the next turns").expect("step");
+async fn light_client_stays_ahead_of_long_steps_however_often_it_calls() {
+    let (tasks, account) = tasks_and_account();
+    keep_busy(&tasks, &account, 5 * QUANTUM);
+    sleep(Duration::from_secs(10)).await;
+    let time = time_of_steps(&tasks, account.open(None), vec![QUANTUM / 10; 200]).await;
+    assert!(time <= 200 * 20 * QUANTUM, "{time:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn connection_that_has_paid_in_advance_finishes_before_the_others_begin() {
-    let tasks = Tasks::new(1, DiskTasks::Inline);
-    let account = Account::start(&tasks, 100 * MIB);
-    let begun = Arc::new(Mutex::new(0));
-    let call = |budget: ConnectionBudget| {
-        let begun = begun.clone();
-        tasks.spawn(async move {
-            budget.give_way(2 * QUANTUM).await;
-            step(&budget, QUANTUM / 2).await;
-            *begun.locked() += 1;
-            budget.give_way(QUANTUM).await;
-            step(&budget, QUANTUM).await;
-            *begun.locked()
-        })
-    };
-    let mut calls: Vec<_> = (0..1000).map(|_| account.open(None)).map(call).collect();
-    let begun_before = calls.swap_remove(0).await.expect("call");
-    assert!(begun_before < 10, "{begun_before}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn short_work_overtakes_longer_work_that_gave_way_earlier() {
-    let tasks = Tasks::new(1, DiskTasks::Inline);
-    let account = Account::start(&tasks, 100 * MIB);
-    let call = |time: Duration| {
-        let budget = account.open(None);
-        tasks.spawn(async move {
-            budget.give_way(time).await;
-            step(&budget, time).await;
-        })
-    };
-    let _long: Vec<_> = (0..1000).map(|_| call(5 * QUANTUM)).collect();
-    timeout(10 * CYCLE, call(QUANTUM)).await.expect("the short work should get one of the first turns").expect("call");
-}
-
-#[tokio::test(start_paused = true)]
-async fn node_is_overloaded_only_for_a_while_after_a_full_cycle() {
-    let account = account();
-    let observer = account.open(None);
-    for (steps, is_overloaded) in [(1, false), (2, true), (1, false)] {
-        sleep(Duration::from_secs(1)).await;
-        assert!((0..steps).all(|_| try_step(&account.open(None), CYCLE / 2)));
-        sleep(CYCLE).await;
-        assert_eq!(observer.is_overloaded(), is_overloaded);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn light_client_waits_only_for_the_first_steps_of_an_older_wave() {
-    let tasks = Tasks::new(1, DiskTasks::Inline);
-    let account = Account::start(&tasks, 100 * MIB);
-    let (parsing, reading) = (QUANTUM / 3, 5 * QUANTUM);
-    for budget in (0..1000).map(|_| account.open(None)) {
-        tasks.spawn(async move {
-            step(&budget, parsing).await;
-            step(&budget, reading).await;
-        });
-    }
-    let newest = account.open(None);
-    let served = tasks.spawn(async move { step(&newest, Duration::ZERO).await });
-    timeout(1500 * parsing, served).await.expect("the second steps should queue behind the client").expect("step");
-}
-
-#[tokio::test(start_paused = true)]
-async fn one_slow_step_delays_its_connection_by_one_rotation_only() {
-    let tasks = Tasks::new(1, DiskTasks::Inline);
-    let account = Account::start(&tasks, 100 * MIB);
-    let (length, unlucky) = (QUANTUM / 5, account.open(None));
+async fn cheap_connections_delay_an_expensive_one_by_two_rotations_at_most() {
+    let (tasks, account) = tasks_and_account();
+    let (length, expensive) = (QUANTUM / 10, account.open(None));
+    step(&expensive, 5 * QUANTUM).await;
     keep_busy(&tasks, &account, length);
     sleep(Duration::from_secs(1)).await;
-    let served = tasks.spawn(async move {
-        step(&unlucky, 5 * QUANTUM).await;
-        step(&unlucky, length).await;
-    });
-    timeout(1500 * length, served).await.expect("the second step should follow after 1,000 others").expect("steps");
+    let time = time_of_steps(&tasks, expensive, vec![length]).await;
+    assert!((100 * length..2200 * length).contains(&time), "{time:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_cycle_stops_calls_but_not_the_reads_of_raft() {
-    let account = account();
-    let steps_that_run = |length| (0..1000).filter(|_| try_step(&account.open(None), length)).count();
-    assert_eq!(steps_that_run(QUANTUM / 25), 1000);
-    assert_eq!(steps_that_run(CYCLE / 10), 10);
-    assert!(poll_fn(|cx| account.open(None).poll_turn(cx)).now_or_never().is_some());
+async fn small_request_overtakes_larger_ones_that_were_announced_earlier() {
+    let (tasks, account) = tasks_and_account();
+    keep_requesting(&tasks, &account, 20 * MANY_ITEMS);
+    sleep(OVERLOAD).await;
+    let small = tasks.spawn(request(account.open(None), 1, 4 * MANY_ITEMS, || {}));
+    timeout(OVERLOAD, small).await.expect("the small request should get the next turns").expect("request");
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_steps_that_are_far_apart_fill_no_cycle() {
-    let account = account();
-    for _ in 0..100 {
-        assert!(try_step(&account.open(None), QUANTUM));
-        sleep(Duration::from_secs(1)).await;
-    }
-}
-
-/// Repeats steps of these `lengths`, a second apart. Returns how many ran before one had to wait, or `None` after 100.
-async fn steps_before_waiting(lengths: &[Duration]) -> Option<usize> {
-    let budget = account().open(None);
-    for (steps, &length) in lengths.iter().cycle().take(100).enumerate() {
-        if !try_step(&budget, length) {
-            return Some(steps);
-        }
-        sleep(Duration::from_secs(1)).await;
-    }
-    None
-}
-
-#[tokio::test(start_paused = true)]
-async fn only_long_steps_add_up_when_they_are_far_apart() {
-    let (long, short) = (QUANTUM / 2, QUANTUM / 10);
-    assert_eq!(steps_before_waiting(&[long]).await, Some(2));
-    assert_eq!(steps_before_waiting(&[long, short]).await, Some(3));
-    assert_eq!(steps_before_waiting(&[short]).await, None);
-}
-
-#[tokio::test(start_paused = true)]
-async fn turn_ends_when_the_runtime_interrupts_a_step() {
-    let budget = account().open(None);
-    let step = |_: &mut Context<'_>| {
-        tokio::time::advance(QUANTUM / 10).now_or_never();
-        while consume_budget().now_or_never().is_some() {}
-        Poll::Ready(())
+async fn request_that_has_begun_ends_before_many_others_begin() {
+    let (tasks, account) = tasks_and_account();
+    let (open, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let call = |budget| {
+        let (open, most) = (open.clone(), most.clone());
+        tasks.spawn(async move {
+            let begun = || _ = most.fetch_max(open.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
+            request(budget, 1, 8 * MANY_ITEMS, begun).await;
+            open.fetch_sub(1, Ordering::Relaxed);
+        })
     };
-    poll_fn(|cx| budget.poll_in_turn(cx, &mut Duration::default(), step)).await;
-    assert!(poll_fn(|cx| budget.poll_turn(cx)).now_or_never().is_none());
+    futures_util::future::try_join_all((0..1000).map(|_| account.open(None)).map(call)).await.expect("calls");
+    assert!(most.load(Ordering::Relaxed) < 10, "{most:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pipeline_of_large_commands_waits_only_once() {
+    let (tasks, account) = tasks_and_account();
+    let (items, rotation) = (8 * MANY_ITEMS, 1000 * 4 * QUANTUM);
+    keep_requesting(&tasks, &account, items);
+    sleep(rotation).await;
+    let pipeline = tasks.spawn(request(account.open(None), 4, items + 1, || {}));
+    timeout(rotation * 3 / 2, pipeline).await.expect("its later commands should keep its place").expect("pipeline");
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_is_overloaded_only_while_calls_wait_long() {
+    let (tasks, account) = tasks_and_account();
+    for (connections, is_overloaded) in [(20, false), (1000, true), (20, false)] {
+        let call = |budget: ConnectionBudget| async move {
+            step(&budget, QUANTUM).await;
+            budget.account().is_overloaded()
+        };
+        let calls = (0..connections).map(|_| tasks.spawn(call(account.open(None))));
+        let seen = futures_util::future::try_join_all(calls).await.expect("calls");
+        assert_eq!((seen.contains(&true), account.is_overloaded()), (is_overloaded, false));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn burst_stops_calls_and_the_reading_of_more_calls_but_not_other_nodes() {
+    let account = account();
+    assert_eq!((0..1000).filter(|_| try_step(&account.open(None), BURST / 10)).count(), 10);
+    let (client, node) = (CallBudget::new(account.open(None), false), account.open(None));
+    let may_read = |budget: &ConnectionBudget| poll_fn(|cx| budget.poll_may_read(cx)).now_or_never().is_some();
+    assert_eq!([client.connection(), &node].map(may_read), [false, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_steps_that_are_far_apart_need_no_turn() {
+    let budget = account().open(None);
+    for _ in 0..100 {
+        assert!(try_step(&budget, QUANTUM / 2));
+        sleep(Duration::from_secs(1)).await;
+    }
 }
 
 #[tokio::test]

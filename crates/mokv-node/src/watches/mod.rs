@@ -20,7 +20,7 @@ use std::time::Duration;
 use std::{fmt, vec};
 
 use mokv_base::environment::lock::Locked;
-use mokv_base::environment::runtime::{Tasks, poll_again_later, yield_while_crowded};
+use mokv_base::environment::runtime::{Tasks, poll_again_later};
 use mokv_store::{Changes, ChunkLimit, Compacted, Cursor, KeyRange, Search, Size, Store, is_within_share};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
@@ -189,7 +189,7 @@ impl Shared {
         for (woken, waker) in (1..).zip(&mut rest.0) {
             waker.wake();
             if woken % WOKEN_AT_ONCE == 0 {
-                yield_while_crowded().await;
+                yield_now().await;
             }
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mokv_base::types::error::RequestError;
 use mokv_node::CallError;
-use mokv_node::account::Part;
+use mokv_node::account::{FREE_BYTES, Part, Pressure};
 use mokv_proto::internal::Txn;
 use tokio::time::Instant;
 
@@ -13,7 +13,6 @@ use super::core::{Screen, Sent};
 use super::job::{Done, Ticket};
 use crate::redis::attempt::Attempt;
 use crate::redis::reply::{Answer, Failure, Reply};
-use crate::redis::request_memory::FREE_BYTES;
 use crate::redis::script::Interpreter;
 use crate::redis::step::Step;
 
@@ -118,7 +117,7 @@ impl Group {
 
 /// Returns `reply`, or an error if it is a large script reply and the memory budget for results is exhausted.
 fn with_memory(reply: Reply, step: &Step, attempt: &Attempt) -> Answer {
-    let is_used_up = || attempt.gate().budget().connection().is_used_up(Part::Results);
+    let is_used_up = || attempt.gate().budget().connection().pressure(Part::Results) != Pressure::None;
     if step.has_script() && is_used_up() && reply.bytes() > FREE_BYTES {
         return Err(CallError::TooManyRequests.into());
     }

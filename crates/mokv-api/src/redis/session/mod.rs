@@ -30,7 +30,7 @@ use super::decode::{self, ARGUMENT_BYTES, DELETE_TIMES_LARGER, Discard, Request}
 use super::queue::{CommitQueue, REPLY_TIMEOUT};
 use super::reply::{Answer, Failure, OK, Protocol, Reply};
 use super::shared::{Shared, User};
-use super::step::{Step, long_step};
+use super::step::Step;
 use crate::call::caller::STRANGER_REQUEST_BYTES_MAX;
 use crate::port::open_connections::ConnectionInfo;
 
@@ -316,7 +316,7 @@ impl Session {
 
     /// Runs one or more steps, starting at index `first`, and returns their replies. Call it again for the remaining steps.
     pub(super) async fn run(&mut self, steps: &Arc<Vec<Step>>, first: usize) -> Vec<Reply> {
-        let mut gate = self.gate();
+        let gate = self.gate();
         let rest = &steps[first..];
         let ready = match rest.iter().map(Step::effect).max() {
             Some(Effect::Writes) => match self.settle(&gate).await {
@@ -338,16 +338,13 @@ impl Session {
             Ok(fresh) => fresh,
             Err(error) => return rest.iter().map(|step| step.failed(&error)).collect(),
         };
-        // Give way only now, because thousands of reads may have waited for the leader together.
-        if let Some(time) = long_step(self.budget.connection(), || rest.iter().map(Step::keys).sum()) {
-            self.budget.connection().give_way(time).await;
-            gate = self.gate();
-        }
         let (mut replies, overdue) = read(&gate, fresh, rest);
         if overdue.is_empty() {
             return replies;
         }
         let keys: Vec<Bytes> = overdue.iter().flat_map(|(_, keys)| keys).cloned().collect();
+        // Begin a new timeout, because the connection may have waited for its turn.
+        let gate = self.gate();
         match Box::pin(gate.expire(&keys)).await.map_err(Reply::from) {
             Ok(()) => replies = read(&gate, fresh, &rest[..replies.len()]).0,
             Err(error) => overdue.iter().for_each(|(step, _)| replies[*step] = error.clone()),
