@@ -56,14 +56,11 @@ impl Session {
             [name, password] => (name.clone(), password.clone()),
             _ => return Err(Failure::syntax()),
         };
-        let (gate, connection) = (self.gate(), self.connection.clone());
+        let gate = self.gate();
         let deadline = gate.deadline();
-        // Run the login as a task, so that it reaches the audit log even if the reply times out.
-        let login = self.node().tasks().spawn(async move {
-            gate.log_in_connection(link_of_connection(gate.node(), Some(&connection)), &name, &password).await
-        });
+        let login = gate.log_in_connection(link_of_connection(gate.node(), Some(&self.connection)), &name, &password);
         let late = || RequestError::Unavailable { reason: "too many log-ins are pending: try again later".into() };
-        match timeout_at(deadline, login).await.ok().and_then(Result::ok).unwrap_or_else(|| Err(late().into())) {
+        match timeout_at(deadline, login).await.unwrap_or_else(|_| Err(late().into())) {
             Ok(principal) => {
                 self.become_user(principal);
                 self.has_logged_in = true;
