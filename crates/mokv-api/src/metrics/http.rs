@@ -21,11 +21,10 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
-use hyper::rt::Executor;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode, Uri};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use mokv_base::environment::runtime::{Tasks, WallClock};
 use mokv_node::Node;
 use mokv_tls::ServerTls;
@@ -115,13 +114,13 @@ pub async fn serve(
             biased;
             () = &mut shutdown => return,
             (permit, tcp) = next => {
-                let (pages, stopping, tls, own_tasks) = (pages.clone(), stopping.clone(), tls.clone(), tasks.clone());
+                let (pages, stopping, tls) = (pages.clone(), stopping.clone(), tls.clone());
                 tasks.spawn(async move {
                     match tls {
-                        None => answer_all(tcp, own_tasks, pages, stopping).await,
+                        None => answer_all(tcp, pages, stopping).await,
                         Some(tls) => {
                             if let Ok(Ok(secure)) = timeout(HEADER_TIMEOUT, tls.accept_for_pages(tcp)).await {
-                                answer_all(secure, own_tasks, pages, stopping).await;
+                                answer_all(secure, pages, stopping).await;
                             }
                         }
                     }
@@ -132,12 +131,7 @@ pub async fn serve(
     }
 }
 
-async fn answer_all(
-    io: impl AsyncRead + AsyncWrite + Unpin,
-    tasks: Tasks,
-    pages: Arc<Pages>,
-    mut stopping: watch::Receiver<()>,
-) {
+async fn answer_all(io: impl AsyncRead + AsyncWrite + Unpin, pages: Arc<Pages>, mut stopping: watch::Receiver<()>) {
     let (mut reader, writer) = split(io);
     let mut begun = [0; HTTP2.len()];
     let has_begun = tokio::select! {
@@ -160,7 +154,7 @@ async fn answer_all(
             };
             async move { Ok::<_, Infallible>(response) }
         });
-        let connection = http2::Builder::new(Spawner(tasks)).serve_connection(TokioIo::new(io), answer);
+        let connection = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(io), answer);
         drop(timeout(CLOSE_TIMEOUT, connection).await);
         return;
     }
@@ -184,16 +178,6 @@ async fn answer_all(
     }
     connection.as_mut().graceful_shutdown();
     drop(timeout(CLOSE_TIMEOUT, connection).await);
-}
-
-/// Executor that lets hyper spawn a task for each HTTP/2 request.
-#[derive(Clone)]
-struct Spawner(Tasks);
-
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Spawner {
-    fn execute(&self, call: F) {
-        self.0.spawn(call);
-    }
 }
 
 impl Pages {
