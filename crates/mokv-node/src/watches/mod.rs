@@ -95,7 +95,6 @@ impl Watches {
         let watches = Self { shared };
         watches.shared.store.hold_large();
         tasks.spawn(release_large(tasks.clone(), watches.shared.clone()));
-        tasks.spawn(wake_when_access_changes(watches.shared.clone()));
         tasks.spawn(look_at_changes(EndOfTask(watches.clone())));
         watches
     }
@@ -372,23 +371,24 @@ async fn release_large(tasks: Tasks, shared: Arc<Shared>) {
     }
 }
 
-/// Wakes all watchers whenever permissions change, so that a watch ends as soon as its client loses access.
-async fn wake_when_access_changes(shared: Arc<Shared>) {
-    let mut access = shared.store.watch_access();
-    while access.changed().await.is_ok() {
-        shared.wake(|hub, wakers| hub.wake_all(Instant::now(), wakers)).await;
-    }
-}
-
+/// Wakes the watchers of each change. A change of permissions wakes all, so that a watch ends as soon as its client loses
+/// access.
 async fn look_at_changes(watches: EndOfTask) {
     let shared = &*watches.0.shared;
-    let mut progress = shared.store.progress();
+    let (mut progress, mut access) = (shared.store.progress(), shared.store.watch_access());
     let mut cursor = Cursor::after(shared.hub().position());
-    // This loop runs until the task is aborted, because the store keeps the sender alive.
-    while progress.changed().await.is_ok() {
-        let newest = progress.borrow_and_update().revision;
-        while !look(shared, &mut cursor, newest).await {
-            yield_now().await;
+    // This loop runs until the task is aborted, because the store keeps the senders alive.
+    loop {
+        tokio::select! {
+            biased;
+            Ok(()) = access.changed() => shared.wake(|hub, wakers| hub.wake_all(Instant::now(), wakers)).await,
+            Ok(()) = progress.changed() => {
+                let newest = progress.borrow_and_update().revision;
+                if !look(shared, &mut cursor, newest).await {
+                    progress.mark_changed();
+                    yield_now().await;
+                }
+            }
         }
     }
 }
