@@ -52,11 +52,9 @@ impl Default for ConnectionLimit {
 /// using up all connections. Further connections wait in the listen backlog.
 const NODE_CONNECTIONS: usize = 64;
 
-/// A connection slot reserved for nodes is freed if no node sends a request on it within this time.
-const NODE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Timeout for a new client to send the HTTP/2 connection preface.
-const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a new client to send the HTTP/2 connection preface. On a slot that is reserved for nodes, a node must also
+/// send a request within this time.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The start of the HTTP/2 preface. One byte is not enough to detect HTTP/2, because `PUT` and `POST` also start with
 /// `P`.
@@ -213,26 +211,19 @@ pub(crate) async fn accept<L: Listener>(listener: &L) -> L::Io {
 /// An accepted connection. It counts toward the connection limit until it is dropped.
 pub(crate) struct Connection<I> {
     io: JoinedWrites<Transport<I>>,
-    /// Tracks the arrival of the HTTP/2 preface. `None` once the whole preface has been read.
-    preface: Option<Preface>,
+    /// Number of bytes of the HTTP/2 preface that have not been read yet.
+    missing_preface: usize,
+    /// The [`OPENING_TIMEOUT`]. `None` once the client has met it.
+    opening: Option<Pin<Box<Sleep>>>,
     /// The `:authority` filter and its buffers. `None` once filtering is no longer needed.
     filtered: Option<Box<Filtered>>,
     /// Merges small HTTP/2 frames. `None` for an HTTP/1 connection.
     small_frames: Option<SmallFrames>,
-    /// Closes a connection that uses a slot reserved for cluster members, unless a member sends a request in time.
-    /// `None` once such a request has arrived.
-    node_timeout: Option<Pin<Box<Sleep>>>,
     /// Signals that this connection has been evicted because there are too many unauthenticated connections. `None`
     /// once the client has authenticated (see [`UnauthenticatedConnections`]).
     closed: Option<oneshot::Receiver<()>>,
     open: OpenConnection,
     _permit: OwnedSemaphorePermit,
-}
-
-#[derive(Debug)]
-struct Preface {
-    missing: usize,
-    timeout: Pin<Box<Sleep>>,
 }
 
 /// An `AuthorityFilter` together with its input and output buffers.
@@ -288,19 +279,16 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
         open: OpenConnection,
         closed: Option<oneshot::Receiver<()>>,
     ) -> Self {
-        let is_for_nodes = closed.is_none();
-        let preface = Preface { missing: PREFACE.len(), timeout: Box::pin(sleep(PREFACE_TIMEOUT)) };
-        if is_for_nodes {
+        if closed.is_none() {
             open.info().keep_for_nodes();
         }
-        let node_timeout = is_for_nodes.then(|| Box::pin(sleep(NODE_TIMEOUT)));
         let io = JoinedWrites::new(Transport::new(io, tls, open.info()));
         Self {
             io,
-            preface: Some(preface),
+            missing_preface: PREFACE.len(),
+            opening: Some(Box::pin(sleep(OPENING_TIMEOUT))),
             filtered: Some(Filtered::new()),
             small_frames: None,
-            node_timeout,
             closed,
             open,
             _permit: permit,
@@ -318,54 +306,30 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
             if filtered.output.len() >= HTTP2.len() {
                 return Poll::Ready(Ok(filtered.output.starts_with(HTTP2)));
             }
-            match filtered.poll_fill(&mut self.io, cx) {
-                Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
-                Poll::Ready(Ok(_)) => {}
-                Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
-                Poll::Pending if self.poll_is_silent(cx) || self.poll_is_refused(cx) => {
-                    return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-                }
-                Poll::Pending if self.poll_is_closed(cx) => {
-                    return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
-                }
-                Poll::Pending => return Poll::Pending,
+            let filled = filtered.poll_fill(&mut self.io, cx);
+            if ready!(self.unless_unwelcome(cx, filled))? == 0 {
+                return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
             }
         }
     }
 
-    /// Returns `true` if the client has failed to send the connection preface before the timeout.
-    fn poll_is_silent(&mut self, cx: &mut Context<'_>) -> bool {
-        self.preface.as_mut().is_some_and(|preface| preface.timeout.as_mut().poll(cx).is_ready())
-    }
-
-    /// Returns `true` if this connection has been evicted because there are too many unauthenticated connections.
-    fn poll_is_closed(&mut self, cx: &mut Context<'_>) -> bool {
-        match self.closed.as_mut().map(|closed| closed.poll_unpin(cx)) {
-            Some(Poll::Ready(told)) => {
-                self.closed = None;
-                told.is_ok()
+    /// Fails a pending read or write if the client has missed the [`OPENING_TIMEOUT`], or if it was evicted because there
+    /// are too many unauthenticated connections.
+    fn unless_unwelcome<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if polled.is_ready() {
+            return polled;
+        }
+        self.opening.take_if(|_| self.missing_preface == 0 && !self.open.info().is_for_nodes());
+        if self.opening.as_mut().is_some_and(|timeout| timeout.poll_unpin(cx).is_ready()) {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        if let Some(Poll::Ready(evicted)) = self.closed.as_mut().map(|closed| closed.poll_unpin(cx)) {
+            self.closed = None;
+            if evicted.is_ok() {
+                return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
             }
-            Some(Poll::Pending) | None => false,
         }
-    }
-
-    /// Returns `true` if this connection should be closed because it uses a slot reserved for cluster members and no
-    /// member has sent a request in time.
-    fn poll_is_refused(&mut self, cx: &mut Context<'_>) -> bool {
-        if !self.open.info().is_for_nodes() {
-            self.node_timeout = None;
-        }
-        self.node_timeout.as_mut().is_some_and(|timeout| timeout.as_mut().poll(cx).is_ready())
-    }
-}
-
-impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
-    /// Fails a pending write with `TimedOut` if the client has not sent the connection preface in time.
-    fn unless_silent<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        match written {
-            Poll::Pending if self.poll_is_silent(cx) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
-            written => written,
-        }
+        Poll::Pending
     }
 
     fn poll_read_filtered(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
@@ -400,20 +364,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncRead for Connection<I> {
             let joined = small_frames.join(&mut buf.filled_mut()[before..]);
             buf.set_filled(before + joined);
         }
-        if self.node_timeout.is_some() && read.is_pending() && self.poll_is_refused(cx) {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-        }
-        if self.closed.is_some() && read.is_pending() && self.poll_is_closed(cx) {
-            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
-        }
-        let Some(preface) = &mut self.preface else { return read };
-        preface.missing = preface.missing.saturating_sub(buf.filled().len() - before);
-        if preface.missing == 0 {
-            self.preface = None;
-        } else if read.is_pending() && preface.timeout.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-        }
-        read
+        self.missing_preface = self.missing_preface.saturating_sub(buf.filled().len() - before);
+        self.unless_unwelcome(cx, read)
     }
 }
 
@@ -423,12 +375,12 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Connection<I> {
         if let (Poll::Ready(Ok(bytes)), Some(budget)) = (&written, self.open.connection()) {
             budget.note_moved(*bytes);
         }
-        self.unless_silent(cx, written)
+        self.unless_unwelcome(cx, written)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.io).poll_flush(cx);
-        self.unless_silent(cx, flushed)
+        self.unless_unwelcome(cx, flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -472,7 +424,7 @@ mod tests {
         node.info().called_by_node();
         tokio::time::pause();
         assert_eq!(client.read_u8().await.expect_err("cut").kind(), io::ErrorKind::TimedOut);
-        let later = tokio::time::timeout(NODE_TIMEOUT * 10, node.read_u8()).await;
+        let later = tokio::time::timeout(OPENING_TIMEOUT * 10, node.read_u8()).await;
         assert!(later.is_err(), "{later:?}");
     }
 
@@ -512,7 +464,7 @@ mod tests {
         let mut first = [0; PREFACE.len()];
         connection.read_exact(&mut first).await.expect("read");
         tokio::time::pause();
-        let later = tokio::time::timeout(PREFACE_TIMEOUT * 10, connection.read_u8()).await;
+        let later = tokio::time::timeout(OPENING_TIMEOUT * 10, connection.read_u8()).await;
         assert!(later.is_err(), "{later:?}");
     }
 }
