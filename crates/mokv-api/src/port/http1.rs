@@ -17,15 +17,11 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, StatusCode};
 
 use super::incoming::Connection;
-use super::{HEADER_BYTES_MAX, HttpService};
+use super::{HEADER_BYTES_MAX, HttpService, LINGER};
 
 /// Idle timeout for HTTP/1.1 connections. Load balancers reuse idle connections for 60 s or longer, and return a 502
 /// error if the server has closed the connection.
 const IDLE_MAX: Duration = Duration::from_secs(90);
-
-/// Grace period before idle connections are closed during shutdown, in case a request is already in transit. Such a
-/// request is still served, with `Connection: close` in the response.
-const LINGER: Duration = Duration::from_secs(1);
 
 /// A request body of more than this size leaves a large read buffer behind, which stays until the connection closes.
 const SMALL_BODY_BYTES: u64 = 16 << 10;
@@ -33,7 +29,8 @@ const SMALL_BODY_BYTES: u64 = 16 << 10;
 /// One connection for this many bytes of the account may stay open with a large buffer, which has about 100 KiB.
 const ACCOUNT_BYTES_PER_BUFFER: usize = 1 << 20;
 
-/// Waits for shutdown to begin, then sleeps for [`LINGER`].
+/// Waits for shutdown to begin, then sleeps for [`LINGER`], in case a request is already in transit. Such a request is
+/// still served, with `Connection: close` in the response.
 pub(super) async fn lingered(stopping: &mut watch::Receiver<bool>) {
     // An error means that the server has been dropped, which also counts as a shutdown.
     drop(stopping.wait_for(|stopping| *stopping).await);

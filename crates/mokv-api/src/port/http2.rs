@@ -12,14 +12,13 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use mokv_node::account::Windows;
-use tokio::io::{AsyncRead, AsyncWrite, copy, sink};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
-use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
 
 use super::incoming::Connection;
-use super::{FRAME_BYTES, HEADER_BYTES_MAX, HttpService};
+use super::{FRAME_BYTES, HEADER_BYTES_MAX, HttpService, linger};
 
 // There is deliberately no maximum connection age. When a busy connection is closed, even gracefully, common clients
 // such as tonic report their unsent requests as cancelled. The application then cannot tell whether a write was
@@ -29,9 +28,6 @@ use super::{FRAME_BYTES, HEADER_BYTES_MAX, HttpService};
 /// open.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Timeout for the client to close its side after a graceful shutdown.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of concurrent calls per connection, including long-lived watches. The client queues any further
 /// calls.
@@ -87,7 +83,5 @@ pub(super) async fn serve<I>(
     }
     connection.as_mut().graceful_shutdown();
     drop(connection.await);
-    // Keep reading until the client closes. If its flow control frames reached a closed socket, the kernel would reset
-    // the connection and discard the end of the last response.
-    drop(timeout(CLOSE_TIMEOUT, copy(&mut socket, &mut sink())).await);
+    linger(&mut socket).await;
 }

@@ -15,7 +15,10 @@ pub(crate) mod tls;
 mod tls_problems;
 
 use std::convert::Infallible;
+use std::time::Duration;
 
+use tokio::io::{AsyncRead, copy, sink};
+use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
@@ -25,6 +28,15 @@ pub(crate) const FRAME_BYTES: u32 = 256 << 10;
 
 /// Maximum size of a request's headers. Large enough for a query string with two percent-encoded 4 KiB keys.
 pub(crate) const HEADER_BYTES_MAX: u32 = 32 << 10;
+
+/// Time that a closing connection waits for what its client has already sent.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// Discards input until the client closes its side, for at most [`LINGER`]. If input reached a closed socket, the kernel
+/// would reset the connection, and the client could lose the end of its last response.
+pub(crate) async fn linger(socket: &mut (impl AsyncRead + Unpin)) {
+    drop(timeout(LINGER, copy(socket, &mut sink())).await);
+}
 
 /// Trait alias for a service that handles HTTP or gRPC requests. It must always be ready for a call.
 pub(crate) trait HttpService:

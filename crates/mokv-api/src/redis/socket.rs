@@ -5,14 +5,13 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use futures_util::FutureExt;
 use mokv_node::account::{ConnectionBudget, FREE_BYTES, Reservation};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, Interest, ReadBuf};
-use tokio::time::timeout;
 
+use crate::port::linger;
 use crate::port::send_buffer::LimitedTcp;
 use crate::port::tls::Transport;
 
@@ -22,9 +21,6 @@ pub(super) const READ_BYTES: usize = 16 << 10;
 /// Maximum size of the requests to buffer while the client is not reading replies. Many clients send a whole pipeline
 /// before they read, and would deadlock without this buffer.
 const READ_AHEAD_BYTES_MAX: usize = 64 << 20;
-
-/// Maximum time to wait for a client to close its side.
-const LINGER: Duration = Duration::from_millis(500);
 
 /// The connection to a client, with or without TLS.
 pub(super) trait Io: AsyncRead + AsyncWrite + Unpin + Send {
@@ -140,11 +136,10 @@ impl Socket {
         poll_fn(|cx| Pin::new(&mut self.io).poll_shutdown(cx)).await
     }
 
-    /// Closes the connection, then briefly reads and discards further input. If input were left unread, the OS would
-    /// reset the connection, and the client could lose its last replies.
+    /// Closes a connection whose client may still be sending.
     pub(super) async fn close_and_linger(&mut self) -> io::Result<()> {
         self.close().await?;
-        let mut nowhere = tokio::io::sink();
-        timeout(LINGER, tokio::io::copy(&mut self.io, &mut nowhere)).await?.map(drop)
+        linger(&mut self.io).await;
+        Ok(())
     }
 }
