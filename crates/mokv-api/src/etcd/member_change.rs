@@ -2,19 +2,18 @@
 
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use mokv_proto::internal::EtcdChange;
 use mokv_proto::internal::admin_request::Change;
 use mokv_proto::internal::etcd_change::Kind;
 use mokv_raft::{Member, Members};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use super::Etcd;
 
 /// How long to wait for a membership change to reach this node.
 const LEARN_TIMEOUT: Duration = Duration::from_millis(500);
-
-const POLL: Duration = Duration::from_millis(5);
 
 impl Etcd {
     /// Returns whether the cluster manages its members by peer URL, as etcd does. In a new cluster, first waits briefly
@@ -52,9 +51,8 @@ impl Etcd {
     }
 
     async fn await_members(&self, holds: impl Fn(&Members) -> bool) {
-        let began = Instant::now();
-        while !holds(&self.node.raft().membership()) && began.elapsed() < LEARN_TIMEOUT {
-            sleep(POLL).await;
-        }
+        let mut changes = self.node.raft().membership_changes();
+        let held = async { while !holds(&self.node.raft().membership()) && changes.next().await.is_some() {} };
+        drop(timeout(LEARN_TIMEOUT, held).await);
     }
 }

@@ -18,7 +18,7 @@ use mokv_node::{Node, Readiness};
 use mokv_proto::internal::RedisPort;
 use mokv_raft::Link;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 pub(super) use self::choice::{Candidate, Condition};
 use self::choice::{Service, choose};
@@ -29,9 +29,6 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// Maximum time that a `SENTINEL` command waits for an election to finish.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(1);
-
-/// Interval at which a waiting `SENTINEL` command checks whether the election has ended.
-const ELECTION_POLL: Duration = Duration::from_millis(5);
 
 /// A change of the master.
 #[derive(Debug, Clone)]
@@ -50,13 +47,16 @@ pub(super) struct Sentinel {
     switches: watch::Sender<Option<Switch>>,
     /// Whether this node must close its connections, so that Sentinel clients move to another node.
     sends_away: watch::Sender<bool>,
+    /// Notified whenever the choice of master has been evaluated.
+    evaluated: watch::Sender<()>,
 }
 
 impl Sentinel {
     /// Starts a task that tracks which node is the master. The task ends when the returned value is dropped.
     pub(super) fn start(node: Node, address: HostPort, listed_names: Vec<String>) -> Arc<Self> {
-        let (names, switches, sends_away) = Default::default();
-        let sentinel = Arc::new(Self { node: node.clone(), address, listed_names, names, switches, sends_away });
+        let (names, switches, sends_away, evaluated) = Default::default();
+        let sentinel =
+            Arc::new(Self { node: node.clone(), address, listed_names, names, switches, sends_away, evaluated });
         node.tasks().spawn(follow(node.clone(), Arc::downgrade(&sentinel)));
         sentinel
     }
@@ -84,10 +84,9 @@ impl Sentinel {
 
     /// Returns the master's address. During an election, waits for the new leader, so that clients move only once.
     pub(super) async fn master(&self) -> Option<HostPort> {
-        let deadline = Instant::now() + ELECTION_WAIT_MAX;
-        while self.service() == Service::Interrupted && Instant::now() < deadline {
-            sleep(ELECTION_POLL).await;
-        }
+        let mut evaluated = self.evaluated.subscribe();
+        let elected = async { while self.service() == Service::Interrupted && evaluated.changed().await.is_ok() {} };
+        drop(timeout(ELECTION_WAIT_MAX, elected).await);
         self.current_master()
     }
 
@@ -172,6 +171,7 @@ impl Sentinel {
         let cannot_serve = self.node.has_outage() || (self.service() == Service::CutOff && !self.node.is_stopping());
         let sends_away = has_clients && cannot_serve;
         self.sends_away.send_if_modified(|known| std::mem::replace(known, sends_away) != sends_away);
+        self.evaluated.send_replace(());
     }
 }
 

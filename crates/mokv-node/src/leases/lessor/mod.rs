@@ -27,14 +27,10 @@ use mokv_proto::internal::access_rules::Restore;
 use mokv_raft::ReadIndexError;
 use mokv_store::{ClusterTime, Lease, Progress, Store};
 use tokio::sync::watch;
-use tokio::time::timeout;
 
 use self::core::{LeaseDeadlines, Renewal};
 use crate::leases::cluster_clock::{LeaderStamp, SharedClusterClock};
 use crate::reads::index::ReadIndexBatcher;
-
-/// Interval at which a keep-alive rechecks a pending revocation when no entries are being applied.
-const REVOCATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Minimum growth in the number of tracked leases before revoked leases are cleaned up again.
 const SWEEP_MIN: usize = 1024;
@@ -52,6 +48,8 @@ struct Inner {
     /// Confirms with a quorum that this node is still the leader.
     gate: ReadIndexBatcher,
     kept: Mutex<Kept>,
+    /// Notified at each check for expired leases. One follows every revocation and every change of the leader.
+    checked: watch::Sender<()>,
     keep_alives: AtomicU64,
 }
 
@@ -96,8 +94,8 @@ impl Lessor {
     /// Creates a lessor. `gate` is used to confirm this node's leadership with a quorum.
     pub fn new(clock: SharedClusterClock, store: Store, gate: ReadIndexBatcher) -> Self {
         let progress = store.progress();
-        let (kept, keep_alives) = (Mutex::default(), AtomicU64::default());
-        Self { inner: Arc::new(Inner { clock, store, progress, gate, kept, keep_alives }) }
+        let (kept, checked, keep_alives) = Default::default();
+        Self { inner: Arc::new(Inner { clock, store, progress, gate, kept, checked, keep_alives }) }
     }
 
     /// Renews a lease in memory, without writing to the log. Returns `None` if the lease does not exist.
@@ -106,7 +104,7 @@ impl Lessor {
     ///
     /// Returns a [`ReadIndexError`] if leadership cannot be confirmed. The lease may still have been extended.
     pub async fn keep_alive(&self, id: u64) -> Result<Option<LeaseTime>, ReadIndexError> {
-        let mut asked = false;
+        let (mut asked, mut checked) = (false, self.inner.checked.subscribe());
         loop {
             let Some(lease) = self.inner.store.lease(id) else {
                 // Catch up once before reporting the lease as missing, because a grant by the previous leader may not
@@ -128,7 +126,7 @@ impl Lessor {
                 continue;
             };
             if renewal == Renewal::PendingRevocation {
-                self.inner.progressed().await;
+                drop(checked.changed().await);
                 if self.inner.clock.stamp().is_none() {
                     return Err(ReadIndexError::NotLeader);
                 }
@@ -174,6 +172,7 @@ impl Lessor {
     /// Marks up to `limit` expired leases for revocation, which blocks their renewal. Returns `None` if this node is
     /// not the leader or has not yet applied an entry from its own term.
     pub fn due(&self, limit: usize) -> Option<Due> {
+        self.inner.checked.send_replace(());
         let (mut kept, now) = self.begun()?;
         let (due, next) = self.inner.store.due_leases(kept.lessor.adopted(), now.cluster_time, limit);
         due.iter().for_each(|lease| kept.lessor.adopt(lease));
@@ -255,12 +254,5 @@ impl Inner {
         let mut progress = self.progress.clone();
         let applied = progress.wait_for(|progress| progress.covers(index)).await;
         applied.map(drop).map_err(|_| ReadIndexError::NotLeader)
-    }
-
-    /// Waits until the next log entry is applied or a short timeout elapses.
-    async fn progressed(&self) {
-        let mut progress = self.progress.clone();
-        progress.mark_unchanged();
-        drop(timeout(REVOCATION_POLL_INTERVAL, progress.changed()).await);
     }
 }
