@@ -25,8 +25,8 @@ use crate::forward::placed::Placed;
 use crate::forward::{ForwardFailure, Forwarder};
 use crate::leases::lease_to_proto;
 
-/// Delay before retrying a request with the same leader. A leader change triggers an immediate retry.
-const LEADER_RETRY: Duration = Duration::from_millis(20);
+/// Delay before a request is retried with the same leader.
+pub const LEADER_RETRY: Duration = Duration::from_millis(20);
 
 /// Sends requests to the current leader. Cheap to clone.
 #[derive(Clone)]

@@ -72,7 +72,7 @@ pub use access::login::{is_argon2, is_bcrypt};
 pub use error::{CallError, Missing};
 pub use gate::STALL_MAX;
 pub use gate::{CHUNK, Fresh, Gate, HeldView, Named, Past, Pinned, Watch, audit};
-pub use leader::LeaderClient;
+pub use leader::{LEADER_RETRY, LeaderClient};
 pub use limits::{Limits, TooLong};
 pub use mokv_cluster::health::{Readiness, Staleness};
 pub use options::{ClientCert, ClientPolicy, Environment, NodeOptions, PlainClients};

@@ -28,9 +28,6 @@ use super::script::{Cache, Script};
 /// Timeout for script requests to other members. It is short, because the client can resend a missing script.
 pub(super) const SCRIPT_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Timeout for a request about a cursor.
-const CURSOR_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// After a request to a member times out, the member is sent no script requests for this long.
 const SKIP_TIME: Duration = Duration::from_secs(5);
 
@@ -119,9 +116,9 @@ impl Remembered {
     }
 
     /// Returns the key at which the `SCAN` cursor `number` resumes. Asks the other nodes if the cursor is not local.
-    pub(super) async fn find_cursor(&self, number: u64) -> Option<Bytes> {
+    pub(super) async fn find_cursor(&self, number: u64, deadline: Instant) -> Option<Bytes> {
         let own = self.cursors().get(number);
-        if own.is_some() { own } else { self.ask(Action::FindCursor(number), Instant::now() + CURSOR_TIMEOUT).await }
+        if own.is_some() { own } else { self.ask(Action::FindCursor(number), deadline).await }
     }
 
     fn keep(&self, source: &[u8]) {

@@ -42,9 +42,6 @@ const RECORDS_PER_TTL: u64 = 16;
 /// Minimum interval between two rounds of sending and saving the table.
 const SHARE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Timeout for a member's answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The Unix time in milliseconds at which each login was last used, by user and login ID.
 #[derive(Debug, Default)]
 pub(super) struct LastUses(BTreeMap<String, BTreeMap<u64, u64>>);
@@ -203,7 +200,7 @@ impl Node {
             let peer = self.peer(&RpcTarget { node_id: Some(member.node_id), rpc_addr: member.info.rpc_addr });
             let (node, uses) = (self.clone(), uses.clone());
             async move {
-                if let Ok(Ok(later)) = timeout(ANSWER_TIMEOUT, peer.logins(uses)).await {
+                if let Ok(Ok(later)) = timeout(node.raft().answer_timeout(), peer.logins(uses)).await {
                     node.merge_login_uses(&later);
                 }
             }

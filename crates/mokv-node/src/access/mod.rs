@@ -25,15 +25,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::watches::{TooManyWatchers, Watcher};
 use crate::{Freshness, Node, Readiness};
 
-/// Timeout for one attempt to enable permissions in a new cluster.
-const BEGIN_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Interval between attempts to enable permissions. An attempt fails if any member is down or accepts non-TLS
 /// connections.
 const BEGIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a change waits for the feature level that it needs.
-const LEVEL_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a call waits for a cluster that has just formed or been upgraded to reach the feature level that it needs.
+pub(crate) const LEVEL_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Warning that is logged and shown in the node status when `auth: true` is set but the cluster has permissions
 /// disabled.
@@ -54,7 +51,8 @@ pub(crate) async fn begin(node: Node) {
         sleep(BEGIN_INTERVAL).await;
         // Submit a no-op change to the access rules. In a new cluster, `change_rules` also enables permissions as part
         // of the first change.
-        let begun = node.change_rules(&Principal::Node, |_| Ok(()), Instant::now() + BEGIN_TIMEOUT).await;
+        let begun =
+            node.change_rules(&Principal::Node, |_| Ok(()), Instant::now() + node.limits().request_timeout).await;
         match begun {
             Ok(()) if node.store().has_permissions() => return,
             Ok(()) => return tracing::warn!("{AUTH_IS_OFF}"),
@@ -347,7 +345,6 @@ impl Node {
     ///
     /// Fails while a member runs a release without the feature.
     pub async fn require_level(&self, level: u32, feature: &str, deadline: Instant) -> Result<(), RequestError> {
-        // A cluster that has just formed or been upgraded needs a moment to raise its level.
         let (mut progress, until) = (self.store().progress(), deadline.min(Instant::now() + LEVEL_PATIENCE));
         self.read_barrier(Freshness::LINEARIZABLE, deadline).await?;
         drop(timeout_at(until, progress.wait_for(|_| self.store().feature_level() >= level)).await);

@@ -53,9 +53,9 @@ const RESULT_BYTES_MAX: usize = 60 << 20;
 /// Capacity of the forwarding queue. When the queue is full, callers wait for a free slot until their deadline.
 const QUEUE_MAX: usize = 16 * 1024;
 
-/// Maximum time that a follower waits to apply a forwarded write before responding anyway. For example, a follower with
-/// a full disk cannot apply the write.
-const APPLY_MAX: Duration = Duration::from_millis(200);
+/// Maximum time that a call waits for this node to apply entries which it may never get, because its disk is full or it
+/// is stopping. A forwarded write is then answered anyway, and a read fails.
+pub(crate) const APPLY_MAX: Duration = Duration::from_millis(200);
 
 /// Error from a request sent to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]

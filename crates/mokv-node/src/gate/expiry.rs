@@ -4,7 +4,6 @@
 //! and the key would come back. Writes need no such step, because the store deletes their expired keys itself.
 
 use std::slice;
-use std::time::Duration;
 
 use bytes::Bytes;
 use mokv_base::environment::mutants::mutant;
@@ -18,10 +17,7 @@ use tokio::time::{sleep, timeout_at};
 
 use super::{Fresh, Gate};
 use crate::leases::cluster_clock::Phase;
-use crate::{Consistency, Freshness};
-
-/// Delay before a failed deletion is retried. A node that is shutting down fails each attempt immediately.
-const RETRY: Duration = Duration::from_millis(5);
+use crate::{Consistency, Freshness, LEADER_RETRY};
 
 /// The keys that a read explicitly asks for. They are checked for expiry before the read.
 #[derive(Debug, Clone, Copy)]
@@ -127,7 +123,7 @@ impl Gate {
                 // Retry, because the deletion is safe to repeat. On a timeout, report `Unavailable` instead of an
                 // unknown outcome, because the client's own call has written nothing.
                 Ok(_) | Err(RequestError::OutcomeUnknown { .. }) => {
-                    timeout_at(self.deadline, sleep(RETRY)).await.map_err(|_| {
+                    timeout_at(self.deadline, sleep(LEADER_RETRY)).await.map_err(|_| {
                         let reason = "a key has expired, and the cluster did not confirm its deletion in time".into();
                         RequestError::Unavailable { reason }
                     })?;

@@ -1,7 +1,5 @@
 //! Handles a client's writes to keys and to the access rules.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use mokv_base::types::error::RequestError;
 use mokv_cluster::feature_level;
@@ -14,6 +12,7 @@ use tokio::time::Instant;
 
 use super::{Fresh, Gate};
 use crate::Freshness;
+use crate::access::LEVEL_PATIENCE;
 use crate::account::SMALL_RESULT_BYTES;
 use crate::backup_link::Floor;
 use crate::error::CallError;
@@ -21,9 +20,6 @@ use crate::writes::prefix_full;
 
 /// A command that visits this many keys is reported as very expensive.
 const EXPENSIVE_VISITS: u64 = VISITS_MAX / 2;
-
-/// How long a call waits for a new cluster to form.
-const ETCD_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Gate {
     /// Reserves memory for the result of `command`, and then replicates and applies it.
@@ -150,7 +146,7 @@ impl Gate {
     /// Waits until the cluster has formed. Then advances a new store to revision 1, where etcd starts.
     pub async fn enable_etcd(&self) -> Result<(), RequestError> {
         let store = self.node.store();
-        let until = self.deadline.min(Instant::now() + ETCD_TIMEOUT);
+        let until = self.deadline.min(Instant::now() + LEVEL_PATIENCE);
         // If this node has just started, wait for it to catch up instead of failing, because many etcd clients have no
         // other endpoint to try.
         self.node.await_catch_up(until).await;

@@ -6,21 +6,13 @@
 //!
 //! Until its clock has started, a leader proposes no write.
 
-use std::time::Duration;
-
 use mokv_base::types::units::millis;
 use mokv_store::Now;
 use mokv_store::command::{Batch, BatchTime};
 use tokio::time::{Instant, sleep};
 
 use super::cluster_clock::Phase;
-use crate::{Freshness, Node};
-
-/// Interval for checking the answers to pings while the clock is stopped, and for retrying a read barrier.
-const POLL: Duration = Duration::from_millis(20);
-
-/// Timeout for one read barrier.
-const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::{Freshness, LEADER_RETRY, Node};
 
 /// Takes the clock through its phases, and then returns.
 pub(super) async fn run(node: Node) {
@@ -29,13 +21,13 @@ pub(super) async fn run(node: Node) {
         tokio::select! {
             biased;
             _ = progress.changed() => {}
-            () = sleep(POLL) => {}
+            () = sleep(LEADER_RETRY) => {}
         }
     }
     node.cluster_clock().enter(Phase::Running);
     // A follower hears of the catch-up before it has applied the entry.
-    while node.state_barrier(Freshness::LINEARIZABLE, Instant::now() + BARRIER_TIMEOUT).await.is_err() {
-        sleep(POLL).await;
+    while node.state_barrier(Freshness::LINEARIZABLE, Instant::now() + node.limits().request_timeout).await.is_err() {
+        sleep(LEADER_RETRY).await;
     }
     let start = store.logged_time();
     // Do not wait for an absolute end that has moved into the future again, because the clocks were set back.

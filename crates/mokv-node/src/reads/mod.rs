@@ -6,8 +6,6 @@ pub(crate) mod lease;
 pub mod rounds;
 pub(crate) mod sample;
 
-use std::time::Duration;
-
 use mokv_base::environment::mutants::mutant;
 use mokv_base::environment::traces;
 use mokv_base::types::error::RequestError;
@@ -17,12 +15,8 @@ use mokv_store::Position;
 use tokio::time::{Instant, timeout_at};
 
 use self::lease::ReadLease;
-use crate::forward::ForwardFailure;
+use crate::forward::{APPLY_MAX, ForwardFailure};
 use crate::{Consistency, Freshness, Node};
-
-/// Maximum time that a read waits for missing log entries on a node that is shutting down or out of disk space. Such a
-/// node is unlikely to receive the entries later.
-const CATCH_UP_MAX: Duration = Duration::from_millis(200);
 
 impl Node {
     /// Waits until [`Node::store`] satisfies `freshness`. Returns the consistency level that was used.
@@ -186,14 +180,14 @@ impl Node {
         if log.wait_for(|now| !now.has_room).await.is_err() {
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(CATCH_UP_MAX).await;
+        tokio::time::sleep(APPLY_MAX).await;
     }
 
     /// Waits until this node starts shutting down, plus a short grace period. Reads that still lack log entries then
     /// fail. Those entries may never arrive, because a new leader cannot connect to a stopping node.
     async fn stops_behind(&self) {
         self.health().until_stopping().await;
-        tokio::time::sleep(CATCH_UP_MAX).await;
+        tokio::time::sleep(APPLY_MAX).await;
     }
 
     /// Returns a log index that covers every write acknowledged before this call.

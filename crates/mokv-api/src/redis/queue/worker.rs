@@ -8,7 +8,7 @@ use itertools::Itertools;
 use mokv_base::environment::mutants::mutant;
 use mokv_base::types::error::RequestError;
 use mokv_base::types::units::millis;
-use mokv_node::{CallError, Freshness, Gate};
+use mokv_node::{CallError, Freshness, Gate, LEADER_RETRY};
 use mokv_proto::internal::{Outcome, Txn, TxnOp, TxnOutcome, TxnResult, txn_op, txn_result};
 use mokv_store::command::{self, Command, Op, OutcomeResult};
 use tokio::sync::{Semaphore, mpsc};
@@ -25,9 +25,6 @@ use crate::redis::step::Step;
 
 /// Timeout for one request to the leader. The request is then retried, because the leader may have been replaced.
 const TRY_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Pause before a retry.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Maximum time that a group waits for more jobs.
 const GATHER_TIME_MAX: Duration = Duration::from_millis(1);
@@ -94,7 +91,7 @@ impl Worker {
                 Err(error) => {
                     self.core.on_outage();
                     self.obstacle.set(Some(error));
-                    sleep(RETRY_PAUSE).await;
+                    sleep(LEADER_RETRY).await;
                 }
             }
         }
@@ -127,7 +124,7 @@ impl Worker {
         if self.core.had_conflict() && self.slow_turns.is_some() {
             // Before the retry, let writes that are in flight finish. They would cause a second conflict, and the slow
             // script would then time out.
-            sleep(RETRY_PAUSE).await;
+            sleep(LEADER_RETRY).await;
         }
         // Run on this node's data first, without asking the leader whether it is current. If the data is stale, the
         // commit fails and is retried.
@@ -242,7 +239,7 @@ impl Worker {
             if let Some(unknown) = unknown.as_ref().filter(|_| tickets().all(|ticket| ticket.is_abandoned())) {
                 return Err(unknown.clone());
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(LEADER_RETRY).await;
         }
     }
 

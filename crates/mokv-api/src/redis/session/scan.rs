@@ -77,7 +77,11 @@ impl Session {
         }
         let remembered = self.user().remembered.clone();
         let unknown = || Failure::error("invalid cursor: it is too old, or its node is down. Start again at 0");
-        let from = if cursor == 0 { Bytes::new() } else { remembered.find_cursor(cursor).await.ok_or_else(unknown)? };
+        let from = if cursor == 0 {
+            Bytes::new()
+        } else {
+            remembered.find_cursor(cursor, self.gate().deadline()).await.ok_or_else(unknown)?
+        };
         let (found, next) = if wants_strings { self.search(pattern, from, count).await? } else { (Vec::new(), None) };
         let next = next.map_or(0, |key| remembered.cursors().add(&key));
         Ok(Reply::Array(vec![Reply::text(next.to_string()), Reply::Array(found)]))
