@@ -31,13 +31,7 @@ pub(crate) async fn serve<I>(
             let budget = connection.info().open_account(&account);
             let serving =
                 serve_one(connection, account.clone(), service.clone(), stopping.clone(), draining.subscribe());
-            tasks.spawn(async move {
-                tokio::select! {
-                    biased;
-                    () = serving => {}
-                    () = budget.evicted() => {}
-                }
-            });
+            budget.serve(&tasks, serving);
         }
     }
     draining.send_replace(true);

@@ -128,7 +128,7 @@ impl Redis {
         let session = Session::new(self.shared.clone(), open.info(), budget.clone());
         let connection = Box::new(Connection::new(socket, session, budget, metrics.clone()));
         let mut stopping = self.stopping.subscribe();
-        node.tasks().spawn(async move {
+        connection_budget.clone().serve(node.tasks(), async move {
             let _counted = (open, counted);
             let stopping = pin!(stopping.changed().map(drop));
             let mut serving = pin!(connection.serve(stopping));
@@ -136,7 +136,6 @@ impl Redis {
                 biased;
                 // Ignore I/O errors, which only mean that the client has disconnected.
                 _ = poll_fn(|cx| connection_budget.poll_in_turn(cx, &mut Duration::default(), |cx| serving.as_mut().poll(cx))) => {}
-                () = connection_budget.evicted() => {}
                 Ok(()) = displaced => {}
             }
         });

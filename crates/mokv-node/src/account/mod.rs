@@ -303,8 +303,22 @@ impl ConnectionBudget {
         self.account().offenders().note(culprit, self.0.address, what);
     }
 
+    /// Runs `serving` as one of `tasks`, until it ends or the connection is evicted.
+    pub fn serve(&self, tasks: &Tasks, serving: impl Future<Output = ()> + Send + 'static) {
+        let budget = self.clone();
+        // Boxed, because the task would otherwise hold the future twice.
+        let serving = Box::pin(serving);
+        tasks.spawn(async move {
+            tokio::select! {
+                biased;
+                () = serving => {}
+                () = budget.evicted() => {}
+            }
+        });
+    }
+
     /// Completes when the connection must be closed, because it holds memory that others wait for.
-    pub async fn evicted(&self) {
+    async fn evicted(&self) {
         self.0.evicted.notified().await;
     }
 }
