@@ -193,17 +193,22 @@ impl Hub {
         self.waiting -= 1;
     }
 
-    /// If no watcher is waiting, marks all revisions up to `newest` as processed, and returns the last processed
-    /// revision. No change is missed, because each watcher catches up from the history before it waits again.
-    pub(super) fn pass_if_idle(&mut self, newest: u64) -> Option<u64> {
-        self.is_idle().then(|| {
+    /// If no watcher is waiting, marks all revisions up to `newest` as processed, and returns `true`. No change is missed,
+    /// because each watcher catches up from the history before it waits again.
+    pub(super) fn pass_if_idle(&mut self, newest: u64) -> bool {
+        if self.is_idle() {
             self.pass(newest);
-            self.position
-        })
+        }
+        self.is_idle()
     }
 
     fn is_idle(&self) -> bool {
         self.waiting == 0
+    }
+
+    /// Returns whether a watcher may still be woken for `revision`.
+    pub(super) fn may_wake_for(&self, revision: u64) -> bool {
+        self.watchers() > 0 && self.position < revision
     }
 
     /// Returns the number of registered watchers.

@@ -22,6 +22,7 @@ use std::{fmt, vec};
 use mokv_base::environment::lock::Locked;
 use mokv_base::environment::runtime::{Tasks, poll_again_later};
 use mokv_store::{Changes, ChunkLimit, Compacted, Cursor, KeyRange, Search, Size, Store, is_within_share};
+use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 
@@ -79,6 +80,8 @@ pub struct Watches {
 struct Shared {
     store: Store,
     hub: Mutex<Hub>,
+    /// Notified when a watcher joins the hub.
+    joined: Notify,
     /// Number of watchers of each user, counted while permissions are on.
     by_user: Mutex<BTreeMap<Arc<str>, usize>>,
     events: AtomicU64,
@@ -90,8 +93,8 @@ impl Watches {
     /// shutdown.
     pub fn start(tasks: &Tasks, store: Store) -> Self {
         let hub = Mutex::new(Hub::new(store.revision(), tasks.rng()));
-        let (by_user, events, compacted) = Default::default();
-        let shared = Arc::new(Shared { store, hub, by_user, events, compacted });
+        let (joined, by_user, events, compacted) = Default::default();
+        let shared = Arc::new(Shared { store, hub, joined, by_user, events, compacted });
         let watches = Self { shared };
         watches.shared.store.hold_large();
         tasks.spawn(release_large(tasks.clone(), watches.shared.clone()));
@@ -115,7 +118,14 @@ impl Watches {
 
     /// Starts watching `range` for changes after revision `after`, which may be a future revision.
     pub fn watch(&self, range: KeyRange, after: u64) -> Watcher {
-        let id = self.shared.hub().join(&range, Instant::now());
+        let newest = self.shared.store.progress().borrow().revision;
+        let id = {
+            let mut hub = self.shared.hub();
+            // The hub does not follow the store while it has no watchers.
+            hub.pass_if_idle(newest);
+            hub.join(&range, Instant::now())
+        };
+        self.shared.joined.notify_one();
         let (shared, cursor) = (self.shared.clone(), Cursor::after(after));
         Watcher { shared, id, user: None, range, cursor, is_within: false, is_at_end: false, search: None }
     }
@@ -353,7 +363,7 @@ async fn release_large(tasks: Tasks, shared: Arc<Shared>) {
         while let Some(revision) = shared.store.history().large {
             let found = Instant::now();
             // First, wait until the hub has woken all watchers affected by this revision.
-            while shared.hub().position() < revision && found.elapsed() < LARGE_HELD_MAX {
+            while shared.hub().may_wake_for(revision) && found.elapsed() < LARGE_HELD_MAX {
                 sleep(LARGE_TICK).await;
             }
             let woken = Instant::now();
@@ -379,10 +389,13 @@ async fn look_at_changes(watches: EndOfTask) {
     let mut cursor = Cursor::after(shared.hub().position());
     // This loop runs until the task is aborted, because the store keeps the senders alive.
     loop {
+        // Ignore changes while nothing is watched, because each would wake a thread.
+        let is_watched = shared.hub().watchers() > 0;
         tokio::select! {
             biased;
+            () = shared.joined.notified(), if !is_watched => {}
             Ok(()) = access.changed() => shared.wake(|hub, wakers| hub.wake_all(Instant::now(), wakers)).await,
-            Ok(()) = progress.changed() => {
+            Ok(()) = progress.changed(), if is_watched => {
                 let newest = progress.borrow_and_update().revision;
                 if !look(shared, &mut cursor, newest).await {
                     progress.mark_changed();
@@ -396,8 +409,14 @@ async fn look_at_changes(watches: EndOfTask) {
 /// Processes the next chunk of changes and wakes the affected watchers. `newest` is the store's current revision.
 /// Returns `true` if no changes remain.
 async fn look(shared: &Shared, cursor: &mut Cursor, newest: u64) -> bool {
-    if let Some(position) = shared.hub().pass_if_idle(newest) {
+    let (is_idle, position) = {
+        let mut hub = shared.hub();
+        (hub.pass_if_idle(newest), hub.position())
+    };
+    if is_idle || position > cursor.revision() {
         *cursor = Cursor::after(position);
+    }
+    if is_idle {
         return true;
     }
     let Ok(changes) = shared.store.changes(*cursor, &KeyRange::all(), ChunkLimit::default()) else {
