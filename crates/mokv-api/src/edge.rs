@@ -179,15 +179,18 @@ impl Service<Request<Body>> for Edge {
         if !is_stranger {
             connection.into_iter().for_each(ConnectionInfo::called_by_known);
         }
-        let connection = connection.filter(|connection| connection.is_for_nodes());
         let speaks_etcd = etcd::error::is_of_etcd(request.uri().path());
         let leader =
             speaks_etcd.then(|| RequiredLeader::of_call(request.uri().path(), request.headers(), &self.node)).flatten();
         let refusal = match (admission.refusal.filter(|_| !admission.needs_fresh_rules), connection) {
             (Some(refusal), _) => Some(crate::peer::refused_nodes::logged(&request, refusal.into())),
-            (_, Some(_)) if is_public => Some(status::too_many_connections(self.connection_limit)),
+            (_, Some(connection)) if is_public && connection.is_for_nodes() => {
+                Some(status::too_many_connections(self.connection_limit))
+            }
             (_, connection) => {
-                connection.into_iter().for_each(ConnectionInfo::called_by_node);
+                if let Some(connection) = connection.filter(|_| !is_public && !admission.needs_fresh_rules) {
+                    connection.called_by_node(request.uri().path());
+                }
                 let other_cluster = meant.and_then(|meant| self.cluster.refusal(meant));
                 other_cluster.or_else(|| leader.as_ref().and_then(RequiredLeader::refusal))
             }

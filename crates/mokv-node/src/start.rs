@@ -72,6 +72,9 @@ pub enum NodeError {
     /// Raft failed to start.
     #[error(transparent)]
     Raft(#[from] StartError),
+    /// The operating system refused a thread or its file descriptors.
+    #[error("can't start the consensus thread: {0}")]
+    Thread(std::io::Error),
     /// The cluster could not be formed.
     #[error("this node could not form a cluster: {0}")]
     Bootstrap(String),
@@ -90,7 +93,11 @@ impl Node {
         Box::pin(async move {
             let Environment { tasks, disk, peers, resolver, surroundings } = environment;
             let peers = Arc::new(GossipFallback::new(peers));
-            let (parts, snapshots, last) = start_raft(tasks, disk, peers.clone(), &options).await?;
+            tasks.start_consensus_thread().map_err(NodeError::Thread)?;
+            // Whatever is started with `parts.tasks` runs on the consensus thread.
+            let consensus = tasks.for_consensus();
+            let starting = start_raft(consensus.clone(), disk, peers.clone(), &options);
+            let (parts, snapshots, last) = consensus.scope(starting).await?;
             let etcd = etcd_mode(&options, &parts)?;
             let bootstrap = match etcd.clone() {
                 Some(etcd) => Bootstrap::start_listed(local_node(&options), parts.clone(), etcd).await,
@@ -106,7 +113,7 @@ impl Node {
                 parts.log.clone(),
             ));
             parts.tasks.spawn(feature_level::raise(parts.clone()));
-            let watches = Watches::start(&parts.tasks, parts.store.clone());
+            let watches = Watches::start(&tasks, parts.store.clone());
             let RequestPath { leader, rounds, clock, lessor, proposer } =
                 RequestPath::start(&parts, &options, &rejoin_check, &health);
             let log_hold = watch::Sender::new(None);
@@ -114,7 +121,7 @@ impl Node {
             let membership = start_membership(&parts, &options, peers.clone(), &bootstrap, &health, etcd);
             parts.tasks.spawn(last_addresses::save(membership.clone(), resolver.clone()));
 
-            let Parts { tasks, caller, data_dir, log, store, raft, .. } = parts;
+            let Parts { caller, data_dir, log, store, raft, .. } = parts;
             let inner = Inner {
                 history_file: HistoryFile::new(tasks.clone(), data_dir.clone()),
                 account: Account::start(&tasks, options.account_bytes),
@@ -231,7 +238,9 @@ struct RequestPath {
 
 impl RequestPath {
     fn start(parts: &Parts, options: &NodeOptions, rejoin_check: &RejoinCheck, health: &Health) -> Self {
-        let Parts { tasks, caller, log, store, raft, peers, .. } = parts;
+        let Parts { caller, log, store, raft, peers, .. } = parts;
+        // Batch on the clients' side, so that only whole batches change the thread, and reads need not change it at all.
+        let tasks = &parts.tasks.for_clients();
         let forwarder = Forwarder::new(
             tasks,
             caller.clone(),

@@ -178,7 +178,7 @@ impl Raft {
             let term =
                 vote.map_err(|error| StartError::Storage(error.to_string()))?.map_or(0, |vote| vote.leader_id.term);
             let term_state = TermState::new(node_id, term, options.lease, earlier_promise);
-            let round_streams = Arc::new(RoundStreams::new(tasks.clone(), caller.clone(), peers.clone()));
+            let round_streams = Arc::new(RoundStreams::new(tasks.for_clients(), caller.clone(), peers.clone()));
             let links = Links::new(options);
             let state_machine =
                 StateMachine::new(store.clone(), snapshots.clone(), caller.cluster_id.clone(), counters.clone());

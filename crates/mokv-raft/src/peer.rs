@@ -189,8 +189,10 @@ pub trait Peer: Send + Sync + 'static {
 pub enum ConnectionClass {
     /// Log replication.
     Log,
-    /// Heartbeats, confirmation rounds, votes and leadership transfers.
+    /// Heartbeats, votes and leadership transfers.
     Heartbeat,
+    /// Confirmation rounds.
+    Confirm,
     /// The connection for snapshot transfers. It also carries the large pings that test whether large packets reach the
     /// peer. Their responses are small.
     Snapshot,
@@ -198,6 +200,13 @@ pub enum ConnectionClass {
     Forward,
     /// Large pings that the receiver echoes, to test both directions of a link. This connection is opened on demand.
     Echo,
+}
+
+impl ConnectionClass {
+    /// Returns whether such a connection runs on the consensus thread. The others carry the requests of clients.
+    pub fn is_for_consensus(self) -> bool {
+        !matches!(self, Self::Confirm | Self::Forward)
+    }
 }
 
 /// The destination of an RPC.

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mokv_base::environment::lock::Locked;
+use mokv_base::environment::runtime::Tasks;
 use mokv_net::{Connector, Resolver};
 use mokv_raft::peer::{ConnectionClass, RpcTarget};
 use mokv_tls::{ClientTls, Fallback};
@@ -49,7 +50,7 @@ struct Opened {
 
 #[derive(Clone)]
 enum Sockets {
-    Real(Resolver, Option<Tls>),
+    Real(Tasks, Resolver, Option<Tls>),
     Simulated(Arc<dyn Fn(&Endpoint) -> Channel + Send + Sync>),
 }
 
@@ -73,9 +74,9 @@ impl Route {
 }
 
 impl GrpcNetwork {
-    /// Creates a network that uses TCP, and TLS if `tls` is given.
-    pub fn new(resolver: Resolver, tls: Option<Tls>) -> Self {
-        Self { sockets: Sockets::Real(resolver, tls), follows_schemes: false, channels: Arc::default() }
+    /// Creates the network of the node that has `tasks`. It uses TCP, and TLS if `tls` is given.
+    pub fn new(tasks: Tasks, resolver: Resolver, tls: Option<Tls>) -> Self {
+        Self { sockets: Sockets::Real(tasks, resolver, tls), follows_schemes: false, channels: Arc::default() }
     }
 
     /// Creates a network that gets its channels from `connect`, for example over simulated sockets.
@@ -90,7 +91,7 @@ impl GrpcNetwork {
 
     pub(super) fn channel(&self, route: &Route) -> Result<Channel, Status> {
         let moves = match &self.sockets {
-            Sockets::Real(resolver, _) => resolver.moves(route.scheme_and_address().1),
+            Sockets::Real(_, resolver, _) => resolver.moves(route.scheme_and_address().1),
             Sockets::Simulated(_) => 0,
         };
         let mut channels = self.channels.locked();
@@ -116,8 +117,8 @@ impl GrpcNetwork {
             .max_frame_size(FRAME_BYTES)
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES);
-        let (resolver, tls) = match &self.sockets {
-            Sockets::Real(resolver, tls) => (resolver.clone(), tls),
+        let (tasks, resolver, tls) = match &self.sockets {
+            Sockets::Real(tasks, resolver, tls) => (tasks, resolver.clone(), tls),
             Sockets::Simulated(connect) => return Ok(connect(&endpoint)),
         };
         let connector = match (tls, if self.follows_schemes { scheme } else { "" }) {
@@ -132,6 +133,8 @@ impl GrpcNetwork {
                 mokv_tls::connector(Arc::new(ClientTls::of_node(tls.of_nodes())), fallback)
             }
         };
+        let tasks = if route.class.is_for_consensus() { tasks.for_consensus() } else { tasks.for_clients() };
+        let _entered = tasks.enter();
         Ok(connector.resolving(resolver, *is_to_member).channel(&endpoint))
     }
 
@@ -145,7 +148,7 @@ impl GrpcNetwork {
     pub(super) fn failed(&self, route: &Route, status: &Status) {
         log_failed_call(&route.rpc_addr, status);
         let is_unauthenticated = status.code() == Code::Unauthenticated;
-        if let (Sockets::Real(_, Some(tls)), true) = (&self.sockets, is_unauthenticated) {
+        if let (Sockets::Real(_, _, Some(tls)), true) = (&self.sockets, is_unauthenticated) {
             tls.of_nodes().note_refused();
         }
         if is_unauthenticated

@@ -23,7 +23,7 @@ use crate::port::open_connections::{ConnectionInfo, OpenConnections, Speaker};
 use crate::port::protocol;
 use crate::port::tls::Tls;
 
-/// Maximum number of connections to one peer URL. Each member opens up to five.
+/// Maximum number of connections to one peer URL. Each member opens up to six.
 const CONNECTIONS_MAX: usize = 256;
 
 const ONLY_FOR_MEMBERS: &str = "this is a peer URL, which serves only the members: connect to a client URL";
@@ -109,7 +109,7 @@ impl Service<Request<Body>> for PeerPort {
         }
         if let Some(connection) = connection {
             connection.called_by_known();
-            connection.called_by_node();
+            connection.called_by_node(request.uri().path());
         }
         Either::Right(self.routes.call(request))
     }

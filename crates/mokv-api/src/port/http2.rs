@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use futures_util::future::Either;
 use hyper::body::Incoming;
+use hyper::rt::Executor;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use mokv_base::environment::runtime::Tasks;
 use mokv_node::account::Windows;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
@@ -18,6 +20,7 @@ use tonic::body::Body;
 use tonic::codegen::http::Request;
 
 use super::incoming::Connection;
+use super::open_connections::ConnectionInfo;
 use super::{FRAME_BYTES, HEADER_BYTES_MAX, HttpService, linger};
 
 // There is deliberately no maximum connection age. When a busy connection is closed, even gracefully, common clients
@@ -37,10 +40,26 @@ const STREAMS_MAX: u32 = 16 << 10;
 /// the whole connection. The `h2` default of 20 is too low for clients that cancel many calls at once.
 const CANCELLED_MAX: usize = 4 << 10;
 
+/// Starts the calls of a connection. Another node's first call arrives before its connection has moved to the consensus
+/// thread, and may last as long as the connection.
+#[derive(Clone)]
+struct Calls {
+    info: ConnectionInfo,
+    consensus: Tasks,
+}
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Calls {
+    fn execute(&self, call: F) {
+        let _entered = self.info.is_for_consensus().then(|| self.consensus.enter());
+        TokioExecutor::new().execute(call);
+    }
+}
+
 /// Serves requests until the connection closes. Sends GOAWAY and finishes the open requests when `draining`
 /// becomes `true` or its sender is dropped, or when the client must connect again.
 pub(super) async fn serve<I>(
     mut socket: Connection<I>,
+    consensus: Tasks,
     windows: Windows,
     service: impl HttpService,
     mut draining: watch::Receiver<bool>,
@@ -58,7 +77,7 @@ pub(super) async fn serve<I>(
             Err(panic) => Either::Right(async move { resume_unwind(panic) }),
         }
     });
-    let connection = http2::Builder::new(TokioExecutor::new())
+    let connection = http2::Builder::new(Calls { info: socket.info(), consensus })
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)

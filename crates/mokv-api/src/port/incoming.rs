@@ -421,7 +421,7 @@ mod tests {
         assert_eq!([&first, &node, &client].map(|of| of.info().is_for_nodes()), [false, true, true]);
         drop(first);
         assert!(!next().await.info().is_for_nodes(), "a client slot should be free again");
-        node.info().called_by_node();
+        node.info().called_by_node("/mokv.internal.v1.Join/Identify");
         tokio::time::pause();
         assert_eq!(client.read_u8().await.expect_err("cut").kind(), io::ErrorKind::TimedOut);
         let later = tokio::time::timeout(OPENING_TIMEOUT * 10, node.read_u8()).await;

@@ -20,6 +20,9 @@ use super::strangers::UnauthenticatedConnection;
 /// a short command read the reason.
 pub(crate) const REFUSED_CONNECTION_AGE_MIN: Duration = Duration::from_secs(2);
 
+/// The calls of the peer service that only a connection of consensus carries.
+const CONSENSUS_CALLS: [&str; 5] = ["Append", "Vote", "TransferLeader", "Snapshot", "Ping"];
+
 /// Counts the open connections that graceful shutdown waits for. The listener counts as one connection, because it can
 /// still accept new ones.
 #[derive(Debug, Clone, Default)]
@@ -34,11 +37,12 @@ impl OpenConnections {
     ) -> OpenConnection {
         self.0.send_modify(|open| *open += 1);
         let (open, is_counted) = (self.clone(), AtomicBool::new(true));
-        let (is_for_nodes, speaker, budget, certificate_refused, closing) = Default::default();
+        let (is_for_nodes, is_for_consensus, speaker, budget, certificate_refused, closing) = Default::default();
         let state = State {
             open,
             is_counted,
             is_for_nodes,
+            is_for_consensus,
             speaker,
             budget,
             certificate_refused,
@@ -111,6 +115,8 @@ struct State {
     /// Whether only cluster members may use this connection. Set if the connection was accepted after the client
     /// connection limit was reached. Cleared as soon as a member sends a request on it.
     is_for_nodes: AtomicBool,
+    /// Whether the connection has carried one of [`CONSENSUS_CALLS`], and so belongs on the consensus thread.
+    is_for_consensus: AtomicBool,
     /// The client's identity. Unset for a plaintext connection to a server that does not require TLS.
     speaker: OnceLock<Speaker>,
     /// When the client's certificate was refused. Unset if it was accepted, or if there is none.
@@ -192,11 +198,16 @@ impl ConnectionInfo {
         self.0.is_for_nodes.store(true, Ordering::Relaxed);
     }
 
-    /// Records that another node has sent a request on this connection, which allows the connection to stay open.
-    pub(crate) fn called_by_node(&self) {
-        if self.is_for_nodes() {
-            self.0.is_for_nodes.store(false, Ordering::Relaxed);
+    /// Records that another node has called `path` on this connection, which allows the connection to stay open.
+    pub(crate) fn called_by_node(&self, path: &str) {
+        self.0.is_for_nodes.store(false, Ordering::Relaxed);
+        if path.strip_prefix("/mokv.internal.v1.Peer/").is_some_and(|call| CONSENSUS_CALLS.contains(&call)) {
+            self.0.is_for_consensus.store(true, Ordering::Relaxed);
         }
+    }
+
+    pub(super) fn is_for_consensus(&self) -> bool {
+        self.0.is_for_consensus.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_for_nodes(&self) -> bool {

@@ -1,6 +1,10 @@
 //! Starts a task for each connection, which detects the HTTP version and serves the requests.
+//!
+//! Clients and nodes share a port. A connection moves to the consensus thread once its first call shows that it is Raft's.
 
+use std::future::poll_fn;
 use std::pin::pin;
+use std::task::Poll;
 
 use futures_util::stream::{Stream, StreamExt};
 use mokv_base::environment::runtime::Tasks;
@@ -28,10 +32,20 @@ pub(crate) async fn serve<I>(
     {
         let mut connections = pin!(connections.take_until(shutdown));
         while let Some(connection) = connections.next().await {
-            let budget = connection.info().open_account(&account);
-            let serving =
-                serve_one(connection, account.clone(), service.clone(), stopping.clone(), draining.subscribe());
-            budget.serve(&tasks, serving);
+            let (info, consensus) = (connection.info(), tasks.for_consensus());
+            let budget = info.open_account(&account);
+            let (service, stopping, draining) = (service.clone(), stopping.clone(), draining.subscribe());
+            let mut serving =
+                Box::pin(serve_one(connection, consensus.clone(), account.clone(), service, stopping, draining));
+            budget.clone().serve(&tasks, async move {
+                let must_move = poll_fn(|cx| match serving.as_mut().poll(cx) {
+                    Poll::Pending if info.is_for_consensus() => Poll::Ready(true),
+                    polled => polled.map(|()| false),
+                });
+                if must_move.await {
+                    budget.serve(&consensus, serving);
+                }
+            });
         }
     }
     draining.send_replace(true);
@@ -40,6 +54,7 @@ pub(crate) async fn serve<I>(
 
 async fn serve_one<I>(
     mut connection: Connection<I>,
+    consensus: Tasks,
     account: Account,
     service: impl HttpService,
     mut stopping: watch::Receiver<bool>,
@@ -54,7 +69,7 @@ async fn serve_one<I>(
         () = http1::lingered(&mut stopping) => return,
     };
     match speaks_http2 {
-        Ok(true) => http2::serve(connection, Windows::of(&account), service, draining).await,
+        Ok(true) => http2::serve(connection, consensus, Windows::of(&account), service, draining).await,
         Ok(false) => {
             drop(draining);
             http1::serve(connection, account, service, stopping).await;

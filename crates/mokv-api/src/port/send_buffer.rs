@@ -7,12 +7,14 @@
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use mokv_base::environment::process::tcp_memory_fraction;
+use mokv_base::environment::runtime::is_consensus_thread;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
@@ -43,6 +45,8 @@ thread_local! {
 pub struct LimitedTcp {
     tcp: TcpStream,
     is_scarce: fn() -> bool,
+    /// Whether the connection has moved to the consensus thread.
+    has_moved: bool,
     has_small_buffer: bool,
     /// Bytes offered to the kernel since the latest check for scarcity.
     unchecked_bytes: usize,
@@ -52,11 +56,22 @@ pub struct LimitedTcp {
 
 impl LimitedTcp {
     pub(crate) fn new(tcp: TcpStream) -> Self {
-        Self { tcp, is_scarce, has_small_buffer: false, unchecked_bytes: 0, retry: None }
+        Self { tcp, is_scarce, has_moved: false, has_small_buffer: false, unchecked_bytes: 0, retry: None }
     }
 
     pub(crate) fn tcp(&self) -> &TcpStream {
         &self.tcp
+    }
+
+    /// Registers the socket with the consensus thread, once that polls it. Its events would otherwise wait for the
+    /// runtime that has accepted it.
+    fn follow_move(&mut self, cx: &Context<'_>) -> io::Result<()> {
+        if !self.has_moved && is_consensus_thread() {
+            (self.tcp, self.has_moved) = (TcpStream::from_std(self.tcp.as_fd().try_clone_to_owned()?.into())?, true);
+            // A write may be waiting for the old registration.
+            cx.waker().wake_by_ref();
+        }
+        Ok(())
     }
 
     /// Adjusts the buffer, and then calls `write`, which offers `bytes` to the kernel.
@@ -109,6 +124,7 @@ fn set_unsent_max(_: &TcpStream, _: Option<u32>) {}
 
 impl AsyncRead for LimitedTcp {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.follow_move(cx)?;
         Pin::new(&mut self.tcp).poll_read(cx, buf)
     }
 }

@@ -3,14 +3,17 @@
 //! A node starts inside [`Tasks::scope`], and every task it spawns, including openraft's, belongs to its [`Tasks`].
 //! [`Tasks::abort`] cancels them all to simulate a crash. All random numbers derive from the node's seed. Timers need
 //! no wrapper, because the simulator can pause `tokio::time`.
+//!
+//! Consensus has a thread of its own, so that clients cannot delay it. A simulated node has only one thread.
 
 // This module implements task spawning, so it is allowed to spawn tasks and threads directly.
 #![allow(clippy::disallowed_methods)]
 
-use std::future::Future;
+use std::cell::Cell;
+use std::future::{Future, pending};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fmt, io};
@@ -20,6 +23,7 @@ use openraft_rt::AsyncRuntime;
 use openraft_rt_tokio::TokioRuntime;
 use rand::rngs::{SmallRng, SysRng};
 use rand::{Rng, SeedableRng, TryRng};
+use tokio::runtime::{Builder, EnterGuard, Handle};
 use tokio::task::{AbortHandle, JoinHandle, yield_now};
 
 use crate::environment::lock::Locked;
@@ -32,6 +36,15 @@ pub type BoxTask = Pin<Box<dyn Future<Output = ()> + Send + 'static>>;
 
 tokio::task_local! {
     static NODE: Tasks;
+}
+
+thread_local! {
+    static IS_CONSENSUS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Returns whether the caller runs on a node's consensus thread.
+pub fn is_consensus_thread() -> bool {
+    IS_CONSENSUS.get()
 }
 
 /// Selects how to run tasks that block on disk I/O.
@@ -48,10 +61,19 @@ pub enum DiskTasks {
 #[derive(Clone)]
 pub struct Tasks {
     inner: Arc<Inner>,
+    /// Whether this handle spawns on the consensus thread.
+    is_for_consensus: bool,
+}
+
+/// The two runtimes of a node that has a consensus thread.
+struct Runtimes {
+    clients: Handle,
+    consensus: Handle,
 }
 
 struct Inner {
     disk_tasks: DiskTasks,
+    runtimes: OnceLock<Runtimes>,
     rng: Mutex<SmallRng>,
     problems: Problems,
     running: Mutex<Running>,
@@ -81,11 +103,13 @@ impl Tasks {
         Self {
             inner: Arc::new(Inner {
                 disk_tasks,
+                runtimes: OnceLock::new(),
                 rng: Mutex::new(SmallRng::seed_from_u64(seed)),
                 problems: Problems::default(),
                 running: Mutex::new(Running { aborted: false, handles: Vec::new(), sweep_at: SWEEP_MIN }),
                 paused: Mutex::new(None),
             }),
+            is_for_consensus: false,
         }
     }
 
@@ -93,6 +117,51 @@ impl Tasks {
     pub fn from_os() -> io::Result<Self> {
         let seed = SysRng.try_next_u64().map_err(io::Error::other)?;
         Ok(Self::new(seed, DiskTasks::Threads))
+    }
+
+    /// Starts the consensus thread, unless the node is simulated. The current runtime serves everything else. The thread
+    /// ends with [`Tasks::abort`], or with that runtime.
+    pub fn start_consensus_thread(&self) -> io::Result<()> {
+        if self.inner.disk_tasks == DiskTasks::Inline || self.inner.runtimes.get().is_some() {
+            return Ok(());
+        }
+        let (started, handle) = std::sync::mpsc::channel();
+        let (running, stopped) = tokio::sync::oneshot::channel::<()>();
+        // Build the runtime on its thread, because dropping one inside another runtime would panic.
+        std::thread::Builder::new().name("consensus".into()).spawn(move || {
+            IS_CONSENSUS.set(true);
+            match Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => {
+                    drop(started.send(Ok(runtime.handle().clone())));
+                    drop(runtime.block_on(stopped));
+                }
+                Err(error) => drop(started.send(Err(error))),
+            }
+        })?;
+        let consensus = handle.recv().map_err(io::Error::other)??;
+        self.inner.runtimes.get_or_init(|| Runtimes { clients: Handle::current(), consensus });
+        self.for_clients().spawn(pending::<()>().map(move |()| drop(running)));
+        Ok(())
+    }
+
+    /// Returns a handle that spawns on the consensus thread. Its tasks must be short, whatever clients send.
+    pub fn for_consensus(&self) -> Self {
+        Self { inner: self.inner.clone(), is_for_consensus: true }
+    }
+
+    /// Returns a handle that spawns on the runtime that serves clients.
+    pub fn for_clients(&self) -> Self {
+        Self { inner: self.inner.clone(), is_for_consensus: false }
+    }
+
+    /// Makes libraries create their tasks, timers and sockets where this handle spawns, until the guard is dropped.
+    pub fn enter(&self) -> Option<EnterGuard<'_>> {
+        self.runtime().map(Handle::enter)
+    }
+
+    /// Returns `None` if the node has only the current runtime.
+    fn runtime(&self) -> Option<&Handle> {
+        self.inner.runtimes.get().map(|both| if self.is_for_consensus { &both.consensus } else { &both.clients })
     }
 
     /// Runs `future` in this node's context, so that the tasks it spawns belong to this node.
@@ -113,6 +182,7 @@ impl Tasks {
     {
         // Box the future, so that tokio's task code is compiled once per output type instead of once per future.
         let scoped = NODE.scope(self.clone(), future.boxed());
+        let _entered = self.enter();
         let handle = match self.inner.disk_tasks {
             DiskTasks::Threads => tokio::spawn(scoped),
             DiskTasks::Inline => tokio::spawn(Pausable { task: Box::pin(scoped), tasks: self.clone() }),
@@ -373,6 +443,24 @@ mod tests {
         });
         assert!(ended.await.expect_err("aborted").is_cancelled());
         assert!(tasks.spawn(async {}).await.expect_err("started after the abort").is_cancelled());
+    }
+
+    #[tokio::test]
+    async fn consensus_runs_while_the_clients_thread_is_blocked_and_ends_with_the_node() {
+        let tasks = Tasks::new(1, DiskTasks::Threads);
+        tasks.start_consensus_thread().expect("a thread");
+        let (clients, (ran, has_run)) = (tasks.clone(), std::sync::mpsc::channel());
+        let parent = tasks.for_consensus().spawn(async move {
+            let of_openraft = NodeRuntime::spawn(async { is_consensus_thread() }).await;
+            ran.send(of_openraft.expect("a task")).expect("a receiver");
+            // This task is not one of the node's, like those of hyper.
+            (clients.spawn(async { is_consensus_thread() }), tokio::spawn(pending::<()>()))
+        });
+        assert_eq!(has_run.recv_timeout(Duration::from_secs(60)), Ok(true));
+        let (of_clients, of_library) = parent.await.expect("a task");
+        assert!(!of_clients.await.expect("a task"));
+        tasks.abort();
+        assert!(of_library.await.expect_err("the thread has ended").is_cancelled());
     }
 
     #[tokio::test]

@@ -168,6 +168,8 @@ impl Health {
     /// requests and forwards them to the new leader.
     pub async fn hand_over_and_stop(&self, grace: Duration) {
         self.0.stopping.send_replace(true);
+        // The verdict comes from the consensus thread.
+        drop(timeout(grace, self.verdicts().wait_for(|now| now.readiness.reason().is_some())).await);
         tokio::select! {
             biased;
             () = self.hand_over(|_| true, grace) => {}

@@ -80,9 +80,10 @@ impl Node {
 /// Spawns the task that expires keys and leases.
 pub fn start(node: &Node) {
     let expiry = Expiry { node: node.clone(), progress: node.store().progress() };
-    node.tasks().spawn(super::catch_up::run(node.clone()));
-    node.tasks().spawn(expiry.run());
-    node.tasks().spawn(watch_for_stalls(node.clone()));
+    let tasks = node.tasks().for_consensus();
+    tasks.spawn(super::catch_up::run(node.clone()));
+    tasks.spawn(expiry.run());
+    tasks.spawn(watch_for_stalls(node.clone()));
 }
 
 /// Extends all leases while full disks prevent log entries from being committed. Clients cannot renew their leases

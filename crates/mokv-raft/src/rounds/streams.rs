@@ -57,7 +57,7 @@ impl RoundStreams {
             streams.insert(voter, VoterStream::default());
             drop(streams);
             let target = RpcTarget { node_id: Some(voter), rpc_addr: rpc_addr.to_owned() };
-            let peer = self.peers.peer(&self.caller, &target, ConnectionClass::Heartbeat);
+            let peer = self.peers.peer(&self.caller, &target, ConnectionClass::Confirm);
             self.tasks.spawn(run(self.streams.clone(), voter, peer));
             return false;
         };

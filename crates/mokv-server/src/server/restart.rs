@@ -226,7 +226,7 @@ fn connect(
     let environment = Environment {
         tasks: tasks.clone(),
         disk: Arc::new(OsDisk),
-        peers: Arc::new(tls::network(resolver.clone(), tls, config)),
+        peers: Arc::new(tls::network(tasks.clone(), resolver.clone(), tls, config)),
         resolver: resolver.clone(),
         surroundings: gossip.is_some().then_some(surroundings),
     };

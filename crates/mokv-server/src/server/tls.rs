@@ -110,10 +110,10 @@ pub(super) async fn start(tasks: &Tasks, config: &Config) -> Result<Option<Tls>,
 }
 
 /// Creates the gRPC transport for calls to other nodes, using TLS if it is configured.
-pub(super) fn network(resolver: Resolver, tls: Option<&Tls>, config: &Config) -> GrpcNetwork {
+pub(super) fn network(tasks: Tasks, resolver: Resolver, tls: Option<&Tls>, config: &Config) -> GrpcNetwork {
     match follows_schemes(config) {
-        true => GrpcNetwork::new(resolver, tls.filter(|_| config.peer_tls.is_some()).cloned()).by_scheme(),
-        false => GrpcNetwork::new(resolver, tls.cloned()),
+        true => GrpcNetwork::new(tasks, resolver, tls.filter(|_| config.peer_tls.is_some()).cloned()).by_scheme(),
+        false => GrpcNetwork::new(tasks, resolver, tls.cloned()),
     }
 }
 

@@ -11,6 +11,7 @@ mod secure;
 
 mod audited;
 mod catch_up;
+mod consensus_thread;
 mod coordination;
 mod etcd;
 mod etcd_members;

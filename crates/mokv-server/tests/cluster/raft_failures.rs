@@ -19,7 +19,7 @@ async fn single_node() -> Node {
     let environment = Environment {
         tasks: tasks.clone(),
         disk: Arc::new(SimDisk::default()),
-        peers: Arc::new(GrpcNetwork::new(without_names(), None)),
+        peers: Arc::new(GrpcNetwork::new(tasks.clone(), without_names(), None)),
         resolver: without_names(),
         surroundings: None,
     };

@@ -25,7 +25,7 @@ async fn open_stream(network: &GrpcNetwork, world: &World, class: ConnectionClas
     let node_id = Some(world.node(0).node_id());
     let peer = network.peer(&world.impostor(4711), &RpcTarget { node_id, rpc_addr: address(0) }, class);
     match class {
-        ConnectionClass::Log | ConnectionClass::Heartbeat | ConnectionClass::Echo => {
+        ConnectionClass::Log | ConnectionClass::Heartbeat | ConnectionClass::Confirm | ConnectionClass::Echo => {
             let mut answers = peer.append(stream::pending().boxed()).await?;
             while let Some(answer) = answers.next().await {
                 answer?;
@@ -53,6 +53,7 @@ fn keep_alive_detects_partition_on_every_connection_class() {
         let classes = [
             ConnectionClass::Log,
             ConnectionClass::Heartbeat,
+            ConnectionClass::Confirm,
             ConnectionClass::Snapshot,
             ConnectionClass::Forward,
             ConnectionClass::Echo,

@@ -30,9 +30,9 @@ pub(crate) fn without_names() -> Resolver {
 
 /// Returns the environment of a node with real tasks and no gossip.
 pub(crate) fn environment(disk: Arc<dyn Disk>, tls: Option<Tls>) -> Environment {
-    let resolver = without_names();
-    let peers = Arc::new(GrpcNetwork::new(resolver.clone(), tls));
-    Environment { tasks: Tasks::from_os().expect("seed"), disk, peers, resolver, surroundings: None }
+    let (tasks, resolver) = (Tasks::from_os().expect("seed"), without_names());
+    let peers = Arc::new(GrpcNetwork::new(tasks.clone(), resolver.clone(), tls));
+    Environment { tasks, disk, peers, resolver, surroundings: None }
 }
 
 /// Starts a node that has no listeners.
