@@ -183,7 +183,7 @@ impl Service<Request<Body>> for Edge {
         let leader =
             speaks_etcd.then(|| RequiredLeader::of_call(request.uri().path(), request.headers(), &self.node)).flatten();
         let refusal = match (admission.refusal.filter(|_| !admission.needs_fresh_rules), connection) {
-            (Some(refusal), _) => Some(crate::peer::refused_nodes::logged(&request, refusal.into())),
+            (Some(refusal), _) => Some(crate::peer::rejected(&request, refusal.into())),
             (_, Some(connection)) if is_public && connection.is_for_nodes() => {
                 Some(status::too_many_connections(self.connection_limit))
             }

@@ -10,7 +10,6 @@
 
 mod network;
 pub(crate) mod port;
-pub(crate) mod refused_nodes;
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -20,6 +19,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
+use mokv_base::problems::{self, Problem};
 use mokv_node::Node;
 use mokv_node::peer_service::PeerService;
 use mokv_proto::internal::join_client::JoinClient;
@@ -42,7 +42,7 @@ use tonic::codegen::{BoxFuture, Service, http};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::server::NamedService;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 pub use self::network::GrpcNetwork;
 use self::network::Route;
@@ -327,6 +327,21 @@ impl Service<http::Request<Body>> for Checked {
 /// Creates the service that new nodes use to join the cluster.
 pub(crate) fn join_service(node: Node) -> JoinServer<Answering> {
     JoinServer::new(Answering(PeerService::new(node)))
+}
+
+/// Tells a rejected request's connection, and records a problem if the request claims to come from a node. Returns `refusal`.
+pub(crate) fn rejected(request: &http::Request<Body>, refusal: Status) -> Status {
+    let connection = request.extensions().get::<ConnectionInfo>();
+    if let (Some(connection), Code::Unauthenticated) = (connection, refusal.code()) {
+        connection.refuse_call();
+    }
+    if request.uri().path().starts_with("/mokv.internal.") {
+        let address = connection.and_then(ConnectionInfo::address);
+        let peer = address.map_or_else(|| "an unknown address".into(), |address| address.ip().to_string());
+        let reason = refusal.message();
+        problems::report(Problem::RefusedPeer, format_args!("rejected a request from the node at {peer}: {reason}"));
+    }
+    refusal
 }
 
 fn envelope(headers: &http::HeaderMap) -> Result<Envelope, Status> {

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use mokv_base::environment::lock::Locked;
 use mokv_base::environment::runtime::Tasks;
+use mokv_base::problems::{self, Problem};
 use mokv_net::{Connector, Resolver};
-use mokv_raft::peer::{ConnectionClass, RpcTarget};
+use mokv_raft::peer::{ConnectionClass, RpcTarget, refusal};
 use mokv_tls::{ClientTls, Fallback};
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use super::refused_nodes::log_failed_call;
 use crate::port::FRAME_BYTES;
 use crate::port::open_connections::REFUSED_CONNECTION_AGE_MIN;
 use crate::port::tls::Tls;
@@ -146,7 +146,12 @@ impl GrpcNetwork {
     /// Handles a failed call. Gives up the connection if it leads to another server or carries a refused certificate,
     /// because a new one may get another address or certificate.
     pub(super) fn failed(&self, route: &Route, status: &Status) {
-        log_failed_call(&route.rpc_addr, status);
+        if let Some(reason) = refusal(status) {
+            problems::report(
+                Problem::RefusedPeer,
+                format_args!("can't connect to the node at {}: {reason}", route.rpc_addr),
+            );
+        }
         let is_unauthenticated = status.code() == Code::Unauthenticated;
         if let (Sockets::Real(_, _, Some(tls)), true) = (&self.sockets, is_unauthenticated) {
             tls.of_nodes().note_refused();

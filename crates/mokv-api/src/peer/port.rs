@@ -16,7 +16,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response, StatusCode, Version};
 use tonic::service::Routes;
 
-use super::{join_service, peer_service, refused_nodes};
+use super::{join_service, peer_service, rejected};
 use crate::call::http::text;
 use crate::port::incoming::{self, Places};
 use crate::port::open_connections::{ConnectionInfo, OpenConnections, Speaker};
@@ -105,7 +105,7 @@ impl Service<Request<Body>> for PeerPort {
         }
         let connection = request.extensions().get::<ConnectionInfo>();
         if let Err(refusal) = self.admit(request.uri().path(), connection.and_then(ConnectionInfo::speaker)) {
-            return Either::Left(ready(Ok(refused_nodes::logged(&request, refusal).into_http())));
+            return Either::Left(ready(Ok(rejected(&request, refusal).into_http())));
         }
         if let Some(connection) = connection {
             connection.called_by_known();

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::{FutureExt, Stream, stream};
+use mokv_base::problems::{Problem, Tracker};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -194,14 +195,15 @@ pub(crate) fn addresses<L: Listener>(io: &L::Io) -> Option<ConnectionAddresses> 
     Some(ConnectionAddresses { remote: L::address(io)?, local: L::local_address(io) })
 }
 
-/// Accepts the next connection. If `accept` fails, logs the error and retries after a short delay.
+/// Accepts the next connection. If `accept` fails, records a problem and retries after a short delay.
 pub(crate) async fn accept<L: Listener>(listener: &L) -> L::Io {
+    let mut tracker = Tracker::new(Problem::Listener);
     loop {
         match Listener::accept(listener).await {
             Ok(io) => return io,
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
-                tracing::warn!(%error, "failed to accept a connection");
+                tracker.fail(format_args!("failed to accept a connection: {error}"));
                 sleep(ACCEPT_PAUSE).await;
             }
         }

@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt};
 use mokv_base::environment::disk;
+use mokv_base::problems::{self, Problem, Tracker};
 use mokv_base::types::units::millis;
 use mokv_proto::internal::{LoginUse, LoginUses, UserLoginUses};
 use mokv_raft::peer::RpcTarget;
@@ -149,7 +150,7 @@ impl Node {
         self.inner.logins.uses.borrow().later_than(uses)
     }
 
-    /// Loads the table that an earlier run has saved. A failure is only logged, because clients can log in again.
+    /// Loads the table that an earlier run has saved. A failure is only recorded, because clients can log in again.
     pub(crate) async fn load_login_uses(&self) {
         let (disk, path) = (self.data_dir().disk(), self.logins_path());
         let loading = async move { LoginUses::decode(&*disk::read(&*disk, &path).await?).map_err(io::Error::other) };
@@ -157,8 +158,8 @@ impl Node {
             Ok(uses) => self.merge_login_uses(&uses),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
-                let path = self.logins_path();
-                tracing::warn!(path = %path.display(), %error, "could not load the logins in use, so some may expire early");
+                let what = format!("could not load {}, so some logins may expire early", self.logins_path().display());
+                problems::report(Problem::Permissions, format_args!("{what}: {error}"));
             }
         }
     }
@@ -167,6 +168,7 @@ impl Node {
     pub(crate) async fn share_login_uses(self) {
         let table = &self.inner.logins.uses;
         let (mut changes, mut members) = (table.subscribe(), self.raft().membership_changes());
+        let mut tracker = Tracker::new(Problem::Permissions);
         loop {
             tokio::select! {
                 biased;
@@ -186,9 +188,7 @@ impl Node {
             let saving = async move { disk::write_atomically(&*disk, &path, &bytes).await };
             let (_, saved) =
                 tokio::join!(self.exchange_login_uses(&uses).count(), self.tasks().run_disk("logins", saving));
-            if let Err(error) = saved {
-                tracing::warn!(%error, "could not save the logins in use, so some may expire at a restart of all nodes");
-            }
+            tracker.check("could not save the logins in use, so some may expire at a restart of all nodes", saved);
             sleep(SHARE_INTERVAL).await;
         }
     }

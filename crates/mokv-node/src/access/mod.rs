@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use mokv_base::environment::mutants::mutant;
+use mokv_base::problems::{Problem, Tracker};
 use mokv_base::types::error::RequestError;
 use mokv_proto::internal;
 use mokv_proto::internal::access_rules::Mode;
@@ -46,7 +47,7 @@ const NOBODY_CAN_LOG_IN: &str = "permissions are on, but this node accepts no pa
 ///
 /// This task also runs on followers, because the leader may not have `auth: true` set.
 pub(crate) async fn begin(node: Node) {
-    let mut last_error = String::new();
+    let mut tracker = Tracker::new(Problem::Permissions);
     loop {
         sleep(BEGIN_INTERVAL).await;
         // Submit a no-op change to the access rules. In a new cluster, `change_rules` also enables permissions as part
@@ -54,7 +55,7 @@ pub(crate) async fn begin(node: Node) {
         let begun =
             node.change_rules(&Principal::Node, |_| Ok(()), Instant::now() + node.limits().request_timeout).await;
         match begun {
-            Ok(()) if node.store().has_permissions() => return,
+            Ok(()) if node.store().has_permissions() => return tracker.succeed(),
             Ok(()) => return tracing::warn!("{AUTH_IS_OFF}"),
             // The cluster has not formed yet. Retry without logging, because the readiness check already reports the
             // missing leader.
@@ -63,11 +64,7 @@ pub(crate) async fn begin(node: Node) {
             // restored node, which refuses writes for its first few seconds.
             Err(_) if node.store().has_permissions() => {}
             Err(error) => {
-                let error = error.to_string();
-                if error != last_error {
-                    tracing::warn!(%error, "failed to enable permissions; this new cluster rejects clients until they are enabled");
-                }
-                last_error = error;
+                tracker.fail(format_args!("failed to enable permissions, so this new cluster rejects clients: {error}"))
             }
         }
     }
