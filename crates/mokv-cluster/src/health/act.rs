@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::handle::Health;
 use super::observe::{Observations, Probe, Sources, probe, watch_leader};
 use super::timing::{CHECK_INTERVAL, HAND_OVER_RETRY, QUORUM_TIMEOUT};
-use super::verdict::{Cause, HandOver, Verdict};
+use super::verdict::{Cause, HandOver, Readiness, Verdict};
 
 /// Maximum lag, in entries, for the target of a leadership transfer. The target can close a gap of this size during the
 /// transfer.
@@ -57,11 +57,18 @@ impl Health {
         let raft = &self.0.parts.raft;
         let (mut leadership, mut contact) = (raft.leadership(), raft.leader_contact().comes_back());
         let (mut stopping, mut exit) = (self.0.stopping.subscribe(), self.0.exit.subscribe());
+        let mut applied = self.0.parts.store.progress();
         loop {
             let probe = *probes.borrow_and_update();
             self.judge(sources, probe, &mut round);
+            // The next entry may make the node ready. Clients that it has served then find it so.
+            let is_catching_up = {
+                let now = self.verdict();
+                now.probe_since.is_some() && now.readiness != Readiness::Ready
+            };
             tokio::select! {
                 biased;
+                Ok(()) = applied.changed(), if is_catching_up => {}
                 Ok(()) = leadership.changed() => {}
                 Ok(()) = contact.changed() => {}
                 Ok(()) = stopping.changed() => {}
