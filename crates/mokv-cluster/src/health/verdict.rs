@@ -106,7 +106,7 @@ pub struct Absence {
 /// Why a leader counts as absent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// Its answers, heartbeats or entries do not arrive.
+    /// Its answers, heartbeats or large packets do not arrive.
     Suspected,
     /// Its process was found to be gone at this time.
     Exited(Instant),

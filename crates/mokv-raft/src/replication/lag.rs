@@ -34,7 +34,7 @@ const GOALS_MAX: usize = 256;
 const BYTES_PER_SECOND_MIN: f64 = 400_000.0;
 
 /// Returns the time needed to send an append request of `bytes` bytes over the slowest tolerated link.
-pub fn transfer_time(bytes: u64) -> Duration {
+pub(crate) fn transfer_time(bytes: u64) -> Duration {
     Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN)
 }
 

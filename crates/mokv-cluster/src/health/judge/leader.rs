@@ -133,7 +133,6 @@ impl Following {
             answered: link.answered,
             resumed: link.resumed,
             heartbeat_due: seen.contact? + self.timing.heartbeat,
-            unacknowledged: link.unacknowledged.map(|(entries, since)| (since, entries.bytes)),
         };
         self.suspicion.first_due(&signs, now)
     }

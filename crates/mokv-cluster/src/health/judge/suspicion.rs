@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use mokv_base::environment::mutants::mutant;
-use mokv_raft::transfer_time;
 use tokio::time::Instant;
 
 use crate::health::timing::PENALTY;
@@ -17,8 +16,6 @@ pub(super) enum Complaint {
     HeartbeatsMissing,
     /// Small pings come back, but large ones do not.
     LargePacketsLost,
-    /// Heartbeats arrive, but the log does not advance.
-    EntriesMissing,
 }
 
 impl Complaint {
@@ -31,9 +28,6 @@ impl Complaint {
             }
             Self::LargePacketsLost => {
                 format!("small messages passed between the leader {leader} and {follower}, but large ones did not")
-            }
-            Self::EntriesMissing => {
-                format!("the heartbeats of the leader {leader} reached {follower}, but its entries did not")
             }
         }
     }
@@ -57,8 +51,6 @@ pub(super) struct Signs {
     pub(super) resumed: Instant,
     /// When the next heartbeat was due.
     pub(super) heartbeat_due: Instant,
-    /// When the leader began to wait for this node's acknowledgement, and the size of the request in bytes.
-    pub(super) unacknowledged: Option<(Instant, u64)>,
 }
 
 /// Tracks the timeouts after which a follower suspects that its leader has failed. Delays caused by the follower itself
@@ -70,7 +62,7 @@ pub(super) struct Suspicion {
     /// When all timeouts were last restarted. They restart when the leader changes, this process stalls, or this node
     /// cannot reach a majority.
     attentive_since: Instant,
-    /// When this node's disk was last slow or full. The timeouts for heartbeats and entries restart at this time.
+    /// When this node's disk was last slow or full. The timeout for heartbeats restarts at this time.
     receptive_since: Instant,
     /// Factor by which false alarms have lengthened the timeout, and the time of the last false alarm.
     raised: Option<(u32, Instant)>,
@@ -86,7 +78,7 @@ impl Suspicion {
         self.attentive_since = now;
     }
 
-    /// Records that this node's disk is slow or full, which holds up the leader's heartbeats and entries.
+    /// Records that this node's disk is slow or full, which holds up the leader's heartbeats.
     pub(super) fn note_own_disk(&mut self, now: Instant) {
         self.receptive_since = now;
     }
@@ -111,15 +103,11 @@ impl Suspicion {
         let no_heartbeat = Some((signs.heartbeat_due.max(receptive_since) + patience, Complaint::HeartbeatsMissing));
         let no_large = signs.large_silent_since.filter(|_| !mutant!(LargePacketsIgnored));
         let no_large = no_large.map(|since| (since.max(resumed) + patience, Complaint::LargePacketsLost));
-        // Use the longest timeout for missing entries, because the link may just be slow.
-        let no_entries = signs.unacknowledged.map(|(since, bytes)| {
-            (since.max(receptive_since) + self.patience_max + transfer_time(bytes), Complaint::EntriesMissing)
-        });
         let no_heartbeat = no_heartbeat.filter(|_| !mutant!(MissingHeartbeatIgnored));
-        // These three timeouts count only if the leader has answered a ping since they expired. A frozen leader would
+        // These two timeouts count only if the leader has answered a ping since they expired. A frozen leader would
         // trigger them too, but should be reported as `Silent`.
-        let while_answering = [no_heartbeat, no_large, no_entries]
-            .map(|complaint| complaint.filter(|(due, _)| signs.answered >= Some(*due)));
+        let while_answering =
+            [no_heartbeat, no_large].map(|complaint| complaint.filter(|(due, _)| signs.answered >= Some(*due)));
         // If several complaints are overdue, return the first in the order of `Complaint`.
         while_answering.into_iter().chain([no_answer]).flatten().map(|(due, why)| (due.max(now), why)).min()
     }
@@ -142,7 +130,6 @@ mod tests {
             answered: None,
             resumed: start,
             heartbeat_due,
-            unacknowledged: None,
         };
         (Suspicion::new(Duration::from_millis(1800), start), signs)
     }
@@ -174,17 +161,13 @@ mod tests {
     }
 
     #[test]
-    fn entries_get_time_for_their_size_and_for_the_own_disk() {
+    fn heartbeats_get_time_for_the_own_disk() {
         let start = Instant::now();
         let (mut suspicion, signs) = silent(start);
         let later = start + 5 * PATIENCE;
-        let signs =
-            |bytes| Signs { silent_since: None, answered: Some(later), unacknowledged: Some((start, bytes)), ..signs };
-        let is_due = |suspicion: &Suspicion, bytes| {
-            suspicion.first_due(&signs(bytes), later) == Some((later, Complaint::EntriesMissing))
-        };
-        assert!(is_due(&suspicion, 4000) && !is_due(&suspicion, 1 << 20));
+        let signs = Signs { silent_since: None, answered: Some(later), heartbeat_due: start, ..signs };
+        assert_eq!(suspicion.first_due(&signs, later), Some((later, Complaint::HeartbeatsMissing)));
         suspicion.note_own_disk(later - PATIENCE / 2);
-        assert!(!is_due(&suspicion, 4000));
+        assert_eq!(suspicion.first_due(&signs, later), None);
     }
 }
