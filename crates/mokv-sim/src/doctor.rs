@@ -21,8 +21,8 @@ const GONE_WITHIN: Duration = Duration::from_secs(90);
 
 /// The findings that may be true of a healthy cluster. They follow from a plan's settings and clocks, or they tell of
 /// damage that a node has repaired.
-const NOT_FAULTS: [&str; 7] =
-    ["one_voter", "two_voters", "no_space", "quota_nearly_reached", "clock", "disk", "backup_warning"];
+const NOT_FAULTS: [&str; 8] =
+    ["one_voter", "two_voters", "no_space", "quota_nearly_reached", "clock", "disk", "backup", "backup_warning"];
 
 /// Checks that doctor, asked on the host `asked`, names the node `name`.
 ///

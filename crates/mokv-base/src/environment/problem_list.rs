@@ -194,7 +194,7 @@ impl Problems {
         let id = state.entry_of_event(kind, &text).unwrap_or_else(|| state.open(kind, None, false, now));
         let due = state.count(id, text, now);
         drop(state);
-        due.map(log);
+        due.into_iter().for_each(log);
     }
 
     /// Records a failure of the lasting problem `id`, or of a new one. Returns the problem's ID.
@@ -203,7 +203,7 @@ impl Problems {
         let id = id.unwrap_or_else(|| state.open(kind, member, true, now));
         let due = state.count(id, text, now);
         drop(state);
-        due.map(log);
+        due.into_iter().for_each(log);
         id
     }
 
