@@ -27,8 +27,11 @@ impl Serving {
         shortage: Shortage,
         now: Instant,
     ) -> bool {
-        let joined =
-            check(&seen.not_a_member).and_then(|()| check_leader(seen, cut_off)).and(check(&seen.awaited_restore));
+        let is_led = check(&seen.not_a_member).and_then(|()| check_leader(seen, cut_off));
+        // No node serves before the restore, but the restore may need this one to vote.
+        let awaits_only_restore =
+            is_led.is_ok() && seen.awaited_restore.is_some() && !seen.lag.is_excessive && stalled_disk(seen).is_none();
+        let joined = is_led.and(check(&seen.awaited_restore));
         self.probe_since = self.probe_since.or(Some(now)).filter(|_| joined.is_ok());
         let checked = match joined {
             Err(unready) => Some(Err(unready)),
@@ -46,7 +49,7 @@ impl Serving {
             self.readiness = checked.and(listed).err().unwrap_or(Readiness::Ready);
         }
         self.unready_since = self.unready_since.or(Some(now)).filter(|_| self.staleness().is_some());
-        self.serves
+        self.serves || awaits_only_restore
     }
 
     /// Returns what the current readiness means for watches, if it lasts.

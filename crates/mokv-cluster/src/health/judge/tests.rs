@@ -198,6 +198,7 @@ fn a_probe_from_before_the_loss_of_the_leader_makes_no_node_ready() {
 fn a_node_that_only_awaits_its_promotion_tells_the_leader_that_it_serves() {
     let judged = Bench::new().run(1, |seen| seen.is_listed = false);
     assert!(judged.verdict.readiness != Readiness::Ready && !judged.report.is_unready);
+    assert!(!Bench::new().run(1, |seen| seen.awaited_restore = Some("why".into())).report.is_unready);
     assert!(Bench::new().run(1, |seen| seen.writing_for = Duration::from_secs(6)).report.is_unready);
 }
 
