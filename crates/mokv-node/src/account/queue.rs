@@ -116,9 +116,7 @@ impl Waiting {
     fn push(&mut self, budget: &ConnectionBudget, usage: &mut Usage) {
         self.last_number += 1;
         let ticket = *usage.ticket.get_or_insert_with(|| (Instant::now(), self.last_number));
-        // Round the cost, so that similar connections go in their order of arrival, and not by the noise of measuring.
-        let micros = usage.used.max(usage.expected).as_micros() as u64;
-        let cost = Duration::from_micros(micros.next_power_of_two());
+        let cost = usage.used.max(usage.expected);
         self.by_cost.insert((cost, ticket));
         let earlier = self.by_age.insert(ticket, (cost, budget.clone()));
         debug_assert!(earlier.is_none(), "a connection is in the queue only once");

@@ -460,7 +460,7 @@ async fn pipeline_of_large_commands_waits_only_once() {
     let (items, rotation) = (8 * MANY_ITEMS, 1000 * 4 * QUANTUM);
     keep_requesting(&tasks, &account, items);
     sleep(rotation).await;
-    let pipeline = tasks.spawn(request(account.open(None), 4, items + 1, || {}));
+    let pipeline = tasks.spawn(request(account.open(None), 4, items, || {}));
     timeout(rotation * 3 / 2, pipeline).await.expect("its later commands should keep its place").expect("pipeline");
 }
 
