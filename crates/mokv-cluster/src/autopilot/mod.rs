@@ -45,6 +45,7 @@ pub fn start(tasks: &Tasks, membership: &Membership, log: Log) {
         leading: None,
         deferred: BTreeMap::new(),
         waiting: Trackers::new(Problem::BlockedChange),
+        failure: Tracker::new(Problem::BlockedChange),
     };
     tasks.spawn(reconciler.run());
 }
@@ -59,6 +60,8 @@ struct Reconciler {
     deferred: BTreeMap<NodeId, Deferred>,
     /// The blocked changes.
     waiting: Trackers,
+    /// Says why the last change has failed, unless a single node was the cause.
+    failure: Tracker,
 }
 
 /// Backoff state for a node that could not be added or updated.
@@ -117,6 +120,7 @@ impl Reconciler {
         // an entry would use up reserved space.
         if !self.membership.raft.is_leader() || !self.log.has_room() || self.membership.halted().is_some() {
             self.deferred.clear();
+            self.failure.succeed();
             self.waiting = Trackers::new(Problem::BlockedChange);
             return false;
         }
@@ -147,8 +151,9 @@ impl Reconciler {
         }
         waiting.extend(peers.iter().flat_map(|peers| self.refusals(peers)));
         self.waiting.set(waiting);
-        // End the problem of a node whose change is no longer needed.
+        // End the problem of a change that is done, or no longer needed.
         if change.is_none() {
+            self.failure.succeed();
             self.deferred.values_mut().filter(|deferred| deferred.until <= now).for_each(|over| over.failure.succeed());
         }
         match change {
@@ -190,7 +195,7 @@ impl Reconciler {
                 let text = format!("cannot {}: no answer within {CHANGE_TIMEOUT:?}", describe(&change, members));
                 match subject(&change) {
                     Some(node_id) => self.back_off(node_id, None).fail(text),
-                    None => problems::report(Problem::BlockedChange, text),
+                    None => self.failure.fail(text),
                 }
                 false
             }
