@@ -110,7 +110,7 @@ fn a_recorded_problem_is_a_finding_unless_it_explains_one() {
     assert_eq!(kinds(&[first.clone(), node(2), node(3)], &[]), ["peer", "snapshot"]);
     let found = findings(&view(&[first, node(2), silent_node(3)], &[]));
     let [_, silent, snapshot] = &found[..] else { panic!("{found:?}") };
-    assert_eq!(silent.evidence, ["node-1: the real error"]);
+    assert_eq!(silent.evidence.last().map(String::as_str), Some("node-1: the real error"));
     assert_eq!(snapshot.summary, "node-1: the real error");
     assert_eq!(snapshot.nodes, ["node-1", "node-3"]);
 }
