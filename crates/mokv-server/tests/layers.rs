@@ -213,6 +213,33 @@ fn the_apis_reach_the_data_only_through_the_gate() {
     assert!(wrong.is_empty(), "use a method of `Gate`, which applies every rule:\n{}", wrong.join("\n"));
 }
 
+/// The code that may log an error directly, because it runs only while no node serves, or while the node stops.
+const WITHOUT_DOCTOR: [&str; 7] = [
+    "mokv-backup/src/offline",
+    "mokv-backup/src/restore",
+    "mokv-cluster/src/members/leave_state.rs",
+    "mokv-node/src/stop.rs",
+    "mokv-node/src/upkeep/saved_history.rs",
+    "mokv-raft/src/lib.rs",
+    "mokv-server/src/server/mod.rs",
+];
+
+#[test]
+fn a_running_node_records_its_errors_as_problems() {
+    let of_node = ["mokv-api", "mokv-backup", "mokv-cluster", "mokv-node", "mokv-raft", "mokv-server", "mokv-store"];
+    let is_in = |file: &Path, places: &[&str]| places.iter().any(|place| file.starts_with(place));
+    let logs_error = |code: &str| {
+        let calls = ["warn!(", "error!("].into_iter().flat_map(|name| code.split(name).skip(1));
+        let mut arguments = calls.filter_map(|call| call.split(");").next());
+        arguments.any(|text| ["%error", "?error", "{error", "error=", "error,"].iter().any(|use_| text.contains(use_)))
+    };
+    let mut wrong = sources();
+    wrong
+        .retain(|Source { file, code, .. }| is_in(file, &of_node) && !is_in(file, &WITHOUT_DOCTOR) && logs_error(code));
+    let wrong: Vec<_> = wrong.into_iter().map(|source| source.file).collect();
+    assert!(wrong.is_empty(), "use `mokv_base::problems`, so that doctor and the metrics show it too: {wrong:?}");
+}
+
 /// A dependency graph that maps each module to the modules it imports.
 type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
