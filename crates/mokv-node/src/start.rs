@@ -163,7 +163,6 @@ impl Node {
                 host: Box::new(node.clone()),
                 bootstrap: node.bootstrap().outlook(),
                 rejoin_check: node.rejoin_check().clone(),
-                leave_state: node.membership().leave_state.clone(),
                 has_etcd_flags: node.options().etcd.is_some(),
             });
             node.load_login_uses().await;

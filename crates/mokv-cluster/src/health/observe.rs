@@ -22,7 +22,6 @@ use tonic::Status;
 use super::timing::{ASK_TIMEOUT, CHECK_INTERVAL, QUORUM_TIMEOUT, RETRY_MIN};
 use crate::bootstrap::BootstrapStatus;
 use crate::feature_level;
-use crate::members::leave_state::LeaveState;
 use crate::rejoin_check::RejoinCheck;
 
 /// Number of round trips that are added to the timeout of a question, so that distant nodes can answer.
@@ -37,6 +36,9 @@ pub trait Host: Send + Sync {
     /// Says why the cluster is still waiting for its restore, if it is.
     fn awaited_restore(&self) -> Option<String>;
 
+    /// Returns whether the node is leaving its cluster.
+    fn is_leaving(&self) -> bool;
+
     /// Returns the store's size and its quota in bytes, if the quota is reached.
     fn over_quota(&self) -> Option<(u64, u64)>;
 }
@@ -49,8 +51,6 @@ pub struct Sources {
     pub bootstrap: watch::Receiver<BootstrapStatus>,
     /// Until this check is over, the node must not vote, even for itself.
     pub rejoin_check: RejoinCheck,
-    /// Says whether the node is leaving its cluster.
-    pub leave_state: LeaveState,
     /// Whether the node was started with etcd's flags.
     pub has_etcd_flags: bool,
 }
@@ -163,7 +163,7 @@ impl Observations {
             start: caller.starts.known(caller.node_id),
             votes: raft.votes(caller.node_id),
             is_stopping,
-            is_leaving: sources.leave_state.has_begun(),
+            is_leaving: sources.host.is_leaving(),
             voters: raft.links().all().into_iter().map(voter).collect(),
             lag: raft.lag(),
             misses_commits: raft.progress().committed > own.applied.map_or(0, |at| at.index),

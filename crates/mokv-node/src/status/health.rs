@@ -27,6 +27,10 @@ impl Host for Node {
         self.store().awaits_restore(self.options().begins_with_backup).then(|| self.inner.backup.restore_reason())
     }
 
+    fn is_leaving(&self) -> bool {
+        self.membership().leave_state.has_begun()
+    }
+
     fn over_quota(&self) -> Option<(u64, u64)> {
         Self::over_quota(self)
     }
