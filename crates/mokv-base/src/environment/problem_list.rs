@@ -174,10 +174,13 @@ fn has_same_words(one: &str, other: &str) -> bool {
 fn log(record: Record) {
     let Record { kind, text, count, .. } = record;
     let (problem, times) = (kind.name(), (count > 1).then_some(count));
+    let is_of_security = matches!(kind, Problem::AuditLog | Problem::Certificate);
     match kind.severity() {
         _ if kind == Problem::SnapshotTransfer => tracing::info!(target: LOG_TARGET, "{text}"),
-        Severity::Critical => tracing::error!(target: LOG_TARGET, problem, times, "{text}"),
-        Severity::Warning | Severity::Info => tracing::warn!(target: LOG_TARGET, problem, times, "{text}"),
+        Severity::Warning | Severity::Info if !is_of_security => {
+            tracing::warn!(target: LOG_TARGET, problem, times, "{text}")
+        }
+        _ => tracing::error!(target: LOG_TARGET, problem, times, "{text}"),
     }
 }
 
