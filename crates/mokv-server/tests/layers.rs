@@ -230,7 +230,7 @@ fn a_running_node_records_its_errors_as_problems() {
     let is_in = |file: &Path, places: &[&str]| places.iter().any(|place| file.starts_with(place));
     let logs_error = |code: &str| {
         let calls = ["warn!(", "error!("].into_iter().flat_map(|name| code.split(name).skip(1));
-        let mut arguments = calls.filter_map(|call| call.split(");").next());
+        let mut arguments = calls.filter_map(|call| call.split("\")").next()?.split(");").next());
         arguments.any(|text| ["%error", "?error", "{error", "error=", "error,"].iter().any(|use_| text.contains(use_)))
     };
     let mut wrong = sources();

@@ -170,7 +170,8 @@ mod tests {
         }
         let written = String::from_utf8(disk.written.lock().expect("lock").clone()).expect("text");
         assert!(written.starts_with("a\nd\n") && written.contains("2 dropped"), "{written}");
-        assert_eq!(problems::Problems::default().total(Problem::AuditLog), 2);
+        let reported = problems::Problems::default().list();
+        assert!(reported.iter().any(|problem| problem.text.contains("dropped, 2 since the start")), "{reported:?}");
     }
 
     #[test]

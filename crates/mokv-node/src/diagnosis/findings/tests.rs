@@ -108,7 +108,8 @@ fn problem(kind: &str, member: u64) -> Problem {
 fn a_recorded_problem_is_a_finding_unless_it_explains_one() {
     let first = NodeReport { problems: vec![problem("peer", 3), problem("snapshot", 3)], ..node(1) };
     assert_eq!(kinds(&[first.clone(), node(2), node(3)], &[]), ["peer", "snapshot"]);
-    let found = findings(&view(&[first, node(2), silent_node(3)], &[]));
+    let [first, second] = [first, node(2)].map(|node| NodeReport { reaches: vec![1, 2], ..node });
+    let found = findings(&view(&[first, second, silent_node(3)], &[]));
     let [_, silent, snapshot] = &found[..] else { panic!("{found:?}") };
     assert_eq!(silent.evidence.last().map(String::as_str), Some("node-1: the real error"));
     assert_eq!(snapshot.summary, "node-1: the real error");
