@@ -20,7 +20,7 @@ use crate::plan::Fault;
 use crate::seed;
 
 /// Maximum duration of a temporary fault.
-const LASTING_MAX: Duration = Duration::from_secs(4);
+pub(crate) const LASTING_MAX: Duration = Duration::from_secs(4);
 
 /// Maximum time that a node started from a stale disk may run before the cluster rejects it.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -19,7 +19,7 @@ use crate::cluster::{self, Cluster};
 use crate::doctor;
 use crate::gray::{self, Gray};
 use crate::liveness::{self, Bounds};
-use crate::nemesis::Nemesis;
+use crate::nemesis::{LASTING_MAX, Nemesis};
 use crate::net::Net;
 use crate::observer::Observer;
 use crate::plan::{OUTAGE_MAX, Plan};
@@ -157,6 +157,8 @@ async fn safety(world: &World) {
 /// Waits for the cluster to recover, injects `fault`, and checks that the cluster keeps serving while the fault lasts.
 async fn endure(world: &World, fault: Gray) {
     let cluster = &world.cluster;
+    // The timers that end the earlier faults would end this one too.
+    sleep(2 * LASTING_MAX).await;
     if world.trace.violation().is_none() {
         world.recover().await;
     }
