@@ -25,9 +25,8 @@ pub(crate) async fn observe(node: Node) {
     let (mut leadership, mut replacement) = (node.raft().leadership(), node.raft().replacement());
     let (mut verdicts, mut samples) = (node.health().verdicts(), interval(SAMPLE));
     samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let verdict = Verdict::default();
-    let mut observer = Observer { node, term: 0, leader: None, is_leaderless: false, verdict };
-    observer.verdict.readiness = Readiness::Ready;
+    let (verdict, noted) = (Verdict::default(), Readiness::Ready);
+    let mut observer = Observer { node, term: 0, leader: None, is_leaderless: false, verdict, noted };
     loop {
         observer.see_leadership(&leadership.borrow_and_update().clone());
         let verdict = verdicts.borrow_and_update().clone();
@@ -37,7 +36,10 @@ pub(crate) async fn observe(node: Node) {
             Ok(()) = replacement.changed() => observer.see_replacement(replacement.borrow().clone()),
             changed = leadership.changed() => if changed.is_err() { return },
             Ok(()) = verdicts.changed() => {}
-            _ = samples.tick() => observer.node.recent().add(Instant::now(), Sample::of(&observer.node)),
+            _ = samples.tick() => {
+                observer.node.recent().add(Instant::now(), Sample::of(&observer.node));
+                observer.note_readiness();
+            }
         }
     }
 }
@@ -70,6 +72,8 @@ struct Observer {
     leader: Option<(NodeId, String, u64)>,
     is_leaderless: bool,
     verdict: Verdict,
+    /// The most recently recorded readiness.
+    noted: Readiness,
 }
 
 impl Observer {
@@ -137,11 +141,19 @@ impl Observer {
                 None => self.note("space", "space is available for writes again".into(), Duration::ZERO),
             }
         }
-        if now.readiness != before.readiness {
-            let (kind, text) =
-                now.readiness.reason().map_or(("ready", "ready to serve requests"), |why| ("not_ready", why));
-            self.note(kind, text.to_owned(), Duration::ZERO);
-        }
         self.verdict = now;
+        // The reason can change many times in a second, so a new reason waits for the next sample.
+        if self.verdict.readiness.reason().is_some() != self.noted.reason().is_some() {
+            self.note_readiness();
+        }
+    }
+
+    fn note_readiness(&mut self) {
+        let now = &self.verdict.readiness;
+        if *now != self.noted {
+            let (kind, text) = now.reason().map_or(("ready", "ready to serve requests"), |why| ("not_ready", why));
+            self.note(kind, text.to_owned(), Duration::ZERO);
+            self.noted = now.clone();
+        }
     }
 }
