@@ -78,6 +78,7 @@ fn the_doctor_names_the_lookups_and_nothing_else() {
         each_seed(0..2, without_gossip, |world| async move {
             settled(&world).await?;
             world.cluster.net().set_names(names);
+            (0..3).for_each(|host| world.cluster.set_wall_clock(host, Duration::from_secs(3_600_000)));
             let node = world.cluster.running(0).ok_or("the node is down")?.node;
             node.diagnose(&Principal::Plain).await;
             sleep(names.delay).await;
