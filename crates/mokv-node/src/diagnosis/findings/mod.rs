@@ -15,17 +15,17 @@ mod tests;
 
 use std::time::Duration;
 
-use mokv_proto::inspect::{Fault, Finding};
+use mokv_proto::inspect::Finding;
 
 use self::availability::{crowded_zone, missing_zones, no_leader, no_progress, no_redundancy};
 use self::clients::{compacted_clients, expiring_clients, full_prefixes, offenders, refused_clients};
 use self::cluster::{backup, different_keys, different_leases, different_states, insecure, redis_time_ahead, versions};
 use self::connections::{lookups, refusals, uncertified_addresses};
 use self::elections::elections;
-use self::nodes::{broken_links, delays, no_space, of_node, poor_links, silent, slow_links};
+use self::nodes::{delays, links, no_space, of_node, silent};
 use self::problems::add_problems;
 pub use self::reports::ClusterReports;
-use self::reports::{is_refused, is_starved};
+use self::reports::is_refused;
 
 /// Timeout for checking whether a member is reachable. A healthy node responds much faster.
 pub(super) const REACH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -71,20 +71,11 @@ pub fn findings(view: &ClusterReports<'_>) -> Vec<Finding> {
             found.extend(delays(view, node));
             found.extend(uncertified_addresses(node));
             found.extend(refusals(view, node));
-            found.extend(broken_links(view, node));
-            found.extend(slow_links(view, node));
-            found.extend(poor_links(view, node));
+            found.extend(links(view, node));
         } else if !view.answering().any(|other| is_refused(other, node)) {
             found.push(silent(view, node));
         }
     }
-    let starved: Vec<_> = view.nodes.iter().filter(|node| is_starved(node)).map(|node| &node.name).collect();
-    let blames_network = |found: &Finding| {
-        let is_of_starved =
-            |fault: &Fault| !fault.to.is_empty() && [&fault.node, &fault.to].iter().any(|end| starved.contains(end));
-        !found.faults.is_empty() && found.faults.iter().all(is_of_starved) && found.kind != "refused"
-    };
-    found.retain(|found| !blames_network(found));
     add_problems(view, &mut found);
     found.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     found

@@ -20,22 +20,21 @@ const CERTIFICATE_MS: u64 = 14 * DAY_MS;
 const STARTING_MS: u64 = 15_000;
 
 pub(super) fn silent(view: &ClusterReports<'_>, node: &NodeReport) -> Finding {
-    let heard = node.heard_ms.map(|ago| format!("last contact with the leader was {} s ago", ago / 1000));
-    let reached_by: Vec<&NodeReport> = view.answering().filter(|other| other.reaches.contains(&node.node_id)).collect();
-    if !reached_by.is_empty() {
-        let summary =
-            format!("{} is reachable from {}, but not from the queried node", node.name, names(reached_by.clone()));
-        let cut_off = view.answering().filter(|other| !other.reaches.contains(&node.node_id));
-        return finding("unreachable", Severity::Warning, summary)
-            .link_faults(cut_off.map(|other| [other, node]), "unreachable")
-            .because(heard)
-            .because([format!("check the network path to {}", node.rpc_addr)])
-            .on([node]);
-    }
     let NodeReport { name, rpc_addr, .. } = node;
     if is_starved(node) {
         let summary = format!("{name} did not answer in time, probably because it waits for a processor");
         return finding("silent_node", Severity::Warning, summary).node_fault(node, "not responding").on([node]);
+    }
+    let heard = node.heard_ms.map(|ago| format!("last contact with the leader was {} s ago", ago / 1000));
+    let reached_by: Vec<&NodeReport> = view.answering().filter(|other| other.reaches.contains(&node.node_id)).collect();
+    if !reached_by.is_empty() {
+        let summary = format!("{name} is reachable from {}, but not from the queried node", names(reached_by.clone()));
+        let cut_off = view.answering().filter(|other| !other.reaches.contains(&node.node_id));
+        return finding("unreachable", Severity::Warning, summary)
+            .link_faults(cut_off.map(|other| [other, node]), "unreachable")
+            .because(heard)
+            .because([format!("check the network path to {rpc_addr}")])
+            .on([node]);
     }
     if !node.reaches.is_empty() {
         let summary = format!(
@@ -140,71 +139,46 @@ pub(super) fn delays(view: &ClusterReports<'_>, node: &NodeReport) -> Vec<Findin
     found
 }
 
-/// Reports the slow links between voters. Ignores read replicas, because writes do not wait for them.
-pub(super) fn slow_links(view: &ClusterReports<'_>, node: &NodeReport) -> Option<Finding> {
-    let is_slow = |other: &&NodeReport| node.slow_links_to.contains(&other.node_id) && passes(node, other);
-    let far: Vec<&NodeReport> = view.voters().filter(is_slow).collect();
-    if far.is_empty() || !node.votes {
-        return None;
-    }
-    let summary = format!(
-        "A round trip from {} to {} takes over half of heartbeat-interval, which can delay writes: check the network",
-        node.name,
-        names(far.clone())
-    );
-    let advice = "if the distance is intended, raise heartbeat-interval and the election timeouts";
-    let found = finding("slow_link", Severity::Warning, summary).because([advice.into()]);
-    Some(found.link_faults(far.iter().map(|other| [node, *other]), "slow").on([node]).on(far))
-}
-
-/// Reports the links of a voter on which many pings are late.
-pub(super) fn poor_links(view: &ClusterReports<'_>, node: &NodeReport) -> Option<Finding> {
-    let is_poor = |other: &&NodeReport| node.poor_links_to.contains(&other.node_id) && passes(node, other);
-    let others: Vec<&NodeReport> = view.voters().filter(is_poor).collect();
-    let summary = format!(
-        "Many recent messages between {} and {} were late: look for lost packets, or a machine that keeps pausing",
-        node.name,
-        names(others.clone())
-    );
-    let found = finding("poor_link", Severity::Warning, summary);
-    let found = found.link_faults(others.iter().map(|other| [node, *other]), "often late");
-    (node.votes && !others.is_empty()).then(|| found.on([node]).on(others))
-}
-
-/// Reports the nodes that `node` cannot reach, or can reach only with small messages.
-pub(super) fn broken_links(view: &ClusterReports<'_>, node: &NodeReport) -> Vec<Finding> {
+/// Reports the faults of the links of `node`. Slow links matter only between voters, because writes wait for no others.
+pub(super) fn links(view: &ClusterReports<'_>, node: &NodeReport) -> Vec<Finding> {
     let name = &node.name;
-    let mut found = Vec::new();
-    let missed = |other: &&NodeReport| other.node_id != node.node_id && !node.reaches.contains(&other.node_id);
-    let missed: Vec<&NodeReport> = view.answering().filter(missed).filter(|other| !is_refused(node, other)).collect();
-    if !missed.is_empty() {
+    let report = |kind, fault, has_fault: &dyn Fn(&NodeReport) -> bool, summary: &dyn Fn(String) -> String| {
+        let can_judge = |other: &NodeReport| other.node_id != node.node_id && !is_starved(node) && !is_starved(other);
+        let others: Vec<_> = view.nodes.iter().filter(|other| can_judge(other) && has_fault(other)).collect();
+        let found = finding(kind, Severity::Warning, summary(names(others.clone())));
+        let found = found.link_faults(others.iter().map(|other| [node, *other]), fault);
+        (!others.is_empty()).then(|| found.on([node]).on(others))
+    };
+    let is_missed =
+        |other: &NodeReport| other.answers && !node.reaches.contains(&other.node_id) && !is_refused(node, other);
+    let missed = report("unreachable", "unreachable", &is_missed, &|others| {
         let advice = match node.lookup_problems.is_empty() {
             true => format!("check the network's latency, and the firewall for connections that {name} opens"),
             false => "check its DNS lookups first".into(),
         };
-        let summary =
-            format!("{name} cannot reach {} within {} ms: {advice}", names(missed.clone()), REACH_TIMEOUT.as_millis());
-        let links = missed.iter().map(|other| [node, *other]);
-        found.push(
-            finding("unreachable", Severity::Warning, summary).link_faults(links, "unreachable").on([node]).on(missed),
-        );
-    }
-    let narrow: Vec<_> =
-        view.nodes.iter().filter(|other| node.loses_large_packets_to.contains(&other.node_id)).collect();
-    if !narrow.is_empty() {
-        let summary = format!(
-            "Small messages from {name} reach {}, but a large one did not: check the MTU on that path",
-            names(narrow.clone())
-        );
-        let links = narrow.iter().map(|other| [node, *other]);
-        found.push(
-            finding("large_packets", Severity::Warning, summary)
-                .link_faults(links, "loses large packets")
-                .on([node])
-                .on(narrow),
-        );
-    }
-    found
+        format!("{name} cannot reach {others} within {} ms: {advice}", REACH_TIMEOUT.as_millis())
+    });
+    let is_narrow = |other: &NodeReport| node.loses_large_packets_to.contains(&other.node_id);
+    let narrow = report("large_packets", "loses large packets", &is_narrow, &|others| {
+        format!("Small messages from {name} reach {others}, but a large one did not: check the MTU on that path")
+    });
+    let is_voter_in = |ids: &[u64], other: &NodeReport| {
+        node.votes && other.votes && ids.contains(&other.node_id) && passes(node, other)
+    };
+    let slow = report("slow_link", "slow", &|other| is_voter_in(&node.slow_links_to, other), &|others| {
+        format!(
+            "A round trip from {name} to {others} takes over half of heartbeat-interval, which can delay writes: check \
+             the network"
+        )
+    });
+    let advice = "if the distance is intended, raise heartbeat-interval and the election timeouts";
+    let poor = report("poor_link", "often late", &|other| is_voter_in(&node.poor_links_to, other), &|others| {
+        format!(
+            "Many recent messages between {name} and {others} were late: look for lost packets, or a machine that keeps \
+             pausing"
+        )
+    });
+    [missed, narrow, slow.map(|slow| slow.because([advice.into()])), poor].into_iter().flatten().collect()
 }
 
 pub(super) fn percent(used: u64, of: u64) -> Option<u64> {

@@ -111,7 +111,7 @@ fn a_recorded_problem_is_a_finding_unless_it_explains_one() {
     let [first, second] = [first, node(2)].map(|node| NodeReport { reaches: vec![1, 2], ..node });
     let found = findings(&view(&[first, second, silent_node(3)], &[]));
     let [_, silent, snapshot] = &found[..] else { panic!("{found:?}") };
-    assert_eq!(silent.evidence.last().map(String::as_str), Some("node-1: the real error"));
+    assert_eq!(silent.evidence, ["node-1: the real error"]);
     assert_eq!(snapshot.summary, "node-1: the real error");
     assert_eq!(snapshot.nodes, ["node-1", "node-3"]);
 }
@@ -122,7 +122,10 @@ fn the_network_is_not_blamed_for_a_starved_node() {
     let third = NodeReport { reaches: vec![1, 3], ..node(3) };
     assert_eq!(kinds(&[first.clone(), node(2), third.clone()], &[]), ["slow_link", "unreachable"]);
     let starved = NodeReport { problems: vec![problem("processor", 0)], ..third };
-    assert_eq!(kinds(&[first, node(2), starved], &[]), ["no_redundancy", "processor"]);
+    assert_eq!(kinds(&[first, node(2), starved.clone()], &[]), ["no_redundancy", "processor"]);
+    let found = findings(&view(&[NodeReport { slow_links_to: vec![2, 3], ..node(1) }, node(2), starved], &[]));
+    let slow = found.iter().find(|found| found.kind == "slow_link").expect("the link to node-2 is slow");
+    assert_eq!(slow.nodes, ["node-1", "node-2"]);
 }
 
 #[test]
