@@ -7,7 +7,6 @@
 //! - Compresses a response only if the request was compressed.
 //! - Adds the cluster ID to responses and rejects requests for a different cluster (see [`CLUSTER`]).
 
-use std::any::Any;
 use std::convert::Infallible;
 use std::future::Future;
 use std::mem;
@@ -325,7 +324,9 @@ impl Future for CallFuture {
         let Self { handler, budget, spent, .. } = &mut *self;
         let mut step = |cx: &mut Context<'_>| {
             let polled = catch_unwind(AssertUnwindSafe(|| handler.poll_unpin(cx)));
-            polled.unwrap_or_else(|panic| Poll::Ready(Err(panicked(panic.as_ref()))))
+            polled.unwrap_or_else(|_| {
+                Poll::Ready(Err(status::internal("internal server error; see the server log for details")))
+            })
         };
         let handled = ready!(match budget.as_ref().filter(|budget| !budget.is_http()) {
             Some(budget) => budget.connection().poll_in_turn(cx, spent, step),
@@ -368,13 +369,6 @@ impl Drop for CallFuture {
             audited.ended(Status::from_header_map(response.headers()).as_ref());
         });
     }
-}
-
-/// Logs a handler panic and converts it to an `INTERNAL` error. The panic hook has already logged the source location.
-fn panicked(panic: &(dyn Any + Send)) -> Status {
-    let message = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    tracing::error!(message = message.unwrap_or("?"), "a request handler panicked: this is a bug");
-    status::internal("internal server error; see the server log for details")
 }
 
 fn answered(

@@ -60,6 +60,8 @@ kinds! {
     Backup: "backup", Warning;
     /// The leader needs to change the membership or to hand over, but cannot.
     BlockedChange: "blocked_change", Warning;
+    /// The code has panicked.
+    Bug: "bug", Warning;
     /// A certificate or a key cannot be loaded, or expires soon.
     Certificate: "certificate", Warning;
     /// A file in the data directory cannot be read, written or removed.

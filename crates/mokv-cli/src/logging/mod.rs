@@ -9,7 +9,7 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::{io, panic};
 
 use mokv_api::audit::TARGET;
-use mokv_base::problems::Problem;
+use mokv_base::problems::{self, Problem};
 use tracing::Level;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
@@ -60,6 +60,9 @@ pub fn start(level: &str, audit_log: Option<AuditLog>) -> Result<Logs, Failure> 
     let audit_log = audit_log.map(|log| log.with_filter(Targets::new().with_target(TARGET, Level::INFO)));
     tracing_subscriber::registry().with(node_log.with_filter(filter)).with(audit_log).init();
     panic::set_hook(Box::new(|panic| {
+        // Only the log gets the message, which can contain keys or values.
+        let place = panic.location().map_or_else(String::new, |place| format!(" at {place}"));
+        problems::report(Problem::Bug, format_args!("mökv panicked{place}. The log has the details: please report it"));
         // Join the panic location and the panic message into a single log line.
         let panic = panic.to_string().replacen('\n', " ", 1);
         let backtrace = Backtrace::capture();
