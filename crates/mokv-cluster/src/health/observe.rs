@@ -191,7 +191,7 @@ impl Observations {
         }
     }
 
-    /// Returns the name of a voter, or its ID if it is none.
+    /// Returns the name of a voter, or the ID of any other node.
     pub(super) fn name_of(&self, node_id: NodeId) -> String {
         self.voters.get(&node_id).map_or_else(|| node_id.to_string(), |voter| voter.name.clone())
     }

@@ -38,9 +38,10 @@ pub(crate) const LEVEL_PATIENCE: Duration = Duration::from_secs(3);
 const AUTH_IS_OFF: &str = "auth is true, but permissions are off, so every client may read and write everything. \
                            Switch them on with mokv auth enable, or remove the setting auth";
 
-/// Warning for a node without TLS whose data has permissions enabled, as after a restore.
-const NOBODY_CAN_LOG_IN: &str = "permissions are on, but this node accepts no password without TLS. Set up TLS, \
-                                            or on a single node set plain-clients to all (MOKV_PLAIN_CLIENTS=all)";
+/// Warning for a node that does not require TLS although its data has permissions enabled, as after a restore.
+const PERMISSIONS_NEED_TLS: &str = "permissions are on, but this node does not require TLS, and accepts no password \
+                                    without it. Set up TLS with tls-mode set to require, or on a single node set \
+                                    plain-clients to all (MOKV_PLAIN_CLIENTS=all)";
 
 /// Enables permissions in a new cluster that is configured with `auth: true`. If the cluster already has data,
 /// permissions stay disabled so that existing clients are not suddenly locked out.
@@ -99,7 +100,7 @@ impl Node {
     /// Returns a warning for the operator if the permissions do not fit this node's settings.
     pub(crate) fn access_warning(&self) -> Option<&'static str> {
         if !self.options().requires_tls && self.store().access().rules().mode() == Mode::On {
-            return Some(NOBODY_CAN_LOG_IN);
+            return Some(PERMISSIONS_NEED_TLS);
         }
         let is_off = self.options().begins_with_permissions && !self.store().has_permissions();
         (is_off && !self.awaits_permissions()).then_some(AUTH_IS_OFF)
