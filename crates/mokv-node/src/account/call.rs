@@ -18,6 +18,7 @@ use mokv_base::environment::lock::Locked;
 use mokv_proto::phrases::COMPACTED;
 use mokv_store::access::Principal;
 
+use super::queue::Announcement;
 use super::{Account, CALL_BYTES, ConnectionBudget, Culprit, Part, QUANTUM, Reservation};
 use crate::error::CallError;
 
@@ -104,25 +105,12 @@ struct State {
     request: Vec<Reservation>,
     /// Bytes that a growing request has asked for. `request` may hold less, because no reservation exceeds its pool.
     request_bytes: usize,
-    expected: Option<Expected>,
+    announced: Option<Announcement>,
     result: Option<Reservation>,
     /// For the next piece of the response.
     response: Option<Reservation>,
     /// Whether the call holds memory for all of its results. See [`CallBudget::reserve_all_results`].
     has_all_results: bool,
-}
-
-/// Processor time that a call has announced to its connection. Dropping this takes the announcement back.
-#[derive(Debug)]
-struct Expected {
-    connection: ConnectionBudget,
-    time: Duration,
-}
-
-impl Drop for Expected {
-    fn drop(&mut self) {
-        self.connection.stop_expecting(self.time);
-    }
 }
 
 impl CallBudget {
@@ -275,7 +263,7 @@ impl CallBudget {
     /// Releases the memory and the expected time of a request that has been handled.
     pub fn release_request(&self) {
         let mut state = self.state();
-        (state.request, state.expected) = (Vec::new(), None);
+        (state.request, state.announced) = (Vec::new(), None);
     }
 
     /// Returns the size up to which a growing request needs no more memory. The pending commands of a Redis connection
@@ -338,17 +326,15 @@ impl CallBudget {
 
     /// Returns whether the call must yield.
     fn raise_expected(&self, time: Duration) -> bool {
-        let (mut state, connection) = (self.state(), self.connection());
-        let expected =
-            state.expected.get_or_insert_with(|| Expected { connection: connection.clone(), time: Duration::ZERO });
-        let more = time.saturating_sub(expected.time);
-        expected.time += more;
-        !more.is_zero() && connection.expect(more)
+        self.state().announced.get_or_insert_with(|| self.connection().announce()).raise(time)
     }
 
-    /// Takes back what [`CallBudget::expect`] has announced, because the work is done.
-    pub fn stop_expecting(&self) {
-        self.state().expected = None;
+    /// Takes back what [`CallBudget::expect`] has announced, because the work is done. If a pipeline `has_more`, it
+    /// keeps its place in the queue.
+    pub fn stop_expecting(&self, has_more: bool) {
+        let mut state = self.state();
+        state.announced = state.announced.take().filter(|_| has_more);
+        state.announced.iter_mut().for_each(Announcement::settle);
     }
 
     /// Reserves memory for a result that is about to be built, and holds it until the response is encoded. Reuses an
@@ -477,7 +463,7 @@ impl CallBudget {
     /// if there is none.
     pub fn attach(&self, data: Bytes) -> Bytes {
         let mut state = self.state();
-        (state.request, state.expected) = (Vec::new(), None);
+        (state.request, state.announced) = (Vec::new(), None);
         let mut reservation =
             state.response.take().unwrap_or_else(|| self.connection().charge(Part::Responses, data.len()));
         reservation.resize(data.len());

@@ -6,7 +6,8 @@
 //!
 //! Half of the time goes to the cheapest connections, so that a lease renewal passes thousands of large reads. A
 //! connection's *cost* is the time that its latest turn took, or the time that its requests are still expected to take,
-//! if that is more. The other half goes to the connections that have waited longest, so that none starves.
+//! if that is more. The other half goes to the connections that have waited longest, so that none starves. Expensive
+//! connections of a similar cost go in their order of arrival.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Mutex;
@@ -29,7 +30,8 @@ pub const QUANTUM: Duration = Duration::from_millis(1);
 /// Time that steps may use in a row without a turn, for each thread of the runtime.
 pub(super) const BURST: Duration = Duration::from_millis(4);
 
-/// The node is overloaded while a connection has waited this long.
+/// The node is overloaded while a connection has waited this long. A connection that has used this much time therefore
+/// loses its place in the queue.
 pub(super) const OVERLOAD: Duration = Duration::from_millis(100);
 
 /// Time that it takes to receive a call and to start its task.
@@ -82,8 +84,11 @@ pub(super) struct Usage {
     turn: Option<Duration>,
     /// Whether the current turn allows another step.
     may_step: bool,
-    /// Kept while time is expected, so that a request that has begun ends before others begin and take memory.
-    ticket: Option<Ticket>,
+    /// Number of large requests or pipelines that have been announced and have not ended.
+    announced: usize,
+    /// The connection's place, and the time that it has used there. It is kept while `announced` is not zero, so that a
+    /// request that has begun ends before others begin and take memory.
+    place: Option<(Ticket, Duration)>,
     /// The calls that wait. Between turns, the connection is in the queue if and only if there are any.
     wakers: VecDeque<Waker>,
     /// Whether a call has arrived that must wait. The socket is then not read before the next turn.
@@ -115,7 +120,7 @@ impl Usage {
 impl Waiting {
     fn push(&mut self, budget: &ConnectionBudget, usage: &mut Usage) {
         self.last_number += 1;
-        let ticket = *usage.ticket.get_or_insert_with(|| (Instant::now(), self.last_number));
+        let (ticket, _) = *usage.place.get_or_insert_with(|| ((Instant::now(), self.last_number), Duration::ZERO));
         let cost = usage.used.max(usage.expected);
         self.by_cost.insert((cost, ticket));
         let earlier = self.by_age.insert(ticket, (cost, budget.clone()));
@@ -126,8 +131,9 @@ impl Waiting {
     fn take(&mut self, is_by_age: bool) -> Vec<ConnectionBudget> {
         let (mut taken, mut total) = (Vec::new(), Duration::ZERO);
         while taken.len() < TOGETHER_MAX {
-            let oldest = || self.by_age.first_key_value().map(|(ticket, (cost, _))| (*cost, *ticket));
-            let next = if is_by_age { oldest() } else { self.by_cost.first().copied() };
+            let oldest = self.by_age.first_key_value().map(|(ticket, (cost, _))| (*cost, *ticket));
+            let may_pass = |cost| !is_by_age && oldest.is_some_and(|(oldest, _)| cost <= QUANTUM.max(oldest / 2));
+            let next = self.by_cost.first().copied().filter(|(cost, _)| may_pass(*cost)).or(oldest);
             let Some((cost, ticket)) = next.filter(|(cost, _)| taken.is_empty() || total + *cost <= QUANTUM) else {
                 break;
             };
@@ -172,11 +178,13 @@ impl ClientQueue {
         let end_turn = |budget: &ConnectionBudget| {
             let mut usage = budget.0.usage.locked();
             usage.may_step = false;
-            usage.ticket = usage.ticket.filter(|_| !usage.expected.is_zero());
+            let turn = usage.turn.take().unwrap_or_default();
+            let place = usage.place.map(|(ticket, used)| (ticket, used + turn));
+            usage.place = place.filter(|(_, used)| usage.announced > 0 && *used < OVERLOAD);
             if !usage.wakers.is_empty() {
                 self.push(budget, &mut usage);
             }
-            usage.turn.take().unwrap_or_default()
+            turn
         };
         let used = ended.iter().map(end_turn).sum();
         let mut waiting = self.waiting.locked();
@@ -277,16 +285,44 @@ impl ConnectionBudget {
         if may_wait { self.poll_turn(cx) } else { Poll::Ready(()) }
     }
 
-    /// Announces that a request will take `time`. Returns `true` if the caller must yield, because its turn has ended.
-    pub(super) fn expect(&self, time: Duration) -> bool {
-        let mut usage = self.0.usage.locked();
-        (usage.expected, usage.may_step) = (usage.expected + time, false);
-        self.account().0.queue.is_busy()
+    /// Announces a large request or a pipeline.
+    pub(super) fn announce(&self) -> Announcement {
+        self.0.usage.locked().announced += 1;
+        Announcement { connection: self.clone(), time: Duration::ZERO }
+    }
+}
+
+/// Keeps a connection's place in the queue, and adds to its cost, until it is dropped.
+#[derive(Debug)]
+pub(super) struct Announcement {
+    connection: ConnectionBudget,
+    time: Duration,
+}
+
+impl Announcement {
+    /// Raises the expected time to `time`. Returns `true` if the caller must yield, because its turn has ended.
+    pub(super) fn raise(&mut self, time: Duration) -> bool {
+        if time <= self.time {
+            return false;
+        }
+        let mut usage = self.connection.0.usage.locked();
+        (usage.expected, usage.may_step) = (usage.expected + time - self.time, false);
+        self.time = time;
+        self.connection.account().0.queue.is_busy()
     }
 
-    /// Takes back an announcement, because its request has ended.
-    pub(super) fn stop_expecting(&self, time: Duration) {
-        let mut usage = self.0.usage.locked();
-        (usage.expected, usage.ticket) = (usage.expected.saturating_sub(time), None);
+    /// Takes back the expected time, because that work is done.
+    pub(super) fn settle(&mut self) {
+        let mut usage = self.connection.0.usage.locked();
+        usage.expected = usage.expected.saturating_sub(std::mem::take(&mut self.time));
+    }
+}
+
+impl Drop for Announcement {
+    fn drop(&mut self) {
+        self.settle();
+        let mut usage = self.connection.0.usage.locked();
+        usage.announced -= 1;
+        usage.place = usage.place.filter(|_| usage.announced > 0);
     }
 }

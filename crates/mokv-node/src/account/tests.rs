@@ -363,12 +363,13 @@ async fn time_of_steps(tasks: &Tasks, budget: ConnectionBudget, lengths: Vec<Dur
 /// the expected time in two steps. Calls `begun` after the first step.
 async fn request(connection: ConnectionBudget, commands: usize, items: usize, mut begun: impl FnMut()) {
     let budget = CallBudget::new(connection.clone(), false);
-    for command in 1..=commands {
-        budget.expect(command * items).await;
+    for _ in 0..commands {
+        budget.expect(items).await;
         let length = QUANTUM * (items / MANY_ITEMS) as u32 / 4;
         step(&connection, length).await;
         begun();
         step(&connection, length).await;
+        budget.stop_expecting(true);
     }
 }
 
@@ -460,8 +461,17 @@ async fn pipeline_of_large_commands_waits_only_once() {
     let (items, rotation) = (8 * MANY_ITEMS, 1000 * 4 * QUANTUM);
     keep_requesting(&tasks, &account, items);
     sleep(rotation).await;
-    let pipeline = tasks.spawn(request(account.open(None), 4, items, || {}));
+    let pipeline = tasks.spawn(request(account.open(None), 4, items + 1, || {}));
     timeout(rotation * 3 / 2, pipeline).await.expect("its later commands should keep its place").expect("pipeline");
+}
+
+#[tokio::test(start_paused = true)]
+async fn endless_pipeline_lets_a_larger_request_in() {
+    let (tasks, account) = tasks_and_account();
+    tasks.spawn(request(account.open(None), usize::MAX, 8 * MANY_ITEMS, || {}));
+    sleep(OVERLOAD).await;
+    let larger = tasks.spawn(request(account.open(None), 1, 12 * MANY_ITEMS, || {}));
+    timeout(2 * OVERLOAD, larger).await.expect("the pipeline should lose its place").expect("request");
 }
 
 #[tokio::test(start_paused = true)]
