@@ -41,8 +41,11 @@ pub(super) struct NodeNetwork {
     pub(super) routes: Routes,
 }
 
-/// The host to which each target's connection was last opened. As in production, an open connection needs no lookup.
-type Routes = Arc<Mutex<BTreeMap<(String, bool, ConnectionClass), usize>>>;
+/// The host to which each route's connection was last opened. As in production, an open connection needs no lookup.
+type Routes = Arc<Mutex<BTreeMap<Route, usize>>>;
+
+/// An address, how often its name has moved, whether the callee's ID is known, and the class of the connection.
+type Route = (String, u64, bool, ConnectionClass);
 
 impl PeerNetwork for NodeNetwork {
     fn peer(&self, caller: &Caller, target: &RpcTarget, class: ConnectionClass) -> Arc<dyn Peer> {
@@ -166,8 +169,12 @@ impl SimPeer {
         Ok(Way { connection, ..way })
     }
 
-    fn route(&self) -> (String, bool, ConnectionClass) {
-        (self.target.rpc_addr.clone(), self.target.node_id.is_some(), self.class)
+    fn address(&self) -> &str {
+        self.target.rpc_addr.trim_start_matches("http://")
+    }
+
+    fn route(&self) -> Route {
+        (self.target.rpc_addr.clone(), self.resolver.moves(self.address()), self.target.node_id.is_some(), self.class)
     }
 
     /// Returns the host at the other end of the target's open connection, or else resolves the target's address.
@@ -177,7 +184,7 @@ impl SimPeer {
         if let Some((to, _)) = known.zip(connection).filter(|(_, open)| !open.broken.load(Ordering::Relaxed)) {
             return Ok(to);
         }
-        let address = self.target.rpc_addr.trim_start_matches("http://");
+        let address = self.address();
         let found = match self.target.node_id {
             Some(_) => self.resolver.resolve_or_recall(address).await?,
             None => self.resolver.resolve(address).await?,
