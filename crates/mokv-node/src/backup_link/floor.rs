@@ -4,7 +4,7 @@
 //! a restart. So its floor is the revision at which it started, until the backup has been checked for lost purges.
 //!
 //! A value is withheld if it was replaced at or before the floor. Every other value has been current since the start, so
-//! any permitted client could read it anyway. `backup/purge_wait.rs` lowers the floor, and `gate/past.rs` enforces it.
+//! any permitted client could read it anyway. `backup/purge_wait.rs` lowers the floor, and `gate/past/` enforces it.
 
 use std::time::Duration;
 
