@@ -154,6 +154,8 @@ pub(super) struct Attempt {
     /// clock, to tell whether the key has already expired.
     has_read_new_end: bool,
     slots: BTreeMap<Bytes, Slot>,
+    /// Whether `slots` gets the keys that are read. A commit, `WATCH` and the limit on keys need them.
+    pub(super) records_reads: bool,
     bulk: Option<Bulk>,
     totals: Totals,
     /// The state before the current command, which is needed to roll it back.
@@ -178,6 +180,7 @@ impl Attempt {
             step_has_time: false,
             has_read_new_end: false,
             slots: BTreeMap::new(),
+            records_reads: true,
             bulk: None,
             totals: Totals::default(),
             before: Totals::default(),
@@ -289,7 +292,9 @@ impl Attempt {
                 let record = self.view.get(key)?;
                 let read_revision = Some(record.as_ref().map_or(0, |record| record.mod_revision));
                 let value = record.map(|record| self.value_of(record));
-                self.replace(key, Slot { read_revision, value: value.clone(), is_written: false });
+                if self.records_reads {
+                    self.replace(key, Slot { read_revision, value: value.clone(), is_written: false });
+                }
                 value
             }
         };

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use self::multi::Multi;
 use self::subscriptions::Subscriptions;
 use super::arguments::{Database, integer, keyword};
-use super::attempt::{Attempt, Bulk};
+use super::attempt::{Attempt, Bulk, STEP_KEYS_MAX};
 use super::commands::{self, COMMANDS, Call, Control, Effect, Kind, Pipelined};
 use super::decode::{self, ARGUMENT_BYTES, DELETE_TIMES_LARGER, Discard, Request};
 use super::queue::{CommitQueue, REPLY_TIMEOUT};
@@ -377,6 +377,7 @@ impl Session {
 fn read(gate: &Gate, fresh: Fresh, steps: &[Step]) -> (Vec<Reply>, Vec<(usize, Vec<Bytes>)>) {
     let (mut attempt, mut bytes, mut overdue) = (Attempt::new(gate, fresh), 0, Vec::new());
     let run = |(index, step): (usize, &Step)| {
+        attempt.records_reads = !matches!(step, Step::Call(_)) || step.keys() > STEP_KEYS_MAX;
         let reply = (bytes < READ_BYTES_MAX).then(|| step.run(&mut attempt, None).unwrap_or_else(Reply::from))?;
         if !attempt.step_overdue().is_empty() {
             overdue.push((index, attempt.step_overdue().to_vec()));
