@@ -274,7 +274,8 @@ impl Node {
                 node.reaches.push(self.node_id());
             }
             // A starved node may be too slow to send its report, but its pings still say why.
-            let told = self.raft().links().to(node.node_id).filter(|link| !node.answers && !link.is_refused);
+            let told = self.raft().links().to(node.node_id);
+            let told = told.filter(|link| !node.answers && link.answered.max(Some(link.called)) > Some(began));
             if let Some(percent) =
                 told.and_then(|link| Some(link.health?.processor_wait)).filter(|percent| *percent > 0)
             {
