@@ -21,6 +21,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Either, Ready, ready};
 use http_body_util::{BodyExt, Limited};
 use mokv_base::environment::traces::CallSpan;
+use mokv_base::problems::{self, Problem};
 use mokv_node::account::CallBudget;
 use mokv_node::{Admission, Audience, CallError, Node, Proof};
 use mokv_store::access::Principal;
@@ -184,7 +185,9 @@ impl Service<Request<Body>> for Edge {
         let refusal = match (admission.refusal.filter(|_| !admission.needs_fresh_rules), connection) {
             (Some(refusal), _) => Some(crate::peer::rejected(&request, refusal.into())),
             (_, Some(connection)) if is_public && connection.is_for_nodes() => {
-                Some(status::too_many_connections(self.connection_limit))
+                let refusal = status::too_many_connections(self.connection_limit);
+                problems::report(Problem::Listener, format_args!("a client was refused: {}", refusal.message()));
+                Some(refusal)
             }
             (_, connection) => {
                 if let Some(connection) = connection.filter(|_| !is_public && !admission.needs_fresh_rules) {

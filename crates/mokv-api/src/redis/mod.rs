@@ -39,6 +39,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use mokv_base::problems::{self, Problem};
 use mokv_node::Node;
 use mokv_node::account::{CallBudget, Culprit};
 use tokio::io::{AsyncWriteExt, DuplexStream};
@@ -102,6 +103,12 @@ impl Redis {
                     self.start(incoming::addresses::<Vec<TcpListener>>(&io), io);
                 } else {
                     self.shared.metrics.count_rejection();
+                    let max = self.shared.options.connections_max;
+                    let text = format_args!(
+                        "a Redis client was refused, because the limit of {max} connections has been reached. Close \
+                         unused connections, or raise the open file limit (ulimit -n) and memory-budget"
+                    );
+                    problems::report(Problem::Listener, text);
                     // Send the error without waiting, so that a slow client cannot block the accept loop.
                     drop(io.write(b"-ERR max number of clients reached\r\n").now_or_never());
                 }

@@ -72,7 +72,7 @@ kinds! {
     Exits: "exits", Warning;
     /// The node cannot join gossip or its cluster, or cannot announce itself there.
     Join: "join", Warning;
-    /// A port cannot accept connections.
+    /// A port cannot accept connections, or has refused a client at its limit.
     Listener: "listener", Warning;
     /// Another member cannot be reached, or sends what this node cannot read.
     Peer: "peer", Warning;
