@@ -52,6 +52,11 @@ impl Journal {
         self.0.noted.send_modify(|noted| *noted += 1);
     }
 
+    /// Writes the file again if the last attempt has failed.
+    pub(super) fn retry(&self) {
+        self.0.noted.send_modify(|_| ());
+    }
+
     /// Returns all events, oldest first.
     pub fn events(&self) -> Vec<Event> {
         self.lock().iter().cloned().collect()
@@ -91,11 +96,14 @@ impl Journal {
             if let Some(journal) = journal.upgrade().map(Self) {
                 journal.add_earlier(earlier);
             }
-            let mut problem = Tracker::new(Problem::Disk);
+            let (mut problem, mut written) = (Tracker::new(Problem::Disk), None);
             while noted.changed().await.is_ok() {
                 let count = *noted.borrow();
+                if written == Some(count) {
+                    continue;
+                }
                 let Some(text) = journal.upgrade().map(|journal| encode(&Self(journal).events())) else { return };
-                problem.check("cannot write the journal", write(&*disk, &path, &text).await);
+                written = problem.check("cannot write the journal", write(&*disk, &path, &text).await).map(|()| count);
                 saved.send_replace(count);
             }
         };

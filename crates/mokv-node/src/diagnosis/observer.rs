@@ -39,6 +39,7 @@ pub(crate) async fn observe(node: Node) {
             _ = samples.tick() => {
                 observer.node.recent().add(Instant::now(), Sample::of(&observer.node));
                 observer.note_readiness();
+                observer.node.journal().retry();
             }
         }
     }
