@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use crate::bootstrap::GossipView;
 use crate::discovery::{GossipPeer, Namesake, NodeRole, PeerState, PeerTags, Peers, Reached};
 use crate::join_addrs;
+use crate::members::membership::Membership;
 use crate::timing::TICK;
 
 /// Interval for retrying join addresses that are missing from the gossip pool.
@@ -110,19 +111,20 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// Starts the gossip agent, using the node identity stored in `data_dir`.
+    /// Starts the gossip agent, under the identity of the node that has `membership`.
     ///
     /// # Errors
     ///
     /// Returns an error if the node's name and addresses are too long for a gossip message.
     pub fn start(
         tasks: &Tasks,
-        data_dir: &DataDir,
+        membership: &Membership,
         transport: Arc<dyn Transport>,
         resolver: Resolver,
         options: GossipOptions,
         feed: GossipPublisher,
     ) -> Result<Self, SendError> {
+        let data_dir = &membership.data_dir;
         let identity = data_dir.identity();
         let mut config = gossip::Config::lan(Text::from(options.name.as_str()), options.advertise);
         // Identify nodes by ID so that they can change address, and let a new node immediately reuse the name of a dead
@@ -143,7 +145,7 @@ impl Gossip {
         let tasks = [
             tasks.spawn(publish(seen.clone())),
             tasks.spawn(introduce(agent.clone(), data_dir.clone(), options.clone())),
-            tasks.spawn(join(agent.clone(), resolver, options, has_joined, seen.clone())),
+            tasks.spawn(join(agent.clone(), resolver, options, has_joined, seen.clone(), membership.clone())),
             tasks.spawn(join_claimants(agent.clone(), claimant)),
             tasks.spawn(remind_until_added(data_dir.clone(), seen)),
         ];
@@ -384,6 +386,7 @@ async fn join(
     options: GossipOptions,
     has_joined: watch::Sender<bool>,
     seen: Arc<Seen>,
+    membership: Membership,
 ) {
     let first = Backoff::new(TICK, LOOK_AGAIN_ALONE);
     let (mut backoff, mut problem) = (first, Tracker::new(Problem::Join));
@@ -411,9 +414,10 @@ async fn join(
                 if may_find_others { LOOK_AGAIN_ALONE } else { LOOK_AGAIN }
             }
             false => {
-                // A node that gossips with others does not need its join addresses.
+                // A node does not need its join addresses if it gossips with others, or is its cluster's only member.
+                let needs_them = alive.len() == 1 && membership.raft.membership().members.len() != 1;
                 let why = [found.problems, failures].concat().join("; ");
-                problem.set((alive.len() == 1).then(|| format!("can't join gossip yet, trying again: {why}")));
+                problem.set(needs_them.then(|| format!("can't join gossip yet, trying again: {why}")));
                 backoff.pause()
             }
         };

@@ -432,7 +432,7 @@ impl Cluster {
             let peers = feed.peers();
             let transport = self.inner.net.gossip_of(host);
             let gossip =
-                Gossip::start(node.tasks(), node.data_dir(), transport, node.resolver().clone(), options, feed);
+                Gossip::start(node.tasks(), node.membership(), transport, node.resolver().clone(), options, feed);
             let gossip = gossip.expect("the gossip tags should fit the size limit");
             node.membership().follow_peers(
                 peers,

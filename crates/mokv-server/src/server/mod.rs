@@ -343,7 +343,7 @@ fn start_gossip(tasks: &Tasks, node: &Node, setup: GossipSetup) -> Result<Gossip
         options.advertise.set_port(listener.local_addr().port());
     }
     node.membership().follow_peers(feed.peers(), policy);
-    let started = Gossip::start(tasks, node.data_dir(), Arc::new(listener), node.resolver().clone(), options, feed);
+    let started = Gossip::start(tasks, node.membership(), Arc::new(listener), node.resolver().clone(), options, feed);
     started.map_err(|error| RunError::Gossip(error.to_string()))
 }
 
