@@ -184,7 +184,10 @@ impl Reconciler {
                 false
             }
             Ok(Err(Failure::Node(node_id, why))) => {
-                self.back_off(node_id, None).fail(format_args!("cannot {}: {why}", describe(&change, members)));
+                // Gossip may still list a node that an operator has removed. Nobody waits for it to be added.
+                let is_wanted = !members.removed.contains(&node_id);
+                self.back_off(node_id, None)
+                    .set(is_wanted.then(|| format!("cannot {}: {why}", describe(&change, members))));
                 false
             }
             Ok(Err(Failure::Blocked(node_id, why))) => {
