@@ -49,8 +49,8 @@ groups:
           summary: 'mökv {{ $labels.cluster }} had {{ $value | printf "%.0f" }} new leaders in 15 minutes'
           runbook: docs/monitoring.md#mokvleaderchangesoften
       - alert: MokvProblem
-        # A transfer is no fault, and anyone who can connect can be refused.
-        expr: mokv_problems{job="mokv", kind!~"snapshot_transfer|refused_peer"} > 0
+        # A transfer or one kill is not a fault, and anyone who can connect can be refused.
+        expr: mokv_problems{job="mokv", kind!~"snapshot_transfer|refused_peer|unexplained_exit"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:

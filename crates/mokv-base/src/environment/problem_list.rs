@@ -94,6 +94,8 @@ kinds! {
     Systemd: "systemd", Warning;
     /// Traces cannot be exported.
     Traces: "traces", Warning;
+    /// The last process has ended without a shutdown or a recorded failure.
+    UnexplainedExit: "unexplained_exit", Info;
 }
 
 /// A problem that a node has now, or has had within [`SHOWN_FOR`].

@@ -92,7 +92,7 @@ impl Journal {
         self.0.saved.get_or_init(|| saved.subscribe());
         let keeping = async move {
             let earlier = disk::read(&*disk, &path).await.map(|text| decode(&text)).unwrap_or_default();
-            exits::describe(&earlier, millis(now)).inspect(|exits| problems::report(Problem::Exits, exits));
+            exits::describe(&earlier, millis(now)).inspect(|(kind, text)| problems::report(*kind, text));
             if let Some(journal) = journal.upgrade().map(Self) {
                 journal.add_earlier(earlier);
             }
