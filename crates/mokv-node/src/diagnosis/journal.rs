@@ -169,6 +169,23 @@ mod tests {
         assert_eq!(decode(&disk.content(&dir.join(FILE))), [event(1)]);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_write_is_a_problem_until_it_is_repeated() {
+        let (journal, disk, dir) = (Journal::default(), SimDisk::default(), Path::new("/data"));
+        let tasks = Tasks::new(1, DiskTasks::Inline);
+        disk.create_dir(dir).await.expect("a directory");
+        disk.set_capacity(Some(0));
+        journal.note(event(1));
+        journal.keep_in(&tasks, Arc::new(disk.clone()), dir.into(), Duration::ZERO);
+        journal.saved().await;
+        let has_problem = || tasks.problems().list().iter().any(|problem| problem.text.contains("the journal"));
+        assert!(has_problem());
+        disk.set_capacity(None);
+        journal.retry();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(!has_problem() && decode(&disk.content(&dir.join(FILE))) == [event(1)]);
+    }
+
     #[test]
     fn events_survive_a_restart_and_a_torn_line() {
         let events = [event(1), event(2)];

@@ -152,6 +152,20 @@ fn a_starved_node_is_blamed_and_not_its_links() {
     });
 }
 
+#[test]
+fn the_processor_is_not_blamed_once_a_starved_machine_has_vanished() {
+    each_seed(0..2, plan, |world| async move {
+        let leading = rested(&world).await?;
+        let (node, victim) = (world.cluster.running(leading).ok_or("the leader is down")?.node, (leading + 1) % 3);
+        drop(timeout(2 * LASTING, Gray::Starved.last(&world.cluster, victim)).await);
+        world.cluster.cut_power(victim);
+        sleep(LASTING).await;
+        let findings = format!("{:?}", node.diagnose(&Principal::Node).await.findings);
+        gray::heal(&world.cluster);
+        ensure(findings.contains("silent_node") && !findings.contains("processor"), findings)
+    });
+}
+
 /// Waits until the leader's doctor has a finding of `kind` that contains `words`.
 async fn doctor_says(world: &World, kind: &str, words: &str) -> Expected {
     let end = Instant::now() + 2 * LASTING;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mokv_base::problems::Problem;
 use mokv_sim::run::World;
 use rand::RngExt;
 use rand::seq::SliceRandom;
@@ -65,6 +66,29 @@ fn three_voters_shrink_one_by_one_and_grow_again() {
         }
         [cluster.add_host(), cluster.add_host()].into_iter().for_each(|host| cluster.start(host));
         until_voters(&world, 3).await
+    });
+}
+
+#[test]
+fn a_cluster_that_shrinks_on_purpose_records_no_problem() {
+    each_seed(0..4, gossiping(3), |world| async move {
+        let (cluster, [stopped, leaving, last]) = (&world.cluster, three_voters(&world).await?);
+        cluster.set_retry_join(last, &[stopped]);
+        cluster.stop(last).await;
+        cluster.start(last);
+        all_ready(&world).await?;
+        cluster.stop(stopped).await;
+        let leading = leader(&world).await?;
+        remove(&world, leading, stopped).await?.map_err(|status| status.to_string())?;
+        cluster.abandon(stopped);
+        let problems = |host| cluster.running(host).map(|running| running.node.tasks().problems().clone());
+        let (of_leader, of_last) = problems(leading).zip(problems(last)).ok_or("a node is down")?;
+        keeps_voters(&world, 2).await?;
+        ensure(of_leader.total(Problem::BlockedChange) == 0, "the removed node could not be added")?;
+        leave(&world, leaving).await?;
+        sleep(6 * SETTLED_AFTER).await;
+        let left = of_last.list();
+        ensure(left.iter().all(|problem| problem.kind != Problem::Join), format_args!("{left:?}"))
     });
 }
 

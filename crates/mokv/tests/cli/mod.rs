@@ -10,6 +10,7 @@ mod cluster_key;
 mod commands;
 mod config;
 mod connection;
+mod connection_limit;
 mod data;
 mod dev;
 mod files;
