@@ -38,18 +38,12 @@ pub enum LastMember {
 }
 
 impl Membership {
-    /// Makes `member` leave the cluster permanently, even if it is the last one. `member` is a node ID, a name, or an
-    /// empty string for this node.
+    /// Makes `member` leave the cluster permanently. `member` is a node ID, a name, or an empty string for this node.
+    /// `last` decides whether it may leave if it is the only member.
     ///
     /// # Errors
     ///
     /// See [`RequestError`]. If the outcome is unknown, call this method again to resume.
-    pub async fn leave_member(&self, member: &str, deadline: Instant) -> Result<(), RequestError> {
-        self.ask_to_leave(member, LastMember::Leaves, deadline).await
-    }
-
-    /// Makes `member` leave the cluster permanently. `last` decides whether it may leave if it is the only member. See
-    /// [`Membership::leave_member`].
     pub async fn ask_to_leave(&self, member: &str, last: LastMember, deadline: Instant) -> Result<(), RequestError> {
         if member.is_empty() {
             return self.depart(last, deadline).await;

@@ -12,6 +12,7 @@ use mokv_base::environment::disk::OsDisk;
 use mokv_client::Client;
 use mokv_cluster::bootstrap::core::Mode;
 use mokv_cluster::discovery::{GossipPeer, PeerState, PeerTags, Peers};
+use mokv_cluster::members::leave::LastMember;
 use mokv_cluster::policy::Policy;
 use mokv_node::{Node, NodeError, NodeOptions};
 use mokv_proto::cluster::{LeaveRequest, ListMembersRequest, PeerState as Gossip, RemoveMemberRequest, Role as Vote};
@@ -391,7 +392,7 @@ async fn leave_preserves_quorum_but_last_node_may_leave() {
 
     let world = World::of(&["a"]).await;
     let last = world.nodes["a"].node.clone();
-    last.membership().leave_member("", Instant::now() + PATIENCE).await.expect("a cluster may end");
+    last.membership().ask_to_leave("", LastMember::Leaves, Instant::now() + PATIENCE).await.expect("a cluster may end");
     timeout(PATIENCE, last.membership().left()).await.expect("its process may end");
     world.end().await;
 }
