@@ -304,9 +304,11 @@ impl<'a> World<'a> {
         let (number, api) = (self.next_value(key), self.pick(["gRPC", "etcd", "HTTP", "Redis"]));
         let value = number.to_string();
         self.steps.push(format!("set {key} {value} over {api}"));
-        let send = |port: u16, request: String| {
+        let send = |port: u16, request: String, success: &str| {
             let mut stream = Pipe::new(TcpStream::connect(("127.0.0.1", port)).expect("a listener"), "the node");
-            stream.write_all(request.as_bytes()).and_then(|()| stream.read_exact(&mut [0])).expect("an answer");
+            let mut answer = vec![0; success.len()];
+            stream.write_all(request.as_bytes()).and_then(|()| stream.read_exact(&mut answer)).expect("an answer");
+            assert_eq!(String::from_utf8_lossy(&answer), success, "the write was not acknowledged");
         };
         match api {
             "gRPC" => drop(self.runtime.block_on(self.client.set(key, value).into_future()).expect("written")),
@@ -320,8 +322,9 @@ impl<'a> World<'a> {
                     "PUT /v1/kv/{key} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{value}",
                     value.len()
                 ),
+                "HTTP/1.1 20",
             ),
-            _ => send(self.port + 3, format!("SET {key} {value}\r\n")),
+            _ => send(self.port + 3, format!("SET {key} {value}\r\n"), "+OK\r\n"),
         }
         self.set(key, Some((number, false)));
     }
