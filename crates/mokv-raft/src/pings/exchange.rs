@@ -43,7 +43,9 @@ impl Raft {
     fn pinged_voter(&self, node: NodeId) -> Option<MemberInfo> {
         let stored = self.raft.metrics().borrow_watched().membership_config.clone();
         let is_member = stored.membership().get_node(&self.node_id).is_some();
-        let pings = if mutant!(ReplicaDoesNotPing) { self.votes(self.node_id) } else { is_member };
+        // The mutant spares the learners of a new cluster, because they must ping to be promoted.
+        let is_spared = || self.votes(self.node_id) || stored.membership().voter_ids().count() < 3;
+        let pings = is_member && (!mutant!(ReplicaDoesNotPing) || is_spared());
         let is_pinged = pings && node != self.node_id && self.votes(node);
         stored.membership().get_node(&node).filter(|_| is_pinged).cloned()
     }
