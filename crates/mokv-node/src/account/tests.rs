@@ -373,12 +373,12 @@ async fn request(connection: ConnectionBudget, commands: usize, items: usize, mu
     }
 }
 
-/// Opens a thousand connections that repeat a request of `items`.
+/// Opens a thousand connections that repeat a request of `items`, or of up to 50 more.
 fn keep_requesting(tasks: &Tasks, account: &Account, items: usize) {
-    for budget in (0..1000).map(|_| account.open(None)) {
+    for (number, budget) in (0..1000).map(|number| (number, account.open(None))) {
         tasks.spawn(async move {
             loop {
-                request(budget.clone(), 1, items, || {}).await;
+                request(budget.clone(), 1, items + number % 50, || {}).await;
             }
         });
     }
@@ -461,17 +461,17 @@ async fn pipeline_of_large_commands_waits_only_once() {
     let (items, rotation) = (8 * MANY_ITEMS, 1000 * 4 * QUANTUM);
     keep_requesting(&tasks, &account, items);
     sleep(rotation).await;
-    let pipeline = tasks.spawn(request(account.open(None), 4, items + 1, || {}));
+    let pipeline = tasks.spawn(request(account.open(None), 4, items + 50, || {}));
     timeout(rotation * 3 / 2, pipeline).await.expect("its later commands should keep its place").expect("pipeline");
 }
 
 #[tokio::test(start_paused = true)]
-async fn endless_pipeline_lets_a_larger_request_in() {
+async fn endless_pipelines_let_a_larger_request_in() {
     let (tasks, account) = tasks_and_account();
-    tasks.spawn(request(account.open(None), usize::MAX, 8 * MANY_ITEMS, || {}));
+    (0..10).for_each(|_| drop(tasks.spawn(request(account.open(None), usize::MAX, 8 * MANY_ITEMS, || {}))));
     sleep(OVERLOAD).await;
     let larger = tasks.spawn(request(account.open(None), 1, 12 * MANY_ITEMS, || {}));
-    timeout(2 * OVERLOAD, larger).await.expect("the pipeline should lose its place").expect("request");
+    timeout(11 * OVERLOAD, larger).await.expect("the pipelines should lose their places").expect("request");
 }
 
 #[tokio::test(start_paused = true)]
