@@ -28,9 +28,6 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a replacement node to become a voter.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a wrong answer can outlast a name server's fault: the slowest lookup, and the time for which it is reused.
-const WRONG_NAME_MAX: Duration = Duration::from_secs(25);
-
 /// Injects random faults into a cluster.
 pub struct Nemesis {
     cluster: Cluster,
@@ -357,8 +354,7 @@ impl Nemesis {
     async fn replace_damaged(&mut self) {
         let Some(Damaged { host, node_id }) = self.damaged else { return };
         let cluster = self.cluster.clone();
-        let for_names = if cluster.plan().faults.contains(&Fault::Names) { WRONG_NAME_MAX } else { Duration::ZERO };
-        let deadline = Instant::now() + for_names + REPLACE_TIMEOUT;
+        let deadline = Instant::now() + REPLACE_TIMEOUT;
         if cluster.node_id(host) == Some(node_id) {
             cluster.kill(host);
             cluster.replace_disk(host);
