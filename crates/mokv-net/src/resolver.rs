@@ -9,8 +9,8 @@ use std::{fmt, io, thread};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// An answer is reused for this many times as long as its lookup took. A fast name server is therefore asked for every
-/// connection, and a slow one rarely.
+/// An answer is reused for this many times as long as its lookup took, so that few connections wait for a slow name
+/// server. Each reuse also begins a lookup, because the answer may be wrong.
 const REUSE_FACTOR: u32 = 4;
 
 /// Timeout for a lookup whose last good answer can replace it. A healthy name server answers well within this time.
@@ -34,6 +34,8 @@ struct Name {
     is_pending: bool,
     /// The duration of the latest lookup that has ended.
     took: Duration,
+    /// The time until which its answer is reused, if it had one.
+    reused_until: Option<Instant>,
     /// Why that lookup failed.
     error: Option<String>,
     /// The latest answer that had addresses. Their ports are 0.
@@ -71,6 +73,7 @@ impl Drop for Reply {
                 }
                 Err(error) => Some(error.to_string().replace("failed to lookup address information: ", "")),
             };
+            name.reused_until = name.error.is_none().then(|| Instant::now() + name.took * REUSE_FACTOR);
         });
     }
 }
@@ -139,19 +142,19 @@ impl Resolver {
         Ok(addresses)
     }
 
-    /// Waits for a lookup of `host`, unless its answer can be reused. Stops waiting `limit` after the lookup began.
+    /// Begins a lookup of `host` if none is pending. Waits for it unless the last answer can be reused, but only until
+    /// `limit` after it began.
     async fn refresh(&self, host: &str, limit: Option<Duration>) {
         let (name, now) = (self.name(host), Instant::now());
-        let (mut ended, mut begins, mut pending_since) = (name.subscribe(), false, None);
+        let (mut ended, mut begins, mut awaited_since) = (name.subscribe(), false, None);
         name.send_if_modified(|name| {
             // Do this under the channel's lock, so that an earlier lookup's end is not taken for this one's.
             ended.mark_unchanged();
-            let is_reused = |began| name.error.is_none() && now < began + name.took * (1 + REUSE_FACTOR);
-            begins = !name.is_pending && !name.began.is_some_and(is_reused);
+            begins = !name.is_pending;
             if begins {
                 (name.began, name.is_pending) = (Some(now), true);
             }
-            pending_since = name.began.filter(|_| name.is_pending);
+            awaited_since = name.began.filter(|_| name.reused_until.is_none_or(|until| until <= now));
             false
         });
         if begins {
@@ -159,7 +162,7 @@ impl Resolver {
             (self.look_up)(host.to_owned(), Reply { name, result });
         }
         // The channel stays open, because the map holds its sender.
-        match (pending_since, limit) {
+        match (awaited_since, limit) {
             (None, _) => {}
             (Some(_), None) => drop(ended.changed().await),
             (Some(began), Some(limit)) => drop(timeout_at(began + limit, ended.changed()).await),
@@ -259,10 +262,20 @@ pub(crate) mod tests {
             assert!(timeout(SECOND, resolver.resolve("db:1")).await.is_err());
         }
         sleep(10 * SECOND).await;
-        assert_eq!(timeout(Duration::ZERO, resolver.resolve("db:1")).await.expect("no wait").expect("found"), at(1));
         assert_eq!(server.lock().expect("no panic").lookups, 1);
+        assert_eq!(timeout(Duration::ZERO, resolver.resolve("db:1")).await.expect("no wait").expect("found"), at(1));
         server.lock().expect("no panic").number = Some(2);
-        sleep(14 * SECOND).await;
+        sleep(26 * SECOND).await;
+        assert_eq!(resolver.resolve("db:1").await.expect("found"), at(2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_and_wrong_answer_is_replaced_once_the_name_server_has_healed() {
+        let (server, resolver) = name_server(5 * SECOND, Some(1));
+        assert_eq!(resolver.resolve("db:1").await.expect("found"), at(1));
+        *server.lock().expect("no panic") = NameServer { number: Some(2), ..NameServer::default() };
+        assert_eq!(resolver.resolve("db:1").await.expect("reused"), at(1));
+        sleep(SECOND / 10).await;
         assert_eq!(resolver.resolve("db:1").await.expect("found"), at(2));
     }
 
