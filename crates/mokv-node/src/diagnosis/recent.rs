@@ -83,8 +83,11 @@ impl Recent {
         let samples = self.samples.locked();
         let Some((at, oldest)) = samples.front() else { return Figures::default() };
         let seconds = (now - *at).as_secs_f64().max(1.0);
+        // A slow disk finishes few syncs, so the many from before would hide them. Take the worst of the shorter spans
+        // too, down to one whole interval.
+        let starts = samples.iter().rev().skip(1).map(|(_, start)| start).chain([oldest]);
         Figures {
-            sync_p99: p99(&oldest.syncs, &sample.syncs),
+            sync_p99: starts.map(|start| p99(&start.syncs, &sample.syncs)).max().unwrap_or_default(),
             write_p99: p99(&oldest.commits, &sample.commits),
             writes_per_second: (sample.writes.saturating_sub(oldest.writes) as f64 / seconds).round() as u64,
         }
@@ -113,12 +116,26 @@ fn p99(before: &HistogramSnapshot, now: &HistogramSnapshot) -> Duration {
 mod tests {
     use super::*;
 
+    static BOUNDS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(10)];
+
+    fn sample(fast_syncs: u64, slow_syncs: u64, writes: u64) -> Sample {
+        let syncs = HistogramSnapshot { bounds: &BOUNDS, counts: vec![fast_syncs, slow_syncs, 0], sum: Duration::ZERO };
+        Sample { syncs, writes, ..Sample::default() }
+    }
+
+    #[test]
+    fn many_earlier_syncs_do_not_hide_a_slow_disk() {
+        let (recent, began) = (Recent::default(), Instant::now());
+        let at = |seconds| began + Duration::from_secs(seconds);
+        recent.add(at(0), sample(0, 0, 0));
+        recent.add(at(10), sample(10_000, 0, 0));
+        assert_eq!(recent.figures(at(11), &sample(10_000, 1, 0)).sync_p99, BOUNDS[0], "one slow sync proves nothing");
+        recent.add(at(20), sample(10_000, 20, 0));
+        assert_eq!(recent.figures(at(20), &sample(10_000, 20, 0)).sync_p99, BOUNDS[1]);
+    }
+
     #[test]
     fn statistics_cover_only_the_current_window() {
-        static BOUNDS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(10)];
-        let syncs =
-            |fast, slow| HistogramSnapshot { bounds: &BOUNDS, counts: vec![fast, slow, 0], sum: Duration::ZERO };
-        let sample = |fast, slow, writes| Sample { syncs: syncs(fast, slow), writes, ..Sample::default() };
         let (recent, now) = (Recent::default(), Instant::now());
         assert_eq!(recent.figures(now, &sample(1, 1, 1)), Figures::default());
         recent.add(now, sample(0, 1000, 100));
