@@ -19,6 +19,9 @@ const NAMED_WITHIN: Duration = Duration::from_secs(15);
 /// Time within which a fault that is over must be gone from the findings. Doctor shows the disks of the last minute.
 const GONE_WITHIN: Duration = Duration::from_secs(90);
 
+/// Doctor calls a disk slow if its syncs take this long, as they always do in some plans.
+const SLOW_SYNC: Duration = Duration::from_millis(100);
+
 /// The findings that may be true of a healthy cluster. They follow from a plan's settings and clocks, or they tell of
 /// damage that a node has repaired.
 const NOT_FAULTS: [&str; 8] =
@@ -41,7 +44,9 @@ pub async fn names(cluster: &Cluster, asked: usize, name: &str) -> Result<(), St
 ///
 /// Lists the last findings.
 pub async fn names_none(cluster: &Cluster, asked: usize) -> Result<(), String> {
-    let is_fault = |finding: &Finding| !finding.nodes.is_empty() && !NOT_FAULTS.contains(&finding.kind.as_str());
+    let is_true =
+        |kind: &str| NOT_FAULTS.contains(&kind) || (kind == "slow_disk" && cluster.plan().sync_max >= SLOW_SYNC);
+    let is_fault = |finding: &Finding| !finding.nodes.is_empty() && !is_true(&finding.kind);
     let found = warnings_until(cluster, asked, GONE_WITHIN, |found| !found.iter().any(is_fault)).await;
     found.map_err(|found| format!("the cluster is healthy, but doctor finds {found:?}"))
 }
