@@ -116,7 +116,9 @@ impl Client {
         self.tokens += 1;
         let value = format!("{}-{}", self.number, self.tokens);
         match self.rng.random_range(0..12) {
-            0..=2 => get(&key),
+            0 | 1 => get(&key),
+            // Unlike a plain read, a script waits in the queue of writes.
+            2 => (get(&key).0, Some(format!(r#"EVAL "return redis.call('get', KEYS[1])" 1 {key}"#))),
             3 | 4 => (Op::set(&key, &value), Some(format!("SET {key} {value}"))),
             5 => (Op::delete(&key), Some(format!("DEL {key}"))),
             6 => get("n"),
