@@ -6,6 +6,8 @@
 use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
@@ -39,6 +41,8 @@ struct Shared {
     /// Number of events that the file writer task has handled, whether or not its write succeeded. Unset until
     /// [`Journal::keep_in`] starts that task.
     saved: OnceLock<watch::Receiver<u64>>,
+    /// Whether the latest write has failed.
+    has_failed: AtomicBool,
 }
 
 impl Journal {
@@ -54,7 +58,7 @@ impl Journal {
 
     /// Writes the file again if the last attempt has failed.
     pub(super) fn retry(&self) {
-        self.0.noted.send_modify(|_| ());
+        self.0.noted.send_if_modified(|_| self.0.has_failed.load(Relaxed));
     }
 
     /// Returns all events, oldest first.
@@ -96,14 +100,12 @@ impl Journal {
             if let Some(journal) = journal.upgrade().map(Self) {
                 journal.add_earlier(earlier);
             }
-            let (mut problem, mut written) = (Tracker::new(Problem::Disk), None);
+            let mut problem = Tracker::new(Problem::Disk);
             while noted.changed().await.is_ok() {
                 let count = *noted.borrow();
-                if written == Some(count) {
-                    continue;
-                }
                 let Some(text) = journal.upgrade().map(|journal| encode(&Self(journal).events())) else { return };
-                written = problem.check("cannot write the journal", write(&*disk, &path, &text).await).map(|()| count);
+                problem.check("cannot write the journal", write(&*disk, &path, &text).await);
+                journal.upgrade().inspect(|journal| journal.has_failed.store(problem.has_problem(), Relaxed));
                 saved.send_replace(count);
             }
         };
