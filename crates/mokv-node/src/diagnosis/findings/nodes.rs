@@ -130,7 +130,7 @@ pub(super) fn delays(view: &ClusterReports<'_>, node: &NodeReport) -> Vec<Findin
     }
     if node.sync_p99_us >= SLOW_SYNC_US {
         let summary = format!(
-            "The disk of {name} is slow: its p99 sync latency was {} ms in the last minute. Each write waits until a majority of the voters have synced it",
+            "The disk of {name} is slow: its p99 sync latency reached {} ms in the last minute. Each write waits until a majority of the voters have synced it",
             node.sync_p99_us / 1000
         );
         let advice = "look for other programs that write to this disk, or move the data directory to a faster one";
@@ -142,43 +142,61 @@ pub(super) fn delays(view: &ClusterReports<'_>, node: &NodeReport) -> Vec<Findin
 /// Reports the faults of the links of `node`. Slow links matter only between voters, because writes wait for no others.
 pub(super) fn links(view: &ClusterReports<'_>, node: &NodeReport) -> Vec<Finding> {
     let name = &node.name;
-    let report = |kind, fault, has_fault: &dyn Fn(&NodeReport) -> bool, summary: &dyn Fn(String) -> String| {
-        let can_judge = |other: &NodeReport| other.node_id != node.node_id && !is_starved(node) && !is_starved(other);
-        let others: Vec<_> = view.nodes.iter().filter(|other| can_judge(other) && has_fault(other)).collect();
-        let found = finding(kind, Severity::Warning, summary(names(others.clone())));
-        let found = found.link_faults(others.iter().map(|other| [node, *other]), fault);
-        (!others.is_empty()).then(|| found.on([node]).on(others))
-    };
+    let mut found = Vec::new();
     let is_missed =
         |other: &NodeReport| other.answers && !node.reaches.contains(&other.node_id) && !is_refused(node, other);
-    let missed = report("unreachable", "unreachable", &is_missed, &|others| {
+    if let Some(others) = far_ends(view, node, is_missed) {
         let advice = match node.lookup_problems.is_empty() {
             true => format!("check the network's latency, and the firewall for connections that {name} opens"),
             false => "check its DNS lookups first".into(),
         };
-        format!("{name} cannot reach {others} within {} ms: {advice}", REACH_TIMEOUT.as_millis())
-    });
-    let is_narrow = |other: &NodeReport| node.loses_large_packets_to.contains(&other.node_id);
-    let narrow = report("large_packets", "loses large packets", &is_narrow, &|others| {
-        format!("Small messages from {name} reach {others}, but a large one did not: check the MTU on that path")
-    });
+        let (to, limit) = (names(others.clone()), REACH_TIMEOUT.as_millis());
+        let summary = format!("{name} cannot reach {to} within {limit} ms: {advice}");
+        found.push(link_finding("unreachable", "unreachable", summary, node, others));
+    }
+    if let Some(others) = far_ends(view, node, |other| node.loses_large_packets_to.contains(&other.node_id)) {
+        let to = names(others.clone());
+        let summary =
+            format!("Small messages from {name} reach {to}, but a large one did not: check the MTU on that path");
+        found.push(link_finding("large_packets", "loses large packets", summary, node, others));
+    }
     let is_voter_in = |ids: &[u64], other: &NodeReport| {
         node.votes && other.votes && ids.contains(&other.node_id) && passes(node, other)
     };
-    let slow = report("slow_link", "slow", &|other| is_voter_in(&node.slow_links_to, other), &|others| {
-        format!(
-            "A round trip from {name} to {others} takes over half of heartbeat-interval, which can delay writes: check \
-             the network"
-        )
-    });
-    let advice = "if the distance is intended, raise heartbeat-interval and the election timeouts";
-    let poor = report("poor_link", "often late", &|other| is_voter_in(&node.poor_links_to, other), &|others| {
-        format!(
-            "Many recent messages between {name} and {others} were late: look for lost packets, or a machine that keeps \
+    if let Some(others) = far_ends(view, node, |other| is_voter_in(&node.slow_links_to, other)) {
+        let to = names(others.clone());
+        let summary = format!(
+            "A round trip from {name} to {to} takes over half of heartbeat-interval, which can delay writes: check the \
+             network"
+        );
+        let advice = "if the distance is intended, raise heartbeat-interval and the election timeouts";
+        found.push(link_finding("slow_link", "slow", summary, node, others).because([advice.into()]));
+    }
+    if let Some(others) = far_ends(view, node, |other| is_voter_in(&node.poor_links_to, other)) {
+        let to = names(others.clone());
+        let summary = format!(
+            "Many recent messages between {name} and {to} were late: look for lost packets, or a machine that keeps \
              pausing"
-        )
-    });
-    [missed, narrow, slow.map(|slow| slow.because([advice.into()])), poor].into_iter().flatten().collect()
+        );
+        found.push(link_finding("poor_link", "often late", summary, node, others));
+    }
+    found
+}
+
+/// Returns the nodes whose link with `node` has a fault, if there are any. A starved node is no evidence of its links.
+fn far_ends<'a>(
+    view: &ClusterReports<'a>,
+    node: &NodeReport,
+    has_fault: impl Fn(&NodeReport) -> bool,
+) -> Option<Vec<&'a NodeReport>> {
+    let can_judge = |other: &NodeReport| other.node_id != node.node_id && !is_starved(node) && !is_starved(other);
+    let others: Vec<_> = view.nodes.iter().filter(|other| can_judge(other) && has_fault(other)).collect();
+    (!others.is_empty()).then_some(others)
+}
+
+fn link_finding(kind: &str, fault: &str, summary: String, node: &NodeReport, others: Vec<&NodeReport>) -> Finding {
+    let links = others.iter().map(|other| [node, *other]);
+    finding(kind, Severity::Warning, summary).link_faults(links, fault).on([node]).on(others)
 }
 
 pub(super) fn percent(used: u64, of: u64) -> Option<u64> {
