@@ -172,6 +172,20 @@ impl Node {
         (is_far || link.large_silent_since.is_some()).then(|| link.round_trip()).ok_or(None)
     }
 
+    /// Adds what the pings since `began` say of a member that has sent no report.
+    fn add_news_from_pings(&self, node: &mut NodeReport, began: Instant) {
+        let link = self.raft().links().to(node.node_id);
+        let Some(link) = link.filter(|link| link.answered.max(Some(link.called)) > Some(began)) else { return };
+        // An earlier ping does not prove that the member reaches this node, because it may have died just after that.
+        if link.called > began + REACH_TIMEOUT {
+            node.reaches.push(self.node_id());
+        }
+        if let Some(percent) = link.health.map(|health| health.processor_wait).filter(|percent| *percent > 0) {
+            let (kind, text, now) = (Kind::Processor, processor_problem(percent), Instant::now());
+            node.problems.push(problem(Record { kind, member: None, text, count: 1, first: now, last: now }, now));
+        }
+    }
+
     fn own_report(&self) -> NodeReport {
         let (status, now) = (self.status(), Instant::now());
         let figures = self.recent().figures(now, &Sample::of(self));
@@ -265,23 +279,9 @@ impl Node {
         }
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
         let sees_clients = self.may(principal, &Needs::role(ROOT));
-        // A ping from a member proves that the member can reach this node. Ignore pings received until `REACH_TIMEOUT`
-        // after the diagnosis began, because the member may have died just after sending them.
-        let has_pinged =
-            |member| self.raft().links().to(member).is_some_and(|link| link.called > began + REACH_TIMEOUT);
         for node in &mut nodes {
-            if !node.answers && has_pinged(node.node_id) {
-                node.reaches.push(self.node_id());
-            }
-            // A starved node may be too slow to send its report, but its pings still say why.
-            let told = self.raft().links().to(node.node_id);
-            let told = told.filter(|link| !node.answers && link.answered.max(Some(link.called)) > Some(began));
-            if let Some(percent) =
-                told.and_then(|link| Some(link.health?.processor_wait)).filter(|percent| *percent > 0)
-            {
-                let (kind, now) = (Kind::Processor, Instant::now());
-                let text = processor_problem(percent);
-                node.problems.push(problem(Record { kind, member: None, text, count: 1, first: now, last: now }, now));
+            if !node.answers {
+                self.add_news_from_pings(node, began);
             }
             node.zone = self.membership().role_of(node.node_id).zone.unwrap_or_default();
             node.full_prefixes.retain(|full| self.may(principal, &Needs::read(KeyRange::prefix(full.prefix.clone()))));
