@@ -9,7 +9,7 @@ pub(super) const STARTED: &str = "started";
 pub(super) const STOPPING: &str = "stopping";
 pub(super) const FAILED: &str = "failed";
 
-/// Describes the recent exits that were no shutdown. `earlier` has the events before the start at `now_ms`, oldest first.
+/// Describes the recent crashes and failures. `earlier` has the events before the start at `now_ms`, oldest first.
 pub(super) fn describe(earlier: &[Event], now_ms: u64) -> Option<(Problem, String)> {
     let lives = || earlier.iter().filter(|event| [STARTED, STOPPING, FAILED].contains(&event.kind.as_str()));
     let following = lives().skip(1).map(|next| (next.kind == STARTED).then_some(next.time_ms)).chain([Some(now_ms)]);
