@@ -172,7 +172,7 @@ impl Connection {
                     // More requests may have been read while the replies were being sent.
                     if self.socket.input.len() == incomplete && (self.try_cover() || !self.session.is_admitted()) {
                         if incomplete + self.decoder.arrived_bytes() == 0 {
-                            self.budget.stop_expecting(false);
+                            self.budget.end_pipeline();
                         }
                         return Ok(true);
                     }
@@ -276,7 +276,7 @@ impl Connection {
                 let answer = Box::pin(self.session.control(control, &words)).await;
                 self.reply(vec![answer.unwrap_or_else(Reply::from)]).await?;
                 self.steps_bytes = 0;
-                self.budget.stop_expecting(true);
+                self.budget.stop_expecting();
                 return Ok(!self.session.is_half_set_up());
             }
             Action::Close(reply) => {
@@ -315,7 +315,7 @@ impl Connection {
         }
         (self.steps_bytes, self.transactions) = (0, Vec::new());
         if done > 0 {
-            self.budget.stop_expecting(true);
+            self.budget.stop_expecting();
         }
         let needed = self.needed_bytes();
         self.budget.uncover_beyond(if needed > FREE_BYTES { needed + READ_BYTES } else { 0 });

@@ -329,12 +329,15 @@ impl CallBudget {
         self.state().announced.get_or_insert_with(|| self.connection().announce()).raise(time)
     }
 
-    /// Takes back what [`CallBudget::expect`] has announced, because the work is done. If a pipeline `has_more`, it
-    /// keeps its place in the queue.
-    pub fn stop_expecting(&self, has_more: bool) {
-        let mut state = self.state();
-        state.announced = state.announced.take().filter(|_| has_more);
-        state.announced.iter_mut().for_each(Announcement::settle);
+    /// Takes back what [`CallBudget::expect`] has announced, because the work is done. The call keeps its place in the
+    /// queue, for the rest of its pipeline.
+    pub fn stop_expecting(&self) {
+        self.state().announced.iter_mut().for_each(Announcement::settle);
+    }
+
+    /// Gives up the call's place in the queue.
+    pub fn end_pipeline(&self) {
+        self.state().announced = None;
     }
 
     /// Reserves memory for a result that is about to be built, and holds it until the response is encoded. Reuses an
@@ -462,10 +465,9 @@ impl CallBudget {
     /// Attaches the response's memory reservation to `data`, so that both are freed together. Creates the reservation
     /// if there is none.
     pub fn attach(&self, data: Bytes) -> Bytes {
-        let mut state = self.state();
-        (state.request, state.announced) = (Vec::new(), None);
-        let mut reservation =
-            state.response.take().unwrap_or_else(|| self.connection().charge(Part::Responses, data.len()));
+        self.release_request();
+        let reserved = self.state().response.take();
+        let mut reservation = reserved.unwrap_or_else(|| self.connection().charge(Part::Responses, data.len()));
         reservation.resize(data.len());
         charged(data, reservation)
     }

@@ -369,7 +369,7 @@ async fn request(connection: ConnectionBudget, commands: usize, items: usize, mu
         step(&connection, length).await;
         begun();
         step(&connection, length).await;
-        budget.stop_expecting(true);
+        budget.stop_expecting();
     }
 }
 
