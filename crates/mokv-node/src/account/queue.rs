@@ -278,10 +278,11 @@ impl ConnectionBudget {
         }
     }
 
-    /// Returns `Pending` while the socket must not be read, so that a flood of calls is read in turns, too. The
-    /// connection of another node never waits.
+    /// Returns `Pending` while the socket must not be read, because its calls wait for a turn. What they cannot handle
+    /// yet then stays with the kernel. The connection of another node never waits.
     pub fn poll_may_read(&self, cx: &Context<'_>) -> Poll<()> {
-        let may_wait = self.account().0.queue.is_busy() && self.0.usage.locked().has_waiting_call;
+        let has_waiters = |usage: &Usage| usage.has_waiting_call || !usage.wakers.is_empty();
+        let may_wait = self.account().0.queue.is_busy() && has_waiters(&self.0.usage.locked());
         if may_wait { self.poll_turn(cx) } else { Poll::Ready(()) }
     }
 

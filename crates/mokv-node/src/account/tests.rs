@@ -440,6 +440,24 @@ async fn small_request_overtakes_larger_ones_that_were_announced_earlier() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn expensive_requests_of_a_similar_cost_go_in_their_order_of_arrival() {
+    let (tasks, account) = tasks_and_account();
+    while try_step(&account.open(None), BURST) {}
+    let (arrived, served) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(Vec::new())));
+    let call = |number: usize| {
+        let (budget, arrived, served) = (CallBudget::new(account.open(None), false), arrived.clone(), served.clone());
+        tasks.spawn(async move {
+            budget.expect(8 * MANY_ITEMS + number * 7 % 30).await;
+            arrived.locked().push(number);
+            step(budget.connection(), 2 * QUANTUM).await;
+            served.locked().push(number);
+        })
+    };
+    futures_util::future::try_join_all((0..30).map(call)).await.expect("calls");
+    assert_eq!(*served.locked(), *arrived.locked());
+}
+
+#[tokio::test(start_paused = true)]
 async fn request_that_has_begun_ends_before_many_others_begin() {
     let (tasks, account) = tasks_and_account();
     let (open, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
@@ -495,6 +513,8 @@ async fn burst_stops_calls_and_the_reading_of_more_calls_but_not_other_nodes() {
     let (client, node) = (CallBudget::new(account.open(None), false), account.open(None));
     let may_read = |budget: &ConnectionBudget| poll_fn(|cx| budget.poll_may_read(cx)).now_or_never().is_some();
     assert_eq!([client.connection(), &node].map(may_read), [false, true]);
+    let streaming = account.open(None);
+    assert!(!try_step(&streaming, QUANTUM) && !may_read(&streaming), "a call that began earlier waits too");
 }
 
 #[tokio::test(start_paused = true)]
