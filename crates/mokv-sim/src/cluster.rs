@@ -660,12 +660,13 @@ impl Cluster {
         let has_joined = self
             .until(deadline, || async {
                 self.start(host);
-                let addr = self.hosts()[host].addr.clone();
-                self.change(|mut operator| {
-                    let request = with_timeout(AddMemberRequest { rpc_addr: addr.clone(), learner: false });
-                    async move { operator.add_member(request).await.map(drop) }
-                })
-                .await
+                let request = AddMemberRequest { rpc_addr: self.hosts()[host].addr.clone(), learner: false };
+                let add = |service| async move { ClusterClient::new(service).add_member(with_timeout(request)).await };
+                let added = self.call_member(add).await?.into_inner().member.unwrap_or_default();
+                match self.node_id(host).is_none_or(|node_id| node_id == added.node_id) {
+                    true => Ok(()),
+                    false => Err(Status::unavailable(format!("the name led to {}", added.name))),
+                }
             })
             .await;
         if let (true, Some(node_id)) = (has_joined, self.node_id(host)) {

@@ -1,8 +1,10 @@
 //! Adds a node as a learner, and promotes it to a voter.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use mokv_base::types::error::RequestError;
+use mokv_base::types::units::HostPort;
 use mokv_proto::cluster;
 use mokv_proto::internal::access_rules::{Mode, Restore};
 use mokv_proto::internal::{AdoptRequest, IdentifyResponse};
@@ -15,26 +17,36 @@ use super::membership::Membership;
 use super::{Step, no_member_any_more};
 use crate::timing::ASK_TIMEOUT;
 
+/// Returns the address under which to list a node that was found at `given`. Of two host names, the node's own counts,
+/// because a stale answer of the name server may have led `given` to another node.
+fn address_to_list<'a>(given: &'a str, advertised: &'a str) -> &'a str {
+    let is_name =
+        |address: &str| address.parse::<HostPort>().is_ok_and(|address| address.host.parse::<IpAddr>().is_err());
+    if is_name(given) && is_name(advertised) { advertised } else { given }
+}
+
 impl Membership {
     pub(super) async fn add(&self, request: cluster::AddMemberRequest) -> Result<cluster::Member, RequestError> {
-        let rpc_addr = request.rpc_addr;
-        let newcomer = self.identify(&rpc_addr).await?;
+        let newcomer = self.identify(&request.rpc_addr).await?;
         let node_id = newcomer.node_id;
         let known = self.settled().await?;
-        self.check_newcomer(&newcomer, &rpc_addr, &known)?;
+        let is_listed = known.get(node_id).is_some_and(|member| member.info.rpc_addr == request.rpc_addr);
+        let rpc_addr =
+            if is_listed { &request.rpc_addr } else { address_to_list(&request.rpc_addr, &newcomer.rpc_addr) };
+        self.check_newcomer(&newcomer, rpc_addr, &known)?;
         if known.get(node_id).is_none() {
-            self.adopt(&newcomer, &rpc_addr, true).await?;
+            self.adopt(&newcomer, &request.rpc_addr, true).await?;
         }
-        let info = MemberInfo::new(newcomer.name.clone(), rpc_addr.clone());
+        let info = MemberInfo::new(newcomer.name.clone(), rpc_addr.to_owned());
         let add = |members: &Members| {
-            self.check_newcomer(&newcomer, &rpc_addr, members)?;
+            self.check_newcomer(&newcomer, rpc_addr, members)?;
             match members.get(node_id) {
                 Some(_) => Ok(Step::Done),
                 None => Ok(Step::Change(MembersChange::AddLearner(node_id, info.clone()))),
             }
         };
         let is_new = self.change_settled(add).await?.is_some();
-        self.forget_expected(&rpc_addr).await?;
+        self.forget_expected(rpc_addr).await?;
         if request.learner || newcomer.never_votes {
             return self.view(node_id);
         }
@@ -170,5 +182,18 @@ impl Membership {
         };
         self.change_settled(promote).await?;
         self.view(node_id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_host_name_is_replaced_and_only_by_a_host_name() {
+        assert_eq!(address_to_list("a:1", "b:2"), "b:2");
+        for other in ["10.0.0.1:1", "[::1]:1", "http://c:1"] {
+            assert_eq!((address_to_list(other, "b:2"), address_to_list("a:1", other)), (other, "a:1"));
+        }
     }
 }

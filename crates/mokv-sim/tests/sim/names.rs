@@ -8,7 +8,7 @@ use mokv_sim::run::World;
 use mokv_store::access::Principal;
 use tokio::time::{Instant, sleep};
 
-use crate::scenario::{Expected, SEEDS, all_ready, each_seed, ensure, from_nothing, leader, serves};
+use crate::scenario::{Expected, PATIENCE, SEEDS, all_ready, each_seed, ensure, from_nothing, leader, serves};
 
 /// The first of two name servers is down.
 const SLOW: Names = Names { delay: Duration::from_secs(5), fails: false, shift: 0 };
@@ -69,6 +69,23 @@ fn members_follow_names_that_led_to_each_other() {
         world.cluster.net().set_names(SLOW);
         all_ready(&world).await?;
         serves(&world, 0).await
+    });
+}
+
+#[test]
+fn a_node_that_was_added_by_a_wrong_name_is_listed_under_its_own() {
+    let plan = |seed| Plan { discovery: Discovery::Operator, ..Plan::quiet(seed, 3) };
+    from_nothing(SEEDS, plan, |world| async move {
+        world.cluster.net().set_names(Names { shift: 1, ..Names::default() });
+        (0..3).for_each(|host| world.cluster.start(host));
+        let has_joined = world.cluster.join(1, Instant::now() + Duration::from_secs(3)).await;
+        ensure(!has_joined, "a node has joined although no name led to it")?;
+        world.cluster.net().heal();
+        for host in [1, 2] {
+            ensure(world.cluster.join(host, Instant::now() + PATIENCE).await, format_args!("{host} did not join"))?;
+        }
+        all_ready(&world).await?;
+        serves(&world, 2).await
     });
 }
 
