@@ -230,7 +230,9 @@ impl<A: Message + 'static> Stream for Frames<A> {
             }
             None => self.poll_data(cx),
         };
-        Poll::Ready(Some(match ready!(polled) {
+        let polled = ready!(polled);
+        self.outgoing.budget.release_operation_results();
+        Poll::Ready(Some(match polled {
             Ok(data) => Ok(Frame::data(data)),
             Err(end) => {
                 self.has_ended = true;

@@ -445,6 +445,7 @@ impl Pipeline {
                 self.ready.push_front(Ready::Answer(number, Ok(told), budget));
                 break;
             }
+            budget.inspect(|operation| self.budget().keep_result_of(operation));
             self.in_flight -= 1;
             bytes += more;
             results.push(api::PipelineResult { number, result: Some(told) });

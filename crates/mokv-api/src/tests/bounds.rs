@@ -341,6 +341,23 @@ async fn request_with_too_many_parts_is_refused_before_it_is_decoded() {
 }
 
 #[tokio::test]
+async fn pipeline_result_stays_charged_while_its_response_waits() {
+    let server = filled(1, 50_000).await;
+    let account = server.node.account();
+    let all_memory = account.open(None).reserve(Part::Responses, ACCOUNT_BYTES).await;
+    let get = api::txn_op::Op::Get(api::GetRequest { key: "k/000000".into(), ..Default::default() });
+    let txn = api::TxnRequest { then: vec![api::TxnOp { op: Some(get) }; 16], ..Default::default() };
+    let operation = Some(api::pipeline_operation::Operation::Txn(txn));
+    let request = api::PipelineRequest { operations: vec![api::PipelineOperation { operation, ..Default::default() }] };
+    let answers = server.kv().await.pipeline(stream::iter([request])).await.expect("a stream");
+    server.until("the response waits", |_| account.stats()[Part::Responses as usize].waiting == 1).await;
+    assert!(account.stats()[Part::Results as usize].used > 0);
+    drop(all_memory);
+    answers.into_inner().try_collect::<Vec<_>>().await.expect("a response");
+    server.owes_nothing().await;
+}
+
+#[tokio::test]
 async fn pipeline_message_may_have_any_number_of_operations() {
     let server = filled(0, 1).await;
     let request = api::PipelineRequest { operations: vec![api::PipelineOperation::default(); 30_000] };

@@ -107,6 +107,8 @@ struct State {
     request_bytes: usize,
     announced: Option<Announcement>,
     result: Option<Reservation>,
+    /// For the results of a pipeline's operations that are part of the next frame.
+    operation_results: Vec<Reservation>,
     /// For the next piece of the response.
     response: Option<Reservation>,
     /// Whether the call holds memory for all of its results. See [`CallBudget::reserve_all_results`].
@@ -403,6 +405,18 @@ impl CallBudget {
     /// Releases the memory of the result, which is not needed once the response is encoded.
     pub fn release_result(&self) {
         self.state().result = None;
+    }
+
+    /// Takes over the result memory of one of a pipeline's operations, because that result may have to wait until it is
+    /// encoded.
+    pub fn keep_result_of(&self, operation: &Self) {
+        let result = operation.state().result.take();
+        self.state().operation_results.extend(result);
+    }
+
+    /// Releases the memory that [`CallBudget::keep_result_of`] has taken over.
+    pub fn release_operation_results(&self) {
+        self.state().operation_results = Vec::new();
     }
 
     /// Wraps one of a stream's futures so that it pauses whenever the connection has used up its CPU time slice.
