@@ -18,11 +18,12 @@ use super::{Step, no_member_any_more};
 use crate::timing::ASK_TIMEOUT;
 
 /// Returns the address under which to list a node that was found at `given`. Of two host names, the node's own counts,
-/// because a stale answer of the name server may have led `given` to another node.
-fn address_to_list<'a>(given: &'a str, advertised: &'a str) -> &'a str {
+/// because a stale answer of the name server may have led `given` to another node. A member that is already `listed`
+/// under `given` keeps it, so that adding it again succeeds.
+fn address_to_list<'a>(given: &'a str, advertised: &'a str, listed: Option<&str>) -> &'a str {
     let is_name =
         |address: &str| address.parse::<HostPort>().is_ok_and(|address| address.host.parse::<IpAddr>().is_err());
-    if is_name(given) && is_name(advertised) { advertised } else { given }
+    if listed != Some(given) && is_name(given) && is_name(advertised) { advertised } else { given }
 }
 
 impl Membership {
@@ -30,9 +31,8 @@ impl Membership {
         let newcomer = self.identify(&request.rpc_addr).await?;
         let node_id = newcomer.node_id;
         let known = self.settled().await?;
-        let is_listed = known.get(node_id).is_some_and(|member| member.info.rpc_addr == request.rpc_addr);
-        let rpc_addr =
-            if is_listed { &request.rpc_addr } else { address_to_list(&request.rpc_addr, &newcomer.rpc_addr) };
+        let listed = known.get(node_id).map(|member| &*member.info.rpc_addr);
+        let rpc_addr = address_to_list(&request.rpc_addr, &newcomer.rpc_addr, listed);
         self.check_newcomer(&newcomer, rpc_addr, &known)?;
         if known.get(node_id).is_none() {
             self.adopt(&newcomer, &request.rpc_addr, true).await?;
@@ -191,9 +191,15 @@ mod tests {
 
     #[test]
     fn only_a_host_name_is_replaced_and_only_by_a_host_name() {
-        assert_eq!(address_to_list("a:1", "b:2"), "b:2");
+        assert_eq!(address_to_list("a:1", "b:2", None), "b:2");
         for other in ["10.0.0.1:1", "[::1]:1", "http://c:1"] {
-            assert_eq!((address_to_list(other, "b:2"), address_to_list("a:1", other)), (other, "a:1"));
+            assert_eq!((address_to_list(other, "b:2", None), address_to_list("a:1", other, None)), (other, "a:1"));
         }
+    }
+
+    #[test]
+    fn a_member_keeps_the_name_under_which_it_is_listed() {
+        assert_eq!(address_to_list("a:1", "b:2", Some("a:1")), "a:1");
+        assert_eq!(address_to_list("a:1", "b:2", Some("b:2")), "b:2");
     }
 }
