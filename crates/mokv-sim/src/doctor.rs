@@ -19,7 +19,7 @@ const NAMED_WITHIN: Duration = Duration::from_secs(15);
 /// Time within which a fault that is over must be gone from the findings. Doctor shows the disks of the last minute.
 const GONE_WITHIN: Duration = Duration::from_secs(90);
 
-/// Doctor calls a disk slow if its syncs take this long, as they always do in some plans.
+/// Doctor calls a disk slow if its syncs take this long. The syncs of some plans can, without any injected fault.
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 
 /// The findings that may be true of a healthy cluster. They follow from a plan's settings and clocks, or they tell of

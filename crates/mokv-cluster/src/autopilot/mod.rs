@@ -184,7 +184,7 @@ impl Reconciler {
                 false
             }
             Ok(Err(Failure::Node(node_id, why))) => {
-                // Gossip may still list a node that an operator has removed. Failing to add that node is no problem.
+                // Gossip may still list a node that an operator has removed. Do not report a failure to add that node.
                 let is_wanted = !members.removed.contains(&node_id);
                 self.back_off(node_id, None)
                     .set(is_wanted.then(|| format!("cannot {}: {why}", describe(&change, members))));

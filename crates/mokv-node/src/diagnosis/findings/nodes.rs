@@ -183,7 +183,8 @@ pub(super) fn links(view: &ClusterReports<'_>, node: &NodeReport) -> Vec<Finding
     found
 }
 
-/// Returns the nodes whose link with `node` has a fault, if there are any. A starved node is no evidence of its links.
+/// Returns the nodes whose link with `node` has a fault, if there are any. Skips the links of a node that waits for a
+/// processor, because they look slow even if the network is healthy.
 fn far_ends<'a>(
     view: &ClusterReports<'a>,
     node: &NodeReport,
