@@ -85,7 +85,7 @@ impl Recent {
         let seconds = (now - *at).as_secs_f64().max(1.0);
         // A slow disk finishes few syncs, so the many from before would hide them. Take the worst of the shorter spans
         // too, down to one whole interval.
-        let starts = samples.iter().rev().skip(1).map(|(_, start)| start).chain([oldest]);
+        let starts = samples.iter().take((samples.len() - 1).max(1)).map(|(_, start)| start);
         Figures {
             sync_p99: starts.map(|start| p99(&start.syncs, &sample.syncs)).max().unwrap_or_default(),
             write_p99: p99(&oldest.commits, &sample.commits),
