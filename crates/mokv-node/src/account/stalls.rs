@@ -1,7 +1,7 @@
 //! Closes connections whose clients have stopped reading or sending, if others wait for the memory that they hold.
 //!
 //! A slow client is left alone as long as no other call waits. A connection whose calls only wait for the cluster is never
-//! closed, because that is not its client's fault.
+//! closed, because that is not its client's fault. Nor has a client stalled while the node still prepares its response.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -67,7 +67,7 @@ fn check(budgets: &[ConnectionBudget], queues: &[Option<Sample<u64>>], suspects:
         let Some((_, since)) = sample else { continue };
         let holders = budgets.iter().filter(|budget| budget.held(part) > 0).filter(waits_for_client);
         let holder_count = holders.clone().count();
-        for budget in holders.clone() {
+        for budget in holders.clone().filter(|budget| !budget.is_computing()) {
             let has_stalled = if holds_much(budget, part) {
                 stalled_for(budget, MOVED_BYTES_MIN) >= STALL
             } else {

@@ -263,6 +263,21 @@ async fn client_that_waits_for_the_cluster_is_not_evicted() {
     timeout(2 * STALL, writer.evicted()).await.expect("a client that stops sending should be evicted");
 }
 
+#[tokio::test(start_paused = true)]
+async fn client_whose_response_is_still_being_prepared_has_not_stalled() {
+    let account = account();
+    let (reader, waiting) = (account.open(None), account.open(None));
+    let _response = reader.reserve(Part::Responses, 10 * MIB).await;
+    let _only_thread = account.0.threads.acquire().await;
+    let mut formatting = Box::pin(reader.compute(|| ()));
+    assert!(formatting.as_mut().now_or_never().is_none());
+    let mut waiter = pin!(waiting.reserve(Part::Responses, 10 * MIB));
+    assert!(waiter.as_mut().now_or_never().is_none());
+    assert!(timeout(3 * STALL / 2, reader.evicted()).await.is_err());
+    drop(formatting);
+    timeout(3 * STALL / 2, reader.evicted()).await.expect("a client that does not read should be evicted");
+}
+
 /// Takes a step of `length` as soon as the connection may.
 async fn step(budget: &ConnectionBudget, length: Duration) {
     let work = |_: &mut Context<'_>| {

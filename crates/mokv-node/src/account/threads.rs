@@ -14,6 +14,11 @@ impl ConnectionBudget {
         result.await.ok()
     }
 
+    /// Returns whether a job of this connection waits for a thread or runs on one.
+    pub(super) fn is_computing(&self) -> bool {
+        self.0.computing.try_lock().is_err()
+    }
+
     /// Runs `job` once a thread is free, unless the returned receiver is dropped before. The job is boxed so that this
     /// compiles only once.
     fn start_job(&self, job: Box<dyn FnOnce() + Send>) -> oneshot::Receiver<()> {
