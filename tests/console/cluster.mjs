@@ -88,11 +88,14 @@ export class Cluster {
     return spawn(BINARY, args, { env: this.environment, stdio: "ignore" });
   }
 
-  /** Kills the initial leader with SIGKILL and returns its name. */
-  killLeader() {
-    const leader = this.nodes.find((node) => node.is_leader);
-    process.kill(leader.pid, "SIGKILL");
-    return leader.name;
+  /** Kills the current leader with SIGKILL and returns its name. */
+  async killLeader() {
+    const { name } = await until("a node leads", async () => {
+      const { nodes } = await (await fetch(`${this.urls[0]}/v1/findings`)).json();
+      return nodes.find((node) => node.state === "leader");
+    });
+    process.kill(this.nodes.find((node) => node.name === name).pid, "SIGKILL");
+    return name;
   }
 
   /** Suspends all nodes except the initial leader, and returns a function that resumes them. */

@@ -8,9 +8,6 @@ import { Cluster, Store } from "./cluster.mjs";
 import { Front } from "./front.mjs";
 import { until } from "./until.mjs";
 
-/** Maximum time from killing the leader until the console shows the reason for the leader change. */
-const REASON_MS = 5_000;
-
 let cluster;
 let browser;
 let front;
@@ -61,13 +58,18 @@ test("the page says why a leader was replaced, and a watch misses nothing", asyn
   await health.getByText("All 3 voters are responding.").waitFor();
 
   const end = writeSteadily(new Store(follower));
-  await watching[1].getByText("steady/00003").waitFor();
-  const lost = cluster.killLeader();
-  const killed_at = Date.now();
+  for (const page of watching) await page.locator("tbody a").nth(3).waitFor();
+  const polls = [];
+  health.on("requestfinished", (request) => request.url().includes("/v1/findings") && polls.push(request));
+  const lost = await cluster.killLeader();
   const reason = health.locator(".finding p", { hasText: new RegExp(` took over from ${lost} `) });
   await reason.waitFor();
-  const reason_ms = Date.now() - killed_at;
-  console.log(`after ${reason_ms} ms: ${await reason.innerText()}`);
+  const answers = await Promise.all(polls.map(async (request) => (await request.response()).json()));
+  const unexplained = answers
+    .filter(({ nodes }) => nodes.some((node) => node.state === "leader" && node.name !== lost))
+    .filter(({ findings }) => !findings.some((finding) => finding.kind === "election"));
+  // One poll can fall between the election and its entry in the journal.
+  assert.ok(unexplained.length <= 1, `${unexplained.length} polls showed the new leader without a reason`);
 
   const newest = async () => Number((await watching[0].locator("tbody a").first().textContent()).split("/")[1]);
   const first = await newest();
@@ -80,7 +82,6 @@ test("the page says why a leader was replaced, and a watch misses nothing", asyn
     assert.deepEqual([...new Set(seen)], keys.slice(-new Set(seen).size));
     assert.ok(seen.length >= Math.min(keys.length, 400), `${seen.length} of ${keys.length}`);
   }
-  assert.ok(reason_ms < REASON_MS, `${reason_ms} ms`);
   browser.assertNoFaults();
   await person.close();
 });
