@@ -43,9 +43,7 @@ async fn small_writes_in_flight_cannot_add_versions_past_the_quota() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_of_a_long_history_do_not_block_each_other() {
-    let cluster =
-        with_versions(|options| (options.account_bytes, options.limits.request_timeout) = (32 * MIB, 2 * PATIENCE))
-            .await;
+    let cluster = with_versions(|options| options.account_bytes = 32 * MIB).await;
     for letter in ["a", "b", "c"] {
         cluster.nodes[0].set("big", &letter.repeat(MIB)).await.expect("a write");
     }
