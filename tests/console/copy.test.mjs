@@ -98,9 +98,7 @@ test("a time from any screen means the same moment in every time zone", async ()
 
   await open("health");
   await page.locator(".headline").waitFor();
-  const { nodes } = await (await fetch(`${store.url}/v1/findings`)).json();
-  const leader = nodes.find((node) => node.state === "leader").name;
-  process.kill(cluster.nodes.find((node) => node.name === leader).pid, "SIGKILL");
+  const leader = await cluster.killLeader();
   const finding = page.getByText(new RegExp(`took over from ${leader} at .*(has ended|restarted)`)).first();
   assertSelects((await finding.innerText()).match(/ at (.*?): /)[1], /third/);
   assertSelects(await page.locator(".log time").first().innerText(), /third/);
