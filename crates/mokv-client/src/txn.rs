@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::pair::{DeleteRangeResult, DeleteResult, Pair, SetResult};
 use crate::range::KeyRange;
 use crate::transport::operation::{Answer, Operation, mismatch};
+use crate::write::Set;
 
 /// An atomic transaction. It runs the `then` operations if all comparisons are true, and the `otherwise` operations if
 /// any is false.
@@ -274,6 +275,13 @@ impl TxnSet {
     pub fn previous(mut self) -> Self {
         self.0.return_previous = true;
         self
+    }
+}
+
+/// Makes a write a part of a transaction. The cluster rejects it if it has a condition or an absolute end.
+impl From<Set> for TxnOp {
+    fn from(set: Set) -> Self {
+        Self(Op::Set(set.request))
     }
 }
 

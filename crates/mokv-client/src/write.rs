@@ -104,7 +104,7 @@ impl Client {
 #[must_use = "a request is not sent unless awaited"]
 pub struct Set {
     client: Client,
-    request: SetRequest,
+    pub(crate) request: SetRequest,
 }
 
 impl Set {

@@ -301,9 +301,9 @@ impl<'a> Writes<'a> {
             || more.deletes.iter().any(|deleted| deleted.covers_any(&self.sets))
     }
 
-    fn join(&mut self, mut more: Self) {
-        self.sets.append(&mut more.sets);
-        self.deletes.append(&mut more.deletes);
+    fn join(&mut self, more: Self) {
+        self.sets.extend(more.sets);
+        self.deletes.extend(more.deletes);
     }
 }
 

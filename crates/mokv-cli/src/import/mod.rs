@@ -1,30 +1,32 @@
 //! The `mokv import` command.
 //!
-//! A regular file is checked first (see `import/check.rs`). A reader thread then parses the input (see `import/format.rs`). The pairs are written concurrently through a single
-//! client session, and failed writes are retried. Writes to the same key are sent in file order, so the last occurrence
-//! wins.
+//! A regular file is checked first (see `import/check.rs`). A reader thread then parses the input (see
+//! `import/format.rs`). The pairs are written in concurrent groups (see `import/group.rs`), and failed writes are
+//! retried. Writes to the same key are sent in file order, so the last occurrence wins.
 
 mod check;
 mod env;
 mod format;
+mod group;
 mod json;
 mod preview;
 mod record;
 mod redis;
 mod table;
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::thread;
 use std::time::{Duration, SystemTime};
+use std::{mem, thread};
 
 use clap::Args;
 use futures_util::future::LocalBoxFuture;
-use mokv_client::{Client, Error, Set};
+use mokv_client::{Client, Error};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use crate::args::cluster::ClusterArgs;
 use crate::args::durations::parse_timeout;
@@ -37,12 +39,18 @@ use crate::output::pair::line_key_of_bytes;
 use crate::output::progress::Progress;
 use crate::process::signals::Signals;
 use crate::transfer::etcd::{self, CopyOptions, EtcdArgs};
-use crate::transfer::exported::Exported;
 use format::Format;
+use group::{Group, Written, set};
 use record::{BadLine, Record, Sink};
 
 /// Maximum number of parsed records buffered between the reader thread and the writers.
 const READ_AHEAD: usize = 256;
+
+/// Time without input after which an incomplete group is written.
+const GROUP_WAIT: Duration = Duration::from_millis(2);
+
+/// No further write starts while the keys and values in flight have this total size.
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -133,8 +141,8 @@ pub struct ImportArgs {
     #[arg(long)]
     keep_going: bool,
 
-    /// Maximum number of concurrent writes
-    #[arg(long, value_name = "COUNT", default_value = "64", value_parser = clap::value_parser!(u16).range(1..=4096))]
+    /// Maximum number of pairs that are being written at once. Fewer are if their size reaches 4 MiB
+    #[arg(long, value_name = "COUNT", default_value = "1024", value_parser = clap::value_parser!(u16).range(1..=4096))]
     in_flight: u16,
 
     /// How long to retry a write before giving up
@@ -243,8 +251,12 @@ impl ImportArgs {
 /// State of an import in progress.
 struct Import {
     client: Client,
-    writing: JoinSet<(Record, Result<(), Error>)>,
-    keys_in_flight: BTreeSet<Vec<u8>>,
+    /// The records that the next write will contain.
+    group: Group,
+    writing: JoinSet<Written>,
+    /// The keys of `group` and `writing`.
+    keys_in_flight: HashSet<Vec<u8>>,
+    bytes_in_flight: usize,
     ack_log: Option<(PathBuf, File)>,
     progress: Progress,
     /// Number of pairs that were skipped because they were attached to a lease.
@@ -265,11 +277,13 @@ struct Import {
 
 impl Import {
     fn new(client: Client, ack_log: Option<(PathBuf, File)>, progress: Progress) -> Self {
-        let (writing, keys_in_flight) = (JoinSet::new(), BTreeSet::new());
+        let (writing, keys_in_flight) = (JoinSet::new(), HashSet::new());
         Self {
             client,
+            group: Group::default(),
             writing,
             keys_in_flight,
+            bytes_in_flight: 0,
             ack_log,
             progress,
             leased: 0,
@@ -304,6 +318,9 @@ impl Import {
         in_flight_max: usize,
     ) -> Result<(), Failure> {
         let mut ended = self.begin_all(records, in_flight_max).await;
+        if self.first_failed.is_none_or(|failed| failed > self.last_begun) {
+            self.send_group();
+        }
         // Wait for all in-flight writes, even after an error, so that the final count and the `--ack-log` file are
         // accurate.
         while !self.writing.is_empty() {
@@ -321,8 +338,6 @@ impl Import {
         loop {
             tokio::select! {
                 biased;
-                // Handle completed writes immediately, even while waiting for more input.
-                done = self.complete_one(), if !self.writing.is_empty() => done?,
                 record = records.recv() => match record {
                     Some(Ok(record)) if record.pair.is_leased => self.leased += 1,
                     Some(Ok(record)) if record.pair.has_expired(SystemTime::now()) => self.expired += 1,
@@ -331,30 +346,53 @@ impl Import {
                     Some(Err(BadLine { line, reason })) => return Err(self.fail_at(line, Failure::error(reason))),
                     None => return Ok(()),
                 },
+                // Don't let a slow input hold back the records that have arrived.
+                () = sleep(GROUP_WAIT), if !self.group.is_empty() => self.send_group(),
+                done = self.complete_one(), if !self.writing.is_empty() => done?,
             }
         }
     }
 
     async fn begin(&mut self, record: Record, in_flight_max: usize) -> Result<(), Failure> {
         let key = &record.pair.key;
-        while self.writing.len() >= in_flight_max || self.keys_in_flight.contains(key) {
+        if self.keys_in_flight.contains(key) || !self.group.takes(&record) {
+            self.send_group();
+        }
+        while self.keys_in_flight.len() >= in_flight_max
+            || self.bytes_in_flight >= IN_FLIGHT_BYTES_MAX
+            || self.keys_in_flight.contains(key)
+        {
+            if self.writing.is_empty() {
+                self.send_group();
+            }
             self.complete_one().await?;
         }
         self.keys_in_flight.insert(key.clone());
+        self.bytes_in_flight += record.bytes();
         self.flagged += u64::from(record.pair.has_flags);
-        self.last_begun = record.line;
-        let written = set(&self.client, &record.pair);
-        self.writing.spawn(async move {
-            let written = written.await.map(drop);
-            (record, written)
-        });
+        self.group.push(record);
         Ok(())
+    }
+
+    fn send_group(&mut self) {
+        if let Some(line) = self.group.last_line() {
+            self.last_begun = line;
+            self.writing.spawn(mem::take(&mut self.group).write(self.client.clone()));
+        }
     }
 
     async fn complete_one(&mut self) -> Result<(), Failure> {
         let Some(joined) = self.writing.join_next().await else { return Ok(()) };
-        let (record, written) = joined.map_err(Failure::error)?;
+        let mut ended = Ok(());
+        for (record, written) in joined.map_err(Failure::error)? {
+            ended = ended.and(self.complete(record, written));
+        }
+        ended
+    }
+
+    fn complete(&mut self, record: Record, written: Result<(), Error>) -> Result<(), Failure> {
         self.keys_in_flight.remove(&record.pair.key);
+        self.bytes_in_flight -= record.bytes();
         match written {
             Ok(()) => {}
             // The pair itself is invalid (e.g. the key is too long), so skip it instead of retrying.
@@ -371,16 +409,6 @@ impl Import {
         }
         self.progress.add(record.offset);
         Ok(())
-    }
-}
-
-fn set(client: &Client, pair: &Exported) -> Set {
-    let set = client.set_binary(pair.key.clone(), pair.value.clone());
-    match (pair.end, pair.ttl_at(SystemTime::now())) {
-        (Some(end), _) => set.expires_at(end),
-        // The TTL may have run out while the pair waited for its turn, and a TTL of 0 is invalid.
-        (None, Some(ttl)) => set.ttl(ttl.max(Duration::from_millis(1))),
-        (None, None) => set,
     }
 }
 
@@ -459,6 +487,7 @@ fn escaped(key: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::transfer::exported::Exported;
 
     fn read(text: &'static str) -> Vec<Result<(u64, String, u64), u64>> {
         let mut read = Vec::new();

@@ -13,6 +13,9 @@ use crate::exit::Failure;
 use crate::output::pair::line_key_of_bytes;
 use crate::output::{self, counted, note};
 
+/// Maximum number of concurrent reads. It is lower than for writes, because the size of a stored value is unknown.
+const READS_MAX: usize = 64;
+
 /// Compares each record with its stored key, and prints the keys that differ. Fails if a line is invalid.
 pub(super) async fn print(
     client: &Client,
@@ -26,7 +29,8 @@ pub(super) async fn print(
             stored => Ok((record.pair, stored)),
         }
     };
-    let mut compared = stream::poll_fn(|context| records.poll_recv(context)).map(with_stored).buffered(in_flight_max);
+    let mut compared =
+        stream::poll_fn(|context| records.poll_recv(context)).map(with_stored).buffered(in_flight_max.min(READS_MAX));
     // An import keeps the last record of a key, so a later record replaces the verdict on an earlier one.
     let (mut signs, mut leased, mut expired, mut invalid) = (BTreeMap::new(), 0, 0, 0);
     while let Some(next) = compared.next().await {

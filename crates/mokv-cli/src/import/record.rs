@@ -17,6 +17,13 @@ pub(super) struct Record {
     pub(super) offset: u64,
 }
 
+impl Record {
+    /// Returns the size of the key and the value.
+    pub(super) fn bytes(&self) -> usize {
+        self.pair.key.len() + self.pair.value.len()
+    }
+}
+
 /// An invalid input line and the reason it was rejected.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct BadLine {

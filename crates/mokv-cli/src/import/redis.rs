@@ -239,7 +239,9 @@ impl Copy {
             let written = ttl.into_iter().fold(client.set_binary(key.clone(), value), |set, ttl| set.ttl(ttl)).await;
             (key, written)
         };
-        let mut written = stream::iter(writes).map(write).buffer_unordered(self.in_flight_max);
+        let largest = writes.iter().map(|(key, value, _)| key.len() + value.len()).fold(1, usize::max);
+        let in_flight = (super::IN_FLIGHT_BYTES_MAX / largest).clamp(1, self.in_flight_max);
+        let mut written = stream::iter(writes).map(write).buffer_unordered(in_flight);
         while let Some((key, result)) = written.next().await {
             match result {
                 Ok(_) => self.progress.add(0),

@@ -51,6 +51,35 @@ fn an_import_counts_ttls_from_the_export_and_deletes_nothing() {
 }
 
 #[test]
+fn an_import_keeps_the_last_value_of_a_key_and_skips_only_the_rejected_line_of_a_group() {
+    let line = |n: usize| match n {
+        700 => format!("{{\"key\":\"{}\",\"value\":\"\"}}\n", "k".repeat(100_000)),
+        _ => format!("{{\"key\":\"k{:03}\",\"value\":\"{n}\"}}\n", if n < 400 { n / 2 } else { n - 400 }),
+    };
+    let input: String = (0..1000).map(line).collect();
+    let expected: String = (0..600).filter(|n| *n != 300).map(|n| format!("k{n:03}\t{}\n", n + 400)).collect();
+    for txn_ops in ["128", "3"] {
+        let dir = directory();
+        let server = Server::start_with(&dir.path().join("data"), &["--bootstrap", "--max-txn-ops", txn_ops], &[]);
+        let ended = piped(&server, &["import", "-", "--keep-going"], &input);
+        assert!(ended.code == 1 && ended.err.contains("line 701"), "{}", ended.err);
+        assert_eq!(server.say(&["list"]), expected);
+        server.stop();
+    }
+}
+
+#[test]
+fn an_import_writes_many_pairs_in_one_transaction() {
+    let server = Server::start();
+    let input: String = (0..5000).map(|n| format!("{{\"key\":\"k{n}\",\"value\":\"\"}}\n")).collect();
+    assert_eq!(piped(&server, &["import", "-"], &input).code, 0);
+    let last: Value = serde_json::from_str(&server.say(&["get", "k4999", "-o", "json"])).expect("JSON");
+    assert!(last["mod_revision"].as_u64().expect("a revision") < 2500, "{last}");
+    assert_eq!(server.say(&["count"]), "5000\n");
+    server.stop();
+}
+
+#[test]
 fn an_export_that_is_cut_off_after_any_line_imports_nothing() {
     let (server, dir) = (Server::start(), directory());
     let path = dir.path().join("cut.jsonl");
