@@ -49,7 +49,6 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard, RwLoc
 
 use mokv_base::environment::runtime::Tasks;
 use mokv_proto::internal::Epoch;
-use mokv_proto::internal::access_rules::Mode;
 use tokio::sync::watch;
 
 pub use self::estimate::cost::{Cost, VISITS_MAX};
@@ -218,13 +217,12 @@ impl Shared {
 
     fn publish_access(&self, state: &State) {
         if state.access.version() != self.access.borrow().version() {
-            let access = Access::new(&state.access);
-            self.has_permissions.store(access.rules().mode() != Mode::Off, Ordering::Release);
-            self.keeps_versions.store(access.rules().keeps_versions(), Ordering::Release);
-            let restore = access.rules().restore();
-            self.access.send_replace(Arc::new(access));
+            let keeps_versions = state.access.prefixes().iter().any(|rule| rule.keep_versions > 0);
+            self.has_permissions.store(state.access.has_permissions(), Ordering::Release);
+            self.keeps_versions.store(keeps_versions, Ordering::Release);
+            self.access.send_replace(Arc::new(Access::new(&state.access)));
             // Mark the restore as done last, so that no client request is checked against the old access rules.
-            self.restore.store(restore.into(), Ordering::Release);
+            self.restore.store(state.access.restore().into(), Ordering::Release);
         }
     }
 }

@@ -116,7 +116,7 @@ impl Prefixes {
 
     /// Returns the parts of `range` whose versions are kept, in key order.
     pub(crate) fn kept_within(&self, range: &KeyRange) -> Vec<KeyRange> {
-        self.kept.ranges().iter().map(|kept| kept.clone().within(range)).filter(|part| !part.is_empty()).collect()
+        self.kept.overlapping(range).iter().map(|kept| kept.clone().within(range)).collect()
     }
 
     /// Returns the ranges whose versions are not kept.
@@ -126,13 +126,12 @@ impl Prefixes {
 
     /// Replaces the rules, and returns the prefixes whose rules differ. `measure` returns the size of the pairs and of
     /// the versions in a range.
-    pub(crate) fn replace(
-        &mut self,
-        rules: Vec<PrefixRule>,
-        measure: impl Fn(&KeyRange) -> (Size, Size),
-    ) -> Vec<Bytes> {
+    pub(crate) fn replace(&mut self, rules: &[PrefixRule], measure: impl Fn(&KeyRange) -> (Size, Size)) -> Vec<Bytes> {
+        if self.iter().map(|prefix| &prefix.rule).eq(rules) {
+            return Vec::new();
+        }
         let (mut before, mut changed) = (std::mem::take(self).by_prefix, Vec::new());
-        for rule in rules {
+        for rule in rules.iter().cloned() {
             let (known, keys) = (before.remove(&rule.prefix), KeyRange::prefix(rule.prefix.clone()));
             if known.as_ref().is_none_or(|known| known.rule != rule) {
                 changed.push(rule.prefix.clone());
@@ -160,9 +159,7 @@ impl Prefixes {
 
     /// Updates the sizes before all versions of the keys in `range` are dropped.
     pub(crate) fn remove_versions(&mut self, range: &KeyRange, measure: impl Fn(&KeyRange) -> Size) {
-        for prefix in self.by_prefix.values_mut() {
-            prefix.versions -= measure(&KeyRange::prefix(prefix.rule.prefix.clone()).within(range));
-        }
+        self.change_within(range, |prefix, part| prefix.versions -= measure(part));
     }
 
     /// Updates the sizes after one key was written or deleted.
@@ -178,8 +175,18 @@ impl Prefixes {
 
     /// Updates the sizes before `range` is deleted from `live`.
     pub(crate) fn remove_range(&mut self, range: &KeyRange, live: &RecordMap) {
-        for prefix in self.by_prefix.values_mut() {
-            prefix.used -= live.measure(&KeyRange::prefix(prefix.rule.prefix.clone()).within(range), u64::MAX);
+        self.change_within(range, |prefix, part| prefix.used -= live.measure(part, u64::MAX));
+    }
+
+    /// Calls `change` with each prefix that has keys in `range`, and with the part of `range` that it covers.
+    fn change_within(&mut self, range: &KeyRange, mut change: impl FnMut(&mut Prefix, &KeyRange)) {
+        let mut visit =
+            |prefix: &mut Prefix| change(prefix, &KeyRange::prefix(prefix.rule.prefix.clone()).within(range));
+        let start = range.start();
+        for length in self.lengths.range(..start.len()) {
+            self.by_prefix.get_mut(&start[..*length]).into_iter().for_each(&mut visit);
         }
+        let later = self.by_prefix.range_mut(start.clone()..).take_while(|(prefix, _)| range.contains(prefix));
+        later.for_each(|(_, prefix)| visit(prefix));
     }
 }

@@ -19,7 +19,7 @@ use mokv_base::types::error::RequestError;
 use mokv_proto::internal;
 use mokv_proto::internal::access_rules::Mode;
 use mokv_store::KeyRange;
-use mokv_store::access::{AUDIT, Access, BACKUP, Needs, Principal, Rights, Rules, RulesError, is_of_client};
+use mokv_store::access::{AUDIT, Access, BACKUP, Needs, Principal, ROOT, Rights, Rules, RulesError, is_of_client};
 use mokv_store::command::{self, Command, Op, OutcomeResult, Rejection};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -414,7 +414,7 @@ impl Node {
 
 /// Returns whether permissions are enforced although no user has the root role.
 fn locks_out(rules: &Rules) -> bool {
-    rules.mode() == Mode::On && !rules.users().values().any(|user| user.rights.is_root)
+    rules.mode() == Mode::On && !rules.users().values().any(|user| user.roles.contains(ROOT))
 }
 
 fn no_permissions_yet() -> RequestError {

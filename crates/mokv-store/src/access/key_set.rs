@@ -1,5 +1,7 @@
 //! A set of keys, stored as a list of key ranges.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use crate::KeyRange;
@@ -22,15 +24,26 @@ impl KeySet {
 
     /// Removes all keys in `range` from the set.
     pub fn remove(&mut self, range: &KeyRange) {
-        if range.is_empty() {
-            return;
-        }
-        let left = self.0.drain(..).flat_map(|held| {
+        let indexes = self.indexes(range);
+        let left = self.0[indexes.clone()].iter().flat_map(|held| {
             let before = held.clone().ending_before(range.start().clone());
-            let behind = range.end().map(|end| held.starting_at(end.clone()));
+            let behind = range.end().map(|end| held.clone().starting_at(end.clone()));
             [Some(before), behind].into_iter().flatten().filter(|part| !part.is_empty())
         });
-        self.0 = left.collect();
+        self.0.splice(indexes, left.collect::<Vec<_>>());
+    }
+
+    /// Returns the ranges of the set that share a key with `range`.
+    pub(crate) fn overlapping(&self, range: &KeyRange) -> &[KeyRange] {
+        &self.0[self.indexes(range)]
+    }
+
+    fn indexes(&self, range: &KeyRange) -> Range<usize> {
+        if range.is_empty() {
+            return 0..0;
+        }
+        let from = self.0.partition_point(|held| held.end().is_some_and(|end| end <= range.start()));
+        from..self.0.partition_point(|held| range.end().is_none_or(|end| held.start() < end))
     }
 
     /// Returns the ranges of the set in ascending order.
@@ -58,7 +71,7 @@ impl KeySet {
     /// Returns the first subrange of `range` that the set does not cover, or `None` if `range` is fully covered.
     pub fn first_missing(&self, range: &KeyRange) -> Option<KeyRange> {
         let mut rest = range.clone();
-        for held in &self.0 {
+        for held in self.overlapping(range) {
             if rest.is_empty() {
                 return None;
             }

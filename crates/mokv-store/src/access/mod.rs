@@ -15,11 +15,11 @@ mod role;
 mod rules;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use mokv_proto::internal;
-use mokv_proto::internal::access_rules::Mode;
+use mokv_proto::internal::access_rules::{Mode, Restore};
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -134,16 +134,24 @@ pub enum Denied {
 
 /// The encoded access rules and their version, as stored in the state machine.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct AccessState(internal::Access);
+pub(crate) struct AccessState {
+    stored: internal::Access,
+    settings: internal::AccessSettings,
+    hash: u128,
+}
 
 impl AccessState {
     pub(crate) fn load(access: Option<internal::Access>) -> Self {
-        Self(access.unwrap_or_default())
+        let stored = access.unwrap_or_default();
+        let closed = |_| internal::AccessSettings { mode: Mode::On.into(), ..Default::default() };
+        let settings = internal::AccessSettings::decode(stored.rules.clone()).unwrap_or_else(closed);
+        let hash = if stored.version == 0 { 0 } else { hash::access(stored.version, stored.enforced, &stored.rules) };
+        Self { stored, settings, hash }
     }
 
     /// Exports the access rules for a snapshot. Returns `None` if no rules were ever set.
     pub(crate) fn export(&self) -> Option<internal::Access> {
-        (self.0.version > 0).then(|| self.0.clone())
+        (self.stored.version > 0).then(|| self.stored.clone())
     }
 
     /// Returns whether `op`, which was authorized under `version` of the access rules, may still be applied.
@@ -151,78 +159,85 @@ impl AccessState {
     /// A client command is rejected if the rules have changed since then. This check is skipped while permissions are
     /// not enforced.
     pub(crate) fn admits(&self, op: &Op, version: u64) -> bool {
-        !self.0.enforced || version == self.0.version || !is_of_client(op)
+        !self.stored.enforced || version == self.stored.version || !is_of_client(op)
     }
 
     /// Replaces the access rules if their version equals `set.expected_version`. Returns `true` on success.
     pub(crate) fn set(&mut self, set: &internal::SetAccess) -> bool {
-        let is_met = set.expected_version == self.0.version;
+        let is_met = set.expected_version == self.stored.version;
         if is_met {
             let internal::Access { enforced, rules, token_key, .. } = set.access.clone().unwrap_or_default();
             // Copy the bytes. They point into the log entry's buffer and would otherwise keep the whole entry in
             // memory.
             let [rules, token_key] = [rules, token_key].map(|bytes| Bytes::copy_from_slice(&bytes));
-            self.0 = internal::Access { version: self.0.version + 1, enforced, rules, token_key };
+            *self = Self::load(Some(internal::Access { version: self.stored.version + 1, enforced, rules, token_key }));
         }
         is_met
     }
 
-    /// Returns whether a backup is being installed.
-    pub(crate) fn is_restoring(&self) -> bool {
-        let rules = internal::AccessRules::decode(self.0.rules.clone());
-        rules.is_ok_and(|rules| rules.restore() == internal::access_rules::Restore::UnderWay)
+    pub(crate) fn restore(&self) -> Restore {
+        self.settings.restore()
     }
 
-    pub(crate) fn prefixes(&self) -> Vec<internal::PrefixRule> {
-        internal::AccessRules::decode(self.0.rules.clone()).map(|rules| rules.prefixes).unwrap_or_default()
+    /// Returns whether a backup is being installed.
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.restore() == Restore::UnderWay
+    }
+
+    pub(crate) fn prefixes(&self) -> &[internal::PrefixRule] {
+        &self.settings.prefixes
+    }
+
+    /// Returns whether permissions are checked, be it only to report violations.
+    pub(crate) fn has_permissions(&self) -> bool {
+        self.is_enforced() || self.settings.mode() != Mode::Off
     }
 
     pub(crate) fn is_enforced(&self) -> bool {
-        self.0.enforced
+        self.stored.enforced
     }
 
     pub(crate) fn version(&self) -> u64 {
-        self.0.version
+        self.stored.version
     }
 
     pub(crate) fn hash(&self) -> u128 {
-        let internal::Access { version, enforced, rules, .. } = &self.0;
-        if *version == 0 { 0 } else { hash::access(*version, *enforced, rules) }
+        self.hash
     }
 }
 
 /// An immutable, decoded copy of the access rules, used to authorize requests. Each rule change creates a new instance.
 #[derive(Debug, Clone, Default)]
 pub struct Access {
-    version: u64,
-    rules: Rules,
-    token_key: Bytes,
+    stored: internal::Access,
+    /// Decoded on first use, because replaying the log passes many versions that no request ever sees.
+    rules: OnceLock<Rules>,
 }
 
 impl Access {
-    /// Decodes the stored access rules. If decoding fails, access is denied to everyone except cluster nodes.
     pub(crate) fn new(state: &AccessState) -> Self {
-        let internal::Access { version, enforced, rules, token_key } = &state.0;
-        let mut rules = Rules::decode(rules).unwrap_or_else(|_| Rules::closed());
-        if *enforced {
-            rules.set_mode(Mode::On);
-        }
-        Self { version: *version, rules, token_key: token_key.clone() }
+        Self { stored: state.stored.clone(), rules: OnceLock::new() }
     }
 
     /// Returns the version of the access rules. It starts at 0 and increases with every change.
     pub fn version(&self) -> u64 {
-        self.version
+        self.stored.version
     }
 
-    /// Returns the users, roles and permissions.
+    /// Returns the users, roles and permissions. If decoding fails, they deny access to everyone except cluster nodes.
     pub fn rules(&self) -> &Rules {
-        &self.rules
+        self.rules.get_or_init(|| {
+            let mut rules = Rules::decode(&self.stored.rules).unwrap_or_else(|_| Rules::closed());
+            if self.stored.enforced {
+                rules.set_mode(Mode::On);
+            }
+            rules
+        })
     }
 
     /// Returns the key used to sign auth tokens. It is empty if no key has been generated yet.
     pub fn token_key(&self) -> &Bytes {
-        &self.token_key
+        &self.stored.token_key
     }
 
     /// Returns the caller's permissions, or `None` if the caller has unrestricted access.
@@ -243,8 +258,8 @@ impl Access {
             Principal::User { name, .. } => name,
         };
         self.check_login(principal)?;
-        match self.rules.user(name) {
-            Some(user) => Ok(Some(&user.rights)),
+        match self.rules().rights(name) {
+            Some(rights) => Ok(Some(rights)),
             None => {
                 Err(Denied::Forbidden(format!("user {name:?} does not exist: create it with `mokv user add {name}`")))
             }
@@ -258,10 +273,10 @@ impl Access {
     /// Returns [`Denied::Unauthenticated`] after a logout, a change of the password or the deletion of the user.
     pub fn check_login(&self, principal: &Principal) -> Result<(), Denied> {
         let Principal::User { name, password: password @ 1.., login } = principal else { return Ok(()) };
-        let current = self.rules.user(name).and_then(|user| user.fingerprint(*login));
+        let current = self.rules().user(name).and_then(|user| user.fingerprint(*login));
         let reason = if current != Some(*password) {
             format!("the password of user {name:?} has changed, or the user was deleted: log in again")
-        } else if self.rules.has_logged_out(name, *login) {
+        } else if self.rules().has_logged_out(name, *login) {
             format!("user {name:?} has logged out: log in again")
         } else {
             return Ok(());
@@ -318,35 +333,38 @@ mod tests {
 
     #[test]
     fn keeping_logins_revives_none_and_lasts_until_an_ordinary_change() {
-        let mut access = Access::default();
-        let log_in = |access: &Access, login| {
-            let password = access.rules.user("app").and_then(|user| user.fingerprint(login)).expect("a password");
+        let mut rules = Rules::default();
+        let log_in = |rules: &Rules, login| {
+            let password = rules.user("app").and_then(|user| user.fingerprint(login)).expect("a password");
             Principal::User { name: "app".into(), password, login }
         };
-        access.rules.add_user("app", Some("first".into()), &[]).expect("the name should be unused");
-        let ended = log_in(&access, LoginId(1 << 40));
-        access.rules.set_password("app", Some("second".into())).expect("a user");
+        rules.add_user("app", Some("first".into()), &[]).expect("the name should be unused");
+        let ended = log_in(&rules, LoginId(1 << 40));
+        rules.set_password("app", Some("second".into())).expect("a user");
         let [kept, logged_out, unconfirmed] =
-            [LoginId(2 << 40), LoginId(3 << 40), LoginId::UNCONFIRMED].map(|login| log_in(&access, login));
-        access.rules.log_out("app", LoginId(3 << 40));
+            [LoginId(2 << 40), LoginId(3 << 40), LoginId::UNCONFIRMED].map(|login| log_in(&rules, login));
+        rules.log_out("app", LoginId(3 << 40));
         for hash in ["third", "fourth"] {
-            access.rules.set_password_keeping_logins("app", hash.into()).expect("a user");
+            rules.set_password_keeping_logins("app", hash.into()).expect("a user");
         }
-        let [new, new_unconfirmed] = [LoginId::NONE, LoginId::UNCONFIRMED].map(|login| log_in(&access, login));
+        let [new, new_unconfirmed] = [LoginId::NONE, LoginId::UNCONFIRMED].map(|login| log_in(&rules, login));
         let logins = [kept, new, new_unconfirmed, ended, logged_out, unconfirmed];
-        let are_valid = |access: &Access| logins.each_ref().map(|login| access.check_login(login).is_ok());
-        assert_eq!(are_valid(&access), [true, true, true, false, false, false]);
+        let are_valid = |rules: &Rules| {
+            let access = Access { rules: rules.clone().into(), ..Access::default() };
+            logins.each_ref().map(|login| access.check_login(login).is_ok())
+        };
+        assert_eq!(are_valid(&rules), [true, true, true, false, false, false]);
 
-        access.rules.set_password("app", None).expect("a user");
-        access.rules.set_password_keeping_logins("app", "fifth".into()).expect("a user");
-        assert_eq!(are_valid(&access), [false; 6]);
+        rules.set_password("app", None).expect("a user");
+        rules.set_password_keeping_logins("app", "fifth".into()).expect("a user");
+        assert_eq!(are_valid(&rules), [false; 6]);
     }
 
     #[test]
     fn password_change_invalidates_tokens() {
         let mut rules = Rules::default();
         rules.add_user("app", Some("hash".into()), &[]).expect("the name should be unused");
-        let access = Access { rules, ..Access::default() };
+        let access = Access { rules: rules.into(), ..Access::default() };
         let rights = |name: &str, password| {
             access.rights(&Principal::User { name: name.into(), password, login: LoginId::NONE }).map(|_| ())
         };

@@ -1,6 +1,7 @@
 //! Users, roles and permissions, and the operations that modify them. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use mokv_proto::internal::access_rules::{Mode, Restore};
@@ -28,7 +29,7 @@ const NAME_CHARS_MAX: usize = 128;
 /// have their own limit, so that full rules do not prevent a logout, nor logouts a change of the rules.
 const BYTES_MAX: usize = 1 << 20;
 
-/// Maximum number of prefix rules. Each range delete checks all of them.
+/// Maximum number of prefix rules. A range delete checks all that lie in its range.
 const PREFIXES_MAX: usize = 1000;
 
 /// Maximum number of versions that a prefix can keep of each key. It bounds the work of dropping a key's versions.
@@ -86,11 +87,23 @@ pub struct User {
     pub roles: BTreeSet<String>,
     /// The password hash, or `None` if the user has no password.
     pub password: Option<String>,
-    /// The effective permissions derived from the user's roles.
-    pub rights: Rights,
+    rights: CachedRights,
     /// The fingerprint of an earlier password, whose logins go on. New logins then carry it too.
     kept_fingerprint: Option<u64>,
 }
+
+/// A user's rights, which are derived from the roles on first use. Many users may share a large role, and deriving the
+/// rights of all would make every change of the rules slow.
+#[derive(Debug, Clone, Default)]
+struct CachedRights(OnceLock<Rights>);
+
+impl PartialEq for CachedRights {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for CachedRights {}
 
 impl User {
     /// Returns the password fingerprint that `login` must carry to be valid, or `None` if the user has no password.
@@ -166,9 +179,17 @@ impl Rules {
         let users = decoded.users.into_iter().map(|AccessUser { name, roles, password, kept_fingerprint }| {
             let password = (!password.is_empty()).then_some(password);
             let kept_fingerprint = (kept_fingerprint != 0).then_some(kept_fingerprint);
-            (name, User { roles: roles.into_iter().collect(), password, rights: Rights::default(), kept_fingerprint })
+            (
+                name,
+                User {
+                    roles: roles.into_iter().collect(),
+                    password,
+                    rights: CachedRights::default(),
+                    kept_fingerprint,
+                },
+            )
         });
-        let mut rules = Self {
+        Ok(Self {
             mode,
             is_mode_chosen,
             restore,
@@ -177,9 +198,7 @@ impl Rules {
             roles: roles.collect(),
             prefixes: decoded.prefixes.into_iter().map(|rule| (rule.prefix.clone(), rule)).collect(),
             logouts: Logouts::decode(decoded.logouts),
-        };
-        rules.recompute_rights();
-        Ok(rules)
+        })
     }
 
     /// Encodes the rules for storage in the Raft log.
@@ -287,11 +306,6 @@ impl Rules {
         !self.prefixes.is_empty()
     }
 
-    /// Returns whether any prefix keeps versions.
-    pub fn keeps_versions(&self) -> bool {
-        self.prefixes.values().any(|rule| rule.keep_versions > 0)
-    }
-
     /// Removes the rule of a prefix.
     ///
     /// # Errors
@@ -317,6 +331,24 @@ impl Rules {
         self.users.get(name)
     }
 
+    /// Returns the effective permissions of the user `name`, if it exists.
+    pub fn rights(&self, name: &str) -> Option<&Rights> {
+        let user = self.users.get(name)?;
+        Some(user.rights.0.get_or_init(|| {
+            let mut rights = Rights {
+                is_root: user.roles.contains(ROOT),
+                has_role: !user.roles.is_empty(),
+                may_back_up: user.roles.contains(BACKUP),
+                ..Rights::default()
+            };
+            for role in user.roles.iter().filter_map(|role| self.roles.get(role)) {
+                role.read.ranges().iter().for_each(|range| rights.read.add(range.clone()));
+                role.write.ranges().iter().for_each(|range| rights.write.add(range.clone()));
+            }
+            rights
+        }))
+    }
+
     /// Adds a user with the given password hash and roles.
     ///
     /// # Errors
@@ -330,7 +362,6 @@ impl Rules {
         roles.iter().try_for_each(|role| self.check_role(role))?;
         let roles = roles.iter().cloned().collect();
         self.users.insert(name.into(), User { roles, password, ..User::default() });
-        self.recompute_rights();
         Ok(())
     }
 
@@ -399,7 +430,7 @@ impl Rules {
             }
             false => {}
         }
-        self.recompute_rights();
+        self.forget_rights();
         Ok(())
     }
 
@@ -443,7 +474,7 @@ impl Rules {
         for user in self.users.values_mut() {
             user.roles.remove(name);
         }
-        self.recompute_rights();
+        self.forget_rights();
         Ok(())
     }
 
@@ -469,7 +500,7 @@ impl Rules {
             true => held.grant(range, read, write),
             false => held.revoke(range, read, write),
         }
-        self.recompute_rights();
+        self.forget_rights();
         Ok(())
     }
 
@@ -483,7 +514,7 @@ impl Rules {
         let held = self.custom_role(role)?;
         let (removed, kept): (Vec<_>, Vec<_>) = held.grants().partition(|(keys, ..)| keys == range);
         *held = kept.into_iter().collect();
-        self.recompute_rights();
+        self.forget_rights();
         Ok(!removed.is_empty())
     }
 
@@ -499,21 +530,8 @@ impl Rules {
         }
     }
 
-    /// Recomputes each user's effective permissions from their roles.
-    fn recompute_rights(&mut self) {
-        for user in self.users.values_mut() {
-            let mut rights = Rights {
-                is_root: user.roles.contains(ROOT),
-                has_role: !user.roles.is_empty(),
-                may_back_up: user.roles.contains(BACKUP),
-                ..Rights::default()
-            };
-            for role in user.roles.iter().filter_map(|role| self.roles.get(role)) {
-                role.read.ranges().iter().for_each(|range| rights.read.add(range.clone()));
-                role.write.ranges().iter().for_each(|range| rights.write.add(range.clone()));
-            }
-            user.rights = rights;
-        }
+    fn forget_rights(&mut self) {
+        self.users.values_mut().for_each(|user| user.rights = CachedRights::default());
     }
 }
 
@@ -572,7 +590,7 @@ mod tests {
     }
 
     fn missing(rules: &Rules, command: &Command) -> Option<String> {
-        rules.user("app").expect("the user or role should exist").rights.missing(&Needs::of_command(command))
+        rules.rights("app").expect("the user should exist").missing(&Needs::of_command(command))
     }
 
     #[test]
@@ -614,7 +632,7 @@ mod tests {
         ] {
             assert_eq!(missing(&rules, &with(op.clone())).as_deref(), expected, "{op:?}");
         }
-        let boss = &rules.user("boss").expect("the user or role should exist").rights;
+        let boss = rules.rights("boss").expect("the user should exist");
         assert_eq!(boss.missing(&Needs::of_command(&command::expire_keys())), None);
         assert!(boss.missing(&Needs::read(KeyRange::all())).is_none());
     }

@@ -311,7 +311,7 @@ impl Pairs {
     }
 
     /// Replaces the prefix rules, and measures the prefixes that are new.
-    pub(crate) fn set_prefixes(&mut self, rules: Vec<internal::PrefixRule>) {
+    pub(crate) fn set_prefixes(&mut self, rules: &[internal::PrefixRule]) {
         let measure = |keys: &KeyRange| (self.live.measure(keys, u64::MAX), self.versions.measure(keys));
         let changed = self.prefixes.replace(rules, measure);
         self.versions.follow_rules(&mut self.prefixes, &changed);

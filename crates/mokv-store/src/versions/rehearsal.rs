@@ -37,7 +37,7 @@ impl Rehearsal {
     /// Creates an empty copy with the same settings as `real`. All changes are attributed to `user`.
     pub(crate) fn new(real: &Versions, rules: Vec<PrefixRule>, user: String) -> Self {
         let mut prefixes = Prefixes::default();
-        prefixes.replace(rules, |_| Default::default());
+        prefixes.replace(&rules, |_| Default::default());
         Self {
             versions: Versions {
                 are_distinct: real.are_distinct,

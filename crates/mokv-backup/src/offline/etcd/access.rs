@@ -136,7 +136,7 @@ pub(super) fn write_users(rules: &Rules) -> Vec<NewEntry> {
             .sorted()
             .collect(),
         options: Some(UserAddOptions { no_password: user.password.is_none() }),
-        may_back_up: user.rights.may_back_up,
+        may_back_up: user.roles.contains(BACKUP),
     });
     users.map(|user| (user.name.clone(), user.encode_to_vec())).collect()
 }
@@ -189,12 +189,12 @@ pub(super) fn note_losses(rules: &Rules, notes: &mut Vec<String>) {
              their passwords again on a node that runs with etcd's flags"
         ));
     }
-    let with_backup = users().filter(|(_, user)| user.rights.may_back_up).map(|(name, _)| name).join(", ");
+    let with_backup = users().filter(|(_, user)| user.roles.contains(BACKUP)).map(|(name, _)| name).join(", ");
     if !with_backup.is_empty() {
         notes.push(format!("etcd has no built-in role {BACKUP:?}, so in etcd these users lose it: {with_backup}"));
     }
     let root_can_log_in =
-        users().any(|(_, user)| user.rights.is_root && user.password.as_deref().is_some_and(is_bcrypt));
+        users().any(|(_, user)| user.roles.contains(ROOT) && user.password.as_deref().is_some_and(is_bcrypt));
     match rules.mode() {
         Mode::On if !root_can_log_in => notes.push(
             "permissions stay on, but no user with the root role has a password that etcd can check. To manage etcd, \

@@ -194,7 +194,7 @@ fn what_etcd_cannot_hold_is_named_and_grants_nothing() {
         assert!(notes.contains(text), "{text:?} is missing in:\n{notes}");
     }
     let access = store_of(convert(&file(&export)).expect("a valid file").state).access();
-    let rights = &access.rules().user("job").expect("the user").rights;
+    let rights = access.rules().rights("job").expect("the user");
     assert!(access.rules().mode() == Mode::On && !rights.is_root && rights.read.ranges().is_empty(), "{rights:?}");
     assert!(rights.may_back_up, "a restore into mökv should keep the role");
 }
