@@ -172,6 +172,7 @@ class Server(ClusterTest):
             cursor, keys = call("SCAN", cursor, "MATCH", "bulk/*0", "COUNT", 700)
             found += keys
         self.assertEqual(sorted(found), sorted(b"bulk/%d" % n for n in range(0, 10_000, 10)))
+        self.assertEqual(len(call("SCAN", 0, "MATCH", "bulk/*")[1]), 250)
 
     def test_requests_that_stop_halfway_delay_no_large_write(self):
         for _ in range(300):

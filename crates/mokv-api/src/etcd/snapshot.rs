@@ -27,7 +27,7 @@ pub(super) async fn begin(etcd: &Etcd, gate: Gate) -> Result<Responses<SnapshotR
     };
     // Prepare inside the stream, because a large store can take longer than the request timeout.
     let prepared = async move {
-        let (export, permit) = node.tasks().compute("etcd snapshot", prepare).await.or(Err(CallError::ThreadFailed))?;
+        let (export, permit) = node.tasks().compute(prepare).await.or(Err(CallError::ThreadFailed))?;
         Ok::<_, Status>(responses(&node, export, permit))
     };
     Ok(stream::once(prepared).try_flatten().boxed())

@@ -77,7 +77,7 @@ impl Room<'_> {
     /// allocator release the memory sooner.
     async fn run<T: Send + 'static>(self, job: impl FnOnce() -> T + Send + 'static) -> Result<T, BackupError> {
         let Some(tasks) = self.tasks else { return Ok(job()) };
-        let done = tasks.compute("backup-load", job).await;
+        let done = tasks.run_disk("backup-load", async { Ok(job()) }).await;
         done.map_err(|error| BackupError::Local(format!("failed to load the backup: {error}")))
     }
 

@@ -119,7 +119,7 @@ impl Shipper<'_> {
         let mut reader = node.snapshots().reader(snapshot).await.map_err(|error| not_copied("snapshot", error))?;
         let (mut writer, mut number) = (PartWriter::default(), 0);
         while let Some(chunk) = reader.next_chunk().await.map_err(|error| not_copied("snapshot", error))? {
-            let compressed = node.tasks().compute("backup-compress", move || (writer.push(&chunk), writer));
+            let compressed = node.tasks().compute(move || (writer.push(&chunk), writer));
             let part;
             (part, writer) = compressed.await.map_err(|error| not_copied("snapshot", error))?;
             if let Some(part) = part.map_err(|error| not_copied("snapshot", error))? {
@@ -215,7 +215,7 @@ impl Shipper<'_> {
         self.announce(last.index).await?;
         let (previous, state_hash) = (self.last, stats.map(|stats| stats.state_hash));
         let encode = move || object::encode_log(previous.as_ref(), &entries, state_hash);
-        let object = node.tasks().compute("backup-compress", encode).await.flatten();
+        let object = node.tasks().compute(encode).await.flatten();
         let object = object.map_err(|error| not_copied("log", error))?;
         self.backup.target().put(&log_path(&self.folder, &name), object).await?;
         (self.shipped, self.last) = (Some(last.index), Some(last));

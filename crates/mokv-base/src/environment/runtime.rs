@@ -223,13 +223,17 @@ impl Tasks {
         drop(self.spawn_disk("free", async move { drop(value) }.boxed()));
     }
 
-    /// Runs a long computation on its own thread, so that it does not delay requests and heartbeats.
-    pub async fn compute<T: Send + 'static>(
-        &self,
-        name: &str,
-        job: impl FnOnce() -> T + Send + 'static,
-    ) -> io::Result<T> {
-        self.run_disk(name, async move { Ok(job()) }).await
+    /// Runs a long computation on a thread of tokio's pool, so that it does not delay requests and heartbeats.
+    pub async fn compute<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        let computing = match self.inner.disk_tasks {
+            DiskTasks::Inline => self.spawn(async move { job() }),
+            DiskTasks::Threads => {
+                let tasks = self.for_clients();
+                let runtime = tasks.runtime().cloned().unwrap_or_else(Handle::current);
+                runtime.spawn_blocking(move || NODE.sync_scope(tasks, job))
+            }
+        };
+        Ok(computing.await?)
     }
 
     /// Aborts all of the node's tasks, as in a crash. Tasks spawned later are aborted immediately.
@@ -461,6 +465,21 @@ mod tests {
         assert!(!of_clients.await.expect("a task"));
         tasks.abort();
         assert!(of_library.await.expect_err("the thread has ended").is_cancelled());
+    }
+
+    #[tokio::test]
+    async fn computations_share_threads() {
+        let (tasks, mut threads) = (Tasks::new(1, DiskTasks::Threads), Vec::new());
+        // A thread may still be busy just after its result has arrived, so the next job may get a new one.
+        for _ in 0..1000 {
+            let thread = tasks.compute(|| std::thread::current().id()).await.expect("a thread");
+            assert_ne!(thread, std::thread::current().id());
+            if threads.contains(&thread) {
+                return;
+            }
+            threads.push(thread);
+        }
+        panic!("each job has started a thread");
     }
 
     #[tokio::test]

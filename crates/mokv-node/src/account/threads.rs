@@ -33,7 +33,7 @@ impl ConnectionBudget {
                 () = caller.closed() => return,
                 thread = thread => thread,
             };
-            drop(account.tasks.compute("client-work", job).await);
+            drop(account.tasks.compute(job).await);
         });
         wanted
     }

@@ -372,7 +372,7 @@ async fn release_large(tasks: Tasks, shared: Arc<Shared>) {
             }
             // Use another thread if possible, because freeing millions of records would stall requests.
             let store = shared.store.clone();
-            if tasks.compute("history-free", move || store.release_large(revision)).await.is_err() {
+            if tasks.compute(move || store.release_large(revision)).await.is_err() {
                 shared.store.release_large(revision);
             }
         }

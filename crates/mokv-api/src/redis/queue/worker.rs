@@ -185,7 +185,7 @@ impl Worker {
         let run = move || {
             (Group::run(attempt, &tickets, steps_max, &screen, &mut interpreter), is_kept.then_some(interpreter))
         };
-        let ran = if has_script { self.gate.node().tasks().compute("script", run).await } else { Ok(run()) };
+        let ran = if has_script { self.gate.node().tasks().compute(run).await } else { Ok(run()) };
         let (group, interpreter) = ran.map_err(|error| RequestError::Unavailable { reason: error.to_string() })?;
         self.interpreter = interpreter;
         Ok(group)

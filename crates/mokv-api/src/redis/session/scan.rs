@@ -1,4 +1,4 @@
-//! `SCAN`, `KEYS` and `DBSIZE`. They need permission to read their whole range. Searches run on a thread of their own.
+//! `SCAN`, `KEYS` and `DBSIZE`. They need permission to read their whole range. Long searches run on another thread.
 
 use bytes::Bytes;
 use mokv_node::CallError;
@@ -19,6 +19,10 @@ const LIST_MEMORY_BYTES_MAX: usize = 3 * LIST_BYTES_MAX;
 
 /// Maximum length of a pattern. It is limited because long patterns are slow to match.
 const PATTERN_BYTES_MAX: usize = 1 << 10;
+
+/// Number of keys that `SCAN` looks at without `COUNT`. Redis takes 10, but here every call costs a round trip between
+/// the nodes.
+const COUNT: usize = 250;
 
 /// A search for the keys that match a pattern.
 struct Search {
@@ -63,7 +67,7 @@ impl Session {
     pub(super) async fn scan(&mut self, arguments: &[Bytes]) -> Answer {
         let cursor = std::str::from_utf8(&arguments[0]).ok().and_then(|text| text.parse::<u64>().ok());
         let cursor = cursor.ok_or_else(|| Failure::error("invalid cursor"))?;
-        let (mut pattern, mut count, mut wants_strings) = (Bytes::from_static(b"*"), 10, true);
+        let (mut pattern, mut count, mut wants_strings) = (Bytes::from_static(b"*"), COUNT, true);
         for option in arguments[1..].chunks(2) {
             match (&*keyword(&option[0]), option.get(1)) {
                 ("match", Some(value)) => pattern = value.clone(),
@@ -100,7 +104,9 @@ impl Session {
         if pattern.len() > PATTERN_BYTES_MAX {
             return Err(Failure::error(format_args!("a pattern may have {PATTERN_BYTES_MAX} bytes at most")));
         }
-        let start = glob::literal_prefix(&pattern).into();
+        let start: Bytes = glob::literal_prefix(&pattern).into();
+        // Matching a key can read it once for each byte of the pattern that follows its literal prefix.
+        let is_short = count.saturating_mul((pattern.len() - start.len()).max(1)) <= COUNT;
         let range = KeyRange::prefix(self.database.key(&start)).starting_at(from);
         let ranges = self.database.ranges(&start).into_iter().map(|own| own.within(&range));
         let ranges = ranges.filter(|own| !own.is_empty()).collect();
@@ -113,7 +119,7 @@ impl Session {
         // Open the read view inside the job. An open view keeps old values in memory, and the job may have to wait for
         // a thread.
         let job = move || gate.latest_view(fresh, &range).map(|view| search.run(&view));
-        Ok(self.budget.connection().compute(job).await.ok_or(CallError::Stopping)??)
+        Ok(if is_short { job() } else { self.budget.connection().compute(job).await.ok_or(CallError::Stopping)? }?)
     }
 
     pub(super) async fn count_keys(&mut self) -> Answer {
