@@ -13,7 +13,7 @@ use mokv_proto::api::kv_client::KvClient;
 use mokv_proto::auth::auth_client::AuthClient;
 use mokv_proto::cluster::cluster_client::ClusterClient;
 use mokv_proto::inspect::inspect_client::InspectClient;
-use serde_json::Value;
+use serde::Serialize;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
@@ -114,9 +114,9 @@ impl HttpCaller {
     }
 
     /// Responds with the JSON form of the latest gRPC response. If that is large, `to_json` runs on another thread.
-    pub(super) async fn respond(
+    pub(super) async fn respond<T: Serialize>(
         &self,
-        to_json: impl FnOnce() -> Value + Send + 'static,
+        to_json: impl FnOnce() -> T + Send + 'static,
     ) -> Result<Response<Body>, Problem> {
         Ok(self.budget.format(|| respond(&to_json())).await?)
     }

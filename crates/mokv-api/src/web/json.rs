@@ -3,6 +3,7 @@
 //! Data that is not UTF-8 is base64-encoded in a field with the suffix `_base64`. IDs are strings, because JavaScript
 //! cannot represent all 64-bit integers exactly.
 
+use std::borrow::Cow;
 use std::io;
 
 use base64::Engine;
@@ -12,7 +13,8 @@ use mokv_proto::api::{
     DeleteRangeResponse, DeleteResponse, GetResponse, IncrementResponse, SetResponse, TxnResponse, TxnResult,
     WatchEvent, txn_result,
 };
-use serde_json::{Map, Value, json};
+use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde_json::{Value, json};
 
 /// Pairs of JSON field names: one for UTF-8 text and one for base64-encoded binary data.
 const NAMES: [(&str, &str); 5] = [
@@ -25,6 +27,11 @@ const NAMES: [(&str, &str); 5] = [
 
 /// Encodes bytes as a JSON field. Uses `name` if the bytes are valid UTF-8, and `<name>_base64` otherwise.
 pub(super) fn bytes(name: &str, bytes: &[u8]) -> (&'static str, Value) {
+    let (name, text) = as_text(name, bytes);
+    (name, text.into())
+}
+
+fn as_text<'a>(name: &str, bytes: &'a [u8]) -> (&'static str, Cow<'a, str>) {
     let (text, base64) = NAMES.iter().find(|(text, _)| *text == name).copied().unwrap_or(NAMES[1]);
     match std::str::from_utf8(bytes) {
         Ok(value) => (text, value.into()),
@@ -36,7 +43,7 @@ pub(super) fn bytes(name: &str, bytes: &[u8]) -> (&'static str, Value) {
 ///
 /// Large JSON is measured first. A growing buffer would take up to three times its size, and escaping can already make
 /// it six times as large as the data.
-pub(super) fn append(text: &mut Vec<u8>, value: &Value, end: &str) {
+pub(super) fn append(text: &mut Vec<u8>, value: &impl Serialize, end: &str) {
     let begin = text.len();
     let mut start = Start { text, length: 0 };
     serde_json::to_writer(&mut start, value).expect("writing to memory cannot fail");
@@ -79,27 +86,63 @@ pub(super) fn key_of(pair: &GetResponse) -> &[u8] {
 }
 
 pub(super) fn pair(pair: &GetResponse, with_value: bool) -> Value {
-    let mut fields = Map::new();
-    let mut add = |(name, value): (&str, Value)| drop(fields.insert(name.to_owned(), value));
-    add(bytes("key", key_of(pair)));
-    if with_value && !pair.value_omitted {
-        add(bytes("value", &pair.value));
+    json!(Pair { pair, with_value })
+}
+
+/// A key with its metadata. Lists write it directly, which is several times faster than building a [`Value`].
+struct Pair<'a> {
+    pair: &'a GetResponse,
+    with_value: bool,
+}
+
+impl Serialize for Pair<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (Self { pair, with_value }, mut fields) = (self, serializer.serialize_map(None)?);
+        let value = (*with_value && !pair.value_omitted).then(|| as_text("value", &pair.value));
+        for (name, text) in [Some(as_text("key", key_of(pair))), value].into_iter().flatten() {
+            fields.serialize_entry(name, &text)?;
+        }
+        fields.serialize_entry("mod_revision", &pair.mod_revision)?;
+        if pair.create_revision != 0 {
+            fields.serialize_entry("create_revision", &pair.create_revision)?;
+            fields.serialize_entry("version", &pair.version)?;
+        }
+        if pair.lease_id != 0 {
+            fields.serialize_entry("lease_id", &format_args!("{}", pair.lease_id))?;
+        }
+        if pair.ttl_ms != 0 {
+            fields.serialize_entry("ttl_ms", &pair.ttl_ms)?;
+        }
+        if pair.expires_at_ms != 0 {
+            fields.serialize_entry("expires_at_ms", &pair.expires_at_ms)?;
+        }
+        fields.end()
     }
-    add(("mod_revision", pair.mod_revision.into()));
-    if pair.create_revision != 0 {
-        add(("create_revision", pair.create_revision.into()));
-        add(("version", pair.version.into()));
+}
+
+/// An object that has the pairs as `items`, followed by the fields of `rest`.
+#[derive(serde::Serialize)]
+pub(super) struct List {
+    items: Items,
+    #[serde(flatten)]
+    rest: Value,
+}
+
+struct Items {
+    pairs: Vec<GetResponse>,
+    with_values: bool,
+}
+
+impl List {
+    pub(super) fn new(pairs: Vec<GetResponse>, with_values: bool, rest: Value) -> Self {
+        Self { items: Items { pairs, with_values }, rest }
     }
-    if pair.lease_id != 0 {
-        add(("lease_id", pair.lease_id.to_string().into()));
+}
+
+impl Serialize for Items {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.pairs.iter().map(|pair| Pair { pair, with_value: self.with_values }))
     }
-    if pair.ttl_ms != 0 {
-        add(("ttl_ms", pair.ttl_ms.into()));
-    }
-    if pair.expires_at_ms != 0 {
-        add(("expires_at_ms", pair.expires_at_ms.into()));
-    }
-    Value::Object(fields)
 }
 
 /// Converts a watch event to JSON. The `type` field is either `put` or `delete`.

@@ -47,7 +47,7 @@ use mokv_base::environment::runtime::WallClock;
 use mokv_node::Node;
 use mokv_node::account::CallBudget;
 use mokv_store::access::Principal;
-use serde_json::Value;
+use serde::Serialize;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -382,7 +382,7 @@ fn not_allowed(methods: &'static str) -> Problem {
         .with_header(ALLOW, HeaderValue::from_static(methods))
 }
 
-fn respond(value: &Value) -> Response<Body> {
+fn respond(value: &impl Serialize) -> Response<Body> {
     let mut body = Vec::new();
     json::append(&mut body, value, "\n");
     text(StatusCode::OK, "application/json", exactly(body))

@@ -2,7 +2,7 @@
 
 use mokv_proto::api::browse_request::Only;
 use mokv_proto::api::{BrowseRequest, BrowseResponse, CountRequest, DeleteRangeRequest};
-use serde_json::{Value, json};
+use serde_json::json;
 use tonic::body::Body;
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Response};
@@ -79,13 +79,12 @@ async fn list(caller: &HttpCaller, text: &str) -> Result<Response<Body>, Problem
     };
     let page = caller.kv().browse(browse).await?.into_inner();
     let (has_folders, text) = (delimiter.or(delimiters).is_some(), text.to_owned());
-    caller.respond(move || page_to_json(&page, with_values, has_folders, &text)).await
+    caller.respond(move || page_to_json(page, with_values, has_folders, &text)).await
 }
 
 /// `text` is the query string that asked for the page.
-fn page_to_json(page: &BrowseResponse, with_values: bool, has_folders: bool, text: &str) -> Value {
-    let items = page.pairs.iter().map(|pair| json::pair(pair, with_values)).collect::<Vec<_>>();
-    let mut answer = json!({ "items": items, "revision": page.revision });
+fn page_to_json(page: BrowseResponse, with_values: bool, has_folders: bool, text: &str) -> json::List {
+    let mut answer = json!({ "revision": page.revision });
     if has_folders {
         let folders = page.folders.iter().map(|folder| {
             let (name, prefix) = json::bytes("prefix", &folder.prefix);
@@ -98,7 +97,7 @@ fn page_to_json(page: &BrowseResponse, with_values: bool, has_folders: bool, tex
     if !page.next.is_empty() {
         answer["next"] = next(text, &page.next, page.revision).into();
     }
-    answer
+    json::List::new(page.pairs, with_values, answer)
 }
 
 /// Builds the query string for the next page by replacing the `after` and `revision` parameters in `text`.
