@@ -46,7 +46,7 @@ use tokio::sync::watch;
 
 pub use self::leadership::contact::LeaderContact;
 pub use self::leadership::{Leader, Leadership, RaftRole, Replacement, leader_changed};
-use self::leadership::{leadership, publish_leadership};
+use self::leadership::{MembershipIds, leadership, publish_leadership};
 use self::log::Log;
 pub use self::members::{ChangeError, Member, Members, MembersChange, MembersState};
 use self::metrics::ConsensusMetrics;
@@ -122,6 +122,7 @@ pub struct Raft {
     node_id: NodeId,
     raft: openraft::Raft<TypeConfig, StateMachine>,
     leadership: watch::Receiver<Leadership>,
+    memberships: watch::Receiver<MembershipIds>,
     contact: LeaderContact,
     /// Lock held while this node is changing the membership. It distinguishes a change that is still running from one
     /// that was interrupted. Always acquire it with `try_lock`.
@@ -202,9 +203,11 @@ impl Raft {
             raft.is_initialized().await.map_err(|error| StartError::Storage(error.to_string()))?;
             let is_stop_requested = Arc::<AtomicBool>::default();
             let (publish, leadership) = watch::channel(leadership(&raft.metrics().borrow_watched(), false));
+            let (changed, memberships) = watch::channel(MembershipIds::default());
             tasks.spawn(publish_leadership(
                 raft.clone(),
                 publish,
+                changed,
                 term_state.clone(),
                 election_window.entered(),
                 is_stop_requested.clone(),
@@ -214,6 +217,7 @@ impl Raft {
                 node_id,
                 raft,
                 leadership,
+                memberships,
                 contact,
                 changing: Arc::default(),
                 counters,

@@ -288,11 +288,8 @@ impl Raft {
 
     /// Returns a stream that yields when the membership may have changed. It ends when Raft stops.
     pub fn membership_changes(&self) -> BoxStream<'static, ()> {
-        let changes = stream::unfold(self.raft.server_metrics(), |mut metrics| async move {
-            metrics.changed().await.ok()?;
-            // Wait briefly, because openraft updates `server_metrics` just before the metrics that `membership` reads.
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-            Some(((), metrics))
+        let changes = stream::unfold(self.memberships.clone(), |mut memberships| async move {
+            memberships.changed().await.ok().map(|()| ((), memberships))
         });
         changes.fuse().boxed()
     }

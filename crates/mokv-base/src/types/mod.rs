@@ -2,12 +2,14 @@
 
 pub mod backoff;
 pub mod error;
+mod first_done;
 pub mod initial_cluster;
 mod start;
 pub mod status;
 pub mod units;
 pub mod url;
 
+pub use self::first_done::first_done;
 pub use self::start::{HISTORY_MAX, IncarnationHistory, StaleIncarnation, Start};
 
 /// A random, non-zero node ID. It is stored in the data directory, so a node that starts with an empty disk gets a new

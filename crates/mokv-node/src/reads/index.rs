@@ -9,10 +9,9 @@
 use std::future::Future;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use mokv_base::environment::mutants::mutant;
 use mokv_base::environment::runtime::Tasks;
+use mokv_base::types::first_done;
 use mokv_proto::internal::LogId;
 use mokv_raft::ReadIndexError;
 use tokio::sync::{mpsc, oneshot};
@@ -129,7 +128,7 @@ where
 {
     let mut pace = Pace::new(overlap, Instant::now());
     let mut waiting: Vec<oneshot::Sender<_>> = Vec::new();
-    let mut rounds = FuturesUnordered::new();
+    let mut rounds = Vec::new();
     loop {
         let (next_start, now) = (pace.next_start(rounds.len()), Instant::now());
         if !waiting.is_empty() && next_start.is_some_and(|start| start <= now) {
@@ -138,7 +137,7 @@ where
             if !readers.is_empty() {
                 pace.last_began = now;
                 let answer = round();
-                rounds.push(async move { (answer.await, readers, now) });
+                rounds.push(Box::pin(async move { (answer.await, readers, now) }));
                 let rounds_max = if overlap == Overlap::Never { 1 } else { ROUNDS_MAX };
                 debug_assert!(rounds.len() <= rounds_max, "the rounds in flight are limited");
             }
@@ -148,7 +147,7 @@ where
         let is_paced = next_start.is_some() && !waiting.is_empty();
         tokio::select! {
             biased;
-            Some((answer, mut readers, began)) = rounds.next() => {
+            (answer, mut readers, began) = first_done(&mut rounds) => {
                 if answer.is_ok() {
                     pace.note_round(began, Instant::now());
                 }

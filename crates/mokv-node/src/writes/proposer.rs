@@ -15,10 +15,10 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::future::join_all;
 use mokv_base::environment::mutants::mutant;
 use mokv_base::environment::runtime::{Tasks, WallClock};
+use mokv_base::types::first_done;
 use mokv_base::types::units::millis;
 use mokv_cluster::health::{CutOff, until_cut_off};
 use mokv_raft::{ProposeError, Raft};
@@ -226,7 +226,7 @@ impl Proposer {
 async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
     let to = Arc::new(to);
     let mut waiting = Backlog::default();
-    let mut in_flight: FuturesUnordered<Proposal> = FuturesUnordered::new();
+    let mut in_flight: Vec<Proposal> = Vec::new();
     let mut bytes_in_flight = 0;
     let mut is_busy = false;
     let mut last_began = Instant::now();
@@ -245,7 +245,7 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
         };
         tokio::select! {
             biased;
-            Some(bytes) = in_flight.next(), if !in_flight.is_empty() => bytes_in_flight -= bytes,
+            bytes = first_done(&mut in_flight) => bytes_in_flight -= bytes,
             () = sleep_until(last_began + LONG), if has_room && is_held => {}
             received = taken, if !has_room || !is_held => {
                 if !received {
@@ -275,7 +275,7 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
             }
         }
     }
-    while in_flight.next().await.is_some() {}
+    join_all(in_flight).await;
 }
 
 /// Moves queued writes into `waiting`, blocking until there is at least one. Returns `false` once the queue is closed

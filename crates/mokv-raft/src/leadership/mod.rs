@@ -20,7 +20,10 @@ use tokio::sync::watch;
 use crate::Raft;
 use crate::state_machine::StateMachine;
 use crate::term::term_state::TermState;
-use crate::types::{MemberInfo, NodeId, TypeConfig, vote_to_proto};
+use crate::types::{LogId, MemberInfo, NodeId, TypeConfig, vote_to_proto};
+
+/// The log IDs of the latest membership, and of the latest committed one.
+pub(crate) type MembershipIds = [Option<LogId>; 2];
 
 /// The Raft role of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -225,17 +228,19 @@ impl Raft {
     }
 }
 
+/// Publishes each change of the leadership, and signals each change of the membership on `memberships`.
 pub(crate) async fn publish_leadership(
     raft: openraft::Raft<TypeConfig, StateMachine>,
     publish: watch::Sender<Leadership>,
+    memberships: watch::Sender<MembershipIds>,
     term_state: TermState,
     mut entered: watch::Receiver<u64>,
     is_stop_requested: Arc<AtomicBool>,
 ) {
-    let mut metrics = raft.metrics();
+    let (mut metrics, mut roles) = (raft.metrics(), raft.server_metrics());
     // Count at most one leader change per term, since a term has at most one leader.
     let mut last_led = None;
-    let mut last_settled = None;
+    let (mut last_settled, mut has_ended) = (None, false);
     loop {
         let mut now = {
             let metrics = metrics.borrow_watched();
@@ -244,6 +249,8 @@ pub(crate) async fn publish_leadership(
                 term_state.settle(term, index, metrics.membership_config.membership().voter_ids().collect());
             }
             last_settled = settled;
+            let ids = [&metrics.membership_config, &metrics.committed_membership_config].map(|stored| *stored.log_id());
+            memberships.send_if_modified(|last| std::mem::replace(last, ids) != ids);
             leadership(&metrics, is_stop_requested.load(Ordering::SeqCst))
         };
         // Read the latest term from `entered`, because openraft reports a new term only after saving its vote. With a
@@ -252,6 +259,8 @@ pub(crate) async fn publish_leadership(
         if now.is_leader() && term > now.term {
             (now.role, now.leader, now.term) = (RaftRole::Follower, None, term);
         }
+        // `metrics` changes at every step of openraft, so wait for it only while a commit could settle the membership.
+        let awaits_commit = now.is_leader() && last_settled.is_none();
         publish.send_if_modified(|last| {
             let another = now.leader.is_some() && Some(now.term) > last_led;
             now.leader_changes = last.leader_changes + u64::from(another);
@@ -266,7 +275,9 @@ pub(crate) async fn publish_leadership(
         });
         tokio::select! {
             biased;
-            changed = metrics.changed() => if changed.is_err() { return },
+            changed = metrics.changed(), if awaits_commit || has_ended => if changed.is_err() { return },
+            // openraft publishes `metrics` right after `roles`, on this thread.
+            changed = roles.changed(), if !has_ended => has_ended = changed.is_err(),
             Ok(()) = entered.changed() => {}
         }
     }

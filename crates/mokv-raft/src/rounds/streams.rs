@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use mokv_base::environment::lock::Locked;
 use mokv_base::environment::mutants::mutant;
-use mokv_base::environment::runtime::Tasks;
-use mokv_base::types::NodeId;
+use mokv_base::environment::runtime::{BoxTask, Tasks};
+use mokv_base::types::{NodeId, first_done};
 use mokv_proto::internal::{ConfirmRequest, ConfirmResponse};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -31,7 +31,8 @@ pub(crate) type Answers = mpsc::UnboundedSender<(NodeId, ConfirmResponse)>;
 
 /// One stream to each voter that this node asks.
 pub(crate) struct RoundStreams {
-    tasks: Tasks,
+    /// Passes new streams to the task that runs all of them. A task for each would make tokio wake a second thread.
+    opened: mpsc::UnboundedSender<BoxTask>,
     caller: Caller,
     peers: Arc<dyn PeerNetwork>,
     streams: Arc<Mutex<BTreeMap<NodeId, VoterStream>>>,
@@ -47,7 +48,21 @@ struct VoterStream {
 
 impl RoundStreams {
     pub(crate) fn new(tasks: Tasks, caller: Caller, peers: Arc<dyn PeerNetwork>) -> Self {
-        Self { tasks, caller, peers, streams: Arc::default() }
+        let (opened, mut new) = mpsc::unbounded_channel();
+        tasks.spawn(async move {
+            let mut running = Vec::new();
+            loop {
+                tokio::select! {
+                    biased;
+                    () = first_done(&mut running) => {}
+                    stream = new.recv() => match stream {
+                        Some(stream) => running.push(stream),
+                        None => return,
+                    },
+                }
+            }
+        });
+        Self { opened, caller, peers, streams: Arc::default() }
     }
 
     /// Sends `request` to `voter`. Returns `false` if the stream is not open or is backed up.
@@ -58,7 +73,7 @@ impl RoundStreams {
             drop(streams);
             let target = RpcTarget { node_id: Some(voter), rpc_addr: rpc_addr.to_owned() };
             let peer = self.peers.peer(&self.caller, &target, ConnectionClass::Confirm);
-            self.tasks.spawn(run(self.streams.clone(), voter, peer));
+            drop(self.opened.send(Box::pin(run(self.streams.clone(), voter, peer))));
             return false;
         };
         let is_sent = stream.unanswered.len() < UNANSWERED_MAX
