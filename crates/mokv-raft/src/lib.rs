@@ -291,7 +291,7 @@ impl Raft {
     }
 
     /// Returns the Raft metrics collected since startup.
-    pub fn counters(&self) -> &ConsensusMetrics {
+    pub fn counters(&self) -> &Arc<ConsensusMetrics> {
         &self.counters
     }
 

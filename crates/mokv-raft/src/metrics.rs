@@ -1,8 +1,8 @@
 //! Metrics for Raft proposals, snapshots and heartbeats.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mokv_base::environment::histogram::{Histogram, HistogramSnapshot, latencies};
@@ -95,9 +95,9 @@ pub struct ConsensusStats {
 
 impl ConsensusMetrics {
     /// Records the proposal of a batch of writes. Returns a guard that tracks the batch's outcome.
-    pub fn propose(&self, writes: usize) -> Proposed<'_> {
+    pub fn propose(self: &Arc<Self>, writes: usize) -> Proposed {
         self.proposed.fetch_add(writes as u64, Ordering::Relaxed);
-        Proposed { metrics: self, writes: writes as u64, began: Instant::now(), is_applied: false }
+        Proposed { metrics: self.clone(), writes: writes as u64, began: Instant::now(), is_applied: false }
     }
 
     pub(crate) fn applied(&self, took: Duration) {
@@ -132,16 +132,20 @@ impl ConsensusMetrics {
         Some(self.nearest.load(Ordering::Relaxed)).filter(|nearest| *nearest > 0).map(Duration::from_nanos)
     }
 
-    /// Returns the current values of all metrics.
-    pub fn stats(&self) -> ConsensusStats {
+    /// Returns the number of proposed writes that are still in flight.
+    pub fn pending(&self) -> u64 {
         // Read the count of finished writes first. In the opposite order, concurrent writes could make it exceed the
         // count of proposed writes.
         let settled = self.settled.load(Ordering::Relaxed);
-        let proposed = self.proposed.load(Ordering::Relaxed);
+        self.proposed.load(Ordering::Relaxed).saturating_sub(settled)
+    }
+
+    /// Returns the current values of all metrics.
+    pub fn stats(&self) -> ConsensusStats {
         let round_trips = self.round_trips.locked();
         ConsensusStats {
-            proposed,
-            pending: proposed.saturating_sub(settled),
+            pending: self.pending(),
+            proposed: self.proposed.load(Ordering::Relaxed),
             failed: self.failed.load(Ordering::Relaxed),
             commits: self.commits.snapshot(),
             applies: self.applies.snapshot(),
@@ -154,14 +158,14 @@ impl ConsensusMetrics {
 
 /// Guard that tracks a proposed batch. Dropping it without calling `applied` counts the batch as failed.
 #[derive(Debug)]
-pub struct Proposed<'a> {
-    metrics: &'a ConsensusMetrics,
+pub struct Proposed {
+    metrics: Arc<ConsensusMetrics>,
     writes: u64,
     began: Instant,
     is_applied: bool,
 }
 
-impl Proposed<'_> {
+impl Proposed {
     /// Records that the proposal has been applied.
     pub fn applied(mut self) {
         self.is_applied = true;
@@ -169,7 +173,7 @@ impl Proposed<'_> {
     }
 }
 
-impl Drop for Proposed<'_> {
+impl Drop for Proposed {
     fn drop(&mut self) {
         self.metrics.settled.fetch_add(self.writes, Ordering::Relaxed);
         if !self.is_applied {
@@ -184,7 +188,7 @@ mod tests {
 
     #[test]
     fn proposals_are_pending_until_applied_or_dropped() {
-        let metrics = ConsensusMetrics::default();
+        let metrics = Arc::<ConsensusMetrics>::default();
         let counts = || {
             let stats = metrics.stats();
             (stats.proposed, stats.pending, stats.failed, stats.commits.count())

@@ -21,6 +21,7 @@ use mokv_base::environment::runtime::{Tasks, WallClock};
 use mokv_base::types::first_done;
 use mokv_base::types::units::millis;
 use mokv_cluster::health::{CutOff, until_cut_off};
+use mokv_raft::metrics::Proposed;
 use mokv_raft::{ProposeError, Raft};
 use mokv_store::ClusterTime;
 use mokv_store::command::{Batch, BatchTime, Group, Outcome, OutcomeResult};
@@ -60,10 +61,11 @@ const PAUSE_PER_VISIT: Duration = Duration::from_micros(1);
 /// higher limit would only make the batches smaller.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
 
+/// With this many writes in flight and a fast network, later writes wait and share the next batch. Fewer, larger batches
+/// cost every node less. A second writer does not wait, because it would share its batch with no other.
+const BUSY_WRITES: u64 = 2;
+
 /// Maximum round-trip time to the nearest voter for the network to count as fast.
-///
-/// On a fast network, the leader replicates one batch at a time. This produces fewer, larger batches, which reduces
-/// overhead on every node.
 const NEAR: Duration = Duration::from_millis(2);
 
 /// Maximum time to wait for an in-flight batch before proposing the next one.
@@ -234,7 +236,7 @@ async fn run(to: Proposing, mut queue: mpsc::Receiver<Waiting>) {
         let room = if in_flight.is_empty() { usize::MAX } else { to.bytes_max.saturating_sub(bytes_in_flight) };
         let has_room = in_flight.len() < BATCHES_IN_FLIGHT_MAX
             && waiting.next.front().is_none_or(|next: &Waiting| next.group.bytes() <= room);
-        let is_held = !in_flight.is_empty() && last_began.elapsed() < LONG && to.is_near();
+        let is_held = !in_flight.is_empty() && last_began.elapsed() < LONG && to.should_hold();
         // Leave new writes in the queue while too much is in flight. If this node is cut off from the cluster, dequeue
         // them anyway, so that they can be rejected.
         let taken = async {
@@ -340,9 +342,9 @@ fn next_batch(to: &Arc<Proposing>, waiting: &mut VecDeque<Waiting>, room: usize)
     if groups.is_empty() {
         return None;
     }
-    let to = to.clone();
+    let (to, counted) = (to.clone(), to.raft.counters().propose(commands));
     let proposal = async move {
-        let mut proposed = pin!(to.propose(groups, forwarded, term));
+        let mut proposed = pin!(to.propose(groups, forwarded, term, counted));
         tokio::select! {
             biased;
             result = &mut proposed => {
@@ -360,8 +362,9 @@ fn next_batch(to: &Arc<Proposing>, waiting: &mut VecDeque<Waiting>, room: usize)
 }
 
 impl Proposing {
-    fn is_near(&self) -> bool {
-        self.raft.counters().nearest().is_none_or(|nearest| nearest <= NEAR)
+    fn should_hold(&self) -> bool {
+        let counters = self.raft.counters();
+        counters.pending() >= BUSY_WRITES && counters.nearest().is_none_or(|nearest| nearest <= NEAR)
     }
 
     /// Proposes the commands of all `groups` as one log entry in `term`.
@@ -373,6 +376,7 @@ impl Proposing {
         groups: Vec<Group>,
         forwarded: Vec<(Placed, usize)>,
         term: u64,
+        proposed: Proposed,
     ) -> Result<Vec<Outcome>, ProposeError> {
         // A batch before the catch-up would hide the stop, and a TTL that it starts would end early.
         if self.clock.phase() == Phase::Stopped
@@ -382,7 +386,6 @@ impl Proposing {
         }
         // A newly elected leader may not know the cluster time yet. In that case, use a timestamp of zero, which leaves
         // the store's clock unchanged.
-        let proposed = self.raft.counters().propose(groups.iter().map(Group::commands).sum());
         let stamp = self.clock.stamp().filter(|stamp| stamp.term == term);
         let cluster_time = stamp.map_or_else(ClusterTime::default, |stamp| stamp.cluster_time);
         let wall_time = self.wall_clock.now();
