@@ -105,7 +105,9 @@ impl Peer for PeerService {
     async fn append(&self, requests: MessageStream<AppendRequest>) -> Result<AnswerStream<AppendResponse>, Status> {
         let admission = AppendLimiter::new(self.node.log().clone(), self.node.raft().term_state().clone());
         let (outdated, mut higher_vote) = oneshot::channel();
-        let answers = self.node.raft().append(authorize(self.node.clone(), admission.clone(), requests, outdated));
+        let (requests, watches) =
+            (authorize(self.node.clone(), admission.clone(), requests, outdated), self.node.watches().clone());
+        let answers = self.node.raft().append(requests, move || watches.has_watchers());
         // If the leader's term is outdated, reply with the newer term, so that the leader steps down. This node may be
         // the only member that can still tell the leader about that term.
         let rejection = stream::once(async move { higher_vote.try_recv() })

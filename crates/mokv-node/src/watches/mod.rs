@@ -80,6 +80,8 @@ pub struct Watches {
 struct Shared {
     store: Store,
     hub: Mutex<Hub>,
+    /// Number of watchers, which consensus reads without waiting for the hub.
+    watchers: AtomicU64,
     /// Notified when a watcher joins the hub.
     joined: Notify,
     /// Number of watchers of each user, counted while permissions are on.
@@ -93,8 +95,8 @@ impl Watches {
     /// shutdown.
     pub fn start(tasks: &Tasks, store: Store) -> Self {
         let hub = Mutex::new(Hub::new(store.revision(), tasks.rng()));
-        let (joined, by_user, events, compacted) = Default::default();
-        let shared = Arc::new(Shared { store, hub, joined, by_user, events, compacted });
+        let (watchers, joined, by_user, events, compacted) = Default::default();
+        let shared = Arc::new(Shared { store, hub, watchers, joined, by_user, events, compacted });
         let watches = Self { shared };
         watches.shared.store.hold_large();
         tasks.spawn(release_large(tasks.clone(), watches.shared.clone()));
@@ -125,6 +127,7 @@ impl Watches {
             hub.pass_if_idle(newest);
             hub.join(&range, Instant::now())
         };
+        self.shared.watchers.fetch_add(1, Ordering::Relaxed);
         self.shared.joined.notify_one();
         let (shared, cursor) = (self.shared.clone(), Cursor::after(after));
         Watcher { shared, id, user: None, range, cursor, is_within: false, is_at_end: false, search: None }
@@ -140,6 +143,11 @@ impl Watches {
         *by_user.entry(user.clone()).or_default() += 1;
         watcher.user = Some(user.clone());
         Ok(())
+    }
+
+    /// Returns whether anything is watched on this node.
+    pub(crate) fn has_watchers(&self) -> bool {
+        self.shared.watchers.load(Ordering::Relaxed) > 0
     }
 
     /// Ends all current and future watches.
@@ -327,6 +335,7 @@ impl fmt::Debug for Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         self.shared.hub().leave(self.id, &self.range);
+        self.shared.watchers.fetch_sub(1, Ordering::Relaxed);
         if let Some(user) = &self.user {
             let mut by_user = self.shared.by_user();
             if let Some(count) = by_user.remove(user).filter(|count| *count > 1) {

@@ -19,7 +19,11 @@ use crate::{Raft, Replacement};
 impl Raft {
     /// Handles a stream of append requests. Each request is acknowledged once its entries are on disk, and no promise to
     /// an earlier leader is left.
-    pub fn append(&self, requests: MessageStream<internal::AppendRequest>) -> AnswerStream<internal::AppendResponse> {
+    pub fn append(
+        &self,
+        requests: MessageStream<internal::AppendRequest>,
+        has_watchers: impl Fn() -> bool + Send + 'static,
+    ) -> AnswerStream<internal::AppendResponse> {
         // End the stream at the first malformed request, as if the connection had dropped.
         let requests = requests.map(network::append_from_proto).scan((), |(), request| {
             std::future::ready(
@@ -33,17 +37,20 @@ impl Raft {
         let contact = self.contact.clone();
         let requests = requests.inspect(move |_| contact.note());
         let answers = Box::pin(self.raft.stream_append(Box::pin(requests)));
-        let answers = stream::unfold((answers, self.clone()), |(mut answers, raft)| async move {
-            let answer = answers.next().await?;
-            if let Ok(Ok(Some(matched))) = &answer {
-                raft.term_state.hold_over().await;
-                if let Some(committed) = raft.term_state.acknowledge(log_id_to_proto(matched)) {
-                    raft.learn_commit(&committed);
+        let answers =
+            stream::unfold((answers, self.clone(), has_watchers), |(mut answers, raft, has_watchers)| async move {
+                let answer = answers.next().await?;
+                if let Ok(Ok(Some(matched))) = &answer {
+                    raft.term_state.hold_over().await;
+                    if let Some(committed) = raft.term_state.acknowledge(log_id_to_proto(matched)) {
+                        raft.learn_commit(&committed);
+                    }
                 }
-            }
-            let answer = answer.map(|result| network::append_result_to_proto(result, !raft.log.has_room()));
-            Some((answer.map_err(stopped), (answers, raft)))
-        });
+                let own =
+                    internal::Matched { log_id: None, disk_full: !raft.log.has_room(), has_watchers: has_watchers() };
+                let answer = answer.map(|result| network::append_result_to_proto(result, own));
+                Some((answer.map_err(stopped), (answers, raft, has_watchers)))
+            });
         answers.boxed()
     }
 

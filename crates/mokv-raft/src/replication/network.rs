@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -192,6 +192,7 @@ impl Network {
                 target,
             ),
             heartbeats: Mutex::default(),
+            has_watchers: Arc::default(),
             snapshots: self.snapshots.clone(),
             store: self.store.clone(),
             options: self.options,
@@ -237,6 +238,8 @@ pub struct MemberClient {
     problem: Tracker,
     /// The open heartbeat stream, kept for reuse if the last heartbeat succeeded.
     heartbeats: Mutex<Option<Heartbeats>>,
+    /// Whether the member had watchers when it last acknowledged entries.
+    has_watchers: Arc<AtomicBool>,
     snapshots: Snapshots,
     store: Store,
     options: NetworkOptions,
@@ -480,7 +483,9 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
         let limit = self.options.append_timeout;
         let unanswered = Unanswered::new(limit);
         let (sent, quiet, store) = (unanswered.clone(), self.quiet.clone(), self.store.clone());
-        let requests = commit_news::with_entries(input).then(move |request| {
+        let (has_watchers, counters) = (self.has_watchers.clone(), self.counters.clone());
+        let is_urgent = move || has_watchers.load(Ordering::Relaxed) && counters.pending() < commit_news::BUSY_WRITES;
+        let requests = commit_news::with_entries(input, is_urgent).then(move |request| {
             let (sent, quiet, store) = (sent.clone(), quiet.clone(), store.clone());
             async move {
                 quiet.over().await;
@@ -505,6 +510,7 @@ impl RaftNetworkV2<TypeConfig> for MemberClient {
                     Ok(Some(answer)) => {
                         if let Ok(internal::AppendResponse { result: Some(Answer::Matched(matched)) }) = &answer {
                             this.term_state.note_room(this.target, matched);
+                            this.has_watchers.store(matched.has_watchers, Ordering::Relaxed);
                         }
                         append_result(answer)
                     }
@@ -636,10 +642,13 @@ fn append_result(answer: Result<internal::AppendResponse, Status>) -> RpcResult<
 }
 
 /// Converts openraft's append result to a protobuf response. Omits the conflict hint, because the leader can find the
-/// last common entry without it.
-pub(crate) fn append_result_to_proto(result: AppendResult<TypeConfig>, disk_full: bool) -> internal::AppendResponse {
+/// last common entry without it. `own` is what an acknowledgement says about this node.
+pub(crate) fn append_result_to_proto(
+    result: AppendResult<TypeConfig>,
+    own: internal::Matched,
+) -> internal::AppendResponse {
     let answer = match result {
-        Ok(matched) => Answer::Matched(internal::Matched { log_id: matched.as_ref().map(log_id_to_proto), disk_full }),
+        Ok(matched) => Answer::Matched(internal::Matched { log_id: matched.as_ref().map(log_id_to_proto), ..own }),
         Err(AppendError::Conflict { log_id, hint: _ }) => Answer::Conflict(log_id_to_proto(&log_id)),
         Err(AppendError::HigherVote(vote)) => Answer::HigherVote(vote_to_proto(&vote)),
     };

@@ -484,7 +484,7 @@ mod tests {
     fn a_full_follower_vouches_for_no_announcement() {
         let state = leader(3);
         for (member, index, disk_full) in [(2, 5, false), (3, 7, false), (4, 9, false), (3, 8, true)] {
-            state.note_room(member, &Matched { log_id: Some(at(2, index)), disk_full });
+            state.note_room(member, &Matched { log_id: Some(at(2, index)), disk_full, has_watchers: false });
         }
         assert_eq!(state.acknowledged_with_room(), Some(5), "voter 3 is full, and 4 is a learner");
     }

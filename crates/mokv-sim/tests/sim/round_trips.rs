@@ -1,15 +1,16 @@
-//! Counts the round trips that reads and forwarded writes take between distant nodes.
+//! Counts the round trips and the waits that reads, writes and their events take.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::{FutureExt, StreamExt};
 use mokv_node::Freshness;
 use mokv_sim::net::Weather;
 use mokv_sim::plan::Plan;
 use mokv_sim::run::World;
 use mokv_store::access::Principal;
-use mokv_store::command;
-use tokio::time::{Instant, sleep};
+use mokv_store::{KeyRange, command};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::scenario::{Expected, PATIENCE, SEEDS, all_ready, client_at, each_seed, ensure, leader, planted, set};
 
@@ -82,6 +83,63 @@ fn a_forwarded_write_takes_one_round_trip_and_every_read_sees_it() {
             Ok(())
         },
     );
+}
+
+#[test]
+fn on_a_fast_network_the_second_write_is_proposed_at_once_and_later_ones_wait() {
+    let weather = Weather { latency_min: Duration::ZERO, latency_max: Duration::ZERO, ..Weather::default() };
+    let plan = |seed| Plan { weather: weather.clone(), ..Plan::quiet(seed, 3) };
+    each_seed(SEEDS, plan, |world| async move {
+        warm_up(&world).await?;
+        let node = world.cluster.running(leader(&world).await?).ok_or("it is down")?.node;
+        for host in 0..3 {
+            world.cluster.disk_control(host).set(|disk| (disk.sync_min, disk.sync_max) = (TRIP, TRIP));
+        }
+        let mut in_flight = Vec::new();
+        for _ in 0..3 {
+            let (writer, deadline) = (node.clone(), Instant::now() + PATIENCE);
+            node.tasks()
+                .spawn(async move { writer.write(&Principal::Plain, command::delete("missing"), deadline).await });
+            sleep(Duration::from_millis(1)).await;
+            in_flight.push(node.raft().counters().pending());
+        }
+        ensure(in_flight == [1, 2, 2], format_args!("writes in flight: {in_flight:?}"))
+    });
+}
+
+#[test]
+fn a_follower_with_watchers_learns_of_a_commit_first() {
+    let plan = |seed| distant(seed, 3);
+    each_seed(SEEDS, plan, |world| async move {
+        warm_up(&world).await?;
+        let first = leader(&world).await?;
+        let node = |step| world.cluster.running((first + step) % 3).map(|running| running.node).ok_or("it is down");
+        let (watched, other, mut client) = (node(1)?, node(2)?, client_at(&world, first, 900));
+        let _watcher = watched.watches().watch(KeyRange::all(), watched.store().revision());
+        let revision = watched.store().revision() + 1;
+        let applied = async |node: &mokv_node::Node| {
+            node.store().progress().wait_for(|now| now.revision >= revision).await.ok().map(|_| Instant::now())
+        };
+        let (written, watched, other) = tokio::join!(set(&mut client, "key"), applied(&watched), applied(&other));
+        written.and(ensure(watched < other, format_args!("with watchers at {watched:?}, without at {other:?}")))
+    });
+}
+
+#[test]
+fn writes_wake_no_task_that_follows_the_membership() {
+    let plan = |seed| distant(seed, 3);
+    each_seed(SEEDS, plan, |world| async move {
+        warm_up(&world).await?;
+        for (host, running) in world.cluster.all_running() {
+            let mut changes = running.node.raft().membership_changes();
+            // A new stream may report an earlier change.
+            changes.next().now_or_never();
+            set(&mut client_at(&world, host, 900 + host as u64), "key").await?;
+            let woken = timeout(10 * TRIP, changes.next()).await;
+            ensure(woken.is_err(), format_args!("host {host} reports a change of the membership"))?;
+        }
+        Ok(())
+    });
 }
 
 planted! {
