@@ -7,7 +7,11 @@
 //! A stream is checked only when it opens, because restarting either node closes the connection. If the peer's
 //! incarnation later turns out to be outdated, the next call to that peer fails. Heartbeats ensure that such a call
 //! happens soon.
+//!
+//! Entries, confirmation rounds and forwarded requests travel as [`frames`], unless the other node or a proxy before it
+//! refuses those. They then use gRPC like all other calls.
 
+pub(crate) mod frames;
 mod network;
 pub(crate) mod port;
 
@@ -36,17 +40,23 @@ use mokv_raft::peer::{
     questions,
 };
 use mokv_raft::types::NodeId;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::body::Body;
+use tonic::codegen::http::header::HOST;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::server::NamedService;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
+use self::frames::Socket;
 pub use self::network::GrpcNetwork;
-use self::network::Route;
+use self::network::{CONNECT_TIMEOUT, Route};
 use crate::port::open_connections::ConnectionInfo;
+
+const APPEND: &str = "/mokv.internal.v1.Peer/Append";
+const FORWARD: &str = "/mokv.internal.v1.Peer/Forward";
+const CONFIRM: &str = "/mokv.internal.v1.Peer/Confirm";
 
 const CLUSTER: &str = "mokv-cluster";
 const FROM: &str = "mokv-from";
@@ -134,6 +144,24 @@ impl GrpcPeer {
         self.caller.admit_answer(self.to()?, &start)?;
         Ok(response.into_inner())
     }
+
+    /// Opens a connection for the frames of the streaming call at `path`. Returns `None` if the call must use gRPC, which
+    /// then also reports why the peer refuses this node.
+    async fn frames(&self, path: &'static str) -> Result<Option<Socket>, Status> {
+        // The stream of heartbeats is not polled between them, so it would send no keep-alives.
+        if self.route.class == ConnectionClass::Heartbeat {
+            return Ok(None);
+        }
+        let io = self.network.connect(&self.route).await;
+        let io = io.inspect_err(|status| self.network.failed(&self.route, status))?;
+        let request = http::Request::post(path).header(HOST, self.route.scheme_and_address().1).body(String::new());
+        let mut request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        request.headers_mut().extend(self.request(())?.into_parts().0.into_headers());
+        let Ok(Some((socket, headers))) = timeout(CONNECT_TIMEOUT, frames::upgrade(io, request)).await else {
+            return Ok(None);
+        };
+        self.answer(Ok(Response::from_parts(MetadataMap::from_headers(headers), Some(socket), Extensions::new())))
+    }
 }
 
 /// Wraps a request stream in a named type. Passing a boxed stream directly to the generated client does not compile.
@@ -150,7 +178,10 @@ impl<T> Stream for Outgoing<T> {
 #[tonic::async_trait]
 impl Peer for GrpcPeer {
     async fn append(&self, requests: MessageStream<AppendRequest>) -> Result<AnswerStream<AppendResponse>, Status> {
-        Ok(self.answer(self.peer()?.append(self.request(Outgoing(requests))?).await)?.boxed())
+        match self.frames(APPEND).await? {
+            Some(socket) => Ok(socket.call(requests)),
+            None => Ok(self.answer(self.peer()?.append(self.request(Outgoing(requests))?).await)?.boxed()),
+        }
     }
 
     async fn snapshot(&self, chunks: MessageStream<SnapshotChunk>) -> Result<SnapshotResponse, Status> {
@@ -158,11 +189,17 @@ impl Peer for GrpcPeer {
     }
 
     async fn forward(&self, requests: MessageStream<ForwardRequest>) -> Result<AnswerStream<ForwardResponse>, Status> {
-        Ok(self.answer(self.peer()?.forward(self.request(Outgoing(requests))?).await)?.boxed())
+        match self.frames(FORWARD).await? {
+            Some(socket) => Ok(socket.call(requests)),
+            None => Ok(self.answer(self.peer()?.forward(self.request(Outgoing(requests))?).await)?.boxed()),
+        }
     }
 
     async fn confirm(&self, requests: MessageStream<ConfirmRequest>) -> Result<AnswerStream<ConfirmResponse>, Status> {
-        Ok(self.answer(self.peer()?.confirm(self.request(Outgoing(requests))?).await)?.boxed())
+        match self.frames(CONFIRM).await? {
+            Some(socket) => Ok(socket.call(requests)),
+            None => Ok(self.answer(self.peer()?.confirm(self.request(Outgoing(requests))?).await)?.boxed()),
+        }
     }
 
     async fn ask(&self, question: Question) -> Result<Answer, Status> {
@@ -291,6 +328,33 @@ pub struct Checked {
     inner: PeerServer<Answering>,
 }
 
+impl Checked {
+    /// Accepts a request for frames, and serves them in a task of their own.
+    fn serve_frames(&self, request: http::Request<Body>) -> http::Response<Body> {
+        let (service, tasks) = (PeerService::new(self.node.clone()), self.node.tasks());
+        let Some(path) = [APPEND, FORWARD, CONFIRM].into_iter().find(|path| *path == request.uri().path()) else {
+            return Status::unimplemented("this call has no frames").into_http();
+        };
+        if let Some(connection) = request.extensions().get::<ConnectionInfo>() {
+            connection.stop_joining_writes();
+            if path != FORWARD {
+                connection.do_not_wait();
+            }
+        }
+        let (response, socket) = frames::accept(request);
+        let tasks = if path == APPEND { tasks.for_consensus() } else { tasks.for_clients() };
+        tasks.spawn(async move {
+            let Some(socket) = socket.await else { return };
+            match path {
+                APPEND => socket.serve(|requests| service.append(requests)).await,
+                FORWARD => socket.serve(|requests| service.forward(requests)).await,
+                _ => socket.serve(|requests| service.confirm(requests)).await,
+            }
+        });
+        response
+    }
+}
+
 impl NamedService for Checked {
     const NAME: &'static str = PeerServer::<Answering>::NAME;
 }
@@ -315,7 +379,10 @@ impl Service<http::Request<Body>> for Checked {
             Ok(start) => start,
             Err(status) => return Box::pin(std::future::ready(Ok(status.into_http()))),
         };
-        let answering = self.inner.call(request);
+        let answering = match frames::is_requested(&request) {
+            true => Box::pin(std::future::ready(Ok(self.serve_frames(request)))),
+            false => self.inner.call(request),
+        };
         Box::pin(async move {
             let mut response = answering.await?;
             response.headers_mut().insert(START, start);
@@ -383,15 +450,9 @@ fn start_from_text(text: &str) -> Option<(u64, Vec<u64>)> {
     Some((incarnation, numbers.ok()?))
 }
 
-/// Converts a gRPC stream to a plain message stream that ends at the first error.
-fn messages<T: Send + 'static>(stream: Streaming<T>) -> MessageStream<T> {
-    unbroken(stream).boxed()
-}
-
-fn unbroken<T>(stream: impl Stream<Item = Result<T, Status>>) -> impl Stream<Item = T> {
-    stream
-        .take_while(|message| std::future::ready(message.is_ok()))
-        .filter_map(|message| std::future::ready(message.ok()))
+/// Converts a stream from the network to a plain message stream that ends at the first error.
+fn messages<T: Send + 'static>(stream: impl Stream<Item = Result<T, Status>> + Send + 'static) -> MessageStream<T> {
+    stream.scan((), |(), message| std::future::ready(message.ok())).boxed()
 }
 
 /// Tells graceful shutdown not to wait for this request's connection to close.
@@ -412,13 +473,12 @@ mod tests {
     use mokv_raft::peer::is_refused;
     use mokv_raft::peer::test_caller as caller;
     use tokio::io::DuplexStream;
-    use tokio::time::{sleep, timeout};
+    use tokio::time::sleep;
 
-    use super::network::CONNECT_TIMEOUT;
     use super::*;
 
     /// A connector whose first attempt hangs. All later attempts are refused.
-    #[derive(Default)]
+    #[derive(Clone, Default)]
     struct HangsOnce {
         has_hung: bool,
     }
@@ -443,7 +503,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_call_does_not_get_the_connection_error_of_an_earlier_call() {
         let target = RpcTarget { node_id: Some(2), rpc_addr: "node-2:8400".into() };
-        let network = GrpcNetwork::over(|endpoint| endpoint.connect_with_connector_lazy(HangsOnce::default()));
+        let network = GrpcNetwork::over(HangsOnce::default());
         let peer = network.peer(&caller(1, &[1]), &target, ConnectionClass::Forward);
         let identify = || peer.identify(internal::IdentifyRequest {});
         assert!(timeout(CONNECT_TIMEOUT / 2, identify()).await.is_err(), "the first call gives up while connecting");

@@ -1,18 +1,22 @@
 //! Keeps the connections to other nodes.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use hyper_util::rt::TokioIo;
 use mokv_base::environment::lock::Locked;
 use mokv_base::environment::runtime::Tasks;
 use mokv_base::problems::{self, Problem};
-use mokv_net::{Connector, Resolver};
+use mokv_net::{BoxError, Connector, Resolver, Stream};
 use mokv_raft::peer::{ConnectionClass, RpcTarget, refusal};
 use mokv_tls::{ClientTls, Fallback};
-use tokio::time::Instant;
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Status};
+use tokio::time::{Instant, timeout};
+use tonic::codegen::Service;
+use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::{Code, ConnectError, Status};
 
 use crate::port::FRAME_BYTES;
 use crate::port::open_connections::REFUSED_CONNECTION_AGE_MIN;
@@ -23,10 +27,10 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for the response to a keep-alive ping. Together with the ping interval, it limits how long a call to a dead
 /// host can hang.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Interval between keep-alive pings on a connection that receives no data.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// HTTP/2 flow control window. Large enough for several maximum-size append requests to be in flight.
 const WINDOW_BYTES: u32 = 8 << 20;
@@ -51,14 +55,16 @@ struct Opened {
 #[derive(Clone)]
 enum Sockets {
     Real(Tasks, Resolver, Option<Tls>),
-    Simulated(Arc<dyn Fn(&Endpoint) -> Channel + Send + Sync>),
+    Simulated(Arc<dyn Fn(&Endpoint) -> Channel + Send + Sync>, Arc<dyn Fn(Uri) -> Opening + Send + Sync>),
 }
+
+type Opening = BoxFuture<'static, Result<Box<dyn Stream>, BoxError>>;
 
 /// Identifies the calls that share a connection.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Route {
     rpc_addr: String,
-    class: ConnectionClass,
+    pub(super) class: ConnectionClass,
     /// Whether the calls check the recipient's ID. Only such calls may use a host's last good address.
     is_to_member: bool,
 }
@@ -68,7 +74,15 @@ impl Route {
         Self { rpc_addr: target.rpc_addr.clone(), class, is_to_member: target.node_id.is_some() }
     }
 
-    fn scheme_and_address(&self) -> (&str, &str) {
+    fn uri(&self) -> Result<Uri, Status> {
+        let invalid = |error| Status::invalid_argument(format!("{} is not a valid address: {error}", self.rpc_addr));
+        match self.scheme_and_address() {
+            (_, "") => Err(Status::unavailable("the member has no address yet")),
+            (_, address) => format!("http://{address}").parse().map_err(invalid),
+        }
+    }
+
+    pub(super) fn scheme_and_address(&self) -> (&str, &str) {
         self.rpc_addr.split_once("://").unwrap_or(("", &self.rpc_addr))
     }
 }
@@ -79,9 +93,20 @@ impl GrpcNetwork {
         Self { sockets: Sockets::Real(tasks, resolver, tls), follows_schemes: false, channels: Arc::default() }
     }
 
-    /// Creates a network that gets its channels from `connect`, for example over simulated sockets.
-    pub fn over(connect: impl Fn(&Endpoint) -> Channel + Send + Sync + 'static) -> Self {
-        Self { sockets: Sockets::Simulated(Arc::new(connect)), follows_schemes: false, channels: Arc::default() }
+    /// Creates a network that gets its connections from `connector`, for example over simulated sockets.
+    pub fn over<C, I>(connector: C) -> Self
+    where
+        C: Service<Uri, Response = TokioIo<I>, Error = io::Error, Future: Send> + Clone + Send + Sync + 'static,
+        I: Stream + 'static,
+    {
+        let for_channels = connector.clone();
+        let channel = move |endpoint: &Endpoint| endpoint.connect_with_connector_lazy(for_channels.clone());
+        let open = move |uri| -> Opening {
+            let opening = timeout(CONNECT_TIMEOUT, connector.clone().call(uri));
+            Box::pin(async { Ok(Box::new(opening.await??.into_inner()) as Box<dyn Stream>) })
+        };
+        let sockets = Sockets::Simulated(Arc::new(channel), Arc::new(open));
+        Self { sockets, follows_schemes: false, channels: Arc::default() }
     }
 
     /// Makes each peer URL's scheme decide whether TLS is used. Without TLS files, dialling an `https` URL then fails.
@@ -92,7 +117,7 @@ impl GrpcNetwork {
     pub(super) fn channel(&self, route: &Route) -> Result<Channel, Status> {
         let moves = match &self.sockets {
             Sockets::Real(_, resolver, _) => resolver.moves(route.scheme_and_address().1),
-            Sockets::Simulated(_) => 0,
+            Sockets::Simulated(..) => 0,
         };
         let mut channels = self.channels.locked();
         if let Some(opened) = channels.get(route).filter(|opened| opened.moves == moves) {
@@ -104,12 +129,7 @@ impl GrpcNetwork {
     }
 
     fn open(&self, route: &Route) -> Result<Channel, Status> {
-        let ((scheme, address), Route { rpc_addr, is_to_member, .. }) = (route.scheme_and_address(), route);
-        if address.is_empty() {
-            return Err(Status::unavailable("the member has no address yet"));
-        }
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| Status::invalid_argument(format!("{rpc_addr} is not a valid address: {error}")))?
+        let endpoint = Endpoint::from(route.uri()?)
             .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
@@ -118,10 +138,28 @@ impl GrpcNetwork {
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES);
         let (tasks, resolver, tls) = match &self.sockets {
-            Sockets::Real(tasks, resolver, tls) => (tasks, resolver.clone(), tls),
-            Sockets::Simulated(connect) => return Ok(connect(&endpoint)),
+            Sockets::Real(tasks, resolver, tls) => (tasks, resolver, tls),
+            Sockets::Simulated(channel, _) => return Ok(channel(&endpoint)),
         };
-        let connector = match (tls, if self.follows_schemes { scheme } else { "" }) {
+        let tasks = if route.class.is_for_consensus() { tasks.for_consensus() } else { tasks.for_clients() };
+        let _entered = tasks.enter();
+        Ok(self.connector(route, resolver, tls.as_ref())?.channel(&endpoint))
+    }
+
+    /// Opens a connection that no other call shares. Its socket belongs to the caller's runtime.
+    pub(super) async fn connect(&self, route: &Route) -> Result<Box<dyn Stream>, Status> {
+        let (uri, (_, address)) = (route.uri()?, route.scheme_and_address());
+        let opening = match &self.sockets {
+            Sockets::Real(_, resolver, tls) => {
+                self.connector(route, resolver, tls.as_ref())?.open(address, Some(CONNECT_TIMEOUT))
+            }
+            Sockets::Simulated(_, open) => open(uri),
+        };
+        opening.await.map_err(|error| Status::from_error(Box::new(ConnectError(error))))
+    }
+
+    fn connector(&self, route: &Route, resolver: &Resolver, tls: Option<&Tls>) -> Result<Connector, Status> {
+        let connector = match (tls, if self.follows_schemes { route.scheme_and_address().0 } else { "" }) {
             (None, "https") => {
                 return Err(Status::unauthenticated(
                     "an https peer URL needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file on every member",
@@ -133,9 +171,7 @@ impl GrpcNetwork {
                 mokv_tls::connector(Arc::new(ClientTls::of_node(tls.of_nodes())), fallback)
             }
         };
-        let tasks = if route.class.is_for_consensus() { tasks.for_consensus() } else { tasks.for_clients() };
-        let _entered = tasks.enter();
-        Ok(connector.resolving(resolver, *is_to_member).channel(&endpoint))
+        Ok(connector.resolving(resolver.clone(), route.is_to_member))
     }
 
     /// Makes the next call open a new connection.

@@ -16,14 +16,14 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response, StatusCode, Version};
 use tonic::service::Routes;
 
-use super::{join_service, peer_service, rejected};
+use super::{frames, join_service, peer_service, rejected};
 use crate::call::http::text;
 use crate::port::incoming::{self, Places};
 use crate::port::open_connections::{ConnectionInfo, OpenConnections, Speaker};
 use crate::port::protocol;
 use crate::port::tls::Tls;
 
-/// Maximum number of connections to one peer URL. Each member opens up to six.
+/// Maximum number of connections to one peer URL. Each member opens up to seven.
 const CONNECTIONS_MAX: usize = 256;
 
 const ONLY_FOR_MEMBERS: &str = "this is a peer URL, which serves only the members: connect to a client URL";
@@ -99,8 +99,8 @@ impl Service<Request<Body>> for PeerPort {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        // Accept only HTTP/2, because a web page could make a browser send HTTP/1.1 requests to this private port.
-        if request.version() < Version::HTTP_2 {
+        // Refuse other HTTP/1.1 requests, because a web page could make a browser send them to this private port.
+        if request.version() < Version::HTTP_2 && !frames::is_requested(&request) {
             return Either::Left(ready(Ok(text(StatusCode::NOT_FOUND, "text/plain", format!("{ONLY_FOR_MEMBERS}\n")))));
         }
         let connection = request.extensions().get::<ConnectionInfo>();

@@ -68,7 +68,8 @@ pub(super) async fn serve<I>(
         .max_header_size(HEADER_BYTES_MAX as usize)
         // Queue the parts of a response instead of copying them, so that they stay charged until they are sent.
         .writev(true)
-        .serve_connection(TokioIo::new(connection), answer);
+        .serve_connection(TokioIo::new(connection), answer)
+        .with_upgrades();
     let mut connection = pin!(connection);
     tokio::select! {
         biased;

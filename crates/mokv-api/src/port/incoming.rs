@@ -381,7 +381,8 @@ impl<I: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Connection<I> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let flushed = Pin::new(&mut self.io).poll_flush(cx);
+        let flushed =
+            if self.open.is_direct() { self.io.poll_flush_now(cx) } else { Pin::new(&mut self.io).poll_flush(cx) };
         self.unless_unwelcome(cx, flushed)
     }
 

@@ -66,6 +66,14 @@ impl<I: AsyncWrite + Unpin> JoinedWrites<I> {
         Poll::Pending
     }
 
+    /// Flushes without waiting for the other tasks.
+    pub(super) fn poll_flush_now(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.waiting.is_empty() {
+            ready!(self.poll_send(cx))?;
+        }
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
     /// Writes all buffered data to the underlying connection.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.waiting.is_empty() {
@@ -105,13 +113,10 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for JoinedWrites<I> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.waiting.is_empty() {
-            if self.poll_turn(cx).is_pending() {
-                return Poll::Ready(Ok(()));
-            }
-            ready!(self.poll_send(cx))?;
+        if !self.waiting.is_empty() && self.poll_turn(cx).is_pending() {
+            return Poll::Ready(Ok(()));
         }
-        Pin::new(&mut self.io).poll_flush(cx)
+        self.poll_flush_now(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -37,12 +37,14 @@ impl OpenConnections {
     ) -> OpenConnection {
         self.0.send_modify(|open| *open += 1);
         let (open, is_counted) = (self.clone(), AtomicBool::new(true));
-        let (is_for_nodes, is_for_consensus, speaker, budget, certificate_refused, closing) = Default::default();
+        let (is_for_nodes, is_for_consensus, is_direct) = Default::default();
+        let (speaker, budget, certificate_refused, closing) = Default::default();
         let state = State {
             open,
             is_counted,
             is_for_nodes,
             is_for_consensus,
+            is_direct,
             speaker,
             budget,
             certificate_refused,
@@ -74,6 +76,10 @@ pub(crate) struct OpenConnection(ConnectionInfo);
 impl OpenConnection {
     pub(crate) fn info(&self) -> ConnectionInfo {
         self.0.clone()
+    }
+
+    pub(super) fn is_direct(&self) -> bool {
+        self.0.0.is_direct.load(Ordering::Relaxed)
     }
 
     pub(super) fn connection(&self) -> Option<&ConnectionBudget> {
@@ -117,6 +123,8 @@ struct State {
     is_for_nodes: AtomicBool,
     /// Whether the connection has carried one of [`CONSENSUS_CALLS`], and so belongs on the consensus thread.
     is_for_consensus: AtomicBool,
+    /// Whether a flush sends at once, without waiting for more responses.
+    is_direct: AtomicBool,
     /// The client's identity. Unset for a plaintext connection to a server that does not require TLS.
     speaker: OnceLock<Speaker>,
     /// When the client's certificate was refused. Unset if it was accepted, or if there is none.
@@ -204,6 +212,11 @@ impl ConnectionInfo {
         if path.strip_prefix("/mokv.internal.v1.Peer/").is_some_and(|call| CONSENSUS_CALLS.contains(&call)) {
             self.0.is_for_consensus.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Makes each flush send at once.
+    pub(crate) fn stop_joining_writes(&self) {
+        self.0.is_direct.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn is_for_consensus(&self) -> bool {

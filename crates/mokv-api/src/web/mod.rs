@@ -44,8 +44,8 @@ use futures_util::future::{BoxFuture, Either};
 use futures_util::{FutureExt, TryFutureExt};
 use http_body_util::{BodyExt, Limited};
 use mokv_base::environment::runtime::WallClock;
-use mokv_node::Node;
 use mokv_node::account::CallBudget;
+use mokv_node::{Audience, Node};
 use mokv_store::access::Principal;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -69,7 +69,9 @@ use crate::call::deadline::caller_timeout;
 use crate::call::http::{exactly, text, without_body};
 use crate::edge::{CallFuture, Edge};
 use crate::metrics::http::Pages;
+use crate::peer::frames;
 use crate::port::open_connections::ConnectionInfo;
+use crate::routes::audience_of;
 
 /// The content type prefix that identifies gRPC requests.
 ///
@@ -178,6 +180,9 @@ impl Service<Request<Body>> for Front {
                     Either::Right(timeout(limit, self.grpc.call(request)).unwrap_or_else(expired).boxed())
                 }
             };
+        }
+        if frames::is_requested(&request) && audience_of(request.uri().path()) == Audience::Nodes {
+            return Either::Left(self.grpc.call(request));
         }
         let budget = CallBudget::new(ConnectionInfo::budget_of(request.extensions(), self.web.node.account()), true);
         request.extensions_mut().insert(budget.clone());

@@ -2,13 +2,27 @@
 
 use std::time::Duration;
 
+use mokv_api::peer::GrpcNetwork;
 use mokv_client::KeyRange;
 
 use crate::harness::Setup;
+use crate::sockets::through_proxy;
 
 #[test]
 fn three_hosts_form_a_cluster_and_followers_read_what_was_written() {
-    Setup::default().run(|world| async move {
+    followers_read_what_was_written(Setup::default());
+}
+
+#[test]
+fn nodes_use_grpc_where_frames_are_refused() {
+    followers_read_what_was_written(Setup {
+        peers: || GrpcNetwork::over(tower::service_fn(through_proxy)),
+        ..Setup::default()
+    });
+}
+
+fn followers_read_what_was_written(setup: Setup) {
+    setup.run(|world| async move {
         let leader = world.leader().await;
         for index in 0..3 {
             let client = world.client_of([index]);

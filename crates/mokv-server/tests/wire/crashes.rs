@@ -43,7 +43,7 @@ fn a_crashed_host_comes_back_at_its_address_with_its_disk() {
 }
 
 async fn call_as_member(world: &World, node_id: u64, index: usize) -> Result<(), tonic::Status> {
-    let network = GrpcNetwork::over(sockets::connect);
+    let network = GrpcNetwork::over(sockets::Connector);
     let vote = Some(Vote { term: 0, node_id: 4711, committed: false });
     let question = VoteRequest { vote, ..VoteRequest::default() };
     let target = RpcTarget { node_id: Some(node_id), rpc_addr: address(index) };

@@ -40,7 +40,7 @@ async fn member(world: &World, index: usize) -> MemberClient {
 
 fn network(world: &World, index: usize) -> Network {
     let options = NetworkOptions { append_timeout: APPEND_TIMEOUT, snapshot_idle_timeout: Duration::from_secs(60) };
-    let peers = Arc::new(GrpcNetwork::over(sockets::connect));
+    let peers = Arc::new(GrpcNetwork::over(sockets::Connector));
     let node = world.node(index);
     let (caller, snapshots) = (world.impostor(STRANGER), node.snapshots().clone());
     let term_state = TermState::new(STRANGER, 0, LeaseOptions::default(), Duration::ZERO);

@@ -69,11 +69,14 @@ pub(crate) struct Setup {
     pub(crate) options: fn(&mut NodeOptions),
     /// Customizes the simulated network.
     pub(crate) network: fn(&mut turmoil::Builder),
+    /// Creates a node's connections to the other nodes.
+    pub(crate) peers: fn() -> GrpcNetwork,
 }
 
 impl Default for Setup {
     fn default() -> Self {
-        Self { nodes: 3, form: true, gossip: false, options: |_| {}, network: |_| {} }
+        let peers = || GrpcNetwork::over(sockets::Connector);
+        Self { nodes: 3, form: true, gossip: false, options: |_| {}, network: |_| {}, peers }
     }
 }
 
@@ -182,6 +185,7 @@ enum Order {
 struct Host {
     seed: u64,
     options: NodeOptions,
+    peers: fn() -> GrpcNetwork,
     disk: RefCell<SimDisk>,
     running: RefCell<Option<Node>>,
     /// Number of times the node has been started.
@@ -208,7 +212,7 @@ impl Host {
         let start = self.starts.replace_with(|starts| *starts + 1);
         let tasks = Tasks::new(self.seed ^ (start << 32), DiskTasks::Inline);
         let disk = self.disk.borrow().clone();
-        let peers = Arc::new(GrpcNetwork::over(sockets::connect));
+        let peers = Arc::new((self.peers)());
         // The simulated sockets resolve their own names.
         let resolver = Resolver::new(|host, reply| reply.send(Ok(vec![(turmoil::lookup(host), 0).into()])));
         let environment = Environment {
@@ -289,6 +293,7 @@ impl World {
             Rc::new(Host {
                 seed,
                 options,
+                peers: setup.peers,
                 disk: RefCell::default(),
                 running: RefCell::default(),
                 starts: RefCell::default(),

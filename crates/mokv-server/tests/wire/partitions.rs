@@ -49,7 +49,7 @@ async fn open_stream(network: &GrpcNetwork, world: &World, class: ConnectionClas
 #[test]
 fn keep_alive_detects_partition_on_every_connection_class() {
     Setup { nodes: 1, ..Setup::default() }.run(|world| async move {
-        let network = GrpcNetwork::over(sockets::connect);
+        let network = GrpcNetwork::over(sockets::Connector);
         let classes = [
             ConnectionClass::Log,
             ConnectionClass::Heartbeat,

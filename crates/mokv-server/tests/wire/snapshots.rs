@@ -86,7 +86,7 @@ fn redundant_snapshot_is_acknowledged_without_reading_it() {
         world.settle(PATIENCE).await;
         let status = world.status(follower);
         let leader_id = world.status(leader).node_id;
-        let peers = GrpcNetwork::over(sockets::connect);
+        let peers = GrpcNetwork::over(sockets::Connector);
         let target = RpcTarget { node_id: Some(status.node_id), rpc_addr: address(follower) };
         let peer = peers.peer(&world.impostor(STRANGER), &target, ConnectionClass::Snapshot);
         let vote = Vote { term: status.term, node_id: leader_id, committed: true };

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use hyper_util::rt::TokioIo;
 use mokv_api::Listener;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, copy_bidirectional, duplex};
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
@@ -18,7 +19,8 @@ pub(crate) fn connect(endpoint: &Endpoint) -> Channel {
 }
 
 /// Opens simulated TCP connections, resolving the host name on each attempt.
-struct Connector;
+#[derive(Clone)]
+pub(crate) struct Connector;
 
 impl Service<Uri> for Connector {
     type Response = TokioIo<TcpStream>;
@@ -35,6 +37,21 @@ impl Service<Uri> for Connector {
             Ok(TokioIo::new(TcpStream::connect(address.as_str()).await?))
         })
     }
+}
+
+/// Connects through a proxy that passes on HTTP/2 alone.
+pub(crate) async fn through_proxy(uri: Uri) -> io::Result<TokioIo<DuplexStream>> {
+    let ((near, mut far), mut server) = (duplex(64 << 10), Connector.call(uri).await?.into_inner());
+    tokio::spawn(async move {
+        let mut start = [0; 3];
+        far.read_exact(&mut start).await?;
+        if &start != b"PRI" {
+            return far.write_all(b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n").await;
+        }
+        server.write_all(&start).await?;
+        copy_bidirectional(&mut far, &mut server).await.map(drop)
+    });
+    Ok(TokioIo::new(near))
 }
 
 /// A TCP listener on a simulated host.
