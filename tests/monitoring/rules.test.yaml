@@ -16,6 +16,8 @@ tests:
       - {series: 'mokv_log_disk_full{job="mokv", cluster="c", instance="a"}', values: '0x80'}
       - {series: 'mokv_log_fsync_duration_seconds_bucket{job="mokv", cluster="c", instance="a", le="0.001"}', values: '0+10x80'}
       - {series: 'mokv_log_fsync_duration_seconds_bucket{job="mokv", cluster="c", instance="a", le="+Inf"}', values: '0+10x80'}
+      - {series: 'mokv_memory_used_bytes{job="mokv", cluster="c", instance="a"}', values: '200x80'}
+      - {series: 'mokv_memory_budget_bytes{job="mokv", cluster="c", instance="a"}', values: '250x80'}
       - {series: 'mokv_store_memory_bytes{job="mokv", cluster="c", instance="a"}', values: '50x80'}
       - {series: 'mokv_store_memory_quota_bytes{job="mokv", cluster="c", instance="a"}', values: '100x80'}
       - {series: 'mokv_raft_replication_lag_entries{job="mokv", cluster="c", instance="a", peer="b"}', values: '12x80'}
@@ -38,6 +40,7 @@ tests:
       - {eval_time: 20m, alertname: MokvDiskFull, exp_alerts: []}
       - {eval_time: 20m, alertname: MokvDiskSlow, exp_alerts: []}
       - {eval_time: 20m, alertname: MokvMemoryQuotaNear, exp_alerts: []}
+      - {eval_time: 20m, alertname: MokvMemoryBudgetNear, exp_alerts: []}
       - {eval_time: 20m, alertname: MokvReplicationLags, exp_alerts: []}
       - {eval_time: 20m, alertname: MokvConnectionsNear, exp_alerts: []}
       - {eval_time: 20m, alertname: MokvCertificateExpires, exp_alerts: []}
@@ -56,6 +59,8 @@ tests:
       - {series: 'mokv_log_fsync_duration_seconds_bucket{job="mokv", cluster="c", instance="a", le="0.0025"}', values: '4x80'}
       - {series: 'mokv_log_fsync_duration_seconds_bucket{job="mokv", cluster="c", instance="a", le="0.005"}', values: '7x80'}
       - {series: 'mokv_log_fsync_duration_seconds_bucket{job="mokv", cluster="c", instance="a", le="+Inf"}', values: '7x80'}
+      - {series: 'mokv_memory_used_bytes{job="mokv", cluster="c", instance="a"}', values: '9000000x80'}
+      - {series: 'mokv_memory_budget_bytes{job="mokv", cluster="c", instance="a"}', values: '0x80'}
       - {series: 'mokv_store_memory_bytes{job="mokv", cluster="c", instance="a"}', values: '133x80'}
       - {series: 'mokv_store_memory_quota_bytes{job="mokv", cluster="c", instance="a"}', values: '0x80'}
       - {series: 'mokv_raft_replication_lag_entries{job="mokv", cluster="c", instance="a", peer="a"}', values: '0x80'}
@@ -114,6 +119,8 @@ tests:
       - {series: 'mokv_log_fsync_duration_seconds_bucket{job="mokv", cluster="c", instance="a", le="0.1"}', values: '0+1x80'}
       - {series: 'mokv_log_fsync_duration_seconds_bucket{job="mokv", cluster="c", instance="a", le="1"}', values: '0+10x80'}
       - {series: 'mokv_log_fsync_duration_seconds_bucket{job="mokv", cluster="c", instance="a", le="+Inf"}', values: '0+10x80'}
+      - {series: 'mokv_memory_used_bytes{job="mokv", cluster="c", instance="a"}', values: '240x80'}
+      - {series: 'mokv_memory_budget_bytes{job="mokv", cluster="c", instance="a"}', values: '250x80'}
       - {series: 'mokv_store_memory_bytes{job="mokv", cluster="c", instance="a"}', values: '90x80'}
       - {series: 'mokv_store_memory_quota_bytes{job="mokv", cluster="c", instance="a"}', values: '100x80'}
       - {series: 'mokv_raft_replication_lag_entries{job="mokv", cluster="c", instance="a", peer="b"}', values: '20000x80'}
@@ -189,6 +196,13 @@ tests:
             exp_annotations:
               summary: mökv node a holds 90B, more than 85 % of its quota
               runbook: docs/monitoring.md#mokvmemoryquotanear
+      - eval_time: 20m
+        alertname: MokvMemoryBudgetNear
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c, instance: a, job: mokv}
+            exp_annotations:
+              summary: the process of mökv node a holds 240B, more than 90 % of its budget
+              runbook: docs/monitoring.md#mokvmemorybudgetnear
       - eval_time: 20m
         alertname: MokvReplicationLags
         exp_alerts:

@@ -203,7 +203,8 @@ impl Cluster for ClusterService {
         let permit = self.saves.begin()?;
         let checkpoint = gate_of(&self.node, &request).checkpoint().await?;
         let cluster_id = self.node.data_dir().identity().cluster_id.unwrap_or_default();
-        let snapshot = SnapshotStream::start(self.node.tasks(), checkpoint, &cluster_id);
+        let snapshot =
+            SnapshotStream::start(self.node.tasks(), checkpoint, &cluster_id, self.node.until_views_must_close());
         let pieces = stream::try_unfold((snapshot, permit), |(mut snapshot, permit)| async move {
             let piece = snapshot.next().await.map_err(|error| save_failed(&error))?;
             Ok(piece.map(|data| (SaveSnapshotResponse { data }, (snapshot, permit))))

@@ -115,6 +115,7 @@ struct Inner {
     logins: Logins,
     claims: Claims,
     in_flight: InFlight,
+    memory_pressure: upkeep::memory::MemoryPressure,
     /// The default quota, once the node has been ready. See [`Node::memory_quota`].
     default_quota: OnceLock<u64>,
     rejoin_check: RejoinCheck,
@@ -315,6 +316,7 @@ impl Node {
             keys: stats.keys,
             memory_bytes: self.memory_bytes(),
             memory_quota_bytes: self.memory_quota(),
+            memory_budget_bytes: self.options().memory_budget,
             state_hash: stats.state_hash.to_string(),
             sessions: stats.sessions,
             feature_level: inner.store.feature_level(),

@@ -105,6 +105,8 @@ pub struct NodeOptions {
     pub states_bytes_max: u64,
     /// Memory limit of the process in bytes. `None` means no limit.
     pub memory_budget: Option<u64>,
+    /// Whether the quota and the caches fit into `memory_budget`. Only then does exceeding the budget reject writes.
+    pub fits_budget: bool,
     /// Memory in bytes for everything that clients cause, apart from the data that they store. See [`account`].
     pub account_bytes: usize,
     /// Minimum number of bytes by which the log must grow before the next snapshot is taken.
@@ -187,6 +189,7 @@ impl NodeOptions {
             leases_max: usize::MAX,
             states_bytes_max: u64::MAX,
             memory_budget: None,
+            fits_budget: false,
             account_bytes: account::DEFAULT_BYTES,
             snapshot_log_bytes: 64 << 20,
             history_bytes: 64 << 20,

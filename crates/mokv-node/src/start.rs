@@ -37,7 +37,7 @@ use crate::reads::lease::ReadLease;
 use crate::reads::rounds::ReadIndexRounds;
 use crate::reads::sample::ReadSample;
 use crate::upkeep::saved_history::HistoryFile;
-use crate::upkeep::{compaction, history};
+use crate::upkeep::{compaction, history, memory};
 use crate::watches::Watches;
 use crate::writes::claims::Claims;
 use crate::writes::proposer::{Proposer, Proposing};
@@ -148,6 +148,7 @@ impl Node {
                 logins: Logins::default(),
                 claims: Claims::default(),
                 in_flight: InFlight::default(),
+                memory_pressure: Default::default(),
                 default_quota: Default::default(),
                 rejoin_check,
                 health,
@@ -169,6 +170,7 @@ impl Node {
             node.tasks().spawn(node.clone().share_login_uses());
             expiry::start(&node);
             node.tasks().spawn(history::expire(node.clone()));
+            consensus.spawn(memory::run(node.clone()));
             node.tasks().spawn(awaited_restore::run(node.clone()));
             if node.options().begins_with_permissions {
                 node.tasks().spawn(access::begin(node.clone()));

@@ -182,7 +182,8 @@ impl Raft {
             let round_streams = Arc::new(RoundStreams::new(tasks.for_clients(), caller.clone(), peers.clone()));
             let links = Links::new(options);
             let state_machine =
-                StateMachine::new(store.clone(), snapshots.clone(), caller.cluster_id.clone(), counters.clone());
+                StateMachine::new(store.clone(), snapshots.clone(), caller.cluster_id.clone(), counters.clone())
+                    .keeping_two_copies_up_to(options.copies_bytes_max);
             let awaited = state_machine.awaited();
             let election_window = ElectionWindow::new(options.election_timeout_min);
             let network = Network::new(

@@ -12,7 +12,7 @@ use crate::term::term_state::LeaseOptions;
 /// Maximum number of entries in one append request. The log reader separately limits the size in bytes.
 const APPEND_ENTRIES_MAX: u64 = 1024;
 
-/// Timing configuration for Raft.
+/// Configuration for Raft.
 #[derive(Debug, Clone)]
 pub struct RaftOptions {
     /// Interval at which the leader sends heartbeats to its followers.
@@ -31,6 +31,9 @@ pub struct RaftOptions {
     pub network: NetworkOptions,
     /// The leader's read lease, which is off by default.
     pub lease: LeaseOptions,
+    /// Maximum size in bytes of the store and a snapshot together. Above it, the store is unloaded before the snapshot is
+    /// installed, so it serves no reads meanwhile.
+    pub copies_bytes_max: u64,
 }
 
 impl Default for RaftOptions {
@@ -42,6 +45,7 @@ impl Default for RaftOptions {
             suspect_after: Some(Duration::from_millis(400)),
             network: NetworkOptions::default(),
             lease: LeaseOptions::default(),
+            copies_bytes_max: u64::MAX,
         }
     }
 }

@@ -510,6 +510,7 @@ impl Plan {
                     length: if self.host_without_lease == Some(host) { Duration::ZERO } else { self.read_lease },
                     clock: LeaseClock::Simulated { origin: Instant::now(), rate },
                 },
+                copies_bytes_max: if self.seed.is_multiple_of(2) { 0 } else { u64::MAX },
             },
             log: LogOptions { segment_bytes: self.segment_bytes, cache_bytes_max: self.cache_bytes },
             limits: Limits { request_timeout: self.request_timeout, ..Limits::default() },

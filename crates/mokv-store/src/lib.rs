@@ -44,7 +44,7 @@ mod writes;
 mod tests;
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use mokv_base::environment::runtime::Tasks;
@@ -54,6 +54,7 @@ use tokio::sync::watch;
 pub use self::estimate::cost::{Cost, VISITS_MAX};
 pub use self::estimate::split_change::SplitChange;
 pub use self::handle::apply::ApplyError;
+pub use self::handle::memory::RecordsSeen;
 pub use self::handle::reads::Lookup;
 pub use self::handle::status::{Position, Progress, Stats};
 pub use self::leases::lease_table::LeaseTable;
@@ -123,6 +124,8 @@ struct Shared {
     /// `progress`.
     epochs: watch::Sender<Vec<Epoch>>,
     progress: watch::Sender<Progress>,
+    /// Rises by one when the records are unloaded, and again when a snapshot has replaced them. So it is odd meanwhile.
+    unloads: AtomicU64,
     /// Runs the threads that free large amounts of memory.
     tasks: OnceLock<Tasks>,
 }
@@ -140,6 +143,7 @@ impl Store {
                 restore: AtomicI32::default(),
                 epochs: watch::Sender::default(),
                 progress: watch::Sender::default(),
+                unloads: AtomicU64::default(),
                 tasks: OnceLock::new(),
             }),
         }

@@ -78,6 +78,14 @@ groups:
         annotations:
           summary: 'mökv node {{ $labels.instance }} holds {{ $value | humanize1024 }}B, more than 85 % of its quota'
           runbook: docs/monitoring.md#mokvmemoryquotanear
+      - alert: MokvMemoryBudgetNear
+        # The budget is 0 if there is none.
+        expr: mokv_memory_used_bytes{job="mokv"} > 0.9 * (mokv_memory_budget_bytes{job="mokv"} > 0)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'the process of mökv node {{ $labels.instance }} holds {{ $value | humanize1024 }}B, more than 90 % of its budget'
+          runbook: docs/monitoring.md#mokvmemorybudgetnear
       - alert: MokvReplicationLags
         expr: mokv_raft_replication_lag_entries{job="mokv"} > 10000
         for: 5m

@@ -33,7 +33,10 @@ impl Saves {
 
 pub(crate) fn save_failed(error: &SnapshotError) -> Status {
     match error {
-        SnapshotError::TooSlow(stalled) => status::save_too_slow(*stalled),
+        SnapshotError::TooSlow(stalled) => {
+            status::save_too_slow(format_args!("the snapshot download stalled for {stalled:?}"))
+        }
+        SnapshotError::OutOfMemory => status::save_too_slow(error),
         SnapshotError::Cancelled => Status::from(RequestError::Unavailable { reason: "it is stopping".into() }),
         error => Status::from(RequestError::Refused(error.to_string())),
     }

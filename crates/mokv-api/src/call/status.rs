@@ -1,7 +1,5 @@
 //! The gRPC statuses that only the APIs produce. [`mokv_base::types::status`] lists all statuses.
 
-use std::time::Duration;
-
 use mokv_base::types::error::RequestError;
 pub use mokv_base::types::status::DOMAIN;
 pub(crate) use mokv_base::types::status::{answer_too_large, internal};
@@ -90,9 +88,8 @@ pub(crate) fn is_of_limit(status: &Status) -> bool {
 }
 
 /// Returns the error for a client that stopped reading during a snapshot download.
-pub(crate) fn save_too_slow(stalled: Duration) -> Status {
-    let message =
-        format!("the snapshot download stalled for {stalled:?} and was aborted: retry with a faster destination");
+pub(crate) fn save_too_slow(cause: impl std::fmt::Display) -> Status {
+    let message = format!("{cause}, so it was aborted: retry with a faster destination");
     plain(Code::Aborted, "SAVE_TOO_SLOW", message)
 }
 
@@ -127,6 +124,8 @@ pub(crate) fn shown(key: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use mokv_base::types::status::from_error;
     use mokv_store::{Compacted, ViewError};
 

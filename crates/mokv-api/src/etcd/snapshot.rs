@@ -39,7 +39,7 @@ fn member(Member { id, name, peer_ur_ls, is_learner, .. }: Member) -> SnapshotMe
 
 fn responses(node: &Node, export: EtcdExport, permit: OwnedSemaphorePermit) -> Responses<SnapshotResponse> {
     let (bytes, tasks) = (export.database_bytes(), node.tasks().clone());
-    let file = SnapshotStream::of_encoder(node.tasks(), |sink| async move {
+    let file = SnapshotStream::of_encoder(node.tasks(), node.until_views_must_close(), |sink| async move {
         let sent = send(&export, sink).await;
         tasks.free(export);
         drop(permit);

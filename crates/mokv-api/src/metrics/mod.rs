@@ -176,6 +176,8 @@ fn write_store(page: &mut MetricsPage, status: &NodeStatus) {
     page.gauge("mokv_store_memory_bytes", help, status.memory_bytes);
     let help = "The store's memory quota, or 0 if there is none. Above the quota, writes that add data are rejected.";
     page.gauge("mokv_store_memory_quota_bytes", help, status.memory_quota_bytes.unwrap_or(0));
+    let help = "The memory budget of the process, or 0 if there is none.";
+    page.gauge("mokv_memory_budget_bytes", help, status.memory_budget_bytes.unwrap_or(0));
     page.gauge("mokv_store_sessions", "Open client sessions.", status.sessions);
     let help = "Number of read views held open by running list requests and snapshots.";
     page.gauge("mokv_store_read_views", help, status.pins);
@@ -236,6 +238,9 @@ fn write_process(page: &mut MetricsPage, stats: &ProcessStats, started: Duration
     page.gauge("process_start_time_seconds", help, started.as_secs_f64());
     if let Some(bytes) = stats.resident_bytes {
         page.gauge("process_resident_memory_bytes", "Resident memory size in bytes.", bytes);
+    }
+    if let Some(bytes) = stats.anonymous_bytes {
+        page.gauge("mokv_memory_used_bytes", "Resident memory that counts towards the budget, so without code.", bytes);
     }
     if let Some(seconds) = stats.cpu_seconds {
         page.counter("process_cpu_seconds_total", "Total CPU time used, in seconds.", seconds);

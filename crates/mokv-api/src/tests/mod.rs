@@ -5,6 +5,7 @@ mod etcd_watch;
 mod http;
 mod in_flight;
 mod list_chunks;
+mod memory;
 mod overload;
 mod stream_memory;
 

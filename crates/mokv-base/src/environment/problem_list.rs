@@ -74,6 +74,8 @@ kinds! {
     Join: "join", Warning;
     /// A port cannot accept connections, or has refused a client at its limit.
     Listener: "listener", Warning;
+    /// The process holds more memory than its budget.
+    Memory: "memory", Critical;
     /// Another member cannot be reached, or sends what this node cannot read.
     Peer: "peer", Warning;
     /// Permissions cannot be enabled, or a password or a login cannot be stored as intended.

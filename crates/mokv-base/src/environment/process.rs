@@ -19,6 +19,8 @@ const OPEN_FILES: [&str; 2] = ["/proc/self/fd", "/dev/fd"];
 pub struct ProcessStats {
     /// Resident memory size in bytes.
     pub resident_bytes: Option<u64>,
+    /// The part of `resident_bytes` that the kernel cannot take back.
+    pub anonymous_bytes: Option<u64>,
     /// Total user and system CPU time in seconds.
     pub cpu_seconds: Option<f64>,
     /// Number of open file descriptors, including sockets.
@@ -35,6 +37,7 @@ impl ProcessStats {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         Self {
             resident_bytes: resident_bytes(),
+            anonymous_bytes: anonymous_bytes(),
             cpu_seconds: cpu_seconds().map(|[user, system]| user + system),
             open_fds: OPEN_FILES.iter().find_map(|dir| Some(fs::read_dir(dir).ok()?.count() as u64)),
             max_fds: getrlimit(Resource::Nofile).current,

@@ -28,7 +28,7 @@ use tokio::task::{AbortHandle, JoinHandle, yield_now};
 
 use crate::environment::lock::Locked;
 use crate::environment::problem_list::Problems;
-use crate::environment::process::WaitMeter;
+use crate::environment::process::{WaitMeter, anonymous_bytes};
 use crate::environment::stopwatch::Stopwatch;
 
 /// A boxed future that can be spawned as a task.
@@ -278,6 +278,11 @@ impl Tasks {
             DiskTasks::Threads => WaitMeter::start(),
             DiskTasks::Inline => WaitMeter::default(),
         }
+    }
+
+    /// Returns the resident memory that the kernel cannot take back, or `None` if it is unknown, as in a simulation.
+    pub fn resident_bytes(&self) -> Option<u64> {
+        (self.inner.disk_tasks == DiskTasks::Threads).then(anonymous_bytes)?
     }
 
     /// Starts measuring the processor time of the current thread.

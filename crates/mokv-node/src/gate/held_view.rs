@@ -10,7 +10,7 @@ use std::time::Duration;
 use mokv_base::environment::lock::Locked;
 use mokv_store::{ChunkLimit, View};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
 use crate::backup_link::BackupCopy;
 use crate::{CallError, Node};
@@ -104,13 +104,13 @@ async fn guard(state: Arc<Mutex<State<impl Held>>>, node: Node, deadline: Option
     // this task started. Old values that were already there may belong to an older view or to a snapshot.
     let retains_too_much = || store.retained_bytes() > bytes_max.max(retained_before + bytes_max / 4);
     let reason = loop {
-        sleep(TICK).await;
+        let must_close = timeout(TICK, node.until_views_must_close()).await.is_ok();
         let is_of_past = state.locked().view.as_ref().ok().and_then(Held::view).map(View::is_of_past);
         if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             break CallError::DeadlineExceeded;
         } else if state.locked().last_read.elapsed() >= STALL_MAX {
             break CallError::ReadTooSlow(format!("the client read nothing for {STALL_MAX:?}"));
-        } else if is_of_past.is_some() && retains_too_much() {
+        } else if is_of_past.is_some() && (must_close || retains_too_much()) {
             break CallError::ReadTooSlow("too many keys were changed while the client read it".into());
         } else if is_of_past == Some(true) && revision < store.history().oldest {
             break CallError::ReadTooSlow("its revision was compacted while the client read it".into());

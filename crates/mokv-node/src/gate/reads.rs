@@ -11,7 +11,7 @@ use mokv_store::access::{Access, BACKUP, Needs};
 use mokv_store::command::Command;
 use mokv_store::{
     Change, Changes, Checkpoint, ChunkLimit, Compacted, Cost, Cursor, KeyCount, KeyRange, Lookup, Prefix, ReadView,
-    Record, Store, View,
+    Record, RecordsSeen, Store, View,
 };
 use tokio::task::yield_now;
 
@@ -85,16 +85,29 @@ impl Gate {
         needs: impl FnOnce() -> Needs,
         read: impl FnOnce(&Store) -> T,
     ) -> Result<T, RequestError> {
-        self.node.check_has_data()?;
-        let found = read(self.node.store());
+        let found = self.read(read)?;
         self.node.authorize(&self.principal, needs)?;
         Ok(found)
     }
 
+    /// Reads from the store, unless it lacks its data.
+    pub(super) fn read<T>(&self, read: impl FnOnce(&Store) -> T) -> Result<T, RequestError> {
+        self.node.check_has_data()?;
+        let seen = self.node.store().records_seen();
+        let found = read(self.node.store());
+        self.check_kept_records(seen).map(|()| found)
+    }
+
+    /// Fails if the store has been unloaded at any time since `seen`.
+    pub(super) fn check_kept_records(&self, seen: RecordsSeen) -> Result<(), RequestError> {
+        let loading =
+            || RequestError::Unavailable { reason: "it is loading a snapshot to catch up with the leader".into() };
+        self.node.store().has_kept_records(seen).then_some(()).ok_or_else(loading)
+    }
+
     /// Reads the latest record of `key`.
     pub fn get(&self, fresh: Fresh, key: &[u8]) -> Result<Lookup, RequestError> {
-        self.node.check_has_data()?;
-        let mut found = self.node.store().get(key);
+        let mut found = self.read(|store| store.get(key))?;
         found.record.take_if(|_| mutant!(ExpiredKeyHidden) && !self.overdue(fresh, Named::Key(key)).is_empty());
         self.node.authorize_read(&self.principal, key)?;
         self.node.read_sample().note(key);
@@ -119,8 +132,7 @@ impl Gate {
 
     /// Pins the latest revision, for reading keys that are not known in advance.
     pub fn pin(&self, _: Fresh) -> Pinned {
-        let view = self.node.check_has_data().map(|()| self.node.store().pin());
-        Pinned { gate: self.clone(), view }
+        Pinned { gate: self.clone(), view: self.read(Store::pin) }
     }
 
     /// Runs a transaction that writes nothing.
@@ -163,8 +175,7 @@ impl Gate {
     /// Counts the keys in `ranges`. Returns `None` if the client may not read them all.
     pub fn key_count(&self, _: Fresh, ranges: Vec<KeyRange>) -> Option<KeyCount> {
         let needs = Needs { read: ranges, ..Needs::default() };
-        let may_count = !self.node.awaits_restore() && self.node.may(&self.principal, &needs);
-        may_count.then(|| self.node.store().count_keys(&needs.read))
+        self.read(|store| store.count_keys(&needs.read)).ok().filter(|_| self.node.may(&self.principal, &needs))
     }
 
     /// Captures the store's state for a snapshot, including every acknowledged write. Also works on a node that has
@@ -194,7 +205,7 @@ pub(super) async fn sorted(view: View) -> View {
 #[derive(Debug)]
 pub struct Pinned {
     gate: Gate,
-    /// The pinned view, or an error if the cluster was still waiting to be restored.
+    /// The pinned view, or an error if the store lacked its data.
     view: Result<ReadView, RequestError>,
 }
 

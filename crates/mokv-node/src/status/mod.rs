@@ -69,6 +69,8 @@ pub struct NodeStatus {
     pub memory_bytes: u64,
     /// Maximum size of the store in bytes. At this limit, writes that would grow the store are rejected.
     pub memory_quota_bytes: Option<u64>,
+    /// The memory budget of the process in bytes, if it has one.
+    pub memory_budget_bytes: Option<u64>,
     /// Hash of the entire store state, in hexadecimal.
     pub state_hash: String,
     /// Number of open client sessions.

@@ -1,7 +1,8 @@
-//! Keeps the log and the change history within their sizes, and saves the history across a restart.
+//! Keeps the log, the change history and the process within their sizes, and saves the history across a restart.
 
 pub(crate) mod compaction;
 #[cfg(test)]
 mod crash_tests;
 pub(crate) mod history;
+pub(crate) mod memory;
 pub(crate) mod saved_history;

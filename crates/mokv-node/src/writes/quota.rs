@@ -95,7 +95,12 @@ impl Node {
     ///
     /// The default quota never makes existing data read-only, whether that data comes from its directory, a backup or
     /// the other members. It applies once the node is ready, and leaves the store room to grow by a quarter from there.
+    /// While the process exceeds its memory budget, the quota is the store's present size.
     pub fn memory_quota(&self) -> Option<u64> {
+        [self.usual_quota(), self.inner.memory_pressure.quota()].into_iter().flatten().min()
+    }
+
+    fn usual_quota(&self) -> Option<u64> {
         let (inner, options) = (&*self.inner, self.options());
         options.memory_quota.or(inner.default_quota.get().copied()).or_else(|| {
             let share =

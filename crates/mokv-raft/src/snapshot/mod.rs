@@ -109,6 +109,10 @@ pub enum SnapshotError {
     #[error("the snapshot transfer was aborted because the receiver read no data for {0:?}")]
     TooSlow(Duration),
 
+    /// The snapshot stream was aborted because the old values that the store kept for it took too much memory.
+    #[error("so many keys changed during the snapshot download that the node ran short of memory")]
+    OutOfMemory,
+
     /// A disk operation failed. The process should exit, because the state on disk is unknown.
     #[error("{path}: {source}")]
     Io {

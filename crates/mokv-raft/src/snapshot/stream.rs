@@ -30,32 +30,50 @@ pub struct SnapshotStream {
 }
 
 impl SnapshotStream {
-    /// Starts encoding `checkpoint` in the background. Writes to the store are not blocked.
-    pub fn start(tasks: &Tasks, checkpoint: Checkpoint, cluster_id: &str) -> Self {
+    /// Starts encoding `checkpoint` in the background, until `out_of_memory` completes. Writes to the store are not blocked.
+    pub fn start(
+        tasks: &Tasks,
+        checkpoint: Checkpoint,
+        cluster_id: &str,
+        out_of_memory: impl Future<Output = ()> + Send + 'static,
+    ) -> Self {
         let mut head = checkpoint.head(cluster_id);
         // Strip the token signing key, so that the snapshot cannot be used to forge auth tokens.
         head.access.iter_mut().for_each(|access| access.token_key.clear());
-        Self::of_encoder(tasks, |mut sink| async move {
+        Self::of_encoder(tasks, out_of_memory, |mut sink| async move {
             encode(checkpoint, head, &mut sink, CancellationToken::new()).await
         })
     }
 
-    /// Runs `encoder` in the background, and streams what it writes.
-    pub fn of_encoder<F>(tasks: &Tasks, encoder: impl FnOnce(Pieces) -> F) -> Self
+    /// Runs `encoder` in the background, and streams what it writes. Drops it if `out_of_memory` completes.
+    pub fn of_encoder<F>(
+        tasks: &Tasks,
+        out_of_memory: impl Future<Output = ()> + Send + 'static,
+        encoder: impl FnOnce(Pieces) -> F,
+    ) -> Self
     where
         F: Future<Output = Result<(), SnapshotError>> + Send + 'static,
     {
         // Buffer one chunk while the next one is being encoded.
         let (sender, pieces) = mpsc::channel(1);
         // The encoder needs no explicit cancellation. If the stream is dropped, its next send fails and the task exits.
-        Self { pieces, encoder: Some(tasks.spawn(encoder(Pieces(sender)))) }
+        let encoding = encoder(Pieces(sender));
+        let encoder = tasks.spawn(async move {
+            tokio::select! {
+                biased;
+                () = out_of_memory => Err(SnapshotError::OutOfMemory),
+                encoded = encoding => encoded,
+            }
+        });
+        Self { pieces, encoder: Some(encoder) }
     }
 
     /// Returns the next chunk of at most 256 KiB, or `None` at the end of the snapshot.
     ///
     /// # Errors
     ///
-    /// Returns [`SnapshotError::TooSlow`] if the caller stalled, [`SnapshotError::ItemTooLarge`] if an item cannot be
+    /// Returns [`SnapshotError::TooSlow`] or [`SnapshotError::OutOfMemory`] if the caller was too slow,
+    /// [`SnapshotError::ItemTooLarge`] if an item cannot be
     /// encoded, or [`SnapshotError::Cancelled`] during shutdown.
     pub async fn next(&mut self) -> Result<Option<Bytes>, SnapshotError> {
         if let Some(piece) = self.pieces.recv().await {
@@ -93,6 +111,7 @@ mod tests {
     use mokv_base::environment::runtime::DiskTasks;
     use mokv_proto::internal;
     use mokv_store::{Position, Store, command};
+    use tokio::sync::oneshot;
 
     use super::*;
     use crate::snapshot::codec::{Block, Decoder};
@@ -109,7 +128,7 @@ mod tests {
     }
 
     fn start(tasks: &Tasks, store: &Store) -> SnapshotStream {
-        SnapshotStream::start(tasks, store.checkpoint().expect("applied"), "cluster")
+        SnapshotStream::start(tasks, store.checkpoint().expect("applied"), "cluster", std::future::pending())
     }
 
     #[tokio::test]
@@ -162,6 +181,24 @@ mod tests {
         while stream.next().await.expect("not cut").is_some() {
             tokio::time::sleep(STALL_MAX * 9 / 10).await;
         }
+    }
+
+    #[tokio::test]
+    async fn stream_releases_checkpoint_when_the_node_needs_the_memory() {
+        let (tasks, store, (needs, needed)) =
+            (Tasks::new(1, DiskTasks::Inline), filled_store(), oneshot::channel::<()>());
+        let checkpoint = store.checkpoint().expect("applied");
+        let mut snapshot = SnapshotStream::start(&tasks, checkpoint, "cluster", async { drop(needed.await) });
+        snapshot.next().await.expect("the first piece");
+        drop(needs);
+        let end = loop {
+            match snapshot.next().await {
+                Ok(Some(_)) => {}
+                end => break end,
+            }
+        };
+        assert!(matches!(end, Err(SnapshotError::OutOfMemory)), "{end:?}");
+        assert_eq!(store.stats().pins, 0);
     }
 
     #[tokio::test]

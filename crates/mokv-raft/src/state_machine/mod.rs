@@ -65,6 +65,9 @@ pub struct StateMachine {
     cluster_id: watch::Receiver<Option<String>>,
     counters: Arc<ConsensusMetrics>,
     awaited: Awaited,
+    copies_bytes_max: u64,
+    /// Held while a snapshot is written, and while the store is unloaded.
+    copying: Arc<tokio::sync::Mutex<()>>,
     /// The last snapshot that was described. Sending it then reads no file here, where an error would stop Raft.
     described: Arc<Mutex<Option<(SnapshotInfo, SnapshotMeta)>>>,
 }
@@ -77,7 +80,13 @@ impl StateMachine {
         cluster_id: watch::Receiver<Option<String>>,
         counters: Arc<ConsensusMetrics>,
     ) -> Self {
-        Self { store, snapshots, cluster_id, counters, awaited: Awaited::default(), described: Arc::default() }
+        let (awaited, copying, described) = Default::default();
+        Self { store, snapshots, cluster_id, counters, awaited, copies_bytes_max: u64::MAX, copying, described }
+    }
+
+    /// See [`RaftOptions::copies_bytes_max`](crate::RaftOptions::copies_bytes_max).
+    pub(crate) fn keeping_two_copies_up_to(self, copies_bytes_max: u64) -> Self {
+        Self { copies_bytes_max, ..self }
     }
 
     pub(crate) fn awaited(&self) -> Awaited {
@@ -102,6 +111,7 @@ impl StateMachine {
     /// Each attempt takes a fresh point-in-time view of the store. Holding one view across retries would keep
     /// overwritten values in memory.
     async fn take_snapshot(&self) -> Result<SnapshotInfo, SnapshotError> {
+        let _copying = self.copying.lock().await;
         let Some(checkpoint) = self.store.checkpoint() else { return Err(SnapshotError::Cancelled) };
         let cluster_id = self.cluster_id.borrow().clone().unwrap_or_default();
         let began = Instant::now();
@@ -192,6 +202,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotInfo) -> io::Result<()> {
+        let old_bytes = self.store.stats().memory_bytes;
+        // Small pairs take several times their size in a snapshot, so the old data is often the better estimate.
+        let fits = old_bytes + self.store.history().bytes + old_bytes.max(snapshot.size) <= self.copies_bytes_max;
+        let copying = if fits { None } else { Some(self.copying.lock().await) };
+        copying.iter().for_each(|_| self.store.unload());
         let loaded = self.snapshots.load(&snapshot).await.map_err(io::Error::other)?;
         let applied = self.store.stats().applied.map(|applied| applied.index);
         assert!(applied <= Some(snapshot.last_log_id.index), "a snapshot never undoes an applied entry");

@@ -259,6 +259,7 @@ fn node_options(config: &Config) -> NodeOptions {
                 ..NetworkOptions::default()
             },
             lease: LeaseOptions { length: config.read_lease, ..LeaseOptions::default() },
+            copies_bytes_max: memory::copies_max(config.memory_budget.unwrap_or_else(machine_bytes)),
         },
         leases_all_reads: config.leases_all_reads,
         never_votes: !config.voter,
@@ -274,6 +275,7 @@ fn node_options(config: &Config) -> NodeOptions {
         default_memory_quota: config.default_quota(),
         leases_max: config.memory.leases_max(config.memory_budget.unwrap_or_else(machine_bytes)),
         memory_budget: config.memory_budget,
+        fits_budget: config.memory_budget.is_some_and(|budget| !config.memory.is_tight(budget)),
         account_bytes: config.memory_budget.map_or(account::DEFAULT_BYTES, |budget| config.memory.account(budget)),
         states_bytes_max: config.memory_budget.map_or(u64::MAX, |budget| config.memory.states(budget)),
         pod_uid: config.pod_uid.clone(),

@@ -1,5 +1,7 @@
 //! Applies log entries and snapshots to the store.
 
+use std::sync::atomic::Ordering::SeqCst;
+
 use bytes::Bytes;
 use mokv_base::types::NodeId;
 
@@ -46,6 +48,7 @@ impl Store {
         time: impl Into<BatchTime>,
         commands: &[Command],
     ) -> Result<Vec<Outcome>, ApplyError> {
+        assert!(self.has_kept_records(self.records_seen()), "no entry is applied between unloading and loading");
         let time = time.into();
         let known = known_commands(at, commands)?;
         let mut outcomes = Vec::with_capacity(known.len());
@@ -132,6 +135,7 @@ impl Store {
         let garbage = state.replace(loaded);
         // Publish the snapshot's access rules before unlocking, so that the new data is never read under the old rules.
         self.shared.publish_access(&state);
+        self.shared.unloads.store(self.shared.unloads.load(SeqCst).next_multiple_of(2), SeqCst);
         drop(state);
         self.shared.publish();
         self.shared.free(garbage_bytes(&garbage), garbage);

@@ -5,5 +5,6 @@ pub(crate) mod apply;
 mod history;
 mod leases;
 mod limits;
+pub(crate) mod memory;
 pub(crate) mod reads;
 pub(crate) mod status;

@@ -82,13 +82,14 @@ impl Store {
     }
 
     /// Captures the entire state for a snapshot, first waiting for any entry that is being applied. Returns `None` if
-    /// no entry has been applied yet.
+    /// no entry has been applied yet, or if the records are [unloaded](Store::unload).
     ///
     /// The call is as cheap as [`Store::pin`]. Sessions are copy-on-write, so later writes pay for copying the session
     /// map and each session they modify.
     pub fn checkpoint(&self) -> Option<Checkpoint> {
         let _between_entries = self.shared.applying();
-        let applied = self.shared.read().settled.progress.applied?;
+        let applied =
+            self.shared.read().settled.progress.applied.filter(|_| self.has_kept_records(self.records_seen()))?;
         let pin = self.pin();
         let version_cursor = Mutex::new(self.shared.write().pairs.versions.open(pin.revision()));
         let state = self.shared.read();

@@ -115,6 +115,10 @@ impl Page {
         &self.records
     }
 
+    pub(crate) fn reallocate(&mut self) {
+        self.records.iter_mut().for_each(Stored::reallocate);
+    }
+
     pub(crate) fn totals(&self) -> Totals {
         self.totals
     }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::num::NonZeroU64;
 
+use bytes::Bytes;
 use itertools::Itertools;
 use triomphe::UniqueArc;
 
@@ -22,6 +23,9 @@ use crate::time::deadline::{ABSOLUTE, Deadline};
 
 /// Minimum number of records for which prefetching pays off. Smaller maps mostly fit in the CPU cache.
 const PREFETCH_RECORDS_MIN: usize = if cfg!(test) { 1 } else { 100_000 };
+
+/// Size of the records that are reallocated in one step, which takes about a millisecond.
+const REALLOCATED_BYTES: usize = 1 << 20;
 
 /// Records ordered by key.
 #[derive(Default)]
@@ -173,6 +177,20 @@ impl RecordMap {
         self.merge_if_sparse(range.start());
         removed.retain(|page| !page.records().is_empty());
         removed
+    }
+
+    /// Moves the records of some pages to new allocations, beginning with the page of `key`. Returns where to go on.
+    pub(crate) fn reallocate_from(&mut self, key: &Bytes) -> Option<Bytes> {
+        let (mut next, mut bytes) = (key.clone(), 0);
+        while bytes < REALLOCATED_BYTES {
+            bytes += self.pages.update(&next, |_, page| {
+                page.reallocate();
+                page.totals().bytes
+            });
+            let rest = KeyRange::all().starting_at(next);
+            next = Bytes::copy_from_slice(self.pages.covering(&rest).nth(1)?.start.as_slice());
+        }
+        Some(next)
     }
 
     /// Modifies the page that is responsible for `key`, and updates the totals and the deadline index.

@@ -121,6 +121,17 @@ impl Pairs {
         pairs
     }
 
+    /// Returns pairs at the same revision that have no records and no past. They take over the leases.
+    pub(crate) fn without_records(&mut self) -> Self {
+        let Self { compacted, script_time, majority_ms, awaits_bump, .. } = *self;
+        let empty = Self::empty_at(self.revision, mem::take(&mut self.leases));
+        Self { timeline: self.timeline.clone(), compacted, script_time, majority_ms, awaits_bump, ..empty }
+    }
+
+    pub(crate) fn live_mut(&mut self) -> &mut RecordMap {
+        &mut self.live
+    }
+
     /// Loads two things from a snapshot or a backup: the list of past restores and purges (`Timeline`), and the record
     /// of where the keys' version histories are incomplete (`Coverage`).
     pub(crate) fn load_timeline(&mut self, stored: Option<internal::Timeline>) {

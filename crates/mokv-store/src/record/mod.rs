@@ -96,6 +96,13 @@ impl Stored {
         })
     }
 
+    /// Moves the record to a new allocation. A shared record stays, because a copy would only add memory.
+    pub(crate) fn reallocate(&mut self) {
+        if self.0.with_arc(Arc::is_unique) {
+            self.0 = ThinArc::from_header_and_slice(self.mod_revision(), &self.0.slice);
+        }
+    }
+
     /// Loads the record into the CPU cache, or only its start if it is large.
     pub(crate) fn prefetch(&self) {
         prefetch(&self.0.slice[..self.0.slice.len().min(PREFETCHED_BYTES_MAX)]);

@@ -253,6 +253,10 @@ impl Versions {
         }
     }
 
+    pub(crate) fn records_mut(&mut self) -> &mut RecordMap {
+        &mut self.table.map
+    }
+
     /// Returns the versions of `key`, newest first.
     pub(crate) fn of_key(&self, key: &[u8]) -> Vec<Version> {
         Version::decode_all(self.table.map.range(&records_of_key(key))).into_iter().rev().collect()

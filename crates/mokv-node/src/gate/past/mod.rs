@@ -56,7 +56,7 @@ impl Past {
                 (pairs.collect(), chunk.next.map(|next| range.clone().starting_at(next)))
             }
             Source::Versions(revisions) => {
-                self.gate.node.store().kept_chunk(&range, revisions, CHUNK).ok_or_else(|| {
+                self.gate.read(|store| store.kept_chunk(&range, revisions, CHUNK))?.ok_or_else(|| {
                     CallError::ReadTooSlow("its kept versions were dropped while the client read it".into())
                 })?
             }

@@ -57,10 +57,12 @@ impl Gate {
     pub async fn versions(&self, _: Fresh, request: &ListVersionsRequest) -> Result<ListVersionsResponse, CallError> {
         let keys = KeyRange::key(request.key.clone());
         self.require(|| Needs::read(keys.clone()))?;
+        let seen = self.node.store().records_seen();
         let mut page = self.page(&keys, request).await?;
         if page.withheld && self.above_floor(&keys, 0).await.is_ok() {
             page = self.page(&keys, request).await?;
         }
+        self.check_kept_records(seen)?;
         self.require(|| Needs::read(keys))?;
         Ok(page)
     }

@@ -237,7 +237,7 @@ fn memory_warning(memory: &MemoryPlan, budget: Option<u64>) -> Option<String> {
     let budget = budget.filter(|budget| memory.is_tight(*budget))?;
     Some(format!(
         "memory-quota and history-size are too large for the memory budget of {budget} bytes, so the node may \
-         run out of memory while installing a snapshot. Unset memory-quota to use a safe default"
+         run out of memory while it writes a snapshot. Unset memory-quota to use a safe default"
     ))
 }
 

@@ -28,8 +28,8 @@ const CACHE_MIN: u64 = 4 << 20;
 /// replicated. Older entries are read from disk when a lagging follower needs them.
 const LOG_CACHE: u64 = 8 << 20;
 
-/// Number of copies of the data that must fit in memory. While a snapshot is being installed, the old and the new state
-/// both exist.
+/// Number of copies of the data that must fit in memory. The second is a copy from the backup, or the old values that the store
+/// keeps while it writes a snapshot.
 const STATES: u64 = 2;
 
 /// Minimum memory for the calls of clients in bytes, even if that exceeds the budget.
@@ -47,6 +47,12 @@ const QUOTA_PER_LEASE: u64 = 256;
 /// Returns how many client connections a node with this much `memory` can hold.
 pub(in crate::server) fn connections_max(memory: u64) -> usize {
     usize::try_from((memory / BUDGET_PER_CONNECTION).max(CONNECTIONS_MIN)).unwrap_or(usize::MAX)
+}
+
+/// Returns how large the old and the new data may be together, if a node with this much `memory` is to hold both while it
+/// installs a snapshot. The rest is for clients, and for what the allocator adds.
+pub(in crate::server) fn copies_max(memory: u64) -> u64 {
+    memory / 3
 }
 
 /// Returns the default quota on a machine with `memory` bytes: 40%, which leaves room for a second copy of the data.
@@ -85,7 +91,7 @@ impl MemoryPlan {
     }
 
     /// Returns how many bytes the calls of clients may use. The budget leaves room for a second copy of the store, and
-    /// clients borrow that room, because the copy exists only while a snapshot is installed or a backup is read.
+    /// clients borrow that room, because the copy exists only while a snapshot is written or a backup is read.
     pub(in crate::server) fn account(&self, budget: u64) -> usize {
         let left = budget.saturating_sub(BASE + self.history + self.log_cache);
         let room = left.saturating_sub(self.quota.unwrap_or(left / STATES));
@@ -109,8 +115,8 @@ impl MemoryPlan {
         RecentHistory::SharedWithData(self.quota.map_or(shared, |quota| quota.min(shared)))
     }
 
-    /// Returns true if installing a snapshot while the store is full could exceed `budget`.
-    pub(super) fn is_tight(&self, budget: u64) -> bool {
+    /// Returns true if two copies of a full store could exceed `budget`.
+    pub(in crate::server) fn is_tight(&self, budget: u64) -> bool {
         let data = self.quota.unwrap_or(u64::MAX).saturating_mul(STATES);
         data.saturating_add(BASE + self.history + self.log_cache) > budget
     }

@@ -50,6 +50,7 @@ pub(crate) struct Setup {
     pub(crate) has_cluster: bool,
     pub(crate) limits: Limits,
     pub(crate) memory_quota: Option<u64>,
+    pub(crate) memory_budget: Option<u64>,
     pub(crate) history_bytes: u64,
     pub(crate) account_bytes: usize,
 }
@@ -68,6 +69,7 @@ impl Default for Setup {
             has_cluster: false,
             limits,
             memory_quota: None,
+            memory_budget: None,
             history_bytes: 64 << 20,
             account_bytes: 1 << 30,
         }
@@ -96,6 +98,8 @@ impl Setup {
             log: LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() },
             limits: self.limits,
             memory_quota: self.memory_quota,
+            memory_budget: self.memory_budget,
+            fits_budget: true,
             history_bytes: self.history_bytes,
             account_bytes: self.account_bytes,
             ..NodeOptions::new("node-0", "127.0.0.1:8400", dir.path().join("data"))
