@@ -20,7 +20,6 @@ from pathlib import Path
 import network
 import redis_port
 from page import publish, replace, table
-from plot import bar_chart
 from stores import Store, report_of, start_bench, start_etcd, start_mokv, start_redis
 
 
@@ -45,8 +44,8 @@ class Result:
 
 
 WORKLOADS = [
-    *(Workload("Put", callers, "set") for callers in (1, 64, 256)),
-    *(Workload("Range", callers, "get --keys 10") for callers in (1, 64, 256)),
+    *(Workload("Put", callers, "set") for callers in (1, 2, 8, 64, 256)),
+    *(Workload("Range", callers, "get --keys 10") for callers in (1, 2, 8, 64, 256)),
     *(Workload("Put, follower", callers, "set", via_follower=True) for callers in (1, 64)),
     *(Workload("Range, follower", callers, "get --keys 10", via_follower=True) for callers in (1, 64)),
     Workload("half Put, half Range", 64, "mixed"),
@@ -59,18 +58,6 @@ WORKLOADS = [
     *(Workload("Rust client: Set, follower", n, "set", via_follower=True, rust_client=True) for n in (1, 64)),
     Workload("Put of 64 KiB", 16, "set --keys 10 --value-size 65536"),
 ]
-
-# The titles of the plotted rows, by workload name and callers.
-PLOTTED = {
-    ("Put", 1): "writes, 1 caller",
-    ("Put", 64): "writes, 64 callers",
-    ("Range", 1): "reads, 1 caller",
-    ("Range", 64): "reads, 64 callers",
-    ("events, 1,000 watchers", 1): "events to 1,000 watchers",
-}
-
-# The plot's path, relative to the page.
-PLOT = "images/throughput.svg"
 
 
 @dataclasses.dataclass
@@ -155,14 +142,6 @@ def ratio_table(comparison: Comparison, names: list[str]) -> str:
     return table(["", "callers", *ratio_titles(names), *(f"{name}: p99 ms" for name in names)], rows)
 
 
-def write_plot(comparison: Comparison, names: list[str], page: Path) -> None:
-    """Replaces the plot beside the page. Does nothing unless all of its rows were measured."""
-    measured = {(workload.name, workload.callers): results for workload, results in comparison.results.items()}
-    if PLOTTED.keys() <= measured.keys():
-        bars = {title: {name: measured[key][name].per_second for name in names} for key, title in PLOTTED.items()}
-        (page.parent / PLOT).write_text(bar_chart(bars))
-
-
 def is_headline(options: argparse.Namespace) -> bool:
     """Returns whether this is the main comparison. Lease reads promise less than etcd's, so they are never part of it."""
     return options.nodes == 3 and not options.delay and not options.read_lease
@@ -208,7 +187,6 @@ def report(comparison: Comparison, names: list[str], options: argparse.Namespace
         section = f"{options.nodes} nodes, {options.delay:g} ms{', read lease' if options.read_lease else ''}"
         if is_headline(options):
             replace(full_table(comparison, names), options.write, section)
-            write_plot(comparison, names, options.write)
         else:
             replace(ratio_table(comparison, names), options.write, section)
 

@@ -4,7 +4,7 @@ import math
 from html import escape
 
 # Sizes in pixels.
-WIDTH, LABELS_WIDTH, BAR_WIDTH_MAX, LINE_HEIGHT, MARGIN = 720, 110, 520, 20, 16
+WIDTH, LABELS_WIDTH, BAR_WIDTH_MAX, LINE_HEIGHT, MARGIN = 720, 140, 500, 20, 16
 
 # The first store is mökv. The others are grey, because each bar has its store's name beside it.
 FIRST_COLOUR, OTHER_COLOUR = "#2563eb", "#9ca3af"
