@@ -533,7 +533,7 @@ mod tests {
         let mut import = unreachable_import();
         import.begin(record(1, "a"), 64).await.expect("begun");
         import.begin(record(2, "b"), 64).await.expect("another key");
-        assert_eq!(import.writing.len(), 2);
+        assert_eq!(import.keys_in_flight.len(), 2);
         let failure = import.begin(record(3, "a"), 64).await.expect_err("the failure of an earlier line");
         assert!(!format!("{failure:?}").contains("line 3"), "{failure:?}");
     }
