@@ -21,7 +21,7 @@ from pathlib import Path
 from network import Host
 from page import publish, table
 from plot import bar_chart
-from stores import Server, Store, reserve_ports, start_etcd, start_mokv, start_redis
+from stores import Server, Store, reserve_ports, start_etcd, start_mokv, start_redis, wait_for
 
 LOADS = [*(("write", n) for n in (1, 2, 8, 64)), *(("read", n) for n in (1, 2, 8, 64)), ("event", 1)]
 TITLES = {"write": "writes", "read": "reads", "event": "writes with their event at a follower"}
@@ -82,15 +82,17 @@ def start_nats(work: Path) -> Store:
 
 def start_consul(work: Path) -> Store:
     """Starts Consul with only the ports that its key-value store needs, and without its check for updates."""
-    ports, servers = cluster_ports("consul"), []
+    ports, servers, version = cluster_ports("consul"), [], version_in("consul", "version")
+    has_grpc_tls = [int(part) for part in version.split(".")] >= [1, 14]
     for port in ports:
         directory = work / f"consul-{port}"
         command = ["consul", "agent", "-server", "-bootstrap-expect=3", "-bind=127.0.0.1", f"-node={directory.name}"]
         command += [f"-data-dir={directory}", f"-retry-join=127.0.0.1:{ports[0] + 1}", "-retry-interval=1s"]
         command += [f"-http-port={port}", f"-serf-lan-port={port + 1}", f"-server-port={port + 2}"]
-        command += ["-hcl=disable_update_check=true", "-hcl=ports{dns=-1,serf_wan=-1,grpc=-1,grpc_tls=-1}"]
+        command += ["-hcl=disable_update_check=true", "-hcl=ports{dns=-1,serf_wan=-1,grpc=-1}"]
+        command += ["-hcl=ports{grpc_tls=-1}"] if has_grpc_tls else []
         servers.append(Server(Host(), port, directory, command))
-    return Store(f"Consul {version_in('consul', 'version')}", ["consul"], servers)
+    return Store(f"Consul {version}", ["consul"], servers)
 
 
 def start_stores(binary: Path, work: Path) -> Iterator[Store]:
@@ -160,6 +162,8 @@ def main() -> None:
         subprocess.run(["go", "build", "-o", program, "."], cwd=Path(__file__).with_name("go"), check=True)
         stores = [cleanup.enter_context(contextlib.closing(s)) for s in start_stores(options.mokv.resolve(), work)]
         for store in stores:
+            for server in store.servers:
+                wait_for(f"{store.name} to start", server.is_listening)
             for load in ("fill", "write", "read"):
                 run(program, store, load, 64, WARM_UP_SECONDS.get(store.apis[0], 1))
         results = {}
