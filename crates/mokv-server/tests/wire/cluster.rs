@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use mokv_api::peer::GrpcNetwork;
 use mokv_client::KeyRange;
 
 use crate::harness::Setup;
-use crate::sockets::through_proxy;
+use crate::sockets::behind_proxy;
 
 #[test]
 fn three_hosts_form_a_cluster_and_followers_read_what_was_written() {
@@ -15,10 +14,7 @@ fn three_hosts_form_a_cluster_and_followers_read_what_was_written() {
 
 #[test]
 fn nodes_use_grpc_where_frames_are_refused() {
-    followers_read_what_was_written(Setup {
-        peers: || GrpcNetwork::over(tower::service_fn(through_proxy)),
-        ..Setup::default()
-    });
+    followers_read_what_was_written(Setup { peers: || behind_proxy(false), ..Setup::default() });
 }
 
 fn followers_read_what_was_written(setup: Setup) {

@@ -8,7 +8,7 @@ use mokv_client::Error;
 use mokv_proto::cluster::Role;
 use mokv_proto::internal::{Vote, VoteRequest};
 use mokv_raft::peer::{ConnectionClass, PeerNetwork, RpcTarget};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use crate::harness::{PATIENCE, Setup, World, address};
@@ -106,7 +106,7 @@ fn forwarded_writes_in_flight_when_the_leader_crashes_count_at_most_once() {
         let session = client.causal_session();
         session.set("opened", "value").await.expect("set");
 
-        let began = Instant::now();
+        let term = world.status(follower).term;
         let plain = |number: usize| {
             let client = &client;
             async move {
@@ -129,7 +129,7 @@ fn forwarded_writes_in_flight_when_the_leader_crashes_count_at_most_once() {
         let (written, ()) =
             timeout(LIMIT + Duration::from_secs(1), future::join(writing, crashing)).await.expect("all end");
         let (plain, exact) = written;
-        assert!(began.elapsed() > Duration::from_secs(1), "no write waited for a new leader");
+        assert!(world.status(follower).term > term, "no write waited for a new leader");
         world.start(leader).await;
         world.settle(PATIENCE).await;
 

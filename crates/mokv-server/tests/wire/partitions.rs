@@ -122,7 +122,7 @@ fn large_values_on_a_slow_link_do_not_hold_up_heartbeats() {
     let narrow = |network: &mut turmoil::Builder| {
         network.tcp_capacity(2);
     };
-    Setup { network: narrow, ..Setup::default() }.run(|world| async move {
+    Setup { network: narrow, peers: || sockets::behind_proxy(true), ..Setup::default() }.run(|world| async move {
         let leader = world.leader().await;
         let slow = world.followers().await[0];
         let term = world.status(leader).term;

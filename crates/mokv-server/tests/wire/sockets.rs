@@ -7,7 +7,8 @@ use std::task::{Context, Poll};
 
 use hyper_util::rt::TokioIo;
 use mokv_api::Listener;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, copy_bidirectional, duplex};
+use mokv_api::peer::GrpcNetwork;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes, duplex};
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
@@ -39,19 +40,23 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// Connects through a proxy that passes on HTTP/2 alone.
-pub(crate) async fn through_proxy(uri: Uri) -> io::Result<TokioIo<DuplexStream>> {
-    let ((near, mut far), mut server) = (duplex(64 << 10), Connector.call(uri).await?.into_inner());
-    tokio::spawn(async move {
-        let mut start = [0; 3];
-        far.read_exact(&mut start).await?;
-        if &start != b"PRI" {
-            return far.write_all(b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n").await;
-        }
-        server.write_all(&start).await?;
-        copy_bidirectional(&mut far, &mut server).await.map(drop)
-    });
-    Ok(TokioIo::new(near))
+/// Returns a network whose connections pass a proxy. It forwards 64 KiB at a time, whereas a simulated socket takes a write
+/// of any size as one segment. Unless it `passes_http1`, it serves only HTTP/2.
+pub(crate) fn behind_proxy(passes_http1: bool) -> GrpcNetwork {
+    const BYTES: usize = 64 << 10;
+    GrpcNetwork::over(tower::service_fn(move |uri| async move {
+        let ((near, mut far), mut server) = (duplex(BYTES), Connector.call(uri).await?.into_inner());
+        tokio::spawn(async move {
+            let mut start = [0; 3];
+            far.read_exact(&mut start).await?;
+            if !passes_http1 && &start != b"PRI" {
+                return far.write_all(b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n").await;
+            }
+            server.write_all(&start).await?;
+            copy_bidirectional_with_sizes(&mut far, &mut server, BYTES, BYTES).await.map(drop)
+        });
+        Ok(TokioIo::new(near))
+    }))
 }
 
 /// A TCP listener on a simulated host.
