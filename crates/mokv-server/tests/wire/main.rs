@@ -9,6 +9,7 @@
 mod harness;
 mod sockets;
 
+mod allocations;
 mod bootstrap;
 mod cache;
 mod client;
