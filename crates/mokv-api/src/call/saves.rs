@@ -33,10 +33,10 @@ impl Saves {
 
 pub(crate) fn save_failed(error: &SnapshotError) -> Status {
     match error {
-        SnapshotError::TooSlow(stalled) => {
-            status::save_too_slow(format_args!("the snapshot download stalled for {stalled:?}"))
-        }
-        SnapshotError::OutOfMemory => status::save_too_slow(error),
+        SnapshotError::TooSlow(stalled) => status::save_too_slow(format!(
+            "the snapshot download stalled for {stalled:?} and was aborted: retry with a faster destination"
+        )),
+        SnapshotError::OutOfMemory => status::save_too_slow(format!("{error}: retry, or raise memory-budget")),
         SnapshotError::Cancelled => Status::from(RequestError::Unavailable { reason: "it is stopping".into() }),
         error => Status::from(RequestError::Refused(error.to_string())),
     }

@@ -87,9 +87,8 @@ pub(crate) fn is_of_limit(status: &Status) -> bool {
     }
 }
 
-/// Returns the error for a client that stopped reading during a snapshot download.
-pub(crate) fn save_too_slow(cause: impl std::fmt::Display) -> Status {
-    let message = format!("{cause}, so it was aborted: retry with a faster destination");
+/// Returns the error for a snapshot download that its client read too slowly.
+pub(crate) fn save_too_slow(message: String) -> Status {
     plain(Code::Aborted, "SAVE_TOO_SLOW", message)
 }
 

@@ -24,6 +24,8 @@ async fn an_unloaded_store_fails_reads_instead_of_finding_nothing() {
 #[tokio::test]
 async fn a_process_over_its_budget_reports_it_and_rejects_only_growing_writes() {
     let server = Running::start(Setup { memory_budget: Some(1), ..Setup::default() }).await;
+    // An empty store always takes its first write.
+    server.fill([("first", "value")]).await;
     let is_reported = |server: &Running| {
         server.node.status().problems.iter().any(|problem| problem.text.contains("exceeds its memory-budget"))
     };
@@ -31,5 +33,5 @@ async fn a_process_over_its_budget_reports_it_and_rejects_only_growing_writes() 
     let mut kv = server.kv().await;
     let rejected = kv.set(set("key", "value")).await.expect_err("no memory");
     assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected}");
-    kv.delete(super::messages::delete("key")).await.expect("a delete");
+    kv.delete(super::messages::delete("first")).await.expect("a delete");
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mokv_base::problems::{Problem, Tracker};
+use mokv_raft::RaftRole;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -92,7 +93,7 @@ impl Judge {
         let allowed = if is_tight { small } else { (counted / 4).max(WASTE_BYTES_MIN.min(small)) };
         self.over_since = (resident > self.budget).then(|| self.over_since.unwrap_or(now));
         Remedies {
-            close_views: is_tight && retained > small,
+            close_views: resident > self.budget - small && retained > small,
             defragment: waste.saturating_sub(self.waste_min) > allowed,
             reject_growth: self.over_since.is_some_and(|since| now - since >= GRACE),
         }
@@ -119,12 +120,14 @@ pub(crate) async fn run(node: Node) {
         if remedies.close_views {
             pressure.slow_readers.notify_waiters();
         }
-        if remedies.reject_growth && options.fits_budget {
+        // The leader follows only the quotas of voters.
+        let may_reject = options.fits_budget && node.raft().leadership().borrow().role != RaftRole::Learner;
+        if remedies.reject_growth && may_reject {
             pressure.quota.fetch_min(node.store().quota_bytes().max(1), Relaxed);
         } else {
             pressure.quota.store(u64::MAX, Relaxed);
         }
-        problem.set(remedies.reject_growth.then(|| over_budget(usage, judge.budget, options.fits_budget)));
+        problem.set(remedies.reject_growth.then(|| over_budget(usage, judge.budget, may_reject)));
         if remedies.defragment {
             tracing::debug!(?usage, "defragmenting the store");
             steps = Some(node.store().defragment());
@@ -171,7 +174,7 @@ mod tests {
     fn views_close_only_if_they_retain_much_and_memory_is_short() {
         let mut judge = Judge::new(Some(1600 << 20));
         let mut closes = |resident, kept| judge.judge(usage(resident, 1200, kept), false, Instant::now()).close_views;
-        assert_eq!([closes(1300, 500), closes(1301, 100), closes(1301, 101)], [false, false, true]);
+        assert_eq!([closes(1500, 500), closes(1501, 100), closes(1501, 101)], [false, false, true]);
     }
 
     #[test]

@@ -110,7 +110,9 @@ pub enum SnapshotError {
     TooSlow(Duration),
 
     /// The snapshot stream was aborted because the old values that the store kept for it took too much memory.
-    #[error("so many keys changed during the snapshot download that the node ran short of memory")]
+    #[error(
+        "the snapshot download was aborted, because so many keys changed meanwhile that the node ran short of memory"
+    )]
     OutOfMemory,
 
     /// A disk operation failed. The process should exit, because the state on disk is unknown.
