@@ -123,6 +123,12 @@ def milliseconds(action: Callable[[], object]) -> float:
     return (time.monotonic() - began) * 1000
 
 
+def write_and_sync(file: int) -> None:
+    """Makes one byte durable."""
+    os.pwrite(file, b"x", 0)
+    os.fdatasync(file)
+
+
 def run(load: Callable[[Trial], None], binary: Path, budget_mebibytes: int) -> list[float]:
     """Returns the peak memory of a node in MiB, the slowest small call in ms, and the disk's slowest sync in ms."""
     with contextlib.ExitStack() as cleanup:
@@ -138,7 +144,7 @@ def run(load: Callable[[Trial], None], binary: Path, budget_mebibytes: int) -> l
         measures: list[Callable[[], float]] = [
             lambda: used_mebibytes(store.servers),
             lambda: milliseconds(lambda: probe(*random.choice([("GET", "probe"), ("SET", "probe", "x")]))),
-            lambda: milliseconds(lambda: os.pwrite(file, b"x", 0) and os.fdatasync(file)),
+            lambda: milliseconds(lambda: write_and_sync(file)),
         ]
         results = [cleanup.enter_context(highest(measure)) for measure in measures]
         load(trial)
